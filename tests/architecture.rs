@@ -75,10 +75,15 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "nexus-client",
+        &["nexus", "nexus-control", "nexus-errors", "nexus-kernel", "nexus-mount", "nexus-remote", "nexus-server"],
+    ),
+    (
         "nexus-cli",
         &[
             "nexus",
             "nexus-archive",
+            "nexus-client",
             "nexus-control",
             "nexus-dashboard",
             "nexus-errors",

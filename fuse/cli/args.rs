@@ -124,11 +124,6 @@ impl<T: Clone + Send + Sync + 'static> TypedValueParser for Confidential<T> {
     }
 }
 
-/// Parses a path whose `~` no shell has expanded, as in `--flag=~/file`.
-pub fn typed_path() -> impl TypedValueParser<Value = PathBuf> {
-    PathBufValueParser::new().try_map(|path| input::path(&path))
-}
-
 /// Selects a branch or snapshot in place of the live files.
 #[derive(clap::Args, Debug, Clone, Default)]
 pub struct WorkspaceFlags {

@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use clap::Args;
+use nexus_client::lookup::absolute;
+use nexus_client::values::{agent_name, typed_path};
+use nexus_client::{connect, find};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{Blob, CommandSpec, RawPath, RightsSpec, Scope};
 use serde::Deserialize;
 
-use crate::args::typed_path;
-use crate::services::{absolute, agent_name};
-use crate::{connect, find, rules};
+use crate::rules;
 
 pub use nexus_control::format::command_line;
 

@@ -7,12 +7,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nexus_client::connect::{has_server, server_flags};
+use nexus_client::lookup;
 use nexus_control::{Request, Token};
 use nexus_errors::{CodedResult, error};
 use nexus_remote::Endpoint;
-
-use crate::connect::{has_server, server_flags};
-use crate::lookup;
 
 /// How long a local daemon may take to accept a client. It may have to load its services first.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(600);

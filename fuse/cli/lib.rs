@@ -6,16 +6,12 @@
 mod args;
 mod commands;
 mod confined;
-mod connect;
 mod endpoint;
 mod exit;
-mod find;
 mod help;
-mod lookup;
 mod mount_helper;
 mod output;
 mod progress;
-mod rooted;
 mod rules;
 mod server_args;
 mod services;
@@ -31,6 +27,7 @@ use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser};
+use nexus_client::connect;
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::restart::{handover, program};

@@ -3,7 +3,6 @@
 //! File names, zone names and server replies come from other people, so everything printed here is escaped and
 //! cannot forge a line or control the terminal.
 
-use std::ffi::OsStr;
 use std::io::Write;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,6 +16,7 @@ use serde::Serialize;
 
 use crate::exit::CommandResult;
 
+pub use nexus_client::notice::{PROGRAM, shell_word, warn};
 pub use nexus_control::format::{count, duration, size};
 
 /// Whether standard output still lacks the JSON that `--json` asks for.
@@ -53,11 +53,6 @@ pub fn print_lines(lines: &[String]) -> CommandResult {
         println!("{}", escape_lines(lines));
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Prints an error or a notice on standard error.
-pub fn warn(message: &str) {
-    eprintln!("{PROGRAM}: {}", printable(message));
 }
 
 /// Makes a failure print JSON, unless the command has printed its document by then.
@@ -123,19 +118,9 @@ pub fn escape_json(json: &str) -> String {
     json.chars().map(|c| if is_unsafe(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() }).collect()
 }
 
-/// The name of the program.
-pub const PROGRAM: &str = "nexus-fuse";
-
 /// A health condition as a line of `status` or `zone status`.
 pub fn condition_line(condition: &Condition) -> String {
     field(if condition.is_error() { "Error" } else { "Warning" }, &condition.message)
-}
-
-/// Quotes a name or path in a command that the user will paste into a shell. Others may have chosen the name.
-pub fn shell_word(word: impl AsRef<OsStr>) -> String {
-    let word = word.as_ref().to_string_lossy();
-    let is_plain = word.chars().all(|c| c.is_alphanumeric() || "/._-+,@%:=".contains(c));
-    if is_plain { word.into_owned() } else { format!("'{}'", printable(&*word).to_string().replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]
@@ -143,13 +128,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    #[test]
-    fn a_name_cannot_add_to_a_printed_command() {
-        assert_eq!(shell_word("refs/nexus/try@fix-1.x_y"), "refs/nexus/try@fix-1.x_y");
-        assert_eq!(shell_word("my fix"), "'my fix'");
-        assert_eq!(shell_word("a;$(id)'b"), r"'a;$(id)'\''b'");
-    }
 
     #[test]
     fn names_cannot_forge_lines_or_control_the_terminal() {

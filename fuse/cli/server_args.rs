@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use clap::Args;
 use nexus::config::input;
+use nexus_client::values::typed_path;
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_mount::daemon::ServerSettings;
 use nexus_remote::{DEFAULT_PORT, Limits};
-
-use crate::args::typed_path;
 
 /// The heading of these flags in `--help`.
 pub const SERVER_OPTIONS: &str = "Server options";

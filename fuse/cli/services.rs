@@ -3,18 +3,17 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use nexus::config::input;
+use nexus_client::find::{self, Volume, private};
+use nexus_client::lookup::{self, absolute};
+use nexus_client::rooted;
 use nexus_control::calls::Call;
-use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
+use nexus_errors::{CodedResult, Context, ErrorCode, OrCode};
 use nexus_kernel::ports::clock::Timestamp;
-use nexus_kernel::util::text::printable;
 use nexus_mount::daemon::logger::rfc3339;
 use nexus_services::api::{RawPath, Request, Verdict};
 
 use crate::exit::CommandResult;
-use crate::find::{self, Volume, private};
 use crate::output::{Format, check_status, print_line};
-use crate::{lookup, rooted};
 
 /// The `--mount` flag of a command and its subcommands.
 #[derive(Args, Debug, Clone)]
@@ -78,32 +77,6 @@ pub fn check(volume: &Volume, call: Call<Verdict>, format: Format) -> CommandRes
     format.print(&lines, &verdict).map(|_| check_status(verdict.allowed))
 }
 
-/// Makes a path absolute, and follows its symbolic links as far as it exists on this machine.
-pub fn absolute(typed: &Path) -> CodedResult<RawPath> {
-    if let Some((_, path)) = rooted::locate(typed) {
-        return Ok(RawPath(path));
-    }
-    let path = typed.canonicalize().ok().or_else(|| find::resolve_parents(typed));
-    path.map(RawPath)
-        .ok_or_else(|| error!(NotFound, "cannot resolve {}", printable(typed)).hint("give an absolute path"))
-}
-
-/// Parses a lifetime, in seconds. It needs a unit.
-pub fn ttl(text: &str) -> CodedResult<u64> {
-    match seconds(text)? {
-        0 => Err(error!(InvalidInput, "invalid duration {text:?}: it must be at least one second")),
-        seconds => Ok(seconds),
-    }
-}
-
-/// Parses an agent's name, with or without `agent:`.
-pub fn agent_name(text: &str) -> CodedResult<String> {
-    match text.strip_prefix("agent:").unwrap_or(text) {
-        "" => Err(error!(InvalidInput, "expected the name of an agent")),
-        name => Ok(name.to_owned()),
-    }
-}
-
 /// Checks that `text` is a JSON object.
 pub fn json_object(text: &str) -> CodedResult<String> {
     let object = serde_json::from_str::<serde_json::Map<_, _>>(text);
@@ -120,33 +93,9 @@ pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
 }
 
-/// Parses a duration in whole seconds, which must have a unit.
-pub fn seconds(text: &str) -> CodedResult<u64> {
-    input::duration_with_unit(text).and_then(|time| input::whole_seconds(text, time)).or_code(ErrorCode::InvalidInput)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn paths_lose_their_symbolic_links_and_need_not_exist() {
-        let dir = tempfile::tempdir().unwrap();
-        let dir = dir.path().canonicalize().unwrap();
-        std::fs::create_dir(dir.join("real")).unwrap();
-        std::os::unix::fs::symlink("real", dir.join("link")).unwrap();
-        for (typed, resolved) in [("link", "real"), ("link/gone/file", "real/gone/file"), ("link/../x", "x")] {
-            assert_eq!(absolute(&dir.join(typed)), Ok(RawPath(dir.join(resolved))), "{typed}");
-        }
-    }
-
-    #[test]
-    fn a_lifetime_is_whole_seconds_with_a_unit() {
-        assert_eq!(ttl("2h"), Ok(7200));
-        for (text, why) in [("30", "no unit"), ("0s", "at least"), ("1.5s", "whole seconds")] {
-            assert!(ttl(text).unwrap_err().to_string().contains(why), "{text}");
-        }
-    }
 
     #[test]
     fn a_context_is_a_json_object() {

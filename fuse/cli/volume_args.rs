@@ -9,9 +9,10 @@ use nexus::config::{
     ObjectStoreKind, Rate, RecordStoreLocation, ServiceList, StoreUrl, input, parse_compression, parse_fsync,
     parse_level,
 };
+use nexus_client::values::typed_path;
 use nexus_kernel::model::FsyncLevel;
 
-use crate::args::{Confidential, NO_FENCING_HELP, typed_path};
+use crate::args::{Confidential, NO_FENCING_HELP};
 
 const STORE_OPTIONS: &str = "Store options";
 const SERVICE_OPTIONS: &str = "Service options";

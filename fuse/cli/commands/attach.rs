@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Arg, Args};
 use nexus::config::input;
 use nexus::state::ConditionKind;
+use nexus_client::{find, rooted};
 use nexus_control::{Request, Spec};
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
@@ -14,7 +15,6 @@ use crate::args::{LimitArgs, LocationArgs};
 use crate::exit::CommandResult;
 use crate::output::{print_line, warn};
 use crate::progress::Progress;
-use crate::{find, rooted};
 
 /// How long a request about an attached bucket may take, which includes contacting it.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);

@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_client::lookup;
 use nexus_control::calls;
 use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
 use serde_json::{Value, json};
 
 use crate::exit::CommandResult;
-use crate::lookup;
 use crate::output::{Format, count, size, table};
 use crate::progress::Progress;
 use crate::walk::walk_files;

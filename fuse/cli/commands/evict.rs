@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_client::lookup;
 use nexus_control::calls;
 
 use super::du::Usage;
 use crate::exit::CommandResult;
-use crate::lookup;
 use crate::output::{print_line, size};
 use crate::progress::Progress;
 use crate::walk::walk_files;

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Args;
+use nexus_client::{find, lookup};
 use nexus_control::calls::{self, Flushed};
 use nexus_errors::{CodedResult, Context};
 use nexus_kernel::util::text::printable;
@@ -18,7 +19,6 @@ use crate::exit::CommandResult;
 use crate::output::{print_line, size, warn};
 use crate::progress::Progress;
 use crate::walk::walk_files;
-use crate::{find, lookup};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use clap::Args;
 use nexus::Config;
+use nexus_client::find;
+use nexus_client::values::typed_path;
 use nexus_control::{ControlError, calls};
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_mount::daemon::logger;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::args::{VolumeSelector, typed_path};
+use crate::args::VolumeSelector;
 use crate::exit::CommandResult;
-use crate::find;
 use crate::output::{Format, check_status, count};
 use crate::progress::Progress;
 

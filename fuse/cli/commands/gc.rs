@@ -1,12 +1,12 @@
 //! `nexus-fuse gc`: frees the space of deleted content now.
 
 use clap::Args;
+use nexus_client::find;
 use nexus_control::calls;
 use serde_json::json;
 
 use crate::args::VolumeSelector;
 use crate::exit::CommandResult;
-use crate::find;
 use crate::output::{Format, size, table};
 use crate::progress::Progress;
 

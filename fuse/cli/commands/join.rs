@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use nexus::zones::{Invite, ZoneMode};
+use nexus_client::{find, lookup, rooted};
 use nexus_control::{Request, SharedZoneStatus, ZoneRequest, calls};
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::{Clock, SystemClock};
@@ -14,7 +15,6 @@ use crate::exit::CommandResult;
 use crate::output::{Format, warn};
 use crate::progress::Progress;
 use crate::snapshots::zones::warn_of_schedules_above;
-use crate::{find, lookup, rooted};
 
 /// How long `join` waits for a member of an eventual zone to be ready to go offline.
 const PREPARE_SECS: u64 = 30;

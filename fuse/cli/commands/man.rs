@@ -7,9 +7,10 @@ use std::process::ExitCode;
 
 use clap::Args;
 use clap_mangen::Man;
+use nexus_client::values::typed_path;
 use nexus_errors::Context;
 
-use crate::args::{hidden_mount_flag, typed_path};
+use crate::args::hidden_mount_flag;
 use crate::exit::CommandResult;
 use crate::output::PROGRAM;
 

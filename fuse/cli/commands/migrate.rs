@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_client::lookup;
 use nexus_control::calls;
 
 use crate::exit::CommandResult;
-use crate::lookup;
 use crate::output::{count, print_line, size};
 use crate::progress::Progress;
 use crate::walk::walk_files;

@@ -56,12 +56,12 @@ pub mod zone;
 use std::path::Path;
 
 use clap::Subcommand;
+use nexus_client::connect;
+use nexus_client::find::{self, private};
 use nexus_errors::{CodedResult, error};
 
 use crate::exit::CommandResult;
-use crate::find::private;
 use crate::help::Groups;
-use crate::{connect, find};
 
 pub use self::run::new_sandbox;
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus::config::{fsync_name, parse_fsync};
+use nexus_client::{find, lookup};
 use nexus_control::calls;
 use nexus_errors::Context;
 use nexus_kernel::model::FsyncLevel;
@@ -15,7 +16,6 @@ use crate::exit::CommandResult;
 use crate::output::{Format, table};
 use crate::progress::Progress;
 use crate::walk::walk;
-use crate::{find, lookup};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -1,6 +1,7 @@
 //! `nexus-fuse scrub`: verifies all content against its checksums.
 
 use clap::Args;
+use nexus_client::find::{self, STEP_TIMEOUT};
 use nexus_control::{ControlError, calls};
 use nexus_errors::error;
 use nexus_kernel::util::text::printable;
@@ -8,7 +9,6 @@ use serde_json::json;
 
 use crate::args::VolumeSelector;
 use crate::exit::CommandResult;
-use crate::find::{self, STEP_TIMEOUT};
 use crate::output::{Format, check_status, count, size};
 use crate::progress::Progress;
 

@@ -9,6 +9,7 @@ use clap::Args;
 use nexus::config::input;
 use nexus::state::ConditionKind;
 use nexus::zones::{Invite, ZoneIds, ZoneMode};
+use nexus_client::{find, lookup, rooted};
 use nexus_control::{MountStatus, SharedZoneStatus, calls};
 use nexus_errors::combinations::{self, Operation, Situation};
 use nexus_errors::{CodedResult, Context, error};
@@ -23,7 +24,6 @@ use crate::exit::CommandResult;
 use crate::output::{Format, duration, warn};
 use crate::progress::Progress;
 use crate::snapshots::zones::warn_of_schedules_above;
-use crate::{find, lookup, rooted};
 
 const EXAMPLES: &str = "\
 Examples:

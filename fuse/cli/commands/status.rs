@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use nexus::state::{Condition, ConditionKind};
 use nexus::stores::DEFAULT_STORE;
+use nexus_client::{connect, find};
 use nexus_control::{AttachmentStatus, ControlError, Health, PrivateFolder, ServerStatus, Status, Token, calls};
 use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
@@ -17,7 +18,6 @@ use super::zone::{describe_offline, zone_table};
 use crate::args::{VolumeSelector, all_mounts_by_default};
 use crate::exit::CommandResult;
 use crate::output::{Format, check_status, condition_line, count, duration, field, section, size, table, warn};
-use crate::{connect, find};
 
 const EXAMPLES: &str = "\
 Examples:

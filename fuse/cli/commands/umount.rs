@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use nexus::data_dir::{DataDir, Layout};
+use nexus_client::find;
 use nexus_control::{ControlError, Request};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_mount::mounting::{self as mount, Unmount};
@@ -16,7 +17,6 @@ use rustix::fs::inotify;
 
 use super::{branch, flush};
 use crate::exit::CommandResult;
-use crate::find;
 use crate::mount_helper::{UmountCall, enter_namespace, is_in_other_namespace};
 use crate::output::{count, size, warn};
 use crate::progress::Progress;

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_client::lookup;
 use nexus_control::calls;
 use nexus_errors::error;
 
 use super::du::Usage;
 use crate::exit::CommandResult;
-use crate::lookup;
 use crate::output::{print_line, size};
 use crate::progress::Progress;
 use crate::walk::walk_files;

@@ -7,14 +7,15 @@ pub mod limit;
 use std::path::{Component, Path, PathBuf};
 
 use nexus::config::input;
+use nexus_client::find::{self, Volume};
 use nexus_control::calls;
 use nexus_errors::{CodedResult, error};
 use nexus_services::api::{RightsSpec, Scope};
 use nexus_services::{escape_pattern, user_git_paths};
 
-pub use self::containment::{ContainmentArgs, HostRule, describe_containment};
-use crate::find::{self, Volume};
 use crate::output::warn;
+
+pub use self::containment::{ContainmentArgs, HostRule, describe_containment};
 
 /// The help of `--protect-git`.
 pub const PROTECT_GIT_HELP: &str =

@@ -2,22 +2,21 @@
 //!
 //! The command does that with the user's own rights. The daemon may be root, or on another machine.
 
-use std::fs;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use nexus::snapshots::ExcludesFile;
+use nexus_client::find::Volume;
+use nexus_control::DirectoryStatus;
 use nexus_kernel::util::text::printable;
 
-use crate::find::Volume;
 use crate::output::warn;
-use nexus_control::DirectoryStatus;
 
 /// The rules must fit into a request, also with every byte escaped.
 const MAX_RULES_BYTES: u64 = 128 << 10;

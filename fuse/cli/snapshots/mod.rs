@@ -8,6 +8,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_client::find::{self, STEP_TIMEOUT, Volume, private};
+use nexus_client::{lookup, rooted};
 use nexus_control::{
     ChangeReport, DirectoryStatus, FileRef, NameRef, PathArgument, PathSelection, RawPath, Reply, Request,
     SnapshotReply, SnapshotRequest, calls,
@@ -17,9 +19,7 @@ use nexus_kernel::util::text::printable;
 use nexus_mount::mounting::table;
 use nexus_server::SNAPSHOTS_DIR;
 
-use crate::find::{self, STEP_TIMEOUT, Volume, private};
 use crate::output::{Format, count, warn};
-use crate::{lookup, rooted};
 
 /// How many paths a warning names.
 const NAMED_PATHS: usize = 5;

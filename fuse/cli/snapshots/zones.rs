@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use nexus_client::find::Volume;
 use nexus_control::{DirectoryStatus, PathArgument, ScheduleStatus, SnapshotStatus, calls};
 use nexus_kernel::util::text::printable;
 
-use crate::find::Volume;
 use crate::output::{shell_word, warn};
 
 /// The zones that are mounted below some directories, by their mount points.

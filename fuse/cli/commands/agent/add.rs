@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_client::lookup::absolute;
+use nexus_client::values::{agent_name, ttl, typed_path};
 use nexus_services::api::{Request, RightsSpec, Scope};
 
-use crate::args::typed_path;
 use crate::exit::CommandResult;
 use crate::rules;
-use crate::services::{MountFlag, absolute, agent_name, change, ttl};
+use crate::services::{MountFlag, change};
 
 const EXAMPLES: &str = "\
 Examples:

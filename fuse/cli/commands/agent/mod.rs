@@ -4,11 +4,12 @@ mod add;
 mod show;
 
 use clap::{Args, Subcommand};
+use nexus_client::values::agent_name;
 use nexus_services::api::Request;
 
 use crate::exit::CommandResult;
 use crate::output::Format;
-use crate::services::{MountFlag, agent_name, change};
+use crate::services::{MountFlag, change};
 
 const EXAMPLES: &str = "\
 Examples:

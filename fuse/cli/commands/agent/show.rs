@@ -1,12 +1,12 @@
 //! `nexus-fuse agent ls` and `agent show`: print agents.
 
+use nexus_client::find::Volume;
 use nexus_control::calls;
 use nexus_errors::error;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{AgentInfo, Scope};
 
 use crate::exit::CommandResult;
-use crate::find::Volume;
 use crate::output::{Format, field, table};
 use crate::rules::describe_containment;
 use crate::services::{or_dash, time};

@@ -3,16 +3,15 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_client::rooted;
+use nexus_client::values::{ttl, typed_path};
 use nexus_control::{SnapshotRequest, calls};
 
 use super::mount::{mount_point, mounted_at};
 use super::references::warn_of_references;
-use crate::args::typed_path;
 use crate::exit::CommandResult;
 use crate::output::{shell_word, warn};
-use crate::rooted;
 use crate::rules::limit::SizeLimit;
-use crate::services::ttl;
 use crate::snapshots::zones::InnerZones;
 use crate::snapshots::{CommonArgs, directory, explain_unknown, hints, name, split_snapshot_path};
 

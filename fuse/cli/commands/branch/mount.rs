@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_client::values::typed_path;
 use nexus_control::{BranchStatus, RawPath, calls};
 use nexus_errors::{CodedError, CodedResult};
 use nexus_kernel::util::text::printable;
 
 use super::references::warn_of_references;
-use crate::args::typed_path;
 use crate::exit::CommandResult;
 use crate::snapshots::CommonArgs;
 

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nexus_client::find::{self, Volume};
 use nexus_control::{BranchStatus, RawPath, Reference, References, calls};
 use nexus_mount::mounting::table;
 
-use crate::find::{self, Volume};
 use crate::output::{count, shell_word, warn};
 
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,11 +1,11 @@
 //! `nexus-fuse branch rm`: unmounts and removes branches.
 
 use clap::Args;
+use nexus_client::find::is_unknown_request;
 use nexus_control::{PathSample, SnapshotRequest, UnmergedStatus, calls};
 use serde_json::json;
 
 use crate::exit::CommandResult;
-use crate::find::is_unknown_request;
 use crate::output::{check_status, count, warn};
 use crate::progress::Progress;
 use crate::snapshots::{CommonArgs, branch_directory, excludes, explain_unknown, first_paths};

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use nexus_client::find::{self, Volume};
 use nexus_control::{BranchStatus, ControlError, RawPath, calls};
 use nexus_errors::CodedResult;
 use nexus_mount::mounting::{self as mount, Unmount, table};
 
-use crate::find::{self, Volume};
 use crate::output::warn;
 
 /// How long the daemon may take. An ordinary user's daemon runs fusermount3 for each branch.

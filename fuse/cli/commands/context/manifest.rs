@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nexus::config::input;
+use nexus_client::lookup::absolute;
+use nexus_client::{connect, find, rooted};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::remote::RemoteMount;
@@ -17,8 +19,6 @@ use serde::Deserialize;
 use toml::{Spanned, Value};
 
 use crate::confined::script;
-use crate::services::absolute;
-use crate::{connect, find, rooted};
 
 /// These two keep a job with its manifest within the size of a request.
 const MAX_MANIFEST_BYTES: u64 = 64 << 10;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use nexus_client::values::{agent_name, typed_path};
 use nexus_control::calls;
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
@@ -17,10 +18,9 @@ use nexus_mount::confine::write_bundle;
 use nexus_services::api::context::{ContextRequest, Lock, LockedSource, Reader};
 use nexus_services::api::{Bundle, RawPath};
 
-use crate::args::typed_path;
 use crate::exit::CommandResult;
 use crate::output::{Format, count, size, table};
-use crate::services::{MountFlag, agent_name};
+use crate::services::MountFlag;
 
 pub use self::manifest::read_manifest;
 

@@ -9,25 +9,25 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use nexus_client::find::{Volume, is_unknown_request};
+use nexus_client::values::agent_name;
 use nexus_control::{
     DiffDetail, DirectoryStatus, NameRef, OmittedPath, RawPath, Request, RunRequest, RunSelector, SnapshotRequest,
     calls,
 };
 use nexus_errors::CodedResult;
+use patch::PatchPrinter;
 use serde_json::json;
 
 use super::runs::{RunName, Selected, explain_old_daemon, select};
 use crate::exit::CommandResult;
-use crate::find::{Volume, is_unknown_request};
 use crate::output::{count, warn};
 use crate::progress::Progress;
-use crate::services::agent_name;
 use crate::snapshots::zones::InnerZones;
 use crate::snapshots::{
     CommonArgs, FilterArgs, ask_for_report, branch_directory, first_paths, hints, name, snapshot_directory,
     warn_of_left_out,
 };
-use patch::PatchPrinter;
 
 const EXAMPLES: &str = "\
 Examples:

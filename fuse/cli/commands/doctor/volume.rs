@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use nexus::state::{Condition, ConditionKind};
+use nexus_client::{connect, find};
 use nexus_control::{BackupStatus, SpaceStatus, Status};
 use nexus_errors::{CodedResult, Context};
 use nexus_mount::mounting::{Liveness, probe, table};
@@ -10,7 +11,6 @@ use nexus_mount::mounting::{Liveness, probe, table};
 use super::finding::{Finding, Level};
 use crate::commands::status::{VolumeState, query_all};
 use crate::output::{count, duration, shell_word, size};
-use crate::{connect, find};
 
 /// Less free space than this is low on any disk.
 const LOW_BYTES: u64 = 256 << 20;

@@ -9,13 +9,14 @@ use std::path::Path;
 use clap::Args;
 use nexus::Fs;
 use nexus::remote::ConnectOptions;
+use nexus_client::connect;
 use nexus_errors::{CodedError, CodedResult};
 use nexus_kernel::util::text::printable;
 
 use crate::args::WorkspaceFlags;
+use crate::endpoint;
 use crate::exit::{BROKEN_PIPE, CommandResult};
 use crate::output::{check_status, warn};
-use crate::{connect, endpoint};
 
 /// Marks a path as one in Nexus.
 pub const PREFIX: &str = "nexus:";

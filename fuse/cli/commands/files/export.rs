@@ -10,6 +10,8 @@ use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
 use nexus_archive::{self as archive, Site, Totals};
+use nexus_client::find::STEP_TIMEOUT;
+use nexus_client::values::typed_path;
 use nexus_control::{DirectoryStatus, RawPath, Request, calls};
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
@@ -19,9 +21,7 @@ use super::common::{BUFFER_BYTES, after_prefix, cannot};
 use super::session::{Session, SessionArgs, live_path};
 use super::side::Side;
 use super::target::{Dir, Unfinished, clean_up_on_signal};
-use crate::args::typed_path;
 use crate::exit::CommandResult;
-use crate::find::STEP_TIMEOUT;
 use crate::output::{count, size, warn};
 
 const EXAMPLES: &str = "\
@@ -139,7 +139,7 @@ fn relative(path: &Path) -> CodedResult<PathBuf> {
 /// Refuses to write the archive into the directory that it is made of.
 fn check_outside(session: &Session, file: Option<&Path>, excluded: &[PathBuf]) -> CodedResult<()> {
     let file = file.unwrap_or(Path::new("/proc/self/fd/1"));
-    let real = file.canonicalize().ok().or_else(|| crate::find::resolve_parents(file));
+    let real = file.canonicalize().ok().or_else(|| nexus_client::find::resolve_parents(file));
     let parent = real.as_deref().and_then(Path::parent);
     match parent.zip(session.local_path.as_ref()).and_then(|(parent, top)| parent.strip_prefix(top).ok()) {
         Some(inside) if !excluded.iter().any(|path| inside.starts_with(path)) => {
@@ -196,7 +196,7 @@ fn find_snapshot(session: &Session, name: &str) -> CodedResult<Option<Site>> {
             "its directory was removed or shared; export a branch of it (`branch create --from`), or unmount the volume",
         ),
         [DirectoryStatus { directory, .. }] if directory.0.is_absolute() => {
-            let hint = match crate::connect::has_server() {
+            let hint = match nexus_client::connect::has_server() {
                 true => "on a server, export / with --snapshot NAME",
                 false => "if the directory was shared since, export a branch of the snapshot (`branch create --from`)",
             };

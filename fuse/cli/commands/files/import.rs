@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus_archive::{self as archive, ImportOptions};
+use nexus_client::values::typed_path;
 use nexus_control::Request;
 use nexus_errors::{Context, error};
 use nexus_kernel::FileId;
@@ -18,7 +19,6 @@ use super::common::{BUFFER_BYTES, cannot};
 use super::export::conclude;
 use super::session::{Session, SessionArgs, UNFINISHED};
 use super::target::on_signal;
-use crate::args::typed_path;
 use crate::exit::CommandResult;
 use crate::output::warn;
 

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus::Fs;
+use nexus_client::rooted::is_relative_to_a_mount;
 use nexus_errors::error;
 use nexus_kernel::util::text::printable;
 
 use super::common::{Access, Failures, after_prefix, cannot, in_nexus};
 use crate::exit::CommandResult;
-use crate::rooted::is_relative_to_a_mount;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -14,6 +14,9 @@ use nexus::data_dir::{DataDir, Found, Layout};
 use nexus::remote::ConnectOptions;
 use nexus::{Fs, Settings, VolumeBuilder};
 use nexus_archive::{Site, Totals};
+use nexus_client::find::{self, STEP_TIMEOUT};
+use nexus_client::values::typed_path;
+use nexus_client::{connect, rooted};
 use nexus_control::{Client, MountedTree, RawPath, Reply, Request, Spec, Token, calls};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_kernel::fs::FsOptions;
@@ -26,11 +29,9 @@ use parking_lot::Mutex;
 use rustix::fs::Mode;
 
 use super::common::{Access, PREFIX, after_prefix, cannot};
-use crate::args::typed_path;
 use crate::commands::mount::configure;
-use crate::find::{self, STEP_TIMEOUT};
+use crate::endpoint;
 use crate::output::warn;
-use crate::{connect, endpoint, rooted};
 
 /// Keeps a signal from ending the process while a temporary name may exist in the volume.
 pub static UNFINISHED: Mutex<()> = Mutex::new(());

@@ -6,18 +6,18 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
+use nexus_client::values::{ttl, typed_path};
 use nexus_control::calls;
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::hooks::{HandlerSpec, HookSpec, OwnerMount, Phase};
 use nexus_services::api::{Blob, RawPath, RightsSpec};
 
-use crate::args::typed_path;
 use crate::confined::{EnvArgs, RightsArgs};
 use crate::exit::CommandResult;
 use crate::output::Format;
 use crate::rules;
-use crate::services::{MountFlag, ttl};
+use crate::services::MountFlag;
 
 const USAGE: &str = "nexus-fuse hook add [OPTIONS] <NAME> --on <PHASE> --path <GLOB> <--deny-if <RULE>|--webhook <URL>|-- <COMMAND>...>";
 const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];

@@ -5,15 +5,16 @@ mod add;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use nexus_client::lookup::absolute;
+use nexus_client::values::typed_path;
 use nexus_control::calls;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::hooks::{HandlerInfo, HookInfo, HookRequest, TestEvent, TestResult};
 
-use crate::args::typed_path;
 use crate::confined::command_line;
 use crate::exit::CommandResult;
 use crate::output::{Format, check_status, duration, table};
-use crate::services::{MountFlag, absolute, or_dash};
+use crate::services::{MountFlag, or_dash};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -1,6 +1,8 @@
 //! `nexus-fuse token`: creates, lists and revokes API tokens.
 
 use clap::{Args, Subcommand};
+use nexus_client::find::Volume;
+use nexus_client::values::ttl;
 use nexus_control::{BranchStatus, calls};
 use nexus_errors::{CodedResult, ErrorCode, error};
 use nexus_kernel::{Clock, SystemClock};
@@ -8,9 +10,8 @@ use nexus_services::api::{Level, Request, Scope, TokenInfo};
 use serde_json::json;
 
 use crate::exit::CommandResult;
-use crate::find::Volume;
 use crate::output::{Format, table, warn};
-use crate::services::{MountFlag, change, or_dash, time, ttl};
+use crate::services::{MountFlag, change, or_dash, time};
 use crate::snapshots::explain_unknown;
 
 const EXAMPLES: &str = "\

@@ -3,14 +3,15 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_client::find::Volume;
+use nexus_client::values::ttl;
 use nexus_control::calls;
 use nexus_services::api::RawPath;
 use nexus_services::api::search::{Endpoint, KeySource};
 
 use crate::exit::CommandResult;
-use crate::find::Volume;
 use crate::output::{Format, duration, field};
-use crate::services::{or_dash, ttl};
+use crate::services::or_dash;
 
 const EXAMPLES: &str = "\
 Examples:

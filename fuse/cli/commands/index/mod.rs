@@ -7,6 +7,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use nexus_client::find::Volume;
+use nexus_client::values::ttl;
 use nexus_control::calls;
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
@@ -14,9 +16,8 @@ use nexus_services::api::RawPath;
 use nexus_services::api::search::{IndexInfo, SearchRequest};
 
 use crate::exit::CommandResult;
-use crate::find::Volume;
 use crate::output::{Format, check_status, count, size, table, warn};
-use crate::services::{MountFlag, or_dash, ttl};
+use crate::services::{MountFlag, or_dash};
 
 /// The exit status of `index wait` when its time is up, as that of timeout(1).
 const TIMED_OUT: u8 = 124;

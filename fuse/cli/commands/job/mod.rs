@@ -7,15 +7,16 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use nexus_client::find::Volume;
+use nexus_client::values::ttl;
 use nexus_control::calls::{self, Call};
 use nexus_errors::error;
 use nexus_services::api::jobs::{JobState, SettingsChange};
 
 use crate::exit::CommandResult;
-use crate::find::Volume;
 use crate::output::{Format, check_status, duration, field, report};
 use crate::rules::{self, Warnings};
-use crate::services::{MountFlag, ttl};
+use crate::services::MountFlag;
 
 pub use self::spec::SpecArgs;
 

@@ -4,6 +4,7 @@ use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use nexus_client::find::Volume;
 use nexus_control::calls;
 use nexus_errors::Context;
 use nexus_kernel::util::text::printable;
@@ -12,7 +13,6 @@ use nexus_services::api::jobs::{AttemptInfo, JobInfo, JobState, Outcome};
 
 use crate::confined::command_line;
 use crate::exit::CommandResult;
-use crate::find::Volume;
 use crate::output::{Format, field, print_line, size, table, warn};
 use crate::services::{or_dash, time};
 

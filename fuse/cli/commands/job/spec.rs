@@ -4,13 +4,12 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_client::values::{ttl, typed_path};
 use nexus_errors::CodedResult;
 use nexus_services::api::jobs::{JobSpec, Priority};
 
-use crate::args::typed_path;
 use crate::commands::context::read_manifest;
 use crate::confined::{EnvArgs, RightsArgs};
-use crate::services::ttl;
 
 #[derive(Args, Debug, Clone)]
 pub struct SpecArgs {

@@ -12,18 +12,20 @@ use std::path::PathBuf;
 use clap::builder::PossibleValuesParser;
 use clap::{ArgGroup, Args};
 use nexus::config::input;
+use nexus_client::find::Volume;
+use nexus_client::lookup::absolute;
+use nexus_client::values::{agent_name, ttl};
 use nexus_control::calls;
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{Event, LogFilter};
+use read::Reader;
 
 use super::runs::{Located, RunName};
 use crate::exit::CommandResult;
-use crate::find::Volume;
 use crate::output::{Format, check_status, count, duration, field, section, table};
 use crate::progress::Progress;
-use crate::services::{MountFlag, absolute, agent_name, ttl};
-use read::Reader;
+use crate::services::MountFlag;
 
 const EXAMPLES: &str = "\
 Examples:

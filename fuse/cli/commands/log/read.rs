@@ -3,6 +3,7 @@
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 
+use nexus_client::find::Volume;
 use nexus_control::calls::{self, Call};
 use nexus_errors::{CodedError, CodedResult};
 use nexus_services::api::{Event, EventPage, LogFilter};
@@ -11,7 +12,6 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::line;
 use super::summary::Tally;
 use crate::exit::CommandResult;
-use crate::find::Volume;
 use crate::output::{Format, warn};
 
 /// How long one request waits for an event, and so how long a closed pipe can go unnoticed.

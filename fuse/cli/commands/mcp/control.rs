@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use nexus_client::find::STEP_TIMEOUT;
 use nexus_control::calls::{self, Call};
 use nexus_control::{
     Client, ControlError, DiffDetail, FileRef, NameRef, PathArgument, PathSelection, RawPath, Reply, SnapshotReply,
@@ -14,8 +15,6 @@ use nexus_kernel::util::text::printable;
 use nexus_mcp::{Control, LogEvent, LogPage, Refusal, Skill, SkillFile, Snapshot};
 use nexus_remote::{ConnectErrorKind, Endpoint};
 use nexus_services::api::{self, LogFilter};
-
-use crate::find::STEP_TIMEOUT;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 

@@ -9,7 +9,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use control::Daemon;
 use nexus::Fs;
+use nexus_client::{connect, lookup};
 use nexus_control::Token;
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_mcp::{Options, Refusal, Workspace};
@@ -17,10 +19,9 @@ use nexus_mount::mounting::MountOptions;
 use nexus_remote::{ConnectOptions, Endpoint};
 
 use crate::args::WorkspaceFlags;
+use crate::endpoint;
 use crate::exit::CommandResult;
 use crate::output::{print_line, warn};
-use crate::{connect, endpoint, lookup};
-use control::Daemon;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -1,11 +1,11 @@
 //! `nexus-fuse merge --commits`: copies the git commits of a branch, and says how to merge them.
 
+use nexus_client::find::Volume;
 use nexus_control::{CommitStatus, calls};
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
 use crate::exit::CommandResult;
-use crate::find::Volume;
 use crate::output::{Format, count, shell_word, warn};
 use crate::progress::Progress;
 use crate::snapshots::explain_unknown;

@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use nexus_client::values::typed_path;
 use nexus_dashboard::metrics::{Report, Subject};
 use nexus_errors::{Context, error};
 
 use super::status::{VolumeState, query_all};
-use crate::args::{VolumeSelector, all_mounts_by_default, typed_path};
+use crate::args::{VolumeSelector, all_mounts_by_default};
 use crate::exit::CommandResult;
 use crate::output::Format;
 

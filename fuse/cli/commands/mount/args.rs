@@ -6,10 +6,11 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches};
 use nexus::Settings;
 use nexus::config::input::{self, HostPort};
+use nexus_client::values::typed_path;
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_fuse_transport::Choice;
 
-use crate::args::{hidden_mount_flag, typed_path};
+use crate::args::hidden_mount_flag;
 use crate::output::PROGRAM;
 use crate::server_args::{SERVER_OPTIONS, ServerArgs, listen_address};
 use crate::volume_args::VolumeArgs;

@@ -10,17 +10,16 @@ use std::time::Duration;
 
 use nexus::config::{ByteSize, DEFAULT_VOLUME, Environment, ServiceStoreConfig, input};
 use nexus::{Config, Settings};
+use nexus_client::find;
 use nexus_control::{ControlError, Request, Token, calls};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_fuse_transport::Choice;
 use nexus_kernel::util::text::printable;
 use nexus_mount::daemon::{self, Extras, Plan, Ready, Reporter, logger};
-use nexus_mount::mounting::link;
 use nexus_mount::mounting::table::Entry;
-use nexus_mount::mounting::{self as mount, MountError, MountOptions};
+use nexus_mount::mounting::{self as mount, MountError, MountOptions, link};
 
 use crate::exit::CommandResult;
-use crate::find;
 use crate::mount_helper::{MountCall, enter_namespace, is_in_other_namespace};
 use crate::output::{field, shell_word, warn};
 use crate::progress::Progress;

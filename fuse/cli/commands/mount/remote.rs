@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use log::LevelFilter;
 use nexus::config::input;
+use nexus_client::connect::{ServerFlags, address, server_flags, variable};
 use nexus_control::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
@@ -13,7 +14,6 @@ use nexus_mount::mounting::{self as mount, MountError, link};
 use nexus_mount::remote::{self, Plan, RemoteMount, RemoteOptions};
 
 use super::args::MountArgs;
-use crate::connect::{ServerFlags, address, server_flags, variable};
 use crate::exit::CommandResult;
 use crate::mount_helper::MountCall;
 use crate::output::{field, shell_word};

@@ -8,6 +8,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use nexus_client::find;
 use nexus_control::PrivateFolder;
 use nexus_errors::{CodedResult, Context};
 use nexus_sandbox::{Bind, FileCopy, Sandbox, seems_secret};
@@ -15,7 +16,6 @@ use nexus_services::api::{RawPath, Scope};
 
 use super::definition::absolute;
 use super::{Logins, Preset};
-use crate::find;
 
 /// The variables that name certificates, which may be in the home directory.
 const CERTIFICATE_VARIABLES: [&str; 8] = [

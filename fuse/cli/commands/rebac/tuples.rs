@@ -3,15 +3,16 @@
 use std::path::Path;
 
 use clap::{Args, Subcommand};
+use nexus_client::find::Volume;
+use nexus_client::lookup::absolute;
 use nexus_control::calls::{self, Call};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{RawPath, Request, TupleText};
 
 use crate::exit::CommandResult;
-use crate::find::Volume;
 use crate::output::Format;
-use crate::services::{ConditionArgs, MountFlag, absolute, change, check, json_object};
+use crate::services::{ConditionArgs, MountFlag, change, check, json_object};
 
 const CHECK: &str = "\
 Examples:

@@ -6,14 +6,15 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus::config::input;
+use nexus_client::find;
+use nexus_client::values::typed_path;
 use nexus_control::{ControlError, RawPath, Request};
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_mount::restart::{Outcome, Restarted};
 use serde_json::json;
 
-use crate::args::{VolumeSelector, typed_path};
+use crate::args::VolumeSelector;
 use crate::exit::CommandResult;
-use crate::find;
 use crate::output::{Format, warn};
 
 const EXAMPLES: &str = "\

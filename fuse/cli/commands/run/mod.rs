@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use nexus_client::find::{self, Volume};
+use nexus_client::values::{self, ttl, typed_path};
 use nexus_control::{NewRun, RawPath, calls};
 use nexus_errors::{CodedResult, error};
 use nexus_mount::confine::{contain, write_bundle};
@@ -30,14 +32,11 @@ use self::session::Session;
 use super::context;
 use super::preset::{self, Logins, Preset};
 use super::runs::{self, Keeper};
-use crate::args::typed_path;
 use crate::confined::{Variable, command_line};
 use crate::exit::CommandResult;
-use crate::find::{self, Volume};
 use crate::output::{print_lines, shell_word, warn};
 use crate::rules::limit::SizeLimit;
 use crate::rules::{Warnings, check};
-use crate::services::{self, ttl};
 
 /// The exit status if `run` itself fails. This and the next two are those of env(1).
 pub const FAILED: u8 = 125;
@@ -186,7 +185,7 @@ fn prepare(args: &RunArgs) -> CodedResult<Prepared> {
         );
     }
     let mut rules = args.rules.clone().over(inherited);
-    let agent = services::agent_name(rules.agent.as_deref().or(args.preset.as_deref()).unwrap_or(DEFAULT_AGENT))?;
+    let agent = values::agent_name(rules.agent.as_deref().or(args.preset.as_deref()).unwrap_or(DEFAULT_AGENT))?;
     let site = choose_site(args, &mut rules)?;
     let volume = &site.volume;
     let is_default = site.remote.is_some() && !site.is_workspace() && rules.agent.is_none();
@@ -271,7 +270,7 @@ fn prepare(args: &RunArgs) -> CodedResult<Prepared> {
 }
 
 fn choose_site(args: &RunArgs, rules: &mut Rules) -> CodedResult<Site> {
-    match crate::connect::server_flags().server.is_empty() {
+    match nexus_client::connect::server_flags().server.is_empty() {
         true if args.at.is_some() || !args.options.is_empty() => Err(error!(InvalidInput, "--at and -o need --server")),
         true => Site::choose(rules, args.mount.as_deref(), args.preset.is_some()),
         false if args.detach.is_some() => Err(error!(Unsupported, "--detach does not work with --server")

@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use nexus_client::find;
 use nexus_sandbox::Sandbox;
 use nexus_services::api::Scope;
 
 use super::paths::{Pattern, classify};
 use super::project::Site;
 use super::rules::Rules;
-use crate::find;
 use crate::output::shell_word;
 
 /// The host's directories that the sandbox replaces with empty ones, besides the home directory.

@@ -4,6 +4,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use nexus::config::{Environment, input};
+use nexus_client::find::{self, Volume};
+use nexus_client::lookup;
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_mount::mounting::Entry;
 use nexus_sandbox::{Resolved, Sandbox};
@@ -11,8 +13,6 @@ use nexus_services::api::{RawPath, Scope};
 use nexus_services::escape_pattern;
 
 use super::rules::Rules;
-use crate::find::{self, Volume};
-use crate::lookup;
 use crate::rules::{expand_home, git_patterns};
 
 const PACKAGE_DIRS: [&str; 2] = ["node_modules", "site-packages"];
@@ -172,7 +172,7 @@ pub fn classify(pattern: &str, mount_point: &Path) -> CodedResult<Pattern> {
 pub fn private_to_nexus() -> CodedResult<Vec<PathBuf>> {
     let mut paths: Vec<_> = find::with_bind_mounts()?.into_iter().filter_map(|volume| volume.data).collect();
     let named = ["NEXUS_SOCKET", "NEXUS_TOKEN_FILE"].into_iter().filter_map(std::env::var_os);
-    let named = named.map(PathBuf::from).chain(crate::connect::server_flags().token_file.clone());
+    let named = named.map(PathBuf::from).chain(nexus_client::connect::server_flags().token_file.clone());
     paths.extend(named.filter_map(|path| std::path::absolute(path).ok()));
     paths.push(nexus_mount::remote::ROOT_SOCKETS.into());
     if let Ok(cache) = nexus_mount::remote::default_cache_dir() {

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use nexus_client::find::{self, Volume, private};
 use nexus_control::calls;
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_kernel::util::text::read_small;
@@ -14,7 +15,6 @@ use nexus_services::api::Scope;
 use super::paths;
 use super::remote::{self, Remote};
 use super::rules::Rules;
-use crate::find::{self, Volume, private};
 use crate::output::shell_word;
 
 /// The directories that a sandbox needs as they are, or replaces.

@@ -7,6 +7,8 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nexus_client::connect::server_flags;
+use nexus_client::find::Volume;
 use nexus_control::{Confinement, RawPath, calls};
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
@@ -19,8 +21,6 @@ use nexus_services::escape_pattern;
 use nix::sys::signal::SigSet;
 
 use super::rules::Rules;
-use crate::connect::server_flags;
-use crate::find::Volume;
 use crate::output::warn;
 
 /// Where the command sees the files, unless `--at` says otherwise.

@@ -5,16 +5,15 @@ use std::str::FromStr;
 
 use clap::Args;
 use nexus::config::input;
+use nexus_client::values::{ttl, typed_path};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_services::api::Containment;
 use serde::Deserialize;
 
 use super::toml_file::TomlFile;
-use crate::args::typed_path;
 use crate::confined::Variable;
 use crate::rules::limit::SizeLimit;
 use crate::rules::{ContainmentArgs, PROTECT_GIT_HELP};
-use crate::services::ttl;
 
 /// The value of `--lift` that stands for `--protect-git`.
 pub const GIT_RULE: &str = "protect-git";

@@ -3,6 +3,7 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
+use nexus_client::find::{self, STEP_TIMEOUT};
 use nexus_control::{Confinement, NewRun, Request, RunState, calls};
 use nexus_errors::{CodedError, CodedResult};
 use nexus_mount::confine::take_connections;
@@ -15,7 +16,6 @@ use super::remote::ServedFiles;
 use super::summary::{self, DeniedHosts};
 use crate::commands::preset::Logins;
 use crate::commands::runs::Keeper;
-use crate::find::{self, STEP_TIMEOUT};
 use crate::output::{count, warn};
 use crate::rules::Warnings;
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use nexus_client::find::Volume;
 use nexus_control::{ChangeCounts, RunState, RunStatus, calls};
 use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
@@ -11,7 +12,6 @@ use nexus_services::api::{Connection, Event, LogFilter};
 
 use super::paths::covers;
 use super::rules::GIT_RULE;
-use crate::find::Volume;
 use crate::output::{count, shell_word, warn};
 
 /// What a sandbox withholds without noticing.

@@ -12,6 +12,8 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use clap::Args;
+use nexus_client::find::{self, Volume};
+use nexus_client::values::ttl;
 use nexus_control::{PrivateFolder, RawPath, calls};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_mount::daemon::{Ready, Reporter, spawn};
@@ -22,9 +24,7 @@ use super::Located;
 use crate::commands::run::{exit_code, summary};
 use crate::confined::Variable;
 use crate::exit::CommandResult;
-use crate::find::{self, Volume};
 use crate::output::{Format, print_line, warn};
-use crate::services::ttl;
 
 /// The `argv[0]` of a keeper. Its arguments are those of the `run` that has started it.
 const PROCESS_NAME: &str = "nexus-sandbox";

@@ -6,21 +6,22 @@ use std::path::Path;
 use std::str::FromStr;
 
 use clap::Args;
+use nexus_client::find::{self, Volume, private};
+use nexus_client::{connect, lookup};
 use nexus_control::{RawPath, RunKind, RunRequest, RunSelector, RunState, RunStatus, SavedSpace, calls};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
-pub use self::detached::{ExecArgs, Keeper, StopArgs, detach, exec, sandbox_name, stop};
 use super::run::summary;
 use crate::exit::CommandResult;
-use crate::find::{self, Volume, private};
 use crate::output::{Format, count, print_line, size, table, warn};
 use crate::rules::HostRule;
 use crate::rules::limit::SizeLimit;
 use crate::services::{or_dash, time};
 use crate::snapshots::explain_unknown;
-use crate::{connect, lookup};
+
+pub use self::detached::{ExecArgs, Keeper, StopArgs, detach, exec, sandbox_name, stop};
 
 /// A run, by its number or by the name of its detached sandbox.
 #[derive(Debug, Clone)]

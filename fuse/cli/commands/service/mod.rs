@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use nexus_client::find::Volume;
 use nexus_control::calls::{self, Call};
 use nexus_services::api::ServiceInfo;
 
 use crate::exit::CommandResult;
-use crate::find::Volume;
 use crate::output::{Format, print_line, print_lines, table};
 use crate::services::{MountFlag, or_dash};
 

@@ -7,6 +7,8 @@ mod validate;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use nexus_client::find::Volume;
+use nexus_client::values::{agent_name, typed_path};
 use nexus_control::calls;
 use nexus_errors::{CodedResult, error};
 use nexus_services::api::skills::{SkillContent, SkillInfo, Tier};
@@ -14,11 +16,9 @@ use nexus_services::api::{Bundle, RawPath};
 
 use self::folder::Folder;
 use self::show::{DIGITS, short};
-use crate::args::typed_path;
 use crate::exit::CommandResult;
-use crate::find::Volume;
 use crate::output::{Format, warn};
-use crate::services::{MountFlag, agent_name};
+use crate::services::MountFlag;
 
 const EXAMPLES: &str = "\
 Examples:

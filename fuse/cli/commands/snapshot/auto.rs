@@ -4,13 +4,14 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus::snapshots::Retention;
+use nexus_client::find;
+use nexus_client::values::seconds;
 use nexus_control::{ScheduleStatus, ScheduleTimes, SnapshotRequest, calls};
 
 use crate::exit::CommandResult;
-use crate::find;
 use crate::output::{duration, size, table};
 use crate::rules::limit::SizeLimit;
-use crate::services::{or_dash, seconds};
+use crate::services::or_dash;
 use crate::snapshots::zones::warn_of_unscheduled;
 use crate::snapshots::{CommonArgs, describe, directory};
 

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_client::find::Volume;
 use nexus_control::calls::{self, Restored};
 use nexus_control::{DirectoryStatus, NameRef, PathArgument, SnapshotRequest};
 use serde_json::json;
 
 use crate::commands::diff::summary::name_status;
 use crate::exit::CommandResult;
-use crate::find::Volume;
 use crate::output::{count, shell_word};
 use crate::progress::Progress;
 use crate::snapshots::zones::InnerZones;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use nexus::cloud::NO_FENCING_RISK;
 use nexus::config::{Compression, KeySource, compression_name, fsync_name, parse_compression, parse_fsync};
+use nexus_client::find;
 use nexus_control::{Request, StorePlace};
 use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::util::text::printable;
@@ -12,7 +13,6 @@ use nexus_kernel::util::text::printable;
 use super::common::TIMEOUT;
 use crate::args::{LimitArgs, LocationArgs};
 use crate::exit::CommandResult;
-use crate::find;
 use crate::output::print_lines;
 use crate::progress::Progress;
 

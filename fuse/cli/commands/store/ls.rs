@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus::stores::DEFAULT_STORE;
+use nexus_client::find;
 use nexus_control::StoreStatus;
 
 use super::common::{TIMEOUT, store_table};
 use crate::exit::CommandResult;
-use crate::find;
 use crate::output::Format;
 
 const EXAMPLES: &str = "\

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_client::find;
 use nexus_control::{Reply, Request};
 
 use super::common::TIMEOUT;
 use crate::exit::CommandResult;
-use crate::find;
 use crate::output::print_line;
 use crate::progress::Progress;
 

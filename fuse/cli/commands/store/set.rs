@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_client::find;
 use nexus_control::{Request, calls};
 use nexus_errors::error;
 
@@ -10,7 +11,6 @@ use super::common::{TIMEOUT, describe_limits, limits_of};
 use crate::args::LimitArgs;
 use crate::commands::attach;
 use crate::exit::CommandResult;
-use crate::find;
 use crate::output::print_line;
 
 const EXAMPLES: &str = "\

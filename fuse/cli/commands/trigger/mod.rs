@@ -3,18 +3,19 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
+use nexus_client::lookup::absolute;
+use nexus_client::values::{ttl, typed_path};
 use nexus_control::calls;
 use nexus_errors::error;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::triggers::{CronSpec, FileEvent, Missed, TriggerInfo, TriggerOptions, TriggerRequest, When};
 
 use super::job::SpecArgs;
-use crate::args::typed_path;
 use crate::confined::command_line;
 use crate::exit::CommandResult;
 use crate::output::{Format, count, table};
 use crate::rules;
-use crate::services::{MountFlag, absolute, or_dash, time, ttl};
+use crate::services::{MountFlag, or_dash, time};
 
 const EXAMPLES: &str = "\
 Examples:

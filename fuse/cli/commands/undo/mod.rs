@@ -5,6 +5,8 @@ pub mod show;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_client::lookup::absolute;
+use nexus_client::values::agent_name;
 use nexus_control::{PathArgument, RunSelector, RunState, calls};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
@@ -14,7 +16,7 @@ use super::runs::{RunName, Selected, explain_old_daemon, select};
 use crate::exit::CommandResult;
 use crate::output::{Format, count, shell_word};
 use crate::progress::Progress;
-use crate::services::{MountFlag, absolute, agent_name};
+use crate::services::MountFlag;
 use crate::snapshots::{explain_unknown, write_back_mappings};
 
 const EXAMPLES: &str = "\
@@ -219,7 +221,7 @@ fn report_of(runs: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
     }
     lines.extend(undone.notes.iter().map(|note| format!("note: {note}")));
     lines.extend(undone.snapshots.iter().map(|name| {
-        let who = if crate::connect::has_server() { "for an operator, " } else { "" };
+        let who = if nexus_client::connect::has_server() { "for an operator, " } else { "" };
         format!(
             "{who}`nexus-fuse snapshot restore {}` takes the undo back, and all later changes with it",
             shell_word(name)

@@ -4,13 +4,13 @@ use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use nexus_client::find;
 use nexus_control::{ControlError, Reply, Request};
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use serde::Serialize;
 
 use crate::args::VolumeSelector;
 use crate::exit::CommandResult;
-use crate::find;
 use crate::output::{escape_json, warn};
 
 /// The daemon sends something every second, so a longer silence means that it hangs.

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_client::find::{self, STEP_TIMEOUT};
+use nexus_client::values::typed_path;
 use nexus_control::{Request, TlsIdentity, calls};
 use nexus_dashboard::LINK_LIFETIME;
 use nexus_dashboard::http::parse_address;
@@ -12,9 +14,8 @@ use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
-use crate::args::{VolumeSelector, typed_path};
+use crate::args::VolumeSelector;
 use crate::exit::CommandResult;
-use crate::find::{self, STEP_TIMEOUT};
 use crate::output::{Format, print_line, warn};
 
 const MAX_PEM_BYTES: usize = 64 << 10;

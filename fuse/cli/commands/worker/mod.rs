@@ -12,6 +12,8 @@ use std::thread::{self, Scope, ScopedJoinHandle};
 use std::time::Duration;
 
 use clap::Args;
+use nexus_client::connect;
+use nexus_client::values::typed_path;
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::daemon::run::{Event, SignalWatch, raise_file_limit};
@@ -21,8 +23,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 
 use self::attempt::Attempt;
 use self::server::Server;
-use crate::args::{hidden_mount_flag, typed_path};
-use crate::connect;
+use crate::args::hidden_mount_flag;
 use crate::exit::CommandResult;
 
 const MAX_NAME_BYTES: usize = 128;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_client::{connect, find, lookup};
 use nexus_control::calls::Zones;
 use nexus_control::{FailedZoneStatus, SharedZoneStatus, UnjoinedZone};
 use nexus_kernel::Timestamp;
@@ -11,7 +12,6 @@ use nexus_mount::daemon::logger::rfc3339;
 use super::common::{probe, volume_of};
 use crate::exit::CommandResult;
 use crate::output::{Format, table};
-use crate::{connect, find, lookup};
 
 const EXAMPLES: &str = "\
 Examples:

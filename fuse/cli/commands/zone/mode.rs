@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use nexus::config::input;
 use nexus::zones::{ZoneIds, ZoneMode};
+use nexus_client::values::seconds;
 use nexus_control::{ZoneRequest, calls};
 use nexus_errors::{CodedResult, error};
 
 use super::common::{CommonArgs, Outcome, Target};
 use crate::exit::CommandResult;
-use crate::services::seconds;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_client::{find, lookup, rooted};
 use nexus_control::ZoneRequest;
 use nexus_control::calls::{self, RestoredZone};
 use nexus_errors::{CodedError, CodedResult, Context, error};
@@ -14,7 +15,6 @@ use crate::exit::CommandResult;
 use crate::output::{Format, warn};
 use crate::progress::Progress;
 use crate::snapshots::zones::warn_of_schedules_above;
-use crate::{find, lookup, rooted};
 
 const EXAMPLES: &str = "\
 Examples:

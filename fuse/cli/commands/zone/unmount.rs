@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use clap::Args;
+use nexus_client::lookup;
 use nexus_control::calls::{self, Zones};
 use nexus_errors::error;
 use serde_json::json;
 
 use super::common::{Outcome, Target, ZoneSelector};
 use crate::exit::CommandResult;
-use crate::lookup;
 use crate::progress::Progress;
 
 const EXAMPLES: &str = "\

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use clap::Args;
 use nexus::zones::ZoneMode;
+use nexus_client::find;
+use nexus_client::values::seconds;
 use nexus_control::calls::{self, Zones};
 use nexus_errors::{CodedResult, error};
 use serde_json::{Value, json};
 
 use crate::exit::CommandResult;
-use crate::find;
 use crate::output::Format;
 use crate::progress::Progress;
-use crate::services::seconds;
 
 pub use path::ZonePath;
 pub use target::{Target, volume_of};

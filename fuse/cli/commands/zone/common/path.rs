@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use nexus_client::rooted;
 use nexus_control::RawPath;
 use nexus_errors::{CodedResult, Context, error};
 
 use super::target::Target;
-use crate::rooted;
 
 /// A path in a zone. It need not exist.
 pub struct ZonePath {

@@ -2,12 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use nexus_client::find::{self, Volume};
+use nexus_client::lookup;
 use nexus_control::ZoneRequest;
 use nexus_control::calls::{self, Call, Zones};
 use nexus_errors::{CodedError, CodedResult, ErrorCode, error};
-
-use crate::find::{self, Volume};
-use crate::lookup;
 
 /// The shortest id prefix that selects a zone.
 const MIN_ID_PREFIX: usize = 4;

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use clap::Args;
 use nexus::config::input;
+use nexus_client::find::STEP_TIMEOUT;
 use nexus_control::{Request, ZoneRequest, calls};
 
 use crate::commands::zone::common::{Outcome, ZoneSelector};
 use crate::commands::zone::status::describe_offline;
 use crate::exit::CommandResult;
-use crate::find::STEP_TIMEOUT;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -1,12 +1,12 @@
 //! The nested zones that a removed member is still in: finds them, warns of them, and removes it there.
 
+use nexus_client::find::is_unknown_request;
 use nexus_control::{NestedMembership, calls};
 use nexus_errors::{CodedError, CodedResult, error};
 use serde_json::{Value, json};
 
 use super::Removal;
 use crate::commands::zone::common::Target;
-use crate::find::is_unknown_request;
 use crate::output::{shell_word, warn};
 
 /// The node behind a member of a zone.

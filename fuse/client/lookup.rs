@@ -4,7 +4,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use nexus::config::Environment;
+use nexus_control::RawPath;
 use nexus_errors::{CodedResult, Context, error};
+use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::is_attached;
 use nexus_kernel::{FileId, ZoneIndex};
 use nexus_mount::mounting::table::Entry;
@@ -81,5 +83,31 @@ pub fn by_paths<'a>(name: Option<&Path>, paths: impl IntoIterator<Item = &'a Pat
         (Some(name), None) => by_name(Some(name), None),
         (None, Some((volume, _))) => Ok(volume),
         (None, None) => nearest(),
+    }
+}
+
+/// Makes a path absolute, and follows its symbolic links as far as it exists on this machine.
+pub fn absolute(typed: &Path) -> CodedResult<RawPath> {
+    if let Some((_, path)) = rooted::locate(typed) {
+        return Ok(RawPath(path));
+    }
+    let path = typed.canonicalize().ok().or_else(|| resolve_parents(typed));
+    path.map(RawPath)
+        .ok_or_else(|| error!(NotFound, "cannot resolve {}", printable(typed)).hint("give an absolute path"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_lose_their_symbolic_links_and_need_not_exist() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().canonicalize().unwrap();
+        std::fs::create_dir(dir.join("real")).unwrap();
+        std::os::unix::fs::symlink("real", dir.join("link")).unwrap();
+        for (typed, resolved) in [("link", "real"), ("link/gone/file", "real/gone/file"), ("link/../x", "x")] {
+            assert_eq!(absolute(&dir.join(typed)), Ok(RawPath(dir.join(resolved))), "{typed}");
+        }
     }
 }

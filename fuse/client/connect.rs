@@ -9,7 +9,7 @@ use nexus_control::Token;
 use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_remote::{DEFAULT_PORT, Endpoint};
 
-use crate::args::typed_path;
+use crate::values::typed_path;
 
 const HEADING: &str = "Client options";
 
@@ -77,7 +77,7 @@ pub fn address(text: &str) -> CodedResult<String> {
 }
 
 /// Keeps the global flags for the rest of the process.
-pub(super) fn init(flags: ServerFlags, mount: Option<PathBuf>) -> CodedResult<()> {
+pub fn init(flags: ServerFlags, mount: Option<PathBuf>) -> CodedResult<()> {
     if mount.is_some() && !flags.server.is_empty() {
         return Err(
             error!(InvalidInput, "--mount selects a local volume, and --server a remote one").hint("leave one out")
@@ -93,7 +93,7 @@ pub fn server_flags() -> &'static ServerFlags {
 }
 
 /// The value of `--mount`.
-pub(super) fn mount_flag() -> Option<&'static Path> {
+pub fn mount_flag() -> Option<&'static Path> {
     FLAGS.get_or_init(Default::default).1.as_deref()
 }
 

@@ -17,7 +17,7 @@ use nexus_mount::mounting::through_parent;
 use nexus_mount::remote::RemoteMount;
 
 use crate::connect;
-use crate::output::warn;
+use crate::notice::warn;
 
 /// The timeout for one step of a long operation, which may transfer several segments over a slow network.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
