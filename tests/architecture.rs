@@ -79,6 +79,21 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
         &["nexus", "nexus-control", "nexus-errors", "nexus-kernel", "nexus-mount", "nexus-remote", "nexus-server"],
     ),
     (
+        "nexus-run",
+        &[
+            "nexus",
+            "nexus-client",
+            "nexus-control",
+            "nexus-errors",
+            "nexus-fuse-transport",
+            "nexus-kernel",
+            "nexus-mount",
+            "nexus-remote",
+            "nexus-sandbox",
+            "nexus-services",
+        ],
+    ),
+    (
         "nexus-cli",
         &[
             "nexus",
@@ -94,6 +109,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-mount",
             "nexus-rebac",
             "nexus-remote",
+            "nexus-run",
             "nexus-sandbox",
             "nexus-server",
             "nexus-services",

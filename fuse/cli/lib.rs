@@ -12,7 +12,6 @@ mod help;
 mod mount_helper;
 mod output;
 mod progress;
-mod rules;
 mod server_args;
 mod services;
 mod snapshots;

@@ -12,6 +12,7 @@ use comfy_table::{Table, presets};
 use nexus::state::Condition;
 use nexus_errors::{CodedError, ErrorCode, OrCode};
 use nexus_kernel::util::text::printable;
+use nexus_services::api::Containment;
 use serde::Serialize;
 
 use crate::exit::CommandResult;
@@ -116,6 +117,22 @@ fn escape_lines(lines: &[String]) -> String {
 pub fn escape_json(json: &str) -> String {
     let is_unsafe = |c: char| c >= '\x7f' && printable(c.encode_utf8(&mut [0; 4])).to_string().starts_with('\\');
     json.chars().map(|c| if is_unsafe(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() }).collect()
+}
+
+/// A line for each rule and limit.
+pub fn describe_containment(containment: &Containment) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(network) = &containment.network {
+        let hosts = if network.allow_host.is_empty() { "none".to_owned() } else { network.allow_host.join(", ") };
+        lines.push(field("Hosts", hosts));
+        lines.extend(network.allow_local.iter().map(|port| field("Local port", port)));
+        lines.extend(network.publish.iter().map(|port| field("Publish", port)));
+    }
+    lines.extend(containment.memory_bytes.map(|bytes| field("Memory", size(bytes))));
+    lines.extend(containment.cpu_thousandths.map(|thousandths| field("Processors", thousandths as f64 / 1000.0)));
+    lines.extend(containment.pids.map(|pids| field("Processes", pids)));
+    lines.extend(containment.timeout_sec.map(|sec| field("Timeout", duration(sec))));
+    lines
 }
 
 /// A health condition as a line of `status` or `zone status`.

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use clap::Args;
 use nexus_client::lookup::absolute;
 use nexus_client::values::{agent_name, ttl, typed_path};
+use nexus_run::rules;
 use nexus_services::api::{Request, RightsSpec, Scope};
 
 use crate::exit::CommandResult;
-use crate::rules;
 use crate::services::{MountFlag, change};
 
 const EXAMPLES: &str = "\

@@ -7,8 +7,7 @@ use nexus_kernel::util::text::printable;
 use nexus_services::api::{AgentInfo, Scope};
 
 use crate::exit::CommandResult;
-use crate::output::{Format, field, table};
-use crate::rules::describe_containment;
+use crate::output::{Format, describe_containment, field, table};
 use crate::services::{or_dash, time};
 
 /// Prints a table of all agents that the caller may see.

@@ -6,12 +6,12 @@ use clap::Args;
 use nexus_client::rooted;
 use nexus_client::values::{ttl, typed_path};
 use nexus_control::{SnapshotRequest, calls};
+use nexus_run::rules::limit::SizeLimit;
 
 use super::mount::{mount_point, mounted_at};
 use super::references::warn_of_references;
 use crate::exit::CommandResult;
 use crate::output::{shell_word, warn};
-use crate::rules::limit::SizeLimit;
 use crate::snapshots::zones::InnerZones;
 use crate::snapshots::{CommonArgs, directory, explain_unknown, hints, name, split_snapshot_path};
 

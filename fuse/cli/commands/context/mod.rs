@@ -1,7 +1,5 @@
 //! `nexus-fuse context`: the subcommands that check and resolve manifests.
 
-mod manifest;
-
 use std::ffi::OsString;
 use std::fs;
 use std::io::ErrorKind;
@@ -15,14 +13,13 @@ use nexus_control::calls;
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::confine::write_bundle;
+use nexus_run::manifest::{self, read_manifest};
 use nexus_services::api::context::{ContextRequest, Lock, LockedSource, Reader};
 use nexus_services::api::{Bundle, RawPath};
 
 use crate::exit::CommandResult;
 use crate::output::{Format, count, size, table};
 use crate::services::MountFlag;
-
-pub use self::manifest::read_manifest;
 
 /// The lock file's name until it is complete.
 const PARTIAL_LOCK: &str = ".context.lock.partial";

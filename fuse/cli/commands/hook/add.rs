@@ -10,13 +10,13 @@ use nexus_client::values::{ttl, typed_path};
 use nexus_control::calls;
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
+use nexus_run::rules;
 use nexus_services::api::hooks::{HandlerSpec, HookSpec, OwnerMount, Phase};
 use nexus_services::api::{Blob, RawPath, RightsSpec};
 
 use crate::confined::{EnvArgs, RightsArgs};
 use crate::exit::CommandResult;
 use crate::output::Format;
-use crate::rules;
 use crate::services::MountFlag;
 
 const USAGE: &str = "nexus-fuse hook add [OPTIONS] <NAME> --on <PHASE> --path <GLOB> <--deny-if <RULE>|--webhook <URL>|-- <COMMAND>...>";

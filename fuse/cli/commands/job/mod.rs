@@ -11,11 +11,11 @@ use nexus_client::find::Volume;
 use nexus_client::values::ttl;
 use nexus_control::calls::{self, Call};
 use nexus_errors::error;
+use nexus_run::rules::{self, Warnings};
 use nexus_services::api::jobs::{JobState, SettingsChange};
 
 use crate::exit::CommandResult;
 use crate::output::{Format, check_status, duration, field, report};
-use crate::rules::{self, Warnings};
 use crate::services::MountFlag;
 
 pub use self::spec::SpecArgs;

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use clap::Args;
 use nexus_client::values::{ttl, typed_path};
 use nexus_errors::CodedResult;
+use nexus_run::manifest::read_manifest;
 use nexus_services::api::jobs::{JobSpec, Priority};
 
-use crate::commands::context::read_manifest;
 use crate::confined::{EnvArgs, RightsArgs};
 
 #[derive(Args, Debug, Clone)]

@@ -21,7 +21,7 @@ use nexus_kernel::util::text::printable;
 use nexus_services::api::{Event, LogFilter};
 use read::Reader;
 
-use super::runs::{Located, RunName};
+use super::runs::{self, RunName};
 use crate::exit::CommandResult;
 use crate::output::{Format, check_status, count, duration, field, section, table};
 use crate::progress::Progress;
@@ -121,7 +121,7 @@ pub fn run(args: &LogArgs) -> CommandResult {
     let filter = args.filter()?;
     let located =
         args.run.as_ref().map(|run| run.locate(filter.path.as_ref().map(|path| path.0.as_path()))).transpose()?;
-    let run = located.as_ref().map(Located::status).transpose()?;
+    let run = located.as_ref().map(runs::status).transpose()?;
     let volume = located.map_or_else(|| args.mount.volume_of(&filter.path), |located| Ok(located.volume))?;
     if args.verify {
         return verify(&volume, args.format);

@@ -1,17 +1,11 @@
-//! `nexus-fuse preset`: prints the named profiles of `run`. Also loads them (`definition`) and applies them (`home`).
-
-mod definition;
-mod home;
-mod logins;
+//! `nexus-fuse preset`: prints the named profiles of `run`.
 
 use clap::{Args, Subcommand};
 use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
+use nexus_run::preset::{self, Preset};
 use serde::Serialize;
 
-pub use self::definition::Preset;
-pub use self::home::installation;
-pub use self::logins::Logins;
 use crate::exit::CommandResult;
 use crate::output::{Format, table};
 
@@ -65,7 +59,7 @@ pub fn run(args: &PresetArgs) -> CommandResult {
                 let source = preset.layers.first().map(|layer| layer.source.clone()).unwrap_or_default();
                 Ok(Listed { name, source, description: preset.settings.description })
             };
-            let loaded: Vec<CodedResult<_>> = definition::names().into_iter().map(describe).collect();
+            let loaded: Vec<CodedResult<_>> = preset::names().into_iter().map(describe).collect();
             let problem = loaded.iter().find_map(|one| one.as_ref().err().cloned());
             let all: Vec<_> = loaded.into_iter().flatten().collect();
             let row = |one: &Listed| [&one.name, &one.source, &one.description].map(|text| printable(text).to_string());

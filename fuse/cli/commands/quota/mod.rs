@@ -5,12 +5,11 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args, Subcommand};
 use nexus_control::{QuotaRequest, QuotaStatus, calls};
 use nexus_kernel::util::text::printable;
+use nexus_run::rules::limit::{self, SizeLimit};
 
 use crate::exit::CommandResult;
 use crate::output::{size, table, warn};
 use crate::snapshots::{CommonArgs, directory};
-
-use crate::rules::limit::{self, SizeLimit};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -6,8 +6,7 @@ use nexus_sandbox::{Shown, relay};
 use nexus_services::api::Scope;
 
 use super::Prepared;
-use crate::output::{field, section, table};
-use crate::rules::describe_containment;
+use crate::output::{describe_containment, field, section, table};
 
 pub(super) fn lines(prepared: &Prepared) -> CodedResult<Vec<String>> {
     let Prepared { site, new, sandbox, containment, .. } = prepared;

@@ -1,14 +1,6 @@
 //! `nexus-fuse run`: runs a command in a sandbox, in which an agent's view replaces a tracked directory or a volume.
 
 mod explain;
-mod outside;
-mod paths;
-mod project;
-mod remote;
-pub(super) mod rules;
-mod session;
-pub(super) mod summary;
-pub(super) mod toml_file;
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -16,27 +8,31 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use nexus_client::find::{self, Volume};
+use nexus_client::find;
 use nexus_client::values::{self, ttl, typed_path};
 use nexus_control::{NewRun, RawPath, calls};
 use nexus_errors::{CodedResult, error};
 use nexus_mount::confine::{contain, write_bundle};
 use nexus_mount::mounting::{ATTACHED_TYPE, BRANCH_TYPE, FS_TYPE, REMOTE_TYPE, ZONE_TYPE};
+use nexus_run::detached::{self, Keeper};
+use nexus_run::manifest::read_manifest;
+use nexus_run::plan::home::installation;
+use nexus_run::plan::{paths, warnings as outside};
+use nexus_run::preset::Preset;
+use nexus_run::rules::limit::SizeLimit;
+use nexus_run::rules::{GIT_RULE, Rules, Variable, Warnings, check};
+use nexus_run::site as project;
+use nexus_run::site::{Site, registered_scope, remote};
+use nexus_run::start::logins::Logins;
+use nexus_run::start::session::Session;
+use nexus_run::start::summary;
 use nexus_sandbox::{Error, Files, FuseMount, Sandbox};
 use nexus_services::api::context::Reader;
 use nexus_services::api::{Containment, Launch, RightsSpec, Scope};
 
-use self::project::Site;
-use self::rules::{GIT_RULE, Rules};
-use self::session::Session;
-use super::context;
-use super::preset::{self, Logins, Preset};
-use super::runs::{self, Keeper};
-use crate::confined::{Variable, command_line};
+use crate::confined::command_line;
 use crate::exit::CommandResult;
 use crate::output::{print_lines, shell_word, warn};
-use crate::rules::limit::SizeLimit;
-use crate::rules::{Warnings, check};
 
 /// The exit status if `run` itself fails. This and the next two are those of env(1).
 pub const FAILED: u8 = 125;
@@ -81,7 +77,7 @@ pub struct RunArgs {
     #[arg(long)]
     explain: bool,
     /// Leave a sandbox with this name running, for `exec`, `checkpoint` and `stop`
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["command", "explain"], value_parser = runs::sandbox_name)]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["command", "explain"], value_parser = detached::sandbox_name)]
     detach: Option<String>,
     /// End a detached sandbox once it has had no command for this long [default: 8h]
     #[arg(long, value_name = "DURATION", requires = "detach", conflicts_with = "command", value_parser = ttl)]
@@ -120,7 +116,7 @@ struct Prepared {
 pub fn run(args: &RunArgs) -> CommandResult {
     match &args.detach {
         Some(name) => {
-            runs::detach(name, args.expire.unwrap_or(DEFAULT_EXPIRE_SEC), |keeper| execute(args, Some(keeper)))
+            detached::detach(name, args.expire.unwrap_or(DEFAULT_EXPIRE_SEC), |keeper| execute(args, Some(keeper)))
         }
         None if args.explain => {
             let prepared = prepare(args)?;
@@ -156,8 +152,7 @@ fn execute(args: &RunArgs, mut keeper: Option<&mut Keeper>) -> CommandResult {
 /// The exit status for a command's result. An error is reported.
 pub fn exit_code(result: Result<u8, Error>) -> ExitCode {
     ExitCode::from(result.unwrap_or_else(|error| {
-        let on_host =
-            if let Error::NotFound(program) = &error { preset::installation(program.as_ref()) } else { Vec::new() };
+        let on_host = if let Error::NotFound(program) = &error { installation(program.as_ref()) } else { Vec::new() };
         let flags: String = on_host.iter().map(|path| format!(" --read {}", shell_word(path))).collect();
         warn(&if flags.is_empty() { error.to_string() } else { format!("{error}: give `run`{flags}") });
         match error {
@@ -318,7 +313,7 @@ fn add_context(site: &Site, manifest: &Path, reader: Reader, sandbox: &mut Sandb
     if site.is_tracked {
         return Err(error!(Unsupported, "--context reads a volume, and a tracked directory is in none"));
     }
-    let call = calls::resolve_context(context::read_manifest(manifest)?, reader, None, Default::default());
+    let call = calls::resolve_context(read_manifest(manifest)?, reader, None, Default::default());
     let files = site.volume.call(call)?;
     let dir = Path::new(Launch::FILES).join("context");
     sandbox.env.insert("NEXUS_CONTEXT".into(), dir.clone().into());
@@ -341,9 +336,4 @@ pub fn new_sandbox(command: Vec<OsString>) -> CodedResult<Sandbox> {
 fn paths_in_volume(scope: &Scope, registered: &Scope) -> Vec<PathBuf> {
     let scope = if scope.write.is_empty() && scope.read.is_empty() { registered } else { scope };
     scope.write.iter().chain(&scope.read).map(|path| path.0.clone()).collect()
-}
-
-/// The scope that the agent has from `agent add`, if any.
-fn registered_scope(volume: &Volume, agent: &str) -> Option<Scope> {
-    volume.call(calls::list_agents(Some(agent.to_owned()))).ok()?.into_iter().next()?.scope
 }

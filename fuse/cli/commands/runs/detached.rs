@@ -1,171 +1,22 @@
-//! Sandboxes that outlive a command: `nexus-fuse run --detach`, `exec` and `stop`.
-//!
-//! A background process, the keeper, holds each. In the private folder, it locks `NAME.json`, which names its run, and
-//! its sandbox listens on `NAME.sock`.
+//! `nexus-fuse exec` and `stop`: the commands for a detached sandbox.
 
 use std::ffi::OsString;
-use std::fs::{DirBuilder, File, TryLockError};
-use std::os::unix::fs::{DirBuilderExt, FileExt};
-use std::os::unix::process::CommandExt;
+use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use clap::Args;
-use nexus_client::find::{self, Volume};
 use nexus_client::values::ttl;
-use nexus_control::{PrivateFolder, RawPath, calls};
-use nexus_errors::{CodedError, CodedResult, Context, error};
-use nexus_mount::daemon::{Ready, Reporter, spawn};
-use nexus_sandbox::{Connection, Detached, Error, Exec};
-use serde::{Deserialize, Serialize};
+use nexus_control::calls;
+use nexus_errors::{Context, error};
+use nexus_run::detached::{Located, Record, connect, locate, path_of, sandbox_name};
+use nexus_run::rules::Variable;
+use nexus_run::start::summary;
+use nexus_sandbox::{Error, Exec};
 
-use super::Located;
-use crate::commands::run::{exit_code, summary};
-use crate::confined::Variable;
+use crate::commands::run::exit_code;
 use crate::exit::CommandResult;
-use crate::output::{Format, print_line, warn};
-
-/// The `argv[0]` of a keeper. Its arguments are those of the `run` that has started it.
-const PROCESS_NAME: &str = "nexus-sandbox";
-const MAX_NAME_BYTES: usize = 64;
-/// How long the name of a sandbox that has ended stands for its run.
-const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
-
-/// Checks the name of a sandbox, which must not look like the number of a run.
-pub fn sandbox_name(text: &str) -> CodedResult<String> {
-    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c)) && text.len() <= MAX_NAME_BYTES;
-    match is_plain && text.starts_with(|c: char| c.is_ascii_alphabetic()) {
-        true => Ok(text.to_owned()),
-        false => Err(error!(
-            InvalidInput,
-            "a sandbox's name is a letter and up to 63 letters, digits, dots, hyphens and underscores"
-        )),
-    }
-}
-
-fn path_of(name: &str, extension: &str) -> CodedResult<PathBuf> {
-    Ok(PrivateFolder::of_user()?.sandboxes().join(format!("{name}.{extension}")))
-}
-
-/// The content of `NAME.json`. It stays after the sandbox has ended.
-#[derive(Serialize, Deserialize)]
-struct Record {
-    run: u64,
-    /// The volume's mount point. A tracked directory has none.
-    mount: Option<RawPath>,
-    limits_hit: Vec<String>,
-}
-
-impl Record {
-    fn read(name: &str) -> CodedResult<Record> {
-        let record = std::fs::read(path_of(name, "json")?).ok().and_then(|json| serde_json::from_slice(&json).ok());
-        record.ok_or_else(|| {
-            error!(NotFound, "there is no sandbox {name}").hint(format!("`nexus-fuse run --detach {name}` starts one"))
-        })
-    }
-}
-
-/// A program may give each sandbox a new name. The runs of the removed ones can still be named by number.
-fn remove_old_records(dir: &Path) {
-    let is_old = |file: &File| {
-        file.metadata().and_then(|it| it.modified()).is_ok_and(|at| at.elapsed().is_ok_and(|age| age > RECORD_LIFETIME))
-    };
-    for path in dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()) {
-        let record = File::open(&path).ok().filter(|_| path.extension().is_some_and(|it| it == "json"));
-        if record.as_ref().is_some_and(|record| is_old(record) && record.try_lock().is_ok()) {
-            let _ = std::fs::remove_file(&path);
-        }
-    }
-}
-
-/// The run of the sandbox that has this name, or that had it last.
-pub(super) fn locate(name: &str) -> CodedResult<Located> {
-    let Record { run, mount, .. } = Record::read(name)?;
-    let volume = mount.map_or_else(find::private::volume, |mount| find::by_name(Some(&mount.0), None))?;
-    Ok(Located { volume, number: run })
-}
-
-/// The background process of a sandbox.
-pub struct Keeper {
-    record: File,
-    socket: PathBuf,
-    expiry: Duration,
-    reporter: Reporter,
-}
-
-/// Has `keep` called in a background process, and returns once that has announced its sandbox.
-pub fn detach(name: &str, expire_sec: u64, keep: impl FnOnce(&mut Keeper) -> CommandResult) -> CommandResult {
-    if std::env::args_os().next().is_none_or(|program| program != PROCESS_NAME) {
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0(PROCESS_NAME).args(std::env::args_os().skip(1));
-        spawn(command, "standard error".as_ref())?;
-        return print_line(&format!("sandbox {name} is run {}", locate(name)?.number));
-    }
-    let reporter = Reporter::begin();
-    let kept = Keeper::new(name, expire_sec).and_then(|mut keeper| keep(&mut keeper));
-    Ok(kept.inspect_err(|error| reporter.report(error)).unwrap_or(ExitCode::FAILURE))
-}
-
-impl Keeper {
-    fn new(name: &str, expire_sec: u64) -> CodedResult<Keeper> {
-        let path = path_of(name, "json")?;
-        let open = || {
-            DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&path))?;
-            File::options().write(true).create(true).truncate(false).open(&path)
-        };
-        let record = open().with_context(|| format!("cannot create {}", path.display()))?;
-        record.try_lock().map_err(|error| match error {
-            TryLockError::WouldBlock => {
-                error!(AlreadyExists, "the sandbox {name} is running").hint(format!("`nexus-fuse stop {name}` ends it"))
-            }
-            TryLockError::Error(error) => CodedError::from(error).context(format!("cannot lock {}", path.display())),
-        })?;
-        path.parent().into_iter().for_each(remove_old_records);
-        let reporter = Reporter { keeps_stderr: false };
-        Ok(Keeper { record, socket: path_of(name, "sock")?, expiry: Duration::from_secs(expire_sec), reporter })
-    }
-
-    /// Creates the sandbox's socket.
-    pub fn listen(&self) -> CodedResult<Detached> {
-        let _ = std::fs::remove_file(&self.socket);
-        Detached::listen(&self.socket, self.expiry)
-            .with_context(|| format!("cannot listen on {}", self.socket.display()))
-    }
-
-    /// Records the sandbox's run, and the limits that it has hit.
-    pub fn record(&self, volume: &Volume, run: u64, limits_hit: &[&str]) -> std::io::Result<()> {
-        let mount = volume.mount.as_ref().map(|mount| RawPath(mount.target.clone()));
-        let mount = mount.or(volume.data.clone().map(RawPath)).filter(|_| volume.private_folder().is_none());
-        let limits_hit = limits_hit.iter().map(|limit| (*limit).to_owned()).collect();
-        let json = serde_json::to_vec(&Record { run, mount, limits_hit })?;
-        self.record.write_all_at(&json, 0).and_then(|()| self.record.set_len(json.len() as u64))
-    }
-
-    /// Lets the command that has started this process return.
-    pub fn announce(&self, volume: &Volume, run: u64) {
-        match self.record(volume, run, &[]) {
-            Ok(()) => self.reporter.ready(&Ready {
-                pid: std::process::id(),
-                target: PathBuf::new(),
-                data: PathBuf::new(),
-                made: false,
-                throwaway: false,
-                notes: Vec::new(),
-            }),
-            Err(error) => {
-                self.reporter.report(&CodedError::from(error).context("cannot record the sandbox"));
-                let _ = Connection::open(&self.socket).and_then(Connection::stop);
-            }
-        }
-    }
-}
-
-impl Drop for Keeper {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.socket);
-    }
-}
+use crate::output::{Format, warn};
 
 /// Run a command in a detached sandbox
 #[derive(Args, Debug, Clone)]
@@ -193,14 +44,6 @@ pub struct ExecArgs {
     /// The program and its arguments
     #[arg(required = true, trailing_var_arg = true)]
     command: Vec<OsString>,
-}
-
-fn connect(name: &str) -> CodedResult<Connection> {
-    Connection::open(&path_of(name, "sock")?).or_else(|_| {
-        let number = locate(name)?.number;
-        Err(error!(InvalidState, "the sandbox {name} has ended")
-            .hint(format!("`nexus-fuse diff --run {name}` shows its run {number}")))
-    })
 }
 
 /// Runs `exec`.

@@ -11,29 +11,24 @@ use nexus_client::{connect, lookup};
 use nexus_control::{RawPath, RunKind, RunRequest, RunSelector, RunState, RunStatus, SavedSpace, calls};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
+use nexus_run::detached::{Located, locate, sandbox_name};
+use nexus_run::rules::HostRule;
+use nexus_run::rules::limit::SizeLimit;
+use nexus_run::start::summary;
 use serde_json::json;
 
-use super::run::summary;
 use crate::exit::CommandResult;
 use crate::output::{Format, count, print_line, size, table, warn};
-use crate::rules::HostRule;
-use crate::rules::limit::SizeLimit;
 use crate::services::{or_dash, time};
 use crate::snapshots::explain_unknown;
 
-pub use self::detached::{ExecArgs, Keeper, StopArgs, detach, exec, sandbox_name, stop};
+pub use self::detached::{ExecArgs, StopArgs, exec, stop};
 
 /// A run, by its number or by the name of its detached sandbox.
 #[derive(Debug, Clone)]
 pub enum RunName {
     Number(u64),
     Sandbox(String),
-}
-
-/// A run with its volume.
-pub struct Located {
-    pub volume: Volume,
-    pub number: u64,
 }
 
 impl FromStr for RunName {
@@ -51,16 +46,15 @@ impl RunName {
             RunName::Number(number) => {
                 Ok(Located { volume: lookup::by_paths(connect::mount_flag(), paths)?, number: *number })
             }
-            RunName::Sandbox(name) => detached::locate(name),
+            RunName::Sandbox(name) => locate(name),
         }
     }
 }
 
-impl Located {
-    pub fn status(&self) -> CodedResult<RunStatus> {
-        let found = self.volume.call(calls::find_runs(RunSelector::Number(self.number))).map_err(explain_old_daemon)?;
-        found.into_iter().next().ok_or_else(|| error!(NotFound, "there is no run {}", self.number))
-    }
+/// Asks a run's daemon about it.
+pub fn status(run: &Located) -> CodedResult<RunStatus> {
+    let found = run.volume.call(calls::find_runs(RunSelector::Number(run.number))).map_err(explain_old_daemon)?;
+    found.into_iter().next().ok_or_else(|| error!(NotFound, "there is no run {}", run.number))
 }
 
 /// Some runs with their volume.

@@ -7,10 +7,10 @@ use nexus::snapshots::Retention;
 use nexus_client::find;
 use nexus_client::values::seconds;
 use nexus_control::{ScheduleStatus, ScheduleTimes, SnapshotRequest, calls};
+use nexus_run::rules::limit::SizeLimit;
 
 use crate::exit::CommandResult;
 use crate::output::{duration, size, table};
-use crate::rules::limit::SizeLimit;
 use crate::services::or_dash;
 use crate::snapshots::zones::warn_of_unscheduled;
 use crate::snapshots::{CommonArgs, describe, directory};

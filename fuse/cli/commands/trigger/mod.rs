@@ -8,13 +8,13 @@ use nexus_client::values::{ttl, typed_path};
 use nexus_control::calls;
 use nexus_errors::error;
 use nexus_kernel::util::text::printable;
+use nexus_run::rules;
 use nexus_services::api::triggers::{CronSpec, FileEvent, Missed, TriggerInfo, TriggerOptions, TriggerRequest, When};
 
 use super::job::SpecArgs;
 use crate::confined::command_line;
 use crate::exit::CommandResult;
 use crate::output::{Format, count, table};
-use crate::rules;
 use crate::services::{MountFlag, or_dash, time};
 
 const EXAMPLES: &str = "\

@@ -18,7 +18,7 @@ use nexus_services::api::context::{ManifestSource, SourceKind, SourceSpec, Text}
 use serde::Deserialize;
 use toml::{Spanned, Value};
 
-use crate::confined::script;
+use crate::script::script;
 
 /// These two keep a job with its manifest within the size of a request.
 const MAX_MANIFEST_BYTES: u64 = 64 << 10;

@@ -12,8 +12,7 @@ use nexus_sandbox::{Resolved, Sandbox};
 use nexus_services::api::{RawPath, Scope};
 use nexus_services::escape_pattern;
 
-use super::rules::Rules;
-use crate::rules::{expand_home, git_patterns};
+use crate::rules::{Rules, expand_home, git_patterns};
 
 const PACKAGE_DIRS: [&str; 2] = ["node_modules", "site-packages"];
 
@@ -46,7 +45,7 @@ pub fn divide(rules: &Rules, mount_point: &Path, is_remote: bool, sandbox: &mut 
     {
         for typed in paths {
             if is_remote && typed.starts_with(mount_point) {
-                in_volume.push(RawPath(super::remote::inner_path(typed)?));
+                in_volume.push(RawPath(crate::site::remote::inner_path(typed)?));
                 continue;
             }
             match resolve(typed, mount_point)? {

@@ -8,9 +8,8 @@ use nexus::config::{Environment, input};
 use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
 use serde::{Deserialize, Serialize};
 
-use crate::commands::run::rules::Rules;
-use crate::commands::run::toml_file::TomlFile;
-use crate::rules::expand_home;
+use crate::rules::toml_file::TomlFile;
+use crate::rules::{Rules, expand_home};
 
 const BUILT_IN: [(&str, &str); 8] = [
     ("agent-settings", include_str!("builtin/agent-settings.toml")),
@@ -33,16 +32,16 @@ const KEYS: [&str; 10] =
 /// A preset, with all that it extends.
 #[derive(Default)]
 pub struct Preset {
-    pub(super) rules: Rules,
-    pub(super) settings: Settings,
+    pub rules: Rules,
+    pub settings: Settings,
     /// Its own file first.
-    pub(super) layers: Vec<Layer>,
+    pub layers: Vec<Layer>,
 }
 
 /// The keys that a preset has besides those of a profile.
 #[derive(Deserialize, Default)]
 #[serde(default)]
-pub(super) struct Settings {
+pub struct Settings {
     pub description: String,
     extends: Option<String>,
     command: Vec<String>,
@@ -64,7 +63,7 @@ pub(super) struct Settings {
 
 /// One file of a preset.
 #[derive(Serialize)]
-pub(super) struct Layer {
+pub struct Layer {
     pub name: String,
     pub source: String,
     pub text: String,
@@ -76,7 +75,7 @@ fn folder() -> Option<PathBuf> {
 }
 
 /// The names of all presets that can be run.
-pub(super) fn names() -> BTreeSet<String> {
+pub fn names() -> BTreeSet<String> {
     let files = folder().and_then(|dir| dir.read_dir().ok()).into_iter().flatten().flatten();
     let own = files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".toml")?.to_owned()));
     let all = BUILT_IN.iter().map(|(name, _)| (*name).to_owned()).chain(own);
@@ -89,7 +88,7 @@ fn is_name(text: &str) -> bool {
 }
 
 /// Expands `~`. A preset is used in any directory, so it can have no relative path.
-pub(super) fn absolute(typed: &Path) -> CodedResult<PathBuf> {
+pub fn absolute(typed: &Path) -> CodedResult<PathBuf> {
     let path = input::path(typed).or_code(ErrorCode::InvalidInput)?;
     match path.is_absolute() {
         true => Ok(path),

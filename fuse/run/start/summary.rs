@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use nexus_client::find::Volume;
+use nexus_client::notice::{shell_word, warn};
+use nexus_control::format::count;
 use nexus_control::{ChangeCounts, RunState, RunStatus, calls};
 use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
 use nexus_sandbox::relay::NOT_ALLOWED;
 use nexus_services::api::{Connection, Event, LogFilter};
 
-use super::paths::covers;
-use super::rules::GIT_RULE;
-use crate::output::{count, shell_word, warn};
+use crate::plan::paths::covers;
+use crate::rules::GIT_RULE;
 
 /// What a sandbox withholds without noticing.
 pub const IF_SOMETHING_WAS_MISSING: &str = "if the command missed a file or variable, --explain shows what it sees, and \

@@ -1,10 +1,13 @@
 //! Chooses where a run works, and finds what in its project will not work as it does outside.
 
+pub mod remote;
+
 use std::collections::VecDeque;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use nexus_client::find::{self, Volume, private};
+use nexus_client::notice::shell_word;
 use nexus_control::calls;
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_kernel::util::text::read_small;
@@ -12,10 +15,9 @@ use nexus_mount::mounting::table;
 use nexus_sandbox::{Bind, FileCopy, Sandbox};
 use nexus_services::api::Scope;
 
-use super::paths;
-use super::remote::{self, Remote};
-use super::rules::Rules;
-use crate::output::shell_word;
+use crate::plan::paths;
+use crate::rules::Rules;
+use crate::site::remote::Remote;
 
 /// The directories that a sandbox needs as they are, or replaces.
 const SYSTEM_DIRS: [&str; 14] = [
@@ -144,7 +146,7 @@ fn is_in_own_volume(path: &Path) -> bool {
 }
 
 fn has_registered_paths(rules: &Rules) -> bool {
-    let scope = || super::registered_scope(&paths::volume(rules, None).ok()?.0, rules.agent.as_deref()?);
+    let scope = || registered_scope(&paths::volume(rules, None).ok()?.0, rules.agent.as_deref()?);
     scope().is_some_and(|scope| !scope.write.is_empty())
 }
 
@@ -337,4 +339,9 @@ fn special_files(top: &Path, mount_points: &[PathBuf]) -> Vec<SpecialFile> {
         }
     }
     found
+}
+
+/// The scope that the agent has from `agent add`, if any.
+pub fn registered_scope(volume: &Volume, agent: &str) -> Option<Scope> {
+    volume.call(calls::list_agents(Some(agent.to_owned()))).ok()?.into_iter().next()?.scope
 }

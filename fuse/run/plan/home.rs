@@ -14,8 +14,8 @@ use nexus_errors::{CodedResult, Context};
 use nexus_sandbox::{Bind, FileCopy, Sandbox, seems_secret};
 use nexus_services::api::{RawPath, Scope};
 
-use super::definition::absolute;
-use super::{Logins, Preset};
+use crate::preset::{Preset, absolute};
+use crate::start::logins::Logins;
 
 /// The variables that name certificates, which may be in the home directory.
 const CERTIFICATE_VARIABLES: [&str; 8] = [

@@ -1,21 +1,15 @@
 //! The patterns of `--hide`, `--read-only` and `--protect-git`, for all commands that take them: prepares them, and
 //! has the daemon check them.
 
-mod containment;
-pub mod limit;
-
 use std::path::{Component, Path, PathBuf};
 
 use nexus::config::input;
 use nexus_client::find::{self, Volume};
+use nexus_client::notice::warn;
 use nexus_control::calls;
 use nexus_errors::{CodedResult, error};
 use nexus_services::api::{RightsSpec, Scope};
 use nexus_services::{escape_pattern, user_git_paths};
-
-use crate::output::warn;
-
-pub use self::containment::{ContainmentArgs, HostRule, describe_containment};
 
 /// The help of `--protect-git`.
 pub const PROTECT_GIT_HELP: &str =

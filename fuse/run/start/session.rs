@@ -4,6 +4,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use nexus_client::find::{self, STEP_TIMEOUT};
+use nexus_client::notice::warn;
+use nexus_control::format::count;
 use nexus_control::{Confinement, NewRun, Request, RunState, calls};
 use nexus_errors::{CodedError, CodedResult};
 use nexus_mount::confine::take_connections;
@@ -11,13 +13,12 @@ use nexus_sandbox::Monitor;
 use nexus_services::api::{self, Connection};
 use parking_lot::Mutex;
 
-use super::project::Site;
-use super::remote::ServedFiles;
+use super::logins::Logins;
 use super::summary::{self, DeniedHosts};
-use crate::commands::preset::Logins;
-use crate::commands::runs::Keeper;
-use crate::output::{count, warn};
+use crate::detached::Keeper;
 use crate::rules::Warnings;
+use crate::site::Site;
+use crate::site::remote::ServedFiles;
 
 /// How often the daemon is asked for further hosts.
 const POLL_INTERVAL: Duration = Duration::from_millis(900);

@@ -9,7 +9,6 @@ use nexus_services::api::{Containment, NetworkRules};
 use serde::Deserialize;
 
 use super::limit::SizeLimit;
-use crate::output::{duration, field, size};
 
 /// The flags, which are also keys of a profile or preset.
 #[derive(Args, Deserialize, Debug, Clone, Default, PartialEq)]
@@ -74,22 +73,6 @@ impl ContainmentArgs {
         containment.pids = self.pids.map(NonZeroU64::get);
         containment
     }
-}
-
-/// A line for each rule and limit.
-pub fn describe_containment(containment: &Containment) -> Vec<String> {
-    let mut lines = Vec::new();
-    if let Some(network) = &containment.network {
-        let hosts = if network.allow_host.is_empty() { "none".to_owned() } else { network.allow_host.join(", ") };
-        lines.push(field("Hosts", hosts));
-        lines.extend(network.allow_local.iter().map(|port| field("Local port", port)));
-        lines.extend(network.publish.iter().map(|port| field("Publish", port)));
-    }
-    lines.extend(containment.memory_bytes.map(|bytes| field("Memory", size(bytes))));
-    lines.extend(containment.cpu_thousandths.map(|thousandths| field("Processors", thousandths as f64 / 1000.0)));
-    lines.extend(containment.pids.map(|pids| field("Processes", pids)));
-    lines.extend(containment.timeout_sec.map(|sec| field("Timeout", duration(sec))));
-    lines
 }
 
 /// A valid value of `--allow-host`.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use nexus_client::connect::server_flags;
 use nexus_client::find::Volume;
+use nexus_client::notice::warn;
 use nexus_control::{Confinement, RawPath, calls};
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
@@ -20,8 +21,7 @@ use nexus_services::api::{Level, Scope};
 use nexus_services::escape_pattern;
 use nix::sys::signal::SigSet;
 
-use super::rules::Rules;
-use crate::output::warn;
+use crate::rules::Rules;
 
 /// Where the command sees the files, unless `--at` says otherwise.
 pub const DEFAULT_TOP: &str = "/work";

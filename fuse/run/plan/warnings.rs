@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use nexus_client::find;
+use nexus_client::notice::shell_word;
 use nexus_sandbox::Sandbox;
 use nexus_services::api::Scope;
 
-use super::paths::{Pattern, classify};
-use super::project::Site;
-use super::rules::Rules;
-use crate::output::shell_word;
+use crate::plan::paths::{Pattern, classify};
+use crate::rules::Rules;
+use crate::site::Site;
 
 /// The host's directories that the sandbox replaces with empty ones, besides the home directory.
 const PRIVATE_DIRS: [&str; 3] = ["/tmp", "/run", "/dev"];

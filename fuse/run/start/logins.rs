@@ -5,10 +5,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use nexus_client::notice::warn;
 use nexus_sandbox::{FileCopy, Monitor};
 use serde_json::Value;
-
-use crate::output::warn;
 
 /// They are written while the command runs too, since a renewed token ends the one that other runs would start with.
 #[derive(Default)]
@@ -28,7 +27,7 @@ struct Login {
 
 impl Logins {
     /// Adds a file, and returns the sandbox's copy if it exists.
-    pub(super) fn add(&mut self, path: PathBuf, keys: Option<Vec<String>>) -> Option<FileCopy> {
+    pub fn add(&mut self, path: PathBuf, keys: Option<Vec<String>>) -> Option<FileCopy> {
         let content = fs::read(&path).ok();
         let saved = content.clone().unwrap_or_default();
         self.0.push(Login { path: path.clone(), keys, seen: saved.clone(), saved, is_missing: false });

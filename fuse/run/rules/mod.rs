@@ -1,5 +1,11 @@
 //! The rules of a run, from its flags and its profile file.
 
+mod containment;
+pub mod limit;
+mod patterns;
+pub(crate) mod toml_file;
+mod variable;
+
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -10,10 +16,11 @@ use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_services::api::Containment;
 use serde::Deserialize;
 
-use super::toml_file::TomlFile;
-use crate::confined::Variable;
-use crate::rules::limit::SizeLimit;
-use crate::rules::{ContainmentArgs, PROTECT_GIT_HELP};
+pub use self::containment::{ContainmentArgs, HostRule};
+use self::limit::SizeLimit;
+pub use self::patterns::{PROTECT_GIT_HELP, Warnings, add_patterns, check, expand_home, git_patterns};
+use self::toml_file::TomlFile;
+pub use self::variable::Variable;
 
 /// The value of `--lift` that stands for `--protect-git`.
 pub const GIT_RULE: &str = "protect-git";
@@ -210,7 +217,7 @@ mod tests {
             #[command(flatten)]
             rules: Rules,
         }
-        for line in include_str!("../../../../integration/compat/4ab2dbd9/profile-keys.txt").lines() {
+        for line in include_str!("../../../integration/compat/4ab2dbd9/profile-keys.txt").lines() {
             let (flags, toml) = line.split_once(" | ").unwrap();
             let expected = <Flags as clap::Parser>::try_parse_from(format!("run {flags}").split(' ')).unwrap().rules;
             assert_ne!(expected, Rules::default(), "{line}");

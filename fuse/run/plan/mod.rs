@@ -1,0 +1,5 @@
+//! Decides what a command gets.
+
+pub mod home;
+pub mod paths;
+pub mod warnings;
