@@ -90,6 +90,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-mount",
             "nexus-remote",
             "nexus-sandbox",
+            "nexus-server",
             "nexus-services",
         ],
     ),

@@ -101,7 +101,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
         Some(nexus_mount::daemon::private::PROCESS_NAME) => {
             nexus_mount::daemon::private::main(&rest.collect::<PathBuf>())
         }
-        Some(nexus_mount::confine::PROCESS_NAME) => nexus_mount::confine::child::main(commands::new_sandbox),
+        Some(nexus_mount::confine::PROCESS_NAME) => nexus_mount::confine::child::run_in(nexus_run::baseline_sandbox()),
         _ => {
             let Cli { command, mount, server } = parse(args);
             let checked = connect::init(server, mount.clone()).and_then(|()| command.check_server_flag());

@@ -10,12 +10,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use nexus_client::find::{self, Volume};
-use nexus_control::{PrivateFolder, RawPath};
+use nexus_client::find::Volume;
+use nexus_control::{PrivateFolder, RunStatus, calls};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_mount::daemon::{Ready, Reporter, spawn};
 use nexus_sandbox::{Connection, Detached};
 use serde::{Deserialize, Serialize};
+
+use crate::located::{Located, RunAddress};
 
 /// The `argv[0]` of a keeper. Its arguments are those of the `run` that has started it.
 const PROCESS_NAME: &str = "nexus-sandbox";
@@ -26,30 +28,29 @@ const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Checks the name of a sandbox, which must not look like the number of a run.
 pub fn sandbox_name(text: &str) -> CodedResult<String> {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c)) && text.len() <= MAX_NAME_BYTES;
-    match is_plain && text.starts_with(|c: char| c.is_ascii_alphabetic()) {
-        true => Ok(text.to_owned()),
-        false => Err(error!(
+    if !is_plain || !text.starts_with(|c: char| c.is_ascii_alphabetic()) {
+        return Err(error!(
             InvalidInput,
             "a sandbox's name is a letter and up to 63 letters, digits, dots, hyphens and underscores"
-        )),
+        ));
     }
+    Ok(text.to_owned())
 }
 
-pub fn path_of(name: &str, extension: &str) -> CodedResult<PathBuf> {
+fn path_of(name: &str, extension: &str) -> CodedResult<PathBuf> {
     Ok(PrivateFolder::of_user()?.sandboxes().join(format!("{name}.{extension}")))
 }
 
 /// The content of `NAME.json`. It stays after the sandbox has ended.
 #[derive(Serialize, Deserialize)]
-pub struct Record {
-    run: u64,
-    /// The volume's mount point. A tracked directory has none.
-    mount: Option<RawPath>,
-    pub limits_hit: Vec<String>,
+struct Record {
+    #[serde(flatten)]
+    address: RunAddress,
+    limits_hit: Vec<String>,
 }
 
 impl Record {
-    pub fn read(name: &str) -> CodedResult<Record> {
+    fn read(name: &str) -> CodedResult<Record> {
         let record = std::fs::read(path_of(name, "json")?).ok().and_then(|json| serde_json::from_slice(&json).ok());
         record.ok_or_else(|| {
             error!(NotFound, "there is no sandbox {name}").hint(format!("`nexus-fuse run --detach {name}` starts one"))
@@ -63,8 +64,11 @@ fn remove_old_records(dir: &Path) {
         file.metadata().and_then(|it| it.modified()).is_ok_and(|at| at.elapsed().is_ok_and(|age| age > RECORD_LIFETIME))
     };
     for path in dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()) {
-        let record = File::open(&path).ok().filter(|_| path.extension().is_some_and(|it| it == "json"));
-        if record.as_ref().is_some_and(|record| is_old(record) && record.try_lock().is_ok()) {
+        if path.extension() == Some("json".as_ref())
+            && let Ok(record) = File::open(&path)
+            && is_old(&record)
+            && record.try_lock().is_ok()
+        {
             let _ = std::fs::remove_file(&path);
         }
     }
@@ -72,9 +76,7 @@ fn remove_old_records(dir: &Path) {
 
 /// The run of the sandbox that has this name, or that had it last.
 pub fn locate(name: &str) -> CodedResult<Located> {
-    let Record { run, mount, .. } = Record::read(name)?;
-    let volume = mount.map_or_else(find::private::volume, |mount| find::by_name(Some(&mount.0), None))?;
-    Ok(Located { volume, number: run })
+    Record::read(name)?.address.locate()
 }
 
 /// The background process of a sandbox.
@@ -85,22 +87,29 @@ pub struct Keeper {
     reporter: Reporter,
 }
 
-/// Has `keep` called in a background process, and returns once that has announced its sandbox.
-pub fn detach(
-    name: &str,
-    expire_sec: u64,
-    keep: impl FnOnce(&mut Keeper) -> CodedResult<ExitCode>,
-) -> CodedResult<ExitCode> {
-    if std::env::args_os().next().is_none_or(|program| program != PROCESS_NAME) {
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0(PROCESS_NAME).args(std::env::args_os().skip(1));
-        spawn(command, "standard error".as_ref())?;
-        println!("sandbox {name} is run {}", locate(name)?.number);
-        return Ok(ExitCode::SUCCESS);
-    }
+/// Whether this process was started by [`start_keeper`].
+pub fn is_keeper() -> bool {
+    std::env::args_os().next().is_some_and(|program| program == PROCESS_NAME)
+}
+
+/// Starts this program again in the background, with the same arguments. Returns once that has announced its sandbox.
+pub fn start_keeper(name: &str) -> CodedResult<Located> {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0(PROCESS_NAME).args(std::env::args_os().skip(1));
+    spawn(command, "standard error".as_ref())?;
+    locate(name)
+}
+
+/// Runs as the keeper, until `run` returns its exit status. An error goes to the process that has started it.
+pub fn keep(name: &str, expire_sec: u64, run: impl FnOnce(&Keeper) -> CodedResult<u8>) -> ExitCode {
     let reporter = Reporter::begin();
-    let kept = Keeper::new(name, expire_sec).and_then(|mut keeper| keep(&mut keeper));
-    Ok(kept.inspect_err(|error| reporter.report(error)).unwrap_or(ExitCode::FAILURE))
+    match Keeper::new(name, expire_sec).and_then(|keeper| run(&keeper)) {
+        Ok(status) => ExitCode::from(status),
+        Err(error) => {
+            reporter.report(&error);
+            ExitCode::FAILURE
+        }
+    }
 }
 
 impl Keeper {
@@ -117,7 +126,8 @@ impl Keeper {
             }
             TryLockError::Error(error) => CodedError::from(error).context(format!("cannot lock {}", path.display())),
         })?;
-        path.parent().into_iter().for_each(remove_old_records);
+        // The lock keeps this record from being among them.
+        remove_old_records(&PrivateFolder::of_user()?.sandboxes());
         let reporter = Reporter { keeps_stderr: false };
         Ok(Keeper { record, socket: path_of(name, "sock")?, expiry: Duration::from_secs(expire_sec), reporter })
     }
@@ -131,10 +141,8 @@ impl Keeper {
 
     /// Records the sandbox's run, and the limits that it has hit.
     pub fn record(&self, volume: &Volume, run: u64, limits_hit: &[&str]) -> std::io::Result<()> {
-        let mount = volume.mount.as_ref().map(|mount| RawPath(mount.target.clone()));
-        let mount = mount.or(volume.data.clone().map(RawPath)).filter(|_| volume.private_folder().is_none());
         let limits_hit = limits_hit.iter().map(|limit| (*limit).to_owned()).collect();
-        let json = serde_json::to_vec(&Record { run, mount, limits_hit })?;
+        let json = serde_json::to_vec(&Record { address: RunAddress::new(volume, run), limits_hit })?;
         self.record.write_all_at(&json, 0).and_then(|()| self.record.set_len(json.len() as u64))
     }
 
@@ -163,6 +171,7 @@ impl Drop for Keeper {
     }
 }
 
+/// Connects to a sandbox that is running.
 pub fn connect(name: &str) -> CodedResult<Connection> {
     Connection::open(&path_of(name, "sock")?).or_else(|_| {
         let number = locate(name)?.number;
@@ -171,8 +180,23 @@ pub fn connect(name: &str) -> CodedResult<Connection> {
     })
 }
 
-/// A run with its volume.
-pub struct Located {
+/// A sandbox that has ended.
+pub struct Stopped {
     pub volume: Volume,
-    pub number: u64,
+    pub run: Box<RunStatus>,
+    pub limits_hit: Vec<String>,
+}
+
+/// Ends a sandbox, unless it has ended already.
+pub fn stop(name: &str) -> CodedResult<Stopped> {
+    if let Ok(connection) = connect(name) {
+        connection.stop().with_context(|| format!("cannot stop the sandbox {name}"))?;
+    }
+    let Located { volume, number } = locate(name)?;
+    // The keeper holds its lock until it has reported the last connections and recorded the limits.
+    File::open(path_of(name, "json")?)
+        .and_then(|record| record.lock_shared())
+        .context("cannot wait for the sandbox")?;
+    let run = volume.call(calls::end_numbered_run(number, true))?;
+    Ok(Stopped { volume, run, limits_hit: Record::read(name)?.limits_hit })
 }

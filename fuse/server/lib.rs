@@ -38,6 +38,8 @@ mod stores;
 pub mod zones;
 
 pub use handler::{Clients, VolumeServer, exiting};
+#[doc(hidden)]
+pub use private_paths::credentials_in_home;
 pub use served::Served;
 pub use settings::{Extras, ServerSettings};
 pub use snapshots::SNAPSHOTS_DIR;

@@ -24,6 +24,13 @@ const CREDENTIALS_VARIABLES: &[&str] = &[
 const CREDENTIALS_IN_HOME: &[&str] =
     &[".aws/config", ".aws/credentials", ".config/gcloud/application_default_credentials.json"];
 
+/// The default credentials files of stores. Every daemon of this user lists them.
+#[doc(hidden)]
+pub fn credentials_in_home() -> Vec<PathBuf> {
+    let Some(home) = std::env::home_dir() else { return Vec::new() };
+    CREDENTIALS_IN_HOME.iter().map(|file| home.join(file)).collect()
+}
+
 /// The paths that exist, sorted and with symbolic links resolved.
 pub(super) fn list(volume: &Volume, config: &Config, extras: &Extras, attachments: &Attachments) -> Vec<RawPath> {
     let key_file = |source: &KeySource| match source {
@@ -58,7 +65,7 @@ pub(super) fn list(volume: &Volume, config: &Config, extras: &Extras, attachment
         paths.extend(attached.spec.credentials);
     }
     paths.extend(CREDENTIALS_VARIABLES.iter().filter_map(std::env::var_os).map(PathBuf::from));
-    paths.extend(std::env::home_dir().iter().flat_map(|home| CREDENTIALS_IN_HOME.iter().map(|file| home.join(file))));
+    paths.extend(credentials_in_home());
     let existing: BTreeSet<_> = paths.iter().filter_map(|path| path.canonicalize().ok()).collect();
     existing.into_iter().map(RawPath).collect()
 }

@@ -63,8 +63,6 @@ use nexus_errors::{CodedResult, error};
 use crate::exit::CommandResult;
 use crate::help::Groups;
 
-pub use self::run::new_sandbox;
-
 /// The exit status of `doctor`, `fsck` and `scrub` when the volume could not be checked.
 const NOT_CHECKED: u8 = 2;
 
@@ -272,7 +270,7 @@ impl Command {
     pub fn error_status(&self) -> u8 {
         match self {
             Command::Doctor(_) | Command::Fsck(_) | Command::Scrub(_) => NOT_CHECKED,
-            Command::Run(_) | Command::Exec(_) => run::FAILED,
+            Command::Run(_) | Command::Exec(_) => nexus_run::start::FAILED,
             _ => 1,
         }
     }

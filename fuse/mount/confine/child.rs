@@ -24,8 +24,18 @@ const OPEN_FILES: u64 = 1024;
 /// Makes the sandbox of `nexus-fuse run` for a program and its arguments.
 pub type NewSandbox = fn(Vec<OsString>) -> CodedResult<Sandbox>;
 
-/// Runs as the child.
+/// Runs as the child, for a program that makes its own sandboxes.
 pub fn main(new_sandbox: NewSandbox) -> ExitCode {
+    serve_parent(new_sandbox)
+}
+
+/// Runs as the child, with the sandbox that the command starts from. An error in its place goes to the parent.
+#[doc(hidden)]
+pub fn run_in(baseline: CodedResult<Sandbox>) -> ExitCode {
+    serve_parent(|command| Ok(Sandbox { command, ..baseline? }))
+}
+
+fn serve_parent(new_sandbox: impl FnOnce(Vec<OsString>) -> CodedResult<Sandbox>) -> ExitCode {
     let Ok(parent) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return ExitCode::FAILURE };
     run(&parent, new_sandbox).map(ExitCode::from).unwrap_or_else(|problem| {
         tell(&parent, &Notice::Failed(problem.to_string()));
@@ -38,7 +48,7 @@ fn tell(mut parent: &UnixStream, notice: &Notice) {
     let _ = crate::restart::send(&mut parent, notice);
 }
 
-fn run(mut parent: &UnixStream, new_sandbox: NewSandbox) -> CodedResult<u8> {
+fn run(mut parent: &UnixStream, new_sandbox: impl FnOnce(Vec<OsString>) -> CodedResult<Sandbox>) -> CodedResult<u8> {
     let failed = |error: io::Error| CodedError::from(error).context("cannot prepare the command's process");
     let Order { launch, hide } = detach().and_then(|()| receive(parent)).map_err(failed)?;
     let mut launch = launch.into_owned();

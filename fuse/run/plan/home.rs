@@ -1,21 +1,19 @@
 //! Fills the empty home directory of a run as its preset says.
 
-use std::ffi::OsStr;
-use std::fs::{self, DirBuilder, File};
-use std::io;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
-use nexus_client::find;
 use nexus_control::PrivateFolder;
-use nexus_errors::{CodedResult, Context};
-use nexus_sandbox::{Bind, FileCopy, Sandbox, seems_secret};
-use nexus_services::api::{RawPath, Scope};
+use nexus_errors::CodedResult;
+use nexus_sandbox::{Bind, FileCopy, seems_secret};
 
-use crate::preset::{Preset, absolute};
-use crate::start::logins::Logins;
+use super::additions::{Additions, in_place};
+use super::paths::HostPaths;
+use crate::creation::Creation;
+use crate::machine::{GitSetting, Machine};
+use crate::preset::{Settings, absolute};
+use crate::site::Site;
 
 /// The variables that name certificates, which may be in the home directory.
 const CERTIFICATE_VARIABLES: [&str; 8] = [
@@ -33,160 +31,207 @@ const PACKAGE_SETTINGS: [&str; 4] = [".npmrc", ".config/pip/pip.conf", ".pip/pip
 /// The settings of git that pass. The others may hold credentials, or need programs and keys that the sandbox lacks.
 const GIT_KEYS: &str = r"^(user\.(name|email)|init\.defaultbranch|core\.(autocrlf|excludesfile)|pull\.(rebase|ff))$";
 
-impl Preset {
-    /// Gives a sandbox the preset's files. Returns those that have to be written back.
-    pub fn furnish(&self, project: &Path, sandbox: &mut Sandbox, scope: &mut Scope) -> CodedResult<Logins> {
-        let settings = &self.settings;
-        let all = |paths: &[PathBuf]| paths.iter().map(|path| absolute(path)).collect::<CodedResult<Vec<_>>>();
-        let home = absolute("~".as_ref())?;
-        sandbox.read_if_present.extend(all(&settings.install)?);
-        show_programs(&home, sandbox);
+#[derive(Default)]
+pub struct Home {
+    pub additions: Additions,
+    pub logins: Vec<LoginFile>,
+    /// A directory in the view that the command must be able to see, because a cache is mounted on it.
+    pub mount_point_in_view: Option<PathBuf>,
+}
 
-        // What the user has given by flag is the real thing.
-        let writable: Vec<_> = sandbox.write.iter().filter_map(|path| path.canonicalize().ok()).collect();
-        let is_given = |path: &Path| {
-            find::resolve_parents(path).is_some_and(|path| writable.iter().any(|dir| path.starts_with(dir)))
-        };
-        let caches = Caches::of(project, &home);
-        let mut binds = Vec::new();
-        for target in all(&settings.cache)?.into_iter().filter(|path| !is_given(path) && !is_covering(path, sandbox)) {
-            binds.push(caches.bind(target)?);
-        }
-        for typed in &settings.state {
-            let path = absolute(typed.as_ref())?;
-            create(&path, typed.ends_with('/')).with_context(|| format!("cannot create {}", path.display()))?;
-            binds.push(Bind { source: path.clone(), target: path });
-        }
-        // An earlier command may have left links in a cache, so no mount point is looked for in one.
-        binds.sort_by(|a, b| a.target.cmp(&b.target));
-        binds.dedup_by(|inner, outer| inner.target.starts_with(&outer.target));
-        sandbox.binds.extend(binds);
-        add_pnpm_store(project, &home, &caches, sandbox, scope)?;
+/// A file that is written back from the run's home directory to the user's.
+pub struct LoginFile {
+    pub path: PathBuf,
+    /// The keys that are written back, unless the whole file is.
+    pub keys: Option<Vec<String>>,
+    /// What the run starts with.
+    pub content: Vec<u8>,
+}
 
-        let harmless = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| !seems_secret(&text));
-        let mut copied = all(&settings.copy)?;
-        copied.extend(PACKAGE_SETTINGS.iter().map(|name| home.join(name)).filter(harmless));
-        sandbox
-            .copies
-            .extend(copied.into_iter().filter_map(|path| Some(FileCopy { content: fs::read(&path).ok()?, path })));
-        add_git_identity(project, &home, sandbox);
-        let mut logins = Logins::default();
-        let kept = settings.keep.iter().map(|path| (path, None));
-        for (typed, keys) in kept.chain(settings.keep_keys.iter().map(|(path, keys)| (path, Some(keys.clone())))) {
-            let path = absolute(typed)?;
-            if !is_given(&path) {
-                sandbox.copies.extend(logins.add(path, keys));
+/// What a home directory depends on.
+pub struct HomePlanner<'a> {
+    pub settings: &'a Settings,
+    pub command: &'a [OsString],
+    /// The command's variables.
+    pub env: &'a BTreeMap<OsString, OsString>,
+    pub host: &'a HostPaths,
+    pub site: &'a Site,
+    pub machine: &'a Machine,
+}
+
+impl HomePlanner<'_> {
+    pub fn plan(&self) -> CodedResult<Home> {
+        let dir = absolute("~".as_ref(), self.machine)?;
+        let mut home = Home::default();
+        home.additions.read_if_present = [self.all_absolute(&self.settings.install)?, self.programs(&dir)].concat();
+        self.add_caches_and_state(&dir, &mut home.additions)?;
+        // Of two copies at one path the later counts, so the generated files come before the preset's own.
+        self.add_git_identity(&dir, &mut home.additions);
+        self.add_pnpm_store(&dir, &mut home);
+        self.add_copies(&dir, &mut home.additions)?;
+        for typed in &self.settings.keep {
+            self.add_login(typed, None, &mut home)?;
+        }
+        for (typed, keys) in &self.settings.keep_keys {
+            self.add_login(typed, Some(keys.clone()), &mut home)?;
+        }
+        Ok(home)
+    }
+
+    fn all_absolute(&self, paths: &[PathBuf]) -> CodedResult<Vec<PathBuf>> {
+        paths.iter().map(|path| absolute(path, self.machine)).collect()
+    }
+
+    /// The project. For that of a server it is a path that stands for it, and that this machine does not have.
+    fn project(&self) -> PathBuf {
+        let project = self.site.project_or_top();
+        match self.site.remote() {
+            Some(remote) => {
+                Path::new("/nonexistent").join(&remote.servers).iter().chain(project.iter().skip(1)).collect()
+            }
+            None => project.to_owned(),
+        }
+    }
+
+    /// Whether the user has made a path writable, and so wants the real one there.
+    fn is_given(&self, path: &Path) -> bool {
+        let Some(resolved) = self.machine.resolve_parents(path) else { return false };
+        self.machine.all_canonical(&self.host.write).iter().any(|dir| resolved.path.starts_with(dir))
+    }
+
+    /// Whether a cache at `dir` would cover the view or a path that the user has given.
+    fn would_cover(&self, dir: &Path) -> bool {
+        let dir = self.machine.canonical_or_same(dir);
+        let mut shown = self.host.read.iter().chain(&self.host.write).map(PathBuf::as_path).chain([self.site.top()]);
+        shown.any(|path| self.machine.canonical_or_same(path).starts_with(&dir))
+    }
+
+    /// The directories of `PATH` with their npm prefixes, the command's own installation, and certificates.
+    fn programs(&self, home: &Path) -> Vec<PathBuf> {
+        let mut paths = Vec::new();
+        for dir in self.machine.search_path() {
+            paths.extend([dir.with_file_name("lib").join("node_modules"), dir]);
+        }
+        if let Some(program) = self.command.first() {
+            paths.extend(self.machine.installation(program));
+        }
+        paths.extend(self.machine.program.clone());
+        paths.extend(CERTIFICATE_VARIABLES.iter().filter_map(|name| self.env.get(OsStr::new(name))).map(PathBuf::from));
+        paths.retain(|path| path.is_absolute() && !home.starts_with(path));
+        paths
+    }
+
+    fn add_caches_and_state(&self, home: &Path, additions: &mut Additions) -> CodedResult<()> {
+        for target in self.all_absolute(&self.settings.cache)? {
+            if !self.is_given(&target) && !self.would_cover(&target) {
+                self.add_cache(target, home, additions);
             }
         }
-        Ok(logins)
-    }
-}
-
-/// Whether a cache at `dir` would cover the project or a path that the user has given.
-fn is_covering(dir: &Path, sandbox: &Sandbox) -> bool {
-    let canonical = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let mut shown = sandbox.read.iter().chain(&sandbox.write).chain(sandbox.fuse.as_ref().map(|fuse| &fuse.target));
-    shown.any(|path| canonical(path).starts_with(canonical(dir)))
-}
-
-fn create(path: &Path, is_dir: bool) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(if is_dir { path } else { path.parent().unwrap_or(path) })?;
-    if path.exists() { Ok(()) } else { File::options().append(true).create(true).mode(0o600).open(path).map(drop) }
-}
-
-/// The directory with the caches of one project's runs.
-struct Caches(PathBuf);
-
-impl Caches {
-    fn of(project: &Path, home: &Path) -> Caches {
-        let top = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|dir| dir.is_absolute());
-        Caches(top.unwrap_or_else(|| home.join(".cache")).join("nexus/projects").join(PrivateFolder::key(project)))
+        for typed in &self.settings.state {
+            let path = absolute(typed.as_ref(), self.machine)?;
+            let creation =
+                if typed.ends_with('/') { Creation::dir(path.clone()) } else { Creation::file(path.clone()) };
+            additions.creations.push(creation.private());
+            additions.binds.push(in_place(path));
+        }
+        // An earlier command may have left links in a cache, so no mount point is looked for in one.
+        additions.binds.sort_by(|a, b| a.target.cmp(&b.target));
+        additions.binds.dedup_by(|inner, outer| inner.target.starts_with(&outer.target));
+        Ok(())
     }
 
-    fn bind(&self, target: PathBuf) -> CodedResult<Bind> {
-        let source = self.0.join(PrivateFolder::key(&target));
-        create(&source, true).with_context(|| format!("cannot create {}", source.display()))?;
-        Ok(Bind { source, target })
+    /// Shows a directory at `target` that only the runs of this project share.
+    fn add_cache(&self, target: PathBuf, home: &Path, additions: &mut Additions) {
+        let top = self.machine.path_variable("XDG_CACHE_HOME").unwrap_or_else(|| home.join(".cache"));
+        let source =
+            top.join("nexus/projects").join(PrivateFolder::key(&self.project())).join(PrivateFolder::key(&target));
+        additions.creations.push(Creation::dir(source.clone()).private());
+        additions.binds.push(Bind { source, target });
     }
-}
 
-/// Shows the directories of `PATH` with their npm prefixes, the command's own installation, and certificates.
-fn show_programs(home: &Path, sandbox: &mut Sandbox) {
-    let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let dirs = std::env::split_paths(&search_path).filter(|dir| dir.is_absolute());
-    let dirs = dirs.flat_map(|dir| [dir.with_file_name("lib").join("node_modules"), dir]);
-    let own = sandbox.command.first().into_iter().flat_map(|program| installation(program));
-    let certificates =
-        CERTIFICATE_VARIABLES.iter().filter_map(|name| sandbox.env.get(OsStr::new(name))).map(PathBuf::from);
-    let paths = dirs.chain(own).chain(std::env::current_exe()).chain(certificates);
-    let paths: Vec<_> = paths.filter(|path| path.is_absolute() && !home.starts_with(path)).collect();
-    sandbox.read_if_present.extend(paths);
-}
-
-/// What a sandbox needs of a program that the host has: the file that `PATH` leads to, and its npm tree or Python
-/// environment.
-pub fn installation(program: &OsStr) -> Vec<PathBuf> {
-    let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let found = match program.as_bytes().contains(&b'/') {
-        true => Some(PathBuf::from(program)),
-        false => std::env::split_paths(&search_path).map(|dir| dir.join(program)).find(|path| path.is_file()),
-    };
-    let Some(path) = found.filter(|path| path.is_absolute() && path.is_file()) else { return Vec::new() };
-    let real = path.canonicalize().unwrap_or_default();
-    let is_package = |dir: &&Path| dir.ends_with("node_modules") || dir.join("pyvenv.cfg").exists();
-    real.ancestors().filter(is_package).last().map(Path::to_owned).into_iter().chain([path]).collect()
-}
-
-fn add_git_identity(project: &Path, home: &Path, sandbox: &mut Sandbox) {
-    // Only absolute directories are searched, so that the project cannot supply the program.
-    let Some(git) = installation("git".as_ref()).pop().filter(|git| !git.starts_with(project)) else { return };
-    let mut command = Command::new(git);
-    command.args(["config", "--global", "--includes", "--null", "--get-regexp", GIT_KEYS]);
-    let Ok(output) = command.current_dir(project).stdin(Stdio::null()).output() else { return };
-    let mut text = String::new();
-    for setting in String::from_utf8_lossy(&output.stdout).split('\0') {
-        let Some((key, value)) = setting.split_once('\n') else { continue };
-        let Some((section, name)) = key.split_once('.') else { continue };
-        sandbox
-            .read_if_present
-            .extend(absolute(value.as_ref()).ok().filter(|path| name == "excludesfile" && path.is_file()));
-        let quoted = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-        text += &format!("[{section}]\n\t{name} = \"{quoted}\"\n");
+    fn add_copies(&self, home: &Path, additions: &mut Additions) -> CodedResult<()> {
+        for path in self.all_absolute(&self.settings.copy)? {
+            if let Some(content) = self.machine.host.read(&path) {
+                additions.copies.push(FileCopy { path, content });
+            }
+        }
+        for path in PACKAGE_SETTINGS.map(|name| home.join(name)) {
+            if let Some(content) = self.machine.host.read(&path)
+                && str::from_utf8(&content).is_ok_and(|text| !seems_secret(text))
+            {
+                additions.copies.push(FileCopy { path, content });
+            }
+        }
+        Ok(())
     }
-    sandbox.copies.insert(0, FileCopy { path: home.join(".gitconfig"), content: text.into_bytes() });
-}
 
-/// pnpm records the path of its store in `node_modules`, and refuses to work with another. So the run's store must have
-/// the path of the owner's: in the home directory, or else as high as it can be on the project's file system.
-fn add_pnpm_store(
-    project: &Path,
-    home: &Path,
-    caches: &Caches,
-    sandbox: &mut Sandbox,
-    scope: &mut Scope,
-) -> CodedResult<()> {
-    if installation("pnpm".as_ref()).is_empty() {
-        return Ok(());
-    }
-    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
-    let variable = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
-    let data = variable("XDG_DATA_HOME").unwrap_or_else(|| home.join(".local/share"));
-    let mut store = variable("PNPM_HOME").unwrap_or_else(|| data.join("pnpm")).join("store");
-    if device(project) != device(home) {
-        let is_usable = |dir: &&Path| {
-            device(dir) == device(project) && rustix::fs::access(*dir, rustix::fs::Access::WRITE_OK).is_ok()
-        };
-        store = project.ancestors().filter(is_usable).last().unwrap_or(project).join(".pnpm-store");
-        if !project.join("package.json").exists() || store.starts_with(project) || fs::create_dir_all(&store).is_err() {
+    fn add_login(&self, typed: &Path, keys: Option<Vec<String>>, home: &mut Home) -> CodedResult<()> {
+        let path = absolute(typed, self.machine)?;
+        if self.is_given(&path) {
             return Ok(());
         }
-        let is_in_view = sandbox.fuse.as_ref().is_some_and(|fuse| store.starts_with(&fuse.target));
-        scope.read.extend(is_in_view.then(|| RawPath(store.clone())));
+        let content = self.machine.host.read(&path);
+        if let Some(content) = content.clone() {
+            home.additions.copies.push(FileCopy { path: path.clone(), content });
+        }
+        home.logins.push(LoginFile { path, keys, content: content.unwrap_or_default() });
+        Ok(())
     }
-    let quoted = serde_json::json!(store.to_string_lossy());
-    for (name, content) in [("rc", format!("store-dir={quoted}\n")), ("config.yaml", format!("storeDir: {quoted}\n"))] {
-        sandbox.copies.push(FileCopy { path: home.join(".config/pnpm").join(name), content: content.into_bytes() });
+
+    fn add_git_identity(&self, home: &Path, additions: &mut Additions) {
+        let project = self.project();
+        // It runs outside the sandbox, so it must not be a program that an earlier command has left.
+        let Some(git) = self.machine.find_program("git".as_ref()).filter(|git| !git.starts_with(&project)) else {
+            return;
+        };
+        let Some(settings) = self.machine.host.git_settings(&git, &project, GIT_KEYS) else { return };
+        let mut text = String::new();
+        for GitSetting { section, name, value } in settings {
+            if name == "excludesfile"
+                && let Ok(path) = absolute(value.as_ref(), self.machine)
+                && self.machine.is_file(&path)
+            {
+                additions.read_if_present.push(path);
+            }
+            let quoted = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+            text += &format!("[{section}]\n\t{name} = \"{quoted}\"\n");
+        }
+        additions.copies.push(FileCopy { path: home.join(".gitconfig"), content: text.into_bytes() });
     }
-    sandbox.binds.push(caches.bind(store)?);
-    Ok(())
+
+    /// pnpm records the path of its store in `node_modules`, and refuses to work with another. So the run's store must have
+    /// the path of the owner's: in the home directory, or else as high as it can be on the project's file system.
+    fn add_pnpm_store(&self, dir: &Path, home: &mut Home) {
+        let machine = self.machine;
+        if machine.find_program("pnpm".as_ref()).is_none() {
+            return;
+        }
+        let project = self.project();
+        let device = |path: &Path| machine.host.stat(path).map(|stat| stat.device);
+        let store = if device(&project) == device(dir) {
+            let data = machine.path_variable("XDG_DATA_HOME").unwrap_or_else(|| dir.join(".local/share"));
+            machine.path_variable("PNPM_HOME").unwrap_or_else(|| data.join("pnpm")).join("store")
+        } else {
+            let is_usable = |dir: &&Path| device(dir) == device(&project) && machine.host.may_write(dir);
+            let store = project.ancestors().filter(is_usable).last().unwrap_or(&project).join(".pnpm-store");
+            if !machine.exists(&project.join("package.json")) || store.starts_with(&project) || machine.is_file(&store)
+            {
+                return;
+            }
+            home.additions.creations.push(Creation::dir(store.clone()).optional());
+            if store.starts_with(self.site.top()) {
+                home.mount_point_in_view = Some(store.clone());
+            }
+            store
+        };
+        let quoted = serde_json::json!(store.to_string_lossy());
+        for (name, content) in
+            [("rc", format!("store-dir={quoted}\n")), ("config.yaml", format!("storeDir: {quoted}\n"))]
+        {
+            home.additions
+                .copies
+                .push(FileCopy { path: dir.join(".config/pnpm").join(name), content: content.into_bytes() });
+        }
+        self.add_cache(store, dir, &mut home.additions);
+    }
 }

@@ -1,5 +1,295 @@
-//! Decides what a command gets.
+//! [`Plan`]: all that a run will get and do, as data.
+//!
+//! Planning is a function of its [`Inputs`], and has no effect. `--explain` prints the result, and `start` carries it out.
+//! For example, `run --preset shell --write /srv/out` in `~/app` is planned in these steps:
+//!
+//! 1. `repository` finds that `~/app` has its own `.git`, and needs nothing outside.
+//! 2. `paths` gives `~/app` and the preset's patterns to the daemon's scope, and `/srv/out` to the sandbox.
+//! 3. `home` adds the preset's toolchains, and this project's caches, which the start has to create.
+//! 4. `warnings` says that the changes in `/srv/out` cannot be undone.
 
-pub mod home;
-pub mod paths;
-pub mod warnings;
+mod additions;
+mod home;
+mod paths;
+mod repository;
+#[cfg(test)]
+mod tests;
+mod warnings;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use nexus_control::format::command_line;
+use nexus_control::{NewRun, RawPath};
+use nexus_errors::{CodedResult, error};
+use nexus_mount::confine::contain;
+use nexus_mount::mounting::FS_TYPE;
+use nexus_sandbox::{FuseMount, Sandbox};
+use nexus_services::api::context::Reader;
+use nexus_services::api::{Containment, Launch, RightsSpec, Scope};
+
+use self::additions::{Additions, in_place};
+pub(crate) use self::home::LoginFile;
+use self::home::{Home, HomePlanner};
+use self::paths::{Divided, Given};
+use self::warnings::Review;
+use crate::baseline::Baseline;
+use crate::creation::Creation;
+use crate::machine::Machine;
+use crate::policy::Policy;
+use crate::rules::limit::SizeLimit;
+use crate::rules::{Variable, Warnings};
+use crate::site::{Answers, Site, remote};
+
+const DEFAULT_KEEP_SEC: u64 = 7 * 24 * 3600;
+
+pub struct Plan {
+    pub site: Site,
+    /// What the daemon is asked to start.
+    pub run: NewRun,
+    pub sandbox: Sandbox,
+    /// The agent's network rules and limits, and the run's own.
+    pub containment: Vec<Containment>,
+    pub warnings: Warnings,
+    pub(crate) quota_bytes: Option<u64>,
+    pub(crate) creations: Vec<Creation>,
+    pub(crate) logins: Vec<LoginFile>,
+    /// The rules that the daemon compares with its files before the start, for further warnings.
+    pub(crate) to_check: Option<RightsSpec>,
+    pub(crate) context: Option<PlannedContext>,
+    /// The values that `--lift` takes.
+    pub(crate) liftable: Vec<String>,
+}
+
+/// The manifest of `--context`.
+pub(crate) struct PlannedContext {
+    pub manifest: PathBuf,
+    pub reader: Reader,
+    /// Where the command sees the result.
+    pub dir: PathBuf,
+}
+
+pub(crate) struct Inputs {
+    pub policy: Policy,
+    pub site: Site,
+    pub answers: Answers,
+    pub machine: Machine,
+}
+
+impl Inputs {
+    pub fn plan(self, baseline: Baseline) -> CodedResult<Plan> {
+        let Inputs { policy, site, answers, machine } = &self;
+        let rules = &policy.rules;
+
+        // A repository's directory is sorted and protected like a path of the user's, so it is found first.
+        let mut given = Given::new(rules, site, machine);
+        let repository = repository::plan(&given, policy, site, machine);
+        given.read.extend(repository.read);
+        given.write.extend(repository.write);
+        let Divided { scope: typed_scope, host } = paths::divide(&given, rules, site, machine)?;
+        let own_scope = paths::narrow(typed_scope.clone(), site, &policy.preset_patterns);
+        let plain = self.plain_paths()?;
+
+        let mut env = self.variables(baseline.sandbox.env);
+        let home = match &policy.preset {
+            Some(settings) => {
+                HomePlanner { settings, command: &policy.command, env: &env, host: &host, site, machine }.plan()?
+            }
+            None => Home::default(),
+        };
+        let mut scope = own_scope.clone();
+        scope.read.extend(home.mount_point_in_view.map(RawPath));
+        let context = self.context(&scope)?;
+        if let Some(context) = &context {
+            env.insert("NEXUS_CONTEXT".into(), context.dir.clone().into());
+        }
+
+        let mut sandbox = Sandbox {
+            command: policy.command.clone(),
+            env,
+            working_dirs: self.working_dirs(&own_scope),
+            read: host.read,
+            write: host.write,
+            fuse: Some(FuseMount {
+                target: site.top().to_owned(),
+                fs_type: FS_TYPE.to_owned(),
+                source: site.source().to_owned(),
+            }),
+            is_nested: rules.nested,
+            may_lack_landlock: baseline.sandbox.may_lack_landlock || rules.without_landlock,
+            ..baseline.sandbox
+        };
+        let of_rules = Additions {
+            read_if_present: host.links,
+            hide: host.hide,
+            binds: plain.iter().cloned().map(in_place).collect(),
+            creations: policy.missing_dirs.iter().cloned().map(Creation::dir).collect(),
+            ..Additions::default()
+        };
+        let mut creations = baseline.creations;
+        for additions in [repository.additions, of_rules, self.secrets_of_site(), home.additions] {
+            sandbox.read_if_present.extend(additions.read_if_present);
+            sandbox.hide.extend(additions.hide);
+            sandbox.binds.extend(additions.binds);
+            sandbox.copies.extend(additions.copies);
+            creations.extend(additions.creations);
+        }
+        let containment = self.containment();
+        contain(&mut sandbox, &containment);
+
+        let review = Review {
+            rules,
+            scope: &typed_scope,
+            registered: &answers.registered,
+            plain: &plain,
+            sandbox: &sandbox,
+            site,
+            machine,
+        };
+        Ok(Plan {
+            warnings: Warnings(repository.warning.into_iter().chain(review.warnings()).collect()),
+            run: self.new_run(scope, &sandbox),
+            to_check: self.to_check(own_scope),
+            quota_bytes: rules.quota.and_then(SizeLimit::finite),
+            sandbox,
+            containment,
+            creations,
+            logins: home.logins,
+            context,
+            liftable: self.policy.liftable,
+            site: self.site,
+        })
+    }
+
+    /// The canonical paths of `--plain`.
+    fn plain_paths(&self) -> CodedResult<Vec<PathBuf>> {
+        let top = self.site.top();
+        let mut paths = Vec::new();
+        for typed in &self.policy.rules.plain {
+            let path = self.machine.resolve(typed)?.path;
+            if !self.site.is_tracked() || !path.starts_with(top) || path == top {
+                let path = path.display();
+                return Err(error!(InvalidInput, "--plain takes a path below a tracked directory, and {path} is none")
+                    .hint("--write gives a path outside"));
+            }
+            paths.push(path);
+        }
+        Ok(paths)
+    }
+
+    /// Adds the variables of `--env` to the default ones.
+    fn variables(&self, mut env: BTreeMap<OsString, OsString>) -> BTreeMap<OsString, OsString> {
+        for Variable { name, value } in &self.policy.rules.env {
+            if let Some(value) = value {
+                env.insert(name.into(), value.into());
+            } else if let Some(prefix) = name.strip_suffix('*') {
+                let matching =
+                    self.machine.env.iter().filter(|(name, _)| name.as_bytes().starts_with(prefix.as_bytes()));
+                env.extend(matching.map(|(name, value)| (name.clone(), value.clone())));
+            } else if let Some(value) = self.machine.variable(name) {
+                env.insert(name.into(), value.clone());
+            }
+        }
+        env
+    }
+
+    fn context(&self, scope: &Scope) -> CodedResult<Option<PlannedContext>> {
+        let rules = &self.policy.rules;
+        let Some(manifest) = rules.context.clone() else { return Ok(None) };
+        if self.site.is_tracked() {
+            return Err(error!(Unsupported, "--context reads a volume, and a tracked directory is in none"));
+        }
+        let reader =
+            Reader::Run { agent: self.answers.agent.clone(), owner: rules.owner.clone(), scope: scope.clone() };
+        Ok(Some(PlannedContext { manifest, reader, dir: Path::new(Launch::FILES).join("context") }))
+    }
+
+    /// The command starts in the first of these that it can see.
+    fn working_dirs(&self, scope: &Scope) -> Vec<PathBuf> {
+        let project = self.site.project().map(|project| &project.path);
+        let mut dirs = Vec::new();
+        if let Some(here) = &self.machine.current_dir
+            && self.site.remote().is_none()
+            && project.is_none_or(|project| here.starts_with(project))
+        {
+            dirs.push(here.clone());
+        }
+        dirs.extend(project.cloned());
+        let scope = if scope.write.is_empty() && scope.read.is_empty() { &self.answers.registered } else { scope };
+        dirs.extend(scope.write.iter().chain(&scope.read).map(|path| path.0.clone()));
+        dirs.push(self.site.top().to_owned());
+        dirs
+    }
+
+    /// Hides what would let the command around its view.
+    fn secrets_of_site(&self) -> Additions {
+        let mut additions = Additions { hide: self.answers.private_paths.clone(), ..Additions::default() };
+        match &self.site {
+            Site::Tracked { project, .. } if self.policy.preset.is_some() => {
+                additions.hide.extend(repository::secrets_around(
+                    &project.path,
+                    &self.policy.rules.hide,
+                    &self.machine,
+                ));
+            }
+            Site::Server(remote) | Site::Workspace(remote) => {
+                if let Some(cache) = &remote.options.cache {
+                    additions.creations.push(Creation::dir(cache.dir.clone()).private());
+                    additions.hide.push(cache.dir.clone());
+                }
+            }
+            Site::Volume { .. } | Site::Tracked { .. } => {}
+        }
+        additions
+    }
+
+    fn containment(&self) -> Vec<Containment> {
+        let mut all = self.answers.inherited.clone();
+        let own = self.policy.rules.contained();
+        if own != Containment::default() {
+            all.push(own);
+        }
+        all
+    }
+
+    fn to_check(&self, scope: Scope) -> Option<RightsSpec> {
+        let named = Some(self.answers.agent.clone());
+        match &self.site {
+            Site::Volume { .. } => Some(RightsSpec { agent: named, scope, dir: None }),
+            Site::Server(remote) => {
+                // Another user's agent may have the default name. The start then chooses a free one.
+                let agent = if self.policy.rules.agent.is_some() { named } else { None };
+                Some(RightsSpec { agent, scope: remote::for_server(scope, &remote.top), dir: None })
+            }
+            // The daemon has no view of these files before the start.
+            Site::Tracked { .. } | Site::Workspace(_) => None,
+        }
+    }
+
+    fn new_run(&self, mut scope: Scope, sandbox: &Sandbox) -> NewRun {
+        let Policy { rules, detach, .. } = &self.policy;
+        if let Some(remote) = self.site.remote() {
+            scope = remote::for_server(scope, &remote.top);
+        }
+        // The jobs that the agent submits inherit these from its run. A workspace has no run.
+        if !matches!(self.site, Site::Workspace(_)) {
+            scope.contain(&rules.contained());
+        }
+        let words: Vec<_> = sandbox.command.iter().map(|word| RawPath(word.into())).collect();
+        NewRun {
+            agent: self.answers.agent.clone(),
+            may_rename: rules.agent.is_none(),
+            owner: rules.owner.clone(),
+            scope,
+            branch: rules.branch.clone(),
+            keep_sec: rules.keep_snapshot.map_or(DEFAULT_KEEP_SEC, |keep| keep.sec),
+            project: self.site.is_tracked().then(|| RawPath(self.site.top().to_owned())),
+            name: detach.clone(),
+            command: if detach.is_some() { String::new() } else { command_line(&words) },
+            frozen: rules.frozen && self.site.is_tracked(),
+            has_network_rules: !sandbox.network.is_empty(),
+        }
+    }
+}

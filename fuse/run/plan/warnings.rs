@@ -1,90 +1,232 @@
-//! Warns about the paths of a run that are outside its volume or tracked directory, where patterns, the log and undo do not apply.
+//! Finds the rules of a run that will not apply as they seem to be meant, and what will not work as it does outside.
 
+use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
-use nexus_client::find;
 use nexus_client::notice::shell_word;
 use nexus_sandbox::Sandbox;
-use nexus_services::api::Scope;
+use nexus_services::api::{RawPath, Scope};
+use rustix::fs::FileType;
 
-use crate::plan::paths::{Pattern, classify};
+use super::paths::{Pattern, classify};
+use crate::machine::{Entry, Machine};
 use crate::rules::Rules;
 use crate::site::Site;
 
 /// The host's directories that the sandbox replaces with empty ones, besides the home directory.
 const PRIVATE_DIRS: [&str; 3] = ["/tmp", "/run", "/dev"];
-
 /// The most patterns of a kind that a warning names.
 const MAX_LABELS: usize = 4;
+/// The most entries that are examined, so that a large project starts as fast as a small one.
+const MAX_EXAMINED: usize = 2000;
+const NOT_EXAMINED: [&str; 5] = [".git", "node_modules", "target", ".venv", "__pycache__"];
+/// The most special files that are named.
+const MAX_NAMED: usize = 5;
 
-/// Returns the warnings. `scopes` are the run's and the one that its agent was registered with.
-pub fn warnings(rules: &Rules, scopes: &[&Scope], sandbox: &Sandbox, site: &Site) -> Vec<String> {
-    let mount_point = site.top.as_path();
-    let on_host = |paths: &[PathBuf]| -> Vec<PathBuf> {
-        paths.iter().filter_map(|path| path.canonicalize().ok()).filter(|path| !path.starts_with(mount_point)).collect()
-    };
-    let hiding = labels("--hide", scopes.iter().flat_map(|scope| &scope.hide));
-    let mut all = [hiding.clone(), labels("--read-only", scopes.iter().flat_map(|scope| &scope.read_only))].concat();
-    all.extend(rules.branch.as_ref().map(|_| "--branch".to_owned()));
-    all.extend(rules.quota.map(|_| "--quota".to_owned()));
-    let kind = if site.is_tracked { "tracked directory" } else { "volume at" };
-    let outside = |path: &Path| format!("{} is outside the {kind} {}", path.display(), mount_point.display());
-    let advice = |path: &Path| match path.is_dir() && !site.is_tracked && !mount_point.starts_with(path) {
-        true => format!(". --project {} would track it", shell_word(path)),
-        false => String::new(),
-    };
-
-    let mut lines = Vec::new();
-    let writable = on_host(&sandbox.write);
-    // A device or socket has no changes to undo.
-    for path in writable.iter().filter(|path| path.is_dir() || path.is_file()) {
-        let mut line = format!("{}: changes there are not logged and cannot be undone", outside(path));
-        if !all.is_empty() {
-            line += &format!(", and these have no effect there: {}", all.join(", "));
-        }
-        if mount_point.starts_with(path) && !site.is_tracked {
-            line += ". It gives no rights in the volume";
-        }
-        lines.push(line + &advice(path));
-    }
-    if !hiding.is_empty() {
-        let mut readable = on_host(&sandbox.read);
-        // The rest of the machine is readable without being named, and the command starts here if it can.
-        let private = on_host(&[sandbox.homes.clone(), PRIVATE_DIRS.map(PathBuf::from).into()].concat());
-        let here =
-            on_host(&[".".into()]).into_iter().filter(|here| here.parent().is_some() && find::around(here).is_none());
-        let is_covered = |here: &PathBuf| private.iter().chain(&readable).any(|dir| here.starts_with(dir));
-        let here: Vec<_> = here.filter(|here| !is_covered(here)).collect();
-        readable.extend(here.into_iter().filter(|_| site.project.is_none()));
-        for path in readable.iter().filter(|path| path.is_dir() && !writable.iter().any(|dir| path.starts_with(dir))) {
-            lines.push(format!(
-                "{}: the command can read it, and these have no effect there: {}{}",
-                outside(path),
-                hiding.join(", "),
-                advice(path)
-            ));
-        }
-    }
-    for pattern in rules.hide.iter().chain(&rules.read_only) {
-        if let Ok(Pattern::Host(path)) = classify(pattern, mount_point)
-            && path.canonicalize().is_ok_and(|path| find::around(&path).is_some())
-        {
-            let mount_point = mount_point.display();
-            lines.push(format!(
-                "'{pattern}' is on another Nexus mount, and has no effect at {mount_point}: name the file there"
-            ));
-        }
-    }
-    lines
+/// A planned run.
+pub struct Review<'a> {
+    pub rules: &'a Rules,
+    /// The run's scope, with the patterns in the user's words.
+    pub scope: &'a Scope,
+    /// The scope that its agent was registered with.
+    pub registered: &'a Scope,
+    /// The canonical paths of `--plain`.
+    pub plain: &'a [PathBuf],
+    pub sandbox: &'a Sandbox,
+    pub site: &'a Site,
+    pub machine: &'a Machine,
 }
 
-/// Warns about the host's Unix sockets in the paths of a sandbox with network rules. All others are hidden.
-pub fn of_sockets(sandbox: &Sandbox) -> Vec<String> {
-    let given = sandbox.read.iter().chain(&sandbox.write).filter(|_| !sandbox.network.is_empty());
-    let dirs: Vec<_> = given.filter_map(|path| path.canonicalize().ok()).filter(|path| path.is_dir()).collect();
-    let sockets = if dirs.is_empty() { Vec::new() } else { nexus_sandbox::host_sockets() };
-    let reachable = sockets.into_iter().filter(|socket| dirs.iter().any(|dir| socket.starts_with(dir)));
-    reachable.map(|socket| format!("the network rules do not apply to the socket {}", socket.display())).collect()
+impl Review<'_> {
+    pub fn warnings(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        self.of_writable_outside(&mut lines);
+        self.of_readable_outside(&mut lines);
+        self.of_other_mounts(&mut lines);
+        for path in self.plain {
+            let branch = if self.rules.branch.is_some() { ", not even the branch" } else { "" };
+            lines.push(format!("no pattern, log or undo applies in {}{branch}", path.display()));
+        }
+        if self.machine.is_root && self.site.remote().is_none() {
+            self.of_other_owners(&mut lines);
+        }
+        if self.site.is_tracked() {
+            self.of_special_files(&mut lines);
+        }
+        if self.sandbox.may_lack_landlock && !self.machine.has_landlock {
+            lines.push(format!("running without Landlock: {}", nexus_sandbox::WITHOUT_LANDLOCK));
+        }
+        if !self.sandbox.network.is_empty() {
+            self.of_sockets(&mut lines);
+        }
+        lines
+    }
+
+    /// The canonical forms of those paths that are outside the view.
+    fn on_host(&self, paths: &[PathBuf]) -> Vec<PathBuf> {
+        let mut paths = self.machine.all_canonical(paths);
+        paths.retain(|path| !path.starts_with(self.site.top()));
+        paths
+    }
+
+    fn hiding_flags(&self) -> Vec<String> {
+        labels("--hide", self.scope.hide.iter().chain(&self.registered.hide))
+    }
+
+    fn about_outside(&self, path: &Path, consequence: &str) -> String {
+        let top = self.site.top();
+        let kind = if self.site.is_tracked() { "tracked directory" } else { "volume at" };
+        let mut line = format!("{} is outside the {kind} {}: {consequence}", path.display(), top.display());
+        if self.machine.is_dir(path) && !self.site.is_tracked() && !top.starts_with(path) {
+            line += &format!(". --project {} would track it", shell_word(path));
+        }
+        line
+    }
+
+    fn of_writable_outside(&self, lines: &mut Vec<String>) {
+        let mut flags = self.hiding_flags();
+        flags.extend(labels("--read-only", self.scope.read_only.iter().chain(&self.registered.read_only)));
+        if self.rules.branch.is_some() {
+            flags.push("--branch".to_owned());
+        }
+        if self.rules.quota.is_some() {
+            flags.push("--quota".to_owned());
+        }
+        for path in self.on_host(&self.sandbox.write) {
+            // A device or socket has no changes to undo.
+            if !self.machine.is_dir(&path) && !self.machine.is_file(&path) {
+                continue;
+            }
+            let mut consequence = "changes there are not logged and cannot be undone".to_owned();
+            if !flags.is_empty() {
+                consequence += &format!(", and these have no effect there: {}", flags.join(", "));
+            }
+            if self.site.top().starts_with(&path) && !self.site.is_tracked() {
+                consequence += ". It gives no rights in the volume";
+            }
+            lines.push(self.about_outside(&path, &consequence));
+        }
+    }
+
+    fn of_readable_outside(&self, lines: &mut Vec<String>) {
+        let flags = self.hiding_flags();
+        if flags.is_empty() {
+            return;
+        }
+        let mut readable = self.on_host(&self.sandbox.read);
+        let private = self.on_host(&[self.sandbox.homes.clone(), PRIVATE_DIRS.map(PathBuf::from).into()].concat());
+        // The rest of the machine is readable without being named, and without a project the command starts here.
+        if self.site.project().is_none()
+            && let Some(here) = self.on_host(&[".".into()]).pop()
+            && here.parent().is_some()
+            && !self.machine.host.is_in_volume(&here)
+            && !private.iter().chain(&readable).any(|dir| here.starts_with(dir))
+        {
+            readable.push(here);
+        }
+        let writable = self.on_host(&self.sandbox.write);
+        let consequence = format!("the command can read it, and these have no effect there: {}", flags.join(", "));
+        for path in readable {
+            if self.machine.is_dir(&path) && !writable.iter().any(|dir| path.starts_with(dir)) {
+                lines.push(self.about_outside(&path, &consequence));
+            }
+        }
+    }
+
+    fn of_other_mounts(&self, lines: &mut Vec<String>) {
+        for pattern in self.rules.hide.iter().chain(&self.rules.read_only) {
+            if let Ok(Pattern::Host(path)) = classify(pattern, self.site.top(), self.machine)
+                && self.machine.canonical(&path).is_some_and(|path| self.machine.host.is_in_volume(&path))
+            {
+                let top = self.site.top().display();
+                lines.push(format!(
+                    "'{pattern}' is on another Nexus mount, and has no effect at {top}: name the file there"
+                ));
+            }
+        }
+    }
+
+    /// Root's command has no capabilities, so it cannot change what another user owns.
+    fn of_other_owners(&self, lines: &mut Vec<String>) {
+        for RawPath(dir) in &self.scope.write {
+            if let Some(stat) = self.machine.host.stat(dir)
+                && stat.uid != 0
+                && stat.mode & 0o022 == 0
+            {
+                lines.push(format!(
+                    "{} belongs to user {}, and root's command has no right to change it: start `run` as that user",
+                    dir.display(),
+                    stat.uid
+                ));
+            }
+        }
+    }
+
+    fn of_special_files(&self, lines: &mut Vec<String>) {
+        let top = self.site.top();
+        let is_in_view =
+            |path: &Path| path.starts_with(top) && path != top && !self.plain.iter().any(|dir| path.starts_with(dir));
+        for path in self.machine.mount_points.iter().filter(|path| is_in_view(path)).take(MAX_NAMED) {
+            lines.push(format!(
+                "{} is a mount point, which the command cannot enter: --plain {} allows it",
+                path.display(),
+                shell_word(path)
+            ));
+        }
+        let special = special_files(top, self.machine).into_iter().filter(|file| is_in_view(&file.path));
+        for SpecialFile { path, kind } in special.take(MAX_NAMED) {
+            // A database has several files, and a server may replace its socket.
+            let plain = path.parent().filter(|dir| *dir != top).unwrap_or(&path);
+            lines.push(format!(
+                "{} is {kind}, which the command cannot share with programs outside: --plain {} allows it",
+                path.display(),
+                shell_word(plain)
+            ));
+        }
+    }
+
+    /// Network rules hide the host's Unix sockets, except for those in the given paths.
+    fn of_sockets(&self, lines: &mut Vec<String>) {
+        let mut dirs = self.machine.all_canonical(self.sandbox.read.iter().chain(&self.sandbox.write));
+        dirs.retain(|path| self.machine.is_dir(path));
+        if dirs.is_empty() {
+            return;
+        }
+        for socket in self.machine.host.sockets() {
+            if dirs.iter().any(|dir| socket.starts_with(dir)) {
+                lines.push(format!("the network rules do not apply to the socket {}", socket.display()));
+            }
+        }
+    }
+}
+
+struct SpecialFile {
+    path: PathBuf,
+    kind: &'static str,
+}
+
+/// Searches the top levels of a project.
+fn special_files(top: &Path, machine: &Machine) -> Vec<SpecialFile> {
+    let mut found = Vec::new();
+    let mut dirs = VecDeque::from([top.to_owned()]);
+    let mut budget = MAX_EXAMINED;
+    while budget > 0
+        && let Some(dir) = dirs.pop_front()
+    {
+        for Entry { path, kind } in machine.host.list(&dir, budget) {
+            budget -= 1;
+            match kind {
+                FileType::Directory if NOT_EXAMINED.iter().any(|name| path.ends_with(name)) => {}
+                FileType::Directory if !machine.mount_points.contains(&path) => dirs.push_back(path),
+                FileType::Socket | FileType::Fifo => found.push(SpecialFile { path, kind: "a socket or named pipe" }),
+                FileType::RegularFile if path.as_os_str().as_encoded_bytes().ends_with(b"-shm") => {
+                    found.push(SpecialFile { path, kind: "the shared memory of an open SQLite database" });
+                }
+                _ => {}
+            }
+        }
+    }
+    found
 }
 
 /// The flags of the patterns that match at every depth. The others say themselves where they apply.

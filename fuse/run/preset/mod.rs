@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use nexus::config::{Environment, input};
-use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
+use nexus::config::Environment;
+use nexus_errors::{CodedResult, error};
 use serde::{Deserialize, Serialize};
 
+use crate::machine::Machine;
+use crate::rules::Rules;
 use crate::rules::toml_file::TomlFile;
-use crate::rules::{Rules, expand_home};
 
 const BUILT_IN: [(&str, &str); 8] = [
     ("agent-settings", include_str!("builtin/agent-settings.toml")),
@@ -53,7 +54,7 @@ pub struct Settings {
     pub state: Vec<String>,
     /// Files that each run gets a copy of.
     pub copy: Vec<PathBuf>,
-    /// The same, but written back.
+    /// Files that each run gets a copy of, which is written back.
     pub keep: Vec<PathBuf>,
     /// JSON files of which only these keys are written back.
     pub keep_keys: BTreeMap<PathBuf, Vec<String>>,
@@ -88,26 +89,32 @@ fn is_name(text: &str) -> bool {
 }
 
 /// Expands `~`. A preset is used in any directory, so it can have no relative path.
-pub fn absolute(typed: &Path) -> CodedResult<PathBuf> {
-    let path = input::path(typed).or_code(ErrorCode::InvalidInput)?;
-    match path.is_absolute() {
-        true => Ok(path),
-        false => Err(error!(InvalidInput, "the path {} must start with / or ~/", typed.display())),
+pub(crate) fn absolute(typed: &Path, machine: &Machine) -> CodedResult<PathBuf> {
+    let path = machine.host.expand(typed)?;
+    if !path.is_absolute() {
+        return Err(error!(InvalidInput, "the path {} must start with / or ~/", typed.display()));
     }
+    Ok(path)
+}
+
+/// The user's own file for a preset. A dangling link counts, so that it is reported.
+fn own_file(name: &str) -> Option<PathBuf> {
+    let path = folder()?.join(format!("{name}.toml"));
+    (is_name(name) && path.symlink_metadata().is_ok()).then_some(path)
 }
 
 impl Preset {
     /// Loads the user's preset of this name, or else the built-in one.
     pub fn load(name: &str) -> CodedResult<Preset> {
-        Preset::load_layer(name, true, MAX_LAYERS)
+        Preset::load_layer(name, own_file(name), MAX_LAYERS, &Machine::of_process())
     }
 
-    fn load_layer(name: &str, may_be_own: bool, layers_left: usize) -> CodedResult<Preset> {
-        let layers_left =
-            layers_left.checked_sub(1).ok_or_else(|| error!(InvalidInput, "the preset {name} extends itself"))?;
+    /// Loads the file `own`, or without one the built-in preset, with all that it extends.
+    fn load_layer(name: &str, own: Option<PathBuf>, layers_left: usize, machine: &Machine) -> CodedResult<Preset> {
+        if layers_left == 0 {
+            return Err(error!(InvalidInput, "the preset {name} extends itself"));
+        }
         let built_in = BUILT_IN.iter().find(|(known, _)| *known == name).map(|(_, text)| *text);
-        let own = folder().filter(|_| may_be_own && is_name(name)).map(|dir| dir.join(format!("{name}.toml")));
-        let own = own.filter(|path| path.symlink_metadata().is_ok());
         let file = match (&own, built_in) {
             (Some(path), _) => TomlFile::read(path, "preset")?,
             (None, Some(text)) => TomlFile(text.to_owned()),
@@ -117,38 +124,51 @@ impl Preset {
             }
         };
         let source = own.as_ref().map_or("built in".to_owned(), |path| path.display().to_string());
-        let parse = || -> CodedResult<_> { Ok((Rules::parse(&file, &KEYS)?, file.parse::<Settings>()?.checked()?)) };
-        let (rules, settings) = parse().map_err(|error| error.reword(|error| format!("{source}, {error}")))?;
-        let by_default = own.as_ref().map(|_| if built_in.is_some() { name } else { BASE });
-        let extended = settings.extends.as_deref().or(by_default);
-        let load = |other: &str| Preset::load_layer(other, other != name || built_in.is_none(), layers_left);
-        let mut below = extended.map(load).transpose()?.unwrap_or_default();
+        let Preset { rules, settings, .. } =
+            Preset::parse(&file, machine).map_err(|error| error.reword(|error| format!("{source}, {error}")))?;
+        let extended = match settings.extends.as_deref() {
+            None if own.is_some() && built_in.is_some() => Some(name),
+            None if own.is_some() => Some(BASE),
+            extended => extended,
+        };
+        let mut below = match extended {
+            Some(other) if other == name && built_in.is_some() => {
+                Preset::load_layer(name, None, layers_left - 1, machine)?
+            }
+            Some(other) => Preset::load_layer(other, own_file(other), layers_left - 1, machine)?,
+            None => Preset::default(),
+        };
         below.layers.insert(0, Layer { name: name.to_owned(), source, text: file.0 });
         Ok(Preset { rules: rules.over(below.rules), settings: settings.over(below.settings), layers: below.layers })
     }
 
-    /// Its rules, without the paths that do not exist yet. Those to write are created.
-    pub fn applicable_rules(&self) -> CodedResult<Rules> {
+    /// Parses one file, without what it extends.
+    pub(crate) fn parse(file: &TomlFile, machine: &Machine) -> CodedResult<Preset> {
+        let rules = Rules::parse(file, &KEYS)?;
+        let settings: Settings = file.parse()?;
+        settings.check(machine)?;
+        Ok(Preset { rules, settings, layers: Vec::new() })
+    }
+
+    /// Its rules, without the paths that this machine lacks. Those to write stay, and the run creates them.
+    pub(crate) fn applicable_rules(&self, machine: &Machine) -> Rules {
         let mut rules = self.rules.clone();
         let applies = |pattern: &String| {
-            let path = expand_home(pattern).unwrap_or_else(|| pattern.clone());
-            !path.starts_with('/') || path.contains(['*', '?', '[', '{']) || Path::new(&path).exists()
+            let path = machine.expand_pattern(pattern).unwrap_or_else(|| pattern.clone());
+            !path.starts_with('/') || path.contains(['*', '?', '[', '{']) || machine.exists(path.as_ref())
         };
         rules.hide.retain(applies);
         rules.read_only.retain(applies);
-        rules.read.retain(|path| path.exists());
-        rules.plain.retain(|path| path.exists());
-        for path in rules.write.iter().filter(|path| !path.exists()) {
-            std::fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
-        }
-        Ok(rules)
+        rules.read.retain(|path| machine.exists(path));
+        rules.plain.retain(|path| machine.exists(path));
+        rules
     }
 
     /// The command to run. Words that start with an option are arguments for the preset's own.
-    pub fn command(&self, given: &[OsString]) -> Vec<OsString> {
+    pub(crate) fn command(&self, given: &[OsString], machine: &Machine) -> Vec<OsString> {
         let expand = |word: &String| match word.as_str() {
-            "$SHELL" => std::env::var_os("SHELL").unwrap_or_else(|| "sh".into()),
-            _ => expand_home(word).unwrap_or_else(|| word.clone()).into(),
+            "$SHELL" => machine.variable("SHELL").cloned().unwrap_or_else(|| "sh".into()),
+            _ => machine.expand_pattern(word).unwrap_or_else(|| word.clone()).into(),
         };
         let own: Vec<_> = self.settings.command.iter().map(expand).collect();
         let has_program = given.first().is_some_and(|word| !word.as_encoded_bytes().starts_with(b"-"));
@@ -162,18 +182,19 @@ impl Preset {
 }
 
 impl Settings {
-    fn checked(self) -> CodedResult<Settings> {
+    fn check(&self, machine: &Machine) -> CodedResult<()> {
         let paths =
             self.install.iter().chain(&self.copy).chain(&self.keep).chain(&self.cache).chain(self.keep_keys.keys());
-        paths
-            .map(PathBuf::as_path)
-            .chain(self.state.iter().map(Path::new))
-            .try_for_each(|path| absolute(path).map(drop))?;
-        Ok(self)
+        for path in paths.map(PathBuf::as_path).chain(self.state.iter().map(Path::new)) {
+            absolute(path, machine)?;
+        }
+        Ok(())
     }
 
     fn over(self, mut below: Settings) -> Settings {
-        self.keep_keys.into_iter().for_each(|(path, keys)| below.keep_keys.entry(path).or_default().extend(keys));
+        for (path, keys) in self.keep_keys {
+            below.keep_keys.entry(path).or_default().extend(keys);
+        }
         let has_command = !self.command.is_empty();
         Settings {
             description: if self.description.is_empty() { below.description } else { self.description },
@@ -193,12 +214,16 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::testing::machine;
 
     #[test]
     fn every_built_in_preset_has_a_command_network_rules_and_the_base() {
         for (name, _) in BUILT_IN.iter().filter(|(name, _)| !UNLISTED.contains(name)) {
-            let preset = Preset::load_layer(name, false, MAX_LAYERS).unwrap();
-            assert!(!preset.command(&[]).is_empty() && preset.rules.contained().network.is_some(), "{name}");
+            let preset = Preset::load_layer(name, None, MAX_LAYERS, &machine(&[])).unwrap();
+            assert!(
+                !preset.command(&[], &machine(&[])).is_empty() && preset.rules.contained().network.is_some(),
+                "{name}"
+            );
             assert!(preset.rules.protect_git && !preset.rules.nested && preset.rules.hide.contains(&"**/.env".into()));
         }
     }
@@ -211,7 +236,7 @@ mod tests {
             [("", "tool -x"), ("-p hi", "tool -x -p hi"), ("/bin/tool a", "/bin/tool -x a"), ("ls", "ls")]
         {
             let given: Vec<_> = given.split_whitespace().map(OsString::from).collect();
-            assert_eq!(preset.command(&given).join(" ".as_ref()), expected);
+            assert_eq!(preset.command(&given, &machine(&[])).join(" ".as_ref()), expected);
         }
     }
 }

@@ -44,11 +44,10 @@ pub struct ContainmentArgs {
 
 impl ContainmentArgs {
     /// These flags on top of a file's: lists are joined, and single values replace the file's.
-    pub fn over(self, file: ContainmentArgs) -> ContainmentArgs {
-        let file = match self.no_network {
-            true => ContainmentArgs { allow_host: Vec::new(), allow_local: Vec::new(), publish: Vec::new(), ..file },
-            false => file,
-        };
+    pub fn over(self, mut file: ContainmentArgs) -> ContainmentArgs {
+        if self.no_network {
+            file = ContainmentArgs { allow_host: Vec::new(), allow_local: Vec::new(), publish: Vec::new(), ..file };
+        }
         ContainmentArgs {
             allow_host: [self.allow_host, file.allow_host].concat(),
             allow_local: [self.allow_local, file.allow_local].concat(),
@@ -108,10 +107,10 @@ impl TryFrom<f64> for Processors {
     type Error = CodedError;
 
     fn try_from(count: f64) -> CodedResult<Processors> {
-        match (0.01..=100_000.0).contains(&count) {
-            true => Ok(Processors { thousandths: (count * 1000.0).round() as u64 }),
-            false => Err(error!(InvalidInput, "expected a number of processors, at least 0.01")),
+        if !(0.01..=100_000.0).contains(&count) {
+            return Err(error!(InvalidInput, "expected a number of processors, at least 0.01"));
         }
+        Ok(Processors { thousandths: (count * 1000.0).round() as u64 })
     }
 }
 

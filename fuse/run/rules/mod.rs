@@ -18,7 +18,8 @@ use serde::Deserialize;
 
 pub use self::containment::{ContainmentArgs, HostRule};
 use self::limit::SizeLimit;
-pub use self::patterns::{PROTECT_GIT_HELP, Warnings, add_patterns, check, expand_home, git_patterns};
+pub use self::patterns::{PROTECT_GIT_HELP, Warnings, add_patterns, check};
+pub(crate) use self::patterns::{covers, git_patterns};
 use self::toml_file::TomlFile;
 pub use self::variable::Variable;
 

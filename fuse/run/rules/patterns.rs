@@ -3,13 +3,14 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use nexus::config::input;
 use nexus_client::find::{self, Volume};
 use nexus_client::notice::warn;
 use nexus_control::calls;
 use nexus_errors::{CodedResult, error};
 use nexus_services::api::{RightsSpec, Scope};
-use nexus_services::{escape_pattern, user_git_paths};
+use nexus_services::escape_pattern;
+
+use crate::machine::Machine;
 
 /// The help of `--protect-git`.
 pub const PROTECT_GIT_HELP: &str =
@@ -23,32 +24,32 @@ pub struct Warnings(pub Vec<String>);
 impl Warnings {
     /// Prints them on standard error.
     pub fn print(&self) {
-        self.0.iter().for_each(|line| warn(&format!("warning: {line}")));
+        for line in &self.0 {
+            warn(&format!("warning: {line}"));
+        }
     }
-}
-
-/// Expands `~`, `~USER` and `$HOME` at the start of a pattern. A name such as `~*` is left alone.
-pub fn expand_home(pattern: &str) -> Option<String> {
-    let (first, rest) = pattern.split_at(pattern.find('/').unwrap_or(pattern.len()));
-    let is_home = matches!(first, "~" | "$HOME" | "${HOME}") || first.starts_with('~') && !rest.is_empty();
-    let home = is_home.then(|| input::path(Path::new(first)).ok()).flatten().filter(|home| home.is_absolute())?;
-    Some(format!("{}{rest}", home.to_str()?))
 }
 
 /// Returns the read-only patterns that `--protect-git` stands for. The daemon reads the configuration of repositories,
 /// but that of the user is known only here. Of the absolute paths that this names, those beneath `writable` count.
-pub fn git_patterns(writable: &[PathBuf]) -> CodedResult<Vec<String>> {
-    let writable: Vec<_> = writable.iter().filter_map(|path| path.canonicalize().ok()).collect();
+pub fn git_patterns(writable: &[PathBuf], machine: &Machine) -> CodedResult<Vec<String>> {
+    let writable = machine.all_canonical(writable);
     let mut patterns = vec![Scope::PROTECT_GIT.to_owned()];
-    for path in user_git_paths() {
+    for path in machine.host.git_paths() {
         if path.is_absolute() {
-            let real = [path.canonicalize().ok(), find::resolve_parents(&path)].into_iter().flatten();
-            let reachable = real.filter(|real| writable.iter().any(|dir| real.starts_with(dir)));
-            // Outside the volume, only what exists can be made read-only.
-            patterns.extend(reachable.filter_map(|real| match find::around(&real) {
-                Some(_) => Some(escape_pattern(&real)),
-                None => real.to_str().filter(|_| real.exists()).map(str::to_owned),
-            }));
+            // If it is a link, both that and its target must stay.
+            let link = machine.resolve_parents(&path).map(|resolved| resolved.path);
+            for real in [machine.canonical(&path), link].into_iter().flatten() {
+                if !writable.iter().any(|dir| real.starts_with(dir)) {
+                    continue;
+                }
+                if machine.host.is_in_volume(&real) {
+                    patterns.push(escape_pattern(&real));
+                } else if machine.exists(&real) {
+                    // Outside the volume, only what exists can be made read-only.
+                    patterns.extend(real.to_str().map(str::to_owned));
+                }
+            }
         } else if path.components().any(|part| part == Component::ParentDir) {
             return Err(error!(
                 Unsupported,
@@ -66,16 +67,17 @@ pub fn git_patterns(writable: &[PathBuf]) -> CodedResult<Vec<String>> {
 
 /// Puts the patterns of a command that has only paths in the volume into `scope`. `dir` is where it writes by default.
 pub fn add_patterns(scope: &mut Scope, protect_git: bool, dir: Option<&Path>) -> CodedResult<()> {
+    let machine = Machine::of_process();
     for pattern in scope.hide.iter_mut().chain(&mut scope.read_only) {
         // Otherwise it stays as it is, and the daemon's check says that it matches nothing.
-        let path = expand_home(pattern).and_then(|expanded| find::resolve_parents(Path::new(&expanded)));
+        let path = machine.expand_pattern(pattern).and_then(|expanded| find::resolve_parents(Path::new(&expanded)));
         if let Some(path) = path.as_deref().filter(|path| find::around(path).is_some()).and_then(Path::to_str) {
             *pattern = path.to_owned();
         }
     }
     if protect_git {
         let writable: Vec<_> = scope.write.iter().map(|path| path.0.clone()).chain(dir.map(Path::to_owned)).collect();
-        scope.read_only.extend(git_patterns(&writable)?);
+        scope.read_only.extend(git_patterns(&writable, &machine)?);
     }
     Ok(())
 }
@@ -97,4 +99,12 @@ pub fn check(volume: &Volume, rights: &RightsSpec, on_branch: bool) -> CodedResu
         }
         Err(_) => Vec::new(),
     }))
+}
+
+/// Whether a pattern matches an absolute path, or a directory above it. It is for advice: the daemon decides access.
+pub fn covers(pattern: &str, path: &Path) -> bool {
+    let pattern = pattern.trim_end_matches("/**").trim_end_matches('/');
+    let pattern = if pattern.starts_with('/') { pattern.to_owned() } else { format!("**/{pattern}") };
+    let glob = globset::GlobBuilder::new(&pattern).literal_separator(true).build().map(|glob| glob.compile_matcher());
+    glob.is_ok_and(|glob| path.ancestors().any(|part| glob.is_match(part)))
 }

@@ -6,8 +6,10 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use nexus_client::notice::warn;
-use nexus_sandbox::{FileCopy, Monitor};
+use nexus_sandbox::Monitor;
 use serde_json::Value;
+
+use crate::plan::LoginFile;
 
 /// They are written while the command runs too, since a renewed token ends the one that other runs would start with.
 #[derive(Default)]
@@ -26,12 +28,15 @@ struct Login {
 }
 
 impl Logins {
-    /// Adds a file, and returns the sandbox's copy if it exists.
-    pub fn add(&mut self, path: PathBuf, keys: Option<Vec<String>>) -> Option<FileCopy> {
-        let content = fs::read(&path).ok();
-        let saved = content.clone().unwrap_or_default();
-        self.0.push(Login { path: path.clone(), keys, seen: saved.clone(), saved, is_missing: false });
-        content.map(|content| FileCopy { path, content })
+    pub fn new(files: Vec<LoginFile>) -> Logins {
+        let login = |file: LoginFile| Login {
+            path: file.path,
+            keys: file.keys,
+            saved: file.content.clone(),
+            seen: file.content,
+            is_missing: false,
+        };
+        Logins(files.into_iter().map(login).collect())
     }
 
     /// Writes back what has changed and then stayed the same since the last call, and so is not half written.

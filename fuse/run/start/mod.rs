@@ -1,5 +1,129 @@
-//! Follows a run from its start to its end.
+//! Carries out a plan: starts the sandbox, follows it, and says how it has ended.
 
-pub mod logins;
-pub mod session;
+mod logins;
+mod served;
+mod session;
 pub mod summary;
+
+use std::path::Path;
+
+use nexus_client::notice::{shell_word, warn};
+use nexus_control::calls;
+use nexus_errors::{CodedError, CodedResult, error};
+use nexus_mount::confine::write_bundle;
+use nexus_sandbox::{Error, Files};
+
+use self::logins::Logins;
+use self::session::Session;
+use crate::detached::Keeper;
+use crate::located::Located;
+use crate::machine::Machine;
+use crate::manifest::read_manifest;
+use crate::plan::{Plan, PlannedContext};
+use crate::policy::Options;
+use crate::prepare::{Purpose, check_rules, prepare};
+
+/// The exit status if `run` itself fails. This and the next two are those of env(1).
+pub const FAILED: u8 = 125;
+const NOT_EXECUTABLE: u8 = 126;
+const NOT_FOUND: u8 = 127;
+
+/// Who waits for a run.
+#[derive(Clone, Copy)]
+pub enum Audience<'a> {
+    /// Gets a summary.
+    Person,
+    /// Gets only warnings.
+    Program,
+    /// The background process of a detached sandbox.
+    Keeper(&'a Keeper),
+}
+
+pub struct Outcome {
+    /// The command's exit status.
+    pub status: Result<u8, NotStarted>,
+    /// The run, if it has got a number.
+    pub run: Option<Located>,
+}
+
+/// Why a sandbox did not start its command.
+pub struct NotStarted {
+    pub error: CodedError,
+    /// The exit status that stands for it.
+    pub status: u8,
+}
+
+impl From<Error> for NotStarted {
+    fn from(error: Error) -> NotStarted {
+        let status = match error {
+            Error::NotFound(_) => NOT_FOUND,
+            Error::Exec { .. } => NOT_EXECUTABLE,
+            Error::Confine(_) | Error::Path { .. } | Error::Serve(_) => FAILED,
+        };
+        let mut coded = error!(CommandFailed, "{error}");
+        if let Error::NotFound(program) = &error {
+            let on_host = Machine::of_process().installation(program.as_ref());
+            let flags: String = on_host.iter().map(|path| format!(" --read {}", shell_word(path))).collect();
+            if !flags.is_empty() {
+                coded = coded.hint(format!("give `run`{flags}"));
+            }
+        }
+        NotStarted { error: coded, status }
+    }
+}
+
+/// Runs a command to its end. The process must have a single thread, because the sandbox forks and takes over signals.
+pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
+    let mut plan = prepare(options, Purpose::Start)?;
+    if plan.sandbox.command.is_empty() && options.detach.is_none() {
+        return Err(error!(InvalidInput, "the preset has no command").hint("give one after --"));
+    }
+    // The daemon's check and the manifest may name these paths.
+    for creation in &plan.creations {
+        creation.carry_out()?;
+    }
+    check_rules(&mut plan)?;
+    if let Some(PlannedContext { manifest, reader, dir }) = plan.context.take() {
+        let call = calls::resolve_context(read_manifest(&manifest)?, reader, None, Default::default());
+        let files = plan.site.volume().call(call)?;
+        let write = move |dir: &Path| write_bundle(&files, dir).map_err(|error| error.to_string());
+        plan.sandbox.files = Some(Files { dir, write: Box::new(write) });
+    }
+    // Each request to a server has had threads, so this comes after the last one.
+    if plan.site.remote().is_some() {
+        served::await_single_thread()?;
+    }
+    if let Audience::Keeper(keeper) = audience {
+        plan.sandbox.detached = Some(keeper.listen()?);
+    }
+    Ok(supervise(plan, audience))
+}
+
+fn supervise(plan: Plan, audience: Audience<'_>) -> Outcome {
+    let Plan { site, run, sandbox, warnings, quota_bytes, logins, liftable, .. } = plan;
+    let keeper = if let Audience::Keeper(keeper) = audience { Some(keeper) } else { None };
+    let session = Session::new(&site, run, Logins::new(logins), keeper);
+    // The run starts only once the sandbox stands, so that a refusal leaves no snapshot or branch, and fences nobody.
+    let mut refusal = None;
+    let serve = |device| {
+        let Err(error) = session.start(warnings, quota_bytes, device) else { return Ok(()) };
+        // The sandbox passes on only the text, without the code.
+        refusal = Some(error.clone());
+        Err(error.to_string())
+    };
+    let result = sandbox.run_watched(serve, &mut |monitor| session.watch(monitor));
+
+    let run = session.number().map(|number| Located { volume: site.volume().clone(), number });
+    let wants_summary = result.is_ok() && matches!(audience, Audience::Person);
+    let has_kept_files = session.end(wants_summary, &liftable);
+    if wants_summary && matches!(result, Ok(1..nexus_sandbox::TIMED_OUT)) {
+        warn(summary::IF_SOMETHING_WAS_MISSING);
+    }
+    let status = match (result, refusal) {
+        (Ok(0), _) if !has_kept_files => Ok(FAILED),
+        (Ok(status), _) => Ok(status),
+        (Err(_), Some(error)) => Err(NotStarted { error, status: FAILED }),
+        (Err(error), None) => Err(error.into()),
+    };
+    Outcome { status, run }
+}

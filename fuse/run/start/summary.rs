@@ -12,8 +12,7 @@ use nexus_kernel::util::text::printable;
 use nexus_sandbox::relay::NOT_ALLOWED;
 use nexus_services::api::{Connection, Event, LogFilter};
 
-use crate::plan::paths::covers;
-use crate::rules::GIT_RULE;
+use crate::rules::{GIT_RULE, covers};
 
 /// What a sandbox withholds without noticing.
 pub const IF_SOMETHING_WAS_MISSING: &str = "if the command missed a file or variable, --explain shows what it sees, and \
@@ -30,12 +29,11 @@ pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, liftable: &[Stri
         eprintln!("{}", printable(&headline(volume, run, &denied)));
         let mut by_rule = BTreeMap::new();
         for path in &denied {
-            by_rule.extend(
-                liftable
-                    .iter()
-                    .find(|rule| covers(if *rule == GIT_RULE { ".git" } else { rule }, &run.directory.0.join(path)))
-                    .map(|rule| (rule, path)),
-            );
+            let absolute = run.directory.0.join(path);
+            let denies = |rule: &&String| covers(if *rule == GIT_RULE { ".git" } else { rule }, &absolute);
+            if let Some(rule) = liftable.iter().find(denies) {
+                by_rule.insert(rule, path);
+            }
         }
         for (rule, path) in by_rule.into_iter().take(MAX_NAMED) {
             warn(&format!("--lift {} would allow {}", shell_word(rule), path.display()));
@@ -44,7 +42,9 @@ pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, liftable: &[Stri
     if run.state == RunState::Interrupted {
         warn("the daemon died during the run, and the command lost its files then. What it had changed can be undone");
     }
-    run.notices.iter().for_each(|notice| warn(notice));
+    for notice in &run.notices {
+        warn(notice);
+    }
     if run.refused > 0 {
         warn(&format!(
             "{} failed, because the old version could not be saved: free some space, or raise `nexus-fuse runs --limit`",
@@ -55,9 +55,16 @@ pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, liftable: &[Stri
 
 /// The size of a diff, in words.
 pub fn changes(counts: &ChangeCounts) -> String {
-    let lines = counts.lines.filter(|_| counts.files > 0).map(|(added, deleted)| format!(" (+{added} -{deleted})"));
-    let ignored = (counts.ignored > 0).then(|| format!(", and {}", count(counts.ignored, "ignored path")));
-    format!("{} changed{}{}", count(counts.files, "file"), lines.unwrap_or_default(), ignored.unwrap_or_default())
+    let mut text = format!("{} changed", count(counts.files, "file"));
+    if let Some((added, deleted)) = counts.lines
+        && counts.files > 0
+    {
+        text += &format!(" (+{added} -{deleted})");
+    }
+    if counts.ignored > 0 {
+        text += &format!(", and {}", count(counts.ignored, "ignored path"));
+    }
+    text
 }
 
 fn headline(volume: &Volume, run: &RunStatus, denied: &BTreeSet<PathBuf>) -> String {
@@ -68,10 +75,12 @@ fn headline(volume: &Volume, run: &RunStatus, denied: &BTreeSet<PathBuf>) -> Str
         line += &format!(", {} denied ({})", denied.len(), named.join(", "));
     }
     let is_here = std::env::current_dir().is_ok_and(|here| here.starts_with(&run.directory.0));
-    let flag = match volume.is_on_server() {
-        true => format!(" --server {} --run {}", shell_word(volume.name()), run.number),
-        false if is_here => String::new(),
-        false => format!(" --run {}", run.number),
+    let flag = if volume.is_on_server() {
+        format!(" --server {} --run {}", shell_word(volume.name()), run.number)
+    } else if is_here {
+        String::new()
+    } else {
+        format!(" --run {}", run.number)
     };
     match &run.branch {
         _ if run.changes.is_some_and(|counts| counts.files + counts.ignored == 0) => line,
@@ -86,12 +95,17 @@ fn denied_paths(volume: &Volume, run: &RunStatus) -> CodedResult<BTreeSet<PathBu
     Ok(paths.map(|path| path.0.strip_prefix(&run.directory.0).unwrap_or(&path.0).to_owned()).collect())
 }
 
-/// The lines of [`DeniedHosts`] for a run that another process has followed.
-pub fn logged_denials(volume: &Volume, run: &RunStatus) -> Vec<String> {
-    let events = denials(volume, run).unwrap_or_default().into_iter().filter(|event| event.op == Connection::OP);
+/// Names the hosts that were denied to a run that another process has followed.
+pub fn print_logged_denials(volume: &Volume, run: &RunStatus) {
     let mut denied = DeniedHosts::default();
-    events.filter_map(|event| Connection::parse(&event.detail)).for_each(|connection| denied.add(&connection));
-    denied.lines(volume, &run.agent)
+    for event in denials(volume, run).unwrap_or_default() {
+        if event.op == Connection::OP
+            && let Some(connection) = Connection::parse(&event.detail)
+        {
+            denied.add(&connection);
+        }
+    }
+    denied.print(volume, &run.agent);
 }
 
 /// The events of all that a run was denied.
@@ -122,25 +136,28 @@ impl DeniedHosts {
         }
     }
 
-    /// A line for each, with what would allow it.
-    pub fn lines(&self, volume: &Volume, agent: &str) -> Vec<String> {
-        let inherited = (!self.0.is_empty()).then(|| volume.call(calls::inherited_limits(agent.to_owned(), None)).ok());
-        let has_own_rules = inherited.flatten().is_some_and(|all| all.iter().any(|one| one.network.is_some()));
-        let describe = |connection: &Connection| {
+    /// Prints a line for each, with what would allow it.
+    pub fn print(&self, volume: &Volume, agent: &str) {
+        if self.0.is_empty() {
+            return;
+        }
+        let inherited = volume.call(calls::inherited_limits(agent.to_owned(), None)).unwrap_or_default();
+        let has_own_rules = inherited.iter().any(|one| one.network.is_some());
+        for connection in self.0.values().take(2 * MAX_NAMED) {
             let target = connection.target();
-            let flag = match connection.port.filter(|_| connection.host == "localhost") {
-                Some(port) => format!("--allow-local {port}"),
-                None => format!("--allow-host {}", shell_word(&target)),
+            let flag = match connection.port {
+                Some(port) if connection.host == "localhost" => format!("--allow-local {port}"),
+                _ => format!("--allow-host {}", shell_word(&target)),
             };
-            match connection.denied.as_deref().unwrap_or_default() {
+            warn(&match connection.denied.as_deref().unwrap_or_default() {
                 NOT_ALLOWED if has_own_rules => format!("denied {target}: both agent {agent} and its run need {flag}"),
                 NOT_ALLOWED => format!("denied {target}: {flag} would allow it"),
                 why => format!("denied {target}: {why}"),
-            }
-        };
+            });
+        }
         let rest = self.0.len().saturating_sub(2 * MAX_NAMED) as u64;
-        let rest =
-            (rest > 0).then(|| format!("denied {}: `nexus-fuse log --op connect` lists all", count(rest, "more host")));
-        self.0.values().take(2 * MAX_NAMED).map(describe).chain(rest).collect()
+        if rest > 0 {
+            warn(&format!("denied {}: `nexus-fuse log --op connect` lists all", count(rest, "more host")));
+        }
     }
 }

@@ -2,10 +2,10 @@
 
 use nexus_fuse_transport::Transport;
 use nexus_mount::mounting::{self as mount, MountError, MountOptions};
+use nexus_run::baseline_sandbox;
 use nexus_sandbox::{WITHOUT_LANDLOCK, has_landlock};
 
 use super::finding::{Finding, Level};
-use crate::commands::run::new_sandbox;
 
 pub fn check() -> Vec<Finding> {
     // The check of io_uring may start threads.
@@ -63,7 +63,7 @@ fn namespaces() -> Finding {
 
 fn landlock() -> Finding {
     let fix = "boot Linux 5.19 or later with landlock in lsm=, and allow its system calls in a container";
-    if !has_landlock() && new_sandbox(Vec::new()).is_ok_and(|sandbox| sandbox.may_lack_landlock) {
+    if !has_landlock() && baseline_sandbox().is_ok_and(|sandbox| sandbox.may_lack_landlock) {
         return Finding::new(
             Level::Note,
             "landlock",
@@ -76,7 +76,8 @@ fn landlock() -> Finding {
 
 /// Runs a command as `run` would, but without a view. A container may deny any step of that.
 fn sandbox() -> Option<Finding> {
-    let sandbox = new_sandbox(["/bin/sh", "-c", ":"].map(Into::into).into()).ok()?;
+    let mut sandbox = baseline_sandbox().ok()?;
+    sandbox.command = ["/bin/sh", "-c", ":"].map(Into::into).into();
     let result = match (sandbox.may_lack_landlock || has_landlock()).then(|| sandbox.run(|_| Ok(())))? {
         Ok(0) => Ok(()),
         Ok(status) => Err(nexus_sandbox::Error::Confine(format!("a test command exited with {status}"))),

@@ -1,22 +1,27 @@
 //! `nexus-fuse run --explain`: prints what a command would see.
 
-use nexus_errors::{CodedResult, ErrorCode, OrCode};
 use nexus_kernel::util::text::printable;
+use nexus_run::{Explanation, Plan, Site};
 use nexus_sandbox::{Shown, relay};
 use nexus_services::api::Scope;
 
-use super::Prepared;
 use crate::output::{describe_containment, field, section, table};
 
-pub(super) fn lines(prepared: &Prepared) -> CodedResult<Vec<String>> {
-    let Prepared { site, new, sandbox, containment, .. } = prepared;
-    let principal =
-        if site.is_workspace() { "the token's principal".to_owned() } else { format!("agent:{}", new.agent) };
+pub(super) fn lines(explanation: Explanation) -> Vec<String> {
+    let Plan { site, run: new, sandbox, containment, .. } = &explanation.plan;
+    let principal = match site {
+        Site::Workspace(_) => "the token's principal".to_owned(),
+        _ => format!("agent:{}", new.agent),
+    };
     let mut lines = vec![principal, field("Command", printable(&new.command))];
-    lines.push(field(if site.is_tracked { "Tracked" } else { "Volume" }, printable(&site.top)));
-    lines.extend(site.remote.iter().map(|_| field("Server", format!("{}, with paths from its top", site.source))));
-    let frozen = if new.frozen { " (frozen)" } else { "" };
-    lines.extend(new.branch.iter().map(|branch| field("Branch", format!("{}{frozen}", printable(branch)))));
+    lines.push(field(if site.is_tracked() { "Tracked" } else { "Volume" }, printable(site.top())));
+    if let Some(remote) = site.remote() {
+        lines.push(field("Server", format!("{}, with paths from its top", remote.servers)));
+    }
+    if let Some(branch) = &new.branch {
+        let frozen = if new.frozen { " (frozen)" } else { "" };
+        lines.push(field("Branch", format!("{}{frozen}", printable(branch))));
+    }
     lines.extend(new.scope.read.iter().map(|path| field("Read", printable(&path.0))));
     lines.extend(new.scope.write.iter().map(|path| field("Write", printable(&path.0))));
     lines.extend(new.scope.hide.iter().map(|pattern| field("Hide", describe_pattern(pattern))));
@@ -33,8 +38,7 @@ pub(super) fn lines(prepared: &Prepared) -> CodedResult<Vec<String>> {
     let passes = |name: &String| sandbox.network.is_empty() || !relay::PROXY_VARIABLES.contains(&name.as_str());
     lines.push(field("Variables", names.filter(passes).collect::<Vec<_>>().join(", ")));
 
-    let paths = sandbox.explain().or_code(ErrorCode::InvalidInput)?.into_iter();
-    let rows = paths.map(|(path, shown)| {
+    let rows = explanation.paths.into_iter().map(|(path, shown)| {
         let access = match shown {
             Shown::ReadOnly => "read-only".to_owned(),
             Shown::Writable(source) if source == path => "writable, without log or undo".to_owned(),
@@ -47,7 +51,7 @@ pub(super) fn lines(prepared: &Prepared) -> CodedResult<Vec<String>> {
         [printable(&path).to_string(), access]
     });
     lines.extend(section(table(["PATH", "ACCESS"], rows)));
-    Ok(lines)
+    lines
 }
 
 /// A pattern as `--lift` takes it.

@@ -1,15 +1,13 @@
 //! `nexus-fuse exec` and `stop`: the commands for a detached sandbox.
 
 use std::ffi::OsString;
-use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 use nexus_client::values::ttl;
-use nexus_control::calls;
-use nexus_errors::{Context, error};
-use nexus_run::detached::{Located, Record, connect, locate, path_of, sandbox_name};
+use nexus_errors::error;
+use nexus_run::detached::{self, Stopped, connect, sandbox_name};
 use nexus_run::rules::Variable;
 use nexus_run::start::summary;
 use nexus_sandbox::{Error, Exec};
@@ -56,7 +54,7 @@ pub fn exec(args: &ExecArgs) -> CommandResult {
     match connect(&args.name)?.exec(&exec, args.timeout.map(Duration::from_secs)) {
         Err(error @ Error::Path { .. }) => Err(error!(NotFound, "{error}")),
         Err(error @ (Error::Serve(_) | Error::Confine(_))) => Err(error!(CommandFailed, "{error}")),
-        result => Ok(exit_code(result)),
+        result => Ok(exit_code(result.map_err(Into::into))),
     }
 }
 
@@ -77,19 +75,11 @@ pub struct StopArgs {
 
 /// Runs `stop`.
 pub fn stop(args: &StopArgs) -> CommandResult {
-    let name = &args.name;
-    if let Ok(connection) = connect(name) {
-        connection.stop().with_context(|| format!("cannot stop the sandbox {name}"))?;
-    }
-    let Located { volume, number } = locate(name)?;
-    await_keeper(&path_of(name, "json")?).context("cannot wait for the sandbox")?;
-    let run = volume.call(calls::end_numbered_run(number, true))?;
+    let Stopped { volume, run, limits_hit } = detached::stop(&args.name)?;
     summary::print(&volume, &run, !args.format.json, &[]);
-    summary::logged_denials(&volume, &run).iter().for_each(|line| warn(line));
-    Record::read(name)?.limits_hit.iter().for_each(|limit| warn(&format!("the command hit {limit}")));
+    summary::print_logged_denials(&volume, &run);
+    for limit in limits_hit {
+        warn(&format!("the command hit {limit}"));
+    }
     args.format.print(&[], &run)
-}
-
-fn await_keeper(record: &Path) -> std::io::Result<()> {
-    File::open(record)?.lock_shared()
 }

@@ -1,0 +1,55 @@
+//! [`Creation`]: a file or directory that is created before a sandbox starts, unless it exists.
+//!
+//! A sandbox can show, hide or protect only what exists.
+
+use std::fs::{DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::PathBuf;
+
+use nexus_errors::{CodedResult, Context};
+
+#[derive(Clone, Debug)]
+pub struct Creation {
+    pub path: PathBuf,
+    pub is_dir: bool,
+    /// The most permissions that it and its new parents get.
+    mode: u32,
+    is_optional: bool,
+}
+
+impl Creation {
+    pub fn dir(path: PathBuf) -> Creation {
+        Creation { path, is_dir: true, mode: 0o777, is_optional: false }
+    }
+
+    pub fn file(path: PathBuf) -> Creation {
+        Creation { is_dir: false, ..Creation::dir(path) }
+    }
+
+    /// Keeps other users out of it.
+    pub fn private(self) -> Creation {
+        Creation { mode: 0o700, ..self }
+    }
+
+    /// Lets the run go on if it cannot be created.
+    pub fn optional(self) -> Creation {
+        Creation { is_optional: true, ..self }
+    }
+
+    pub fn carry_out(&self) -> CodedResult<()> {
+        match self.create() {
+            Err(_) if self.is_optional => Ok(()),
+            result => result.with_context(|| format!("cannot create {}", self.path.display())),
+        }
+    }
+
+    fn create(&self) -> io::Result<()> {
+        let dir = if self.is_dir { &self.path } else { self.path.parent().unwrap_or(&self.path) };
+        DirBuilder::new().recursive(true).mode(self.mode).create(dir)?;
+        if !self.path.exists() {
+            File::options().append(true).create(true).mode(self.mode & 0o666).open(&self.path)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,103 @@
+//! [`Policy`]: what the user asks of a run, from its flags, its profile and its preset.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use nexus_client::values::agent_name;
+use nexus_errors::{CodedResult, error};
+
+use crate::machine::Machine;
+use crate::preset::{Preset, Settings};
+use crate::rules::{GIT_RULE, Rules};
+
+const DEFAULT_AGENT: &str = "run";
+
+/// The arguments of `nexus-fuse run`.
+#[derive(Default)]
+pub struct Options {
+    pub command: Vec<OsString>,
+    pub rules: Rules,
+    pub preset: Option<String>,
+    pub profile: Option<PathBuf>,
+    /// The name of a sandbox that outlives its commands.
+    pub detach: Option<String>,
+    /// The volume to work in.
+    pub mount: Option<PathBuf>,
+    /// Where the command sees the files of a server.
+    pub at: Option<PathBuf>,
+    /// The mount options for the files of a server.
+    pub mount_options: Vec<String>,
+}
+
+pub struct Policy {
+    pub command: Vec<OsString>,
+    /// The flags, over the profile, over the preset.
+    pub rules: Rules,
+    /// The agent's name, by default that of the preset.
+    pub agent: String,
+    pub detach: Option<String>,
+    /// What the preset has besides rules.
+    pub preset: Option<Settings>,
+    /// The patterns that the user has not asked for, and that come from the preset alone.
+    pub preset_patterns: Vec<String>,
+    /// The preset's writable directories that do not exist yet, as canonical paths.
+    pub missing_dirs: Vec<PathBuf>,
+    /// The values that `--lift` takes.
+    pub liftable: Vec<String>,
+}
+
+impl Policy {
+    /// Reads the preset and the profile that the options name.
+    pub fn load(options: &Options, machine: &Machine) -> CodedResult<Policy> {
+        let preset = options.preset.as_deref().map(Preset::load).transpose()?;
+        let profile = options.profile.as_deref().map(Rules::from_file).transpose()?;
+        Policy::combine(options, profile.unwrap_or_default(), preset, machine)
+    }
+
+    pub fn combine(
+        options: &Options,
+        profile: Rules,
+        preset: Option<Preset>,
+        machine: &Machine,
+    ) -> CodedResult<Policy> {
+        let of_preset = preset.as_ref().map(|preset| preset.applicable_rules(machine)).unwrap_or_default();
+        let missing = of_preset.write.iter().filter(|path| !machine.exists(path));
+        let missing_dirs = missing.filter_map(|path| Some(machine.resolve_parents(path)?.path)).collect();
+        let own_patterns = [patterns(&profile), patterns(&options.rules)].concat();
+        let mut preset_patterns = patterns(&of_preset);
+        preset_patterns.retain(|pattern| !own_patterns.contains(pattern));
+
+        let inherited = profile.over(of_preset);
+        let mut liftable = patterns(&inherited);
+        if inherited.protect_git {
+            liftable.push(GIT_RULE.to_owned());
+        }
+        if let Some(unknown) = options.rules.lift.iter().find(|rule| !liftable.contains(rule)) {
+            return Err(
+                error!(InvalidInput, "there is no pattern '{unknown}' to lift").hint("--explain lists the patterns")
+            );
+        }
+        let rules = options.rules.clone().over(inherited);
+        if rules.frozen && rules.branch.is_none() {
+            return Err(error!(InvalidInput, "only a branch can be frozen").hint("give --branch NAME too"));
+        }
+        let command = match &preset {
+            Some(preset) => preset.command(&options.command, machine),
+            None => options.command.clone(),
+        };
+        Ok(Policy {
+            command,
+            agent: agent_name(rules.agent.as_deref().or(options.preset.as_deref()).unwrap_or(DEFAULT_AGENT))?,
+            rules,
+            detach: options.detach.clone(),
+            preset: preset.map(|preset| preset.settings),
+            preset_patterns,
+            missing_dirs,
+            liftable,
+        })
+    }
+}
+
+fn patterns(rules: &Rules) -> Vec<String> {
+    [rules.hide.as_slice(), &rules.read_only].concat()
+}

@@ -1,0 +1,74 @@
+//! [`ServedFiles`]: the files of a server, which this process serves to its command.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nexus_client::notice::warn;
+use nexus_control::Confinement;
+use nexus_errors::{CodedResult, Context, error};
+use nexus_mount::adapter::Ownership;
+use nexus_mount::mounting;
+use nexus_remote::{ConnectOptions, RemoteFs};
+use nix::sys::signal::SigSet;
+
+use crate::site::remote::Remote;
+
+/// How long the threads of a finished request may take to exit.
+const THREAD_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct ServedFiles {
+    fs: Arc<RemoteFs>,
+    _session: Box<nexus_fuse_transport::Session>,
+}
+
+impl ServedFiles {
+    /// Opens the command's session, and serves it on `device`.
+    pub fn start(remote: &Remote, confinement: &Confinement, device: OwnedFd) -> CodedResult<ServedFiles> {
+        let confinement = serde_json::to_vec(confinement).map_err(std::io::Error::from)?;
+        let options = ConnectOptions { confinement, ..remote.options.clone() };
+        let start = || -> CodedResult<ServedFiles> {
+            // The threads that start here must leave the signals to the one that passes them to the command.
+            SigSet::all().thread_block().map_err(std::io::Error::from)?;
+            let fs = Arc::new(RemoteFs::connect(&remote.endpoint, &options)?);
+            // The user's id on this machine says nothing about who owns files on the server.
+            let uid = Some(rustix::process::geteuid().as_raw());
+            let owner = Ownership { uid, gid: Some(rustix::process::getegid().as_raw()) };
+            Ok(ServedFiles { _session: mounting::serve_remote_on(device, owner, fs.clone())?, fs })
+        };
+        let joined = std::thread::scope(|scope| scope.spawn(start).join());
+        let served = joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        if let Some(delegation) = served.fs.delegation()
+            && !delegation.is_held
+            && let Some(refusal) = delegation.refusal
+        {
+            warn(&format!("the run has no delegation for now, and waits for the server: {refusal}"));
+        }
+        Ok(served)
+    }
+
+    /// Ends the session. Fails unless the server has all the command's changes.
+    pub fn finish(&self) -> CodedResult<()> {
+        // Only a problem from before the end has affected the command.
+        let problem = self.fs.state().problem;
+        self.fs.finish().context("some of the command's changes are lost")?;
+        match problem {
+            Some(problem) => Err(error!(Unavailable, "the command had lost its files: {problem}")),
+            None => Ok(()),
+        }
+    }
+
+    /// The name of the branch, if the files are those of one. The protocol gives it as `branch NAME`.
+    pub fn branch(&self) -> Option<String> {
+        Some(self.fs.workspace()?.strip_prefix("branch ")?.to_owned())
+    }
+}
+
+/// Waits for the threads of the requests that were sent, since a sandbox can only be started without any.
+pub fn await_single_thread() -> CodedResult<()> {
+    let deadline = Instant::now() + THREAD_TIMEOUT;
+    while std::fs::read_dir("/proc/self/task")?.count() > 1 && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
+}
