@@ -82,7 +82,9 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     let name = args.first().map(Path::new).and_then(Path::file_name).map(|name| name.to_string_lossy().into_owned());
     let rest = args.iter().skip(1).cloned();
     program::remember();
-    nexus_mount::mounting::helper::set_available();
+    if let Some(exit) = nexus_run::run_if_helper(&args) {
+        return exit;
+    }
     if let Some(result) = run_restart_step(&args) {
         return exit(result, 1);
     }
@@ -95,13 +97,6 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             Ok(call) => exit(umount::run_helper(&call).map(|()| ExitCode::SUCCESS), MOUNT_FAILED),
             Err(problem) => exit(Err(problem), BAD_USAGE),
         },
-        Some(nexus_mount::mounting::helper::PROCESS_NAME) => {
-            exit(nexus_mount::mounting::helper::run().map(|()| ExitCode::SUCCESS).map_err(CodedError::from), 1)
-        }
-        Some(nexus_mount::daemon::private::PROCESS_NAME) => {
-            nexus_mount::daemon::private::main(&rest.collect::<PathBuf>())
-        }
-        Some(nexus_mount::confine::PROCESS_NAME) => nexus_mount::confine::child::run_in(nexus_run::baseline_sandbox()),
         _ => {
             let Cli { command, mount, server } = parse(args);
             let checked = connect::init(server, mount.clone()).and_then(|()| command.check_server_flag());

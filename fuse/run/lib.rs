@@ -1,5 +1,13 @@
 //! Runs a command in a sandbox in which its changes are recorded and can be undone.
+//!
+//! ```no_run
+#![doc = include_str!("examples/undo_on_failure.rs")]
+//! ```
+//!
+//! Inside, flags, a profile and a preset make a `policy`. With the `site` where it works and a read-only `machine`, that
+//! gives a `plan`, which `start` carries out. Hooks and jobs get only the `baseline` of every plan.
 
+mod api;
 mod baseline;
 mod creation;
 mod located;
@@ -8,6 +16,11 @@ mod plan;
 mod policy;
 mod prepare;
 mod site;
+
+pub use nexus_errors::{CodedError as Error, ErrorCode};
+pub use nexus_services::api::UndoInfo;
+
+pub use crate::api::{Finished, Run, init};
 
 // The rest is for the command line, and has no stable API.
 #[doc(hidden)]
@@ -25,6 +38,7 @@ pub mod start;
 
 #[doc(hidden)]
 pub use crate::{
+    api::run_if_helper,
     baseline::sandbox as baseline_sandbox,
     located::Located,
     plan::Plan,
