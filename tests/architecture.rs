@@ -289,7 +289,7 @@ const KNOWN_CYCLES: [(&str, &str, &str); 5] = [
     ("src/content", "checksum read segment space store_table upload", "the parts of the store share its tables"),
     (
         "src/services",
-        "agents api auth context db event_bus event_log hooks host namespaces parts pattern principal rebac scheduler search skills tasks tree triggers",
+        "agents api auth context db encoding event_bus event_log hooks host namespaces parts pattern principal rebac scheduler search skills tasks tree triggers",
         "the services change each other's tables within one transaction",
     ),
     (

@@ -28,6 +28,8 @@ mod context;
 #[cfg(feature = "builtin")]
 mod db;
 #[cfg(feature = "builtin")]
+mod encoding;
+#[cfg(feature = "builtin")]
 mod error;
 #[cfg(feature = "builtin")]
 mod event_bus;

@@ -34,3 +34,14 @@ pub fn take_connections(monitor: &Monitor) -> Vec<Connection> {
     };
     monitor.relay().into_iter().flat_map(relay::Relay::take_events).map(for_log).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_services_recognise_the_relays_reason_for_a_missing_rule() {
+        let denied = Connection { denied: Some(relay::NOT_ALLOWED.to_owned()), ..Connection::default() };
+        assert!(denied.lacks_rule());
+    }
+}

@@ -7,7 +7,8 @@ use nexus_kernel::FileId;
 use nexus_kernel::util::text::printable;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Action, Scope};
+use crate::api::{Action, Containment, Scope};
+use crate::encoding::{DecodedScope, StoredLimits, UnknownRule};
 use crate::error::{Error, Result, invalid, refused};
 use crate::host::MountMap;
 use crate::namespaces::{Rules, Viewpoint, escape};
@@ -17,12 +18,18 @@ use crate::tree::{FileKey, Tree};
 const MAX_ENTRIES: usize = 256;
 
 /// What an agent may use.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(from = "StoredLimits", into = "StoredLimits")]
 pub struct Limits {
-    /// What the user asked for.
+    /// What the user asked for, which is only shown.
     pub given: Scope,
+    /// The patterns as the user gave them. Each has the index of its rule.
+    pub given_patterns: Vec<String>,
     pub anchors: Vec<Anchor>,
     pub rules: Vec<Rule>,
+    pub protects_git: bool,
+    pub containment: Vec<Containment>,
+    pub unknown: Vec<UnknownRule>,
 }
 
 /// A directory, or a name in it. Other files are anchored by name, because editors replace their inodes.
@@ -52,8 +59,9 @@ impl Limits {
         {
             return Err(refused!(LimitExceeded, "an agent has at most {MAX_ENTRIES} paths and {MAX_ENTRIES} patterns"));
         }
+        let DecodedScope { read, write, hide, read_only, protects_git, containment, unknown } = given.decode();
         let (mut anchors, mut dirs, mut all, tree) = (Vec::new(), Vec::new(), Vec::new(), caller.tree());
-        let paths = given.write.iter().map(|path| (path, true)).chain(given.read.iter().map(|path| (path, false)));
+        let paths = write.iter().map(|path| (path, true)).chain(read.iter().map(|path| (path, false)));
         for (path, is_writable) in paths {
             let path = mounts.to_volume(&path.0)?;
             let file = caller.resolve(&path, mounts)?;
@@ -71,8 +79,7 @@ impl Limits {
             dirs.extend(name.is_none().then_some((path, dir)));
             anchors.push(Anchor { dir: tree.key(dir)?, name, is_writable });
         }
-        let patterns =
-            given.hide.iter().map(|text| (text, true)).chain(given.read_only.iter().map(|text| (text, false)));
+        let patterns = hide.iter().map(|text| (text, true)).chain(read_only.iter().map(|text| (text, false)));
         let mut rules =
             patterns.map(|(text, hides)| Rule::new(text, hides, &dirs, tree, mounts)).collect::<Result<Vec<_>>>()?;
         // An anchor alone would not keep the agent from moving a directory above it aside, and making another.
@@ -83,8 +90,11 @@ impl Limits {
                 rules.push(Rule { pattern: escape(Path::new(&rule.pattern)), ..rule });
             }
         }
-        Rules::compile(&rules)?;
-        Ok(Limits { given: given.clone(), anchors, rules })
+        let given_patterns = [hide, read_only].concat();
+        let limits =
+            Limits { given: given.clone(), given_patterns, anchors, rules, protects_git, containment, unknown };
+        Rules::of(&[&limits])?;
+        Ok(limits)
     }
 
     /// Completes the limits of a run or command with those that its agent was registered with. Without paths, it has
@@ -94,8 +104,16 @@ impl Limits {
         if self.anchors.is_empty() {
             self.anchors = registered.anchors.clone();
         }
-        self.rules.extend(registered.rules.iter().find(|rule| rule.protects_git()).cloned());
+        self.protects_git |= registered.protects_git;
         self
+    }
+
+    /// Fails if there are rules that this build cannot enforce.
+    pub fn check_known(&self) -> Result<()> {
+        match self.unknown.first() {
+            Some(rule) => Err(rule.error.clone()),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn keys_mut(&mut self) -> impl Iterator<Item = &mut FileKey> {
@@ -107,10 +125,6 @@ impl Limits {
 }
 
 impl Rule {
-    pub fn protects_git(&self) -> bool {
-        !self.hides && self.pattern == Scope::PROTECT_GIT
-    }
-
     fn new(text: &str, hides: bool, dirs: &[(PathBuf, FileId)], tree: &Tree, mounts: &MountMap) -> Result<Rule> {
         match text.starts_with('/') {
             true => Rule::below_scope(&mounts.to_volume(Path::new(text))?, hides, dirs, tree),

@@ -1,7 +1,7 @@
 //! [`EventFacts`]: the structured fields of an event.
 //!
 //! Journals and the hash chain store them as the text `detail`, whose meaning depends on the operation. This is the only
-//! code that decodes it.
+//! code that decodes it for files. `encoding/` decodes the detail of a connection.
 
 use serde::Serialize;
 

@@ -13,6 +13,8 @@ mod tasks;
 pub mod triggers;
 mod types;
 
+#[doc(hidden)]
+pub use crate::encoding::DecodedScope;
 pub use containment::{Connection, Containment, NetworkRules};
 pub use facts::{Cause, EventFacts};
 pub use replies::{

@@ -85,20 +85,6 @@ pub struct Scope {
     pub read_only: Vec<String>,
 }
 
-impl Scope {
-    /// The entry of `read_only` that stands for `--protect-git`: in git repositories, the agent can change only what a
-    /// commit needs.
-    ///
-    /// It is an invalid pattern rather than a field, so that version 0.1.0 can still list such a scope, but refuses
-    /// to grant anything under it.
-    pub const PROTECT_GIT: &str = "{protect-git";
-
-    /// Whether it has [`Scope::PROTECT_GIT`].
-    pub fn protects_git(&self) -> bool {
-        self.read_only.iter().any(|pattern| pattern == Scope::PROTECT_GIT)
-    }
-}
-
 /// A relationship tuple in OpenFGA's notation. An object or user `file:PATH` stands for the file at that absolute path.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

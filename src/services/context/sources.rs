@@ -19,7 +19,7 @@ use super::snapshot::Snapshot;
 use super::{Variables, files, template};
 use crate::agents::{Anchor, Limits};
 use crate::api::context::SourceKind;
-use crate::api::{Action, CommandSpec, Exit, RawPath, Scope};
+use crate::api::{Action, CommandSpec, Exit, RawPath};
 use crate::error::{Error, Result, refused};
 use crate::host::{PatchRequest, join};
 use crate::search::SearchIndex;
@@ -211,7 +211,7 @@ impl<'a> Reading<'a> {
         // Outside the snapshot, the view has the live files.
         let anchor = Anchor { dir: FileKey { zone: files.zone, ino: dir.ino().0 }, name: None, is_writable: false };
         let mut task = task.clone();
-        task.limits.push(Limits { given: Scope::default(), anchors: vec![anchor], rules: Vec::new() });
+        task.limits.push(Limits { anchors: vec![anchor], ..Limits::default() });
         let (program, script) = Program::new(spec)?;
         let mut launch =
             parts.tasks.launch(&program, script, rights, Duration::from_millis(self.source.spec.timeout_ms))?;

@@ -8,8 +8,9 @@ use sea_query::ExprTrait;
 
 use super::chain::{self, PAGE, Stored};
 use super::{AuditLog, EventLog};
-use crate::api::{Connection, Event, EventPage, RawPath, Verification};
+use crate::api::{Event, EventPage, RawPath, Verification};
 use crate::db::column;
+use crate::encoding::is_denied_connection;
 use crate::error::{Result, invalid, refused};
 use crate::event_bus::Topic;
 use crate::host::{MountMap, join};
@@ -90,8 +91,7 @@ impl AuditLog {
         for (name, values) in [("principal", &*selection.principals), ("op", selection.ops)] {
             let mut wanted = column(name).is_in(values.iter().cloned()).or(column("op").eq("gap"));
             if name == "op" && values.iter().any(|op| op == "denied") {
-                let is_denied = column("detail").like(format!("{}%", Connection::DENIED));
-                wanted = wanted.or(column("op").eq(Connection::OP).and(is_denied));
+                wanted = wanted.or(is_denied_connection());
             }
             query.and_where_option((!values.is_empty()).then_some(wanted));
         }

@@ -8,7 +8,7 @@ use crate::api::{Action, Connection, Containment, RawPath, RunInfo, Scope, UndoI
 use crate::error::{Error, Result, refused};
 use crate::event_log::EventLog;
 use crate::host::MountMap;
-use crate::namespaces::{Namespaces, Rules, Viewpoint};
+use crate::namespaces::{Namespaces, Viewpoint};
 use crate::principal::{Caller, Principal};
 use crate::tracked::Tracked;
 
@@ -98,8 +98,10 @@ impl Services {
         self.load_for(caller, Namespaces::NAME)?;
         let owner = owner.map(|text| self.represented(caller, text)).transpose()?;
         let (owner, registered) = self.owner_and_limits(caller, agent, owner)?;
-        let mut all = Rules::compile(registered.iter().flat_map(|limits| &limits.rules))?.containment()?;
-        all.extend(self.namespaces.viewpoint(&owner)?.containment()?);
+        let registered = registered.unwrap_or_default();
+        registered.check_known()?;
+        let mut all = registered.containment;
+        all.extend(self.namespaces.viewpoint(&owner)?.containment());
         Ok(all)
     }
 

@@ -275,7 +275,7 @@ impl Services {
         let principal = caller.identity()?;
         let name = principal.to_string();
         connections.iter().for_each(|one| self.parts.log.note_action(&name, Connection::OP, one.to_string()));
-        self.namespaces.viewpoint(&principal)?.containment()
+        Ok(self.namespaces.viewpoint(&principal)?.containment())
     }
 }
 

@@ -156,7 +156,7 @@ impl View {
 
     /// The network rules and resource limits of its principal, all of which apply.
     pub fn containment(&self) -> Result<Vec<Containment>> {
-        self.session.viewpoint()?.containment()
+        Ok(self.session.viewpoint()?.containment())
     }
 
     /// Records a connection that the view's command has made or was denied.

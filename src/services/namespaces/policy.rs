@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::rules::{RuleState, Rules};
 use crate::agents::Anchor;
 use crate::agents::store::{self, Agent};
+use crate::api::Containment;
 use crate::auth::users;
 use crate::db::Sql;
 use crate::error::Result;
@@ -26,6 +27,8 @@ pub struct Policy {
     /// The anchors of each set of limits, by directory.
     pub scopes: Vec<HashMap<FileKey, Vec<Anchor>>>,
     pub rules: Rules,
+    /// The network rules and resource limits, which all apply.
+    pub containment: Vec<Containment>,
     /// Whether nothing may be changed outside the view's own branch.
     pub is_confined: bool,
     pub is_read_only: bool,
@@ -69,12 +72,14 @@ impl Policy {
         };
         let mut scopes: Vec<_> = limits().map(|limits| by_dir(&limits.anchors)).collect();
         scopes.extend(agents.iter().filter(|agent| agent.limits().next().is_none()).map(|_| HashMap::new()));
+        let rules = Rules::of(&limits().collect::<Vec<_>>())?;
         Ok(Policy {
             principal: principal.clone(),
             fold_reads: std::time::Duration::from_secs(sql.counter(crate::event_log::FOLD_READS)?.unwrap_or(0)),
             id: agents.first().map(|agent| agent.record.id).or(user.as_ref().map(|user| user.id)).unwrap_or(0),
             relations: user.map(|user| rebac.relations(sql, &user.info.name)).transpose()?,
-            rules: Rules::compile(limits().flat_map(|limits| &limits.rules))?,
+            rules,
+            containment: limits().flat_map(|limits| &limits.containment).cloned().collect(),
             is_confined: task.is_some_and(|task| task.branch.is_some()) || branch_of(&agents).is_some(),
             is_read_only: task.is_some_and(|task| task.is_read_only),
             scopes,
@@ -92,6 +97,7 @@ impl Policy {
             relations: None,
             scopes: Vec::new(),
             rules,
+            containment: Vec::new(),
             is_confined: false,
             is_read_only: false,
             fold_reads: std::time::Duration::ZERO,

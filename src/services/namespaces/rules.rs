@@ -13,8 +13,7 @@ use globset::{GlobBuilder, GlobMatcher};
 
 use super::copies::originals;
 use super::git_guard::GitPlace;
-use crate::agents::Rule;
-use crate::api::Containment;
+use crate::agents::{Limits, Rule};
 use crate::error::{Error, Result, invalid};
 use crate::tree::FileKey;
 
@@ -90,18 +89,21 @@ impl RuleState {
 }
 
 impl Rules {
+    /// Compiles the rules of several limits, which all apply. Fails if any cannot be enforced.
+    pub fn of(all: &[&Limits]) -> Result<Rules> {
+        let mut compiled = Rules::compile(all.iter().flat_map(|limits| &limits.rules))?;
+        for limits in all {
+            limits.check_known()?;
+            compiled.protects_git |= limits.protects_git;
+        }
+        Ok(compiled)
+    }
+
+    /// Compiles patterns alone.
     pub fn compile<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Result<Rules> {
         let mut compiled = Rules { rules: rules.into_iter().cloned().collect(), ..Rules::default() };
         for (index, rule) in compiled.rules.iter().enumerate() {
             compiled.hides_any |= rule.hides;
-            if rule.protects_git() {
-                compiled.protects_git = true;
-                continue;
-            }
-            if Containment::is_entry(&rule.pattern) {
-                Containment::from_entry(&rule.pattern)?;
-                continue;
-            }
             let refuse = |problem: Error| invalid!("invalid pattern {:?}: {problem}", rule.pattern);
             if rule.pattern.len() > MAX_PATTERN_BYTES {
                 return Err(refuse(invalid!("it is longer than 1,024 bytes")));
@@ -121,12 +123,6 @@ impl Rules {
 
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty() && !self.protects_git
-    }
-
-    /// The network rules and resource limits among the rules.
-    pub fn containment(&self) -> Result<Vec<Containment>> {
-        let entries = self.rules.iter().filter(|rule| Containment::is_entry(&rule.pattern));
-        entries.map(|rule| Containment::from_entry(&rule.pattern)).collect()
     }
 
     /// The names without wildcards that would advance a pattern in a directory.

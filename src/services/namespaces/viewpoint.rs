@@ -107,8 +107,8 @@ impl Viewpoint {
     }
 
     /// The network rules and resource limits of the principal and of the agents above it.
-    pub fn containment(&self) -> Result<Vec<Containment>> {
-        self.policy.rules.containment()
+    pub fn containment(&self) -> Vec<Containment> {
+        self.policy.containment.clone()
     }
 
     pub fn tree(&self) -> &Tree {

@@ -145,14 +145,14 @@ impl Scheduler {
         };
         let exit = match &attempt.worker {
             Some(worker) => {
-                launch.contain(&self.parts.namespaces.task_viewpoint(&task)?.containment()?);
+                launch.contain(&self.parts.namespaces.task_viewpoint(&task)?.containment());
                 worker.run(&task, launch, &mut output)
             }
             None if !tasks.has_runner() => Exit::Stopped,
             None => tasks.try_run(&task, &launch, &mut output)?,
         };
         output.store();
-        let of_rules = self.parts.namespaces.task_viewpoint(&task).and_then(|rights| rights.containment());
+        let of_rules = self.parts.namespaces.task_viewpoint(&task).map(|rights| rights.containment());
         let timeout_sec =
             of_rules.iter().flatten().filter_map(|one| one.timeout_sec).fold(definition.timeout_sec, u64::min);
         match exit {

@@ -182,7 +182,7 @@ impl Tasks {
             _ => None,
         };
         let own = task.limits.first().cloned();
-        let mut limits = own.unwrap_or(Limits { given: Scope::default(), anchors: Vec::new(), rules: Vec::new() });
+        let mut limits = own.unwrap_or_default();
         limits.rules.retain(|rule| rule.origin.is_none());
         if rights.scope.read.is_empty() && rights.scope.write.is_empty() && registered.is_some() {
             limits.anchors.clear();
@@ -191,7 +191,7 @@ impl Tasks {
         let viewpoint = Viewpoint::unlimited(self.tree.clone());
         let rules = Survey::new(&limits, &viewpoint, &rights.mounts(&self.tree)?)?.into_rules()?;
         if !rules.is_empty() {
-            task.limits.push(Limits { rules, ..limits });
+            task.limits.push(Limits { anchors: limits.anchors, rules, ..Limits::default() });
         }
         Ok(task)
     }

@@ -4,7 +4,7 @@ use nexus_client::find::Volume;
 use nexus_control::calls;
 use nexus_errors::error;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::{AgentInfo, Scope};
+use nexus_services::api::{AgentInfo, DecodedScope};
 
 use crate::exit::CommandResult;
 use crate::output::{Format, describe_containment, field, table};
@@ -30,7 +30,7 @@ pub fn one(volume: &Volume, name: &str, format: Format) -> CommandResult {
     lines.extend(facts(&agent).map(|(label, value)| field(label, value)));
     for (title, scope) in [("Scope", &agent.scope), ("Scope of the latest run", &agent.run_scope)] {
         if let Some(scope) = scope {
-            lines.extend([String::new(), title.to_owned()].into_iter().chain(rules(scope)));
+            lines.extend([String::new(), title.to_owned()].into_iter().chain(rules(&scope.decode())));
         }
     }
     format.print(&lines, &agent)
@@ -47,13 +47,15 @@ fn facts(agent: &AgentInfo) -> [(&'static str, String); 6] {
     ]
 }
 
-fn rules(scope: &Scope) -> impl Iterator<Item = String> {
-    let read = scope.read.iter().map(|path| field("Read", printable(&path.0)));
-    read.chain(scope.write.iter().map(|path| field("Write", printable(&path.0))))
-        .chain(scope.hide.iter().map(|pattern| field("Hide", pattern)))
-        .chain(
-            scope.read_only.iter().filter(|entry| Scope::is_pattern(entry)).map(|pattern| field("Read-only", pattern)),
-        )
-        .chain(scope.protects_git().then(|| field("Git", "protected")))
-        .chain(scope.containment().into_iter().flat_map(|one| describe_containment(&one)))
+fn rules(scope: &DecodedScope) -> Vec<String> {
+    let mut lines = Vec::new();
+    lines.extend(scope.read.iter().map(|path| field("Read", printable(&path.0))));
+    lines.extend(scope.write.iter().map(|path| field("Write", printable(&path.0))));
+    lines.extend(scope.hide.iter().map(|pattern| field("Hide", pattern)));
+    lines.extend(scope.read_only.iter().map(|pattern| field("Read-only", pattern)));
+    if scope.protects_git {
+        lines.push(field("Git", "protected"));
+    }
+    lines.extend(scope.containment.iter().flat_map(describe_containment));
+    lines
 }

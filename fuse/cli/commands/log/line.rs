@@ -2,7 +2,7 @@
 
 use nexus_kernel::ports::clock::Timestamp;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::{Connection, Event};
+use nexus_services::api::Event;
 use serde_json::{Value, json};
 
 use crate::output::{Format, count, escape_json};
@@ -67,9 +67,7 @@ fn cloud_event(event: &Event, time: &str) -> Value {
     });
     if let (Some(Value::Object(data)), Value::Object(facts)) = (object.get_mut("data"), json!(event.facts())) {
         data.extend(facts);
-        if let Value::Object(connection) =
-            json!(Connection::parse(&event.detail).filter(|_| event.op == Connection::OP))
-        {
+        if let Value::Object(connection) = json!(event.connection()) {
             data.extend(connection);
         }
     }

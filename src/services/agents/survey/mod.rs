@@ -21,7 +21,6 @@ use nexus_kernel::{FileId, Ino};
 
 use self::files::Files;
 use super::{Limits, Rule};
-use crate::api::Containment;
 use crate::error::Result;
 use crate::host::{Host, MountMap, join, names};
 use crate::namespaces::git_guard::{is_dot_git, is_git_directory};
@@ -90,7 +89,7 @@ impl<'a> Survey<'a> {
         }
         let mut survey = Survey {
             limits,
-            rules: Rules::compile(&limits.rules)?,
+            rules: Rules::of(&[limits])?,
             files: Files { tree, mounts },
             scope,
             derived: Vec::new(),
@@ -100,7 +99,7 @@ impl<'a> Survey<'a> {
             stopped_after: None,
             has_too_many_directories: false,
         };
-        if !limits.rules.is_empty() {
+        if !survey.rules.is_empty() {
             survey.walk()?;
         }
         let protected = git::protect(survey.files, &survey.repositories)?;
@@ -121,19 +120,12 @@ impl<'a> Survey<'a> {
     }
 
     fn protects_git(&self) -> bool {
-        self.limits.rules.iter().any(Rule::protects_git)
+        self.limits.protects_git
     }
 
     /// The pattern that the user gave for a rule. The rule for a read-only path inside a writable one has none.
     fn given(&self, rule: usize) -> Option<&'a str> {
-        self.limits
-            .given
-            .hide
-            .iter()
-            .chain(&self.limits.given.read_only)
-            .nth(rule)
-            .map(String::as_str)
-            .filter(|text| !Containment::is_entry(text))
+        self.limits.given_patterns.get(rule).map(String::as_str)
     }
 
     fn root(&self) -> Result<Visit> {
@@ -157,7 +149,7 @@ impl<'a> Survey<'a> {
         for path in Vec::from_iter(self.scope.keys().cloned()) {
             pending.extend(self.descend_to(&path)?);
         }
-        if self.given(0).is_none() && !self.protects_git() {
+        if self.limits.given_patterns.is_empty() && !self.protects_git() {
             return Ok(());
         }
         let sites = self.files.tree.zone_sites()?.into_iter();

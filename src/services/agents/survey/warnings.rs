@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use nexus_kernel::model::FileKind;
 
 use super::{MAX_DERIVED, Match, Survey, git};
-use crate::api::Scope;
 use crate::error::Result;
 use crate::host::Host;
 use crate::namespaces::Viewpoint;
@@ -43,10 +42,9 @@ pub(super) fn collect(
 ) -> Result<Vec<String>> {
     let mut writer = Writer { survey, caller, lines: Vec::new() };
     let mut hidden = Vec::new();
-    let Scope { hide, read_only, .. } = &survey.limits.given;
-    for (rule, text) in hide.iter().chain(read_only).enumerate().filter(|(_, text)| Scope::is_pattern(text)) {
-        let hides = rule < hide.len();
-        let matches = survey.matches.get(&rule).into_iter().flatten().filter(|found| writer.may_name(&found.path));
+    for (index, (text, rule)) in survey.limits.given_patterns.iter().zip(&survey.limits.rules).enumerate() {
+        let hides = rule.hides;
+        let matches = survey.matches.get(&index).into_iter().flatten().filter(|found| writer.may_name(&found.path));
         let label = format!("{} '{text}'", if hides { "--hide" } else { "--read-only" });
         let given = Given { text, hides, label, matches: matches.collect() };
         writer.check_spelling(&given);

@@ -1,0 +1,200 @@
+//! `--protect-git`, network rules and resource limits as entries among patterns, and as words before a program.
+//!
+//! The entries are `{protect-git`, and `{containment ` followed by JSON. Neither is a valid pattern or a program, so
+//! the releases of 0.1.0 can list a scope that has them, but refuse to grant or run anything under it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::agents::{Anchor, Limits, Rule};
+use crate::api::{Containment, Launch, RawPath, Scope};
+use crate::error::{Error, Result, invalid};
+
+const CONTAINMENT_PREFIX: &str = "{containment ";
+const MAX_CONTAINMENT_BYTES: usize = 64 << 10;
+
+/// What a text in a list of patterns stands for.
+enum Entry {
+    Pattern,
+    ProtectGit,
+    Containment(Containment),
+    Unknown(UnknownRule),
+}
+
+/// Network rules or limits that this build cannot read, such as those of a later release. They are written back
+/// unchanged, and nothing is granted under them.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct UnknownRule {
+    entry: String,
+    pub error: Error,
+}
+
+impl Entry {
+    fn decode(text: &str, hides: bool) -> Entry {
+        if text == Scope::PROTECT_GIT && !hides {
+            return Entry::ProtectGit;
+        }
+        let Some(json) = text.strip_prefix(CONTAINMENT_PREFIX) else { return Entry::Pattern };
+        match decode_containment(json) {
+            Ok(containment) => Entry::Containment(containment),
+            Err(error) => Entry::Unknown(UnknownRule { entry: text.to_owned(), error }),
+        }
+    }
+}
+
+fn decode_containment(json: &str) -> Result<Containment> {
+    if json.len() > MAX_CONTAINMENT_BYTES {
+        return Err(invalid!("the network rules are longer than 64 KiB"));
+    }
+    serde_json::from_str(json).map_err(|error| invalid!("unknown network rules or resource limits: {error}"))
+}
+
+fn encode_containment(containment: &Containment) -> String {
+    format!("{CONTAINMENT_PREFIX}{}", serde_json::to_string(containment).unwrap_or_default())
+}
+
+/// Returns the entries that follow the read-only patterns.
+fn encode_entries(protects_git: bool, containment: &[Containment], unknown: &[UnknownRule]) -> Vec<String> {
+    let mut entries = Vec::new();
+    if protects_git {
+        entries.push(Scope::PROTECT_GIT.to_owned());
+    }
+    for one in containment {
+        // An entry without any limit would make 0.1.0 refuse a scope that it can enforce.
+        if *one != Containment::default() {
+            entries.push(encode_containment(one));
+        }
+    }
+    entries.extend(unknown.iter().map(|rule| rule.entry.clone()));
+    entries
+}
+
+/// A [`Scope`] with a field for each kind of rule.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct DecodedScope {
+    /// Readable files and directories.
+    pub read: Vec<RawPath>,
+    /// Readable and writable ones.
+    pub write: Vec<RawPath>,
+    /// Patterns of what does not exist for the agent.
+    pub hide: Vec<String>,
+    /// Patterns of what it cannot change.
+    pub read_only: Vec<String>,
+    /// Whether in git repositories it can change only what a commit needs.
+    pub protects_git: bool,
+    /// Network rules and resource limits, which all apply.
+    pub containment: Vec<Containment>,
+    pub(crate) unknown: Vec<UnknownRule>,
+}
+
+impl DecodedScope {
+    /// Returns the scope for a request.
+    pub fn encode(&self) -> Scope {
+        let mut read_only = self.read_only.clone();
+        read_only.extend(encode_entries(self.protects_git, &self.containment, &self.unknown));
+        Scope { read: self.read.clone(), write: self.write.clone(), hide: self.hide.clone(), read_only }
+    }
+}
+
+impl Scope {
+    /// The entry of `read_only` that stands for `--protect-git`: in git repositories, the agent can change only what a
+    /// commit needs.
+    ///
+    /// It is an invalid pattern rather than a field, so that version 0.1.0 can still list such a scope, but refuses
+    /// to grant anything under it.
+    pub const PROTECT_GIT: &str = "{protect-git";
+
+    /// Separates the patterns from the other rules.
+    #[doc(hidden)]
+    pub fn decode(&self) -> DecodedScope {
+        let mut decoded =
+            DecodedScope { read: self.read.clone(), write: self.write.clone(), ..DecodedScope::default() };
+        for (list, hides) in [(&self.hide, true), (&self.read_only, false)] {
+            for text in list {
+                match Entry::decode(text, hides) {
+                    Entry::Pattern if hides => decoded.hide.push(text.clone()),
+                    Entry::Pattern => decoded.read_only.push(text.clone()),
+                    Entry::ProtectGit => decoded.protects_git = true,
+                    Entry::Containment(containment) => decoded.containment.push(containment),
+                    Entry::Unknown(rule) => decoded.unknown.push(rule),
+                }
+            }
+        }
+        decoded
+    }
+
+    /// Whether it has [`Scope::PROTECT_GIT`].
+    pub fn protects_git(&self) -> bool {
+        self.decode().protects_git
+    }
+
+    /// Whether an entry of `hide` or `read_only` is a pattern, and stands neither for `--protect-git` nor for limits.
+    pub fn is_pattern(entry: &str) -> bool {
+        matches!(Entry::decode(entry, false), Entry::Pattern)
+    }
+
+    /// Adds network rules and resource limits, if there are any.
+    pub fn contain(&mut self, containment: &Containment) {
+        self.read_only.extend(encode_entries(false, std::slice::from_ref(containment), &[]));
+    }
+
+    /// Its network rules and resource limits, as far as this release knows them.
+    pub fn containment(&self) -> Vec<Containment> {
+        self.decode().containment
+    }
+}
+
+impl Launch {
+    /// Adds network rules and resource limits.
+    pub fn contain(&mut self, all: &[Containment]) {
+        self.argv.splice(..0, all.iter().map(|one| RawPath(encode_containment(one).into())));
+    }
+
+    /// Takes them out of `argv` again.
+    pub fn take_containment(&mut self) -> Result<Vec<Containment>> {
+        let mut all = Vec::new();
+        for word in &self.argv {
+            let Some(json) = word.0.to_str().and_then(|text| text.strip_prefix(CONTAINMENT_PREFIX)) else { break };
+            all.push(decode_containment(json)?);
+        }
+        self.argv.drain(..all.len());
+        Ok(all)
+    }
+}
+
+/// [`Limits`] as records have them, with each entry as the pattern of a rule.
+#[derive(Serialize, Deserialize)]
+pub struct StoredLimits {
+    given: Scope,
+    anchors: Vec<Anchor>,
+    rules: Vec<Rule>,
+}
+
+impl From<Limits> for StoredLimits {
+    fn from(limits: Limits) -> StoredLimits {
+        let Limits { given, anchors, mut rules, protects_git, containment, unknown, .. } = limits;
+        for pattern in encode_entries(protects_git, &containment, &unknown) {
+            rules.push(Rule { base: None, pattern, hides: false, origin: None });
+        }
+        StoredLimits { given, anchors, rules }
+    }
+}
+
+impl From<StoredLimits> for Limits {
+    fn from(stored: StoredLimits) -> Limits {
+        let StoredLimits { given, anchors, rules } = stored;
+        let DecodedScope { hide, read_only, .. } = given.decode();
+        let mut limits = Limits { given, given_patterns: [hide, read_only].concat(), anchors, ..Limits::default() };
+        // The rules decide, not `given`: a run also has the `--protect-git` of its agent.
+        for rule in rules {
+            match Entry::decode(&rule.pattern, rule.hides) {
+                Entry::Pattern => limits.rules.push(rule),
+                Entry::ProtectGit => limits.protects_git = true,
+                Entry::Containment(containment) => limits.containment.push(containment),
+                Entry::Unknown(unknown) => limits.unknown.push(unknown),
+            }
+        }
+        limits
+    }
+}

@@ -1,0 +1,128 @@
+//! Tests of the encodings, with samples in the form that 0.2.0 writes.
+
+use serde_json::{Value, json};
+
+use super::DecodedScope;
+use crate::agents::Limits;
+use crate::api::{Connection, Containment, Event, Launch, NetworkRules, RawPath, Scope};
+use crate::namespaces::Rules;
+
+const GIT: &str = "{protect-git";
+const CONTAINMENT: &str =
+    r#"{containment {"network":{"allow_host":["a.example"],"allow_local":[5432],"publish":[]},"pids":64}"#;
+const OF_A_LATER_RELEASE: &str = r#"{containment {"gpus":1}"#;
+
+/// What [`CONTAINMENT`] stands for.
+fn containment() -> Containment {
+    let network = NetworkRules { allow_host: vec!["a.example".into()], allow_local: vec![5432], publish: Vec::new() };
+    Containment { network: Some(network), pids: Some(64), ..Containment::default() }
+}
+
+fn scope(read_only: &[&str]) -> Scope {
+    Scope { read_only: read_only.iter().map(|entry| (*entry).to_owned()).collect(), ..Scope::default() }
+}
+
+fn stored_limits(given: &[&str], rules: &[&str]) -> Value {
+    let rules: Vec<_> = rules.iter().map(|text| json!({ "base": null, "pattern": text, "hides": false })).collect();
+    json!({ "given": { "read": [], "write": [], "hide": [], "read_only": given }, "anchors": [], "rules": rules })
+}
+
+fn launch(argv: &[&str]) -> Launch {
+    let launch = json!({
+        "argv": argv, "env": {}, "mount_point": "/mnt", "subdir": "/", "working_dirs": [], "files": [], "input": "",
+        "joins_output": false, "user": "own", "timeout_ms": 1000,
+    });
+    serde_json::from_value(launch).unwrap()
+}
+
+fn event(op: &str, detail: &str) -> Event {
+    let event = json!({
+        "seq": 1, "node": "00ab", "time_ns": 0, "principal": "agent:a", "generation": 1, "op": op, "detail": detail,
+    });
+    serde_json::from_value(event).unwrap()
+}
+
+#[test]
+fn a_released_scope_is_decoded_and_encoded_again() {
+    let write = vec![RawPath("/app".into())];
+    let released = Scope { write, hide: vec!["**/.env".into()], ..scope(&["{a,b}.lock", GIT, CONTAINMENT]) };
+    let decoded = released.decode();
+    assert_eq!(decoded.hide, ["**/.env"]);
+    assert_eq!(decoded.read_only, ["{a,b}.lock"]);
+    assert!(decoded.protects_git);
+    assert_eq!(decoded.containment, [containment()]);
+    assert_eq!(decoded.encode(), released);
+}
+
+#[test]
+fn a_scope_without_limits_has_no_entry_for_them() {
+    let decoded = DecodedScope { containment: vec![Containment::default()], ..DecodedScope::default() };
+    assert_eq!(decoded.encode(), Scope::default());
+}
+
+#[test]
+fn a_released_record_is_decoded_and_encoded_again() {
+    let record = stored_limits(&["*.lock", CONTAINMENT], &["*.lock", GIT, CONTAINMENT]);
+    let limits: Limits = serde_json::from_value(record.clone()).unwrap();
+    assert!(limits.protects_git);
+    assert_eq!(limits.containment, [containment()]);
+    assert_eq!(json!(limits), record);
+}
+
+#[test]
+fn given_patterns_have_the_indexes_of_their_rules() {
+    let entries = [CONTAINMENT, "a", GIT, "b"];
+    let limits: Limits = serde_json::from_value(stored_limits(&entries, &entries)).unwrap();
+    assert_eq!(limits.given_patterns, ["a", "b"]);
+    assert_eq!(Rules::of(&[&limits]).unwrap().pattern(1), "b");
+}
+
+#[test]
+fn unreadable_rules_are_kept_and_refused() {
+    let too_long = format!("{CONTAINMENT}{}", " ".repeat(64 << 10));
+    for entry in [OF_A_LATER_RELEASE, "{containment ", too_long.as_str()] {
+        assert_eq!(scope(&[entry]).decode().encode(), scope(&[entry]));
+        let record = stored_limits(&[entry], &[entry]);
+        let limits: Limits = serde_json::from_value(record.clone()).unwrap();
+        assert!(Rules::of(&[&limits]).is_err());
+        assert_eq!(json!(limits), record);
+        assert!(launch(&[entry, "true"]).take_containment().is_err());
+    }
+}
+
+#[test]
+fn only_the_words_before_the_program_are_rules() {
+    let plain = launch(&["echo", CONTAINMENT]);
+    let mut contained = plain.clone();
+    contained.contain(&[containment()]);
+    assert_eq!(contained, launch(&[CONTAINMENT, "echo", CONTAINMENT]));
+    assert_eq!(contained.take_containment().unwrap(), [containment()]);
+    assert_eq!(contained, plain);
+}
+
+#[test]
+fn released_connections_are_decoded_and_encoded_again() {
+    let to = |host: &str, port: Option<u16>| Connection { host: host.into(), port, ..Connection::default() };
+    let made = Connection { sent_bytes: 1, received_bytes: 20, ..to("::1", Some(443)) };
+    let denied = Connection { denied: Some("not allowed".into()), ..to("a.example", None) };
+    let udp = Connection { denied: Some("UDP is not relayed".into()), ..to("192.0.2.1", Some(53)) };
+    let failed = Connection { failed: Some("refused, twice".into()), ..to("a.example", Some(80)) };
+    for (detail, connection, lacks_rule) in [
+        ("to [::1]:443, 1 bytes sent, 20 received", made, false),
+        ("denied a.example, not allowed", denied, true),
+        ("denied 192.0.2.1:53, UDP is not relayed", udp, false),
+        ("failed a.example:80, refused, twice", failed, false),
+    ] {
+        assert_eq!(connection.to_string(), detail);
+        assert_eq!(connection.lacks_rule(), lacks_rule, "{detail}");
+        assert_eq!(event("connect", detail).connection(), Some(connection));
+        assert_eq!(event("symlink", detail).connection(), None);
+    }
+}
+
+#[test]
+fn a_damaged_detail_is_no_connection() {
+    for detail in ["", "denied", "to a.example:80", "to a.example:80, many bytes sent, 1 received"] {
+        assert_eq!(event("connect", detail).connection(), None, "{detail}");
+    }
+}
