@@ -50,9 +50,7 @@ fn tell(mut parent: &UnixStream, notice: &Notice) {
 
 fn run(mut parent: &UnixStream, new_sandbox: impl FnOnce(Vec<OsString>) -> CodedResult<Sandbox>) -> CodedResult<u8> {
     let failed = |error: io::Error| CodedError::from(error).context("cannot prepare the command's process");
-    let Order { launch, hide } = detach().and_then(|()| receive(parent)).map_err(failed)?;
-    let mut launch = launch.into_owned();
-    let containment = launch.take_containment()?;
+    let Order { launch, containment, hide } = detach().and_then(|()| receive(parent)).map_err(failed)?;
     let Launch { argv, env, mount_point, working_dirs, files, input, user, .. } = launch;
 
     let mut sandbox = new_sandbox(argv.into_iter().map(|word| word.0.into()).collect())?;
@@ -110,7 +108,7 @@ fn detach() -> io::Result<()> {
     Ok(rustix::process::setrlimit(Resource::Nofile, Rlimit { current, ..limit })?)
 }
 
-fn receive(parent: &UnixStream) -> io::Result<Order<'static>> {
+fn receive(parent: &UnixStream) -> io::Result<Order> {
     let mut line = Vec::new();
     BufReader::new(parent).read_until(b'\n', &mut line)?;
     Ok(serde_json::from_slice(&line)?)

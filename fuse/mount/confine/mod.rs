@@ -9,16 +9,16 @@ pub mod child;
 mod containment;
 mod process;
 
-use std::borrow::Cow;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::time::Duration;
 
 use nexus_errors::{CodedResult, Context};
 use nexus_kernel::util::text::printable;
 use nexus_sandbox::User;
-use nexus_services::api::{Bundle, Connection, HostUser, Launch, RawPath};
+use nexus_services::api::{Bundle, Connection, Containment, HostUser, Launch, RawPath};
 use serde::{Deserialize, Serialize};
 
 use crate::adapter::Ownership;
@@ -30,10 +30,20 @@ pub const PROCESS_NAME: &str = "nexus-task";
 
 /// What the child is to run.
 #[derive(Serialize, Deserialize)]
-struct Order<'a> {
-    launch: Cow<'a, Launch>,
+struct Order {
+    /// Its `argv` has only the program and its arguments.
+    launch: Launch,
+    containment: Vec<Containment>,
     /// The parent's private files.
     hide: Vec<RawPath>,
+}
+
+impl Order {
+    /// The lowest of the launch's timeout and those of its rules.
+    fn timeout(&self) -> Duration {
+        let of_rules = self.containment.iter().filter_map(|one| one.timeout_sec).map(Duration::from_secs);
+        of_rules.fold(Duration::from_millis(self.launch.timeout_ms), Duration::min)
+    }
 }
 
 /// What the child tells its parent.

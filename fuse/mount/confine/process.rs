@@ -1,6 +1,5 @@
 //! The parent's side: starts the child, has its FUSE device served, passes on its output, and kills it.
 
-use std::borrow::Cow;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -40,6 +39,11 @@ pub fn run<S: AsRef<Session>>(
     serve: impl FnOnce(OwnedFd) -> CodedResult<S>,
     watcher: &mut dyn Watcher,
 ) -> Exit {
+    let mut launch = launch.clone();
+    let containment = match launch.take_containment() {
+        Ok(containment) => containment,
+        Err(error) => return Exit::Failed(error.to_string()),
+    };
     let mut process = match Process::start(launch.joins_output) {
         Ok(process) => process,
         Err(error) => return Exit::Failed(format!("cannot start a process: {error}")),
@@ -49,8 +53,8 @@ pub fn run<S: AsRef<Session>>(
         served = serve.take().map(|serve| serve(device)).transpose()?;
         Ok(())
     };
-    let order = Order { launch: Cow::Borrowed(launch), hide };
-    if let Err(error) = process.send(&order).and_then(|()| process.follow(launch, &mut on_device, watcher)) {
+    let order = Order { launch, containment, hide };
+    if let Err(error) = process.send(&order).and_then(|()| process.follow(order.timeout(), &mut on_device, watcher)) {
         process.stop(Exit::Failed(format!("lost contact with the sandbox: {error}")));
         process.kill();
     }
@@ -97,7 +101,7 @@ impl Process {
         Ok(Process { child: command.spawn()?, socket, pipes, problem: None, partial: Vec::new(), stopped: None })
     }
 
-    fn send(&mut self, order: &Order<'_>) -> io::Result<()> {
+    fn send(&mut self, order: &Order) -> io::Result<()> {
         let mut line = serde_json::to_vec(order)?;
         line.push(b'\n');
         self.socket.set_write_timeout(Some(SEND_TIMEOUT))?;
@@ -107,14 +111,11 @@ impl Process {
     /// Returns once the child has closed its socket, which it does by exiting.
     fn follow(
         &mut self,
-        launch: &Launch,
+        timeout: Duration,
         on_device: &mut dyn FnMut(OwnedFd) -> CodedResult<()>,
         watcher: &mut dyn Watcher,
     ) -> io::Result<()> {
         let started = Instant::now();
-        let of_rules =
-            launch.clone().take_containment().unwrap_or_default().into_iter().filter_map(|one| one.timeout_sec);
-        let timeout = of_rules.map(Duration::from_secs).fold(Duration::from_millis(launch.timeout_ms), Duration::min);
         let (mut check_at, mut buffer) = (started, vec![0; PIPE_BYTES]);
         loop {
             if check_at <= Instant::now() {
