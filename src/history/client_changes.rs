@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 
 use crate::branch_notes::{Notes, write_note};
 use crate::catalog::{Catalog, Timeline};
-use crate::client_record::{Record, State};
+use crate::client_record::{Failure, Record, State};
 use crate::error::{Error, Result};
 use crate::names::subject;
 
@@ -32,17 +32,19 @@ const MAX_DELAY_SEC: i64 = 60;
 const MAX_LEAD_SEC: i64 = 1;
 /// The longest reason that is kept, since it may be a client's text.
 const MAX_REASON_BYTES: usize = 256;
-/// The failure of a client that has been fenced.
-const FENCED: &str = "it was out of reach when somebody else opened the branch for writing";
 const NO_ANSWER: &str = "a client has changes to it in progress, and does not answer";
 const TRY_AGAIN: &str = "try again when it is back, or its lease has ended";
 
 impl Record {
-    fn fail(&mut self, path: &Path, reason: &str) -> KernelResult<()> {
+    fn lose(&mut self, path: &Path, reason: &str) -> KernelResult<()> {
         let mut reason = printable(reason).to_string();
         reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
-        tracing::warn!("changes of {} to a branch are lost: {reason}", self.principal);
-        self.failure = Some(reason);
+        self.fail(path, Failure::Lost(reason))
+    }
+
+    fn fail(&mut self, path: &Path, failure: Failure) -> KernelResult<()> {
+        tracing::warn!("changes of {} to a branch are lost: {}", self.principal, failure.reason());
+        self.failure = Some(failure);
         write_note(path, &self.text(), true).map(drop)
     }
 }
@@ -121,7 +123,7 @@ impl ClientChanges {
             self.save_progress(record, file)
         };
         attempt().inspect_err(|error| {
-            if let Err(error) = record.fail(&self.path, &error.to_string()) {
+            if let Err(error) = record.lose(&self.path, &error.to_string()) {
                 tracing::error!("cannot record that a client's change has failed: {error}");
             }
         })
@@ -145,21 +147,21 @@ impl ClientChanges {
         let mut state = self.state.lock();
         let record =
             state.record.get_or_insert_with(|| Record { principal: self.principal.clone(), ..Record::default() });
-        if record.failure.is_none() { record.fail(&self.path, reason) } else { Ok(()) }
+        if record.failure.is_none() { record.lose(&self.path, reason) } else { Ok(()) }
     }
 
     /// Removes the record, because the client has sent all its changes.
     pub fn finish(&self) -> KernelResult<()> {
         let mut state = self.state.lock();
         // A fenced client that gets here had nothing left to send.
-        check(state.record.as_ref().filter(|record| record.failure.as_deref() != Some(FENCED)))?;
+        check(state.record.as_ref().filter(|record| record.failure != Some(Failure::Fenced)))?;
         remove(&self.path).map(|()| *state = State::default())
     }
 }
 
 fn check(record: Option<&Record>) -> KernelResult<()> {
     match record.and_then(|record| record.failure.as_ref()) {
-        Some(failure) => Err(KernelError::Unavailable(format!("an earlier change has failed: {failure}"))),
+        Some(failure) => Err(KernelError::Unavailable(format!("an earlier change has failed: {}", failure.reason()))),
         None => Ok(()),
     }
 }
@@ -211,7 +213,7 @@ impl Catalog {
             }
             let state = self.client_state(&path);
             if let Some(record) = state.lock().record.as_mut().filter(|record| record.failure.is_none()) {
-                record.fail(&path, FENCED)?;
+                record.fail(&path, Failure::Fenced)?;
             }
         }
         Ok(())
@@ -244,9 +246,13 @@ impl Catalog {
     /// Says why a branch may lack changes that a client has reported as done, if it may.
     pub(crate) fn incompleteness(&self, branch: BranchId) -> Option<String> {
         let (_, Record { principal, failure, .. }) = self.abandoned_records(branch).into_iter().next()?;
-        Some(match failure.filter(|failure| failure != FENCED) {
-            Some(failure) => format!("changes of {principal} were lost after their calls had returned ({failure})"),
-            None => format!("a client of {principal} has disappeared while it was sending changes"),
+        Some(match failure {
+            Some(Failure::Lost(reason)) => {
+                format!("changes of {principal} were lost after their calls had returned ({reason})")
+            }
+            Some(Failure::Fenced) | None => {
+                format!("a client of {principal} has disappeared while it was sending changes")
+            }
         })
     }
 
