@@ -97,6 +97,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             Ok(call) => exit(umount::run_helper(&call).map(|()| ExitCode::SUCCESS), MOUNT_FAILED),
             Err(problem) => exit(Err(problem), BAD_USAGE),
         },
+        Some(nexus_sandbox::transfer::PROCESS_NAME) => nexus_sandbox::transfer::main(&rest.collect::<Vec<_>>()),
         _ => {
             let Cli { command, mount, server } = parse(args);
             let checked = connect::init(server, mount.clone()).and_then(|()| command.check_server_flag());

@@ -136,6 +136,7 @@ impl Keeper {
     pub fn listen(&self) -> CodedResult<Detached> {
         let _ = std::fs::remove_file(&self.socket);
         Detached::listen(&self.socket, self.expiry)
+            .map(Detached::with_transfers)
             .with_context(|| format!("cannot listen on {}", self.socket.display()))
     }
 

@@ -18,6 +18,8 @@ pub const MAX_CLIENTS: usize = 256;
 pub struct Detached {
     pub(crate) listener: OwnedFd,
     pub(crate) expiry: Duration,
+    /// The host's executable to show as the transfer program.
+    pub(crate) transfer_program: Option<PathBuf>,
 }
 
 /// A command for a detached sandbox.
@@ -36,7 +38,14 @@ impl Detached {
     pub fn listen(path: &Path, expiry: Duration) -> io::Result<Detached> {
         let listener = with_address(path, |socket, address| rustix::net::bind(socket, address))?;
         rustix::net::listen(&listener, MAX_CLIENTS as i32)?;
-        Ok(Detached { listener, expiry })
+        Ok(Detached { listener, expiry, transfer_program: None })
+    }
+
+    /// Shows this process's executable in the sandbox, read-only. It must call `transfer::main` when it is started as
+    /// `transfer::PROCESS_NAME`.
+    #[doc(hidden)]
+    pub fn with_transfers(self) -> Detached {
+        Detached { transfer_program: std::env::current_exe().ok(), ..self }
     }
 }
 

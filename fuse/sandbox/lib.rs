@@ -35,6 +35,8 @@ mod seccomp;
 mod supervisor;
 mod support;
 mod sys;
+#[doc(hidden)]
+pub mod transfer;
 mod user;
 
 use std::collections::BTreeMap;

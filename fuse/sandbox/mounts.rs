@@ -15,7 +15,7 @@ use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags, MoveMount
 use crate::error::{Context, Error};
 use crate::mount_table::file_type;
 use crate::plan::{Plan, Step, is_unreachable};
-use crate::{Bind, FuseMount, Sandbox, sys};
+use crate::{Bind, FuseMount, Sandbox, sys, transfer};
 
 const OLD: &str = "/old";
 const NEW: &str = "/new";
@@ -31,6 +31,10 @@ pub fn make_private() -> io::Result<()> {
 /// Replaces the root, and the working directory, with the tree that `plan` describes. Returns what is left to be
 /// [`attach`]ed: a mount for each of [`Plan::on_fuse`].
 pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Vec<OwnedFd>, Error> {
+    let safe = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
+    // First, because the program may be on a released mount. If an upgrade has just removed it, only transfers fail.
+    let read_only = safe | MountAttrFlags::MOUNT_ATTR_RDONLY;
+    let transfer_program = plan.transfer_program.as_deref().and_then(|path| clone_tree(path, read_only).ok());
     for mount in &plan.released {
         // Mounts may be stacked.
         while rustix::mount::unmount(mount, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() {}
@@ -52,6 +56,9 @@ pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Vec<OwnedFd>, Error> {
             }
         }
     }
+    if let Some(program) = transfer_program {
+        attach(&program, &under(NEW, Path::new(transfer::PATH))).context("mount the transfer program")?;
+    }
     if let Some(files) = &sandbox.files {
         (files.write)(&under(NEW, &files.dir)).map_err(Error::Confine)?;
     }
@@ -60,7 +67,6 @@ pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Vec<OwnedFd>, Error> {
         sys::restrict_mount(dir, MountAttrFlags::MOUNT_ATTR_RDONLY, false).context("make a mount read-only")?;
     }
     rustix::process::umask(umask);
-    let safe = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
     let clone =
         |bind: &Bind| clone_tree(&under(OLD, &bind.source), safe).map_err(|error| Error::path(&bind.source, error));
     let on_fuse = plan.on_fuse.iter().map(clone).collect::<Result<_, _>>()?;

@@ -12,7 +12,7 @@ use crate::mount_table::{MountTable, file_type};
 use crate::network::HostNetwork;
 use crate::resolve::resolve_existing;
 use crate::user::may_access;
-use crate::{Bind, FileCopy, Sandbox, User, resolve};
+use crate::{Bind, FileCopy, Sandbox, User, resolve, transfer};
 
 const DEVICES: [&str; 6] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty"];
 const DEVICE_LINKS: [(&str, &str); 5] = [
@@ -112,6 +112,8 @@ pub struct Plan {
     pub working_dirs: Vec<PathBuf>,
     /// What is mounted on top of the FUSE mount.
     pub on_fuse: Vec<Bind>,
+    /// The host's executable that is mounted at [`transfer::PATH`].
+    pub transfer_program: Option<PathBuf>,
     hidden: BTreeSet<PathBuf>,
     /// The symbolic links that lead to what is shown.
     links: Vec<(PathBuf, PathBuf)>,
@@ -147,6 +149,10 @@ impl Plan {
         if !can_unmount {
             plan.split(Path::new("/"));
             plan.released.clear();
+        }
+        plan.transfer_program = sandbox.detached.as_ref().and_then(|detached| detached.transfer_program.clone());
+        if plan.transfer_program.is_some() {
+            plan.add_own_mount(Path::new(transfer::PATH), Step::EmptyFile, sandbox.user.as_ref())?;
         }
         if let Some(files) = &sandbox.files {
             plan.add_own_mount(&files.dir, Step::EmptyDir, sandbox.user.as_ref())?;

@@ -205,14 +205,14 @@ class AsyncSandbox:
             await self._read(path, file.write)
 
     async def _read(self, path: StrPath, store: Callable[[bytes], object]) -> None:
-        with closing(await self.spawn(_transfer.read_command(self._inside(path)), env=_transfer.ENV)) as process:
+        with closing(await self.spawn(_transfer.read_command(self._inside(path)))) as process:
             async for output in process:
                 if output.stream == "stdout":
                     store(output.data)
             _transfer.check(await process.wait(), os.fspath(path))
 
     async def _write(self, path: StrPath, chunks: Iterable[bytes]) -> None:
-        with closing(await self.spawn(_transfer.write_command(self._inside(path)), env=_transfer.ENV)) as process:
+        with closing(await self.spawn(_transfer.write_command(self._inside(path)))) as process:
             process.write(chunks)
             process.close_input()
             _transfer.check(await process.wait(), os.fspath(path))

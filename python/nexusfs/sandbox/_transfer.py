@@ -1,12 +1,13 @@
 """Moves a file's content into and out of a sandbox.
 
-The commands run inside it, so its rules hold and a symbolic link leads only to what it may see. A path is always an
-argument, and never part of a script.
+The program that does so (fuse/sandbox/transfer.rs) runs inside it, so its rules hold and a symbolic link leads only to
+what it may see.
 """
 
 from __future__ import annotations
 
 import errno
+import json
 import os
 import stat
 from collections.abc import Iterator
@@ -16,15 +17,7 @@ from typing import BinaryIO
 from nexusfs.errors import NexusError, from_code
 from nexusfs.sandbox._results import ExecResult
 
-# A named pipe or a device might never end.
-_REFUSE_SPECIAL = """
-if [ -e "$1" ] && [ ! -f "$1" ] && [ ! -d "$1" ]; then echo 'Invalid argument' >&2; exit 1; fi
-"""
-_READ = 'exec cat -- "$1"'
-# Unlike a shell's redirection, tee reports its errno in the C library's words.
-_WRITE = '{ [ -e "$2" ] || mkdir -p -- "$2"; } && exec tee -- "$1" >/dev/null'
-
-ENV = {"LC_ALL": "C"}
+_PROGRAM = "/dev/nexus-transfer"
 
 _CODES = {
     errno.ENOENT: "not_found",
@@ -44,14 +37,14 @@ _CODES = {
 
 def read_command(path: str) -> list[str]:
     """Prints the file at an absolute path."""
-    return ["sh", "-c", _REFUSE_SPECIAL + _READ, "sh", path]
+    return [_PROGRAM, "read", path]
 
 
 def write_command(path: str) -> list[str]:
     """Stores its input at an absolute path, and creates the directories above it."""
     if path.endswith("/"):
         raise _error(errno.EISDIR, path)
-    return ["sh", "-c", _REFUSE_SPECIAL + _WRITE, "sh", path, os.path.dirname(path)]
+    return [_PROGRAM, "write", path]
 
 
 def check(result: ExecResult, path: str) -> None:
@@ -59,10 +52,12 @@ def check(result: ExecResult, path: str) -> None:
     if result.ok:
         return
     said = result.stderr.strip()
-    for number in _CODES:
-        if said.endswith(os.strerror(number)):
-            raise _error(number, path)
-    raise from_code("io", said or f"the transfer ended with status {result.exit_code}", filename=path)
+    try:
+        # The dynamic linker may have printed warnings before it.
+        number = int(json.loads(said.splitlines()[-1])["errno"])
+    except (IndexError, KeyError, TypeError, ValueError):
+        raise from_code("io", said or f"the transfer ended with status {result.exit_code}", filename=path) from None
+    raise _error(number, path)
 
 
 def _error(number: int, path: str) -> NexusError:

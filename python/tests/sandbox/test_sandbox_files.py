@@ -1,12 +1,13 @@
 """File transfer obeys a sandbox's rules."""
 
+import errno
 import os
 from pathlib import Path
 
 import pytest
 from sandbox_support import CONFIG
 
-from nexusfs import NexusError
+from nexusfs import NexusError, Sandbox
 
 
 @pytest.mark.parametrize("name", ["-", "--help", "$(touch owned) 'a\"", "new/dir/two\nlines", os.fsdecode(b"\xff*")])
@@ -55,6 +56,35 @@ def test_what_is_no_regular_file_is_refused(box):
         with pytest.raises(NexusError) as raised:
             box.read_bytes(path)
         assert raised.value.code == "invalid_input"
+
+
+def test_a_failure_has_its_errno(box):
+    box.exec('ln -s loop /tmp/loop && cp "$(command -v sh)" /tmp/sh').check()
+    with box.spawn(["/tmp/sh", "-c", "echo started; read line"]) as running:
+        running.read()
+        for path, number, code in [
+            ("/tmp/loop", errno.ELOOP, "invalid_input"),
+            ("/tmp/" + "x" * 256, errno.ENAMETOOLONG, "invalid_input"),
+            ("/dev/new", errno.EROFS, "read_only"),
+            ("/tmp/sh", errno.ETXTBSY, "io"),
+        ]:
+            with pytest.raises(NexusError) as raised:
+                # More than a pipe holds, and nobody reads it.
+                box.write_bytes(path, bytes(4 << 20))
+            assert (raised.value.errno, raised.value.code, raised.value.filename) == (number, code, path)
+
+
+def test_transfers_need_no_tools_and_ignore_warnings(project):
+    with Sandbox(project, env={"PATH": "/missing", "LD_PRELOAD": "/missing.so"}) as box:
+        box.write_text("new/file", "content")
+        assert box.read_text("new/file") == "content"
+        with pytest.raises(FileNotFoundError):
+            box.read_text("missing")
+
+
+def test_the_transfer_program_is_mounted_read_only(box):
+    mounts = [line.split() for line in box.read_text("/proc/self/mountinfo").splitlines()]
+    assert {fields[5].split(",")[0] for fields in mounts if fields[4] == "/dev/nexus-transfer"} == {"ro"}
 
 
 def test_upload_and_download_copy_more_than_a_result_keeps(box, scratch):
