@@ -4,7 +4,7 @@
 //! they replace.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use nexus_drivers::object_store::ObjectInfo;
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_kernel::{Error, Result};
 use serde::{Deserialize, Serialize};
 
@@ -92,15 +93,8 @@ impl Staged {
     pub fn keep(&self, key: &str, base: &ObjectInfo) -> io::Result<()> {
         self.file.set_modified(self.modified)?;
         self.file.sync_all()?;
-        let new = self.path.with_extension("new");
-        let mut file = File::create(&new)?;
-        file.write_all(&serde_json::to_vec(&Record {
-            key: key.to_owned(),
-            size: base.size,
-            etag: base.etag.clone(),
-        })?)?;
-        file.sync_all()?;
-        fs::rename(new, self.path.with_extension(KEPT))?;
+        let record = serde_json::to_vec(&Record { key: key.to_owned(), size: base.size, etag: base.etag.clone() })?;
+        AtomicFile::new(&self.path.with_extension(KEPT)).write(&record, SyncScope::Content)?;
         self.sync_dirs()
     }
 

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use nexus_kernel::ports::disk::Disk;
-use nexus_kernel::{BlobId, Error, Result};
+use nexus_kernel::ports::disk::{Disk, replace_on_disk};
+use nexus_kernel::{BlobId, Result};
 
 /// The directories of a content store.
 #[derive(Clone, Debug)]
@@ -68,14 +68,11 @@ impl Layout {
 /// Atomically and durably replaces the contents of `path`, using `<path>.new` as a temporary file.
 pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
     let new = path.with_extension("new");
-    match disk.remove(&new) {
-        Ok(()) | Err(Error::NotFound) => {}
-        Err(error) => return Err(error),
-    }
-    let file = disk.create(&new)?;
-    file.write_at(bytes, 0)?;
-    file.sync_data()?;
-    disk.rename(&new, path)?;
+    replace_on_disk(disk, path, &new, || {
+        let file = disk.create(&new)?;
+        file.write_at(bytes, 0)?;
+        file.sync_data()
+    })?;
     path.parent().map_or(Ok(()), |directory| disk.sync_dir(directory))
 }
 
@@ -91,9 +88,23 @@ pub fn parse_name(name: &str, suffix: &str) -> Option<BlobId> {
 
 #[cfg(test)]
 mod tests {
+    use nexus_drivers::disk::SimDisk;
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_replacement_removes_a_leftover_and_survives_a_power_cut() {
+        let disk = SimDisk::new();
+        let path = Path::new("/d/counter");
+        disk.create_dir_all(Path::new("/d")).unwrap();
+        replace_file(&disk, path, b"old").unwrap();
+        disk.create(Path::new("/d/counter.new")).unwrap().write_at(b"leftover", 0).unwrap();
+        replace_file(&disk, path, b"new").unwrap();
+        let disk = disk.power_cut(1);
+        assert_eq!(disk.list(Path::new("/d")).unwrap(), [("counter".to_owned(), 3)]);
+        assert_eq!(disk.open(path).unwrap().read_new(3, 0).unwrap(), b"new");
+    }
 
     #[test]
     fn names_round_trip_and_others_are_rejected() {

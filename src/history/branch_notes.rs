@@ -5,10 +5,11 @@
 //! volume that is restored from a backup has none, so that its branches stay until they are removed.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_kernel::{BranchId, Error as KernelError};
 
 use crate::catalog::Catalog;
@@ -56,15 +57,9 @@ pub(crate) fn write_note(path: &Path, text: &str, is_durable: bool) -> nexus_ker
     let dir = path.parent().unwrap_or(path);
     let write = || -> io::Result<File> {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        let temporary = path.with_extension("new");
-        let mut file = File::create(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        is_durable.then(|| file.sync_all()).transpose()?;
-        fs::rename(temporary, path)?;
-        if is_durable {
-            dir.ancestors().take(3).try_for_each(|dir| File::open(dir)?.sync_all())?;
-        }
-        Ok(file)
+        // The directory of the branch's notes, and that of all notes, may be new.
+        let sync = if is_durable { SyncScope::Ancestors(3) } else { SyncScope::Unsynced };
+        AtomicFile::new(path).write(text.as_bytes(), sync)
     };
     write().map_err(|error| KernelError::from_io(format!("write {}", path.display()), &error))
 }

@@ -19,6 +19,7 @@ use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::model::InodeFlags;
 use nexus_kernel::ports::object_store::StoreStats;
 use nexus_kernel::protocol::FileMetadataProtocol;
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::{MountTable, PinnedDir, is_attached};
 use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
@@ -436,11 +437,8 @@ impl Attachments {
             })
             .collect();
         let write = || -> std::io::Result<()> {
-            let new = self.data.join("attachments.new");
-            fs::write(&new, serde_json::to_vec_pretty(&specs)?)?;
-            fs::File::open(&new)?.sync_all()?;
-            fs::rename(&new, self.file())?;
-            fs::File::open(&self.data)?.sync_all()
+            AtomicFile::new(&self.file()).write(&serde_json::to_vec_pretty(&specs)?, SyncScope::Full)?;
+            Ok(())
         };
         write().context("the change is in effect, but cannot be saved for the next mount")
     }

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, DirBuilder, File};
-use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,6 +12,7 @@ use std::sync::{Arc, LazyLock};
 use nexus_control::{RunState, RunStatus, SavedSpace};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_hostfs::Budget;
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_kernel::util::text::printable;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -81,13 +81,11 @@ pub(super) fn no_such_run(number: u64) -> CodedError {
 
 /// Replaces a file with JSON.
 pub(super) fn write_json(path: &Path, value: &impl Serialize, is_durable: bool) -> CodedResult<()> {
-    let partial = path.with_extension("partial");
-    let write = || {
-        let mut file = File::create(&partial)?;
-        file.write_all(&serde_json::to_vec(value)?)?;
-        is_durable.then(|| file.sync_all()).transpose()?;
-        fs::rename(&partial, path)?;
-        path.ancestors().skip(1).take(if is_durable { 3 } else { 0 }).try_for_each(|dir| File::open(dir)?.sync_all())
+    // The directory of the run, and that of all runs, may be new.
+    let sync = if is_durable { SyncScope::Ancestors(3) } else { SyncScope::Unsynced };
+    let write = || -> std::io::Result<()> {
+        AtomicFile::new(path).write(&serde_json::to_vec(value)?, sync)?;
+        Ok(())
     };
     write().with_context(|| format!("cannot write {}", path.display()))
 }

@@ -8,7 +8,7 @@ pub mod transfer;
 
 use std::sync::Arc;
 
-use nexus_kernel::ports::disk::DiskFile;
+use nexus_kernel::ports::disk::{DiskFile, replace_on_disk};
 use nexus_kernel::{BlobId, Error, Result, block_on};
 use parking_lot::Mutex;
 
@@ -139,11 +139,11 @@ impl ChecksumStore {
         }
         // Replace atomically: any existing checksums must stay valid until the new ones are.
         let fresh = self.ctx.layout.sum_new(sums.id);
-        self.ctx.remove_file(&fresh)?;
-        let file = self.ctx.disk.create(&fresh)?;
-        file.write_at(&sums.encode(), 0)?;
-        file.sync_data().map_err(|error| self.ctx.poison.set(error))?;
-        self.ctx.disk.rename(&fresh, &path)?;
+        replace_on_disk(&*self.ctx.disk, &path, &fresh, || {
+            let file = self.ctx.disk.create(&fresh)?;
+            file.write_at(&sums.encode(), 0)?;
+            file.sync_data().map_err(|error| self.ctx.poison.set(error))
+        })?;
         self.cache.remove(sums.id);
         self.ctx.disk.sync_dir(&self.ctx.layout.sums).map_err(|error| self.ctx.poison.set(error))
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::ports::disk::Disk;
+use nexus_kernel::ports::disk::{Disk, replace_on_disk};
 use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore};
 use parking_lot::Mutex;
 
@@ -99,11 +99,7 @@ impl LocalDiskStore {
     /// Writes a temporary file, and renames it into place once it is complete and durable.
     fn write_file(&self, id: BlobId, source: &mut dyn BlobSource, to: &Path) -> Result<()> {
         let temporary = self.root.join("tmp").join(format!("{:016x}", id.0));
-        match self.disk.remove(&temporary) {
-            Ok(()) | Err(Error::NotFound) => {}
-            Err(error) => return Err(error),
-        }
-        let written = self.write_temporary(&temporary, id, source).and_then(|()| self.disk.rename(&temporary, to));
+        let written = replace_on_disk(&*self.disk, to, &temporary, || self.write_temporary(&temporary, id, source));
         if written.is_err() {
             // If this fails, the next put of the blob or the next open removes it.
             let _ = self.disk.remove(&temporary);

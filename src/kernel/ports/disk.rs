@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// The capacity and free space of the underlying file system.
 #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
@@ -124,4 +124,22 @@ pub trait DiskFile: Send + Sync {
     fn as_fd(&self) -> Option<std::os::fd::BorrowedFd<'_>> {
         None
     }
+}
+
+/// Creates or replaces `path` with the file that `create` makes and syncs at `temporary`. The new name is durable once
+/// the caller has synced its directory.
+#[doc(hidden)]
+pub fn replace_on_disk(
+    disk: &dyn Disk,
+    path: &Path,
+    temporary: &Path,
+    create: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    // An earlier attempt may have left it, and `Disk::create` refuses an existing file.
+    match disk.remove(temporary) {
+        Ok(()) | Err(Error::NotFound) => {}
+        Err(error) => return Err(error),
+    }
+    create()?;
+    disk.rename(temporary, path)
 }

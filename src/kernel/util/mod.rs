@@ -1,5 +1,7 @@
 //! Small utilities that several crates share. None of them depends on the metadata model.
 
+#[doc(hidden)]
+pub mod atomic_file;
 pub mod block_on;
 pub mod checksum;
 pub mod failpoint;

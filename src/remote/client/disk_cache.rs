@@ -7,7 +7,7 @@
 //! A block's file has its data and a checksum. It is not synced, since one that a power loss has damaged is just a miss.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use nexus_kernel::model::Inode;
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use parking_lot::Mutex;
 use ring::digest;
 
@@ -204,7 +205,9 @@ impl Writer {
 
     /// Makes room for blocks, and writes them. They are counted first, so that a crash leaves the size too high.
     fn store(&self, blocks: &[Block]) -> io::Result<()> {
-        let size_file = private_file().read(true).truncate(false).open(self.dir.join(SIZE_FILE))?;
+        let size_path = self.dir.join(SIZE_FILE);
+        let size_file =
+            OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(size_path)?;
         size_file.lock()?;
         let missing: Vec<_> = blocks.iter().filter(|block| !block.path.exists()).collect();
         let added_bytes: u64 = missing.iter().map(|block| disk_bytes(block.data.len())).sum();
@@ -217,11 +220,9 @@ impl Writer {
         size_file.write_all_at(&(size_bytes + added_bytes).to_be_bytes(), 0)?;
         let temporary = self.dir.join("new");
         for Block { path, data } in missing {
-            private_file().open(&temporary)?.write_all(&[data, &checksum(path, data)[..]].concat())?;
-            fs::rename(&temporary, path).or_else(|_| {
-                DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&self.dir))?;
-                fs::rename(&temporary, path)
-            })?;
+            DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&self.dir))?;
+            let bytes = [data, &checksum(path, data)[..]].concat();
+            AtomicFile::new(path).temporary(&temporary).mode(0o600).write(&bytes, SyncScope::Unsynced)?;
         }
         Ok(())
     }
@@ -249,10 +250,4 @@ impl Writer {
         }
         Ok(size_bytes)
     }
-}
-
-fn private_file() -> OpenOptions {
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    options
 }

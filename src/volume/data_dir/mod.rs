@@ -34,12 +34,14 @@ mod layout;
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 
 pub(crate) use format::{FORMAT, FormatGate, parse_format};
 use format::{FORMAT_NEW, format_text};
@@ -334,16 +336,13 @@ fn begin_creation_as(path: &Path, identity: Identity) -> Result<Identity> {
     let write = move || -> io::Result<Identity> {
         // The directory may have existed with wider permissions.
         fs::set_permissions(path, Permissions::from_mode(0o700))?;
+        // This name is among the `IGNORED_ENTRIES`, so that a crash leaves a directory that counts as empty.
         let temporary = path.join("FORMAT.tmp");
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-        file.write_all(format_text(&identity).as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, path.join(FORMAT_NEW))?;
-        sync_dir(path)?;
         // The directory's own entry must be durable too.
-        if let Some(parent) = path.parent() {
-            sync_dir(parent)?;
-        }
+        AtomicFile::new(&path.join(FORMAT_NEW))
+            .temporary(&temporary)
+            .mode(0o600)
+            .write(format_text(&identity).as_bytes(), SyncScope::Ancestors(2))?;
         Ok(identity)
     };
     write().map_err(|error| Error::io(what(), error))

@@ -21,14 +21,14 @@
 //! upload = 1048576
 //! ```
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::StoreId;
 use nexus_kernel::model::FsyncLevel;
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{
@@ -41,7 +41,6 @@ use crate::error::{Error, Result};
 pub const DEFAULT_STORE: &str = "default";
 
 const FILE: &str = "stores";
-const FILE_NEW: &str = "stores.new";
 /// The maximum size of the file.
 const MAX_BYTES: u64 = 1 << 20;
 /// The maximum length of a store name.
@@ -274,15 +273,8 @@ impl StoreList {
         };
         let failed = |error: io::Error| Error::io(format!("write {}", self.dir.join(FILE).display()), error);
         let text = toml::to_string(&written).map_err(|error| failed(io::Error::other(error)))?;
-        let new = self.dir.join(FILE_NEW);
-        let write = || -> io::Result<()> {
-            let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&new, self.dir.join(FILE))?;
-            File::open(&self.dir)?.sync_all()
-        };
-        write().map_err(failed)
+        AtomicFile::new(&self.dir.join(FILE)).mode(0o600).write(text.as_bytes(), SyncScope::Full).map_err(failed)?;
+        Ok(())
     }
 }
 

@@ -10,6 +10,7 @@ use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::{MemoryMetastore, RedbMetastore, RedbOptions};
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::ports::metastore::Table;
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_kernel::{Ino, Metastore, Result as KernelResult, Zone, ZoneIndex};
 use nexus_zone::cluster::node::ZoneMetastores;
 use nexus_zone::cluster::raft::Metastores;
@@ -134,9 +135,8 @@ impl Metastores for Slot {
         if next == old {
             return Ok(());
         }
-        let new = path.with_extension("new");
-        let written = fs::write(&new, format!("{next}\n")).and_then(|()| fs::File::open(&new)?.sync_all());
-        written.and_then(|()| fs::rename(&new, &path)).map_err(Self::failed(&path))?;
+        let text = format!("{next}\n");
+        AtomicFile::new(&path).write(text.as_bytes(), SyncScope::Content).map_err(Self::failed(&path))?;
         self.disk.sync_dir(&self.dir)?;
         self.remove(&mut open, old)
     }

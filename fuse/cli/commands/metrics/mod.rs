@@ -1,14 +1,13 @@
 //! `nexus-fuse metrics`: prints metrics in the Prometheus text format.
 
-use std::fs;
-use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
 use nexus_client::values::typed_path;
 use nexus_dashboard::metrics::{Report, Subject};
 use nexus_errors::{Context, error};
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 
 use super::status::{VolumeState, query_all};
 use crate::args::{VolumeSelector, all_mounts_by_default};
@@ -54,7 +53,11 @@ pub fn run(args: &MetricsArgs) -> CommandResult {
     }
     let text = report.into_text()?;
     match &args.out {
-        Some(path) => write_atomically(path, &text).with_context(|| format!("cannot write {}", path.display()))?,
+        Some(path) => {
+            let file = AtomicFile::new(path).unique_temporary();
+            file.write(text.as_bytes(), SyncScope::Unsynced)
+                .with_context(|| format!("cannot write {}", path.display()))?;
+        }
         None => print!("{text}"),
     }
     Ok(ExitCode::SUCCESS)
@@ -66,17 +69,4 @@ fn subject(volume: &VolumeState) -> Option<Subject<'_>> {
         VolumeState::Unresponsive { name, health, .. } => Some(Subject::unresponsive(name, health)),
         VolumeState::NotMounted { .. } | VolumeState::Foreign { .. } | VolumeState::Remote { .. } => None,
     }
-}
-
-/// Replaces the file by a rename, so that no reader sees it half written.
-fn write_atomically(path: &Path, text: &str) -> std::io::Result<()> {
-    let mut new = path.as_os_str().to_owned();
-    new.push(format!(".{}.new", std::process::id()));
-    let write = || {
-        fs::File::create(&new)?.write_all(text.as_bytes())?;
-        fs::rename(&new, path)
-    };
-    write().inspect_err(|_| {
-        let _ = fs::remove_file(&new);
-    })
 }

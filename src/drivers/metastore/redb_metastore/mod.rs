@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
-use nexus_kernel::ports::disk::{Disk, DiskFile};
+use nexus_kernel::ports::disk::{Disk, DiskFile, replace_on_disk};
 use nexus_kernel::ports::metastore::{
     Durability, MetaRead, MetaSnapshot, Metastore, MetastoreStats, Table, Visitor, WriteBatch,
 };
@@ -145,12 +145,7 @@ impl RedbMetastore {
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(".new");
         let temporary = PathBuf::from(temporary);
-        match disk.remove(&temporary) {
-            Ok(()) | Err(Error::NotFound) => {}
-            Err(error) => return Err(error),
-        }
-        RedbDatabase::format(&*disk, &temporary, &options)?;
-        disk.rename(&temporary, path)?;
+        replace_on_disk(&*disk, path, &temporary, || RedbDatabase::format(&*disk, &temporary, &options))?;
         disk.sync_dir(path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))?;
         RedbMetastore::open(disk, path, options)
     }

@@ -13,12 +13,12 @@
 //! object records this choice in an extra line, so it also holds for later mounts and for a restored volume.
 
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use nexus_kernel::error::{Error, Result};
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutOptions, UpdateVersion};
 use parking_lot::Mutex;
 
@@ -348,15 +348,8 @@ impl ClaimRecord {
     /// Writes the record durably. It must be written before the claim object.
     fn write(&self, path: &Path) -> Result<()> {
         let text: String = self.now.iter().chain(&self.before).map(Mark::text).collect();
-        let temporary = path.with_extension("tmp");
-        let write = || -> std::io::Result<()> {
-            let mut file = fs::File::create(&temporary)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&temporary, path)?;
-            path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
-        };
-        write().map_err(|error| Error::from_io(format!("write {}", path.display()), &error))
+        let written = AtomicFile::new(path).write(text.as_bytes(), SyncScope::Full);
+        written.map(drop).map_err(|error| Error::from_io(format!("write {}", path.display()), &error))
     }
 }
 

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use nexus_history::rules::attributes::may_be_running;
 use nexus_history::rules::path::{names, reported};
 use nexus_history::rules::units::GIT;
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_kernel::{Clock, Error, Result, SystemClock, Timestamp};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -119,12 +120,11 @@ pub fn apply(
     let encoded =
         postcard::to_allocvec(&(&actions, &order)).map_err(|error| Error::Io(format!("encode the intent: {error}")))?;
     let partial = staged.join(INTENT);
-    let write = || {
-        std::fs::File::create(&partial).and_then(|mut file| file.write_all(&encoded).and_then(|()| file.sync_all()))?;
-        std::fs::rename(&partial, home.join(INTENT))?;
-        [&*staged, home].into_iter().chain(home.parent()).try_for_each(|dir| std::fs::File::open(dir)?.sync_all())
-    };
-    write().or_error()?;
+    AtomicFile::new(&home.join(INTENT)).temporary(&partial).write(&encoded, SyncScope::Content).or_error()?;
+    // The intent and the staged files must be durable before the first change, so that the next daemon can go on.
+    for dir in [&*staged, home].into_iter().chain(home.parent()) {
+        std::fs::File::open(dir).or_error()?.sync_all().or_error()?;
+    }
     execute(&actions, &order, recorder, home)
 }
 

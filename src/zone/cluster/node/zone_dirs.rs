@@ -8,6 +8,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use nexus_kernel::model;
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_kernel::{Error, Result, ZoneIndex};
 use serde::{Deserialize, Serialize};
 
@@ -215,19 +216,14 @@ impl ZoneDirs {
     /// Records when a zone was moved to the trash, or clears the record.
     pub fn set_trashed(&self, index: ZoneIndex, since: Option<i64>) -> Result<()> {
         let dir = self.0.join(index.to_string());
-        let path = dir.join(TRASHED);
-        match since {
-            Some(since) => {
-                let new = dir.join("trashed.new");
-                write(&new, format!("{since}\n").as_bytes())?;
-                fs::rename(&new, &path).map_err(failed("write", &path))?;
-            }
-            None => match fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("remove", &path)(error)),
-                _ => {}
-            },
+        if let Some(since) = since {
+            return replace(&dir, TRASHED, format!("{since}\n").as_bytes());
         }
-        sync_dir(&dir)
+        let path = dir.join(TRASHED);
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", &path)(error)),
+            _ => sync_dir(&dir),
+        }
     }
 
     /// Returns the Unix time at which a zone was moved to the trash, if it is there.
@@ -271,10 +267,9 @@ impl ZoneDirs {
 
 /// Replaces a file's contents atomically and durably.
 pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
-    let (path, new) = (dir.join(name), dir.join(format!("{name}.new")));
-    write(&new, bytes)?;
-    fs::rename(&new, &path).map_err(failed("write", &path))?;
-    sync_dir(dir)
+    let path = dir.join(name);
+    AtomicFile::new(&path).mode(0o600).write(bytes, SyncScope::Full).map_err(failed("write", &path))?;
+    Ok(())
 }
 
 /// Durably creates or removes an empty file.
