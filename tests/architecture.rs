@@ -38,8 +38,9 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("nexus-mcp", &["nexus", "nexus-errors", "nexus-net"]),
     // The FUSE protocol and its transports know nothing of Nexus.
     ("nexus-fuse-transport", &[]),
+    ("nexus-mountinfo", &[]),
     ("nexus-relay", &[]),
-    ("nexus-sandbox", &["nexus-relay"]),
+    ("nexus-sandbox", &["nexus-mountinfo", "nexus-relay"]),
     ("nexus-control", &["nexus", "nexus-archive", "nexus-errors", "nexus-kernel", "nexus-remote", "nexus-services"]),
     ("nexus-archive", &["nexus", "nexus-errors", "nexus-kernel"]),
     ("nexus-dashboard", &["nexus", "nexus-control", "nexus-errors", "nexus-kernel", "nexus-net", "nexus-services"]),
@@ -55,6 +56,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-history",
             "nexus-hostfs",
             "nexus-kernel",
+            "nexus-mountinfo",
             "nexus-remote",
             "nexus-services",
         ],

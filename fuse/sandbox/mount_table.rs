@@ -1,36 +1,27 @@
 //! Finds every place at which a file or a type of file system is mounted.
 
-use std::ffi::OsString;
 use std::io;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use nexus_mountinfo::{Mount, MountInfo};
 use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags};
-
-/// One line of /proc/self/mountinfo.
-#[derive(Debug, PartialEq)]
-struct Mount {
-    id: u64,
-    device: Vec<u8>,
-    /// The directory of the file system that is mounted.
-    root: PathBuf,
-    target: PathBuf,
-    fs_type: Vec<u8>,
-}
 
 /// The mounts of this process's namespace.
 pub struct MountTable(Vec<Mount>);
 
 impl MountTable {
     pub fn read() -> io::Result<MountTable> {
-        let text = std::fs::read("/proc/self/mountinfo")?;
-        let mounts = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).map(parse);
-        mounts.collect::<Option<_>>().map(MountTable).ok_or_else(|| io::Error::other("a line is malformed"))
+        let table = MountInfo::read()?;
+        // A mount that is missing from the table could show what the sandbox must hide.
+        if table.malformed_lines > 0 {
+            return Err(io::Error::other("a line is malformed"));
+        }
+        Ok(MountTable(table.mounts))
     }
 
     /// The mount points of a type of file system.
     pub fn of_type(&self, fs_type: &str) -> impl Iterator<Item = PathBuf> {
-        self.0.iter().filter(move |mount| mount.fs_type == fs_type.as_bytes()).map(|mount| mount.target.clone())
+        self.0.iter().filter(move |mount| mount.fs_type == fs_type).map(|mount| mount.target.clone())
     }
 
     /// The mount points at and beneath `dir`.
@@ -69,41 +60,5 @@ pub fn file_type(path: &Path) -> rustix::io::Result<FileType> {
     match FileType::from_raw_mode(stat(path)?.stx_mode.into()) {
         FileType::Unknown => Ok(FileType::Directory),
         known => Ok(known),
-    }
-}
-
-fn parse(line: &[u8]) -> Option<Mount> {
-    let mut fields = line.split(|byte| *byte == b' ');
-    Some(Mount {
-        id: str::from_utf8(fields.next()?).ok()?.parse().ok()?,
-        device: fields.nth(1)?.to_vec(),
-        root: unescape(fields.next()?)?,
-        target: unescape(fields.next()?)?,
-        fs_type: fields.skip_while(|field| *field != b"-").nth(1)?.to_vec(),
-    })
-}
-
-/// Decodes a path in which every backslash starts three octal digits.
-fn unescape(field: &[u8]) -> Option<PathBuf> {
-    let mut parts = field.split(|byte| *byte == b'\\');
-    let mut bytes = parts.next()?.to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(3)?;
-        bytes.push(u8::from_str_radix(str::from_utf8(digits).ok()?, 8).ok()?);
-        bytes.extend(rest);
-    }
-    Some(OsString::from_vec(bytes).into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_line_with_tags_and_escapes_parses() {
-        let mount = parse(br"40 22 0:35 /sub /mnt/a\040b\134c ro shared:1 master:2 - fuse.x source rw").unwrap();
-        let (root, target) = ("/sub".into(), r"/mnt/a b\c".into());
-        assert_eq!(mount, Mount { id: 40, device: b"0:35".to_vec(), root, target, fs_type: b"fuse.x".to_vec() });
-        assert_eq!(parse(b"40 22 0:35 / /mnt rw"), None);
     }
 }

@@ -1,11 +1,9 @@
-//! Parses the Linux mount table, /proc/self/mountinfo.
+//! Finds the mounts of Nexus in the Linux mount table.
 
-use std::ffi::OsString;
-use std::fs;
 use std::io;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use nexus_mountinfo::{Mount, MountInfo};
 use rustix::mount::MountFlags;
 
 /// File system type of every mount, as /proc/mounts shows it.
@@ -41,6 +39,11 @@ pub struct Entry {
 }
 
 impl Entry {
+    fn of(mount: Mount) -> Entry {
+        let Mount { device, target, options, fs_type, source, super_options, .. } = mount;
+        Entry { device, target, options, fs_type, source, super_options }
+    }
+
     /// Whether this is a mount of a Nexus volume.
     pub fn is_nexus(&self) -> bool {
         self.fs_type == FS_TYPE
@@ -108,7 +111,7 @@ impl Entry {
 
 /// All mounts that this process can see, the oldest first.
 pub fn mounts() -> io::Result<Vec<Entry>> {
-    Ok(parse(&fs::read("/proc/self/mountinfo")?))
+    Ok(MountInfo::read()?.mounts.into_iter().map(Entry::of).collect())
 }
 
 /// All mounts of Nexus volumes, the oldest first.
@@ -141,56 +144,9 @@ pub fn is_inside_ours(path: &Path) -> bool {
 
 /// The directory of its file system that a mount shows, without the leading slash. It is empty except in a bind mount.
 pub fn bound_directory(entry: &Entry) -> Option<PathBuf> {
-    let table = fs::read("/proc/self/mountinfo").ok()?;
-    let line = table.rsplit(|byte| *byte == b'\n').find(|line| parse_line(line).as_ref() == Some(entry))?;
-    Some(OsString::from_vec(unescape(line.split(|byte| *byte == b' ').nth(3)?.strip_prefix(b"/")?)).into())
-}
-
-/// Parses the whole file, skipping malformed lines.
-fn parse(text: &[u8]) -> Vec<Entry> {
-    text.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
-}
-
-/// `36 35 98:0 /root /mnt rw,noatime master:1 - ext3 /dev/sda rw,errors=continue`: six
-/// fields, any number of tags, a dash, three more.
-fn parse_line(line: &[u8]) -> Option<Entry> {
-    let mut fields = line.split(|byte| *byte == b' ');
-    let device = text(fields.nth(2)?);
-    let (major, minor) = device.split_once(':')?;
-    let target = fields.nth(1)?;
-    let options = text(fields.next()?);
-    fields.find(|field| *field == b"-")?;
-    Some(Entry {
-        device: (major.parse().ok()?, minor.parse().ok()?),
-        target: OsString::from_vec(unescape(target)).into(),
-        options,
-        fs_type: text(fields.next()?),
-        source: text(fields.next()?),
-        super_options: fields.next().map(text).unwrap_or_default(),
-    })
-}
-
-fn text(field: &[u8]) -> String {
-    String::from_utf8_lossy(&unescape(field)).into_owned()
-}
-
-/// Decodes the `\ooo` escapes that Linux uses for spaces, newlines and backslashes.
-fn unescape(field: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(field.len());
-    let mut rest = field;
-    while let Some((&byte, tail)) = rest.split_first() {
-        match (byte, tail) {
-            (b'\\', [a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', after @ ..]) => {
-                out.push(((a - b'0') << 6) | ((b - b'0') << 3) | (c - b'0'));
-                rest = after;
-            }
-            _ => {
-                out.push(byte);
-                rest = tail;
-            }
-        }
-    }
-    out
+    let table = MountInfo::read().ok()?;
+    let mount = table.mounts.into_iter().rfind(|mount| Entry::of(mount.clone()) == *entry)?;
+    Some(mount.root.strip_prefix("/").ok()?.to_owned())
 }
 
 #[cfg(test)]
@@ -203,7 +159,7 @@ mod tests {
                      40 22 0:35 / /mnt/a\\040b\\134c ro,nosuid,nodev,relatime - fuse.nexus my\\040vol ro,sync,user_id=0\n\
                      garbage line\n\
                      41 22 0:x / /bad rw - tmpfs tmpfs rw\n";
-        let entries = parse(text);
+        let entries: Vec<Entry> = MountInfo::parse(text).mounts.into_iter().map(Entry::of).collect();
         assert_eq!(entries.len(), 2);
         assert_eq!(entries[0].fs_type, "ext4");
         assert_eq!(entries[0].device, (254, 0));
@@ -217,12 +173,6 @@ mod tests {
             | MountFlags::RELATIME
             | MountFlags::SYNCHRONOUS;
         assert_eq!(ours.flags(), flags);
-    }
-
-    #[test]
-    fn names_of_any_bytes() {
-        assert_eq!(unescape(b"a\\012b\\011\\377\\400\\0"), b"a\nb\t\xff\\400\\0");
-        assert_eq!(unescape(b"\xc3\xa4\\"), b"\xc3\xa4\\");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use nexus_mountinfo::{Mount, MountInfo};
 use nix::unistd::Pid;
 
 use super::Controller;
@@ -12,8 +13,8 @@ use super::group::read;
 pub(super) struct Hierarchies {
     /// The text of /proc/PID/cgroup.
     pub memberships: String,
-    /// The text of /proc/self/mountinfo.
-    pub mounts: String,
+    /// The mounts of this process.
+    pub mounts: Vec<Mount>,
 }
 
 /// A cgroup in a mounted hierarchy.
@@ -33,7 +34,9 @@ impl Location {
 impl Hierarchies {
     pub fn of(process: Pid) -> io::Result<Hierarchies> {
         let memberships = read(Path::new(&format!("/proc/{process}/cgroup")))?;
-        Ok(Hierarchies { memberships, mounts: read(Path::new("/proc/self/mountinfo"))? })
+        let table = MountInfo::read()
+            .map_err(|error| io::Error::new(error.kind(), format!("failed to read the mount table: {error}")))?;
+        Ok(Hierarchies { memberships, mounts: table.mounts })
     }
 
     pub fn v1(&self, controller: Controller) -> Option<Location> {
@@ -55,16 +58,13 @@ impl Hierarchies {
     }
 
     fn locate(&self, path: &Path, fs_type: &str, has_options: impl Fn(&str) -> bool) -> Option<Location> {
-        let locations = self.mounts.lines().filter_map(|line| {
-            let (mount, file_system) = line.split_once(" - ")?;
-            let mut file_system = file_system.split(' ');
-            if file_system.next()? != fs_type || !has_options(file_system.nth(1)?) {
+        let locations = self.mounts.iter().filter_map(|mount| {
+            if mount.fs_type != fs_type || !has_options(mount.super_options.as_str()) {
                 return None;
             }
-            let mut fields = mount.split(' ').skip(3).map(|field| field.replace(r"\040", " ").replace(r"\134", r"\"));
-            let below_root = path.strip_prefix(fields.next()?).ok()?;
-            let mount = PathBuf::from(fields.next()?);
-            Some(Location { dir: mount.components().chain(below_root.components()).collect(), mount })
+            let below_root = path.strip_prefix(&mount.root).ok()?;
+            let dir = mount.target.components().chain(below_root.components()).collect();
+            Some(Location { mount: mount.target.clone(), dir })
         });
         // Other mounts are often read-only copies for containers.
         locations.min_by_key(|location| !location.mount.starts_with("/sys/fs/cgroup"))

@@ -8,6 +8,8 @@ use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::path::Path;
 
+use nexus_mountinfo::MountInfo;
+
 /// A file as stat(2) identifies it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct OpenFile {
@@ -21,7 +23,8 @@ pub fn all() -> HashSet<OpenFile> {
     let mut found: HashSet<_> = read(Path::new("/proc/locks")).lines().filter_map(parse_lock).collect();
     // Mount ids are unique across namespaces.
     let mut devices = HashMap::new();
-    for process in list(Path::new("/proc")).filter(|entry| entry.file_name().to_string_lossy().parse::<u32>().is_ok()) {
+    for process in list(Path::new("/proc")) {
+        let Ok(pid) = process.file_name().to_string_lossy().parse::<u32>() else { continue };
         for descriptor in list(&process.path().join("fdinfo")) {
             let info = read(&descriptor.path());
             let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
@@ -29,8 +32,8 @@ pub fn all() -> HashSet<OpenFile> {
             if let Entry::Vacant(unknown) = devices.entry(mount) {
                 // Pipes and sockets are on mounts that no table lists.
                 unknown.insert(None);
-                let table = read(&process.path().join("mountinfo"));
-                devices.extend(table.lines().filter_map(parse_mount).map(|(id, device)| (id, Some(device))));
+                let table = MountInfo::of_process(pid).unwrap_or_default();
+                devices.extend(table.mounts.iter().map(|listed| (listed.id, Some(listed.device))));
             }
             found.extend(devices.get(&mount).copied().flatten().map(|device| OpenFile { device, inode }));
         }
@@ -55,14 +58,6 @@ fn parse_lock(line: &str) -> Option<OpenFile> {
         let device = (u32::from_str_radix(major, 16).ok()?, u32::from_str_radix(minor, 16).ok()?);
         Some(OpenFile { device, inode: inode.parse().ok()? })
     })
-}
-
-/// Returns the id and the device of a line of mountinfo.
-fn parse_mount(line: &str) -> Option<(u64, (u32, u32))> {
-    let mut words = line.split(' ');
-    let id = words.next()?.parse().ok()?;
-    let (major, minor) = words.nth(1)?.split_once(':')?;
-    Some((id, (major.parse().ok()?, minor.parse().ok()?)))
 }
 
 #[cfg(test)]

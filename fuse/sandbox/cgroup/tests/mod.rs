@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use nexus_mountinfo::MountInfo;
 use tempfile::TempDir;
 
 use super::hierarchy::Location;
@@ -54,11 +55,13 @@ fn a_limit_of_zero_is_refused() {
 fn cgroups_are_found_below_the_root_of_their_mount() {
     let hierarchies = Hierarchies {
         memberships: "3:cpuset:/\n2:cpu,cpuacct:/box/a:b\n0::/x\n".into(),
-        mounts: "1 0 0:1 / /sys/fs/cgroup/cpuset rw - cgroup cgroup rw,cpuset\n\
+        mounts: MountInfo::parse(
+            b"1 0 0:1 / /sys/fs/cgroup/cpuset rw - cgroup cgroup rw,cpuset\n\
             2 0 0:2 /box /sys/fs/cgroup/cpu rw shared:1 - cgroup cgroup rw,cpu,cpuacct\n\
             3 0 0:3 / /copy ro - cgroup2 none rw\n\
-            4 0 0:3 / /sys/fs/cgroup/unified rw - cgroup2 none rw\n"
-            .into(),
+            4 0 0:3 / /sys/fs/cgroup/unified rw - cgroup2 none rw\n",
+        )
+        .mounts,
     };
     assert_eq!(hierarchies.v1(Controller::Cpu).unwrap().dir, Path::new("/sys/fs/cgroup/cpu/a:b"));
     assert_eq!(hierarchies.v1(Controller::Memory), None);
