@@ -1,9 +1,8 @@
 //! The daemon: opens a volume, serves and supervises its mounts, and shuts down cleanly.
 
 mod allocator;
-mod branches;
 mod commands;
-mod history;
+mod handover;
 mod launch;
 pub mod logger;
 mod mounts;

@@ -20,9 +20,9 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 
 use super::commands::MountCommands;
+use super::handover::{RestartRequest, Takeover, restart};
 use super::launch::Ready;
-use super::mounts::Mounts;
-use super::restart::{RestartRequest, Takeover, recover, restart};
+use super::mounts::{Mounts, recover};
 use super::runner::TaskRunner;
 use super::{allocator, logger, panics, private, writeback};
 use crate::mounting::link;

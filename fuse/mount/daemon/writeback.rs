@@ -12,7 +12,7 @@ use nexus_server::attachments::Attachments;
 use nexus_services::api;
 use nexus_services::api::search::SearchRequest;
 
-use super::history::HistoryCaches;
+use super::mounts::HistoryCaches;
 use super::run::Failure;
 use crate::mounting::MountOptions;
 

@@ -1,5 +1,5 @@
 //! Hands a client daemon's mount and session to the next daemon. The steps are those of a volume's daemon, in
-//! [`crate::daemon::restart`].
+//! `daemon/handover/`.
 
 use std::ffi::OsString;
 use std::fmt::Display;

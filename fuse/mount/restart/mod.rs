@@ -1,5 +1,5 @@
 //! The processes that replace a daemon: at `nexus-fuse restart`, and after a crash. `docs/internals/restart.md` has the
-//! protocol, and `daemon/restart/` saves and restores the state.
+//! protocol, and `daemon/handover/` saves and restores the state.
 
 pub mod descriptor;
 pub mod handover;

@@ -15,7 +15,7 @@ use crate::mounting::{Entry, MountSet};
 use crate::nested;
 
 /// Every connection through which Linux has seen files of a volume.
-pub(super) struct HistoryCaches {
+pub(in crate::daemon) struct HistoryCaches {
     pub volume: Arc<Volume>,
     pub set: Arc<MountSet>,
     pub zones: Arc<Zones>,

@@ -1,5 +1,9 @@
 //! The mounts of a running daemon: adds them, watches for their end, and takes them all away.
 
+mod branches;
+mod history;
+pub(super) mod recover;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -13,9 +17,10 @@ use nexus_server::zones::Zones;
 use nexus_services::View;
 use parking_lot::Mutex;
 
-use super::branches::BranchMounts;
-use super::history::HistoryCaches;
-use super::restart::Remount;
+use self::branches::BranchMounts;
+pub(super) use self::branches::SavedBranch;
+pub(super) use self::history::HistoryCaches;
+use super::handover::Remount;
 use super::run::{Event, check_mount_point};
 use crate::mounting::link;
 use crate::mounting::{self, Connection, MountOptions, MountSet, MountSpec, Unmount, VolumeMount};

@@ -14,7 +14,8 @@ use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::fs::Leases;
 use nexus_server::gate;
 
-use super::{State, checks};
+use super::checks;
+use super::state::State;
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::daemon::run::{Event, Running};
 use crate::daemon::{launch, panics};

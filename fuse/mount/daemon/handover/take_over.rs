@@ -19,7 +19,7 @@ use nexus_kernel::util::text::printable;
 use nexus_remote::SavedSession;
 use nexus_server::{Extras, gate};
 
-use super::State;
+use super::state::State;
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::daemon::mounts::Mounts;
 use crate::daemon::run::{self, Event, Failure, Opened, Plan, Running, SignalWatch, Started};

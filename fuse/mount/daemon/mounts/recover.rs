@@ -13,8 +13,8 @@ use nexus_kernel::{FileId, Ino, Name, NexusFs};
 use nexus_server::attachments::Attachments;
 use nexus_server::front_end::BranchMounter;
 
+use super::Mounts;
 use crate::adapter::covered::ClosedDirs;
-use crate::daemon::mounts::Mounts;
 use crate::mounting::link;
 use crate::mounting::{MountError, MountOptions, table};
 use crate::restart::recovery::{MountRecord, Shown};
