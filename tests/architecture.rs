@@ -279,7 +279,16 @@ fn only_the_root_crate_imports_drivers() {
 }
 
 /// The directories in which the modules must form a hierarchy that includes the directory's own `mod.rs` or `lib.rs`.
-const LAYERED_DIRECTORIES: [&str; 4] = ["src", "src/config", "src/volume", "fuse/cli"];
+const LAYERED_DIRECTORIES: &[&str] = &[
+    "src",
+    "src/config",
+    "src/volume",
+    "fuse/cli",
+    "fuse/mount/daemon",
+    "fuse/mount/daemon/handover",
+    "fuse/mount/daemon/mounts",
+    "fuse/mount/daemon/restart",
+];
 /// The top-level modules that import each other, by crate, with the reason. In all other crates there are none.
 const KNOWN_CYCLES: [(&str, &str, &str); 5] = [
     (

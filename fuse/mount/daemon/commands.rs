@@ -14,9 +14,8 @@ use nexus_server::front_end::{BranchMounter, Daemon, LinuxMount};
 use nexus_services::api::hooks::OwnerMount;
 use nexus_services::{Caller, View};
 
+use super::events::{Event, RestartRequest};
 use super::mounts::Mounts;
-use super::restart::RestartRequest;
-use super::run::Event;
 use super::runs::{self, Run};
 use super::writeback;
 use crate::monitor::counters::COUNTERS;

@@ -14,7 +14,7 @@ use nexus_server::{Extras, ServerSettings};
 use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
 
-use super::run::Plan;
+use super::plan::Plan;
 use crate::mounting::table;
 use crate::restart::send;
 

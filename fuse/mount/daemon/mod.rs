@@ -1,20 +1,31 @@
 //! The daemon: opens a volume, serves and supervises its mounts, and shuts down cleanly.
+//!
+//! Imports point one way. `run`, `private` and `restart` are the entry points. They open the volume with the steps in
+//! `startup`, and pass it to `serving`, whose main loop waits for `events`. That loop calls `handover` for a restart.
+//! All of them work on `mounts`.
 
 mod allocator;
 mod commands;
+mod events;
+mod failure;
 mod handover;
 mod launch;
 pub mod logger;
 mod mounts;
 pub mod panics;
+mod plan;
 pub mod private;
 pub mod restart;
 pub mod run;
 mod runner;
+mod running;
 mod runs;
+mod serving;
+mod startup;
 mod writeback;
 
 pub use launch::{Ready, Reporter, spawn, start, start_daemon, start_with, start_with_flags};
 pub use nexus_server::{Extras, ServerSettings};
 pub use run::{Failure, Plan, run, run_with, serve};
+pub(crate) use serving::DETACH_TIMEOUT;
 pub(crate) use writeback::concerns_files;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::run::Event;
+use super::events::Event;
 
 /// The exit status after a panic.
 pub const EXIT_STATUS: i32 = crate::restart::FAILED_STATUS;

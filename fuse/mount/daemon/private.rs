@@ -5,8 +5,6 @@ use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::Duration;
 
 use nexus::Settings;
 use nexus::config::Environment;
@@ -14,18 +12,16 @@ use nexus::data_dir::Layout;
 use nexus_control::PrivateFolder;
 use nexus_errors::{CodedError, CodedResult, Context};
 use nexus_server::Extras;
-use nexus_server::runs::Runs;
 
-use super::allocator;
-use super::run::{Event, Plan, raise_file_limit, run_on};
-use super::{Reporter, logger, spawn};
+use super::events::IDLE_VARIABLE;
+use super::launch::{Reporter, spawn};
+use super::plan::Plan;
+use super::run::{raise_file_limit, run_on};
+use super::{allocator, logger};
 use crate::mounting::MountOptions;
 
 /// The `argv[0]` that makes the program run as this daemon. Its argument is the data directory.
 pub const PROCESS_NAME: &str = "nexus-private";
-/// Sets the seconds without a run or request after which the daemon exits.
-const IDLE_VARIABLE: &str = "NEXUS_PRIVATE_IDLE";
-const DEFAULT_IDLE: Duration = Duration::from_secs(300);
 /// The variables that the daemon gets. It outlives the command that starts it, and must not keep that one's secrets.
 const VARIABLES: [&str; 7] =
     ["HOME", "PATH", "TZ", "XDG_CONFIG_HOME", "XDG_STATE_HOME", "NEXUS_FAILPOINT", IDLE_VARIABLE];
@@ -55,17 +51,4 @@ fn serve(data: &Path, reporter: &Reporter) -> CodedResult<()> {
     let plan = Plan { target: "/".into(), source: String::new(), config, log_to_file: true };
     run_on(&plan, &Extras::default(), MountOptions::default(), None, &mut |ready, _| reporter.ready(&ready))
         .map_err(CodedError::from)
-}
-
-/// Waits for the next event. Being idle for long enough counts as a request to exit.
-pub(super) fn next_event(receiver: &Receiver<Event>, runs: &Runs) -> Event {
-    let seconds = std::env::var(IDLE_VARIABLE).ok().and_then(|text| text.parse().ok());
-    let idle = seconds.map_or(DEFAULT_IDLE, Duration::from_secs).max(Duration::from_secs(1));
-    loop {
-        match receiver.recv_timeout(idle / 10) {
-            Ok(event) => return event,
-            Err(RecvTimeoutError::Timeout) if !runs.close_if_idle(idle) => {}
-            Err(_) => return Event::Terminate,
-        }
-    }
 }

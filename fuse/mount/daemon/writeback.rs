@@ -12,8 +12,8 @@ use nexus_server::attachments::Attachments;
 use nexus_services::api;
 use nexus_services::api::search::SearchRequest;
 
+use super::failure::Failure;
 use super::mounts::HistoryCaches;
-use super::run::Failure;
 use crate::mounting::MountOptions;
 
 /// The services that run commands in views and merge their changes.

@@ -6,7 +6,7 @@ use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_fuse_transport::Transport;
 use nexus_kernel::util::text::printable;
 
-use crate::daemon::run::Running;
+use crate::daemon::running::Running;
 use crate::mounting::Connection;
 
 /// Checks that the volume can be opened again with all its content.

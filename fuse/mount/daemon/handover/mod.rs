@@ -6,8 +6,5 @@ mod save;
 mod state;
 mod take_over;
 
-pub use save::RestartRequest;
 pub(super) use save::restart;
-pub(super) use state::Remount;
 pub(super) use take_over::Takeover;
-pub use take_over::take_over;

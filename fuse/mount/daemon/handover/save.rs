@@ -3,7 +3,6 @@
 use std::ffi::OsString;
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::mpsc::Receiver;
@@ -17,24 +16,14 @@ use nexus_server::gate;
 use super::checks;
 use super::state::State;
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
-use crate::daemon::run::{Event, Running};
+use crate::daemon::events::{Event, RestartRequest};
+use crate::daemon::running::Running;
 use crate::daemon::{launch, panics};
 use crate::mounting::Connection;
 use crate::mounting::link;
 use crate::restart::descriptor::Descriptor;
 use crate::restart::handover::Handover;
 use crate::restart::{Outcome, now, program, send};
-
-/// A restart that has been allowed.
-#[derive(Debug)]
-pub struct RestartRequest {
-    pub binary: Option<PathBuf>,
-    /// The limit of each step.
-    pub timeout: Duration,
-    pub force: bool,
-    /// Where the [`Outcome`] goes.
-    pub requester: UnixStream,
-}
 
 /// A daemon that takes no requests, and has passed all checks.
 struct Paused {

@@ -9,7 +9,7 @@ use nexus_remote::SavedSession;
 use nexus_server::attachments::SavedAttachments;
 use serde::{Deserialize, Serialize};
 
-use crate::daemon::mounts::SavedBranch;
+use crate::daemon::mounts::{Remount, SavedBranch};
 use crate::mounting::helper::SavedHelper;
 use crate::mounting::{SavedConnection, SavedRun, SavedVolumeMount};
 use crate::restart::descriptor::Descriptor;
@@ -45,14 +45,6 @@ pub(super) struct State {
     pub runs: Vec<SavedRun>,
     #[serde(default)]
     pub sessions: Vec<SavedSession>,
-}
-
-/// A remount, which may have changed settings of the whole volume.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::daemon) struct Remount {
-    pub options: String,
-    /// Whether zones and branches inherit the options.
-    pub is_plain: bool,
 }
 
 impl State {

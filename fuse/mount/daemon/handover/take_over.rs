@@ -21,9 +21,13 @@ use nexus_server::{Extras, gate};
 
 use super::state::State;
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
+use crate::daemon::events::{Event, SignalWatch};
+use crate::daemon::failure::Failure;
 use crate::daemon::mounts::Mounts;
-use crate::daemon::run::{self, Event, Failure, Opened, Plan, Running, SignalWatch, Started};
+use crate::daemon::plan::Plan;
+use crate::daemon::running::Running;
 use crate::daemon::runs;
+use crate::daemon::startup::{self, Opened, Started};
 use crate::mounting::link;
 use crate::mounting::{self, MountOptions, MountSet, Mounted, SavedVolumeMount};
 use crate::nested::{self, FirstMount};
@@ -32,7 +36,7 @@ use crate::restart::handover::Offer;
 use crate::restart::{OLDEST_VERSION, Outcome, Restarted, VERSION, now, program, send};
 
 /// A takeover that has not been confirmed yet.
-pub struct Takeover {
+pub(in crate::daemon) struct Takeover {
     parent: UnixStream,
     /// This is the old binary, after the new one has failed.
     is_fallback: bool,
@@ -41,28 +45,28 @@ pub struct Takeover {
     sessions: Vec<SavedSession>,
 }
 
-/// Runs a daemon on the connections of the previous one.
-pub fn take_over(plan: Plan, extras: &Extras) -> Result<(), Failure> {
-    let _ = rustix::thread::set_name(c"nexus-fuse");
-    let connect = || program::parent_socket().and_then(|parent| Ok((program::receive::<Offer>(&parent)?, parent)));
-    let (offer, parent) = connect().map_err(|error| Failure::System("reach the previous daemon", error))?;
-    let is_fallback = offer.failure.is_some();
-    let gate = gate::close(Instant::now());
-    let mut takeover = Takeover { parent, is_fallback, warnings: Vec::new(), gate, sessions: Vec::new() };
-    let state: State = takeover.require(match offer.version {
-        OLDEST_VERSION..=VERSION => Descriptor::try_from(offer.state).and_then(|state| state.load()),
-        other => Err(io::Error::other(format!("it cannot read version {other} of the daemon's state"))),
-    });
-    program::set_installed(offer.installed.0);
-    takeover.want(state.supervisor.as_ref().map_or(Ok(()), link::restore));
-    SUBSTITUTE_INOS.restore(&state.substitute_inos);
-    let plan = Plan { log_to_file: state.log_to_file, ..plan };
-    let opened = takeover.open(&plan, extras, state);
-    offer.failure.inspect(|failure| tracing::warn!("{failure}; the old binary goes on"));
-    run::serve_opened(&plan, extras, opened, Some(takeover), &mut |_, _| ())
-}
-
 impl Takeover {
+    /// Receives the previous daemon's state, opens the volume, and adopts the mounts, which stay paused. Updates `plan`
+    /// to log where that daemon did.
+    pub fn begin(plan: &mut Plan, extras: &Extras) -> Result<(Takeover, Opened), Failure> {
+        let connect = || program::parent_socket().and_then(|parent| Ok((program::receive::<Offer>(&parent)?, parent)));
+        let (offer, parent) = connect().map_err(|error| Failure::System("reach the previous daemon", error))?;
+        let is_fallback = offer.failure.is_some();
+        let gate = gate::close(Instant::now());
+        let mut takeover = Takeover { parent, is_fallback, warnings: Vec::new(), gate, sessions: Vec::new() };
+        let state: State = takeover.require(match offer.version {
+            OLDEST_VERSION..=VERSION => Descriptor::try_from(offer.state).and_then(|state| state.load()),
+            other => Err(io::Error::other(format!("it cannot read version {other} of the daemon's state"))),
+        });
+        program::set_installed(offer.installed.0);
+        takeover.want(state.supervisor.as_ref().map_or(Ok(()), link::restore));
+        SUBSTITUTE_INOS.restore(&state.substitute_inos);
+        plan.log_to_file = state.log_to_file;
+        let opened = takeover.open(plan, extras, state);
+        offer.failure.inspect(|failure| tracing::warn!("{failure}; the old binary goes on"));
+        Ok((takeover, opened))
+    }
+
     /// Returns the value, or reports the error and exits.
     fn require<T>(&self, result: Result<T, impl Display>) -> T {
         result.unwrap_or_else(|problem| {
@@ -97,9 +101,9 @@ impl Takeover {
             verify_policy = change.verify_policy(verify_policy);
         }
         let dir = self.require(DataDir::inherit(&plan.config.data, self.require(state.lock.duplicate())));
-        let (events, receiver) = self.require(run::begin(plan, &dir));
+        let (events, receiver) = self.require(startup::begin(plan, &dir));
         let signals = self.require(SignalWatch::start(events.clone()));
-        let listeners = self.want(run::listen(extras, state.http, None)).unwrap_or_default();
+        let listeners = self.want(startup::listen(extras, state.http, None)).unwrap_or_default();
         let fs_options = FsOptions { atime: options.atime_policy(), read_only: state.read_only, caching_client: true };
         let volume = Arc::new(self.require(Volume::resume(dir, &plan.config, &extras.stores, fs_options, &state.fs)));
         volume.cache_manager().set_disk_full_policy(policy);
@@ -173,14 +177,14 @@ impl Takeover {
     }
 
     /// Keeps the previous daemon's clients waiting until their sessions are back. Call it before any socket is served.
-    pub(in crate::daemon) fn expect_clients(&mut self, running: &Running<'_>) {
+    pub fn expect_clients(&mut self, running: &Running<'_>) {
         if !self.sessions.is_empty() {
             self.want(running.server.clients().expect_sessions());
         }
     }
 
     /// Reports that the daemon is ready, waits for the confirmation, and serves the mounts.
-    pub(in crate::daemon) fn finish(self, running: &Running<'_>, before_serving: impl FnOnce()) {
+    pub fn finish(self, running: &Running<'_>, before_serving: impl FnOnce()) {
         let Running { volume, mounts, server, .. } = running;
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let warnings = self.warnings.clone();

@@ -21,8 +21,8 @@ use nexus_server::front_end::{BranchMounter, UnmountedBranch};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
+use super::overlap::check_mount_point;
 use crate::adapter::{Coherence, FuseHandler};
-use crate::daemon::run::check_mount_point;
 use crate::mounting::link;
 use crate::mounting::table::{self, Entry};
 use crate::mounting::{

@@ -2,6 +2,7 @@
 
 mod branches;
 mod history;
+pub(super) mod overlap;
 pub(super) mod recover;
 
 use std::path::{Path, PathBuf};
@@ -16,12 +17,13 @@ use nexus_server::runs::Runs;
 use nexus_server::zones::Zones;
 use nexus_services::View;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use self::branches::BranchMounts;
 pub(super) use self::branches::SavedBranch;
 pub(super) use self::history::HistoryCaches;
-use super::handover::Remount;
-use super::run::{Event, check_mount_point};
+use self::overlap::check_mount_point;
+use super::events::Event;
 use crate::mounting::link;
 use crate::mounting::{self, Connection, MountOptions, MountSet, MountSpec, Unmount, VolumeMount};
 use crate::nested::{self, FirstMount, NestedMounts};
@@ -44,6 +46,14 @@ pub(super) struct Mounts {
     pub remounts: Mutex<Vec<Remount>>,
     /// Orders updates of the data directory's list of mount points.
     recording: Mutex<()>,
+}
+
+/// A remount, which may have changed settings of the whole volume. It is part of a handover's state.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Remount {
+    pub options: String,
+    /// Whether zones and branches inherit the options.
+    pub is_plain: bool,
 }
 
 impl Mounts {

@@ -2,7 +2,20 @@
 
 mod supervise;
 
+use nexus_server::Extras;
+
 pub use self::supervise::supervise;
 pub(crate) use self::supervise::{Daemons, keep_running};
-pub use super::handover::{RestartRequest, take_over};
+pub use super::events::RestartRequest;
+use super::failure::Failure;
+use super::handover::Takeover;
 pub(crate) use super::mounts::recover::check_still_wanted;
+use super::plan::Plan;
+use super::serving::serve_opened;
+
+/// Runs a daemon on the connections of the previous one.
+pub fn take_over(mut plan: Plan, extras: &Extras) -> Result<(), Failure> {
+    let _ = rustix::thread::set_name(c"nexus-fuse");
+    let (takeover, opened) = Takeover::begin(&mut plan, extras)?;
+    serve_opened(&plan, extras, opened, Some(takeover), &mut |_, _| ())
+}

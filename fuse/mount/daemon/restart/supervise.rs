@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use nexus_errors::{CodedError, CodedResult, Context};
 use nexus_server::Extras;
 
-use crate::daemon::run::Plan;
-use crate::daemon::{Ready, launch, logger, panics};
+use crate::daemon::launch::{self, Ready};
+use crate::daemon::plan::Plan;
+use crate::daemon::{logger, panics};
 use crate::mounting::{self, table};
 use crate::restart::recovery::ledger::Ledger;
 use crate::restart::supervisor::{Supervisor, exit_code};

@@ -1,0 +1,26 @@
+//! [`Plan`]: the settings that a daemon starts with.
+
+use std::path::PathBuf;
+
+use nexus::Config;
+use nexus::data_dir::Layout;
+
+/// What to mount where.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// Mount point.
+    pub target: PathBuf,
+    /// Source as /proc/mounts shows it.
+    pub source: String,
+    /// All settings.
+    pub config: Config,
+    /// Whether to log to the data directory instead of standard error.
+    pub log_to_file: bool,
+}
+
+impl Plan {
+    /// The log file in the data directory.
+    pub fn daemon_log(&self) -> PathBuf {
+        Layout::of(&self.config.data).daemon_log
+    }
+}
