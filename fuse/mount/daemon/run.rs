@@ -59,7 +59,9 @@ pub fn run_with(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> 
     distro::check(&plan.config, &extras.stores, &extras.composition)?;
     let point = mounting::reserve(&plan.target, options.nonempty)?;
     let result = run_on(plan, extras, options, Some(&point), &mut |mut report, address| {
-        report.notes.extend(address.map(|address| format!("listening on {address}")));
+        if let Some(address) = address {
+            report.notes.push(format!("listening on {address}"));
+        }
         ready(&report);
     });
     if result.is_err() && point.created {
@@ -78,7 +80,11 @@ pub fn serve(config: &Config, extras: &Extras, ready: &mut dyn FnMut(&Ready, Soc
     check_may_create(config, &options)?;
     distro::check(config, &extras.stores, &extras.composition)?;
     let plan = Plan { target: "/".into(), source: String::new(), config: config.clone(), log_to_file: false };
-    run_on(&plan, extras, options, None, &mut |report, address| address.into_iter().for_each(|at| ready(&report, at)))
+    run_on(&plan, extras, options, None, &mut |report, address| {
+        if let Some(address) = address {
+            ready(&report, address);
+        }
+    })
 }
 
 /// Refuses to create a volume for a mount that only makes sense with an existing one.
@@ -118,12 +124,17 @@ pub(super) fn run_on(
     if let Some(folder) = plan.config.cloud.as_ref().and_then(|place| place.url.folder()) {
         check_outside(&[nexus::stores::resolve_symlinks(folder).unwrap_or_else(|_| folder.to_owned())], target)?;
     }
-    target.map_or(Ok(()), |target| check_not_hidden(&plan.config.data, target))?;
+    if let Some(target) = target {
+        check_not_hidden(&plan.config.data, target)?;
+    }
     // A bad socket must leave no new volume behind. An existing volume's last daemon may listen until it has closed.
-    let listen = || listen(extras, options.http, target);
-    let early = matches!(DataDir::inspect(&plan.config.data), Ok(Found::Nothing)).then(listen).transpose()?;
+    let is_new = matches!(DataDir::inspect(&plan.config.data), Ok(Found::Nothing));
+    let early = if is_new { Some(listen(extras, options.http, target)?) } else { None };
     let folder = open_data_dir(&plan.config)?;
-    let listeners = early.map_or_else(listen, Ok)?;
+    let listeners = match early {
+        Some(listeners) => listeners,
+        None => listen(extras, options.http, target)?,
+    };
     let (events, receiver) = begin(plan, &folder)?;
     let made = !folder.is_finished();
     let fs_options =
@@ -131,6 +142,8 @@ pub(super) fn run_on(
     let volume = Arc::new(Volume::open_with(folder, &plan.config, &extras.stores, fs_options)?);
     volume.cache_manager().set_disk_full_policy(options.room_policy(DiskFullPolicy::default()));
     volume.gc().set_verify_policy(options.verify_policy(volume.gc().verify_policy()));
+    // After a crash, the inner mount points stay closed from before the first mount until their own mounts are back.
+    // Programs would otherwise write into the directories beneath them.
     let closed_dirs = point
         .filter(|point| point.cleared > 0)
         .map(|point| recover::close_mount_points(&volume, &point.target, &options));
@@ -138,7 +151,9 @@ pub(super) fn run_on(
         check_outside(&volume.store_manager().directories(), target)?;
         writeback::check_volume(&options, &volume)?;
         let notes = distro::load_services(&volume, &extras.stores, &extras.composition)?;
-        target.map_or(Ok(()), recover::check_still_wanted)?;
+        if let Some(target) = target {
+            recover::check_still_wanted(target)?;
+        }
         Ok((notes, start_mounts(point.map(|_| plan), &options, &volume, events)?))
     };
     let (mut notes, started) = match start() {

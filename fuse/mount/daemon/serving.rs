@@ -43,6 +43,7 @@ pub(super) fn serve_opened(
     let running = Running { plan, extras, volume: volume.clone(), mounts: mounts.clone(), server, runner };
     notes.extend(running.server.unmounted());
     let start_tasks = || volume.service_manager().set_runner(Some(running.runner.clone()));
+    // A takeover may still fail, so its tasks start only once it is confirmed.
     match &mut takeover {
         Some(takeover) => takeover.expect_clients(&running),
         None => start_tasks(),
@@ -66,11 +67,15 @@ pub(super) fn serve_opened(
     if let Some(mounted) = &mounted {
         tracing::info!("{} is mounted at {}", plan.source, mounted.target().display());
     }
-    notes.extend(http.as_ref().map(|http| format!("metrics are at http://{}/metrics", http.address())));
+    if let Some(http) = &http {
+        notes.push(format!("metrics are at http://{}/metrics", http.address()));
+    }
     if made {
         tracing::info!("created a new, empty volume in {}", volume.path().display());
     }
-    notes.iter().for_each(|note| tracing::info!("{note}"));
+    for note in &notes {
+        tracing::info!("{note}");
+    }
     let report = Ready {
         pid: std::process::id(),
         target: mounted.as_deref().map_or(&*plan.target, Mounted::target).to_owned(),
@@ -93,22 +98,24 @@ pub(super) fn serve_opened(
                 takeover.finish(&running, start_tasks);
             }
             ready(report, address);
-            supervise(&receiver, &running, http.as_ref(), None)
+            main_loop(&receiver, &running, http.as_ref(), None)
         }
         Err(problem) if link::follows_crash() => {
             // Unmounting would leave the mount points bare until the supervisor's next attempt.
             tracing::error!("{problem}");
             std::process::exit(1);
         }
-        Err(problem) => supervise(&receiver, &running, None, Some(Event::Terminate)).and(Err(problem.into())),
+        Err(problem) => main_loop(&receiver, &running, None, Some(Event::Terminate)).and(Err(problem.into())),
     };
     drop(http);
+    // Tasks, clients and runs use the branches and zones, so they end first.
     running.runner.stop();
     running.server.clients().stop();
     mounts.runs.end_all();
     mounts.branches.close();
     mounts.unmount_nested();
     mounts.zones.stop();
+    // Once the socket is gone, a daemon that waits for the data directory knows that this one is closing.
     drop((shared, socket, running));
     signals.end();
     // While the data directory is locked, no successor can have taken the mount point.
@@ -130,7 +137,7 @@ pub(super) fn serve_opened(
 
 /// Waits until the last mount is gone, and unmounts everything when a signal asks for it. `first` is handled before
 /// any other event.
-fn supervise(
+fn main_loop(
     receiver: &Receiver<Event>,
     running: &Running<'_>,
     http: Option<&Endpoint>,
@@ -157,7 +164,9 @@ fn supervise(
                 std::process::exit(panics::EXIT_STATUS);
             }
             Ok(Event::Terminate) if deadline.is_none() => {
-                http.into_iter().for_each(Endpoint::set_stopping);
+                if let Some(http) = http {
+                    http.set_stopping();
+                }
                 // The locks of commands and clients keep the plain mount busy.
                 running.runner.stop();
                 running.server.clients().stop();

@@ -22,7 +22,10 @@ pub(super) fn can_reopen(running: &Running<'_>) -> CodedResult<()> {
     for codec in stores.iter().map(|state| &state.store.place.coding).chain([&default]) {
         codec.keys().or_code(ErrorCode::InvalidInput)?;
     }
-    running.extras.server.as_ref().map_or(Ok(()), |server| server.check_certificate())
+    if let Some(server) = &running.extras.server {
+        server.check_certificate()?;
+    }
+    Ok(())
 }
 
 /// Returns all connections, if each can be handed over.

@@ -59,11 +59,16 @@ impl Takeover {
             other => Err(io::Error::other(format!("it cannot read version {other} of the daemon's state"))),
         });
         program::set_installed(offer.installed.0);
-        takeover.want(state.supervisor.as_ref().map_or(Ok(()), link::restore));
+        if let Some(supervisor) = &state.supervisor {
+            takeover.want(link::restore(supervisor));
+        }
         SUBSTITUTE_INOS.restore(&state.substitute_inos);
         plan.log_to_file = state.log_to_file;
         let opened = takeover.open(plan, extras, state);
-        offer.failure.inspect(|failure| tracing::warn!("{failure}; the old binary goes on"));
+        // The log file is open only now.
+        if let Some(failure) = &offer.failure {
+            tracing::warn!("{failure}; the old binary goes on");
+        }
         Ok((takeover, opened))
     }
 
@@ -94,7 +99,9 @@ impl Takeover {
         let mut verify_policy = options.verify_policy(nexus::content::VerifyPolicy::default());
         for remount in &state.remounts {
             let change = self.require(MountOptions::parse(&remount.options));
-            options = if remount.is_plain { options.remounted(&change) } else { options };
+            if remount.is_plain {
+                options = options.remounted(&change);
+            }
             options.zone_timeout = change.zone_timeout.or(options.zone_timeout);
             options.zone_async = change.zone_async.or(options.zone_async);
             policy = change.room_policy(policy);
@@ -150,10 +157,14 @@ impl Takeover {
         if first.is_some() {
             services.set_writer_probe(mounting::PlainMountProbe::new(&set));
         }
-        self.require(state.helper.map_or(Ok(()), |helper| set.adopt_helper(helper)));
+        if let Some(helper) = state.helper {
+            self.require(set.adopt_helper(helper));
+        }
         *mounts.remounts.lock() = state.remounts;
         // A view may need the zones' other members. As at a mount, a failure leaves the zones readable.
-        self.warnings.extend(mounts.zones.start_listening(None).err().map(|error| error.to_string()));
+        if let Err(error) = mounts.zones.start_listening(None) {
+            self.warnings.push(error.to_string());
+        }
         for saved in saved_mounts {
             self.want(adopt(saved));
         }
@@ -190,6 +201,7 @@ impl Takeover {
         let warnings = self.warnings.clone();
         let ready = Outcome::Ok(Restarted { pid: std::process::id(), version, pause_ms: 0, warnings });
         self.require(send(&self.parent, &ready).and_then(|()| program::receive::<()>(&self.parent)));
+        // The old binary can no longer return, so what it would have needed may be released from here on.
         server.clients().adopt(&self.sessions);
         volume.fs().handover().finish();
         before_serving();

@@ -170,14 +170,14 @@ impl BranchMounts {
         let mut state = self.state.lock();
         let deadline = Instant::now() + END_TIMEOUT;
         self.ended.wait_while_until(&mut state, |state| state.mounts.contains_key(name), deadline);
-        match state.mounts.contains_key(name) {
-            false => Ok(()),
-            true => Err(error!(
+        if state.mounts.contains_key(name) {
+            return Err(error!(
                 Busy,
                 "branch {name} is in use: it was detached while files were open, or is still mounted in \
                  another mount namespace"
-            )),
+            ));
         }
+        Ok(())
     }
 
     fn options(&self, read_only: bool) -> MountOptions {

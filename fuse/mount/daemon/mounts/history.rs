@@ -58,10 +58,13 @@ impl HistoryMounts for HistoryCaches {
         }
         let zone = self.volume.fs().router().zone(index)?;
         // A comparison sees only the writes that a replicated zone has committed, and it also works without a quorum.
-        match zone.behind().filter(|_| had_writers && zone.confirm_quorum().is_ok()) {
-            Some(behind) => behind.flush_all(),
-            None => Ok(()),
+        if let Some(behind) = zone.behind()
+            && had_writers
+            && zone.confirm_quorum().is_ok()
+        {
+            behind.flush_all()?;
         }
+        Ok(())
     }
 
     fn apply(&self, zone: ZoneIndex, commit: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()> {
@@ -71,9 +74,10 @@ impl HistoryMounts for HistoryCaches {
         }
         // A page that was changed during the planning would overwrite the result. This way, the patch finds its file changed.
         self.write_back(zone)?;
-        match self.volume.fs().router().zone(zone)?.is_replicated() {
-            true => patch::apply_replicated(&self.handlers(zone), commit),
-            false => patch::apply_local(&self.handlers(zone), commit),
+        if self.volume.fs().router().zone(zone)?.is_replicated() {
+            patch::apply_replicated(&self.handlers(zone), commit)
+        } else {
+            patch::apply_local(&self.handlers(zone), commit)
         }
     }
 

@@ -210,7 +210,9 @@ impl Mounts {
 
     /// Unmounts everything, newest first. A mount that is in use is synced and detached.
     pub fn unmount_all(&self) {
-        self.branches.entries().values().for_each(|entry| flush(&entry.target));
+        for entry in self.branches.entries().values() {
+            flush(&entry.target);
+        }
         self.branches.close();
         self.unmount_nested();
         for mount in self.set.all().iter().rev() {

@@ -25,8 +25,10 @@ pub(in crate::daemon) fn check_not_hidden(data: &Path, target: &Path) -> Result<
 
 /// Rejects store directories inside a Nexus mount, or inside the one about to be made at `target`. They could deadlock.
 pub(in crate::daemon) fn check_outside(folders: &[PathBuf], target: Option<&Path>) -> Result<(), Failure> {
-    let inside = |folder: &PathBuf| {
-        Some(Failure::InMount { folder: folder.clone(), mount: mounting::table::mount_around(folder, target)? })
-    };
-    folders.iter().find_map(inside).map_or(Ok(()), Err)
+    for folder in folders {
+        if let Some(mount) = mounting::table::mount_around(folder, target) {
+            return Err(Failure::InMount { folder: folder.clone(), mount });
+        }
+    }
+    Ok(())
 }
