@@ -27,7 +27,10 @@ pub fn is_within(path: &[u8], dir: &[u8]) -> bool {
 
 /// Returns the rest of `path`, if it is `dir` or lies below it.
 pub fn below<'a>(path: &'a [u8], dir: &[u8]) -> Option<&'a [u8]> {
-    let rest = path.strip_prefix(dir).filter(|_| is_within(path, dir))?;
+    if !is_within(path, dir) {
+        return None;
+    }
+    let rest = path.strip_prefix(dir)?;
     Some(rest.strip_prefix(b"/").unwrap_or(rest))
 }
 

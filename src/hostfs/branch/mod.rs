@@ -185,7 +185,9 @@ impl Branch {
     pub(crate) fn prepare_rename(&self, from: &[u8], to: &[u8], is_exchange: bool) -> Result<()> {
         let mut state = self.state();
         let source = self.status_in(&state, from)?.ok_or(Error::NotFound)?;
-        if let Some(target) = self.status_in(&state, to)?.filter(|_| !is_exchange) {
+        if let Some(target) = self.status_in(&state, to)?
+            && !is_exchange
+        {
             self.check_replaceable(&state, to, &target, source.is_dir())?;
         }
         self.prepare_move(&mut state, from, to)?;

@@ -319,7 +319,7 @@ impl Diff {
                         let path = join(&change.path, &rest);
                         if !listed.contains(&*path) {
                             let file = File::now(tree, &path).map_err(io::Error::other)?;
-                            let old = file.clone().filter(|_| change.old.is_some());
+                            let old = if change.old.is_some() { file.clone() } else { None };
                             write(&Change { origin: join(&change.origin, &rest), ..Change::new(&path, old, file) })?;
                         }
                     }

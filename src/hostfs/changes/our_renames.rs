@@ -177,10 +177,13 @@ impl Changes {
                 None => deleted.push(old),
             }
         }
+        if deleted.is_empty() {
+            return Ok(renames);
+        }
         // Only a branch knows which files are new. To an undo, one that an editor has saved looks new too, and a similar
         // neighbour would get the steps of a file that was deleted.
         let mut new_files = Vec::new();
-        for Found { path, status } in by_number.into_values().filter(|_| !deleted.is_empty()) {
+        for Found { path, status } in by_number.into_values() {
             let is_new = match branch {
                 Some(branch) => branch.lower.existed_at_start(&branch.state().journal.record, path)? == Some(false),
                 None => status.inode.btime > self.started,
@@ -198,7 +201,9 @@ impl Changes {
 fn search(tree: &Tree) -> Vec<Found> {
     let mut all = Vec::new();
     let mut pending = vec![Vec::new()];
-    while let Some(dir) = pending.pop().filter(|_| all.len() < MAX_SEARCHED) {
+    while let Some(dir) = pending.pop()
+        && all.len() < MAX_SEARCHED
+    {
         for entry in tree.list(&dir).unwrap_or_default() {
             let path = join(&dir, &entry.name);
             if entry.status.is_dir() && is_searched(&path) {

@@ -118,7 +118,9 @@ impl Changes {
     /// Lets the renames name the paths to which their steps have been relocated.
     pub fn relocate_renames(&mut self, new_path: impl Fn(&[u8]) -> Option<Vec<u8>>) {
         for path in self.renames.iter_mut().flat_map(|renamed| [&mut renamed.from, &mut renamed.to]) {
-            if let Some(new) = new_path(path).filter(|_| !self.steps.contains_key(path)) {
+            if let Some(new) = new_path(path)
+                && !self.steps.contains_key(path)
+            {
                 *path = new;
             }
         }

@@ -119,7 +119,10 @@ impl<'a> RunVersions<'a> {
                 Some(oldest) => oldest.target.clone(),
                 None => File::now(self.tree, &path)?,
             };
-            let Some(old_path) = back.apply(&path).filter(|_| arrived.is_some()) else { continue };
+            if arrived.is_none() {
+                continue;
+            }
+            let Some(old_path) = back.apply(&path) else { continue };
             changes.renames.push(Renamed::new(&path, &old_path));
             for (path, step) in [(path, Step::new(arrived.clone(), None)), (old_path, Step::new(None, arrived))] {
                 let steps = changes.steps.entry(path).or_default();
@@ -134,11 +137,16 @@ impl<'a> RunVersions<'a> {
     /// Finds the content of a version that the run has found or left at a path.
     pub fn file(&self, path: &[u8], version: &Version) -> Result<File> {
         let recorded = File::recorded(self.store, self.record, version);
-        let Some(stored) = version.stored().filter(|_| matches!(recorded.source, Source::None)) else {
+        if !matches!(recorded.source, Source::None) {
+            return Ok(recorded);
+        }
+        let Some(stored) = version.stored() else {
             return Ok(recorded);
         };
         let is_it = |file: &File| file.stat() == recorded.stat() && file.number() == recorded.number();
-        if let Some(branch) = self.tree.branch.as_ref().filter(|_| stored.is_below_branch) {
+        if let Some(branch) = self.tree.branch.as_ref()
+            && stored.is_below_branch
+        {
             // The host's file may have changed since, but the branch has kept it as its base.
             let state = branch.state();
             let base = state.journal.record.paths.get(path).and_then(|bases| bases.first()?.found.as_ref());
@@ -203,7 +211,9 @@ fn follow(moved: &Move, changes: &mut Changes) {
     let back = moved.paths.reversed();
     for (path, steps) in moved.paths.take_from(&mut changes.steps) {
         let (earlier, later): (Vec<_>, Vec<_>) = steps.into_iter().partition(|step| step.sequence < moved.sequence);
-        if let Some(old_path) = back.apply(&path).filter(|_| !later.is_empty()) {
+        if let Some(old_path) = back.apply(&path)
+            && !later.is_empty()
+        {
             changes.steps.insert(old_path, later);
         }
         if !earlier.is_empty() {

@@ -52,8 +52,11 @@ pub fn saved_versions(run: &Recorder, path: &[u8]) -> Result<Vec<SavedVersion>> 
     let mut all = Vec::new();
     if let Some(moved_to) = moved_to.as_ref().filter(|moved_to| !record.paths.contains_key(*moved_to)) {
         let is_first = intervals.first().is_none_or(|(_, first)| first.found.is_none());
-        let file = File::now(&run.tree, moved_to)?.filter(|_| is_first);
-        all.extend(file.map(|file| SavedVersion { is_left: false, checkpoint: 0, file }));
+        if let Some(file) = File::now(&run.tree, moved_to)?
+            && is_first
+        {
+            all.push(SavedVersion { is_left: false, checkpoint: 0, file });
+        }
     }
     let versions = RunVersions::new(&run.tree, &run.store, record);
     for (at, one) in intervals {

@@ -149,7 +149,9 @@ impl HostFs {
     /// Returns the listing of an open directory, which is read anew at its start.
     fn listing(&self, dir: FileId, handle: Handle, is_start: bool) -> Result<Arc<Listing>> {
         let Some(Open::Directory(old)) = self.open_of(handle) else { return Err(Error::BadHandle) };
-        if let Some(old) = old.filter(|_| !is_start) {
+        if let Some(old) = old
+            && !is_start
+        {
             return Ok(old);
         }
         let _paths = self.paths.read();
@@ -213,17 +215,30 @@ impl FileSystem for HostFs {
         let has_times = change.atime.or(change.mtime).is_some() && !is_implied;
         // chown(2) without ids still clears setuid.
         let has_owner = uid.or(gid).is_some() || *change == SetAttr::default();
-        let by_name = |file: &Location<'_>| {
-            has_owner.then(|| file.set_owner(uid, gid)).transpose()?;
-            mode.map(|mode| file.set_mode(mode)).transpose()?;
-            let set_times =
-                || rustix::fs::utimensat(&file.dir, file.name, &timestamps(change), AtFlags::SYMLINK_NOFOLLOW);
-            has_times.then(set_times).transpose().or_error().map(drop)
+        let by_name = |file: &Location<'_>| -> Result<()> {
+            if has_owner {
+                file.set_owner(uid, gid)?;
+            }
+            if let Some(mode) = mode {
+                file.set_mode(mode)?;
+            }
+            if has_times {
+                rustix::fs::utimensat(&file.dir, file.name, &timestamps(change), AtFlags::SYMLINK_NOFOLLOW)
+                    .or_error()?;
+            }
+            Ok(())
         };
-        let by_descriptor = |open: &File| {
-            has_owner.then(|| std::os::unix::fs::fchown(open, uid, gid)).transpose().or_error()?;
-            mode.map(|mode| rustix::fs::fchmod(open, Mode::from_raw_mode(mode))).transpose().or_error()?;
-            has_times.then(|| rustix::fs::futimens(open, &timestamps(change))).transpose().or_error().map(drop)
+        let by_descriptor = |open: &File| -> Result<()> {
+            if has_owner {
+                std::os::unix::fs::fchown(open, uid, gid).or_error()?;
+            }
+            if let Some(mode) = mode {
+                rustix::fs::fchmod(open, Mode::from_raw_mode(mode)).or_error()?;
+            }
+            if has_times {
+                rustix::fs::futimens(open, &timestamps(change)).or_error()?;
+            }
+            Ok(())
         };
         if has_owner || has_times || mode.is_some() {
             self.set_attributes(file, by_name, by_descriptor)?;
@@ -319,11 +334,15 @@ impl FileSystem for HostFs {
         let [from, to] = [from, to].map(|(dir, name)| Link::new(dir, name));
         let mut nodes = self.nodes.lock();
         let moved = nodes.unname(&from);
-        if mode == RenameMode::Exchange {
-            nodes.unname(&to).into_iter().for_each(|other| nodes.name(from.clone(), other));
+        if mode == RenameMode::Exchange
+            && let Some(other) = nodes.unname(&to)
+        {
+            nodes.name(from, other);
         }
         nodes.remove(&to);
-        moved.into_iter().for_each(|moved| nodes.name(to.clone(), moved));
+        if let Some(moved) = moved {
+            nodes.name(to, moved);
+        }
         Ok(())
     }
 

@@ -151,9 +151,13 @@ impl HostFs {
             if previous != current {
                 nodes.unname(&link);
                 // A file that has moved here keeps its id, so that a working directory or an open file follows.
-                current.into_iter().for_each(|file| nodes.name(link.clone(), file));
-                previous.inspect(|file| files.push(*file));
-                replaced.extend(previous.map(|previous| (link, previous)));
+                if let Some(file) = current {
+                    nodes.name(link.clone(), file);
+                }
+                if let Some(previous) = previous {
+                    files.push(previous);
+                    replaced.push((link, previous));
+                }
             }
         }
         for file in files {
@@ -189,7 +193,9 @@ impl HostFs {
             let status = self.tree().status(&path)?.filter(|status| link.is_none() || status.identity == identity);
             let mut nodes = self.nodes.lock();
             if let Some(status) = status {
-                nodes.get_mut(file).into_iter().for_each(|node| node.status = status);
+                if let Some(node) = nodes.get_mut(file) {
+                    node.status = status;
+                }
                 return Ok(Resolved { link, path, status });
             }
             let link = link.ok_or(Error::Stale)?;
@@ -211,14 +217,23 @@ impl HostFs {
             None if dir == FileId::ROOT => Vec::new(),
             link => link.and_then(|link| nodes.path(link)).ok_or(Error::NotFound)?,
         };
-        if let Some(watch) = self.watch.as_ref().filter(|_| !is_watched) {
-            std::mem::take(&mut nodes.unused_watches).into_iter().for_each(|unused| watch.remove(unused));
-            let added = (nodes.by_watch.len() < watch.limit).then(|| watch.add(&self.tree().host, &path)).flatten();
-            // In a branch, a new directory may have the path of one that is watched under another id.
-            if let Some(previous) = added.and_then(|added| nodes.by_watch.insert(added, dir)) {
-                nodes.get_mut(previous).into_iter().for_each(|node| node.watch = None);
+        if let Some(watch) = self.watch.as_ref()
+            && !is_watched
+        {
+            for unused in std::mem::take(&mut nodes.unused_watches) {
+                watch.remove(unused);
             }
-            nodes.get_mut(dir).into_iter().for_each(|node| node.watch = added);
+            let added = if nodes.by_watch.len() < watch.limit { watch.add(&self.tree().host, &path) } else { None };
+            // In a branch, a new directory may have the path of one that is watched under another id.
+            if let Some(added) = added
+                && let Some(previous) = nodes.by_watch.insert(added, dir)
+                && let Some(node) = nodes.get_mut(previous)
+            {
+                node.watch = None;
+            }
+            if let Some(node) = nodes.get_mut(dir) {
+                node.watch = added;
+            }
         }
         Ok(path)
     }
@@ -255,7 +270,9 @@ impl HostFs {
         let copy = self.tree().status(&path)?.ok_or(Error::Stale)?;
         let handles = {
             let mut nodes = self.nodes.lock();
-            link.iter().for_each(|link| nodes.replace_content(file, link, copy));
+            if let Some(link) = &link {
+                nodes.replace_content(file, link, copy);
+            }
             nodes.get(file).map(|node| node.handles.clone()).unwrap_or_default()
         };
         // Readers must see what is written from now on.
@@ -344,7 +361,9 @@ impl HostFs {
     /// Takes the status of an open file after the run's own change.
     fn update(&self, file: FileId, status: Status) {
         let identified = |node: &Node| Status { identity: node.status.identity, ..status };
-        self.nodes.lock().get_mut(file).into_iter().for_each(|node| node.update(identified(node)));
+        if let Some(node) = self.nodes.lock().get_mut(file) {
+            node.update(identified(node));
+        }
     }
 
     /// Ends the changes through a handle that is being closed.
@@ -361,7 +380,9 @@ impl HostFs {
         self.handles.lock().insert(handle, open);
         let mut nodes = self.nodes.lock();
         nodes.hold(file);
-        nodes.get_mut(file).into_iter().for_each(|node| node.handles.push(handle));
+        if let Some(node) = nodes.get_mut(file) {
+            node.handles.push(handle);
+        }
         handle
     }
 
@@ -378,7 +399,9 @@ impl HostFs {
         if let Open::Directory(Some(listing)) = &open {
             listing.entries.iter().for_each(|(_, entry)| nodes.release(*entry, 1));
         }
-        nodes.get_mut(file).into_iter().for_each(|node| node.handles.retain(|other| *other != handle));
+        if let Some(node) = nodes.get_mut(file) {
+            node.handles.retain(|other| *other != handle);
+        }
         nodes.release(file, 1);
         Ok(())
     }

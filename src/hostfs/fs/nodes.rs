@@ -90,7 +90,10 @@ impl Nodes {
         let mut names = vec![&link.name];
         let mut dir = link.dir;
         while dir != FileId::ROOT {
-            let above = self.get(dir)?.links.first().filter(|_| names.len() < MAX_DEPTH)?;
+            if names.len() >= MAX_DEPTH {
+                return None;
+            }
+            let above = self.get(dir)?.links.first()?;
             names.push(&above.name);
             dir = above.dir;
         }
@@ -106,12 +109,16 @@ impl Nodes {
         let node = self.by_id.entry(file).or_insert_with(|| Node::new(status));
         node.status = status;
         node.references += 1;
-        link.into_iter().for_each(|link| self.name(link, file));
+        if let Some(link) = link {
+            self.name(link, file);
+        }
         file
     }
 
     pub fn hold(&mut self, file: FileId) {
-        self.get_mut(file).into_iter().for_each(|node| node.references += 1);
+        if let Some(node) = self.get_mut(file) {
+            node.references += 1;
+        }
     }
 
     /// Records that a name leads to a file.
@@ -126,7 +133,9 @@ impl Nodes {
         if let Some(old) = moved_from {
             self.unname(&old);
         }
-        self.get_mut(file).into_iter().for_each(|node| node.links.push(link.clone()));
+        if let Some(node) = self.get_mut(file) {
+            node.links.push(link.clone());
+        }
         self.by_link.insert(link, file);
     }
 
@@ -168,7 +177,10 @@ impl Nodes {
         while let Some((file, count)) = pending.pop() {
             let Some(node) = self.by_id.get_mut(&file) else { continue };
             node.references = node.references.saturating_sub(count);
-            let Some(node) = (node.references == 0).then(|| self.by_id.remove(&file)).flatten() else { continue };
+            if node.references > 0 {
+                continue;
+            }
+            let Some(node) = self.by_id.remove(&file) else { continue };
             if self.with_identity(&node.status) == Some(file) {
                 self.by_identity.remove(&node.status.identity);
             }

@@ -255,7 +255,11 @@ impl Record {
                     is_uncertain: false,
                 })
             }
-            Entry::Resumed { path } => self.last_mut(&path).into_iter().for_each(|last| last.is_open = true),
+            Entry::Resumed { path } => {
+                if let Some(last) = self.last_mut(&path) {
+                    last.is_open = true;
+                }
+            }
             Entry::Left { path, version } => {
                 if let Some(last) = self.last_mut(&path) {
                     last.left = version;
@@ -273,7 +277,9 @@ impl Record {
             Entry::PowerCut => {
                 self.had_power_cut = true;
                 for path in std::mem::take(&mut self.unsynced) {
-                    self.last_mut(&path).into_iter().for_each(|last| last.is_uncertain = true);
+                    if let Some(last) = self.last_mut(&path) {
+                        last.is_uncertain = true;
+                    }
                 }
             }
             Entry::Forgotten { path, remaining } => self.forget(path, remaining),

@@ -115,7 +115,10 @@ fn take_entry(bytes: &mut &[u8]) -> Option<Entry> {
     let (len, rest) = bytes.split_first_chunk()?;
     let (checksum, rest) = rest.split_first_chunk()?;
     let (body, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
-    let entry = postcard::from_bytes(body).ok().filter(|_| crc32c::crc32c(body) == u32::from_le_bytes(*checksum))?;
+    if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
+        return None;
+    }
+    let entry = postcard::from_bytes(body).ok()?;
     *bytes = rest;
     Some(entry)
 }

@@ -96,7 +96,10 @@ impl Index {
             // With `index.skipHash`, git writes zeros.
             let is_intact =
                 checksum.iter().all(|byte| *byte == 0) || digest::digest(algorithm, body).as_ref() == checksum;
-            Index::parse_body(Reader(body), algorithm).filter(|_| is_intact)
+            if !is_intact {
+                return None;
+            }
+            Index::parse_body(Reader(body), algorithm)
         })
     }
 

@@ -310,7 +310,9 @@ impl GitRevert<'_> {
             now.paths.remove(*path);
         }
         for path in changed {
-            if let Some(entries) = found.paths.get(path).filter(|_| !now.is_in_the_way_of(path)) {
+            if let Some(entries) = found.paths.get(path)
+                && !now.is_in_the_way_of(path)
+            {
                 now.paths.insert(path.clone(), entries.clone());
             }
         }

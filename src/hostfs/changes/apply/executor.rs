@@ -129,7 +129,10 @@ impl Executor<'_> {
         // A directory that gets another parent must be writable itself, for its entry `..`.
         let with_itself = |this: &mut Self| {
             let result = this.in_writable_directory(from, rename);
-            let Some(status) = tree.status(from)?.filter(|_| result == Err(Error::AccessDenied)) else { return result };
+            let Some(status) = tree.status(from)? else { return result };
+            if result != Err(Error::AccessDenied) {
+                return result;
+            }
             tree.locate(from)?.set_mode(status.inode.mode | 0o200)?;
             let result = this.in_writable_directory(from, rename);
             tree.locate(if result.is_ok() { to } else { from })?.set_mode(status.inode.mode).and(result)

@@ -230,7 +230,9 @@ pub fn merge_commits(
             without_target = Some(dir);
         }
     }
-    if let Some(dir) = without_target.filter(|_| all.iter().all(|commits| commits.refs.is_empty())) {
+    if let Some(dir) = without_target
+        && all.iter().all(|commits| commits.refs.is_empty())
+    {
         return Err(refusal(Problem::Refused(tips::no_target()), dir));
     }
     if let Some(new_recorder) = new_recorder {

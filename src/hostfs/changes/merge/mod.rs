@@ -143,8 +143,15 @@ fn describe(plan: &mut Plan<'_>, followed: &Followed) -> MergeOutcome {
         MergeOutcome { changes: Change::with_renames(changed.collect(), &renames), ..MergeOutcome::default() };
     let mut open = HashSet::new();
     for (path, one) in &mut plan.outcomes {
-        outcome.marked.extend(one.marked.take().filter(|_| !one.is_resolved).map(|text| (reported(path), text)));
-        let Some(kind) = one.conflict.filter(|_| !one.is_quiet) else { continue };
+        if let Some(text) = one.marked.take()
+            && !one.is_resolved
+        {
+            outcome.marked.push((reported(path), text));
+        }
+        let Some(kind) = one.conflict else { continue };
+        if one.is_quiet {
+            continue;
+        }
         // A directory's conflict stands for those in it.
         if ancestors(path).any(|(dir, _)| open.contains(dir)) {
             continue;
@@ -191,8 +198,11 @@ pub fn unmerged_work(tree: &Tree, filter: &Filter, was_taken_back: bool) -> Resu
     // A merge may have been taken back. Conflicts alone do not show that: the merged files may have been edited since.
     let all = plan(true)?;
     let changed = rest.changes.into_iter().chain(all.changes).map(|change| reported(&change.path));
-    let conflicts = rest.conflicts.into_iter().chain(all.conflicts.into_iter().filter(|_| was_taken_back));
-    let paths: BTreeSet<_> = changed.chain(conflicts.map(|conflict| conflict.path)).collect();
+    let mut conflicts = rest.conflicts;
+    if was_taken_back {
+        conflicts.extend(all.conflicts);
+    }
+    let paths: BTreeSet<_> = changed.chain(conflicts.into_iter().map(|conflict| conflict.path)).collect();
     let mut work = UnmergedWork::default();
     work.paths = Vec::from_iter(paths);
     work.ignored = rest.left_out.into_iter().filter(|path| !path.ends_with(".git")).collect();

@@ -235,8 +235,11 @@ impl GitDir {
             plan.report(&path, ConflictKind::BothChanged)?;
             plan.at(&path)?.taken = 0;
         }
+        if kept.is_empty() {
+            return Ok(None);
+        }
         let sequences = || ref_files.iter().flat_map(|path| plan.changes.of(path)).map(|step| step.sequence);
-        let Some((first, last)) = sequences().min().zip(sequences().max()).filter(|_| !kept.is_empty()) else {
+        let Some((first, last)) = sequences().min().zip(sequences().max()) else {
             return Ok(None);
         };
         // A turn makes sense only whole, so all stay on record.
@@ -282,7 +285,10 @@ impl GitDir {
                 authors: &|name| Ok(authorship(turn, &join(&self.path, name))),
                 force,
                 path: &self.path,
-                named: remainder.filter(|_| !is_of_index).map_or(&[], |remainder| &remainder.refs),
+                named: match remainder {
+                    Some(remainder) if !is_of_index => remainder.refs.as_slice(),
+                    _ => &[],
+                },
             };
             if is_of_index { rules.revert_index(&mut outcome)? } else { rules.revert_refs(&mut outcome)? }
         }

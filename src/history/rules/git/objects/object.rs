@@ -70,8 +70,11 @@ pub struct ObjectId {
 
 impl ObjectId {
     pub fn from_bytes(hash: HashKind, raw: &[u8]) -> Option<ObjectId> {
+        if raw.len() != hash.id_bytes() {
+            return None;
+        }
         let mut bytes = [0; 32];
-        bytes.get_mut(..raw.len()).filter(|_| raw.len() == hash.id_bytes())?.copy_from_slice(raw);
+        bytes.get_mut(..raw.len())?.copy_from_slice(raw);
         Some(ObjectId { bytes, hash })
     }
 

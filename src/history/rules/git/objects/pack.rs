@@ -47,7 +47,10 @@ struct Chain {
 impl Pack {
     pub fn open(reader: &Reader<'_>, file: Ino, index: Ino, hash: HashKind) -> Result<Pack> {
         let start = reader.read(index, 0, IDS_START)?;
-        let counts = start.strip_prefix(INDEX_HEADER).filter(|_| start.len() == IDS_START).ok_or(BAD_INDEX)?;
+        if start.len() != IDS_START {
+            return Err(BAD_INDEX);
+        }
+        let counts = start.strip_prefix(INDEX_HEADER).ok_or(BAD_INDEX)?;
         let fanout = counts.as_chunks().0.iter().map(|count| u32::from_be_bytes(*count)).collect();
         Ok(Pack { file, index, hash, fanout })
     }
@@ -98,7 +101,10 @@ impl Pack {
             let mut input = delta.as_slice();
             let base_bytes = read_size(&mut input).ok_or(BAD_ENTRY)?;
             let size = reader.admit(read_size(&mut input).ok_or(BAD_ENTRY)?)?;
-            data = apply_delta(&data, input, size).filter(|_| base_bytes == data.len() as u64).ok_or(BAD_ENTRY)?;
+            if base_bytes != data.len() as u64 {
+                return Err(BAD_ENTRY);
+            }
+            data = apply_delta(&data, input, size).ok_or(BAD_ENTRY)?;
         }
         Ok(Object { kind: chain.kind, data })
     }

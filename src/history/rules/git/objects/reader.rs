@@ -34,9 +34,10 @@ impl<'a> Reader<'a> {
 
     /// Accounts for an object or delta of the size that its header states, and returns that size.
     pub fn admit(&self, size_bytes: u64) -> Result<usize> {
-        let size = usize::try_from(size_bytes).ok().filter(|_| size_bytes <= MAX_OBJECT_BYTES);
-        let size = size.ok_or(ObjectError::Limit("128 MiB for one object"))?;
-        self.spend(size_bytes).map(|()| size)
+        match usize::try_from(size_bytes) {
+            Ok(size) if size_bytes <= MAX_OBJECT_BYTES => self.spend(size_bytes).map(|()| size),
+            _ => Err(ObjectError::Limit("128 MiB for one object")),
+        }
     }
 
     /// Returns `len` bytes of a file, or fewer at its end.
