@@ -12,7 +12,7 @@ use nexus_kernel::ports::cache_store::CacheStore;
 use nexus_kernel::ports::record_store::RecordStore;
 use nexus_kernel::query::journal::Touched;
 use nexus_kernel::util::text::printable;
-use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
+use nexus_kernel::{Clock, FileId, Ino, NexusFs, SystemClock, ZoneIndex};
 
 use crate::api::RawPath;
 use crate::error::{Result, invalid, refused};
@@ -25,6 +25,11 @@ pub trait Host: Send + Sync {
     fn node(&self) -> String;
     /// The file system.
     fn fs(&self) -> &Arc<NexusFs>;
+    /// The source of wall time. It must be the clock of the zones, since the services compare it with their timestamps.
+    #[doc(hidden)]
+    fn clock(&self) -> &dyn Clock {
+        &SystemClock
+    }
     /// The record store, which is opened on first use.
     fn records(&self) -> nexus_kernel::Result<Arc<dyn RecordStore>>;
     /// Whether the record store may have anything: services have been loaded, or it is a server.

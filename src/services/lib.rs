@@ -24,6 +24,8 @@ pub mod api;
 #[cfg(feature = "builtin")]
 mod auth;
 #[cfg(feature = "builtin")]
+mod clock;
+#[cfg(feature = "builtin")]
 mod context;
 #[cfg(feature = "builtin")]
 mod db;

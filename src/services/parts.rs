@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::clock::WallClock;
 use crate::db::{Db, Revision};
 use crate::event_bus::EventBus;
 use crate::event_log::{ChangeHistory, EventLog};
@@ -21,4 +22,10 @@ pub struct Parts {
     pub history: Arc<dyn ChangeHistory>,
     pub namespaces: Arc<dyn NamespaceManager>,
     pub tasks: Arc<Tasks>,
+}
+
+impl Parts {
+    pub fn clock(&self) -> WallClock<'_> {
+        WallClock(self.host.clock())
+    }
 }

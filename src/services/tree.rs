@@ -16,6 +16,7 @@ use nexus_kernel::vfs::{CacheControl, is_attached};
 use nexus_kernel::{Error as KernelError, FileId, Ino, Name, NexusFs, Zone, ZoneIndex};
 use serde::{Deserialize, Serialize};
 
+use crate::clock::WallClock;
 use crate::error::Result;
 use crate::host::{Host, join, names};
 use crate::tracked::Tracked;
@@ -144,6 +145,10 @@ impl Tree {
 
     pub fn fs(&self) -> &NexusFs {
         self.host.fs()
+    }
+
+    pub fn clock(&self) -> WallClock<'_> {
+        WallClock(self.host.clock())
     }
 
     /// Returns whether the record store may have anything.

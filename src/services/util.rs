@@ -1,22 +1,6 @@
-//! Small helpers that several services share: time, hexadecimal text, and a stoppable thread.
+//! Small helpers that several services share: conversions, random numbers, and a stoppable thread.
 
 pub use nexus_kernel::util::worker::{Stop, Worker};
-use nexus_kernel::{Clock, SystemClock};
-
-/// Seconds since 1970.
-pub fn now_sec() -> i64 {
-    SystemClock.now().sec
-}
-
-/// Milliseconds since 1970.
-pub fn now_ms() -> i64 {
-    now_ns() / 1_000_000
-}
-
-/// Nanoseconds since 1970.
-pub fn now_ns() -> i64 {
-    nanoseconds(SystemClock.now())
-}
 
 pub fn nanoseconds(time: nexus_kernel::Timestamp) -> i64 {
     time.sec.saturating_mul(1_000_000_000).saturating_add(time.nsec.into())

@@ -15,6 +15,7 @@ use sea_query::ExprTrait;
 
 use crate::api::AgentInfo;
 use crate::auth::{Auth, users};
+use crate::clock::WallClock;
 use crate::db::{Db, Revision, Sql, column};
 use crate::error::{Result, invalid, refused};
 use crate::event_log::ChangeHistory;
@@ -22,7 +23,6 @@ use crate::host::Host;
 use crate::principal::{Principal, checked_name};
 use crate::registry::{Context, Service};
 use crate::tree::Tree;
-use crate::util::{now_ns, now_sec};
 
 pub use runs::NewRun;
 pub use scope::{Anchor, Limits, Rule};
@@ -82,7 +82,7 @@ impl AgentRegistry for Agents {
         }
         self.revision.change(|sql| {
             let mut agent = new_agent(sql, name, owner)?;
-            agent.record.expires = ttl_sec.map(|ttl| now_sec().saturating_add_unsigned(ttl));
+            agent.record.expires = ttl_sec.map(|ttl| sql.clock().now_sec().saturating_add_unsigned(ttl));
             agent.record.limits = Some(limits.clone());
             store::put(sql, &agent)
         })
@@ -91,7 +91,7 @@ impl AgentRegistry for Agents {
     fn list(&self) -> Result<Vec<AgentInfo>> {
         let mut agents = store::all(&mut self.db.read()?)?;
         agents.sort_by(|one, other| one.name.cmp(&other.name));
-        Ok(agents.into_iter().map(describe).collect())
+        Ok(agents.into_iter().map(|agent| describe(agent, self.db.clock())).collect())
     }
 
     fn set_suspended(&self, name: &str, is_suspended: bool) -> Result<()> {
@@ -146,19 +146,20 @@ fn new_agent(sql: &mut Sql<'_>, name: &str, owner: &Principal) -> Result<Agent> 
     if *owner != Principal::Owner && store::family(sql, &top)?.len() > MAX_FAMILY {
         return Err(refused!(LimitExceeded, "{top} has {MAX_FAMILY} agents, which is the limit").hint("remove some"));
     }
-    Ok(Agent { name, owner: owner.clone(), record: Record { id: now_ns(), ..Record::default() }, heartbeat: 0 })
+    let record = Record { id: sql.clock().now_ns(), ..Record::default() };
+    Ok(Agent { name, owner: owner.clone(), record, heartbeat: 0 })
 }
 
-fn is_running(agent: &Agent) -> bool {
+fn is_running(agent: &Agent, clock: WallClock<'_>) -> bool {
     let ended = agent.record.run.as_ref().and_then(|run| run.ended);
-    now_sec() - agent.heartbeat < HEARTBEAT_SEC && ended.is_none_or(|ended| ended < agent.heartbeat)
+    clock.now_sec() - agent.heartbeat < HEARTBEAT_SEC && ended.is_none_or(|ended| ended < agent.heartbeat)
 }
 
-fn describe(agent: Agent) -> AgentInfo {
-    let state = match agent.check_active() {
+fn describe(agent: Agent, clock: WallClock<'_>) -> AgentInfo {
+    let state = match agent.check_active(clock) {
         Err(_) if agent.record.is_suspended => "suspended",
         Err(_) => "expired",
-        Ok(()) if is_running(&agent) => "running",
+        Ok(()) if is_running(&agent, clock) => "running",
         Ok(()) => "idle",
     };
     let Agent { name, owner, record, heartbeat } = agent;

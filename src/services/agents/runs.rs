@@ -18,7 +18,6 @@ use crate::host::{MountMap, join};
 use crate::principal::{Principal, checked_name};
 use crate::tasks::{Identity, is_temporary_branch};
 use crate::tree::FileKey;
-use crate::util::{now_ns, now_sec};
 
 /// A run to start.
 pub struct NewRun<'a> {
@@ -95,7 +94,8 @@ impl Undoable {
 
 /// Fails if an agent of that name and of another owner has left runs, whose undo would include a new agent's work.
 pub(super) fn check_name_is_free(sql: &mut Sql<'_>, name: &str, owner: &Principal) -> Result<()> {
-    match Undoable::all(sql, name)?.iter().any(|run| run.owner != owner.to_string() && run.expires > now_sec()) {
+    let now_sec = sql.clock().now_sec();
+    match Undoable::all(sql, name)?.iter().any(|run| run.owner != owner.to_string() && run.expires > now_sec) {
         true => Err(refused!(AlreadyExists, "the runs of a removed agent {name:?} can still be undone")
             .hint("choose another name")),
         false => Ok(()),
@@ -110,14 +110,17 @@ impl Agents {
             let mut sql = self.db.read()?;
             (store::named(&mut sql, name)?, event_log::end(&mut sql)?)
         };
-        existing.iter().try_for_each(Agent::check_active)?;
+        if let Some(agent) = &existing {
+            agent.check_active(self.db.clock())?;
+        }
         let limits = &run.limits;
         if run.keep_sec == 0 {
             return Err(invalid!("a run's snapshot must be kept for at least 1s"));
         }
-        let (dirs, expires) = (self.writable_dirs(limits)?, now_sec().saturating_add_unsigned(run.keep_sec));
+        let dirs = self.writable_dirs(limits)?;
+        let expires = self.db.clock().now_sec().saturating_add_unsigned(run.keep_sec);
         let mut undoable = Undoable {
-            id: now_ns(),
+            id: self.db.clock().now_ns(),
             owner: run.owner.to_string(),
             generation: 0,
             expires,
@@ -154,13 +157,13 @@ impl Agents {
                 (agent.record.generation, agent.record.fence) = (agent.record.generation + 1, agent.record.fence + 1);
                 let branch = run.branch.map(str::to_owned);
                 agent.record.run = Some(Run { limits: Some(limits.clone()), branch, ended: None });
-                (agent.heartbeat, undoable.generation) = (now_sec(), agent.record.generation);
+                (agent.heartbeat, undoable.generation) = (self.db.clock().now_sec(), agent.record.generation);
                 store::put(sql, &agent)?;
                 if let Some(branch) = run.branch {
                     let agent = Identity { name: agent.principal().to_string(), id: agent.record.id };
                     branches::record(sql, &*self.host, branch, agent, limits)?;
                 }
-                sql.delete("runs", column("expires").lt(now_sec()))?;
+                sql.delete("runs", column("expires").lt(self.db.clock().now_sec()))?;
                 undoable.save(sql, name)
             })
         });
@@ -206,10 +209,10 @@ impl Agents {
         let limits = run.and_then(|run| run.limits).ok_or_else(|| refused!(InvalidState, "the run has ended"))?;
         let checkpoints = self.writable_dirs(&limits)?.into_iter().map(|dir| self.checkpoint(dir, name, keep_sec));
         let undoable = Undoable {
-            id: now_ns(),
+            id: self.db.clock().now_ns(),
             owner: agent.owner.to_string(),
             generation,
-            expires: now_sec().saturating_add_unsigned(keep_sec),
+            expires: self.db.clock().now_sec().saturating_add_unsigned(keep_sec),
             after_event,
             checkpoints: checkpoints.collect::<Result<_>>()?,
             offline: Vec::new(),
@@ -256,7 +259,7 @@ impl Agents {
             let is_registered = agent.record.limits.is_some();
             let last = agent.record.run.take().filter(|_| !is_registered);
             let (limits, branch) = last.map_or((None, None), |run| (run.limits, run.branch));
-            agent.record.run = Some(Run { limits, branch, ended: Some(now_sec()) });
+            agent.record.run = Some(Run { limits, branch, ended: Some(self.db.clock().now_sec()) });
             store::put(sql, &agent)
         })?;
         let runs = Undoable::all(&mut self.db.read()?, name)?;

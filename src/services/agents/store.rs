@@ -4,11 +4,11 @@ use sea_query::{Expr, ExprTrait, Query};
 use serde::{Deserialize, Serialize};
 
 use super::scope::Limits;
+use crate::clock::WallClock;
 use crate::db::{Fields, Sql, column, select, to_json};
 use crate::error::{Error, Result, refused};
 use crate::principal::{Principal, checked_name};
 use crate::tree::FileKey;
-use crate::util::now_sec;
 
 const COLUMNS: [&str; 4] = ["name", "owner", "record", "heartbeat"];
 /// The longest chain of agents and sub-agents.
@@ -66,10 +66,10 @@ impl Agent {
         self.record.fence = self.record.fence.saturating_sub(self.record.generation);
     }
 
-    pub fn check_active(&self) -> Result<()> {
+    pub fn check_active(&self, clock: WallClock<'_>) -> Result<()> {
         match &self.record {
             Record { is_suspended: true, .. } => Err(Error::Denied(format!("{} is suspended", self.principal()))),
-            record if record.expires.is_some_and(|expires| expires <= now_sec()) => {
+            record if record.expires.is_some_and(|expires| expires <= clock.now_sec()) => {
                 Err(Error::Denied(format!("{} has expired", self.principal())))
             }
             _ => Ok(()),
@@ -135,7 +135,8 @@ pub fn put(sql: &mut Sql<'_>, agent: &Agent) -> Result<()> {
 }
 
 pub fn set_heartbeat(sql: &mut Sql<'_>, name: &str) -> Result<()> {
-    sql.run(Query::update().table("agents").value("heartbeat", now_sec()).and_where(column("name").eq(name))).map(drop)
+    let now_sec = sql.clock().now_sec();
+    sql.run(Query::update().table("agents").value("heartbeat", now_sec).and_where(column("name").eq(name))).map(drop)
 }
 
 /// Removes a principal's tokens, and its agents with theirs.

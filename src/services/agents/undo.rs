@@ -88,8 +88,9 @@ impl Agents {
         };
         let mut unsaved = Vec::new();
         for mut run in runs {
-            let is_live =
-                agent.as_ref().is_some_and(|agent| agent.record.generation == run.generation && is_running(agent));
+            let is_live = agent
+                .as_ref()
+                .is_some_and(|agent| agent.record.generation == run.generation && is_running(agent, sql.clock()));
             let mut is_counted = false;
             for mut checkpoint in std::mem::take(&mut run.checkpoints) {
                 let outcome =

@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 use super::{Auth, Credential};
 use crate::error::{Error, Result};
 use crate::principal::{Caller, Principal};
-use crate::util::now_sec;
 
 /// How long a verdict is used while the revision stays the same. Agents and bearer tokens expire without a change.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -69,7 +68,7 @@ impl Login {
         let holds = |verdict: &&Verdict| {
             verdict.revision == revision
                 && Instant::now() < verdict.until
-                && verdict.expires.is_none_or(|expires| now_sec() < expires)
+                && verdict.expires.is_none_or(|expires| self.auth.db.clock().now_sec() < expires)
         };
         if let Some(verdict) = last.as_ref().filter(holds) {
             return Ok((verdict.caller.clone()?, revision));

@@ -117,7 +117,9 @@ impl Auth {
             Principal::User(name) => users::require(&mut sql, name)?.info.level,
             Principal::Agent(name) => {
                 let chain = agents::chain(&mut sql, name)?;
-                chain.iter().try_for_each(agents::Agent::check_active)?;
+                for agent in &chain {
+                    agent.check_active(self.db.clock())?;
+                }
                 if generation.is_some_and(|generation| agents::generations(&chain) != generation) {
                     return Err(Error::Denied(format!("the token is of an earlier generation of {principal}")));
                 }

@@ -66,7 +66,7 @@ impl Auth {
         let (mut sql, mut reason) = (self.db.read()?, "the token's issuer is not a configured provider");
         for provider in providers(&mut sql)?.into_iter().filter(|provider| provider.issuer == issuer) {
             reason = "the token was signed with an unknown key";
-            for key in self.keys.keys(&provider, header.kid.as_deref())? {
+            for key in self.keys.keys(&provider, header.kid.as_deref(), self.db.clock())? {
                 match claims(token, header.alg, &provider, &key) {
                     Ok(claims) => return self.user_of(&provider.name, &claims),
                     Err(problem) => reason = problem,

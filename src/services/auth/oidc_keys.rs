@@ -14,6 +14,7 @@ use reqwest::redirect::{Attempt, Policy};
 use serde_json::Value;
 
 use crate::api::OidcProvider;
+use crate::clock::WallClock;
 use crate::error::{Error, Result, invalid, refused};
 
 /// How long keys are used before they are fetched again.
@@ -40,8 +41,8 @@ struct Place {
 struct Published {
     /// The last keys that could be fetched, and when that was.
     keys: Mutex<Option<(Vec<Key>, Instant)>>,
-    /// The outcome and the time of the last fetch. It is held during a fetch.
-    attempt: Mutex<Option<(Result<()>, Instant)>>,
+    /// The outcome of the last fetch, and its time in milliseconds since 1970. It is held during a fetch.
+    attempt: Mutex<Option<(Result<()>, i64)>>,
 }
 
 struct Key {
@@ -62,7 +63,7 @@ impl Published {
 
 impl KeyCache {
     /// Returns the provider's keys that may have signed a token with this key id.
-    pub fn keys(&self, provider: &OidcProvider, id: Option<&str>) -> Result<Vec<DecodingKey>> {
+    pub fn keys(&self, provider: &OidcProvider, id: Option<&str>, clock: WallClock<'_>) -> Result<Vec<DecodingKey>> {
         let place = Place { issuer: provider.issuer.clone(), jwks_url: provider.jwks_url.clone() };
         let published = self.0.lock().entry(place).or_default().clone();
         let known = published.matching(id, MAX_KEY_AGE);
@@ -73,9 +74,9 @@ impl KeyCache {
         // Whoever has a known key does not wait for another's fetch.
         let attempt = if known.is_empty() { Some(published.attempt.lock()) } else { published.attempt.try_lock() };
         let Some(mut attempt) = attempt else { return Ok(known) };
-        if attempt.as_ref().is_none_or(|(_, time)| time.elapsed() >= FETCH_INTERVAL) {
+        if attempt.as_ref().is_none_or(|(_, time_ms)| clock.is_due(*time_ms, FETCH_INTERVAL)) {
             let fetched = fetch_keys(provider).map(|keys| *published.keys.lock() = Some((keys, Instant::now())));
-            *attempt = Some((fetched.inspect_err(|error| tracing::warn!("{error}")), Instant::now()));
+            *attempt = Some((fetched.inspect_err(|error| tracing::warn!("{error}")), clock.now_ms()));
         }
         match (published.matching(id, MAX_KEY_AGE), &*attempt) {
             (keys, Some((Err(error), _))) if keys.is_empty() => Err(Error::clone(error)),

@@ -15,7 +15,7 @@ use crate::api::TokenInfo;
 use crate::db::{Fields, Sql, column, select};
 use crate::error::{Error, Result, invalid, refused};
 use crate::principal::Principal;
-use crate::util::{hex, now_sec};
+use crate::util::hex;
 
 pub(super) const PREFIX: &str = "nxs_";
 const COLUMNS: [&str; 7] = ["id", "principal", "label", "created", "expires", "generation", "hash"];
@@ -78,8 +78,9 @@ pub(super) fn verify(sql: &mut Sql<'_>, token: &str) -> Result<(Principal, u64, 
             false => unknown(),
         });
     };
-    if info.expires <= now_sec() {
-        return Err(Error::Denied(format!("token {id} expired {} s ago: create a new one", now_sec() - info.expires)));
+    let now_sec = sql.clock().now_sec();
+    if info.expires <= now_sec {
+        return Err(Error::Denied(format!("token {id} expired {} s ago: create a new one", now_sec - info.expires)));
     }
     Ok((Principal::parse(&info.principal)?, generation, info.expires))
 }
@@ -99,7 +100,7 @@ impl Auth {
         if label.len() > MAX_LABEL_BYTES || printable(label).to_string() != label {
             return Err(invalid!("a label has at most {MAX_LABEL_BYTES} bytes, and no control characters"));
         }
-        let (id, created) = (random_hex::<8>()?, now_sec());
+        let (id, created) = (random_hex::<8>()?, self.db.clock().now_sec());
         let branch = branch.map(|branch| format!("_{branch:x}")).unwrap_or_default();
         let secret = format!("{PREFIX}{id}_{}{branch}", random_hex::<32>()?);
         let expires = created.saturating_add_unsigned(ttl_sec);
@@ -137,9 +138,9 @@ impl Auth {
 
     pub fn revoke_token(&self, id: &str) -> Result<()> {
         self.revision.change(|sql| {
-            sql.delete("revoked_tokens", column("revoked").lt(now_sec() - KEEP_EXPIRED_SEC))?;
+            sql.delete("revoked_tokens", column("revoked").lt(self.db.clock().now_sec() - KEEP_EXPIRED_SEC))?;
             let hashes = sql.rows(select("tokens", &["hash"]).and_where(column("id").eq(id)), Fields::bytes)?;
-            let rows = hashes.into_iter().map(|hash| vec![id.into(), hash.into(), now_sec().into()]);
+            let rows = hashes.into_iter().map(|hash| vec![id.into(), hash.into(), self.db.clock().now_sec().into()]);
             sql.insert("revoked_tokens", &["id", "hash", "revoked"], rows.collect())?;
             sql.delete("tokens", column("id").eq(id)).map(drop)
         })

@@ -8,7 +8,6 @@ use crate::api::{Level, OidcIdentity, UserInfo};
 use crate::db::{Fields, Sql, column, select, to_json};
 use crate::error::{Error, Result, invalid, refused};
 use crate::principal::{Principal, checked_name};
-use crate::util::now_ns;
 
 const COLUMNS: [&str; 5] = ["name", "level", "uid", "oidc", "id"];
 
@@ -75,7 +74,8 @@ impl Auth {
     }
 
     pub fn add_user(&self, info: UserInfo) -> Result<()> {
-        let user = User { info: UserInfo { name: checked_name("user", &info.name)?.to_owned(), ..info }, id: now_ns() };
+        let id = self.db.clock().now_ns();
+        let user = User { info: UserInfo { name: checked_name("user", &info.name)?.to_owned(), ..info }, id };
         if user.info.name == Principal::Owner.to_string() {
             return Err(invalid!("the name \"owner\" stands for the volume's owner").hint("choose another"));
         }

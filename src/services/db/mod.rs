@@ -11,6 +11,7 @@ use std::time::Duration;
 use nexus_kernel::Error as KernelError;
 use nexus_kernel::ports::record_store::{Dialect, RecordStore, Value};
 
+use crate::clock::WallClock;
 use crate::error::{Error, Result, refused};
 use crate::host::Host;
 
@@ -38,9 +39,15 @@ impl Db {
         }
         self.is_used.store(true, Ordering::Relaxed);
         let store = self.host.records().map_err(Error::Store)?;
+        let clock = self.clock();
         // Two nodes that create the same table at once fail in various ways. The loser then finds it done.
-        migrate(&*store).or_else(|error| if is_outage(&error) { Err(error) } else { migrate(&*store) })?;
+        migrate(&*store, clock)
+            .or_else(|error| if is_outage(&error) { Err(error) } else { migrate(&*store, clock) })?;
         Ok(&**self.migrated.get_or_init(|| store))
+    }
+
+    pub fn clock(&self) -> WallClock<'_> {
+        WallClock(self.host.clock())
     }
 
     /// Whether anything has needed the store yet.
@@ -54,12 +61,12 @@ impl Db {
 
     /// For queries outside a transaction.
     pub fn read(&self) -> Result<Sql<'_>> {
-        self.store().map(Sql::reading)
+        Ok(Sql::reading(self.store()?, self.clock()))
     }
 
     /// Runs `work` in a serializable transaction, possibly more than once.
     pub fn transact<T>(&self, work: impl FnMut(&mut Sql<'_>) -> Result<T>) -> Result<T> {
-        transact(self.store()?, work)
+        transact(self.store()?, self.clock(), work)
     }
 }
 
@@ -68,10 +75,10 @@ fn is_outage(error: &Error) -> bool {
 }
 
 /// Creates or upgrades the tables. In a database that an application uses too, they get a schema of their own.
-fn migrate(store: &dyn RecordStore) -> Result<()> {
+fn migrate(store: &dyn RecordStore, clock: WallClock<'_>) -> Result<()> {
     let foreign = foreign_tables(store)?;
     let refusal = if foreign.is_empty() { None } else { store.use_own_schema().err() };
-    match (refusal, transact(store, migrations::run)) {
+    match (refusal, transact(store, clock, migrations::run)) {
         (Some(refusal), Err(error)) if !is_outage(&error) => Err(refused!(
             InvalidState,
             "cannot create the tables ({error}) beside those of the database ({}), nor a schema for them ({refusal})",
@@ -94,15 +101,20 @@ fn foreign_tables(store: &dyn RecordStore) -> Result<Vec<String>> {
     Ok(names.filter_map(|name| if let Value::Text(name) = name { Some(name) } else { None }).collect())
 }
 
-fn transact<T>(store: &dyn RecordStore, mut work: impl FnMut(&mut Sql<'_>) -> Result<T>) -> Result<T> {
+fn transact<T>(
+    store: &dyn RecordStore,
+    clock: WallClock<'_>,
+    mut work: impl FnMut(&mut Sql<'_>) -> Result<T>,
+) -> Result<T> {
     for attempt in 1..=ATTEMPTS {
         let mut outcome = None;
-        let committed = store.transaction(&mut |transaction| match outcome
-            .insert(work(&mut Sql::writing(transaction, store.dialect())))
-        {
-            Ok(_) => Ok(()),
-            Err(Error::Store(error)) => Err(error.clone()),
-            Err(_) => Err(KernelError::Invalid),
+        let committed = store.transaction(&mut |transaction| {
+            let mut sql = Sql::writing(transaction, store.dialect(), clock);
+            match outcome.insert(work(&mut sql)) {
+                Ok(_) => Ok(()),
+                Err(Error::Store(error)) => Err(error.clone()),
+                Err(_) => Err(KernelError::Invalid),
+            }
         });
         match (committed, outcome) {
             (Err(KernelError::Conflict), _) => std::thread::sleep(Duration::from_millis(attempt.into())),

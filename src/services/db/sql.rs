@@ -9,6 +9,7 @@ use sea_query::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::clock::WallClock;
 use crate::error::{Error, Result};
 
 /// The most rows in one statement. Full statements have the same text, so the drivers prepare them once.
@@ -20,6 +21,7 @@ type Name = &'static str;
 pub struct Sql<'a> {
     target: Target<'a>,
     dialect: Dialect,
+    clock: WallClock<'a>,
 }
 
 enum Target<'a> {
@@ -37,12 +39,21 @@ pub fn column(name: Name) -> Expr {
 }
 
 impl<'a> Sql<'a> {
-    pub(super) fn reading(store: &'a dyn RecordStore) -> Sql<'a> {
-        Sql { dialect: store.dialect(), target: Target::Store(store) }
+    pub(super) fn reading(store: &'a dyn RecordStore, clock: WallClock<'a>) -> Sql<'a> {
+        Sql { dialect: store.dialect(), target: Target::Store(store), clock }
     }
 
-    pub(super) fn writing(transaction: &'a mut dyn RecordTransaction, dialect: Dialect) -> Sql<'a> {
-        Sql { dialect, target: Target::Transaction(transaction) }
+    pub(super) fn writing(
+        transaction: &'a mut dyn RecordTransaction,
+        dialect: Dialect,
+        clock: WallClock<'a>,
+    ) -> Sql<'a> {
+        Sql { dialect, target: Target::Transaction(transaction), clock }
+    }
+
+    /// The clock for the times in records.
+    pub fn clock(&self) -> WallClock<'a> {
+        self.clock
     }
 
     /// Runs a query, and parses each row.

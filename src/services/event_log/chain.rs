@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::api::{ChainHead, Verification};
 use crate::db::{Db, Fields, Sql, column, select};
 use crate::error::{Result, invalid, refused};
-use crate::util::{hex, now_sec};
+use crate::util::hex;
 
 /// The counters with the sequence numbers of the last event, and of the last one that retention has removed.
 const LAST: &str = "log_last";
@@ -197,7 +197,8 @@ pub fn release(sql: &mut Sql<'_>, name: &str) -> Result<()> {
 
 /// Removes a page of the oldest events, as far as they are older than `before_ns`. Returns whether there may be more.
 pub fn remove_old(sql: &mut Sql<'_>, before_ns: i64) -> Result<bool> {
-    sql.delete("log_holds", column("expires").lt(now_sec()))?;
+    let now_sec = sql.clock().now_sec();
+    sql.delete("log_holds", column("expires").lt(now_sec))?;
     let held = sql.row(select("log_holds", &["seq"]).order_by("seq", Order::Asc).limit(1), Fields::count)?;
     let from = removed(sql)?;
     let is_old = |event: &Stored| event.time_ns < before_ns && held.is_none_or(|held| event.seq <= held);

@@ -16,11 +16,12 @@ use nexus_kernel::{MetaRead, Zone, ZoneIndex};
 
 use super::AuditLog;
 use super::chain::{self, PAGE, Stored};
+use crate::clock::WallClock;
 use crate::error::{Error, Result};
 use crate::event_bus::Topic;
 use crate::host::join;
 use crate::principal::Principal;
-use crate::util::{Stop, hex, nanoseconds, now_ns};
+use crate::util::{Stop, hex, nanoseconds};
 
 /// The interval between copies. Each syncs the zones that have changed.
 const TICK: Duration = Duration::from_secs(1);
@@ -129,7 +130,8 @@ impl AuditLog {
         loop {
             let copy_page = |adapt: fn(Stored) -> Stored| {
                 self.db.transact(|sql| {
-                    let (cursor, events) = page(source, &state, sql.counter(&source.key)?, branch.as_ref())?;
+                    let stored = sql.counter(&source.key)?;
+                    let (cursor, events) = page(source, &state, stored, branch.as_ref(), sql.clock())?;
                     let count = events.len() as u64;
                     if count > 0 {
                         sql.set_counter(&source.key, cursor)?;
@@ -164,13 +166,16 @@ impl AuditLog {
             }
         }
         let age_ns = i64::try_from(settings.retention_sec).unwrap_or(i64::MAX).saturating_mul(1_000_000_000);
-        while go_on() && self.db.transact(|sql| chain::remove_old(sql, now_ns().saturating_sub(age_ns)))? {}
+        let clock = self.db.clock();
+        while go_on() && self.db.transact(|sql| chain::remove_old(sql, clock.now_ns().saturating_sub(age_ns)))? {}
         Ok(())
     }
 
     /// The background thread.
     pub(super) fn run(&self, stop: &Stop) {
-        let (mut retry_at, mut settings_at) = (HashMap::<String, Instant>::new(), Instant::now());
+        let clock = self.db.clock();
+        let mut retry_at = HashMap::<String, Instant>::new();
+        let mut applied_ms = i64::MIN;
         loop {
             retry_at.retain(|_, time| *time > Instant::now());
             let mut result = Ok(());
@@ -184,8 +189,8 @@ impl AuditLog {
                     Ok(()) => {}
                 }
             }
-            if result.is_ok() && settings_at <= Instant::now() && !self.host.fs().is_read_only() {
-                settings_at = Instant::now() + SETTINGS_INTERVAL;
+            if result.is_ok() && clock.is_due(applied_ms, SETTINGS_INTERVAL) && !self.host.fs().is_read_only() {
+                applied_ms = clock.now_ms();
                 result = self.apply_settings(&|| !stop.is_due());
             }
             if !stop.is_due() {
@@ -215,13 +220,14 @@ fn page(
     state: &JournalState,
     stored: Option<u64>,
     branch: Option<&(String, PathBuf)>,
+    clock: WallClock<'_>,
 ) -> Result<(u64, Vec<Stored>)> {
     let zone = hex(&source.zone.info().id);
     let (name, base) = branch.map_or((String::new(), Path::new("")), |(name, base)| (name.clone(), &**base));
     let blank = Stored { zone, branch: name, principal: Principal::Owner.to_string(), ..Stored::default() };
     let gap = |entry: u64, detail: &str| {
         let (op, path) = ("gap".to_owned(), b"/".to_vec());
-        Stored { op, path, entry, detail: detail.to_owned(), time_ns: now_ns(), ..blank.clone() }
+        Stored { op, path, entry, detail: detail.to_owned(), time_ns: clock.now_ns(), ..blank.clone() }
     };
     let lost = "events were not recorded: the spool was full, or the log was not loaded";
     let (mut cursor, mut events) = (stored.unwrap_or(state.first), Vec::new());

@@ -50,7 +50,9 @@ impl Hooks {
             let as_added = MountMap::new([(hook.shown_base.0.clone(), hook.local.base.clone()), (point, subdir)]);
             match &hook.handler {
                 Handler::Rule(rule) => Ok(rule.judge(&shown(&as_added))),
-                Handler::Webhook(webhook) => self.poster.post(webhook, hook, &shown(&as_added), may_continue),
+                Handler::Webhook(webhook) => {
+                    self.poster.post(webhook, hook, &shown(&as_added), self.parts.clock().now_sec(), may_continue)
+                }
                 Handler::Command { program, rights } => {
                     let event = shown(&rights.mounts(&self.parts.tree)?);
                     self.run_command(hook, program, rights, &event, place, may_continue)

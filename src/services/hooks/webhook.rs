@@ -18,7 +18,7 @@ use super::{Hook, HookEvent};
 use crate::api::Blob;
 use crate::db::to_json;
 use crate::error::{Result, invalid, refused};
-use crate::util::{now_sec, random};
+use crate::util::random;
 
 const SECRET_PREFIX: &str = "whsec_";
 const SECRET_BYTES: std::ops::RangeInclusive<usize> = 24..=64;
@@ -65,11 +65,10 @@ impl Webhook {
         format!("v1,{}", BASE64_STANDARD.encode(tag))
     }
 
-    fn send(&self, client: &Client, id: String, body: String, timeout: Duration) -> Verdict {
-        let time = now_sec();
+    fn send(&self, client: &Client, id: String, time_sec: i64, body: String, timeout: Duration) -> Verdict {
         let request = client.post(&self.url).timeout(timeout).header("content-type", "application/json");
-        let request = request.header("webhook-signature", self.sign(&id, time, &body));
-        let response = request.header("webhook-id", id).header("webhook-timestamp", time).body(body).send();
+        let request = request.header("webhook-signature", self.sign(&id, time_sec, &body));
+        let response = request.header("webhook-id", id).header("webhook-timestamp", time_sec).body(body).send();
         let response = response.map_err(failure)?;
         let (status, mut reply) = (response.status(), Vec::new());
         if status.is_success() {
@@ -111,6 +110,7 @@ impl Poster {
         webhook: &Webhook,
         hook: &Hook,
         event: &HookEvent,
+        time_sec: i64,
         may_continue: &dyn Fn() -> bool,
     ) -> Result<Verdict> {
         if Arc::strong_count(&self.0) > MAX_REQUESTS {
@@ -121,7 +121,8 @@ impl Poster {
         let body = to_json(event)?;
         let (shared, webhook, timeout) = (self.0.clone(), webhook.clone(), hook.timeout);
         let ((sender, receiver), started) = (mpsc::sync_channel(1), Instant::now());
-        let send = move || sender.send(client(&shared).and_then(|client| webhook.send(&client, id, body, timeout)));
+        let send =
+            move || sender.send(client(&shared).and_then(|client| webhook.send(&client, id, time_sec, body, timeout)));
         let spawned = std::thread::Builder::new().name("webhook".to_owned()).spawn(send);
         spawned.map_err(|error| refused!(Io, "cannot start a thread: {error}"))?;
         loop {

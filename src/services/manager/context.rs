@@ -44,7 +44,9 @@ fn reading_task(services: &Services, caller: &Caller, reader: &Reader, mounts: &
     let owner = owner.as_ref().map(|text| services.represented(caller, text)).transpose()?;
     let (owner, limits) = services.run_limits(caller, name, owner, scope, mounts)?;
     let (agent, known) = (Principal::Agent(name.clone()), store::named(&mut services.db.read()?, name)?);
-    known.iter().try_for_each(store::Agent::check_active)?;
+    if let Some(known) = &known {
+        known.check_active(services.db.clock())?;
+    }
     // The run has not started, so that a failure fences nobody. Until then, an agent that is not registered does
     // not exist, or has the limits of its last run. Its owner with the new limits has the rights that it will have.
     let is_registered = known.is_some_and(|known| known.record.limits.is_some());

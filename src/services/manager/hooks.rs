@@ -14,7 +14,6 @@ use crate::host::MountMap;
 use crate::pattern::PathPattern;
 use crate::principal::{Caller, Principal, checked_name};
 use crate::tasks::{Confinement, Identity, Program};
-use crate::util::now_ns;
 
 const MAX_PRINCIPALS: usize = 64;
 
@@ -90,7 +89,7 @@ fn add_hook(
     let (point, dir) = mounts.mount_of(&base).cloned().unwrap_or_else(|| ("/".into(), "/".into()));
     let hook = Hook {
         name,
-        id: now_ns(),
+        id: services.parts.clock().now_ns(),
         phase,
         pattern,
         principals,

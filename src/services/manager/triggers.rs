@@ -57,7 +57,7 @@ fn trigger_parts(
         When::Files { on, .. } if on.is_empty() => return Err(invalid!("a trigger needs at least one event")),
         When::Files { on, path } => (on.clone(), path),
         When::Cron(cron) => {
-            let source = Source::Cron(Schedule::checked(cron)?);
+            let source = Source::Cron(Schedule::checked(cron, services.parts.clock().now_sec())?);
             let dir = spec.rights.dir.as_ref().map(|dir| mounts.to_volume(&dir.0)).transpose()?;
             return Ok((
                 source,

@@ -285,7 +285,9 @@ impl NamespaceManager for Namespaces {
         if policy.id != task.identity.id {
             return Err(task.identity.removed());
         }
-        policy.agents.iter().try_for_each(store::Agent::check_active)?;
+        for agent in &policy.agents {
+            agent.check_active(self.db.clock())?;
+        }
         Ok(Viewpoint::new(policy, Tree::new(self.host.clone()), Arc::default()))
     }
 

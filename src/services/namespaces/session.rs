@@ -13,7 +13,6 @@ use parking_lot::{Mutex, RwLock};
 use super::Namespaces;
 use super::open_files::OpenFile;
 use super::viewpoint::{BucketNames, Place, Viewpoint};
-use crate::agents::store::Agent;
 use crate::api::Connection;
 use crate::error::{Error, Result};
 use crate::event_log::BRANCH_MARK;
@@ -167,7 +166,9 @@ impl ViewSession {
         let cached = self.current.read().at(revision);
         let viewpoint = cached.map_or_else(|| self.reload(revision), Ok)?;
         let policy = &viewpoint.policy;
-        policy.agents.iter().try_for_each(Agent::check_active)?;
+        for agent in &policy.agents {
+            agent.check_active(self.tree.clock())?;
+        }
         let generation = policy.agents.first().map(|agent| agent.record.generation);
         if policy.id != self.id || self.generation.is_some() && self.generation != generation {
             return Err(Error::Denied(format!("{} has started a new generation", self.principal)));

@@ -20,7 +20,7 @@ impl Viewpoint {
         let denied = |reason: String| Ok(Verdict { allowed: false, reasons: vec![reason] });
         let (mut reasons, mut reach) = (Vec::new(), standing.reach.iter());
         for agent in &policy.agents {
-            if let Err(error) = agent.check_active() {
+            if let Err(error) = agent.check_active(self.tree().clock()) {
                 return denied(error.to_string().replace("permission denied: ", ""));
             }
             let name = agent.principal();

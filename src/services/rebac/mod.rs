@@ -16,6 +16,7 @@ use sea_query::ExprTrait;
 
 use crate::api::Action;
 use crate::auth::{Auth, require_group, users};
+use crate::clock::WallClock;
 use crate::db::{Db, Fields, Revision, Sql, column, select};
 use crate::error::{Result, invalid, refused};
 use crate::registry::{Context, Service};
@@ -41,8 +42,8 @@ fn relation_of(action: Action) -> &'static str {
 }
 
 /// The parameters that every condition gets.
-fn base_context() -> nexus_rebac::Context {
-    let now = DateTime::from_timestamp_nanos(crate::util::now_ns()).to_rfc3339_opts(SecondsFormat::AutoSi, true);
+fn base_context(clock: WallClock<'_>) -> nexus_rebac::Context {
+    let now = DateTime::from_timestamp_nanos(clock.now_ns()).to_rfc3339_opts(SecondsFormat::AutoSi, true);
     nexus_rebac::Context::from_iter([("current_time".to_owned(), now.into())])
 }
 

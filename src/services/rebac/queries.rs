@@ -115,7 +115,7 @@ impl Rebac {
     }
 
     fn with_engine<T>(&self, given: Option<&str>, ask: impl FnOnce(Engine<'_>) -> nexus_rebac::Result<T>) -> Result<T> {
-        let (model, mut context) = (self.model(&mut self.db.read()?)?, base_context());
+        let (model, mut context) = (self.model(&mut self.db.read()?)?, base_context(self.db.clock()));
         context.extend(given.map(parse_context).transpose()?.unwrap_or_default());
         Ok(ask(Engine::new(&model, self).with_context(&context).with_max_depth(MAX_DEPTH))?)
     }

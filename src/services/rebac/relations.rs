@@ -81,7 +81,7 @@ impl Relations {
             tuples: MemoryTuples::default(),
             files: HashSet::new(),
             has_conditions: false,
-            context: base_context(),
+            context: base_context(sql.clock()),
             answers: Cache::new(CACHED_LINEAGES),
         };
         let (mut frontier, mut seen) = (vec![relations.user.to_string(), "user:*".to_owned()], HashSet::new());

@@ -18,7 +18,6 @@ use crate::error::{Error, Result};
 use crate::event_bus::Topic;
 use crate::principal::Principal;
 use crate::tasks::{Stream, Task, Watcher, bundles};
-use crate::util::now_ms;
 
 /// How long output waits before it is stored.
 const OUTPUT_INTERVAL: Duration = Duration::from_millis(250);
@@ -102,7 +101,9 @@ impl Scheduler {
         let has_succeeded = matches!(outcome, Outcome::Merged | Outcome::Finished);
         self.conclude(&attempt.job, |job| match attempt.stop.get() {
             Some(stop) if !has_succeeded => Some((*stop, String::new())),
-            _ if !has_succeeded && job.due_ms < now_ms() => Some((Outcome::LeaseLost, String::new())),
+            _ if !has_succeeded && job.due_ms < self.parts.clock().now_ms() => {
+                Some((Outcome::LeaseLost, String::new()))
+            }
             _ => Some((outcome, detail.clone())),
         })
     }

@@ -14,7 +14,7 @@ use crate::db::Sql;
 use crate::error::{Result, invalid, refused};
 use crate::event_bus::Topic;
 use crate::tasks::{Identity, bundles};
-use crate::util::{now_ms, random};
+use crate::util::random;
 
 const NEXT_ID: &str = "jobs_last_id";
 const MAX_KEY_BYTES: usize = 256;
@@ -38,7 +38,7 @@ impl JobQueue for Scheduler {
         self.check_room(sql)?;
         let id = sql.counter(NEXT_ID)?.unwrap_or(0) + 1;
         sql.set_counter(NEXT_ID, id)?;
-        store::put(sql, &Job::new(id, random()?, new.clone(), now_ms()))?;
+        store::put(sql, &Job::new(id, random()?, new.clone(), self.parts.clock().now_ms()))?;
         new.bundles().try_for_each(|digest| bundles::hold(sql, &store::holder(id), digest))?;
         Ok((id, true))
     }
@@ -55,7 +55,8 @@ impl JobQueue for Scheduler {
 /// Whether a job's trigger has as many jobs running as it may.
 fn is_at_limit(sql: &mut Sql<'_>, job: &Job) -> Result<bool> {
     let Some(limit) = job.definition().concurrency else { return Ok(false) };
-    let running = store::running(sql)?.into_iter().filter(|other| other.due_ms >= now_ms());
+    let now_ms = sql.clock().now_ms();
+    let running = store::running(sql)?.into_iter().filter(|other| other.due_ms >= now_ms);
     Ok(running.filter(|other| other.trigger() == job.trigger()).count() as u64 >= limit.get())
 }
 
@@ -139,7 +140,7 @@ impl Scheduler {
     pub fn cancel(&self, id: u64, owner: Option<&Identity>) -> Result<JobInfo> {
         self.change(id, owner, |_, job| {
             match job.state {
-                JobState::Queued => (job.state, job.due_ms) = (JobState::Cancelled, now_ms()),
+                JobState::Queued => (job.state, job.due_ms) = (JobState::Cancelled, self.parts.clock().now_ms()),
                 JobState::Running => job.is_cancelling = true,
                 JobState::Cancelled => {}
                 state => return Err(refused!(InvalidState, "job {id} cannot be cancelled: its state is {state}")),
@@ -150,7 +151,9 @@ impl Scheduler {
 
     pub fn retry(&self, id: u64, owner: Option<&Identity>) -> Result<JobInfo> {
         self.change(id, owner, |sql, job| match job.state {
-            JobState::Dead | JobState::Cancelled => self.check_room(sql).map(|()| job.revive(now_ms())),
+            JobState::Dead | JobState::Cancelled => {
+                self.check_room(sql).map(|()| job.revive(self.parts.clock().now_ms()))
+            }
             JobState::Succeeded => {
                 Err(refused!(InvalidState, "job {id} has succeeded").hint("`nexus-fuse job rerun` runs a copy of it"))
             }
@@ -204,18 +207,19 @@ impl Scheduler {
         if heads.is_empty() || self.parts.host.fs().is_read_only() {
             return Ok(None);
         }
-        let running = store::running_owners(&mut sql, now_ms())?;
-        let heads = self.turns.lock().order(heads, &running, now_ms());
+        let running = store::running_owners(&mut sql, self.parts.clock().now_ms())?;
+        let heads = self.turns.lock().order(heads, &running, self.parts.clock().now_ms());
         let has_room = |running: &[String]| (running.len() as u64) < settings.concurrency;
         for head in heads.iter().filter(|head| has_room(&running) && self.can_change(&head.zone)) {
             let claimed = db.transact(|sql| {
-                let first = store::lock_first(sql, &head.lane, now_ms())?;
+                let clock = sql.clock();
+                let first = store::lock_first(sql, &head.lane, clock.now_ms())?;
                 let Some(mut job) = first else { return Ok(None) };
-                if !has_room(&store::running_owners(sql, now_ms())?) || is_at_limit(sql, &job)? {
+                if !has_room(&store::running_owners(sql, clock.now_ms())?) || is_at_limit(sql, &job)? {
                     return Ok(None);
                 }
                 job.holder = self.holder;
-                job.start(self.parts.host.node(), worker.map(str::to_owned), settings.lease_sec, now_ms());
+                job.start(self.parts.host.node(), worker.map(str::to_owned), settings.lease_sec, clock.now_ms());
                 store::drop_output(sql, job.id, job.attempts.first().map_or(0, |attempt| attempt.number))?;
                 store::put(sql, &job).map(|()| Some(job))
             })?;
@@ -261,7 +265,8 @@ impl Scheduler {
             let Some(((outcome, detail), mut current)) = current.as_ref().and_then(&outcome).zip(current) else {
                 return Ok(None);
             };
-            current.conclude(outcome, &detail.chars().take(MAX_DETAIL_CHARS).collect::<String>(), now_ms());
+            let detail: String = detail.chars().take(MAX_DETAIL_CHARS).collect();
+            current.conclude(outcome, &detail, self.parts.clock().now_ms());
             store::put(sql, &current).map(|()| Some(outcome))
         })?;
         let counter = match concluded {

@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::attempt::Attempt;
 use super::job::Job;
@@ -14,7 +14,7 @@ use super::{Scheduler, store};
 use crate::api::jobs::{JobState, Outcome};
 use crate::error::Result;
 use crate::event_bus::Topic;
-use crate::util::{Stop, Worker, now_ms};
+use crate::util::{Stop, Worker};
 
 /// The interval between checks of this node's attempts. It bounds the delay of a cancellation.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(200);
@@ -85,12 +85,12 @@ impl Scheduler {
             if job.is_cancelling {
                 let _ = attempt.stop.set(Outcome::Cancelled);
             }
-            if job.due_ms - now_ms() < (lease_sec * 1000 * 3 / 4) as i64 {
+            if job.due_ms - self.parts.clock().now_ms() < (lease_sec * 1000 * 3 / 4) as i64 {
                 self.parts.db.transact(|sql| {
                     let Some(mut job) = store::get(sql, id)?.filter(|job| job.is_running(number)) else {
                         return Ok(());
                     };
-                    job.renew(lease_sec, now_ms());
+                    job.renew(lease_sec, self.parts.clock().now_ms());
                     store::put(sql, &job)
                 })?;
             }
@@ -99,13 +99,14 @@ impl Scheduler {
     }
 
     fn recover(&self, stop: &Stop) {
-        let mut cleanup_at = Instant::now();
+        let clock = self.parts.clock();
+        let mut cleaned_ms = i64::MIN;
         while stop.sleep(RECOVERY_INTERVAL) {
             note("take jobs back", self.take_back_expired(stop));
-            if cleanup_at <= Instant::now() {
+            if clock.is_due(cleaned_ms, CLEANUP_INTERVAL) {
+                cleaned_ms = clock.now_ms();
                 note("remove old jobs", self.clean_up(stop));
                 note("remove temporary branches", self.parts.tasks.sweep());
-                cleanup_at = Instant::now() + CLEANUP_INTERVAL;
             }
         }
     }
@@ -115,7 +116,7 @@ impl Scheduler {
         let has_expired = |job: &Job| {
             let is_here = job.attempts.last().is_some_and(|attempt| attempt.node == node);
             let is_alive = || self.attempts.lock().iter().any(|attempt| attempt.job.id == job.id);
-            is_here && job.holder != self.holder || job.due_ms < now_ms() && !(is_here && is_alive())
+            is_here && job.holder != self.holder || job.due_ms < self.parts.clock().now_ms() && !(is_here && is_alive())
         };
         for job in store::running(&mut self.parts.db.read()?)?.iter().filter(|job| !stop.is_due() && has_expired(job)) {
             note("take a job back", self.take_back(job));
@@ -138,9 +139,10 @@ impl Scheduler {
         let mut sql = self.parts.db.read()?;
         self.counts.queued.store(store::count(&mut sql, JobState::Queued)?, Ordering::Relaxed);
         self.counts.dead.store(store::count(&mut sql, JobState::Dead)?, Ordering::Relaxed);
-        let recently_dead = store::count_dead_since(&mut sql, now_ms() - DEAD_WARNING_MS)?;
+        let now_ms = self.parts.clock().now_ms();
+        let recently_dead = store::count_dead_since(&mut sql, now_ms - DEAD_WARNING_MS)?;
         self.counts.recently_dead.store(recently_dead, Ordering::Relaxed);
-        let before_ms = now_ms().saturating_sub_unsigned(self.settings()?.retention_sec.saturating_mul(1000));
+        let before_ms = now_ms.saturating_sub_unsigned(self.settings()?.retention_sec.saturating_mul(1000));
         while !stop.is_due() {
             let (old, mut marks) =
                 (self.parts.db.transact(|sql| store::prune(sql, before_ms))?, HashMap::<_, Vec<_>>::new());

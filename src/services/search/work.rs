@@ -12,7 +12,6 @@ use super::store::{self, Index, Progress};
 use crate::db::Sql;
 use crate::error::{Error, Result};
 use crate::event_bus::Topic;
-use crate::util::now_ms;
 
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node leaves an index alone after a failure.
@@ -106,8 +105,9 @@ impl<'a> Lease<'a> {
             renewed: Instant::now(),
         };
         let node = search.parts.host.node();
+        let clock = search.parts.clock();
         let is_free = |index: &mut Index| {
-            work.of(index).lease.as_ref().is_none_or(|(holder, until_ms)| *holder == node || *until_ms < now_ms())
+            work.of(index).lease.as_ref().is_none_or(|(holder, until_ms)| *holder == node || *until_ms < clock.now_ms())
         };
         if !is_free(&mut lease.index) {
             return Err(INTERRUPTED);
@@ -139,7 +139,7 @@ impl<'a> Lease<'a> {
             let found = existing(store::index(sql, self.index.id))?;
             let mut index = found.and_then(|mut index| may_hold(&mut index).then_some(index)).ok_or(INTERRUPTED)?;
             self.work.of(&mut index).lease =
-                Some((self.search.parts.host.node(), now_ms() + self.term.as_millis() as i64));
+                Some((self.search.parts.host.node(), sql.clock().now_ms() + self.term.as_millis() as i64));
             // Locking the row first keeps short transactions from aborting a long one again and again.
             store::put_index(sql, &index)?;
             change(sql, &mut index)?;

@@ -19,7 +19,6 @@ use crate::parts::Parts;
 use crate::principal::Principal;
 use crate::registry::{Context, Metric, Service};
 use crate::tasks::{Identity, Task, bundles};
-use crate::util::now_ms;
 
 pub use store::create_tables;
 use store::{APPROVED, Holder, PENDING, Skill};
@@ -74,7 +73,12 @@ impl Skills {
         }
         let format::Frontmatter { name, description, .. } =
             format::check_files(&folder.0, files).map_err(Error::Invalid)?;
-        let version = SkillVersion { digest: files.digest()?, description, by: by.to_owned(), time_ms: now_ms() };
+        let version = SkillVersion {
+            digest: files.digest()?,
+            description,
+            by: by.to_owned(),
+            time_ms: self.parts.clock().now_ms(),
+        };
         self.parts.db.transact(|sql| {
             store::remove_orphans(sql)?;
             let known = store::get(sql, holder, &name)?;
@@ -107,7 +111,7 @@ impl Skills {
                     false => Err(store::unknown_version(&skill.name, digest)),
                 };
             };
-            skill.approved = Some(SkillVersion { by: by.to_owned(), time_ms: now_ms(), ..version });
+            skill.approved = Some(SkillVersion { by: by.to_owned(), time_ms: self.parts.clock().now_ms(), ..version });
             bundles::release(sql, &skill.hold(APPROVED))?;
             bundles::hold(sql, &skill.hold(APPROVED), digest)?;
             bundles::release(sql, &skill.hold(PENDING))?;

@@ -141,7 +141,7 @@ impl Tasks {
             }
             Principal::Agent(name) => {
                 let agent = agents::named(&mut sql, &name)?.filter(|agent| agent.record.id == added_by.id);
-                agent.ok_or_else(|| added_by.removed())?.check_active()?;
+                agent.ok_or_else(|| added_by.removed())?.check_active(self.db.clock())?;
                 Ok((Caller { principal, level: Level::Agent }, HostUser::Nobody))
             }
         }

@@ -10,7 +10,6 @@ use crate::api::RawPath;
 use crate::api::triggers::{CronSpec, Missed};
 use crate::error::{Result, invalid};
 use crate::scheduler::NewJob;
-use crate::util::now_sec;
 
 /// The variables of a schedule's jobs.
 pub const VARIABLES: [&str; 3] = ["trigger.name", "event.op", "event.time"];
@@ -35,11 +34,11 @@ pub struct Schedule {
 
 impl Schedule {
     /// Checks a new schedule, and returns it in the form to store.
-    pub fn checked(spec: &CronSpec) -> Result<CronSpec> {
+    pub fn checked(spec: &CronSpec, now: i64) -> Result<CronSpec> {
         let cron = spec.cron.trim_start_matches('\u{feff}').split_whitespace().collect::<Vec<_>>().join(" ");
         let spec = CronSpec { cron, timezone: spec.timezone.trim().to_owned(), missed: spec.missed };
         let schedule = Schedule::parse(&spec)?;
-        schedule.after(now_sec()).ok_or_else(|| invalid!("the cron expression {:?} is never due", spec.cron))?;
+        schedule.after(now).ok_or_else(|| invalid!("the cron expression {:?} is never due", spec.cron))?;
         Ok(CronSpec { timezone: schedule.zone.iana_name().map_or(spec.timezone, str::to_owned), ..spec })
     }
 
@@ -125,6 +124,8 @@ fn parse_expression(text: &str) -> Result<Cron> {
 mod tests {
     use super::*;
 
+    const NOW: i64 = 1_750_000_000;
+
     fn spec(cron: &str, timezone: &str) -> CronSpec {
         CronSpec { cron: cron.to_owned(), timezone: timezone.to_owned(), missed: Missed::RunOnce }
     }
@@ -180,17 +181,18 @@ mod tests {
             ("@reboot", "expected five fields"),
             ("", "expected five fields"),
         ] {
-            let error = Schedule::checked(&spec(cron, "UTC")).unwrap_err().to_string();
+            let error = Schedule::checked(&spec(cron, "UTC"), NOW).unwrap_err().to_string();
             assert!(error.contains(problem), "{cron}: {error}");
         }
         for zone in ["Mars/Olympus", "../../etc/passwd", "Etc/Unknown", ""] {
-            assert!(Schedule::checked(&spec("@daily", zone)).unwrap_err().to_string().starts_with("unknown time zone"));
+            let error = Schedule::checked(&spec("@daily", zone), NOW).unwrap_err();
+            assert!(error.to_string().starts_with("unknown time zone"));
         }
     }
 
     #[test]
     fn a_schedule_is_stored_in_its_plain_form() {
         let typed = spec("\u{feff}0  9\t* * mon-fri\r\n", "europe/berlin");
-        assert_eq!(Schedule::checked(&typed), Ok(spec("0 9 * * mon-fri", "Europe/Berlin")));
+        assert_eq!(Schedule::checked(&typed, NOW), Ok(spec("0 9 * * mon-fri", "Europe/Berlin")));
     }
 }

@@ -17,7 +17,6 @@ use crate::event_log::{Change, FeedPage, OFFLINE};
 use crate::pattern::PathMatcher;
 use crate::scheduler::{JobQueue, NewJob};
 use crate::tree::FileKey;
-use crate::util::now_ns;
 
 /// The variables of a file trigger's jobs.
 pub const VARIABLES: [&str; 6] =
@@ -135,8 +134,8 @@ impl Triggers {
                 continue;
             }
             // An event from the far future, after the clock was set back, must not hold up the rest.
-            let is_waiting =
-                settle_sec > 0 && (change.time_ns - LOG_DELAY_NS..settled_ns + LOG_DELAY_NS).contains(&now_ns());
+            let is_waiting = settle_sec > 0
+                && (change.time_ns - LOG_DELAY_NS..settled_ns + LOG_DELAY_NS).contains(&parts.clock().now_ns());
             // The next page starts with this event, and so shows more of what follows it.
             let sees_too_little = settle_sec > 0 && page.is_full() && later.len() < page.changes.len() / 2;
             if found.len() >= limit || is_waiting || sees_too_little {

@@ -21,7 +21,7 @@ use crate::parts::Parts;
 use crate::registry::{Metric, Trouble, TroubleKind};
 use crate::scheduler::{Definition, JobQueue};
 use crate::tasks::{Identity, bundles};
-use crate::util::{Worker, now_sec, random};
+use crate::util::{Worker, random};
 
 pub use cron::{Schedule, VARIABLES as CRON_VARIABLES};
 pub use files::VARIABLES as FILE_VARIABLES;
@@ -158,7 +158,7 @@ impl TriggerRegistry for Triggers {
     ) -> Result<TriggerInfo> {
         let (mut status, mut needs_closes, mut is_shared) = (TriggerStatus::default(), false, false);
         match &source {
-            Source::Cron(spec) => status.next_sec = Schedule::parse(spec)?.after(now_sec()),
+            Source::Cron(spec) => status.next_sec = Schedule::parse(spec)?.after(self.parts.clock().now_sec()),
             Source::Files { on, pattern, .. } => {
                 let (tree, matcher) = (&self.parts.tree, pattern.matcher(&self.parts.tree)?);
                 for (index, site) in tree.zone_sites()? {

@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 use crate::event_bus::Topic;
 use crate::event_log::{self, Feed, FeedPage};
 use crate::scheduler::JobQueue;
-use crate::util::{Stop, now_ms, now_sec};
+use crate::util::Stop;
 
 /// How often the record store is asked, if the bus announces nothing.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ impl Triggers {
         let mut checked_sec = i64::MAX;
         while !stop.is_due() {
             let seen = bus.count(Topic::Log);
-            let now = now_sec();
+            let now = self.parts.clock().now_sec();
             let pause = self.refresh(&mut table).and_then(|()| {
                 if now < checked_sec {
                     self.rewind_schedules(&table, now)?;
@@ -230,8 +230,8 @@ impl Triggers {
         pass: &mut Pass<'_>,
     ) -> Result<()> {
         let (schedule, mut next) = (schedule.as_ref().map_err(Error::clone)?, next);
-        if let Some(reached) = next.filter(|next| *next <= now_sec()) {
-            let (run, following) = schedule.due(reached, now_sec());
+        if let Some(reached) = next.filter(|next| *next <= self.parts.clock().now_sec()) {
+            let (run, following) = schedule.due(reached, self.parts.clock().now_sec());
             // Without its owner or its files, the trigger waits rather than fill the queue with jobs that fail.
             self.parts.namespaces.task_viewpoint(&self.parts.tasks.task(&trigger.definition.rights)?)?;
             let fired = self.parts.db.transact(|sql| {
@@ -248,7 +248,7 @@ impl Triggers {
             self.announce(fired, pass.queue);
             next = following;
         }
-        let wait_ms = next.map_or(i64::MAX, |next| next.saturating_mul(1000) - now_ms());
+        let wait_ms = next.map_or(i64::MAX, |next| next.saturating_mul(1000) - self.parts.clock().now_ms());
         pass.pause = pass.pause.min(Duration::from_millis(wait_ms.try_into().unwrap_or(0)));
         Ok(())
     }

@@ -18,7 +18,7 @@ use nexus_kernel::command::HistoryOp;
 use nexus_kernel::model::{Attempt, SnapshotKind};
 use nexus_kernel::ports::cache_store::CacheStore;
 use nexus_kernel::ports::record_store::RecordStore;
-use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
+use nexus_kernel::{Clock, FileId, Ino, NexusFs, ZoneIndex};
 use nexus_services::{
     Error, Host, LoggedChange, MergeGuard, Merged, OpenedBranch, PatchRequest, Result, RunUndoRequest, RunUndone,
     ServiceRegistry, Services, Undone,
@@ -80,6 +80,10 @@ impl Host for VolumeHost {
 
     fn fs(&self) -> &Arc<NexusFs> {
         &self.engine.fs
+    }
+
+    fn clock(&self) -> &dyn Clock {
+        &*self.engine.clock
     }
 
     fn records(&self) -> nexus_kernel::Result<Arc<dyn RecordStore>> {

@@ -8,7 +8,6 @@ use super::queue::{self, Head};
 use super::{POLL_INTERVAL, STEP, all, select};
 use crate::error::Result;
 use crate::hooks::{Handler, Hook, Hooks};
-use crate::util::now_ms;
 
 /// How often an event is tried.
 const MAX_TRIES: u64 = 10;
@@ -48,13 +47,14 @@ impl Hooks {
             return Ok(Some(POLL_INTERVAL));
         }
         // A lease of this node is left from an interruption, since no other thread delivers to this hook.
-        if let Ok(left_ms @ 1..) = u64::try_from(head.due_ms - now_ms())
+        if let Ok(left_ms @ 1..) = u64::try_from(head.due_ms - self.parts.clock().now_ms())
             && head.node != node
         {
             return Ok(Some(Duration::from_millis(left_ms)));
         }
         let zone_path = self.zone_path(hook)?;
-        let due_ms = now_ms().saturating_add_unsigned((hook.timeout + LEASE_MARGIN).as_millis() as u64);
+        let due_ms =
+            self.parts.clock().now_ms().saturating_add_unsigned((hook.timeout + LEASE_MARGIN).as_millis() as u64);
         let leased = Head { node, due_ms, ..head };
         let event = db.transact(|sql| match queue::replace(sql, id, &head, &leased)? {
             true => queue::event(sql, id, head.seq),
@@ -80,7 +80,7 @@ impl Hooks {
     /// Schedules the next try of an event, or gives it up.
     fn fail(&self, hook: &Hook, leased: &Head, error: &str) -> Result<()> {
         self.observed.failed.fetch_add(1, Ordering::Relaxed);
-        let due_ms = now_ms() + (FIRST_BACKOFF_MS << leased.tries.min(MAX_TRIES));
+        let due_ms = self.parts.clock().now_ms() + (FIRST_BACKOFF_MS << leased.tries.min(MAX_TRIES));
         let next = Head { seq: leased.seq, node: String::new(), due_ms, tries: leased.tries + 1 };
         let is_given_up = self.parts.db.transact(|sql| {
             queue::note_failure(sql, hook.id, error)?;

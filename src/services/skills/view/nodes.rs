@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use nexus_kernel::model::FileKind;
-use nexus_kernel::{Clock, Error, FileId, Result, SystemClock, Timestamp};
+use nexus_kernel::{Error, FileId, Result, Timestamp};
 use parking_lot::Mutex;
 
 use crate::api::{Bundle, SkillRef};
@@ -41,7 +41,7 @@ impl Versions {
         let version = |SkillRef { name, digest }| {
             let version = known.get(&digest).and_then(Weak::upgrade).unwrap_or_else(|| {
                 *count += 1;
-                let (top, time) = (FileId(FIRST_ID | *count << INDEX_BITS), SystemClock.now());
+                let (top, time) = (FileId(FIRST_ID | *count << INDEX_BITS), db.clock().now());
                 Arc::new(Version { top, time, digest: digest.clone(), db: db.clone(), nodes: OnceLock::new() })
             });
             known.insert(digest, Arc::downgrade(&version));
