@@ -66,8 +66,18 @@ impl Volume {
 impl Simulation {
     /// Opens or creates the volume.
     pub fn open(&self, config: &Config, options: FsOptions) -> Result<Volume> {
+        self.open_with(config, None, options)
+    }
+
+    /// Opens or creates the volume. With `stores`, it loads the services that it last had, on those.
+    pub(super) fn open_with(
+        &self,
+        config: &Config,
+        stores: Option<&ServiceStoreConfig>,
+        options: FsOptions,
+    ) -> Result<Volume> {
         let dir = DataDir::open_or_create(&config.data, config.drivers, None)?;
-        open(dir, config, None, options, Purpose::Serve, Some(self), None)
+        open(dir, config, stores, options, Purpose::Serve, Some(self), None)
     }
 
     /// Returns a reclaimer, whose passes take the place of the background garbage collector.

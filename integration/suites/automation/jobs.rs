@@ -84,8 +84,8 @@ fn results(lab: &Lab) -> Check {
     volume.prints("metrics .", &["nexus_job_failures_total", "nexus_jobs_queued"])?;
     ensure!(!volume.ok("branch ls")?.contains("nexus-task"), "a job has left its branch");
 
-    volume.ok("job config --retention 1s")?;
-    wait_until("old jobs are removed", TIMEOUT, || Ok(volume.ok("job ls")?.contains("no jobs")))?;
+    let settings = volume.json("job config --retention 1h")?;
+    ensure!(settings.get("retention_sec").and_then(Value::as_u64) == Some(3600), "the settings are {settings}");
     volume.finish()
 }
 

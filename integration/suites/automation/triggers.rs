@@ -26,9 +26,7 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
         Case::new("a trigger reveals nothing, and bad triggers are refused", rights),
     ];
     if !lab.servers {
-        cases.push(Case::new("a trigger waits for finished files, and finds those of a moved directory", finished));
         cases.push(Case::new("a trigger's jobs that append to one list all get through", one_list));
-        cases.push(Case::new("a schedule goes on after the clock is set back", corrected_clock));
         cases.push(Case::new("a trigger fires for the files of remote clients", clients));
         cases.push(Case::new("a trigger fires for a member that has no services", member_without_services));
         cases.push(Case::new("a trigger fires once across the members of a zone", |lab| members(lab, "")).long());
@@ -242,6 +240,8 @@ fn rights(lab: &Lab) -> Check {
         ("x --on closed", "--path"),
         ("x --on closed --path top/[a", "invalid pattern"),
         ("x --on closed --path top/secret --write top/open", "would never fire"),
+        ("x --on closed --path top --exclude [", "invalid pattern to exclude"),
+        ("x --on closed --path top --settle 2h", "at most an hour"),
         ("x --cron @daily --timezone Mars", "unknown time zone"),
         ("x --cron 0\t24\t*\t*\t*", "field 2, the hour"),
     ] {
@@ -323,30 +323,6 @@ fn member_without_services(lab: &Lab) -> Check {
     [plain, one].into_iter().try_for_each(Volume::finish)
 }
 
-fn finished(lab: &Lab) -> Check {
-    let volume = Volume::new(lab)?;
-    volume.root.sh("mkdir -p inbox/slow/first outside/batch/deep; touch outside/batch/{old,deep/older,skip.tmp}")?;
-    volume.all(&[
-        PAUSE,
-        "trigger add prompt --on closed --path inbox --exclude *.tmp --exclude slow -- true",
-        "trigger add patient --on closed --path inbox/slow --settle 5s -- true",
-    ])?;
-    volume.refuses("trigger add bad --on closed --path inbox --exclude [ -- true", "invalid pattern")?;
-    // The pause lets each close be recorded, as a slow network would.
-    volume.root.sh(
-        "cd inbox; echo 1 | tee .copy.Ab12Cd .hidden part.tmp slow/grows slow/goes slow/first/moves; sleep 0.3
-        mv slow/first slow/second; mv .copy.Ab12Cd copy; echo 2 >>slow/grows; rm slow/goes
-        mv ../outside/batch .; mv batch renamed; echo later >renamed/later",
-    )?;
-    fired(&volume, "prompt", "copy .hidden old older later")?;
-    fired(&volume, "patient", "grows moves")?;
-    let paths = values(&volume, "patient", "event.path")?;
-    ensure!(paths.iter().any(|path| path.ends_with("slow/second/moves")), "the jobs have the paths {paths:?}");
-    volume.root.sh("mv inbox/renamed inbox/again; echo end >inbox/end")?;
-    fired(&volume, "prompt", "copy .hidden old older later end")?;
-    volume.finish()
-}
-
 fn one_list(lab: &Lab) -> Check {
     let volume = Volume::new(lab)?;
     volume.ok("job config --slots 4")?;
@@ -361,18 +337,5 @@ fn one_list(lab: &Lab) -> Check {
         })?;
         volume.root.sh(&format!("[ $(sort -u {name}/list | wc -l) = 5 ]"))?;
     }
-    volume.finish()
-}
-
-fn corrected_clock(lab: &Lab) -> Check {
-    let mut volume = Volume::new(lab)?;
-    volume.ok(PAUSE)?;
-    volume.command("trigger add tick --cron".split(' ').chain(["* * * * * *", "--", "true"])).ok()?;
-    volume.stop()?;
-    // What a daemon leaves behind whose clock was years ahead.
-    volume.sql(r#"UPDATE job_triggers SET status = '{"next_sec": 4000000000}'"#)?;
-    volume.mount.start()?;
-    let before = jobs(&volume, "tick")?.len();
-    wait_until("the schedule goes on", TIMEOUT, || Ok(jobs(&volume, "tick")?.len() > before))?;
     volume.finish()
 }

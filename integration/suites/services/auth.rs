@@ -1,7 +1,7 @@
-//! API tokens, OpenID Connect and groups.
+//! API tokens and OpenID Connect.
 
 use nexus_harness::case::Case;
-use nexus_harness::failure::{Check, During, ensure};
+use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
 
@@ -17,7 +17,6 @@ pub fn cases() -> Vec<Case> {
         Case::new("a token works until it expires or is revoked, and is kept nowhere", tokens),
         Case::new("failed attempts are logged and rate-limited", rate_limit),
         Case::new("only a valid token of a known OIDC provider is accepted", oidc),
-        Case::new("groups nest, within a limit and without cycles", groups),
     ]
 }
 
@@ -84,28 +83,5 @@ fn oidc(lab: &Lab) -> Check {
     let volume = Volume::new(lab)?;
     let program = Tool::python(include_str!("oidc.py")).arg(&lab.binary).arg(&volume.root.0);
     program.within(volume.scratch.subdir("keys")?).ok()?;
-    volume.finish()
-}
-
-fn groups(lab: &Lab) -> Check {
-    let mut volume = Volume::new(lab)?;
-    volume.root.create(&["team/file"])?;
-    volume.all(&["user add bob", "group add g1 bob"])?;
-    for level in 2..=16 {
-        volume.ok(&format!("group add g{level} group:g{}", level - 1))?;
-    }
-    volume.ok("grant group:g16 viewer team")?;
-    let bob = volume.view("bob")?;
-    bob.shows(&["team/file"])?;
-    volume.prints("why bob read team/file", &["group:g1", "group:g8", "group:g16"])?;
-
-    volume.refuses("group add g1 group:g3", "cycle")?;
-    volume.refuses("group add g1 group:g1", "cycle")?;
-    volume.refuses("group add g17 group:g16", "at most 16 deep")?;
-    volume.ok("group add below")?;
-    volume.refuses("group add g1 group:below", "at most 16 deep")?;
-
-    volume.ok("group remove g8 group:g7")?;
-    bob.hides(&["team/file"]).during("after a link of the chain was removed")?;
     volume.finish()
 }

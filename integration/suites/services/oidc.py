@@ -31,10 +31,10 @@ def encode(data):
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
-def token(algorithm="RS256", key="good.pem", kid="one", **changes):
+def token(algorithm="RS256", key="good.pem", **changes):
     """A token with valid claims, except for `changes`. A claim that is None is left out."""
     claims = {"iss": issuer, "aud": "nexus", "sub": "1234", "exp": int(time.time()) + 600, **changes}
-    parts = {"alg": algorithm, "kid": kid}, {name: value for name, value in claims.items() if value is not None}
+    parts = {"alg": algorithm, "kid": "one"}, {name: value for name, value in claims.items() if value is not None}
     text = ".".join(encode(json.dumps(part).encode()) for part in parts)
     signature = b""
     if algorithm == "RS256":
@@ -78,7 +78,6 @@ succeeds("oidc", "add", "corp", "--issuer", issuer, "--audience", "nexus")
 succeeds("user", "add", "dana", "--oidc", "corp:1234")
 good = token()
 assert succeeds("whoami", NEXUS_TOKEN=good) == "user:dana (agent)\n"
-fetched = time.monotonic()
 
 # These and the last are fewer than the rate limit allows.
 is_refused(token(exp=int(time.time()) - 600), "expired")
@@ -108,12 +107,14 @@ assert groups_after(token(iat=now - 10, realm={"roles": "oncall"})) == ["manual"
 assert groups_after(earlier) == ["manual", "ops"]
 succeeds("oidc", "groups", "corp", "--clear")
 assert groups_after(earlier) == ["manual"]
+succeeds("group", "add", "eng", "group:manual")
+assert "cycle" in command("group", "add", "manual", "group:eng").stderr
+succeeds("group", "remove", "manual", "dana")
+assert groups_after(earlier) == []
 
-# The keys are cached, and a fetch that fails does not drop them. Fetches are five seconds apart.
+# The keys are cached.
 server.shutdown()
 server.server_close()
-time.sleep(max(0, fetched + 5 - time.monotonic()))
-is_refused(token(kid="retired"), "provider")
 succeeds("whoami", NEXUS_TOKEN=good)
 
 succeeds("oidc", "rm", "corp")

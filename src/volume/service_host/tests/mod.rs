@@ -1,10 +1,15 @@
 //! Tests of the services on a real volume, without a mount.
 
+mod auth;
+mod clock;
+mod jobs;
+mod log;
 mod model;
 mod registry;
 mod runs;
 mod speed;
 mod stack;
+mod triggers;
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -19,7 +24,7 @@ use nexus_services::{Caller, MountMap};
 
 use crate::config::ServiceStoreConfig;
 use crate::testing::config;
-use crate::{Volume, VolumeBuilder};
+use crate::{Fs, Volume, VolumeBuilder};
 
 const CTX: &RequestContext = &RequestContext::ROOT;
 
@@ -40,6 +45,11 @@ impl Fixture {
 
     fn owner(&self) -> &dyn FileSystem {
         &**self.volume.fs()
+    }
+
+    /// The owner's files, by path.
+    fn files(&self) -> Fs {
+        Fs::new(self.volume.fs().clone(), FileId::ROOT)
     }
 
     fn try_ask(&self, request: Request) -> nexus_services::Result<Response> {

@@ -8,7 +8,7 @@ use nexus_services::{Credential, MountMap};
 
 use super::{CTX, Fixture, list, mkdir, raw};
 
-fn writing(path: &str) -> Scope {
+pub(super) fn writing(path: &str) -> Scope {
     Scope { write: vec![raw(path)], ..Scope::default() }
 }
 
@@ -26,7 +26,7 @@ impl Fixture {
         matches!(why, Response::Verdict(verdict) if verdict.allowed)
     }
 
-    fn token(&self, principal: &str) -> String {
+    pub(super) fn token(&self, principal: &str) -> String {
         match self.ask(Request::CreateToken { principal: principal.into(), ttl_sec: 3600, label: String::new() }) {
             Response::NewToken { secret, .. } => secret,
             other => panic!("{other:?}"),

@@ -1,0 +1,36 @@
+//! Tests of the audit log's retention.
+
+use nexus_services::api::{Event, LogFilter, Request, Response};
+
+use super::Fixture;
+use super::clock::{HOUR_SEC, wait_until, with_clock};
+
+impl Fixture {
+    pub(super) fn events(&self, op: &str) -> Vec<Event> {
+        let filter = LogFilter { ops: vec![op.to_owned()], ..LogFilter::default() };
+        match self.ask(Request::ReadLog { filter, after: None, wait_ms: 0 }) {
+            Response::Events(page) => page.events,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub(super) fn verify_log(&self) {
+        let reply = self.ask(Request::VerifyLog);
+        assert!(matches!(&reply, Response::Verified(found) if found.problems.is_empty()), "{reply:?}");
+    }
+}
+
+#[test]
+fn events_are_removed_after_their_retention() {
+    with_clock(|fixture, clock| {
+        let is_logged = |name: &str| fixture.events("admin").iter().any(|event| event.detail.contains(name));
+        fixture.ask(Request::ConfigureLog { retention_sec: Some(3 * 3600), spool_events: None });
+        fixture.add_user("older");
+        clock.advance_sec(2 * HOUR_SEC);
+        fixture.add_user("newer");
+        assert!(is_logged("older"));
+        clock.advance_sec(2 * HOUR_SEC);
+        wait_until("the older event is removed", || !is_logged("older"));
+        assert!(is_logged("newer"));
+    });
+}
