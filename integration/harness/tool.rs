@@ -4,10 +4,12 @@ use std::ffi::OsStr;
 use std::io::{Read, Write};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open};
 
 use crate::failure::{Check, During, Stop, ensure, fail};
 
@@ -119,16 +121,8 @@ impl Tool {
         let feeder = feed.map(|(mut stdin, bytes)| std::thread::spawn(move || stdin.write_all(&bytes)));
         let out = group.0.stdout.take().map(capture);
         let err = group.0.stderr.take().map(capture);
-        let start = Instant::now();
-        let status = loop {
-            if let Some(status) = group.0.try_wait()? {
-                break status;
-            }
-            if start.elapsed() > self.limit {
-                group.kill();
-                fail!("{name} was still running after {} s", self.limit.as_secs());
-            }
-            std::thread::sleep(Duration::from_millis(5));
+        let Some(status) = group.wait(self.limit)? else {
+            fail!("{name} was still running after {} s", self.limit.as_secs());
         };
         // Background children would keep the pipes open.
         group.kill();
@@ -178,6 +172,23 @@ fn capture(mut from: impl Read + Send + 'static) -> Capture {
 struct Group(Child);
 
 impl Group {
+    /// Waits for the group's first process. Returns `None` if that is still running after `limit`.
+    fn wait(&mut self, limit: Duration) -> Check<Option<ExitStatus>> {
+        let process = pidfd_open(Pid::from_child(&self.0), PidfdFlags::empty())?;
+        let start = Instant::now();
+        loop {
+            if let Some(status) = self.0.try_wait()? {
+                return Ok(Some(status));
+            }
+            let Some(left) = limit.checked_sub(start.elapsed()) else { return Ok(None) };
+            let timeout = Timespec::try_from(left)?;
+            match poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&timeout)) {
+                Ok(_) | Err(Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
     fn kill(&mut self) {
         if let Some(pid) = Pid::from_raw(self.0.id() as i32) {
             let _ = rustix::process::kill_process_group(pid, Signal::KILL);
