@@ -108,7 +108,6 @@ pub fn cases() -> Vec<Case> {
     });
     let as_user = [CASES, RULE_CASES, TRACKED_CASES, NETWORK_CASES].concat().into_iter().map(|name| case(name, NOBODY));
     let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
-        .long()
         .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));
     as_root.chain(as_user).chain([posix, case(LIMITS, ROOT).requires(|_| needs_cgroups())]).collect()
 }
