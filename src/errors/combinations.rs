@@ -69,6 +69,8 @@ named! {
         ActiveRun = "active_run", "A run can write in the directory";
         RunningJob = "running_job", "A hook or job is running";
         OpenByClient = "open_by_client", "A client has a file open";
+        Tracked = "tracked", "The directory is a tracked directory of the host";
+        Workspace = "workspace", "The directory is in a remote workspace, opened with its branch's token";
     }
 }
 
@@ -91,7 +93,10 @@ pub struct Refusal {
 
 /// All pairs that are refused.
 pub const REFUSALS: &[Refusal] = {
-    use ErrorCode::{AlreadyExists, Busy, InvalidState, NotFound, Unavailable, Unsupported};
+    use ErrorCode::{
+        AlreadyExists, Busy, InvalidInput, InvalidState, NotFound, NotMounted, PermissionDenied, Unavailable,
+        Unsupported,
+    };
     use Operation::*;
     use Situation::*;
     &[
@@ -222,6 +227,78 @@ pub const REFUSALS: &[Refusal] = {
             message: "already has an attached bucket",
             hint: "detach it first",
             why: "Buckets cannot be nested.",
+        },
+        Refusal {
+            operations: &[Snapshot, Restore, Quota, Migrate, Attach, Share],
+            situations: &[Tracked],
+            code: NotMounted,
+            message: "is not on a Nexus mount",
+            hint: "copy the files into a volume, or use `checkpoint` and `run --quota`",
+            why: "The host's file system stores its files.",
+        },
+        Refusal {
+            operations: &[Mount],
+            situations: &[Tracked],
+            code: InvalidState,
+            message: "is neither empty nor a Nexus volume",
+            hint: "use a bind mount",
+            why: "Only a volume can be mounted.",
+        },
+        Refusal {
+            operations: &[View],
+            situations: &[Tracked],
+            code: NotMounted,
+            message: "cannot mount a view of",
+            hint: "use `run --project`",
+            why: "Its views exist only inside runs.",
+        },
+        Refusal {
+            operations: &[Client, Restart],
+            situations: &[Tracked],
+            code: NotFound,
+            message: "is neither a Nexus mount point nor a volume",
+            hint: "use its files directly",
+            why: "No daemon serves it outside a run.",
+        },
+        Refusal {
+            operations: &[Job],
+            situations: &[Tracked],
+            code: InvalidInput,
+            message: "is not in the volume",
+            hint: "use `run --branch`",
+            why: "A job works on a branch of a volume. Guards do apply to its runs.",
+        },
+        Refusal {
+            operations: &[Snapshot, Restore, Merge, Quota, Migrate, Share],
+            situations: &[Workspace],
+            code: Unsupported,
+            message: "of a server, where this does not work",
+            hint: "merge the branch on the server, and do it there",
+            why: "A path in a workspace does not stand for the server's live files.",
+        },
+        Refusal {
+            operations: &[Attach],
+            situations: &[Workspace],
+            code: NotMounted,
+            message: "is not on a Nexus mount",
+            hint: "attach it on the server",
+            why: "Only a volume's own daemon attaches buckets.",
+        },
+        Refusal {
+            operations: &[View],
+            situations: &[Workspace],
+            code: InvalidInput,
+            message: "'as' does not apply",
+            hint: "create a token for that user or agent",
+            why: "The token says whose view it is.",
+        },
+        Refusal {
+            operations: &[Undo, Job],
+            situations: &[Workspace],
+            code: PermissionDenied,
+            message: "a branch's token opens its files, and allows no command",
+            hint: "remove the branch or submit the job on the server",
+            why: "The token gives no right beyond the files of its branch.",
         },
     ]
 };

@@ -14,7 +14,8 @@ use nexus_harness::{ports, s3, status};
 const FILES: [(&str, &str); 2] =
     [("operations.py", include_str!("operations.py")), ("daemon.py", include_str!("../restart/daemon.py"))];
 /// The situations that are tried without `--full`.
-const DEFAULT_SITUATIONS: [&str; 5] = ["active_run", "branch", "in_bucket", "in_zone", "open_by_client"];
+const DEFAULT_SITUATIONS: [&str; 7] =
+    ["active_run", "branch", "in_bucket", "in_zone", "open_by_client", "tracked", "workspace"];
 
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {

@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 from pathlib import Path
 
@@ -12,20 +13,22 @@ from daemon import (
     Volume,
     command,
     nexus,
+    process_state,
     run_case,
     spawn,
     until,
 )
 
 BUCKET_FLAGS = ["--endpoint", os.environ["ENDPOINT"], "--region", "us-east-1"]
+SERVER_FLAGS = ["--server", ADDRESSES[1], "--token-file", HERE / "token"]
 
 
 class RefusedError(Exception):
     pass
 
 
-def attempt(*words):
-    done = command(*words)
+def attempt(*words, **options):
+    done = command(*words, **options)
     if done.returncode:
         raise RefusedError(done.stderr)
     return done.stdout
@@ -126,12 +129,75 @@ class Operations:
         assert self.file.read_text() == "one\n"
 
 
+class TrackedOperations(Operations):
+    """The directory is on the host, beside the volume. A command that takes a volume gets the directory instead."""
+
+    def in_project(self, *words):
+        return attempt(*words, cwd=self.dir)
+
+    def merge(self):
+        self.in_project("run", "--project", ".", "--branch", "try", "--", "touch", "merged")
+        assert not (self.dir / "merged").exists()
+        self.in_project("merge", "try")
+        assert (self.dir / "merged").exists()
+
+    def mount(self, name="further", *flags):
+        attempt("mount", HERE / name, "--data", self.dir, *flags)
+
+    def client(self):
+        attempt("--mount", self.dir, "cat", "nexus:/file")
+
+    def run(self, agent="worker"):
+        self.in_project("run", "--project", ".", "--agent", agent, "--", "sh", "-c", f"echo done > {agent}")
+        assert (self.dir / agent).read_text() == "done\n"
+
+    def undo(self):
+        self.run("undone")
+        self.in_project("undo")
+        assert not (self.dir / "undone").exists()
+
+    def job(self):
+        attempt("job", "submit", "--write", self.dir, "--", "true", cwd=self.volume.point)
+
+    def restart(self):
+        attempt("restart", self.dir)
+
+
+class WorkspaceOperations(Operations):
+    """The directory is in a client's mount of a branch. A command that takes a volume goes to the server."""
+
+    def on_volume(self, *words):
+        return attempt(*SERVER_FLAGS, *words)
+
+    def mount(self, name="further", *flags):
+        self.on_volume("mount", HERE / name, *flags)
+        try:
+            assert (HERE / name / self.in_volume / "file").read_text() == "one\n"
+        finally:
+            nexus("umount", HERE / name)
+
+    def run(self, agent="worker"):
+        self.on_volume("run", "--", "sh", "-c", f"echo done > /work/{self.in_volume}/{agent}")
+        assert (self.dir / agent).read_text() == "done\n"
+
+    def undo(self):
+        self.on_volume("undo", "--agent", "worker")
+
+    def restart(self):
+        attempt("restart", self.dir.parent)
+        assert self.file.read_text() == "one\n"
+
+
 def go_offline(directory):
     until("it is offline", lambda: command("zone", "offline", directory).returncode == 0)
 
 
 def try_all(volume, directory, in_volume=None):
-    operations, refusals = Operations(volume, directory, in_volume), {}
+    print_refusals(Operations(volume, directory, in_volume))
+
+
+def print_refusals(operations):
+    refusals = {}
     for name in os.environ["OPERATIONS"].split():
         operations.file.write_text("one\n")
         try:
@@ -255,10 +321,38 @@ def open_by_client():
     nexus("grant", "remote", "editor", volume.point)
     Path("token").touch(0o600)
     Path("token").write_text(volume.run("token", "create", "remote"))
-    nexus("mount", HERE / "client", "--server", ADDRESSES[1], "--token-file", HERE / "token")
+    nexus("mount", HERE / "client", *SERVER_FLAGS)
     CLEANUP.callback(command, "umount", HERE / "client")
     with open(HERE / "client/top/held", "w"):
         try_all(volume, directory)
+
+
+def terminate(pid):
+    os.kill(pid, signal.SIGTERM)
+    until("the daemon exits", lambda: process_state(pid)[0] == "Z")
+
+
+def tracked():
+    volume, _ = mounted()
+    for name in "home", "project":
+        (HERE / name).mkdir()
+    os.environ.update(HOME=str(HERE / "home"), XDG_STATE_HOME=str(HERE / "state"))
+    operations = TrackedOperations(volume, HERE / "project", ".")
+    # A directory is tracked from its first run on, which also starts the private volume's daemon.
+    operations.run("first")
+    lock = HERE / "state/nexus/.private/volume/LOCK"
+    CLEANUP.callback(terminate, int(lock.read_text().split()[1]))
+    print_refusals(operations)
+
+
+def workspace():
+    volume, directory = mounted("--serve", ADDRESSES[1])
+    nexus("branch", "create", directory.parent, "task")
+    Path("token").touch(0o600)
+    Path("token").write_text(volume.run("token", "create", "agent:worker", "--branch", "task"))
+    nexus("mount", HERE / "client", "--transport", "device", *SERVER_FLAGS)
+    CLEANUP.callback(command, "umount", HERE / "client")
+    print_refusals(WorkspaceOperations(volume, HERE / "client/dir", "dir"))
 
 
 run_case(globals())
