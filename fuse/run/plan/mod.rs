@@ -28,7 +28,7 @@ use nexus_mount::confine::contain;
 use nexus_mount::mounting::FS_TYPE;
 use nexus_sandbox::{FuseMount, Sandbox};
 use nexus_services::api::context::Reader;
-use nexus_services::api::{Containment, Launch, RightsSpec, Scope};
+use nexus_services::api::{Containment, DecodedScope, Launch, RightsSpec};
 
 use self::additions::{Additions, in_place};
 pub(crate) use self::home::LoginFile;
@@ -195,19 +195,19 @@ impl Inputs {
         env
     }
 
-    fn context(&self, scope: &Scope) -> CodedResult<Option<PlannedContext>> {
+    fn context(&self, scope: &DecodedScope) -> CodedResult<Option<PlannedContext>> {
         let rules = &self.policy.rules;
         let Some(manifest) = rules.context.clone() else { return Ok(None) };
         if self.site.is_tracked() {
             return Err(error!(Unsupported, "--context reads a volume, and a tracked directory is in none"));
         }
         let reader =
-            Reader::Run { agent: self.answers.agent.clone(), owner: rules.owner.clone(), scope: scope.clone() };
+            Reader::Run { agent: self.answers.agent.clone(), owner: rules.owner.clone(), scope: scope.encode() };
         Ok(Some(PlannedContext { manifest, reader, dir: Path::new(Launch::FILES).join("context") }))
     }
 
     /// The command starts in the first of these that it can see.
-    fn working_dirs(&self, scope: &Scope) -> Vec<PathBuf> {
+    fn working_dirs(&self, scope: &DecodedScope) -> Vec<PathBuf> {
         let project = self.site.project().map(|project| &project.path);
         let mut dirs = Vec::new();
         if let Some(here) = &self.machine.current_dir
@@ -254,35 +254,35 @@ impl Inputs {
         all
     }
 
-    fn to_check(&self, scope: Scope) -> Option<RightsSpec> {
+    fn to_check(&self, scope: DecodedScope) -> Option<RightsSpec> {
         let named = Some(self.answers.agent.clone());
         match &self.site {
-            Site::Volume { .. } => Some(RightsSpec { agent: named, scope, dir: None }),
+            Site::Volume { .. } => Some(RightsSpec { agent: named, scope: scope.encode(), dir: None }),
             Site::Server(remote) => {
                 // Another user's agent may have the default name. The start then chooses a free one.
                 let agent = if self.policy.rules.agent.is_some() { named } else { None };
-                Some(RightsSpec { agent, scope: remote::for_server(scope, &remote.top), dir: None })
+                Some(RightsSpec { agent, scope: remote::for_server(scope, &remote.top).encode(), dir: None })
             }
             // The daemon has no view of these files before the start.
             Site::Tracked { .. } | Site::Workspace(_) => None,
         }
     }
 
-    fn new_run(&self, mut scope: Scope, sandbox: &Sandbox) -> NewRun {
+    fn new_run(&self, mut scope: DecodedScope, sandbox: &Sandbox) -> NewRun {
         let Policy { rules, detach, .. } = &self.policy;
         if let Some(remote) = self.site.remote() {
             scope = remote::for_server(scope, &remote.top);
         }
         // The jobs that the agent submits inherit these from its run. A workspace has no run.
         if !matches!(self.site, Site::Workspace(_)) {
-            scope.contain(&rules.contained());
+            scope.containment.push(rules.contained());
         }
         let words: Vec<_> = sandbox.command.iter().map(|word| RawPath(word.into())).collect();
         NewRun {
             agent: self.answers.agent.clone(),
             may_rename: rules.agent.is_none(),
             owner: rules.owner.clone(),
-            scope,
+            scope: scope.encode(),
             branch: rules.branch.clone(),
             keep_sec: rules.keep_snapshot.map_or(DEFAULT_KEEP_SEC, |keep| keep.sec),
             project: self.site.is_tracked().then(|| RawPath(self.site.top().to_owned())),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use nexus_client::notice::shell_word;
 use nexus_sandbox::Sandbox;
-use nexus_services::api::{RawPath, Scope};
+use nexus_services::api::{DecodedScope, RawPath};
 use rustix::fs::FileType;
 
 use super::paths::{Pattern, classify};
@@ -27,9 +27,9 @@ const MAX_NAMED: usize = 5;
 pub struct Review<'a> {
     pub rules: &'a Rules,
     /// The run's scope, with the patterns in the user's words.
-    pub scope: &'a Scope,
+    pub scope: &'a DecodedScope,
     /// The scope that its agent was registered with.
-    pub registered: &'a Scope,
+    pub registered: &'a DecodedScope,
     /// The canonical paths of `--plain`.
     pub plain: &'a [PathBuf],
     pub sandbox: &'a Sandbox,
@@ -86,6 +86,9 @@ impl Review<'_> {
     fn of_writable_outside(&self, lines: &mut Vec<String>) {
         let mut flags = self.hiding_flags();
         flags.extend(labels("--read-only", self.scope.read_only.iter().chain(&self.registered.read_only)));
+        if self.scope.protects_git || self.registered.protects_git {
+            flags.push("--protect-git".to_owned());
+        }
         if self.rules.branch.is_some() {
             flags.push("--branch".to_owned());
         }
@@ -231,13 +234,8 @@ fn special_files(top: &Path, machine: &Machine) -> Vec<SpecialFile> {
 
 /// The flags of the patterns that match at every depth. The others say themselves where they apply.
 fn labels<'a>(flag: &str, patterns: impl Iterator<Item = &'a String>) -> Vec<String> {
-    let label = |pattern: &String| match pattern.as_str() {
-        Scope::PROTECT_GIT => "--protect-git".to_owned(),
-        _ => format!("{flag} '{pattern}'"),
-    };
-    let is_general =
-        |entry: &&String| !entry.starts_with('/') && (Scope::is_pattern(entry) || *entry == Scope::PROTECT_GIT);
-    let mut labels: Vec<_> = patterns.filter(is_general).map(label).collect();
+    let general = patterns.filter(|pattern| !pattern.starts_with('/'));
+    let mut labels: Vec<_> = general.map(|pattern| format!("{flag} '{pattern}'")).collect();
     if labels.len() > MAX_LABELS {
         labels.splice(MAX_LABELS.., ["...".to_owned()]);
     }

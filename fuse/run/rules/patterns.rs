@@ -7,7 +7,7 @@ use nexus_client::find::{self, Volume};
 use nexus_client::notice::warn;
 use nexus_control::calls;
 use nexus_errors::{CodedResult, error};
-use nexus_services::api::{RightsSpec, Scope};
+use nexus_services::api::{DecodedScope, RightsSpec};
 use nexus_services::escape_pattern;
 
 use crate::machine::Machine;
@@ -30,11 +30,11 @@ impl Warnings {
     }
 }
 
-/// Returns the read-only patterns that `--protect-git` stands for. The daemon reads the configuration of repositories,
+/// Returns the read-only patterns that `--protect-git` adds. The daemon reads the configuration of repositories,
 /// but that of the user is known only here. Of the absolute paths that this names, those beneath `writable` count.
 pub fn git_patterns(writable: &[PathBuf], machine: &Machine) -> CodedResult<Vec<String>> {
     let writable = machine.all_canonical(writable);
-    let mut patterns = vec![Scope::PROTECT_GIT.to_owned()];
+    let mut patterns = Vec::new();
     for path in machine.host.git_paths() {
         if path.is_absolute() {
             // If it is a link, both that and its target must stay.
@@ -65,8 +65,8 @@ pub fn git_patterns(writable: &[PathBuf], machine: &Machine) -> CodedResult<Vec<
     Ok(patterns)
 }
 
-/// Puts the patterns of a command that has only paths in the volume into `scope`. `dir` is where it writes by default.
-pub fn add_patterns(scope: &mut Scope, protect_git: bool, dir: Option<&Path>) -> CodedResult<()> {
+/// Completes the patterns of a command that has only paths in the volume. `dir` is where it writes by default.
+pub fn add_patterns(scope: &mut DecodedScope, dir: Option<&Path>) -> CodedResult<()> {
     let machine = Machine::of_process();
     for pattern in scope.hide.iter_mut().chain(&mut scope.read_only) {
         // Otherwise it stays as it is, and the daemon's check says that it matches nothing.
@@ -75,7 +75,7 @@ pub fn add_patterns(scope: &mut Scope, protect_git: bool, dir: Option<&Path>) ->
             *pattern = path.to_owned();
         }
     }
-    if protect_git {
+    if scope.protects_git {
         let writable: Vec<_> = scope.write.iter().map(|path| path.0.clone()).chain(dir.map(Path::to_owned)).collect();
         scope.read_only.extend(git_patterns(&writable, &machine)?);
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use nexus_client::find::{self, Volume};
 use nexus_control::calls;
 use nexus_errors::{CodedResult, error};
-use nexus_services::api::{Containment, Level, Scope};
+use nexus_services::api::{Containment, DecodedScope, Level};
 
 use super::Site;
 use crate::policy::Policy;
@@ -17,7 +17,7 @@ pub struct Answers {
     /// The daemon's files with data or secrets.
     pub private_paths: Vec<PathBuf>,
     /// The scope that the agent has from `agent add`.
-    pub registered: Scope,
+    pub registered: DecodedScope,
     /// The network rules and limits of the agent and its owners, which a run can only narrow.
     pub inherited: Vec<Containment>,
 }
@@ -77,6 +77,7 @@ fn inherited(site: &Site, agent: &str, policy: &Policy) -> CodedResult<Vec<Conta
 }
 
 /// The scope that the agent has from `agent add`, if any.
-pub(super) fn registered_scope(volume: &Volume, agent: &str) -> Option<Scope> {
-    volume.call(calls::list_agents(Some(agent.to_owned()))).ok()?.into_iter().next()?.scope
+pub(super) fn registered_scope(volume: &Volume, agent: &str) -> Option<DecodedScope> {
+    let agents = volume.call(calls::list_agents(Some(agent.to_owned()))).ok()?;
+    Some(agents.first()?.scope.as_ref()?.decode())
 }

@@ -10,7 +10,7 @@ use nexus_kernel::util::text::printable;
 use nexus_mount::mounting::MountOptions;
 use nexus_mount::remote::RemoteOptions;
 use nexus_remote::{ConnectOptions, Endpoint, Workspace};
-use nexus_services::api::Scope;
+use nexus_services::api::DecodedScope;
 use nexus_services::escape_pattern;
 
 use super::{KERNEL_DIRS, Project, SYSTEM_DIRS, Site};
@@ -105,12 +105,12 @@ pub fn inner_path(typed: &Path) -> CodedResult<PathBuf> {
 }
 
 /// Turns the paths that the command sees below `top` into those of the server.
-pub fn for_server(mut scope: Scope, top: &Path) -> Scope {
+pub fn for_server(mut scope: DecodedScope, top: &Path) -> DecodedScope {
     for RawPath(path) in scope.read.iter_mut().chain(&mut scope.write) {
         *path = Path::new("/").iter().chain(path.strip_prefix(top).unwrap_or(path)).collect();
     }
     let prefixes = [escape_pattern(top), top.to_string_lossy().into_owned()];
-    for pattern in scope.hide.iter_mut().chain(&mut scope.read_only).filter(|entry| Scope::is_pattern(entry)) {
+    for pattern in scope.hide.iter_mut().chain(&mut scope.read_only) {
         match prefixes.iter().find_map(|prefix| pattern.strip_prefix(prefix)) {
             Some("") => "/".clone_into(pattern),
             Some(rest) if rest.starts_with('/') => *pattern = rest.to_owned(),
@@ -122,14 +122,19 @@ pub fn for_server(mut scope: Scope, top: &Path) -> Scope {
 
 #[cfg(test)]
 mod tests {
+    use nexus_services::api::Scope;
+
     use super::*;
 
     #[test]
     fn the_server_gets_paths_from_its_own_top() {
-        let scope = |write: &[&str], hide: &[&str]| Scope {
-            write: write.iter().map(|path| RawPath(path.into())).collect(),
-            hide: hide.iter().map(ToString::to_string).collect(),
-            ..Scope::default()
+        let scope = |write: &[&str], hide: &[&str]| {
+            Scope {
+                write: write.iter().map(|path| RawPath(path.into())).collect(),
+                hide: hide.iter().map(ToString::to_string).collect(),
+                ..Scope::default()
+            }
+            .decode()
         };
         let seen = scope(&["/work", "/work/app"], &["/work/app/*.key", "**/.env", "work/x"]);
         assert_eq!(for_server(seen, "/work".as_ref()), scope(&["/", "/app"], &["/app/*.key", "**/.env", "work/x"]));

@@ -1,11 +1,12 @@
 //! [`Logins`]: the files of a run's home directory that are written back to the user's.
 
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use nexus_client::notice::warn;
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_sandbox::Monitor;
 use serde_json::Value;
 
@@ -117,11 +118,10 @@ fn merge_keys(keys: &[String], old: &Value, new: &Value, owners: &mut Value) -> 
 /// Replaces a file, or the one that it links to, in one step.
 fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    path.parent().map_or(Ok(()), |dir| DirBuilder::new().recursive(true).mode(0o700).create(dir))?;
-    let partial = path.with_added_extension(format!("nexus-{}", std::process::id()));
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
-    let written = file.write_all(content).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&partial, &path));
-    written.inspect_err(|_| drop(fs::remove_file(&partial)))
+    if let Some(dir) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    }
+    AtomicFile::new(&path).mode(0o600).unique_temporary().write(content, SyncScope::Content).map(drop)
 }
 
 #[cfg(test)]

@@ -9,7 +9,6 @@ use nexus_control::format::count;
 use nexus_control::{ChangeCounts, RunState, RunStatus, calls};
 use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
-use nexus_sandbox::relay::NOT_ALLOWED;
 use nexus_services::api::{Connection, Event, LogFilter};
 
 use crate::rules::{GIT_RULE, covers};
@@ -99,9 +98,7 @@ fn denied_paths(volume: &Volume, run: &RunStatus) -> CodedResult<BTreeSet<PathBu
 pub fn print_logged_denials(volume: &Volume, run: &RunStatus) {
     let mut denied = DeniedHosts::default();
     for event in denials(volume, run).unwrap_or_default() {
-        if event.op == Connection::OP
-            && let Some(connection) = Connection::parse(&event.detail)
-        {
+        if let Some(connection) = event.connection() {
             denied.add(&connection);
         }
     }
@@ -149,11 +146,13 @@ impl DeniedHosts {
                 Some(port) if connection.host == "localhost" => format!("--allow-local {port}"),
                 _ => format!("--allow-host {}", shell_word(&target)),
             };
-            warn(&match connection.denied.as_deref().unwrap_or_default() {
-                NOT_ALLOWED if has_own_rules => format!("denied {target}: both agent {agent} and its run need {flag}"),
-                NOT_ALLOWED => format!("denied {target}: {flag} would allow it"),
-                why => format!("denied {target}: {why}"),
-            });
+            if !connection.lacks_rule() {
+                warn(&format!("denied {target}: {}", connection.denied.as_deref().unwrap_or_default()));
+            } else if has_own_rules {
+                warn(&format!("denied {target}: both agent {agent} and its run need {flag}"));
+            } else {
+                warn(&format!("denied {target}: {flag} would allow it"));
+            }
         }
         let rest = self.0.len().saturating_sub(2 * MAX_NAMED) as u64;
         if rest > 0 {

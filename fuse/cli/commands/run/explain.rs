@@ -3,7 +3,6 @@
 use nexus_kernel::util::text::printable;
 use nexus_run::{Explanation, Plan, Site};
 use nexus_sandbox::{Shown, relay};
-use nexus_services::api::Scope;
 
 use crate::output::{describe_containment, field, section, table};
 
@@ -22,13 +21,17 @@ pub(super) fn lines(explanation: Explanation) -> Vec<String> {
         let frozen = if new.frozen { " (frozen)" } else { "" };
         lines.push(field("Branch", format!("{}{frozen}", printable(branch))));
     }
-    lines.extend(new.scope.read.iter().map(|path| field("Read", printable(&path.0))));
-    lines.extend(new.scope.write.iter().map(|path| field("Write", printable(&path.0))));
-    lines.extend(new.scope.hide.iter().map(|pattern| field("Hide", describe_pattern(pattern))));
-    let read_only = new.scope.read_only.iter().filter(|entry| Scope::is_pattern(entry));
-    lines.extend(read_only.map(|pattern| field("Read-only", describe_pattern(pattern))));
-    lines.extend(new.scope.protects_git().then(|| field("Git", "protected")));
-    lines.extend(sandbox.network.is_empty().then(|| field("Network", "open")));
+    let scope = new.scope.decode();
+    lines.extend(scope.read.iter().map(|path| field("Read", printable(&path.0))));
+    lines.extend(scope.write.iter().map(|path| field("Write", printable(&path.0))));
+    lines.extend(scope.hide.iter().map(|pattern| field("Hide", describe_pattern(pattern))));
+    lines.extend(scope.read_only.iter().map(|pattern| field("Read-only", describe_pattern(pattern))));
+    if scope.protects_git {
+        lines.push(field("Git", "protected"));
+    }
+    if sandbox.network.is_empty() {
+        lines.push(field("Network", "open"));
+    }
     lines.extend(containment.iter().flat_map(describe_containment));
     let is_used =
         |set: &&relay::HostSet| sandbox.network.iter().flat_map(|rules| &rules.allow_host).any(|host| host == set.name);
