@@ -212,6 +212,10 @@ pub struct RunStatus {
     /// expire early.
     #[doc(hidden)]
     pub is_forced: bool,
+    /// The branch whose files it has merged.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub merged_branch: Option<String>,
     /// The branch that it works on.
     pub branch: Option<String>,
     /// The name of its sandbox, if that is detached.

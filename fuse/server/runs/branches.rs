@@ -244,6 +244,7 @@ fn merge(runs: &Runs, merge: &Merge<'_>, parts: &mut Parts<'_>) -> CodedResult<(
     let _reading = runs.ledger.reading.lock();
     let tree = runs.branches.tree(name)?;
     let mut own = OwnChanges::new(runs, RunKind::Merge, &dir, None, format!("merge {name}"));
+    own.status.merged_branch = Some(name.to_owned());
     own.status.is_forced = matches!(merge.prefer, Some(MergeSide::Theirs));
     let request = MergeRequest {
         filter: &tracked::filter(merge.selection, &dir, name)?,
@@ -325,7 +326,7 @@ fn unmerged(runs: &Runs, name: &str, excludes_file: Option<&ExcludesFile>) -> Co
         &Filter { user_rules: excludes_file.map(|file| file.rules.clone()).unwrap_or_default(), ..Filter::default() };
     let created = runs.branches.read(name)?.created;
     let mut merges = runs.ledger.all();
-    merges.retain(|run| run.kind == RunKind::Merge && run.command == format!("merge {name}") && run.started >= created);
+    merges.retain(|run| run.merged_branch.as_deref() == Some(name) && run.started >= created);
     let was_taken_back = merges.iter().any(|merge| match merge.state {
         RunState::Finished => tracked::recorder(runs, merge).is_ok_and(|recorder| recorder.has_undone_changes()),
         state => state == RunState::Undone,

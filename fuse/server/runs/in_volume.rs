@@ -1,18 +1,21 @@
 //! Shows and undoes a run in the volume, through its snapshots or its branch.
 
 use std::collections::BTreeSet;
+use std::io::Write;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use nexus::snapshots::{Diff, DiffRequest, PathChange, PathFilter, Selector, SnapshotKind};
-use nexus_control::{ChangeCounts, DiffDetail, Parts, PathSelection, RunStatus, denial};
-use nexus_errors::{CodedResult, error};
+use nexus_control::{ChangeCounts, DiffDetail, Parts, PathArgument, PathSelection, RunStatus, denial};
+use nexus_errors::{CodedError, CodedResult, error};
+use nexus_history::rules::{FileStat, Files};
 use nexus_kernel::model::FileKind;
 use nexus_services::api::{self, Action, LogFilter, Response, UndoInfo};
 use nexus_services::{RunPoint, Services};
 
 use super::Context;
-use super::tracked::MAX_COUNTED_FILES;
-use super::undo::UndoOptions;
+use super::history::{MAX_COUNTED_FILES, RunHistory, UndoOptions, Version, version_status};
 use crate::snapshots::{Places, changes, guarding_dir};
 
 const CHANGES: [&str; 13] = [
@@ -20,45 +23,155 @@ const CHANGES: [&str; 13] = [
     "setattr", "setxattr",
 ];
 
-pub(super) fn diff(
-    context: &Context<'_>,
-    run: &RunStatus,
-    since: u32,
-    selection: &PathSelection,
-    detail: DiffDetail,
-    parts: &mut Parts<'_>,
-) -> CodedResult<()> {
-    diffs(context, run, since, selection)?.iter().try_for_each(|diff| changes::send_diff(diff, detail, parts).map(drop))
+const CHUNK_BYTES: u64 = 1 << 20;
+
+/// A run whose changes are in snapshots or in a branch.
+pub(super) struct VolumeHistory<'a> {
+    pub context: &'a Context<'a>,
+    pub run: &'a RunStatus,
 }
 
-pub(super) fn count(context: &Context<'_>, run: &RunStatus) -> CodedResult<ChangeCounts> {
-    let mut counts = ChangeCounts { lines: Some((0, 0)), ..ChangeCounts::default() };
-    for diff in diffs(context, run, 0, &PathSelection::default())? {
-        counts.ignored += diff.left_out.len() as u64;
-        for change in
-            diff.changes.iter().filter(|change| change.kind != FileKind::Directory || change.old_path.is_some())
-        {
-            counts.files += 1;
-            counts.lines = counts
-                .lines
-                .filter(|_| counts.files <= MAX_COUNTED_FILES)
-                .map(|sum| diff.line_counts(change).map_or(sum, |(added, deleted)| (sum.0 + added, sum.1 + deleted)));
+impl RunHistory for VolumeHistory<'_> {
+    fn diff(
+        &self,
+        since: u32,
+        selection: &PathSelection,
+        detail: DiffDetail,
+        parts: &mut Parts<'_>,
+    ) -> CodedResult<()> {
+        for diff in diffs(self.context, self.run, since, selection)? {
+            changes::send_diff(&diff, detail, parts)?;
+        }
+        Ok(())
+    }
+
+    fn count(&self) -> CodedResult<ChangeCounts> {
+        let mut counts = ChangeCounts::default();
+        let mut lines = (0, 0);
+        for diff in diffs(self.context, self.run, 0, &PathSelection::default())? {
+            counts.ignored += diff.left_out.len() as u64;
+            for change in
+                diff.changes.iter().filter(|change| change.kind != FileKind::Directory || change.old_path.is_some())
+            {
+                counts.files += 1;
+                if counts.files <= MAX_COUNTED_FILES
+                    && let Some((added, deleted)) = diff.line_counts(change)
+                {
+                    lines = (lines.0 + added, lines.1 + deleted);
+                }
+            }
+        }
+        counts.lines = (counts.files <= MAX_COUNTED_FILES).then_some(lines);
+        Ok(counts)
+    }
+
+    fn undo(&self, options: UndoOptions<'_>, _own_numbers: &mut Vec<u64>) -> CodedResult<UndoInfo> {
+        let VolumeHistory { context, run } = *self;
+        let UndoOptions { since, paths, dry_run, force } = options;
+        if let Some(branch) = &run.branch {
+            return Err(error!(InvalidState, "run {} has changed only the branch {branch}", run.number)
+                .hint(format!("`nexus-fuse branch rm {branch}` discards it")));
+        }
+        let snapshots = run.points.get(since as usize).map_or(&[][..], |point| &point.snapshots);
+        let point = RunPoint { agent: &run.agent, generation: run.generation, snapshots };
+        let paths: Vec<_> = paths.iter().filter_map(|path| path.absolute.clone()).collect();
+        let undo = if force { Services::force_undo_from } else { Services::undo_from };
+        Ok(undo(context.served.volume.service_manager(), context.caller, point, &paths, dry_run, context.mounts)?)
+    }
+
+    fn checkpoint(&self, keep_sec: u64) -> CodedResult<Vec<String>> {
+        let RunStatus { number, agent, generation, branch, .. } = self.run;
+        if let Some(branch) = branch {
+            return Err(error!(
+                Unsupported,
+                "run {number} works on the volume's branch {branch}, which has no checkpoints"
+            )
+            .hint("take a snapshot of the branch instead"));
+        }
+        Ok(self.context.served.volume.service_manager().add_checkpoint(agent, *generation, keep_sec)?)
+    }
+
+    /// Its status has only the first of its directories.
+    fn may_concern(&self, _path: &PathArgument) -> bool {
+        true
+    }
+
+    fn versions(&self, path: &PathArgument) -> CodedResult<Vec<Version>> {
+        in_snapshots(self.context, self.run, path)
+    }
+
+    /// A snapshot also has the files that its run never touched.
+    fn has_changed(&self, path: &PathArgument, versions: &[Version]) -> bool {
+        let options = UndoOptions { since: 0, paths: std::slice::from_ref(path), dry_run: true, force: false };
+        versions.len() > 1
+            || !self.undo(options, &mut Vec::new()).is_ok_and(|undo| undo.restored_count + undo.kept_count == 0)
+    }
+
+    fn drop_versions(&self) -> CodedResult<()> {
+        let names: Vec<_> = self.run.points.iter().flat_map(|point| &point.snapshots).map(String::as_str).collect();
+        Err(error!(Unsupported, "run {} is in a volume, where snapshots have its versions", self.run.number)
+            .hint(format!("`nexus-fuse snapshot rm {}` removes its own", names.join(" "))))
+    }
+}
+
+/// Reads the run's own snapshots, those that kept versions meanwhile, and the first such one after it.
+fn in_snapshots(context: &Context<'_>, run: &RunStatus, path: &PathArgument) -> CodedResult<Vec<Version>> {
+    let volume = &context.served.volume;
+    let mut snapshots = volume.snapshots().list(true)?;
+    snapshots.sort_by_key(|snapshot| snapshot.created);
+    let mut all = Vec::new();
+    let mut checkpoint = None;
+    let mut previous: Option<Rc<dyn Files>> = None;
+    for snapshot in snapshots {
+        let point = run.points.iter().position(|point| point.snapshots.contains(&snapshot.name));
+        let keeps_versions = matches!(snapshot.kind, SnapshotKind::Versions | SnapshotKind::BeforeRestore);
+        if point.is_none() && (checkpoint.is_none() || !keeps_versions) || snapshot.place.branch.is_some() {
+            continue;
+        }
+        let top = Places::new(context.served).describe(&snapshot.place).directory.0;
+        let Some(inner) = path.absolute.as_ref().and_then(|path| path.0.strip_prefix(&top).ok()) else { continue };
+        let may_read = |dir| volume.service_manager().require_subtree(context.caller, dir, Action::Read).is_ok();
+        if !context.caller.is_admin() && !guarding_dir(&snapshot.place).is_some_and(may_read) {
+            continue;
+        }
+        checkpoint = point.or(checkpoint);
+        let created_ns = snapshot.created.sec.saturating_mul(1_000_000_000) + i64::from(snapshot.created.nsec);
+        let is_after_run = run.ended_ns.is_some_and(|ended_ns| created_ns >= ended_ns);
+        let files =
+            Rc::new(volume.snapshots().files_of(&Selector { name: snapshot.name.clone(), dir: snapshot.place.dir })?);
+        let inner = inner.as_os_str().as_bytes().to_vec();
+        let is_repeated = |stat: &FileStat| {
+            previous.as_deref().is_some_and(|previous| {
+                previous.stat(&inner) == Ok(Some(*stat))
+                    && has_same_content([previous, &*files], &inner, stat.size_bytes)
+            })
+        };
+        if let Some(stat) = files.stat(&inner)?.filter(|stat| stat.kind == FileKind::Regular && !is_repeated(stat)) {
+            previous = Some(files.clone());
+            let mut status = version_status(run, &all, stat);
+            status.is_left = is_after_run;
+            status.checkpoint = checkpoint.unwrap_or(0) as u32;
+            status.snapshot = Some(snapshot.name);
+            let send = move |out: &mut dyn Write| {
+                for offset in (0..stat.size_bytes).step_by(CHUNK_BYTES as usize) {
+                    out.write_all(&files.read_at(&inner, offset, CHUNK_BYTES)?)?;
+                }
+                Ok::<_, CodedError>(())
+            };
+            all.push(Version { status, send: Box::new(send) });
+        }
+        if is_after_run {
+            break;
         }
     }
-    Ok(counts)
+    Ok(all)
 }
 
-pub(super) fn undo(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>) -> CodedResult<UndoInfo> {
-    let UndoOptions { since, paths, dry_run, force } = options;
-    if let Some(branch) = &run.branch {
-        return Err(error!(InvalidState, "run {} has changed only the branch {branch}", run.number)
-            .hint(format!("`nexus-fuse branch rm {branch}` discards it")));
-    }
-    let snapshots = run.points.get(since as usize).map_or(&[][..], |point| &point.snapshots);
-    let point = RunPoint { agent: &run.agent, generation: run.generation, snapshots };
-    let paths: Vec<_> = paths.iter().filter_map(|path| path.absolute.clone()).collect();
-    let undo = if force { Services::force_undo_from } else { Services::undo_from };
-    Ok(undo(context.served.volume.service_manager(), context.caller, point, &paths, dry_run, context.mounts)?)
+/// Compares a file in two snapshots in which it has the same size.
+fn has_same_content(sides: [&dyn Files; 2], path: &[u8], size_bytes: u64) -> bool {
+    let [one, other] = sides;
+    let mut offsets = (0..size_bytes).step_by(CHUNK_BYTES as usize);
+    offsets.all(|offset| one.read_at(path, offset, CHUNK_BYTES) == other.read_at(path, offset, CHUNK_BYTES))
 }
 
 /// Compares each of the run's snapshots with the state that the run has left, at the paths that it has touched.
@@ -136,7 +249,9 @@ impl Touched {
                     return Ok(touched);
                 }
                 let paths = event.path.iter().chain(&event.target).map(|path| path.0.clone());
-                touched.renamed.extend(paths.clone().filter(|_| event.target.is_some()));
+                if event.target.is_some() {
+                    touched.renamed.extend(paths.clone());
+                }
                 touched.paths.extend(paths);
             }
             after = page.next;

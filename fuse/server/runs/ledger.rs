@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use nexus_control::{RunState, RunStatus, SavedSpace};
+use nexus_control::{RunKind, RunState, RunStatus, SavedSpace};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_hostfs::Budget;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
@@ -47,7 +47,12 @@ fn read_all(dir: &Path) -> BTreeMap<u64, RunStatus> {
         // After a power cut, a run that had not synced anything yet may lack its status.
         let mut lost = RunStatus::default();
         (lost.number, lost.state) = (number, RunState::Expired);
-        Some((number, stored.unwrap_or(lost)))
+        let mut run: RunStatus = stored.unwrap_or(lost);
+        // Release 0.2.0 named the branch only in the command.
+        if run.kind == RunKind::Merge && run.merged_branch.is_none() && !run.command.ends_with(" --commits") {
+            run.merged_branch = run.command.strip_prefix("merge ").map(str::to_owned);
+        }
+        Some((number, run))
     };
     fs::read_dir(dir).into_iter().flatten().flatten().filter_map(read).collect()
 }

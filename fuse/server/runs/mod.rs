@@ -1,9 +1,10 @@
 //! Numbers a volume's runs, and executes the requests about them.
 //!
 //! A run in the volume is shown and undone through its snapshots (`in_volume`). Only a user's private volume has runs in
-//! tracked directories (`tracked`), and branches of those (`branches`).
+//! tracked directories (`tracked`), and branches of those (`branches`). The requests reach both kinds through `history`.
 
 mod branches;
+mod history;
 mod in_volume;
 mod ledger;
 mod requests;

@@ -13,8 +13,10 @@ use nexus_services::api::hooks::{HookRequest, Phase};
 use nexus_services::api::{self, Response};
 use nexus_services::{RunStart, StartedRun};
 
-use super::undo::{self, UndoOptions};
-use super::{Active, Context, branches, in_volume, is_own, now_sec, tracked, versions};
+use super::history::{RunHistory, UndoOptions};
+use super::in_volume::VolumeHistory;
+use super::tracked::{self, TrackedHistory};
+use super::{Active, Context, branches, is_own, now_sec, undo, versions};
 use crate::snapshots::{changes, own};
 
 /// How long a run may take to apply a further host.
@@ -59,8 +61,7 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
         RunRequest::Diff { runs, since, selection, detail } => {
             let covered = covered(context, &runs, since)?;
             for run in covered.runs {
-                let diff = if run.tracked { tracked::diff } else { in_volume::diff };
-                diff(context, &run, since_for(&run, since), &selection, detail, parts)?;
+                context.history(&run).diff(since_for(&run, since), &selection, detail, parts)?;
             }
             let note = run_before(context, &runs)
                 .map(|number| format!("`nexus-fuse diff --run {number}` shows the run before"));
@@ -81,7 +82,8 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
             versions::send(context, &context.run(number)?, &path, version, parts).map(|()| RunReply::Done)
         }
         RunRequest::DropVersions { number } => {
-            versions::drop_all(context, &context.run(number)?).map(|()| RunReply::Space(runs.ledger.space()))
+            context.history(&context.run(number)?).drop_versions()?;
+            Ok(RunReply::Space(runs.ledger.space()))
         }
         RunRequest::Checkpoint { number } => checkpoint(context, number).map(RunReply::Checkpoint),
         RunRequest::Report { number, connections, applied } => {
@@ -158,6 +160,14 @@ pub(crate) fn answer_for_tracked(
 }
 
 impl Context<'_> {
+    pub(super) fn history<'a>(&'a self, run: &'a RunStatus) -> Box<dyn RunHistory + 'a> {
+        if run.tracked {
+            Box::new(TrackedHistory { context: self, run })
+        } else {
+            Box::new(VolumeHistory { context: self, run })
+        }
+    }
+
     pub(super) fn ask(&self, request: api::Request) -> CodedResult<Response> {
         Ok(self.served.volume.service_manager().handle(self.caller, &request, self.mounts)?)
     }
@@ -220,16 +230,21 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
     let after_event = context.log_end()?;
     let mut run = runs.ledger.add(run, false)?;
     let begin = || -> CodedResult<_> {
-        let opened = new.project.as_ref().map(|_| tracked::open(context, &run, new.frozen)).transpose()?;
         let start = RunStart {
             agent: &run.agent,
             owner: new.owner.as_deref(),
             scope: &new.scope,
-            branch: new.branch.as_deref().filter(|_| !run.tracked),
+            branch: new.branch.as_deref(),
             keep_sec: new.keep_sec,
-            tracked: opened.as_ref().map(|(_, shown)| shown),
+            tracked: None,
         };
-        Ok((services.begin_run(context.caller, &start, context.mounts)?, opened.map(|(tracked, _)| tracked)))
+        if new.project.is_none() {
+            return Ok((services.begin_run(context.caller, &start, context.mounts)?, None));
+        }
+        // A tracked directory has its branches itself, so the volume makes none.
+        let (tracked, shown) = tracked::open(context, &run, new.frozen)?;
+        let start = RunStart { branch: None, tracked: Some(&shown), ..start };
+        Ok((services.begin_run(context.caller, &start, context.mounts)?, Some(tracked)))
     };
     let (StartedRun { info, mut warnings }, tracked) = begin().inspect_err(|_| runs.ledger.remove(run.number))?;
     let described =
@@ -379,7 +394,7 @@ pub(super) fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<Ru
 /// Adds the size of its diff to a run, and remembers it if the run has ended.
 pub(super) fn counted(context: &Context<'_>, mut run: RunStatus) -> RunStatus {
     if run.changes.is_none() && run.state != RunState::Expired {
-        let counts = if run.tracked { tracked::count(context, &run) } else { in_volume::count(context, &run) };
+        let counts = context.history(&run).count();
         run.changes =
             counts.inspect_err(|error| tracing::warn!("cannot count the changes of run {}: {error}", run.number)).ok();
         if run.state != RunState::Running {
@@ -393,21 +408,12 @@ fn checkpoint(context: &Context<'_>, number: u64) -> CodedResult<u32> {
     let runs = context.runs;
     let _one_at_a_time = runs.starting.lock();
     let run = context.run(number)?;
-    let active = runs.active.lock().get(&number).map(|active| (active.tracked.clone(), active.keep_sec));
-    let (tracked, keep_sec) = active.ok_or_else(|| error!(InvalidState, "run {number} has ended"))?;
+    let keep_sec = runs.active.lock().get(&number).map(|active| active.keep_sec);
+    let keep_sec = keep_sec.ok_or_else(|| error!(InvalidState, "run {number} has ended"))?;
+    // Pages that are written back add events, which belong before the checkpoint.
     runs.write_back(&run.directory.0)?;
     let after_event = context.log_end()?;
-    let snapshots = match (tracked, &run.branch) {
-        (Some(tracked), _) => tracked.recorder.checkpoint().map(|_| Vec::new())?,
-        (None, None) => context.served.volume.service_manager().add_checkpoint(&run.agent, run.generation, keep_sec)?,
-        (None, Some(branch)) => {
-            return Err(error!(
-                Unsupported,
-                "run {number} works on the volume's branch {branch}, which has no checkpoints"
-            )
-            .hint("take a snapshot of the branch instead"));
-        }
-    };
+    let snapshots = context.history(&run).checkpoint(keep_sec)?;
     runs.ledger
         .change(number, true, |run| run.points.push(RunPointStatus { after_event, snapshots, is_undone: false }))?;
     Ok(run.points.len() as u32)

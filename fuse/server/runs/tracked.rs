@@ -21,8 +21,8 @@ use nexus_kernel::util::text::printable;
 use nexus_services::api::{UndoInfo, UndoLine};
 use nexus_services::{Tracked, UndoAction, UndoChange, UndoNote, undo_summary};
 
+use super::history::{MAX_COUNTED_FILES, RunHistory, UndoOptions, Version, version_status};
 use super::ledger::{RunBudget, Unlimited};
-use super::undo::UndoOptions;
 use super::{Context, Runs, TrackedRun, now_sec};
 use crate::admission::naming;
 use crate::served::open_files::{self, OpenFile};
@@ -30,11 +30,111 @@ use crate::snapshots::{changes, relative};
 
 /// For how long an undo or merge can itself be undone.
 pub(super) const OWN_KEEP_SEC: i64 = 24 * 3600;
-/// The lines of more files are not counted.
-pub(super) const MAX_COUNTED_FILES: u64 = 2000;
 /// The most paths and notes of each kind in the report of an undo.
 const MAX_REPORTED: usize = 1000;
 const MAX_NOTES: usize = 50;
+
+/// A run whose changes are in its own record.
+pub(super) struct TrackedHistory<'a> {
+    pub context: &'a Context<'a>,
+    pub run: &'a RunStatus,
+}
+
+impl RunHistory for TrackedHistory<'_> {
+    fn diff(
+        &self,
+        since: u32,
+        selection: &PathSelection,
+        detail: DiffDetail,
+        parts: &mut Parts<'_>,
+    ) -> CodedResult<()> {
+        let TrackedHistory { context, run } = *self;
+        let runs = context.runs;
+        runs.write_back(&run.directory.0)?;
+        let _reading = runs.ledger.reading.lock();
+        let filter = filter(selection, &run.directory.0, &format!("run {}", run.number))?;
+        let mut diff = Diff::of_run(&*recorder(runs, run)?, since, &filter)?;
+        if run.state == RunState::Undone {
+            diff.notes.push(format!("run {} has been undone", run.number));
+        }
+        send_diff(diff, detail, parts)
+    }
+
+    fn count(&self) -> CodedResult<ChangeCounts> {
+        let TrackedHistory { context, run } = *self;
+        let runs = context.runs;
+        let _reading = runs.ledger.reading.lock();
+        let diff = Diff::of_run(&*recorder(runs, run)?, 0, &Filter::default())?;
+        let files: Vec<_> = diff
+            .changes
+            .iter()
+            .filter(|change| change.kind() != FileKind::Directory || change.old_path.is_some())
+            .collect();
+        let sum = || {
+            files
+                .iter()
+                .filter_map(|change| change.line_counts())
+                .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
+        };
+        let count = files.len() as u64;
+        Ok(ChangeCounts {
+            files: count,
+            lines: (count <= MAX_COUNTED_FILES).then(sum),
+            ignored: diff.left_out.len() as u64,
+        })
+    }
+
+    fn undo(&self, options: UndoOptions<'_>, own_numbers: &mut Vec<u64>) -> CodedResult<UndoInfo> {
+        undo(self.context, self.run, options, own_numbers)
+    }
+
+    fn checkpoint(&self, _keep_sec: u64) -> CodedResult<Vec<String>> {
+        let number = self.run.number;
+        let tracked = self.context.runs.active.lock().get(&number).and_then(|active| active.tracked.clone());
+        tracked.ok_or_else(|| error!(InvalidState, "run {number} has ended"))?.recorder.checkpoint()?;
+        Ok(Vec::new())
+    }
+
+    fn may_concern(&self, path: &PathArgument) -> bool {
+        let dir = &self.run.directory.0;
+        path.absolute.as_ref().is_some_and(|RawPath(path)| path.starts_with(dir) || dir.starts_with(path))
+    }
+
+    fn versions(&self, path: &PathArgument) -> CodedResult<Vec<Version>> {
+        let TrackedHistory { context, run } = *self;
+        let _reading = context.runs.ledger.reading.lock();
+        let recorder = recorder(context.runs, run)?;
+        let path =
+            relative_paths(std::slice::from_ref(path), &run.directory.0, &format!("run {}", run.number))?.concat();
+        let mut all = Vec::new();
+        for saved in nexus_hostfs::saved_versions(&recorder, &path)? {
+            let mut status = version_status(run, &all, saved.stat());
+            status.is_left = saved.is_left;
+            status.checkpoint = saved.checkpoint;
+            status.is_saved = saved.is_saved();
+            all.push(Version {
+                status,
+                send: Box::new(move |out| Ok(std::io::copy(&mut saved.open()?, out).map(drop)?)),
+            });
+        }
+        Ok(all)
+    }
+
+    /// Only a change saves a version.
+    fn has_changed(&self, _path: &PathArgument, versions: &[Version]) -> bool {
+        !versions.is_empty()
+    }
+
+    fn drop_versions(&self) -> CodedResult<()> {
+        let TrackedHistory { context, run } = *self;
+        if run.state == RunState::Running {
+            return Err(error!(Busy, "run {} is still running", run.number).hint("end it first"));
+        }
+        let _reading = context.runs.ledger.reading.lock();
+        context.runs.ledger.expire(run.number);
+        Ok(())
+    }
+}
 
 /// Opens the directory of a new run, and returns it also as its view will show it.
 pub(super) fn open(context: &Context<'_>, run: &RunStatus, frozen: bool) -> CodedResult<(TrackedRun, Tracked)> {
@@ -45,7 +145,9 @@ pub(super) fn open(context: &Context<'_>, run: &RunStatus, frozen: bool) -> Code
         .as_ref()
         .ok_or_else(|| error!(Unsupported, "only a private volume tracks directories of the host"))?;
     Tree::open(dir, None).with_context(|| format!("cannot track {}", printable(dir)))?;
-    run.branch.as_deref().map(|name| runs.branches.prepare(runs, name, run, frozen)).transpose()?;
+    if let Some(name) = &run.branch {
+        runs.branches.prepare(runs, name, run, frozen)?;
+    }
     runs.ledger.keep_reserve();
     let budget = Arc::new(RunBudget { ledger: runs.ledger.clone(), number: run.number });
     let recorder = Recorder::open(tree(runs, run)?, &runs.ledger.home(run.number), budget)?;
@@ -134,23 +236,6 @@ pub(super) fn filter(selection: &PathSelection, dir: &Path, of: &str) -> CodedRe
     })
 }
 
-pub(super) fn diff(
-    context: &Context<'_>,
-    run: &RunStatus,
-    since: u32,
-    selection: &PathSelection,
-    detail: DiffDetail,
-    parts: &mut Parts<'_>,
-) -> CodedResult<()> {
-    let runs = context.runs;
-    runs.write_back(&run.directory.0)?;
-    let _reading = runs.ledger.reading.lock();
-    let filter = filter(selection, &run.directory.0, &format!("run {}", run.number))?;
-    let mut diff = Diff::of_run(&*recorder(runs, run)?, since, &filter)?;
-    diff.notes.extend((run.state == RunState::Undone).then(|| format!("run {} has been undone", run.number)));
-    send_diff(diff, detail, parts)
-}
-
 pub(super) fn changed_path(change: &Change, lines: Option<(u64, u64)>) -> ChangedPath {
     let raw = |path: &[u8]| RawPath(std::ffi::OsStr::from_bytes(if path.is_empty() { b"." } else { path }).into());
     ChangedPath {
@@ -171,7 +256,9 @@ pub(super) fn send_diff(diff: Diff, detail: DiffDetail, parts: &mut Parts<'_>) -
         drop(out);
         let omitted =
             omitted.into_iter().map(|(path, what)| OmittedPath { path: RawPath(path), what: what.to_owned() });
-        changes::send(parts, omitted.filter(|_| detail == DiffDetail::BinaryPatch), |report| &mut report.omitted)?;
+        if detail == DiffDetail::BinaryPatch {
+            changes::send(parts, omitted, |report| &mut report.omitted)?;
+        }
     } else {
         let lines = |change: &Change| (detail == DiffDetail::Lines).then(|| change.line_counts()).flatten();
         changes::send(parts, diff.changes.iter().map(|change| changed_path(change, lines(change))), |report| {
@@ -180,26 +267,6 @@ pub(super) fn send_diff(diff: Diff, detail: DiffDetail, parts: &mut Parts<'_>) -
     }
     changes::send(parts, diff.notes.into_iter(), |report| &mut report.notes)?;
     changes::send(parts, diff.left_out.into_iter().map(RawPath), |report| &mut report.left_out)
-}
-
-pub(super) fn count(context: &Context<'_>, run: &RunStatus) -> CodedResult<ChangeCounts> {
-    let runs = context.runs;
-    let _reading = runs.ledger.reading.lock();
-    let diff = Diff::of_run(&*recorder(runs, run)?, 0, &Filter::default())?;
-    let files: Vec<_> = diff
-        .changes
-        .iter()
-        .filter(|change| change.kind() != FileKind::Directory || change.old_path.is_some())
-        .collect();
-    let sum = || {
-        files.iter().filter_map(|change| change.line_counts()).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
-    };
-    let count = files.len() as u64;
-    Ok(ChangeCounts {
-        files: count,
-        lines: (count <= MAX_COUNTED_FILES).then(sum),
-        ignored: diff.left_out.len() as u64,
-    })
 }
 
 /// Says whether a program has a file open. It asks Linux once, and only when it is called.
@@ -271,8 +338,7 @@ pub(super) fn partial_failure(verb: &str, dir: &Path, failures: &[UndoNote]) -> 
         .hint(format!("remove the cause, and {verb} again")))
 }
 
-/// Undoes a run. If that changes anything, it gets a number, which is added to `own_numbers` even after a failure.
-pub(super) fn undo(
+fn undo(
     context: &Context<'_>,
     run: &RunStatus,
     options: UndoOptions<'_>,
@@ -344,7 +410,9 @@ pub(super) fn undo(
     let (unsaved, conflicting): (Vec<_>, Vec<_>) = kept.iter().cloned().partition(|path| unsaved.contains(&path.0));
     let mut summary = [undo_summary::of_changes(&shown), undo_summary::of_kept(&conflicting)].concat();
     summary.extend(
-        undo_summary::of_kept(&unsaved).into_iter().map(|line| UndoLine { action: "not_saved".to_owned(), ..line }),
+        undo_summary::of_kept(&unsaved)
+            .into_iter()
+            .map(|line| UndoLine { action: UndoLine::NOT_SAVED.to_owned(), ..line }),
     );
     Ok(UndoInfo {
         runs: u64::from(is_counted),

@@ -2,24 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use nexus_control::{PathArgument, RawPath, RunReply, RunSelector, RunState, RunStatus};
+use nexus_control::{RunReply, RunSelector, RunState, RunStatus};
 use nexus_errors::{CodedError, CodedResult};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::UndoInfo;
 
+use super::Context;
+use super::history::UndoOptions;
 use super::requests::{Covered, counted, covered, find, run_before, since_for};
-use super::{Context, in_volume, tracked};
-
-#[derive(Clone, Copy)]
-pub(super) struct UndoOptions<'a> {
-    /// The checkpoint to return to.
-    pub since: u32,
-    /// Without any, all.
-    pub paths: &'a [PathArgument],
-    pub dry_run: bool,
-    /// Where a change conflicts, take what the run found.
-    pub force: bool,
-}
 
 pub(super) fn answer(context: &Context<'_>, selector: &RunSelector, options: UndoOptions<'_>) -> CodedResult<RunReply> {
     let runs = find(context, selector)?.iter().map(|run| run.number).collect();
@@ -39,17 +29,18 @@ pub(super) fn undo(context: &Context<'_>, selector: &RunSelector, options: UndoO
     let mut with_conflicts = BTreeSet::new();
     for run in runs.iter().rev() {
         // Of an agent's runs in several directories, the paths choose some.
-        let paths: Vec<_> =
-            options.paths.iter().filter(|path| runs.len() == 1 || concerns(path, run)).cloned().collect();
+        let paths: Vec<_> = options
+            .paths
+            .iter()
+            .filter(|path| runs.len() == 1 || context.history(run).may_concern(path))
+            .cloned()
+            .collect();
         if paths.is_empty() && !options.paths.is_empty() {
             continue;
         }
         let options = UndoOptions { paths: &paths, since: since_for(run, options.since), ..options };
         let run = &if options.dry_run { run.clone() } else { counted(context, run.clone()) };
-        let one = match run.tracked {
-            true => tracked::undo(context, run, options, &mut own_numbers),
-            false => in_volume::undo(context, run, options),
-        };
+        let one = context.history(run).undo(options, &mut own_numbers);
         let one = one.map_err(|error| with_way_back(error, &own_numbers))?;
         changed_dirs.extend((one.restored_count > 0).then(|| printable(&run.directory.0).to_string()));
         with_conflicts.extend((one.kept_count > 0).then_some(run.number));
@@ -72,12 +63,6 @@ pub(super) fn undo(context: &Context<'_>, selector: &RunSelector, options: UndoO
         }
     }
     Ok(all)
-}
-
-fn concerns(path: &PathArgument, run: &RunStatus) -> bool {
-    let dir = &run.directory.0;
-    // A run in a volume may have further directories.
-    !run.tracked || path.absolute.as_ref().is_some_and(|RawPath(path)| path.starts_with(dir) || dir.starts_with(path))
 }
 
 /// The command that takes back the undos with these numbers.

@@ -178,7 +178,7 @@ pub struct UndoInfo {
 /// What an undo did to one path, or to many below a directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct UndoLine {
-    /// `brought_back`, `removed`, `moved_back`, `reverted`, `merged`, `kept`, or `changed` for several of the first five.
+    /// `brought_back`, `removed`, `moved_back`, `reverted`, `merged`, `kept`, `not_saved`, or `changed` for several of the first five.
     pub action: String,
     /// The path.
     pub path: RawPath,
@@ -188,6 +188,12 @@ pub struct UndoLine {
     pub below: u64,
     /// The path that it was moved back from.
     pub from: Option<RawPath>,
+}
+
+impl UndoLine {
+    /// The action for a path that stays because its old version is gone.
+    #[doc(hidden)]
+    pub const NOT_SAVED: &str = "not_saved";
 }
 
 /// An event of the audit log.

@@ -197,7 +197,7 @@ fn report_of(runs: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
         paths => format!("{restored} {} from {runs}:", count(paths, "path")),
     }];
     let (kept, changed): (Vec<_>, Vec<_>) = undone.summary.iter().partition(|line| line.action == "kept");
-    let (unsaved, changed): (Vec<_>, Vec<_>) = changed.into_iter().partition(|line| line.action == "not_saved");
+    let (unsaved, changed): (Vec<_>, Vec<_>) = changed.into_iter().partition(|line| line.action == UndoLine::NOT_SAVED);
     let unsaved_count: u64 = unsaved.iter().map(|line| line.below + u64::from(line.is_whole)).sum();
     if undone.summary.is_empty() {
         // A daemon of release 0.1.0 sends no summary.
