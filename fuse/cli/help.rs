@@ -1,17 +1,16 @@
-//! Lists subcommands under headings in `--help`, which clap cannot do by itself.
+//! Lays out the help: subcommands under headings, which clap cannot do by itself, and prose that fits any width.
 
 use std::fmt::Write;
 
-use clap::Subcommand;
+use clap::Command;
 use clap::builder::Styles;
 
 /// Headings, each with the names of its subcommands.
 pub type Groups = &'static [(&'static str, &'static [&'static str])];
 
-/// Builds a clap help template that lists the subcommands of `S` in groups.
-pub fn grouped<S: Subcommand>(groups: Groups) -> String {
-    let parent = S::augment_subcommands(clap::Command::new(""));
-    let width = parent.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+/// Makes a command's help list the subcommands of `groups`, and no others.
+pub fn grouped(parent: Command, groups: Groups) -> Command {
+    let width = groups.iter().flat_map(|(_, names)| *names).map(|name| name.len()).max().unwrap_or(0);
     let styles = Styles::default();
     let (header, literal) = (styles.get_header(), styles.get_literal());
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
@@ -22,5 +21,32 @@ pub fn grouped<S: Subcommand>(groups: Groups) -> String {
             let _ = writeln!(template, "  {literal}{:width$}{literal:#}  {about}", command.get_name());
         }
     }
-    template + &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}")
+    parent.help_template(template + &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}"))
+}
+
+/// Joins the lines of each paragraph that follows the options, in all subcommands too. clap breaks each line of the source
+/// by itself, which would leave the last words of a long one on a line of their own.
+pub fn reflowed(mut command: Command) -> Command {
+    if let Some(text) = command.get_after_help().map(ToString::to_string) {
+        command = command.after_help(join_lines(&text));
+    }
+    if let Some(text) = command.get_after_long_help().map(ToString::to_string) {
+        command = command.after_long_help(join_lines(&text));
+    }
+    command.mut_subcommands(reflowed)
+}
+
+/// Indented lines are examples or tables, and stay as they are.
+fn join_lines(text: &str) -> String {
+    let mut joined = String::new();
+    let mut follows_prose = false;
+    for line in text.lines() {
+        let is_prose = !line.is_empty() && !line.starts_with(' ');
+        if !joined.is_empty() {
+            joined.push(if is_prose && follows_prose { ' ' } else { '\n' });
+        }
+        joined += line;
+        follows_prose = is_prose;
+    }
+    joined
 }

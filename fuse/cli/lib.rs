@@ -24,7 +24,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser};
 use nexus_client::connect;
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
@@ -53,7 +53,6 @@ const BAD_USAGE: u8 = 1;
     propagate_version = true,
     subcommand_required = true,
     arg_required_else_help = true,
-    help_template = help::grouped::<Command>(commands::GROUPS),
     after_help = HELP
 )]
 struct Cli {
@@ -73,7 +72,7 @@ Examples:
   nexus-fuse status               # health and space of all mounts
   nexus-fuse umount /mnt/nexus    # unmount, and wait until everything is on disk
 
-Run `nexus-fuse help COMMAND` for details of a command.";
+`nexus-fuse --help` lists all commands, and `nexus-fuse help COMMAND` explains one.";
 
 /// Runs the program. The first argument is its name, which selects the mount(8) and umount(8) helpers.
 pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
@@ -166,6 +165,14 @@ fn definition() -> clap::Command {
     with_json_errors(Cli::command())
 }
 
+/// The definition with its help laid out, which only the command lines that print help have to pay for.
+fn definition_for_help(args: &[OsString]) -> clap::Command {
+    let wants_all = args.iter().any(|arg| arg == "--help" || arg == "help");
+    let groups = if wants_all { commands::GROUPS } else { commands::FIRST_STEPS };
+    let definition = help::grouped(help::reflowed(definition()), groups);
+    definition.mut_subcommand("zone", |zone| help::grouped(zone, commands::zone::GROUPS))
+}
+
 fn try_parse<'a>(args: impl IntoIterator<Item = &'a OsString>) -> Result<Cli, clap::Error> {
     let matches = definition().try_get_matches_from(args)?;
     let innermost = std::iter::successors(Some(&matches), |outer| Some(outer.subcommand()?.1)).last();
@@ -178,6 +185,9 @@ fn try_parse<'a>(args: impl IntoIterator<Item = &'a OsString>) -> Result<Cli, cl
 /// Parses the command line, or exits with a usage error in which the user's words are escaped.
 fn parse(args: Vec<OsString>) -> Cli {
     try_parse(&args).unwrap_or_else(|mut error| {
+        if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand) {
+            error = definition_for_help(&args).try_get_matches_from(&args).err().unwrap_or(error);
+        }
         for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
             if let Some(ContextValue::String(text)) = error.get(kind) {
                 let escaped = printable(text).to_string();

@@ -66,6 +66,13 @@ use crate::help::Groups;
 /// The exit status of `doctor`, `fsck` and `scrub` when the volume could not be checked.
 const NOT_CHECKED: u8 = 2;
 
+/// The headings of `-h`, with the commands that a newcomer needs.
+pub const FIRST_STEPS: Groups = &[
+    ("Keep and share files", &["mount", "umount", "status", "snapshot", "share", "join"]),
+    ("Run agents, and review their work", &["run", "runs", "diff", "undo", "merge"]),
+    ("Find problems", &["doctor"]),
+];
+
 /// The headings of `--help`.
 pub const GROUPS: Groups = &[
     ("Volumes", &["mount", "umount", "restart", "status", "metrics", "service", "config"]),

@@ -29,14 +29,64 @@ fn every_command_has_a_summary_and_examples() {
 #[test]
 fn every_command_is_under_exactly_one_heading() {
     let cli = Cli::command();
-    for (parent, groups) in [(&cli, commands::GROUPS), (cli.find_subcommand("zone").unwrap(), commands::zone::GROUPS)] {
+    let zone = cli.find_subcommand("zone").unwrap();
+    for (parent, line, groups) in [(&cli, "--help", commands::GROUPS), (zone, "zone -h", commands::zone::GROUPS)] {
         let listed: Vec<_> = groups.iter().flat_map(|(_, names)| names.iter().copied()).collect();
         assert_eq!(listed, parent.get_subcommands().map(clap::Command::get_name).collect::<Vec<_>>());
-        let help = parent.clone().render_help().to_string();
+        let help = help(line, 100);
         assert!(
             groups.iter().all(|(heading, names)| help.contains(&format!("\n{heading}:\n  {} ", names[0]))),
             "{help}"
         );
+    }
+}
+
+/// What a command line prints on a terminal of this width.
+fn help(line: &str, width: usize) -> String {
+    let args: Vec<_> = format!("nexus-fuse {line}").split_whitespace().map(Into::into).collect();
+    crate::definition_for_help(&args).term_width(width).try_get_matches_from(&args).unwrap_err().to_string()
+}
+
+#[test]
+fn the_short_help_has_a_dozen_commands_and_the_long_one_all() {
+    let cli = Cli::command();
+    let all = cli.get_subcommands().count();
+    for (line, expected) in [("", 12), ("-h", 12), ("--help", all), ("help", all)] {
+        let help = help(line, 100);
+        let listed = cli.get_subcommands().filter(|command| help.contains(&format!("\n  {} ", command.get_name())));
+        assert_eq!(listed.count(), expected, "{help}");
+    }
+}
+
+#[test]
+fn the_flags_of_run_are_in_groups_of_at_most_eight() {
+    let mut counts = std::collections::BTreeMap::new();
+    for flag in Cli::command().find_subcommand("run").unwrap().get_arguments() {
+        *counts.entry(flag.get_help_heading().map(str::to_owned)).or_insert(0) += 1;
+    }
+    assert!(counts.values().all(|count| *count <= 8), "{counts:?}");
+}
+
+#[test]
+fn prose_in_the_help_fills_its_lines_and_no_example_is_broken() {
+    let is_prose = |line: &str| line.starts_with(|c: char| c != ' ');
+    for width in [72, 100] {
+        let mut cli = crate::definition_for_help(&[]).term_width(width);
+        cli.build();
+        let mut commands = vec![cli];
+        let mut ragged = Vec::new();
+        while let Some(mut command) = commands.pop() {
+            commands.extend(command.get_subcommands().filter(|inner| inner.get_name() != "help").cloned());
+            let help = command.render_long_help().to_string();
+            for (line, next) in help.lines().zip(help.lines().skip(1)) {
+                if is_prose(line) && is_prose(next) && line.len() + next.split(' ').next().unwrap().len() < width {
+                    ragged.push(line.to_owned());
+                }
+            }
+            let source = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            ragged.extend(source.lines().filter(|line| !is_prose(line) && line.len() > 100).map(str::to_owned));
+        }
+        assert!(ragged.is_empty(), "{ragged:#?}");
     }
 }
 

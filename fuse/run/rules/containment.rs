@@ -16,29 +16,29 @@ use super::limit::SizeLimit;
 pub struct ContainmentArgs {
     /// Allow this name, *.domain, address, range or set (@rust, @npm, @python, @github), and deny the rest of the network.
     /// The ports are 443 and 80 by default. Can be repeated
-    #[arg(long, value_name = "HOST[:PORT]")]
+    #[arg(long, value_name = "HOST[:PORT]", help_heading = "Network")]
     #[serde(alias = "allow-host")]
     pub allow_host: Vec<HostRule>,
     /// Allow the service on this port of this machine, and deny the rest of the network. Can be repeated
-    #[arg(long, value_name = "PORT")]
+    #[arg(long, value_name = "PORT", help_heading = "Network")]
     #[serde(alias = "allow-local")]
     pub allow_local: Vec<NonZeroU16>,
     /// Let this machine's loopback reach the command's server on this port, and deny the rest of the network. Can be
     /// repeated
-    #[arg(long, value_name = "PORT")]
+    #[arg(long, value_name = "PORT", help_heading = "Network")]
     pub publish: Vec<NonZeroU16>,
     /// Deny the whole network
-    #[arg(long, conflicts_with = "allow_host")]
+    #[arg(long, conflicts_with = "allow_host", help_heading = "Network")]
     #[serde(alias = "no-network")]
     pub no_network: bool,
     /// Limit its memory, with its /tmp and home, such as 4G
-    #[arg(long, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE", help_heading = "Resource limits")]
     pub memory: Option<SizeLimit>,
     /// Limit its processor time to that of this many processors, such as 2 or 0.5
-    #[arg(long, value_name = "COUNT")]
+    #[arg(long, value_name = "COUNT", help_heading = "Resource limits")]
     pub cpus: Option<Processors>,
     /// Limit its processes and threads
-    #[arg(long, value_name = "COUNT")]
+    #[arg(long, value_name = "COUNT", help_heading = "Resource limits")]
     pub pids: Option<NonZeroU64>,
 }
 

@@ -30,78 +30,78 @@ pub const GIT_RULE: &str = "protect-git";
 #[derive(Args, Deserialize, Debug, Clone, Default, PartialEq)]
 #[serde(default)]
 pub struct Rules {
-    /// The agent's name, for `log` and `undo`. A new run of an agent ends the access of its earlier ones
-    /// [default: the preset's name, or run; with a number if that is running]
-    #[arg(long, value_name = "NAME")]
-    pub agent: Option<String>,
-    /// The user for whom the agent works, and whose rights limit it [default: you]
-    #[arg(long = "for", value_name = "USER")]
-    #[serde(rename = "for")]
-    pub owner: Option<String>,
     /// Let the command change this directory, with the patterns, log, diff and undo of a volume, also if it is in none
     /// [default: with --preset or --branch, the current one]
-    #[arg(long, value_name = "DIR", value_parser = typed_path())]
+    #[arg(long, value_name = "DIR", value_parser = typed_path(), help_heading = "Project and undo")]
     pub project: Option<PathBuf>,
-    /// Give the command this path in the project directly, as sockets and shared SQLite databases need it. No pattern,
-    /// log or undo applies there. Can be repeated
-    #[arg(long, value_name = "PATH", value_parser = typed_path())]
-    pub plain: Vec<PathBuf>,
-    /// Let the command read this path, in the volume or outside it. Can be repeated
-    #[arg(long, value_name = "PATH", value_parser = typed_path())]
-    pub read: Vec<PathBuf>,
-    /// Let the command read and change this path, in the volume or outside it. Can be repeated
-    #[arg(long, value_name = "PATH", value_parser = typed_path())]
-    pub write: Vec<PathBuf>,
-    /// Hide what matches this pattern in the project or volume, or this path outside it. Can be repeated
-    #[arg(long, value_name = "GLOB")]
-    pub hide: Vec<String>,
-    /// Refuse changes to what matches this pattern in the project or volume, or to this path outside it. Can be repeated
-    #[arg(long, value_name = "GLOB")]
-    #[serde(alias = "read-only")]
-    pub read_only: Vec<String>,
-    #[arg(long, help = PROTECT_GIT_HELP)]
-    #[serde(alias = "protect-git")]
-    pub protect_git: bool,
-    /// Drop this pattern of the preset or profile, or with protect-git, that flag. Can be repeated
-    #[arg(long, value_name = "GLOB")]
-    pub lift: Vec<String>,
     /// Work on the branch with this name, to be reviewed with `diff` and `merge`. Without --server, it is created if need be
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", help_heading = "Project and undo")]
     pub branch: Option<String>,
     /// Start the branch as a copy of what git does not ignore, so that you can edit, switch and pull meanwhile. A volume's
     /// branch is always frozen
-    #[arg(long)]
+    #[arg(long, help_heading = "Project and undo")]
     pub frozen: bool,
-    /// Let the command add at most this much to the project or volume, such as 500M or 10G
-    #[arg(long, value_name = "SIZE")]
-    pub quota: Option<SizeLimit>,
-    /// Resolve this manifest with the run's rights, into the directory $NEXUS_CONTEXT
-    #[arg(long, value_name = "FILE", value_parser = typed_path())]
-    pub context: Option<PathBuf>,
-    /// Pass this environment variable on, or set it. A * at the end of a name stands for any rest. Can be repeated
-    #[arg(long, value_name = "NAME[=VALUE]")]
-    pub env: Vec<Variable>,
     /// How long to keep what `undo` needs, such as 12h or 30d [default: 7d]
-    #[arg(long, value_name = "DURATION")]
+    #[arg(long, value_name = "DURATION", help_heading = "Project and undo")]
     #[serde(alias = "keep-snapshot")]
     pub keep_snapshot: Option<Lifetime>,
-    /// Go on with weaker confinement if Linux lacks Landlock or has only its first version, as on Ubuntu 22.04 and RHEL 9
-    #[arg(long)]
-    #[serde(alias = "without-landlock")]
-    pub without_landlock: bool,
-    /// Let the command start sandboxes of its own, as bubblewrap and Chromium do. It weakens this one
-    #[arg(long)]
-    pub nested: bool,
+    /// Let the command read this path, in the volume or outside it. Can be repeated
+    #[arg(long, value_name = "PATH", value_parser = typed_path(), help_heading = "Files")]
+    pub read: Vec<PathBuf>,
+    /// Let the command read and change this path, in the volume or outside it. Can be repeated
+    #[arg(long, value_name = "PATH", value_parser = typed_path(), help_heading = "Files")]
+    pub write: Vec<PathBuf>,
+    /// Hide what matches this pattern in the project or volume, or this path outside it. Can be repeated
+    #[arg(long, value_name = "GLOB", help_heading = "Files")]
+    pub hide: Vec<String>,
+    /// Refuse changes to what matches this pattern in the project or volume, or to this path outside it. Can be repeated
+    #[arg(long, value_name = "GLOB", help_heading = "Files")]
+    #[serde(alias = "read-only")]
+    pub read_only: Vec<String>,
+    #[arg(long, help = PROTECT_GIT_HELP, help_heading = "Files")]
+    #[serde(alias = "protect-git")]
+    pub protect_git: bool,
+    /// Drop this pattern of the preset or profile, or with protect-git, that flag. Can be repeated
+    #[arg(long, value_name = "GLOB", help_heading = "Files")]
+    pub lift: Vec<String>,
+    /// Give the command this path in the project directly, as sockets and shared SQLite databases need it. No pattern,
+    /// log or undo applies there. Can be repeated
+    #[arg(long, value_name = "PATH", value_parser = typed_path(), help_heading = "Files")]
+    pub plain: Vec<PathBuf>,
     #[command(flatten)]
     #[serde(skip)]
     pub containment: ContainmentArgs,
     /// Lift the network rules of the preset or profile
-    #[arg(long, conflicts_with_all = ["allow_host", "allow_local", "publish", "no_network"])]
+    #[arg(long, conflicts_with_all = ["allow_host", "allow_local", "publish", "no_network"], help_heading = "Network")]
     #[serde(alias = "open-network")]
     pub open_network: bool,
+    /// Let the command add at most this much to the project or volume, such as 500M or 10G
+    #[arg(long, value_name = "SIZE", help_heading = "Resource limits")]
+    pub quota: Option<SizeLimit>,
     /// Kill the command after this time, such as 30m, and exit with 124
-    #[arg(long, value_name = "DURATION")]
+    #[arg(long, value_name = "DURATION", help_heading = "Resource limits")]
     pub timeout: Option<Lifetime>,
+    /// The agent's name, for `log` and `undo`. A new run of an agent ends the access of its earlier ones
+    /// [default: the preset's name, or run; with a number if that is running]
+    #[arg(long, value_name = "NAME", help_heading = "Identity and environment")]
+    pub agent: Option<String>,
+    /// The user for whom the agent works, and whose rights limit it [default: you]
+    #[arg(long = "for", value_name = "USER", help_heading = "Identity and environment")]
+    #[serde(rename = "for")]
+    pub owner: Option<String>,
+    /// Pass this environment variable on, or set it. A * at the end of a name stands for any rest. Can be repeated
+    #[arg(long, value_name = "NAME[=VALUE]", help_heading = "Identity and environment")]
+    pub env: Vec<Variable>,
+    /// Resolve this manifest with the run's rights, into the directory $NEXUS_CONTEXT
+    #[arg(long, value_name = "FILE", value_parser = typed_path(), help_heading = "Identity and environment")]
+    pub context: Option<PathBuf>,
+    /// Let the command start sandboxes of its own, as bubblewrap and Chromium do. It weakens this one
+    #[arg(long, help_heading = "Weaker confinement")]
+    pub nested: bool,
+    /// Go on with weaker confinement if Linux lacks Landlock or has only its first version, as on Ubuntu 22.04 and RHEL 9
+    #[arg(long, help_heading = "Weaker confinement")]
+    #[serde(alias = "without-landlock")]
+    pub without_landlock: bool,
 }
 
 impl Rules {

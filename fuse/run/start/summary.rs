@@ -46,7 +46,7 @@ pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, liftable: &[Stri
     }
     if run.refused > 0 {
         warn(&format!(
-            "{} failed, because the old version could not be saved: free some space, or raise `nexus-fuse runs --limit`",
+            "{} failed, because the old version could not be saved: free some space, or raise `nexus-fuse runs --expire-above`",
             count(run.refused, "change")
         ));
     }

@@ -70,7 +70,7 @@ fn check_output(name: &str, script: &str) {
 
 #[test]
 fn the_help_is_as_expected() {
-    check_output("help.txt", "show --help");
+    check_output("help.txt", "show; show --help; show run -h");
 }
 
 #[test]

@@ -55,7 +55,7 @@ tracked_build_output_makes_room_first_and_expiry_is_reported() {
     for name in target/one build/precious third fourth; do head -c 3M /dev/urandom >$name; done
     cp build/precious /tmp/precious
     inside --project . <<<'rm target/one README'
-    nexus-fuse runs --limit 8M
+    nexus-fuse runs --expire-above 8M
     inside --project . <<<'rm build/precious'
     lacks expired "$(inside --project . <<<'rm third' 2>&1)$(nexus-fuse runs)"
     nexus-fuse show --run 2 build/precious | cmp - /tmp/precious

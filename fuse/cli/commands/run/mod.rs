@@ -33,7 +33,8 @@ home directory is hidden except for toolchains and what a preset shows. The netw
 or preset gives rules. Patterns, the log and undo apply only in the project or volume, and `run` warns
 about that, and about any other rule that will not apply as it seems to be meant.
 
-The exit status is the command's, 124 after --timeout, or 125 if it could not be confined.";
+The exit status is the command's, 124 after --timeout, or 125 if it could not be confined, or if it
+succeeded but had lost its files.";
 
 /// Run a command as an agent, confined to a directory or to a view of a volume
 #[derive(Args, Debug, Clone)]
@@ -44,28 +45,28 @@ pub struct RunArgs {
     preset: Option<String>,
     #[command(flatten)]
     rules: Rules,
-    /// Read more rules from this TOML file, whose keys are the flags above, except --preset
+    /// Read more rules from this TOML file, whose keys are the flags from --project to --without-landlock, except --mount
     #[arg(long, value_name = "FILE", value_parser = typed_path())]
     profile: Option<PathBuf>,
     /// Print what the command would see, and run nothing
     #[arg(long)]
     explain: bool,
     /// Leave a sandbox with this name running, for `exec`, `checkpoint` and `stop`
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["command", "explain"], value_parser = detached::sandbox_name)]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["command", "explain"], value_parser = detached::sandbox_name, help_heading = "Detached sandbox")]
     detach: Option<String>,
     /// End a detached sandbox once it has had no command for this long [default: 8h]
-    #[arg(long, value_name = "DURATION", requires = "detach", conflicts_with = "command", value_parser = ttl)]
+    #[arg(long, value_name = "DURATION", requires = "detach", conflicts_with = "command", value_parser = ttl, help_heading = "Detached sandbox")]
     expire: Option<u64>,
     /// A mount point, data directory or volume name [default: the volume of the paths, else that of the current
     /// directory, else the only mount]
-    #[arg(long, value_name = "VOLUME")]
+    #[arg(long, value_name = "VOLUME", help_heading = "Project and undo")]
     mount: Option<PathBuf>,
     /// With --server: where the command sees the server's files, or the branch. Paths below it are the server's, and all
     /// others this machine's [default: /work]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", help_heading = "Client options")]
     at: Option<PathBuf>,
     /// With --server: the mount options delegate, cache, cache_dir=, cache_size=, snapshot= and server_timeout=
-    #[arg(short = 'o', long = "options", value_name = "OPTIONS")]
+    #[arg(short = 'o', long = "options", value_name = "OPTIONS", help_heading = "Client options")]
     options: Vec<String>,
     /// The program and its arguments [default: the preset's]
     #[arg(required_unless_present_any = ["preset", "detach", "explain"], trailing_var_arg = true)]

@@ -103,7 +103,7 @@ pub fn describe_space(space: &SavedSpace) -> String {
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse runs
-  nexus-fuse runs --limit 50G
+  nexus-fuse runs --expire-above 50G
   nexus-fuse runs --drop 7
 
 Each volume numbers its own runs, and your tracked directories share one count. An undo or merge in a tracked
@@ -119,11 +119,12 @@ pub struct RunsArgs {
     /// Print the space that the saved versions of tracked directories take
     #[arg(long)]
     space: bool,
-    /// Set how much they may take. Beyond that saved build output goes, then the oldest runs expire, and then changes fail [default: 20G]
-    #[arg(long, value_name = "SIZE")]
-    limit: Option<SizeLimit>,
+    /// Set how much they may take, and expire undo data above that, now and later. Saved build output goes first, then the
+    /// oldest runs, and then changes fail [default: 20G]
+    #[arg(long, visible_alias = "limit", value_name = "SIZE")]
+    expire_above: Option<SizeLimit>,
     /// Remove the saved versions of this run, such as a secret that it deleted. It can then no longer be undone
-    #[arg(long, value_name = "RUN", conflicts_with_all = ["limit", "space"])]
+    #[arg(long, value_name = "RUN", conflicts_with_all = ["expire_above", "space"])]
     drop: Option<RunName>,
     #[command(flatten)]
     format: Format,
@@ -146,9 +147,9 @@ pub fn list(args: &RunsArgs) -> CommandResult {
             .format
             .print(&[format!("dropped the saved versions of run {number}"), describe_space(&space)], &space);
     }
-    if args.space || args.limit.is_some() {
+    if args.space || args.expire_above.is_some() {
         let volume = private::volume()?;
-        let space = match args.limit {
+        let space = match args.expire_above {
             Some(limit) => set_limit(&volume, limit.bytes)?,
             None => volume.call(calls::limit_saved_versions(None))?,
         };

@@ -55,7 +55,7 @@ the current directory, or else the only zone. All commands accept --json.";
 
 /// Manage zones and their members
 #[derive(Args, Debug, Clone)]
-#[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true, help_template = help::grouped::<ZoneCommand>(GROUPS))]
+#[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
 pub struct ZoneArgs {
     #[command(subcommand)]
     command: ZoneCommand,
