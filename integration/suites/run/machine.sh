@@ -18,6 +18,10 @@ chown -R "$uid:$uid" home host nexus second
 touch bin/nexus-fuse
 mount --bind "$PROGRAM" bin/nexus-fuse
 if [[ $case == *pjdfstest* ]]; then cp "$TOOLS/pjdfstest" "$TOOLS/fsx" bin; fi
+if [[ $case == *rust_program ]]; then
+    touch bin/undo_on_failure
+    mount --bind "${PROGRAM%/*}/examples/undo_on_failure" bin/undo_on_failure
+fi
 mount --rbind . /mnt
 cd /mnt
 mount --bind host alias

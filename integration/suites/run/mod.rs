@@ -66,6 +66,8 @@ const TRACKED_CASES: &[&str] = &[
     "tracked presets bring tools and keep settings safe",
     "tracked sandboxes outlive their commands",
     "tracked runs nest and serve mcp",
+    "tracked runs are explained without a write",
+    "tracked runs start from a rust program",
     "tracked directories follow the model",
     "tracked undo works whatever the modes",
     "tracked undo cuts no file on a full disk",

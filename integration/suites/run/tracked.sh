@@ -420,3 +420,30 @@ tracked_directories_on_the_mount_of_root_belong_to_their_users() {
     inside --project $project <<<'chmod 4755 program'
     [ "$(stat -c %a $project/program)" = 755 ]
 }
+
+tracked_runs_are_explained_without_a_write() {
+    new_project
+    git worktree add -q ../feature -b feature
+    cd ../feature || return
+    put ~/.config/nexus/presets/mine.toml $'extends = "claude"\nwrite = ["~/new"]\nstate = ["/mnt/host/log"]'
+    local before explained
+    before=$(cd /mnt && find home host -ls)
+    explained=$(nexus-fuse run --preset mine --explain 2>&1)
+    [ "$(cd /mnt && find home host -ls)" = "$before" ]
+    inside --preset mine <<<'put ~/new/file made'
+    holds ~/new/file made
+    diff - <(nexus-fuse run --preset mine --explain 2>&1) <<<"$explained"
+}
+
+tracked_runs_start_from_a_rust_program() {
+    new_project
+    local before
+    before=$(fingerprint)
+    fails 'run 1 failed; restored paths: 1' undo_on_failure sh -c 'rm README; cat .env'
+    [ "$(fingerprint)" = "$before" ]
+    undo_on_failure tee notes <<<kept
+    has +kept "$(nexus-fuse diff --run 3)"
+    fails 'no such program in the sandbox' undo_on_failure missing
+    cd ~ || return
+    fails 'it has your home directory' undo_on_failure true
+}
