@@ -25,7 +25,7 @@ Examples:
   nexus-fuse attach s3://bucket /mnt/nexus/logs --read-only --refresh 60
   nexus-fuse attach s3://bucket /mnt/nexus/x --endpoint http://127.0.0.1:9000
   nexus-fuse attach s3://bucket /mnt/nexus/slow --max-requests 4 --download-limit 10M
-  nexus-fuse attach s3://theirs /mnt/nexus/theirs --credentials-file /etc/nexus/theirs --profile work
+  nexus-fuse attach s3://theirs /mnt/nexus/theirs --credentials-file ~/theirs --profile work
 
 Each object is a file and each common prefix a directory, for reading and writing. Files are
 uploaded whole at close and fsync, and close reports whether that succeeded. While the bucket is

@@ -46,7 +46,8 @@ The other kinds of source are `events = 50`, `command = [\"git\", \"log\"]` and 
 const RESOLVE: &str = "\
 Examples:
   nexus-fuse context resolve review.toml --out /tmp/review --snapshot release
-  nexus-fuse context resolve triage.toml --out /tmp/88 --agent clerk --var event.path=/mnt/nexus/inbox/88.pdf
+  nexus-fuse context resolve triage.toml --out /tmp/88 --agent clerk \\
+      --var event.path=/mnt/nexus/inbox/88.pdf
 
 The context is complete once the directory has the file context.lock.";
 

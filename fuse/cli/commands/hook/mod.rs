@@ -28,9 +28,10 @@ A guard (pre-*) runs before an operation, and can veto it. An observer runs afte
 const ADD: &str = "\
 Examples:
   nexus-fuse hook add tests --on pre-merge --path /mnt/nexus/app -- cargo test
-  nexus-fuse hook add no-exe --on pre-create --path . --principal agent:fixer --deny-if 'name.endsWith(\".exe\")'
+  nexus-fuse hook add no-exe --on pre-create --path . --principal agent:fixer \\
+      --deny-if 'name.endsWith(\".exe\")'
   nexus-fuse hook add scan --on pre-open --path '/mnt/nexus/inbox/*.pdf' --timeout 30s -- ./scan.sh
-  nexus-fuse hook add notify --on closed --path /mnt/nexus/reports --webhook https://example.com/nexus
+  nexus-fuse hook add notify --on closed --path /mnt/nexus/reports --webhook https://example.com/in
 
 A rule can use op, principal, path, name, target, source, branch, detail, kind, size, mode, read, write
 and changes. A command gets the event as JSON on standard input, and vetoes with a status other than 0.

@@ -16,7 +16,8 @@ use crate::services::or_dash;
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse index embeddings --url http://localhost:11434/v1/embeddings --model all-minilm
-  nexus-fuse index embeddings --url https://llm.example.com/v1 --model embed-3 --key-file /etc/nexus/llm.key
+  nexus-fuse index embeddings --url https://llm.example.com/v1 --model embed-3 \\
+      --key-file /etc/nexus/llm.key
   nexus-fuse index embeddings --off
 
 The text of all indexed files is sent to the endpoint, and so is each semantic query. After a change of

@@ -63,7 +63,7 @@ Examples:
   nexus-fuse mount ./work --data ~/work.nexus     # a volume by data directory
   nexus-fuse mount /mnt/nexus -f --log debug      # stay in the foreground, with a detailed log
   nexus-fuse mount /mnt/nexus -o ro,allow_other
-  nexus-fuse mount /srv/bob --as bob              # only what bob may read, of a volume that is mounted
+  nexus-fuse mount /srv/bob --as bob              # only what bob may read, of a mounted volume
   nexus-fuse mount /mnt/team --server hub:7421 --token-file bob.token    # the files of a server
   nexus-fuse mount /mnt/nexus --volume far --store s3://bucket/prefix --region eu-west-1
   NEXUS_METASTORE=memory nexus-fuse mount /mnt/scratch --data /tmp/scratch
@@ -82,7 +82,7 @@ Store credentials come from where the provider's own tools look for them: `AWS_A
 `AWS_SECRET_ACCESS_KEY` or ~/.aws/credentials, `GOOGLE_APPLICATION_CREDENTIALS`, `AZURE_STORAGE_*`.
 
 In /etc/fstab, with the mount helper installed:
-  photos  /mnt/photos  fuse.nexus  nocreate,_netdev,x-systemd.requires-mounts-for=/var/lib/nexus  0  0
+  photos  /mnt/photos  fuse.nexus  nocreate,_netdev,x-systemd.requires-mounts-for=/var/lib/nexus 0 0
   hub:7421  /mnt/team  fuse.nexus  token_file=/etc/nexus/team.token,_netdev  0  0";
 
 /// The mount options and their meanings, for `--help` and the reference page.
