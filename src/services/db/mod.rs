@@ -65,8 +65,8 @@ impl Db {
     }
 
     /// Runs `work` in a serializable transaction, possibly more than once.
-    pub fn transact<T>(&self, work: impl FnMut(&mut Sql<'_>) -> Result<T>) -> Result<T> {
-        transact(self.store()?, self.clock(), work)
+    pub fn transact<T>(&self, mut work: impl FnMut(&mut Sql<'_>) -> Result<T>) -> Result<T> {
+        transact(self.store()?, self.clock(), &mut work)
     }
 }
 
@@ -78,7 +78,7 @@ fn is_outage(error: &Error) -> bool {
 fn migrate(store: &dyn RecordStore, clock: WallClock<'_>) -> Result<()> {
     let foreign = foreign_tables(store)?;
     let refusal = if foreign.is_empty() { None } else { store.use_own_schema().err() };
-    match (refusal, transact(store, clock, migrations::run)) {
+    match (refusal, transact(store, clock, &mut migrations::run)) {
         (Some(refusal), Err(error)) if !is_outage(&error) => Err(refused!(
             InvalidState,
             "cannot create the tables ({error}) beside those of the database ({}), nor a schema for them ({refusal})",
@@ -101,10 +101,11 @@ fn foreign_tables(store: &dyn RecordStore) -> Result<Vec<String>> {
     Ok(names.filter_map(|name| if let Value::Text(name) = name { Some(name) } else { None }).collect())
 }
 
+/// Takes a trait object, so that it is not compiled again for each of its many callers.
 fn transact<T>(
     store: &dyn RecordStore,
     clock: WallClock<'_>,
-    mut work: impl FnMut(&mut Sql<'_>) -> Result<T>,
+    work: &mut dyn FnMut(&mut Sql<'_>) -> Result<T>,
 ) -> Result<T> {
     for attempt in 1..=ATTEMPTS {
         let mut outcome = None;

@@ -264,6 +264,8 @@ impl CloudStore {
         &self,
         request: impl Future<Output = Result<T>> + Send + 'static,
     ) -> BoxFuture<'static, Result<T>> {
+        // tokio compiles its task code again for each type of future.
+        let request: BoxFuture<'static, Result<T>> = Box::pin(request);
         let task = self.handle.spawn(request);
         Box::pin(
             async move { task.await.unwrap_or_else(|error| Err(Error::Io(format!("a request was aborted: {error}")))) },

@@ -264,12 +264,14 @@ impl JoinedZone {
         if self.is_outdated() {
             return incarnation::retire(self);
         }
+        // tokio compiles its task code again for each type of future.
+        let spawn = |task: futures_util::future::BoxFuture<'static, ()>| self.runtime.spawn(task);
         self.tasks.lock().extend([
-            self.runtime.spawn(reconciler::run(Arc::downgrade(self))),
-            self.runtime.spawn(renewal::run(Arc::downgrade(self), renewal::Renewal::new(node))),
-            self.runtime.spawn(versions::run(Arc::downgrade(self))),
-            self.runtime.spawn(removal_detection::run(Arc::downgrade(self))),
-            self.runtime.spawn(address_update::run(Arc::downgrade(self), node.addresses.clone())),
+            spawn(Box::pin(reconciler::run(Arc::downgrade(self)))),
+            spawn(Box::pin(renewal::run(Arc::downgrade(self), renewal::Renewal::new(node)))),
+            spawn(Box::pin(versions::run(Arc::downgrade(self)))),
+            spawn(Box::pin(removal_detection::run(Arc::downgrade(self)))),
+            spawn(Box::pin(address_update::run(Arc::downgrade(self), node.addresses.clone()))),
         ]);
         if self.is_witness {
             // A witness has no files, locks or content to maintain.
@@ -278,13 +280,13 @@ impl JoinedZone {
         let lock_manager = locks::run(Arc::downgrade(self));
         let orphans = orphans::run(Arc::downgrade(self));
         self.tasks.lock().extend([
-            self.runtime.spawn(replica_repair::run(Arc::downgrade(self))),
-            self.runtime.spawn(replica_cleanup::run(Arc::downgrade(self))),
-            self.runtime.spawn(digests::run(Arc::downgrade(self))),
-            self.runtime.spawn(released_replicas::run(Arc::downgrade(self))),
-            self.runtime.spawn(locators::run(Arc::downgrade(self), node.parts.content.clone(), node.parts.writer)),
-            self.runtime.spawn(lock_manager),
-            self.runtime.spawn(orphans),
+            spawn(Box::pin(replica_repair::run(Arc::downgrade(self)))),
+            spawn(Box::pin(replica_cleanup::run(Arc::downgrade(self)))),
+            spawn(Box::pin(digests::run(Arc::downgrade(self)))),
+            spawn(Box::pin(released_replicas::run(Arc::downgrade(self)))),
+            spawn(Box::pin(locators::run(Arc::downgrade(self), node.parts.content.clone(), node.parts.writer))),
+            spawn(Box::pin(lock_manager)),
+            spawn(Box::pin(orphans)),
         ]);
     }
 

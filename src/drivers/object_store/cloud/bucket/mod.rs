@@ -140,6 +140,8 @@ impl Bucket {
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<JoinHandle<Result<T>>> {
         let closed = || Error::Unavailable("the bucket is closed".into());
+        // tokio compiles its task code again for each type of future.
+        let work = futures_util::FutureExt::boxed(work);
         self.runtime.as_ref().map(|runtime| runtime.spawn(work)).ok_or_else(closed)
     }
 
