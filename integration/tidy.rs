@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The files that belong at the repository's root.
-const ROOT_FILES: [&str; 9] = [
+const ROOT_FILES: [&str; 10] = [
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
     "Cargo.lock",
@@ -15,6 +15,7 @@ const ROOT_FILES: [&str; 9] = [
     "README.md",
     "SECURITY.md",
     "clippy.toml",
+    "deny.toml",
     "rustfmt.toml",
 ];
 /// A directory's listing is its table of contents, so it must stay short.

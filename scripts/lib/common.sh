@@ -26,6 +26,8 @@ SKILLS_REF_VERSION=0.1.1
 STRICTYAML_VERSION=1.7.3
 # Installed only if cargo-nextest is missing.
 NEXTEST_VERSION=0.9.143
+# Checks the dependencies against deny.toml, from conda-forge or else from crates.io.
+CARGO_DENY_VERSION=0.19.0
 # The releases that this build must work with.
 RELEASED_COMMITS=(de83ad5 cdc5c94e 4ab2dbd9)
 # Compiles the workspace's crates and lints them in the same pass. `cargo clippy` would check every dependency again.
@@ -89,6 +91,21 @@ need_nextest() {
     echo "building cargo-nextest@$NEXTEST_VERSION"
     cargo install --locked --debug --root target/tools "cargo-nextest@$NEXTEST_VERSION" \
         >"$LOGS/nextest.log" 2>&1 || { tail -20 "$LOGS/nextest.log" >&2; die "cannot build cargo-nextest"; }
+}
+
+# cargo-deny, into target/tools/cargo-deny. Compiling it takes minutes, so that is only for where micromamba cannot install it.
+need_cargo_deny() {
+    local there=$PWD/target/tools/cargo-deny log=$LOGS/cargo-deny.log
+    [ "$("$there/bin/cargo-deny" --version 2>/dev/null)" != "cargo-deny $CARGO_DENY_VERSION" ] || return 0
+    rm -rf "$there"
+    if command -v micromamba >/dev/null; then
+        echo "installing cargo-deny $CARGO_DENY_VERSION"
+        micromamba create -y -q -p "$there" -c conda-forge "cargo-deny=$CARGO_DENY_VERSION" >"$log" 2>&1 && return 0
+        tail -5 "$log" >&2
+    fi
+    echo "building cargo-deny@$CARGO_DENY_VERSION"
+    env -u RUSTC_WORKSPACE_WRAPPER cargo install --locked --debug --root "$there" "cargo-deny@$CARGO_DENY_VERSION" >"$log" 2>&1 ||
+        { tail -20 "$log" >&2; die "cannot build cargo-deny@$CARGO_DENY_VERSION"; }
 }
 
 # The servers that the tests of the record and cache stores start. Debian 12 has no Valkey.
