@@ -10,6 +10,7 @@ use super::sandbox::{Ended, PROGRAM, Sandbox};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts");
 const IMAGE_TEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../integration/suites/cli/image.sh");
+const BUILD_TEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../integration/suites/cli/release_build.sh");
 
 /// Sets up the overlays, and defines `check PREFIX`, which verifies an installation and uses it.
 const PRELUDE: &str = r#"
@@ -120,6 +121,12 @@ fn the_install_script_installs_and_removes_every_file() {
         test -z "$(find $PREFIX ! -type d)" -a ! -L /sbin/mount.fuse.nexus -a -e volume/FORMAT
         "#,
     );
+}
+
+#[test]
+fn the_package_script_reuses_the_build_of_the_install_script() {
+    let ended = Ended::of(Command::new("bash").arg(BUILD_TEST).output().unwrap());
+    assert_eq!(ended.status, 0, "{}\n{}", ended.out, ended.err);
 }
 
 #[test]
