@@ -1,5 +1,7 @@
 //! Generates the code for the messages and services; needs no protoc binary.
 
+const HIDDEN: &str = "#[doc(hidden)]";
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = ["fs.proto", "zone_transport.proto", "zone_api.proto"];
     for file in files {
@@ -7,6 +9,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let descriptors = protox::compile(files, ["."])?;
     // `Bytes` fields share the received message's buffer instead of copying it.
-    tonic_prost_build::configure().bytes(".nexus").build_transport(false).compile_fds(descriptors)?;
+    tonic_prost_build::configure()
+        .bytes(".nexus")
+        .build_transport(false)
+        // Only nexus-zone uses these, so they are not part of the Rust API.
+        .type_attribute(".nexus.zone.v1.FetchStateRequest", HIDDEN)
+        .client_attribute("ZoneRepairService", HIDDEN)
+        .server_attribute("ZoneRepairService", HIDDEN)
+        .trait_attribute("ZoneRepairService", HIDDEN)
+        .compile_fds(descriptors)?;
     Ok(())
 }

@@ -24,11 +24,13 @@ pub enum Reply {
     /// Success, with nothing to report.
     Done,
     /// Reply to [`super::ZoneRequest::MemberWriter`].
+    #[doc(hidden)]
     Writer {
         /// The writer id.
         writer: u32,
     },
     /// Reply to [`super::ZoneRequest::NestedMemberships`].
+    #[doc(hidden)]
     NestedMemberships {
         /// The zones, each after the one that it is mounted in.
         zones: Vec<super::NestedMembership>,
@@ -46,11 +48,13 @@ pub enum Reply {
         conflicts: Vec<super::ZoneConflictStatus>,
     },
     /// Reply to [`super::ZoneRequest::KeptBackups`].
+    #[doc(hidden)]
     KeptBackups {
         /// The backups, oldest first.
         backups: Vec<nexus::zones::KeptBackup>,
     },
     /// Reply to [`super::ZoneRequest::RestoreBackup`].
+    #[doc(hidden)]
     RestoredZone {
         /// The new zone's name.
         name: String,

@@ -71,6 +71,7 @@ pub enum ZoneRequest {
         member: String,
     },
     /// Get a member's writer id, which identifies its node in every zone. A member's id differs between zones.
+    #[doc(hidden)]
     MemberWriter {
         /// The zone.
         name: String,
@@ -78,6 +79,7 @@ pub enum ZoneRequest {
         member: String,
     },
     /// List the zones below a zone, at any depth, of which a node is or may be a member.
+    #[doc(hidden)]
     NestedMemberships {
         /// The outer zone.
         name: String,
@@ -115,8 +117,10 @@ pub enum ZoneRequest {
         enabled: bool,
     },
     /// List the backups of zones that are kept beside the volume's newest one.
+    #[doc(hidden)]
     KeptBackups,
     /// Create a zone from a kept backup, and mount it.
+    #[doc(hidden)]
     RestoreBackup {
         /// The zone that the backup is of.
         name: String,
@@ -124,6 +128,7 @@ pub enum ZoneRequest {
         inode: u64,
     },
     /// Delete a kept backup.
+    #[doc(hidden)]
     ForgetBackup {
         /// The zone that the backup is of.
         name: String,
@@ -511,6 +516,7 @@ impl UnjoinedZone {
 }
 
 /// What this node knows of another node's membership in a nested zone.
+#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NestedMembership {
     /// The zone's name.

@@ -58,10 +58,12 @@ macro_rules! reader {
 /// the `records!`, its type is enough.
 macro_rules! calls {
     ($Request:ident -> $Answer:ident: $(
+        $(#[$attribute:meta])*
         $name:ident = $Variant:ident $({ $($field:ident: $type:ty),* })?
             -> $Output:ty $(, $pattern:pat => $value:expr)?;
     )*) => {$(
         #[doc = concat!("Asks for [`", stringify!($Request), "::", stringify!($Variant), "`].")]
+        $(#[$attribute])*
         pub fn $name($($($field: $type),*)?) -> Call<$Output> {
             let request = $Request::$Variant $({ $($field),* })?;
             Call { request: request.into(), read: reader!($Answer, $Output $(, $pattern => $value)?) }

@@ -35,9 +35,12 @@ calls! {
     list_runs = List -> Vec<RunStatus>, RunReply::Runs(it) => it;
     find_runs = Find { runs: RunSelector } -> Vec<RunStatus>, RunReply::Runs(it) => it;
     undo_runs = Undo { runs: RunSelector, since: u32, paths: Vec<PathArgument>, dry_run: bool } -> Undone;
+    #[doc(hidden)]
     force_undo = ForceUndo { runs: RunSelector, since: u32, paths: Vec<PathArgument>, dry_run: bool } -> Undone;
+    #[doc(hidden)]
     list_versions = Versions { runs: RunSelector, path: PathArgument }
         -> Vec<crate::VersionStatus>, RunReply::Versions(it) => it;
+    #[doc(hidden)]
     drop_versions = DropVersions { number: u64 } -> SavedSpace, RunReply::Space(it) => it;
     add_checkpoint = Checkpoint { number: u64 } -> u32, RunReply::Checkpoint(it) => it;
     report_connections = Report { number: u64, connections: Vec<Connection>, applied: usize }

@@ -22,6 +22,7 @@ impl From<ZoneRequest> for Request {
 records! {
     #[derive(Default, serde::Serialize)]
     Reply::Zones { zones: Vec<SharedZoneStatus>, closed: Vec<FailedZoneStatus>, elsewhere: Vec<UnjoinedZone> }
+    #[doc(hidden)]
     Reply::RestoredZone { name: String, id: String, taken: Option<i64>, notes: Vec<String> }
     Reply::Changes { next: u64, changes: Vec<ZoneChange> }
 }
@@ -39,7 +40,9 @@ calls! { ZoneRequest -> Reply:
     join_by_path = JoinByPath { address: String, names: Vec<String>, inode: u64 }
         -> String, Reply::Text { text } => text;
     join_as_witness = Witness { invite: String } -> String, Reply::Text { text } => text;
+    #[doc(hidden)]
     member_writer = MemberWriter { name: String, member: String } -> u32, Reply::Writer { writer } => writer;
+    #[doc(hidden)]
     nested_memberships = NestedMemberships { name: String, writer: u32 }
         -> Vec<NestedMembership>, Reply::NestedMemberships { zones } => zones;
     create_zone = Create { name: String, owner: (u32, u32) } -> String, Reply::Text { text } => text;
@@ -47,9 +50,13 @@ calls! { ZoneRequest -> Reply:
     destroy_zone = Destroy { name: String, here: bool, user: u32 } -> String, Reply::Text { text } => text;
     recover_zone = Recover { name: String, keep: Vec<String>, yes: bool, user: u32 }
         -> String, Reply::Text { text } => text;
+    #[doc(hidden)]
     lost_files = Lost { name: String, skip: u64 } -> LostFiles, Reply::LostFiles { page } => page;
+    #[doc(hidden)]
     repair_zone = Repair { name: String, yes: bool, user: u32 } -> RepairReport, Reply::ZoneRepair { report } => report;
+    #[doc(hidden)]
     kept_backups = KeptBackups -> Vec<KeptBackup>, Reply::KeptBackups { backups } => backups;
+    #[doc(hidden)]
     restore_zone_backup = RestoreBackup { name: String, inode: u64 } -> RestoredZone;
     zone_audit = Audit -> String, Reply::Text { text } => text;
     zone_digest = Digest { name: String } -> String, Reply::Text { text } => text;

@@ -41,12 +41,16 @@ pub enum RunRequest {
     /// [`RunReply::Inherited`]: the limits of the sender.
     Own { connections: Vec<Connection> },
     /// Undoes some paths, and takes what the runs found where others have changed them too. Returns [`RunReply::Undone`].
+    #[doc(hidden)]
     ForceUndo { runs: RunSelector, since: u32, paths: Vec<PathArgument>, dry_run: bool },
     /// Returns [`RunReply::Versions`], oldest first. There is at least one.
+    #[doc(hidden)]
     Versions { runs: RunSelector, path: PathArgument },
     /// Streams the content of a version, in the parts of a patch.
+    #[doc(hidden)]
     Show { number: u64, path: PathArgument, version: u32 },
     /// Removes the saved versions of a finished run in a tracked directory. Returns [`RunReply::Space`].
+    #[doc(hidden)]
     DropVersions { number: u64 },
 }
 
@@ -87,6 +91,7 @@ pub struct NewRun {
     /// Whether it has network rules.
     pub has_network_rules: bool,
     /// Its branch of a tracked directory starts as a copy, and does not show the host's later changes.
+    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub frozen: bool,
 }
@@ -104,6 +109,7 @@ pub enum RunSelector {
     /// An agent's last run.
     LastOf(String),
     /// Several runs.
+    #[doc(hidden)]
     Numbers(Vec<u64>),
 }
 
@@ -115,17 +121,25 @@ pub enum RunSelector {
 pub enum RunReply {
     Done,
     Inherited(Vec<Containment>),
-    Started { run: Box<RunStatus>, warnings: Vec<String> },
+    Started {
+        run: Box<RunStatus>,
+        warnings: Vec<String>,
+    },
     Run(Box<RunStatus>),
     Runs(Vec<RunStatus>),
-    Undone { runs: Vec<u64>, info: Box<UndoInfo> },
+    Undone {
+        runs: Vec<u64>,
+        info: Box<UndoInfo>,
+    },
     Checkpoint(u32),
     Allowed(Vec<String>),
     Space(SavedSpace),
+    #[doc(hidden)]
     Versions(Vec<VersionStatus>),
 }
 
 /// A version of a file from the time of a run.
+#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -237,6 +251,7 @@ pub struct RunStatus {
     /// The number of changes that failed because the old version could not be saved.
     pub refused: u64,
     /// What it could not save, and which saved versions have made room for its own.
+    #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
 }

@@ -327,6 +327,7 @@ impl MountOptions {
     }
 
     /// How content is verified: `base`, overridden by `verify` and the options of the scrub.
+    #[doc(hidden)]
     pub fn verify_policy(&self, base: VerifyPolicy) -> VerifyPolicy {
         let mut policy = base;
         policy.verify_reads = self.verify.unwrap_or(base.verify_reads);

@@ -268,8 +268,10 @@ pub struct PeerHealth {
     #[doc(hidden)]
     pub digest: u64,
     /// Whether its own requests to the node that asked get no response.
+    #[doc(hidden)]
     pub cannot_reach_caller: bool,
     /// The leader that it hears from. A leader names itself only while it hears from a quorum.
+    #[doc(hidden)]
     pub leader: Option<MemberId>,
 }
 
