@@ -129,9 +129,15 @@ pub fn evidence_in_rest(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32)
 /// Searches from `offset` for intact records with an LSN in `lsns` and at least this `epoch`. Stale records in a
 /// recycled file have older epochs or lower LSNs.
 pub fn search(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> impl Iterator<Item = RecordHeader> {
+    static ZEROS: [u8; 4096] = [0; 4096];
     let mut at = offset as usize;
     std::iter::from_fn(move || {
         while let Some(rest) = bytes.get(at..).filter(|rest| rest.len() >= RECORD_HEADER_BYTES) {
+            // Most of a new segment is still zero, and no header is. One may start in the last bytes, though.
+            if at.is_multiple_of(ZEROS.len()) && rest.starts_with(&ZEROS) {
+                at += ZEROS.len() - RECORD_HEADER_BYTES;
+                continue;
+            }
             let plausible = RecordHeader::peek(rest).is_some_and(|(e, lsn)| e >= epoch && lsns.contains(&lsn));
             match plausible.then(|| RecordHeader::parse(rest)).flatten() {
                 Some((header, _)) => {
@@ -162,6 +168,24 @@ mod tests {
         for foreign in ["", "log", "1.log", "000000000000001F.log", "+00000000000001f.log", "000000000000001f.log.bak"]
         {
             assert_eq!(FileRole::of(foreign), FileRole::Foreign, "{foreign}");
+        }
+    }
+
+    #[test]
+    fn a_search_finds_a_record_after_any_number_of_zeros() {
+        let header = RecordHeader {
+            len: 0,
+            epoch: 1,
+            zone: ZoneIndex(0),
+            kind: RecordKind::Clean,
+            lsn: Lsn(8),
+            durable: Lsn(7),
+        };
+        for zeros in (0..3 * 4096).step_by(ALIGN) {
+            let mut bytes = vec![0; zeros];
+            header.encode(&[], &mut bytes);
+            bytes.resize(5 * 4096, 0);
+            assert_eq!(search(&bytes, 0, Lsn(1)..Lsn(9), 1).count(), 1, "after {zeros} zeros");
         }
     }
 
