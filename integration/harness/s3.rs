@@ -91,6 +91,9 @@ impl Server {
     /// Adds the server's credentials to a mount.
     pub fn credentials(&self, mount: Mount) -> Mount {
         mount
+            // The server has no TLS, and each of a store's clients would parse all the system's certificates.
+            .with_variable("SSL_CERT_FILE", "/dev/null")
+            .with_variable("SSL_CERT_DIR", "")
             .with_variable("AWS_ACCESS_KEY_ID", KEY)
             .with_variable("AWS_SECRET_ACCESS_KEY", KEY)
             .with_variable("AWS_REGION", "us-east-1")
