@@ -78,7 +78,7 @@ struct Order {
     command: Vec<OsString>,
     preset: Option<String>,
     branch: Option<String>,
-    profiles: Vec<String>,
+    profile: String,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -108,9 +108,10 @@ impl Run {
     }
 
     /// Adds the rules of a profile, which is TOML whose keys are the flags of `nexus-fuse run`, as in
-    /// `hide = ["*.key"]`. Lists add up over several calls, and the last single value counts.
+    /// `hide = ["*.key"]`. The texts of several calls make one profile, in which no key may occur twice.
     pub fn profile(mut self, toml: &str) -> Run {
-        self.order.profiles.push(toml.to_owned());
+        self.order.profile += toml;
+        self.order.profile.push('\n');
         self
     }
 
@@ -160,14 +161,7 @@ fn supervise(path: &Path) -> io::Result<()> {
 
 impl Order {
     fn carry_out(self) -> CodedResult<Report> {
-        let mut rules = Rules::default();
-        for text in self.profiles {
-            let mut later = Rules::parse(&TomlFile(text), &[]).context("invalid profile")?;
-            // These two act on the preset, which is applied afterwards.
-            later.lift.append(&mut rules.lift);
-            let open_network = later.open_network || rules.open_network;
-            rules = Rules { open_network, ..later.over(rules) };
-        }
+        let mut rules = Rules::parse(&TomlFile(self.profile), &[]).context("invalid profile")?;
         rules.project = Some(self.project.into());
         rules.branch = self.branch.or(rules.branch);
         let options = Options { command: self.command, rules, preset: self.preset, ..Options::default() };

@@ -16,11 +16,12 @@ pub struct Creation {
     /// The most permissions that it and its new parents get.
     mode: u32,
     is_optional: bool,
+    is_exclusive: bool,
 }
 
 impl Creation {
     pub fn dir(path: PathBuf) -> Creation {
-        Creation { path, is_dir: true, mode: 0o777, is_optional: false }
+        Creation { path, is_dir: true, mode: 0o777, is_optional: false, is_exclusive: false }
     }
 
     pub fn file(path: PathBuf) -> Creation {
@@ -30,6 +31,11 @@ impl Creation {
     /// Keeps other users out of it.
     pub fn private(self) -> Creation {
         Creation { mode: 0o700, ..self }
+    }
+
+    /// Creates no file through a dangling link, which an earlier command may have left.
+    pub fn exclusive(self) -> Creation {
+        Creation { is_exclusive: true, ..self }
     }
 
     /// Lets the run go on if it cannot be created.
@@ -48,8 +54,29 @@ impl Creation {
         let dir = if self.is_dir { &self.path } else { self.path.parent().unwrap_or(&self.path) };
         DirBuilder::new().recursive(true).mode(self.mode).create(dir)?;
         if !self.path.exists() {
-            File::options().append(true).create(true).mode(self.mode & 0o666).open(&self.path)?;
+            File::options()
+                .append(true)
+                .create(true)
+                .create_new(self.is_exclusive)
+                .mode(self.mode & 0o666)
+                .open(&self.path)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_exclusive_creation_stops_at_a_dangling_link() {
+        let dir = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("target", dir.path().join("link")).unwrap();
+        let creation = Creation::file(dir.path().join("link"));
+        creation.clone().exclusive().carry_out().unwrap_err();
+        assert!(!dir.path().join("target").exists());
+        creation.carry_out().unwrap();
+        assert!(dir.path().join("target").exists());
     }
 }

@@ -73,6 +73,12 @@ pub fn explain(options: &Options) -> CodedResult<Explanation> {
         paths.insert(copy.path, Shown::Copy);
     }
     paths.extend(sandbox.explain().or_code(ErrorCode::InvalidInput)?);
+    for path in sandbox.hide.iter().filter(|path| is_missing(path)) {
+        let above = path.ancestors().find_map(|dir| paths.get(dir));
+        if matches!(above, Some(Shown::ReadOnly | Shown::Writable(_))) {
+            paths.insert(path.clone(), Shown::Hidden);
+        }
+    }
     if let Some(context) = &plan.context {
         read_manifest(&context.manifest)?;
         paths.insert(context.dir.clone(), Shown::ReadOnly);

@@ -104,12 +104,8 @@ impl Worktree {
             }
         }
         // These decide which configuration the owner's git reads, so read-only copies cover them.
-        let entries = machine.host.list(&self.own, usize::MAX);
         for path in ["commondir", "gitdir", "config.worktree"].map(|name| self.own.join(name)) {
-            // The listing also has a dangling link, through which no file may be created.
-            if !entries.iter().any(|entry| entry.path == path) {
-                additions.creations.push(Creation::file(path.clone()).optional());
-            }
+            additions.creations.push(Creation::file(path.clone()).exclusive().optional());
             additions.copies.push(FileCopy { content: machine.host.read(&path).unwrap_or_default(), path });
         }
         additions

@@ -222,7 +222,6 @@ fn a_linked_worktree_gets_only_what_a_commit_needs() {
     tracked("--branch b", &WORKTREE).preset("").has(&["host read ~/main/.git", "!bind..."]);
     let with = |file| [WORKTREE.as_slice(), &[file]].concat();
     tracked("", &with("~/main/.git/worktrees/app/gitdir: /usr")).preset("").has(&["!bind...", "!host show ~/main..."]);
-    tracked("", &with("~/main/.git/worktrees/app/config.worktree -> ~/.zshenv")).preset("").has(&["!touch..."]);
     tracked("", &["~/.git/", "~/.env"])
         .preset("hide = ['**/.env']")
         .has(&["warning git may not work...", "host hide ~/.env"]);

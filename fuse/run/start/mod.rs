@@ -81,6 +81,11 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
     // The daemon's check and the manifest may name these paths.
     for creation in &plan.creations {
         creation.carry_out()?;
+        // The run goes on without an optional one that has failed.
+        if !creation.path.exists() {
+            plan.run.scope.read.retain(|path| path.0 != creation.path);
+            plan.sandbox.binds.retain(|bind| bind.target != creation.path);
+        }
     }
     check_rules(&mut plan)?;
     if let Some(PlannedContext { manifest, reader, dir }) = plan.context.take() {
