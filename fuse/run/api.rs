@@ -162,6 +162,9 @@ fn supervise(path: &Path) -> io::Result<()> {
 impl Order {
     fn carry_out(self) -> CodedResult<Report> {
         let mut rules = Rules::parse(&TomlFile(self.profile), &[]).context("invalid profile")?;
+        if rules.project.is_some() {
+            return Err(error!(InvalidInput, "the profile names a project").hint("give that only to Run::new"));
+        }
         rules.project = Some(self.project.into());
         rules.branch = self.branch.or(rules.branch);
         let options = Options { command: self.command, rules, preset: self.preset, ..Options::default() };

@@ -40,7 +40,7 @@ pub struct Policy {
     pub preset: Option<Settings>,
     /// The patterns that the user has not asked for, and that come from the preset alone.
     pub preset_patterns: Vec<String>,
-    /// The preset's writable directories that do not exist yet, as canonical paths.
+    /// The preset's writable directories that do not exist yet, each as it is written and as a canonical path.
     pub missing_dirs: Vec<PathBuf>,
     /// The values that `--lift` takes.
     pub liftable: Vec<String>,
@@ -61,8 +61,11 @@ impl Policy {
         machine: &Machine,
     ) -> CodedResult<Policy> {
         let of_preset = preset.as_ref().map(|preset| preset.applicable_rules(machine)).unwrap_or_default();
-        let missing = of_preset.write.iter().filter(|path| !machine.exists(path));
-        let missing_dirs = missing.filter_map(|path| Some(machine.resolve_parents(path)?.path)).collect();
+        let mut missing_dirs = Vec::new();
+        for typed in of_preset.write.iter().filter(|path| !machine.exists(path)) {
+            missing_dirs.push(typed.clone());
+            missing_dirs.extend(machine.resolve_parents(typed).map(|resolved| resolved.path));
+        }
         let own_patterns = [patterns(&profile), patterns(&options.rules)].concat();
         let mut preset_patterns = patterns(&of_preset);
         preset_patterns.retain(|pattern| !own_patterns.contains(pattern));

@@ -69,7 +69,7 @@ pub struct Machine {
     pub is_root: bool,
     pub has_landlock: bool,
     pub mount_points: Vec<PathBuf>,
-    /// Canonical directories that count as existing, because the start of the run will create them.
+    /// Directories that count as existing, because the start of the run will create them.
     pub planned_dirs: Vec<PathBuf>,
 }
 

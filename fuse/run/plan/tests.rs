@@ -231,6 +231,8 @@ fn a_linked_worktree_gets_only_what_a_commit_needs() {
 fn a_preset_fills_the_home_directory() {
     tracked("", &[]).preset("command = ['$SHELL']").has(&["command zsh"]);
     tracked("", &[]).preset("write = ['~/new/dir']").has(&["mkdir ~/new/dir", "host write ~/new/dir"]);
+    tracked("", &[]).preset("write = ['~/a/../b']").has(&["mkdir ~/a/../b"]);
+    tracked("", &[]).preset("write = ['~/a/b']\nread_only = ['~/a']").has(&["host read ~/a/b", "!host write..."]);
     tracked("", &[]).preset("read = ['~/missing']").has(&["!host read..."]);
     tracked("", &[]).preset("state = ['~/d/', '~/f']").has(&["mkdir ~/d/", "touch ~/f", "bind ~/f from ~/f"]);
     tracked("", &[]).preset("cache = ['~/c/inner', '~/c']").has(&["bind ~/c from...", "!bind ~/c/inner..."]);

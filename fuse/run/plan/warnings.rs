@@ -59,6 +59,7 @@ impl Review<'_> {
         if !self.sandbox.network.is_empty() {
             self.of_sockets(&mut lines);
         }
+        lines.dedup();
         lines
     }
 

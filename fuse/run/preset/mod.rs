@@ -153,9 +153,10 @@ impl Preset {
     /// Its rules, without the paths that this machine lacks. Those to write stay, and the run creates them.
     pub(crate) fn applicable_rules(&self, machine: &Machine) -> Rules {
         let mut rules = self.rules.clone();
+        let will_exist = |path: &Path| machine.exists(path) || self.rules.write.iter().any(|dir| dir.starts_with(path));
         let applies = |pattern: &String| {
             let path = machine.expand_pattern(pattern).unwrap_or_else(|| pattern.clone());
-            !path.starts_with('/') || path.contains(['*', '?', '[', '{']) || machine.exists(path.as_ref())
+            !path.starts_with('/') || path.contains(['*', '?', '[', '{']) || will_exist(path.as_ref())
         };
         rules.hide.retain(applies);
         rules.read_only.retain(applies);
