@@ -4,12 +4,13 @@ use std::fmt::Write;
 
 use clap::Command;
 use clap::builder::Styles;
+use rustix::termios::tcgetwinsize;
 
 /// Headings, each with the names of its subcommands.
 pub type Groups = &'static [(&'static str, &'static [&'static str])];
 
 /// Makes a command's help list the subcommands of `groups`, and no others.
-pub fn grouped(parent: Command, groups: Groups) -> Command {
+pub fn grouped(parent: Command, groups: Groups, columns: usize) -> Command {
     let width = groups.iter().flat_map(|(_, names)| *names).map(|name| name.len()).max().unwrap_or(0);
     let styles = Styles::default();
     let (header, literal) = (styles.get_header(), styles.get_literal());
@@ -18,10 +19,30 @@ pub fn grouped(parent: Command, groups: Groups) -> Command {
         let _ = writeln!(template, "\n{header}{heading}:{header:#}");
         for command in names.iter().filter_map(|name| parent.find_subcommand(name)) {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let about = hanging(&about, width + 4, columns);
             let _ = writeln!(template, "  {literal}{:width$}{literal:#}  {about}", command.get_name());
         }
     }
     parent.help_template(template + &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}"))
+}
+
+/// The width that clap would choose.
+pub fn columns() -> usize {
+    let sizes = [tcgetwinsize(std::io::stdout()), tcgetwinsize(std::io::stderr()), tcgetwinsize(std::io::stdin())];
+    let of_terminal = sizes.into_iter().flatten().map(|size| usize::from(size.ws_col)).find(|columns| *columns > 0);
+    of_terminal.or_else(|| std::env::var("COLUMNS").ok()?.parse().ok()).unwrap_or(100)
+}
+
+/// Wraps text that starts at the column `indent`.
+fn hanging(text: &str, indent: usize, columns: usize) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        match lines.last_mut() {
+            Some(line) if indent + line.len() + word.len() < columns => *line += &format!(" {word}"),
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines.join(&format!("\n{:indent$}", ""))
 }
 
 /// Joins the lines of each paragraph that follows the options, in all subcommands too. clap breaks each line of the source

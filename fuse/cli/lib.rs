@@ -166,11 +166,11 @@ fn definition() -> clap::Command {
 }
 
 /// The definition with its help laid out, which only the command lines that print help have to pay for.
-fn definition_for_help(args: &[OsString]) -> clap::Command {
+fn definition_for_help(args: &[OsString], columns: usize) -> clap::Command {
     let wants_all = args.iter().any(|arg| arg == "--help" || arg == "help");
     let groups = if wants_all { commands::GROUPS } else { commands::FIRST_STEPS };
-    let definition = help::grouped(help::reflowed(definition()), groups);
-    definition.mut_subcommand("zone", |zone| help::grouped(zone, commands::zone::GROUPS))
+    let definition = help::grouped(help::reflowed(definition()), groups, columns).term_width(columns);
+    definition.mut_subcommand("zone", |zone| help::grouped(zone, commands::zone::GROUPS, columns))
 }
 
 fn try_parse<'a>(args: impl IntoIterator<Item = &'a OsString>) -> Result<Cli, clap::Error> {
@@ -186,7 +186,7 @@ fn try_parse<'a>(args: impl IntoIterator<Item = &'a OsString>) -> Result<Cli, cl
 fn parse(args: Vec<OsString>) -> Cli {
     try_parse(&args).unwrap_or_else(|mut error| {
         if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand) {
-            error = definition_for_help(&args).try_get_matches_from(&args).err().unwrap_or(error);
+            error = definition_for_help(&args, help::columns()).try_get_matches_from(&args).err().unwrap_or(error);
         }
         for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
             if let Some(ContextValue::String(text)) = error.get(kind) {

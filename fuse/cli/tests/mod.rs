@@ -44,7 +44,7 @@ fn every_command_is_under_exactly_one_heading() {
 /// What a command line prints on a terminal of this width.
 fn help(line: &str, width: usize) -> String {
     let args: Vec<_> = format!("nexus-fuse {line}").split_whitespace().map(Into::into).collect();
-    crate::definition_for_help(&args).term_width(width).try_get_matches_from(&args).unwrap_err().to_string()
+    crate::definition_for_help(&args, width).try_get_matches_from(&args).unwrap_err().to_string()
 }
 
 #[test]
@@ -52,8 +52,9 @@ fn the_short_help_has_a_dozen_commands_and_the_long_one_all() {
     let cli = Cli::command();
     let all = cli.get_subcommands().count();
     for (line, expected) in [("", 12), ("-h", 12), ("--help", all), ("help", all)] {
-        let help = help(line, 100);
-        let listed = cli.get_subcommands().filter(|command| help.contains(&format!("\n  {} ", command.get_name())));
+        let help = help(line, 80);
+        assert!(help.lines().all(|line| line.len() <= 80), "{help}");
+        let listed = cli.get_subcommands().filter(|command| help.contains(&format!("\n  {}  ", command.get_name())));
         assert_eq!(listed.count(), expected, "{help}");
     }
 }
@@ -71,7 +72,7 @@ fn the_flags_of_run_are_in_groups_of_at_most_eight() {
 fn prose_in_the_help_fills_its_lines_and_no_example_is_broken() {
     let is_prose = |line: &str| line.starts_with(|c: char| c != ' ');
     for width in [72, 100] {
-        let mut cli = crate::definition_for_help(&[]).term_width(width);
+        let mut cli = crate::definition_for_help(&[], width);
         cli.build();
         let mut commands = vec![cli];
         let mut ragged = Vec::new();
