@@ -9,6 +9,7 @@ mod attach;
 mod automation;
 mod clouds;
 mod crash;
+mod everyday;
 mod fsx;
 mod guest;
 mod history;
@@ -67,6 +68,8 @@ pub enum Suite {
     Snapshots,
     /// Commands confined by `nexus-fuse run`, as root and as an ordinary user.
     Run,
+    /// Everyday tasks under a preset, compared with the same tasks without the sandbox.
+    Everyday,
     /// Claude Code, Codex and Gemini CLI under their presets, against a scripted model.
     Agents,
     /// Users, grants, views, agents, the audit log and undo, on each record and cache store.
@@ -113,6 +116,7 @@ impl Suite {
             Suite::Mounts => mounts::cases(),
             Suite::Snapshots => snapshots::cases(),
             Suite::Run => run::cases(),
+            Suite::Everyday => everyday::cases(),
             Suite::Agents => agents::cases(),
             Suite::Automation => automation::cases(lab),
             Suite::Services => services::cases(lab),

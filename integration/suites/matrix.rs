@@ -103,6 +103,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Mounts, &[(Plain, ALL)]),
     (Suite::Snapshots, &[(Plain, ALL)]),
     (Suite::Run, &[(Plain, ALL)]),
+    (Suite::Everyday, &[(Plain, ALL)]),
     (Suite::Services, &[(Plain, ALL), (Servers, 0)]),
     (Suite::Automation, &[(Plain, ALL), (Servers, 0)]),
     (Suite::Remote, &[(Plain, ALL)]),
