@@ -92,6 +92,9 @@ pub struct Sandbox {
     pub hide_fs_types: Vec<String>,
     /// A FUSE file system to mount inside the sandbox.
     pub fuse: Option<FuseMount>,
+    /// A directory of that file system to show at a further path, which is empty if the server does not have it.
+    #[doc(hidden)]
+    pub part_of_fuse: Option<Bind>,
     /// Files that exist only inside the sandbox.
     pub files: Option<Files>,
     /// The user to run as instead of the caller, who must be root. See [`Sandbox::switch_to`].

@@ -51,7 +51,7 @@ pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Vec<OwnedFd>, Error> {
                 std::os::unix::fs::chown(&target, Some(user.uid), None)
                     .context(format_args!("change the owner of {}", path.display()))?;
             }
-            if *step == Step::EmptyDir {
+            if matches!(step, Step::EmptyDir | Step::PartOfFuse) {
                 empty_dirs.push(open(&target).context(format_args!("open {}", path.display()))?);
             }
         }
@@ -136,7 +136,7 @@ fn apply(step: &Step, target: &Path, creates: bool) -> io::Result<()> {
             bind(&source, target, MountAttrFlags::MOUNT_ATTR_RDONLY)
         }
         Step::Private { mode } => prepare(true).and_then(|()| mount_tmpfs(target, *mode)),
-        Step::EmptyDir => prepare(true).and_then(|()| mount_tmpfs(target, 0o755)),
+        Step::EmptyDir | Step::PartOfFuse => prepare(true).and_then(|()| mount_tmpfs(target, 0o755)),
         Step::Dir | Step::Fuse => prepare(true),
         Step::Link(content) => create_parent(target).and_then(|()| std::os::unix::fs::symlink(content, target)),
         Step::Proc { writable } => {
@@ -196,6 +196,22 @@ fn mount_tmpfs(target: &Path, mode: u32) -> io::Result<()> {
         SAFE,
         CString::new(format!("mode={mode:o}"))?.as_c_str(),
     )?)
+}
+
+/// Shows a directory of the FUSE mount at a further path. The server must be answering.
+pub fn bind_part(fuse: &FuseMount, part: &Bind) -> io::Result<()> {
+    let safe = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
+    let tree = match clone_tree(&part.source, safe) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        tree => tree?,
+    };
+    if !fuse.target.starts_with(&part.target) {
+        return attach(&tree, &part.target);
+    }
+    // The part covers the whole, which is therefore mounted again on top of it.
+    let whole = clone_tree(&fuse.target, safe)?;
+    attach(&tree, &part.target)?;
+    attach(&whole, &fuse.target)
 }
 
 /// Opens the FUSE device. Linux mounts it only in the user namespace in which it was opened.

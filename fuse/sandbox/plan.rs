@@ -71,6 +71,8 @@ pub enum Step {
     Pts,
     /// The mount point of the FUSE mount.
     Fuse,
+    /// The mount point of [`Sandbox::part_of_fuse`], which is empty until then.
+    PartOfFuse,
 }
 
 impl Step {
@@ -80,7 +82,7 @@ impl Step {
 
     /// Whether the sandbox owns this directory, and so may create mount points in it.
     pub fn is_own_dir(&self) -> bool {
-        matches!(self, Step::Private { .. } | Step::EmptyDir | Step::Dir)
+        matches!(self, Step::Private { .. } | Step::EmptyDir | Step::Dir | Step::PartOfFuse)
     }
 }
 
@@ -161,6 +163,10 @@ impl Plan {
             if let Some(files) = sandbox.files.as_ref().filter(|files| files.dir.starts_with(&fuse.target)) {
                 return Err(Error::path(&fuse.target, format_args!("it would cover {}", files.dir.display())));
             }
+            // It comes first, because the whole may be mounted below it.
+            if let Some(part) = &sandbox.part_of_fuse {
+                plan.add_own_mount(&part.target, Step::PartOfFuse, sandbox.user.as_ref())?;
+            }
             plan.add_own_mount(&fuse.target, Step::Fuse, sandbox.user.as_ref())?;
         }
         Ok(plan)
@@ -174,7 +180,7 @@ impl Plan {
             Step::Private { .. } => Some(Shown::Private),
             Step::EmptyDir | Step::EmptyFile => Some(Shown::Hidden),
             Step::File(_) => Some(Shown::Copy),
-            Step::Fuse => Some(Shown::View),
+            Step::Fuse | Step::PartOfFuse => Some(Shown::View),
             Step::Dir | Step::Link(_) | Step::Proc { .. } | Step::Pts => None,
         };
         let steps = self.steps.iter().filter(|(path, _)| !path.starts_with("/dev") && !path.starts_with("/proc"));
@@ -190,7 +196,10 @@ impl Plan {
     /// The paths beneath which the command may write.
     pub fn writable(&self) -> impl Iterator<Item = &Path> {
         let is_writable = |step: &Step| {
-            matches!(step, Step::Host { writable: true, .. } | Step::Private { .. } | Step::Pts | Step::Fuse)
+            matches!(
+                step,
+                Step::Host { writable: true, .. } | Step::Private { .. } | Step::Pts | Step::Fuse | Step::PartOfFuse
+            )
         };
         self.steps.iter().filter(move |(_, step)| is_writable(step)).map(|(path, _)| path.as_path())
     }

@@ -34,6 +34,8 @@ pub use changes::{
     finish_interrupted, merge, moved_refs, repositories, undo,
 };
 pub use disk::FileNumber;
+#[doc(hidden)]
+pub use disk::{LINKED_GIT_DIR, shown_path};
 pub use fs::HostFs;
 pub use nexus_history::rules::git::objects::verify_commits;
 pub use record::Budget;

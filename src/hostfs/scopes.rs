@@ -24,6 +24,8 @@ const MAX_GIT_FILE_BYTES: u64 = 64 << 20;
 pub struct Project {
     /// The canonical path of the directory, above which there may be further rules.
     pub dir: Arc<Path>,
+    /// The canonical path of its linked git directory.
+    pub repository: Option<Arc<Path>>,
     pub files: SharedFiles,
 }
 
@@ -120,7 +122,18 @@ fn environment(project: &Project) -> Environment {
             && let Ok(outer) = Root::open(above)
             && outer.directory(&top, OFlags::PATH).is_ok()
         {
-            let layers = vec![Layer { dir: Vec::new(), files: Arc::new(Readable(Arc::new(outer))) }];
+            let mut layers = Vec::new();
+            // It may be on another mount.
+            if let Some(repository) = &project.repository
+                && let Ok(dir) = repository.strip_prefix("/")
+                && let Ok(root) = Root::open(repository)
+            {
+                layers.push(Layer {
+                    dir: dir.as_os_str().as_bytes().to_vec(),
+                    files: Arc::new(Readable(Arc::new(root))),
+                });
+            }
+            layers.push(Layer { dir: Vec::new(), files: Arc::new(Readable(Arc::new(outer))) });
             return Environment { top, start: None, layers };
         }
     }

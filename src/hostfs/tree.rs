@@ -29,13 +29,23 @@ impl Tree {
         Ok(Tree { dir: dir.into(), host: Arc::new(Root::open(dir)?), branch })
     }
 
+    /// Opens a directory to change it in place, with the git directory `repository` at [`LINKED_GIT_DIR`](crate::LINKED_GIT_DIR).
+    #[doc(hidden)]
+    pub fn open_linked(dir: &Path, repository: &Path) -> Result<Tree> {
+        Ok(Tree { dir: dir.into(), host: Arc::new(Root::open_linked(dir, repository)?), branch: None })
+    }
+
     /// The directory itself.
     pub(crate) fn without_branch(&self) -> Tree {
         Tree { branch: None, ..self.clone() }
     }
 
     pub(crate) fn project(&self) -> Project {
-        Project { dir: self.dir.clone(), files: Arc::new(self.clone()) }
+        Project {
+            dir: self.dir.clone(),
+            repository: self.host.repository().map(Arc::from),
+            files: Arc::new(self.clone()),
+        }
     }
 
     /// Where changes go.

@@ -1,6 +1,7 @@
 //! [`Tracked`]: a directory of the host that a view shows in place of one of the volume's.
 
 use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -31,13 +32,46 @@ pub struct Tracked {
     pub(crate) root: FileId,
     pub(crate) attached: Arc<AttachedFileSystems>,
     files: Arc<dyn TrackedFiles>,
+    pub(crate) repository: Option<Arc<LinkedRepository>>,
+}
+
+/// A git directory that lies outside a tracked directory on the host, and inside it in a view.
+pub(crate) struct LinkedRepository {
+    pub tracked_dir: PathBuf,
+    pub in_view: PathBuf,
+    on_host: PathBuf,
+}
+
+impl LinkedRepository {
+    /// Translates a path of the view.
+    pub fn host_path(&self, path: &Path) -> Option<PathBuf> {
+        Some(self.on_host.iter().chain(path.strip_prefix(&self.in_view).ok()?).collect())
+    }
+
+    /// Translates a path of the host. The tracked directory may lie in the git directory, and keeps its path.
+    pub fn view_path(&self, path: &Path) -> Option<PathBuf> {
+        if path.starts_with(&self.tracked_dir) {
+            return None;
+        }
+        Some(self.in_view.iter().chain(path.strip_prefix(&self.on_host).ok()?).collect())
+    }
 }
 
 impl Tracked {
     /// Shows `files` in place of the volume's directory `site`.
     pub fn new(site: FileId, files: Arc<dyn TrackedFiles>) -> Result<Tracked> {
         let attached = Arc::<AttachedFileSystems>::default();
-        Ok(Tracked { site, root: attached.attach(site, files.clone())?, attached, files })
+        Ok(Tracked { site, root: attached.attach(site, files.clone())?, attached, files, repository: None })
+    }
+
+    /// Says that the files of `tracked_dir` have the host's git directory `on_host` at the relative path `inner`.
+    #[doc(hidden)]
+    pub fn link_repository(&mut self, tracked_dir: &Path, inner: &Path, on_host: &Path) {
+        self.repository = Some(Arc::new(LinkedRepository {
+            tracked_dir: tracked_dir.to_owned(),
+            in_view: tracked_dir.join(inner),
+            on_host: on_host.to_owned(),
+        }));
     }
 
     /// The id in a view of one of the file system's own ids.

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::clock::WallClock;
 use crate::error::Result;
 use crate::host::{Host, join, names};
-use crate::tracked::Tracked;
+use crate::tracked::{LinkedRepository, Tracked};
 use crate::util::hex;
 
 /// The deepest directory that a view shows. A path of 4,096 bytes cannot lead deeper.
@@ -87,6 +87,20 @@ impl Tree {
 
     pub fn tracked(&self) -> Option<&Tracked> {
         self.tracked.as_ref()
+    }
+
+    pub(crate) fn linked_repository(&self) -> Option<&LinkedRepository> {
+        self.tracked.as_ref()?.repository.as_deref()
+    }
+
+    /// Returns a path of this tree as users know it. The two differ only in a linked repository.
+    pub(crate) fn host_path(&self, path: PathBuf) -> PathBuf {
+        self.linked_repository().and_then(|linked| linked.host_path(&path)).unwrap_or(path)
+    }
+
+    /// Returns where this tree has a path that users know.
+    pub(crate) fn view_path(&self, path: PathBuf) -> PathBuf {
+        self.linked_repository().and_then(|linked| linked.view_path(&path)).unwrap_or(path)
     }
 
     /// The tracked directory, if `file` is in it.

@@ -31,6 +31,8 @@ calls! {
     RunRequest -> RunReply:
     inherited_limits = Inherit { agent: String, owner: Option<String> } -> Vec<Containment>, RunReply::Inherited(it) => it;
     start_numbered_run = Start { run: Box<NewRun> } -> Started;
+    #[doc(hidden)]
+    can_link_repository = CanLinkRepository -> (), RunReply::Done => ();
     end_numbered_run = End { number: u64, counts_changes: bool } -> Box<RunStatus>, RunReply::Run(it) => it;
     list_runs = List -> Vec<RunStatus>, RunReply::Runs(it) => it;
     find_runs = Find { runs: RunSelector } -> Vec<RunStatus>, RunReply::Runs(it) => it;

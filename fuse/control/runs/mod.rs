@@ -52,6 +52,9 @@ pub enum RunRequest {
     /// Removes the saved versions of a finished run in a tracked directory. Returns [`RunReply::Space`].
     #[doc(hidden)]
     DropVersions { number: u64 },
+    /// Returns [`RunReply::Done`]. A daemon that knows this request takes [`NewRun::repository`].
+    #[doc(hidden)]
+    CanLinkRepository,
 }
 
 /// What a client of a server asks of the session in which it runs a command.
@@ -84,6 +87,10 @@ pub struct NewRun {
     pub keep_sec: u64,
     /// Its tracked directory. Only a private volume takes one.
     pub project: Option<RawPath>,
+    /// The canonical path of a git directory outside that, which is tracked with it.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repository: Option<RawPath>,
     /// The name of its sandbox, if that is detached.
     pub name: Option<String>,
     /// Its command, for lists.
@@ -217,6 +224,14 @@ pub struct RunStatus {
     pub from_root: bool,
     /// Tells that directory from a later one at its path.
     pub identity: Option<DirectoryIdentity>,
+    /// The git directory that is tracked with it, if it is a linked worktree or a submodule.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repository: Option<RawPath>,
+    /// Tells that git directory from a later one at its path.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repository_identity: Option<DirectoryIdentity>,
     /// The number that it takes back, if it is an undo.
     pub undoes: Option<u64>,
     /// If it takes back an undo, the last checkpoint that the original run had then.

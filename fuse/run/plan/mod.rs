@@ -9,6 +9,7 @@
 //! 4. `warnings` says that the changes in `/srv/out` cannot be undone.
 
 mod additions;
+mod git_link;
 mod home;
 mod paths;
 mod repository;
@@ -85,7 +86,7 @@ impl Inputs {
 
         // A repository's directory is sorted and protected like a path of the user's, so it is found first.
         let mut given = Given::new(rules, site, machine);
-        let repository = repository::plan(&given, policy, site, machine);
+        let repository = repository::plan(&given, &self)?;
         given.read.extend(repository.read);
         given.write.extend(repository.write);
         let Divided { scope: typed_scope, host } = paths::divide(&given, rules, site, machine)?;
@@ -121,6 +122,9 @@ impl Inputs {
             may_lack_landlock: baseline.sandbox.may_lack_landlock || rules.without_landlock,
             ..baseline.sandbox
         };
+        if let Some(linked) = &repository.linked {
+            linked.add_to(&mut scope, &mut sandbox);
+        }
         let of_rules = Additions {
             read_if_present: host.links,
             hide: host.hide,
@@ -286,6 +290,7 @@ impl Inputs {
             branch: rules.branch.clone(),
             keep_sec: rules.keep_snapshot.map_or(DEFAULT_KEEP_SEC, |keep| keep.sec),
             project: self.site.is_tracked().then(|| RawPath(self.site.top().to_owned())),
+            repository: sandbox.part_of_fuse.as_ref().map(|part| RawPath(part.target.clone())),
             name: detach.clone(),
             command: if detach.is_some() { String::new() } else { command_line(&words) },
             frozen: rules.frozen && self.site.is_tracked(),

@@ -1,21 +1,24 @@
 //! What a run gets of a git repository that lies outside its project.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use nexus_client::notice::shell_word;
-use nexus_sandbox::FileCopy;
-use rustix::fs::FileType;
+use nexus_errors::CodedResult;
+use nexus_kernel::util::text::printable;
+use nexus_sandbox::{Bind, FileCopy, Sandbox};
+use nexus_server::LINKED_GIT_DIR;
+use nexus_services::api::DecodedScope;
+use nexus_services::escape_pattern;
 
+use super::Inputs;
 use super::additions::{Additions, in_place};
-use super::paths::Given;
+use super::git_link::{GitLink, named_path, worktree_files};
+use super::paths::{Given, Pattern, classify};
 use crate::creation::Creation;
 use crate::machine::Machine;
-use crate::policy::Policy;
 use crate::rules::covers;
-use crate::site::Site;
-
-/// The longest file that is taken to hold a path.
-const MAX_LINK_BYTES: u64 = 8192;
 
 #[derive(Default)]
 pub struct Repository {
@@ -23,51 +26,162 @@ pub struct Repository {
     pub read: Option<PathBuf>,
     /// Counts as given with `--write`.
     pub write: Option<PathBuf>,
+    pub linked: Option<LinkedRepository>,
     pub additions: Additions,
     pub warning: Option<String>,
 }
 
-/// Looks at the run's first directory. Under a preset, a linked worktree gets what a commit needs.
-pub fn plan(given: &Given, policy: &Policy, site: &Site, machine: &Machine) -> Repository {
-    let warning = |text: String| Repository { warning: Some(text), ..Repository::default() };
-    let given = machine.all_canonical(given.write.iter().chain(&given.read));
-    let is_given = |path: &Path| given.iter().any(|dir| path.starts_with(dir));
-    let Some(dir) = given.first() else { return Repository::default() };
-    if site.remote().is_some() || !dir.starts_with(site.top()) {
-        return Repository::default();
+/// A git directory that the daemon serves as a part of the tracked directory.
+pub struct LinkedRepository {
+    /// Its canonical path on the host.
+    path: PathBuf,
+    in_view: PathBuf,
+    /// The patterns for the view that stand for the user's paths in it.
+    hide: Vec<String>,
+    read_only: Vec<String>,
+}
+
+impl LinkedRepository {
+    pub fn add_to(&self, scope: &mut DecodedScope, sandbox: &mut Sandbox) {
+        scope.hide.extend(self.hide.iter().cloned());
+        scope.read_only.extend(self.read_only.iter().cloned());
+        sandbox.part_of_fuse = Some(Bind { source: self.in_view.clone(), target: self.path.clone() });
     }
-    let Some(worktree) = Worktree::at(dir, machine).filter(|worktree| !is_given(&worktree.common)) else {
-        return match dir.ancestors().find(|dir| machine.exists(&dir.join(".git"))) {
-            Some(top) if policy.preset.is_some() && !is_given(top) => warning(format!(
-                "git may not work, because its repository is outside the project: --project {} has it",
-                shell_word(top)
-            )),
-            _ => Repository::default(),
-        };
-    };
-    let common = &worktree.common;
-    if policy.preset.is_none() {
-        warning(format!("this is a linked worktree, where git needs --write {}, or a preset", shell_word(common)))
-    } else if policy.rules.branch.is_some() {
-        let text = format!("git cannot commit on a branch of a linked worktree: {} is read-only", common.display());
-        Repository { read: Some(worktree.common), ..warning(text) }
-    } else if common.starts_with(site.top()) {
-        Repository { write: Some(worktree.common), ..Repository::default() }
-    } else {
-        let text = format!(
-            "this is a linked worktree: commits go to {}, where they are not logged or undone, and git cannot delete or pack refs",
-            common.display()
-        );
-        Repository { additions: worktree.for_commits(machine), ..warning(text) }
+
+    /// The pattern for what a canonical path of the host covers of it.
+    fn pattern(&self, path: &Path) -> Option<String> {
+        if self.path.starts_with(path) {
+            return Some(escape_pattern(&self.in_view));
+        }
+        Some(escape_pattern(&self.in_view.join(path.strip_prefix(&self.path).ok()?)))
     }
 }
 
+fn warning(text: String) -> Repository {
+    Repository { warning: Some(text), ..Repository::default() }
+}
+
+/// Looks at the run's first directory. Under a preset, a linked worktree or a submodule gets its repository.
+pub fn plan(given: &Given, inputs: &Inputs) -> CodedResult<Repository> {
+    let Inputs { policy, site, machine, .. } = inputs;
+    let all = machine.all_canonical(given.write.iter().chain(&given.read));
+    let is_given = |path: &Path| all.iter().any(|dir| path.starts_with(dir));
+    let first = if site.is_tracked() { Some(site.top()) } else { all.first().map(PathBuf::as_path) };
+    let Some(dir) = first else { return Ok(Repository::default()) };
+    if site.remote().is_some() || !dir.starts_with(site.top()) {
+        return Ok(Repository::default());
+    }
+    let link = GitLink::at(dir, machine);
+    let mut repository = match &link {
+        Some(link) if !is_given(&link.common) => outside(link, given, inputs)?,
+        _ => Repository::default(),
+    };
+    if policy.preset.is_none() {
+        return Ok(repository);
+    }
+    let shown = &mut repository.additions.read_if_present;
+    let common = link.as_ref().map_or_else(|| dir.join(".git"), |link| link.common.clone());
+    // `git worktree prune` and `git gc` would delete the index and the log of a worktree whose `.git` they cannot see.
+    shown.extend(worktree_files(&common, machine).into_iter().filter(|file| !file.starts_with(site.top())));
+    let named = named_path(dir, ".git", machine);
+    if let Some(link) = &link {
+        // The path may pass symbolic links, which the sandbox then needs too.
+        shown.extend(named);
+        repository.warning = repository.warning.or_else(|| missing_hooks(link, dir, is_given, machine));
+    } else if let Some(named) = named {
+        if !is_given(&machine.canonical_or_same(&named)) {
+            repository.warning = Some(format!(
+                "git may not work, because .git names {}, which does not name this project in turn: if that is its \
+                 repository, run `git worktree repair`, or set core.worktree",
+                printable(&named)
+            ));
+        }
+    } else if let Some(top) = dir.ancestors().find(|dir| machine.exists(&dir.join(".git")))
+        && !is_given(top)
+    {
+        repository.warning = Some(format!(
+            "git may not work, because its repository is outside the project: --project {} has it",
+            shell_word(top)
+        ));
+    }
+    Ok(repository)
+}
+
+/// Decides about a repository that the user has not given.
+fn outside(link: &GitLink, given: &Given, inputs: &Inputs) -> CodedResult<Repository> {
+    let Inputs { policy, site, answers, machine } = inputs;
+    let common = &link.common;
+    let noun = link.noun();
+    if policy.preset.is_none() {
+        return Ok(warning(format!("this is a {noun}, where git needs --write {}, or a preset", shell_word(common))));
+    }
+    if policy.rules.branch.is_some() {
+        let text = format!("git cannot commit on a branch of a {noun}: {} is read-only", printable(common));
+        return Ok(Repository { read: Some(common.clone()), ..warning(text) });
+    }
+    if common.starts_with(site.top()) {
+        return Ok(Repository { write: Some(common.clone()), ..Repository::default() });
+    }
+    let is_part = |path: &PathBuf| path.starts_with(common) && !path.starts_with(site.top());
+    let cause = if !site.is_tracked() {
+        "that is outside the volume"
+    } else if answers.cannot_link_repository {
+        "a daemon of an earlier release is still running. It exits a few minutes after its last run"
+    } else if machine.all_canonical(&given.write).iter().any(is_part) {
+        "--write names a part of it"
+    } else {
+        return Ok(Repository { linked: Some(linked(common, given, inputs)?), ..Repository::default() });
+    };
+    if !link.is_worktree() {
+        let text = format!("git cannot commit in this {noun}: {} is read-only, because {cause}", printable(common));
+        return Ok(Repository { read: Some(common.clone()), ..warning(text) });
+    }
+    let text = format!(
+        "this is a {noun}: git cannot delete or pack refs, and commits are not logged or undone in {}, because {cause}",
+        printable(common)
+    );
+    Ok(Repository { additions: for_commits(link, machine), ..warning(text) })
+}
+
+/// The view covers the sandbox's own mounts in the repository, so it takes over the user's rules for it.
+fn linked(common: &Path, given: &Given, inputs: &Inputs) -> CodedResult<LinkedRepository> {
+    let Inputs { policy, site, machine, .. } = inputs;
+    let on_host = |patterns: &[String]| -> CodedResult<Vec<PathBuf>> {
+        let mut paths = Vec::new();
+        for pattern in patterns {
+            if let Pattern::Host(path) = classify(pattern, site.top(), machine)? {
+                paths.push(machine.canonical_or_same(&path));
+            }
+        }
+        Ok(paths)
+    };
+    let in_view = site.top().join(OsStr::from_bytes(LINKED_GIT_DIR));
+    let mut linked = LinkedRepository { path: common.to_owned(), in_view, hide: Vec::new(), read_only: Vec::new() };
+    let mut read_only = on_host(&policy.rules.read_only)?;
+    read_only.extend(machine.all_canonical(&given.read).into_iter().filter(|path| !path.starts_with(site.top())));
+    linked.hide = on_host(&policy.rules.hide)?.iter().filter_map(|path| linked.pattern(path)).collect();
+    linked.read_only = read_only.iter().filter_map(|path| linked.pattern(path)).collect();
+    Ok(linked)
+}
+
+/// Git says nothing about a hook that it cannot find, as in a main worktree that is hidden with the home directory.
+fn missing_hooks(link: &GitLink, dir: &Path, is_given: impl Fn(&Path) -> bool, machine: &Machine) -> Option<String> {
+    let main = link.main()?;
+    if !main.starts_with(machine.canonical(machine.home.as_ref()?)?) {
+        return None;
+    }
+    let is_missing = |hook: &PathBuf| hook.starts_with(main) && !hook.starts_with(&link.common) && !is_given(hook);
+    let hook = link.hooks(dir, machine).into_iter().find(is_missing)?;
+    let needed = hook.parent().filter(|dir| *dir != main).unwrap_or(&hook);
+    Some(format!("git skips the hooks that are outside the project: --read {} has them", shell_word(needed)))
+}
+
 /// Returns what `patterns` match among the dotfiles of the repository around a project: in the directories from its top
-/// down to the project, and at the top of a linked worktree's main one. The command could read those.
+/// down to the project, and at the top of its main worktree or superproject. The command could read those.
 pub fn secrets_around(project: &Path, patterns: &[String], machine: &Machine) -> Vec<PathBuf> {
     let depth = project.ancestors().position(|dir| machine.exists(&dir.join(".git"))).unwrap_or(0);
-    let worktree = Worktree::at(project, machine);
-    let main = worktree.as_ref().and_then(|worktree| worktree.common.parent());
+    let link = GitLink::at(project, machine);
+    let main = link.as_ref().and_then(GitLink::main);
     let mut secrets = Vec::new();
     for dir in project.ancestors().skip(1).take(depth).chain(main) {
         for entry in machine.host.list(dir, usize::MAX) {
@@ -81,44 +195,18 @@ pub fn secrets_around(project: &Path, patterns: &[String], machine: &Machine) ->
     secrets
 }
 
-/// The directories of a linked worktree in its repository.
-struct Worktree {
-    own: PathBuf,
-    common: PathBuf,
-}
-
-impl Worktree {
-    fn at(dir: &Path, machine: &Machine) -> Option<Worktree> {
-        let own = follow(dir, ".git", machine)?;
-        let common = follow(&own, "commondir", machine)?;
-        // An earlier command may have written the link, so the repository must link back.
-        let links_back = follow(&own, "gitdir", machine)? == dir.join(".git");
-        (links_back && own.parent()? == common.join("worktrees")).then_some(Worktree { own, common })
-    }
-
-    fn for_commits(&self, machine: &Machine) -> Additions {
-        let mut additions = Additions { read_if_present: vec![self.common.clone()], ..Additions::default() };
-        for dir in [self.common.join("objects"), self.common.join("refs"), self.common.join("logs"), self.own.clone()] {
-            if machine.is_dir(&dir) {
-                additions.binds.push(in_place(dir));
-            }
+/// Gives a linked worktree what a commit needs, directly on the host.
+fn for_commits(GitLink { own, common }: &GitLink, machine: &Machine) -> Additions {
+    let mut additions = Additions { read_if_present: vec![common.clone()], ..Additions::default() };
+    for dir in [common.join("objects"), common.join("refs"), common.join("logs"), own.clone()] {
+        if machine.is_dir(&dir) {
+            additions.binds.push(in_place(dir));
         }
-        // These decide which configuration the owner's git reads, so read-only copies cover them.
-        for path in ["commondir", "gitdir", "config.worktree"].map(|name| self.own.join(name)) {
-            additions.creations.push(Creation::file(path.clone()).exclusive().optional());
-            additions.copies.push(FileCopy { content: machine.host.read(&path).unwrap_or_default(), path });
-        }
-        additions
     }
-}
-
-/// Returns the canonical path that one of git's files in `dir` holds.
-fn follow(dir: &Path, name: &str, machine: &Machine) -> Option<PathBuf> {
-    let path = dir.join(name);
-    let stat = machine.host.stat(&path)?;
-    if stat.kind != FileType::RegularFile || stat.size_bytes > MAX_LINK_BYTES {
-        return None;
+    // These decide which configuration the owner's git reads, so read-only copies cover them.
+    for path in ["commondir", "gitdir", "config.worktree"].map(|name| own.join(name)) {
+        additions.creations.push(Creation::file(path.clone()).exclusive().optional());
+        additions.copies.push(FileCopy { content: machine.host.read(&path).unwrap_or_default(), path });
     }
-    let text = String::from_utf8(machine.host.read(&path)?).ok()?;
-    machine.canonical(&dir.join(text.trim_start_matches("gitdir: ").trim_end()))
+    additions
 }

@@ -24,11 +24,12 @@ enum Kind {
     Workspace,
 }
 
-const WORKTREE: [&str; 5] = [
+const WORKTREE: [&str; 6] = [
     "~/app/.git: gitdir: ~/main/.git/worktrees/app",
     "~/main/.git/worktrees/app/gitdir: ~/app/.git",
     "~/main/.git/worktrees/app/commondir: ../..",
     "~/main/.git/objects/",
+    "~/main/.git/HEAD",
     "~/main/.env",
 ];
 
@@ -128,6 +129,7 @@ fn facts(plan: &Plan) -> Vec<String> {
     facts.extend(
         sandbox.binds.iter().map(|bind| format!("bind {} from {}", bind.target.display(), bind.source.display())),
     );
+    facts.extend(run.repository.iter().map(|path| format!("repository {}", path.0.display())));
     for copy in &sandbox.copies {
         facts.push(format!("copy {}: {}", copy.path.display(), String::from_utf8_lossy(&copy.content)));
     }
@@ -208,9 +210,30 @@ fn patterns_match_no_more_than_is_meant() {
 }
 
 #[test]
-fn a_linked_worktree_gets_only_what_a_commit_needs() {
+fn a_repository_outside_the_project_is_tracked_only_if_it_links_back() {
+    let with = |file| [WORKTREE.as_slice(), &[file]].concat();
+    tracked("", &WORKTREE).preset("").has(&["repository ~/main/.git", "!bind ~/main...", "!warning..."]);
+    for flags in ["--branch b", "--read ~/main", "--write ~/main/.git", "--write ~/main/.git/objects"] {
+        tracked(flags, &WORKTREE).preset("").has(&["!repository..."]);
+    }
+    tracked("--hide ~/main/.git/HEAD --read-only ~/main", &WORKTREE)
+        .preset("")
+        .has(&["view hide ~/app/.nexus-repository/.git/HEAD", "view read-only ~/app/.nexus-repository/.git"]);
+    let refused = ["!repository...", "!host show ~/main...", "warning git may not work, because .git names..."];
+    tracked("", &with("~/main/.git/worktrees/app/gitdir: /usr")).preset("").has(&refused);
+    tracked("", &WORKTREE[..3]).preset("").has(&refused);
+    let mut submodule = with("~/app/.git: gitdir: ~/main/.git");
+    tracked("", &submodule).preset("").has(&refused);
+    submodule.push("~/main/.git/config: [core]\nworktree = ../../app");
+    tracked("", &submodule).preset("").has(&["repository ~/main/.git"]);
+}
+
+#[test]
+fn a_linked_worktree_that_cannot_be_tracked_gets_only_what_a_commit_needs() {
     tracked("", &WORKTREE).has(&["warning this is a linked worktree, where git needs --write...", "!bind..."]);
-    tracked("", &WORKTREE).preset("hide = ['**/.env']").has(&[
+    let answers = Answers { cannot_link_repository: true, ..Answers::default() };
+    Case { answers, ..tracked("", &WORKTREE) }.preset("hide = ['**/.env']").has(&[
+        "warning this is a linked worktree: git cannot delete...",
         "host show ~/main/.git",
         "bind ~/main/.git/objects from ~/main/.git/objects",
         "!bind ~/main/.git from...",
@@ -220,8 +243,6 @@ fn a_linked_worktree_gets_only_what_a_commit_needs() {
         "host hide ~/main/.env",
     ]);
     tracked("--branch b", &WORKTREE).preset("").has(&["host read ~/main/.git", "!bind..."]);
-    let with = |file| [WORKTREE.as_slice(), &[file]].concat();
-    tracked("", &with("~/main/.git/worktrees/app/gitdir: /usr")).preset("").has(&["!bind...", "!host show ~/main..."]);
     tracked("", &["~/.git/", "~/.env"])
         .preset("hide = ['**/.env']")
         .has(&["warning git may not work...", "host hide ~/.env"]);

@@ -20,6 +20,8 @@ pub struct Answers {
     pub registered: DecodedScope,
     /// The network rules and limits of the agent and its owners, which a run can only narrow.
     pub inherited: Vec<Containment>,
+    /// The daemon is too old to serve a repository outside the tracked directory.
+    pub cannot_link_repository: bool,
 }
 
 impl Answers {
@@ -40,6 +42,12 @@ impl Answers {
                 }
             }
             Site::Server(_) | Site::Workspace(_) => {}
+        }
+        if site.is_tracked() && site.top().join(".git").is_file() {
+            match volume.call(calls::can_link_repository()) {
+                Err(error) if find::is_unknown_request(&error) => answers.cannot_link_repository = true,
+                answer => answer?,
+            }
         }
         answers.inherited = inherited(site, &answers.agent, policy)?;
         Ok(answers)

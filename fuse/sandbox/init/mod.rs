@@ -125,6 +125,9 @@ impl Init<'_> {
         if let Some((fuse, device)) = fuse {
             mounts::mount_fuse(fuse, &device, identity.uid, identity.gid)?;
             self.ask(&Message::Serve, Some(device))?;
+            if let Some(part) = &sandbox.part_of_fuse {
+                mounts::bind_part(fuse, part).map_err(|error| Error::path(&part.target, error))?;
+            }
         }
         for (tree, bind) in on_fuse.into_iter().zip(&plan.on_fuse) {
             mounts::attach(&tree, &bind.target).map_err(|error| Error::path(&bind.target, error))?;

@@ -284,7 +284,7 @@ fn merge(runs: &Runs, merge: &Merge<'_>, parts: &mut Parts<'_>) -> CodedResult<(
     let is_marked = |path: &PathBuf| markers && merged.conflicts.iter().all(|conflict| conflict.path != *path);
     let marked: Vec<_> = merged.marked.into_iter().map(|(path, _)| path).filter(is_marked).map(RawPath).collect();
     let note = own_number.map(|number| format!("for a day, `nexus-fuse undo --run {number}` undoes this merge"));
-    changes::send(parts, merged.changes.iter().map(|change| tracked::changed_path(change, None)), |report| {
+    changes::send(parts, merged.changes.iter().map(|change| tracked::changed_path(change, None, None)), |report| {
         &mut report.changes
     })?;
     changes::send(parts, merged.conflicts.into_iter().map(changes::conflict_status), |report| &mut report.conflicts)?;

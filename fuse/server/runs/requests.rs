@@ -42,6 +42,7 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
             Ok(RunReply::Inherited(services.inherited_containment(context.caller, &agent, owner.as_deref())?))
         }
         RunRequest::Start { run } => start(context, &run),
+        RunRequest::CanLinkRepository => Ok(RunReply::Done),
         RunRequest::End { number, counts_changes } => {
             let RunStatus { agent, generation, .. } = context.run(number)?;
             let closed = services.end_run(&agent, generation).map_err(Into::into);
@@ -223,6 +224,13 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
         new.project.iter().chain(&new.scope.write).chain(&new.scope.read).next().cloned().unwrap_or_default();
     run.tracked = new.project.is_some();
     run.identity = new.project.as_ref().and_then(|dir| tracked::identity(&dir.0));
+    if let Some(repository) = &new.repository {
+        if new.project.is_none() || new.branch.is_some() {
+            return Err(error!(InvalidInput, "a linked repository needs a tracked directory, and no branch"));
+        }
+        run.repository = Some(repository.clone());
+        run.repository_identity = tracked::identity(&repository.0);
+    }
     run.branch = new.branch.clone();
     run.name = new.name.clone();
     run.command = new.command.get(..new.command.floor_char_boundary(MAX_COMMAND_BYTES)).unwrap_or_default().to_owned();

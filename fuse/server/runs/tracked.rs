@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, LazyCell};
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -14,7 +15,7 @@ use nexus_control::{
     RunKind, RunState, RunStatus,
 };
 use nexus_errors::{CodedError, CodedResult, Context as _, error};
-use nexus_hostfs::{Change, Diff, FileNumber, Filter, HostFs, Recorder, Tree, UndoRequest};
+use nexus_hostfs::{Change, Diff, FileNumber, Filter, HostFs, LINKED_GIT_DIR, Recorder, Tree, UndoRequest, shown_path};
 use nexus_kernel::FileId;
 use nexus_kernel::model::FileKind;
 use nexus_kernel::util::text::printable;
@@ -52,7 +53,8 @@ impl RunHistory for TrackedHistory<'_> {
         let runs = context.runs;
         runs.write_back(&run.directory.0)?;
         let _reading = runs.ledger.reading.lock();
-        let filter = filter(selection, &run.directory.0, &format!("run {}", run.number))?;
+        let selection = PathSelection { paths: in_tree(run, &selection.paths), ..selection.clone() };
+        let filter = filter(&selection, &run.directory.0, &format!("run {}", run.number))?;
         let mut diff = Diff::of_run(&*recorder(runs, run)?, since, &filter)?;
         if run.state == RunState::Undone {
             diff.notes.push(format!("run {} has been undone", run.number));
@@ -97,15 +99,20 @@ impl RunHistory for TrackedHistory<'_> {
 
     fn may_concern(&self, path: &PathArgument) -> bool {
         let dir = &self.run.directory.0;
-        path.absolute.as_ref().is_some_and(|RawPath(path)| path.starts_with(dir) || dir.starts_with(path))
+        let path = in_repository(self.run, path).or_else(|| path.absolute.clone());
+        path.is_some_and(|RawPath(path)| path.starts_with(dir) || dir.starts_with(path))
     }
 
     fn versions(&self, path: &PathArgument) -> CodedResult<Vec<Version>> {
         let TrackedHistory { context, run } = *self;
         let _reading = context.runs.ledger.reading.lock();
         let recorder = recorder(context.runs, run)?;
-        let path =
-            relative_paths(std::slice::from_ref(path), &run.directory.0, &format!("run {}", run.number))?.concat();
+        let path = relative_paths(
+            &in_tree(run, std::slice::from_ref(path)),
+            &run.directory.0,
+            &format!("run {}", run.number),
+        )?
+        .concat();
         let mut all = Vec::new();
         for saved in nexus_hostfs::saved_versions(&recorder, &path)? {
             let mut status = version_status(run, &all, saved.stat());
@@ -145,6 +152,13 @@ pub(super) fn open(context: &Context<'_>, run: &RunStatus, frozen: bool) -> Code
         .as_ref()
         .ok_or_else(|| error!(Unsupported, "only a private volume tracks directories of the host"))?;
     Tree::open(dir, None).with_context(|| format!("cannot track {}", printable(dir)))?;
+    let linked = Path::new(OsStr::from_bytes(LINKED_GIT_DIR));
+    if run.repository.is_some()
+        && let Some(taken) = dir.join(linked).parent().filter(|holder| holder.symlink_metadata().is_ok())
+    {
+        return Err(error!(AlreadyExists, "cannot track the repository, because {} is in the way", printable(taken))
+            .hint("rename or remove that"));
+    }
     if let Some(name) = &run.branch {
         runs.branches.prepare(runs, name, run, frozen)?;
     }
@@ -165,7 +179,11 @@ pub(super) fn open(context: &Context<'_>, run: &RunStatus, frozen: bool) -> Code
         };
         write().with_context(|| format!("cannot write {}", marker.display()))?;
     }
-    Ok((TrackedRun { recorder, fs: fs.clone() }, Tracked::new(site, fs)?))
+    let mut shown = Tracked::new(site, fs.clone())?;
+    if let Some(RawPath(repository)) = &run.repository {
+        shown.link_repository(dir, linked, repository);
+    }
+    Ok((TrackedRun { recorder, fs }, shown))
 }
 
 /// Identifies a directory, if its file system knows when it was created.
@@ -175,27 +193,30 @@ pub(super) fn identity(dir: &Path) -> Option<DirectoryIdentity> {
     Some(DirectoryIdentity { inode: metadata.ino(), birth_ns: birth.as_nanos() as u64 })
 }
 
-/// Fails if the run's directory has been moved away.
-fn check_directory(run: &RunStatus) -> CodedResult<()> {
-    let dir = &run.directory.0;
+/// Fails if a directory of the run has been moved away. `then` identified it at the start.
+fn check_directory(run: &RunStatus, dir: &Path, then: Option<DirectoryIdentity>) -> CodedResult<()> {
     // Some file systems change one of the two by themselves.
     let is_other =
         |(then, now): (DirectoryIdentity, DirectoryIdentity)| then.inode != now.inode && then.birth_ns != now.birth_ns;
-    match !dir.is_dir() || run.branch.is_none() && run.identity.zip(identity(dir)).is_some_and(is_other) {
-        true => Err(error!(InvalidState, "the directory of run {} is no longer at {}", run.number, printable(dir))
-            .hint("move it back")),
-        false => Ok(()),
+    if !dir.is_dir() || run.branch.is_none() && then.zip(identity(dir)).is_some_and(is_other) {
+        return Err(error!(InvalidState, "the directory of run {} is no longer at {}", run.number, printable(dir))
+            .hint("move it back"));
     }
+    Ok(())
 }
 
 fn tree(runs: &Runs, run: &RunStatus) -> CodedResult<Tree> {
-    check_directory(run)?;
-    match &run.branch {
-        Some(name) => runs.branches.tree(name),
-        None => {
-            Tree::open(&run.directory.0, None).with_context(|| format!("cannot open {}", printable(&run.directory.0)))
-        }
+    let dir = &run.directory.0;
+    check_directory(run, dir, run.identity)?;
+    if let Some(name) = &run.branch {
+        return runs.branches.tree(name);
     }
+    let Some(RawPath(repository)) = &run.repository else {
+        return Tree::open(dir, None).with_context(|| format!("cannot open {}", printable(dir)));
+    };
+    check_directory(run, repository, run.repository_identity)?;
+    Tree::open_linked(dir, repository)
+        .with_context(|| format!("cannot open {} with its repository {}", printable(dir), printable(repository)))
 }
 
 /// The record of a run. If that has ended, the caller must hold [`Ledger::reading`](super::Ledger).
@@ -218,6 +239,32 @@ pub(super) fn recover(runs: &Runs, run: &RunStatus) -> CodedResult<u64> {
     Ok(recorder.saved_bytes())
 }
 
+/// Returns where a run's tree has a path of its linked repository.
+fn in_repository(run: &RunStatus, path: &PathArgument) -> Option<RawPath> {
+    let dir = &run.directory.0;
+    let RawPath(path) = path.absolute.as_ref()?;
+    let RawPath(repository) = run.repository.as_ref()?;
+    if path.starts_with(dir) {
+        return None;
+    }
+    let linked = dir.join(OsStr::from_bytes(LINKED_GIT_DIR));
+    Some(RawPath(linked.iter().chain(path.strip_prefix(repository).ok()?).collect()))
+}
+
+/// Gives the paths in a run's linked repository those that its tree has for them. `.git` stands for all of it too.
+fn in_tree(run: &RunStatus, paths: &[PathArgument]) -> Vec<PathArgument> {
+    let mut all = paths.to_vec();
+    for path in &mut all {
+        if run.repository.is_some() && path.absolute == Some(RawPath(run.directory.0.join(".git"))) {
+            path.absolute.clone_from(&run.repository);
+        }
+        if let Some(inner) = in_repository(run, path) {
+            path.absolute = Some(inner);
+        }
+    }
+    all
+}
+
 /// Makes paths relative to a directory. The directory itself, or one above it, stands for all.
 pub(super) fn relative_paths(paths: &[PathArgument], dir: &Path, of: &str) -> CodedResult<Vec<Vec<u8>>> {
     if paths.iter().any(|path| path.absolute.as_ref().is_some_and(|path| dir.starts_with(&path.0))) {
@@ -236,8 +283,8 @@ pub(super) fn filter(selection: &PathSelection, dir: &Path, of: &str) -> CodedRe
     })
 }
 
-pub(super) fn changed_path(change: &Change, lines: Option<(u64, u64)>) -> ChangedPath {
-    let raw = |path: &[u8]| RawPath(std::ffi::OsStr::from_bytes(if path.is_empty() { b"." } else { path }).into());
+pub(super) fn changed_path(change: &Change, lines: Option<(u64, u64)>, repository: Option<&Path>) -> ChangedPath {
+    let raw = |path: &[u8]| RawPath(shown_path(path, repository));
     ChangedPath {
         status: status_name(change.status()).to_owned(),
         path: raw(&change.path),
@@ -261,9 +308,8 @@ pub(super) fn send_diff(diff: Diff, detail: DiffDetail, parts: &mut Parts<'_>) -
         }
     } else {
         let lines = |change: &Change| (detail == DiffDetail::Lines).then(|| change.line_counts()).flatten();
-        changes::send(parts, diff.changes.iter().map(|change| changed_path(change, lines(change))), |report| {
-            &mut report.changes
-        })?;
+        let all = diff.changes.iter().map(|change| changed_path(change, lines(change), diff.repository.as_deref()));
+        changes::send(parts, all, |report| &mut report.changes)?;
     }
     changes::send(parts, diff.notes.into_iter(), |report| &mut report.notes)?;
     changes::send(parts, diff.left_out.into_iter().map(RawPath), |report| &mut report.left_out)
@@ -354,9 +400,11 @@ fn undo(
         OwnChanges::new(runs, RunKind::Undo, dir, run.branch.as_deref(), format!("undo --run {}", run.number));
     own.status.undoes = Some(run.number);
     own.status.is_forced = force;
+    own.status.repository.clone_from(&run.repository);
+    own.status.repository_identity = run.repository_identity;
     let undone = std::iter::successors(Some(run.clone()), |run| runs.ledger.get(run.undoes?).ok());
     own.status.after_checkpoint = undone.last().map_or(0, |original| original.points.len().saturating_sub(1) as u32);
-    let named = relative_paths(paths, dir, &format!("run {}", run.number))?;
+    let named = relative_paths(&in_tree(run, paths), dir, &format!("run {}", run.number))?;
     let is_counted = !recorder.is_empty();
     let request =
         UndoRequest { paths: &named, since, dry_run, is_open: &open_file_test(), new_recorder: &|| own.begin() };
@@ -367,10 +415,14 @@ fn undo(
     if run.state != RunState::Running {
         runs.ledger.change(run.number, false, |run| run.saved_bytes = recorder.saved_bytes())?;
     }
-    outcome.open_database.map_or(Ok(()), |database| Err(database_in_use(&dir.join(database))))?;
-    partial_failure("undo", dir, &outcome.failures)?;
+    let repository = run.repository.as_ref().map(|path| &*path.0);
+    let place =
+        |path: &Path| dir.join(shown_path(path.as_os_str().as_bytes(), repository)).components().collect::<PathBuf>();
+    outcome.open_database.map_or(Ok(()), |database| Err(database_in_use(&place(&database))))?;
+    let failures: Vec<_> =
+        outcome.failures.into_iter().map(|note| UndoNote { path: place(&note.path), ..note }).collect();
+    partial_failure("undo", dir, &failures)?;
 
-    let place = |path: &Path| dir.join(path).components().collect::<PathBuf>();
     let shown = outcome.changes.into_iter().map(|UndoChange { path, action }| UndoChange {
         path: place(&path),
         action: if let UndoAction::MovedBack(from) = action { UndoAction::MovedBack(place(&from)) } else { action },
@@ -388,7 +440,7 @@ fn undo(
     notes.extend(
         (outcome.notes.len() > MAX_NOTES).then(|| format!("and {} more such paths", outcome.notes.len() - MAX_NOTES)),
     );
-    for path in named.iter().map(|path| place(Path::new(std::ffi::OsStr::from_bytes(path)))) {
+    for path in named.iter().map(|path| place(Path::new(OsStr::from_bytes(path)))) {
         let vacated = shown.iter().filter_map(|change| match &change.action {
             UndoAction::MovedBack(from) => Some(from),
             _ => None,

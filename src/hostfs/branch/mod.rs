@@ -73,7 +73,7 @@ impl Branch {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(home.join(FILES)).or_error()?;
         let home = home.canonicalize().or_error()?;
         let host = Arc::new(Root::open(dir)?);
-        let project = Project { dir: dir.into(), files: host.clone() };
+        let project = Project { dir: dir.into(), repository: None, files: host.clone() };
         let mut journal = Journal::open(&home)?;
         if journal.is_new() {
             start::start(&host, &project, &mut journal, None)?;
@@ -98,7 +98,7 @@ impl Branch {
         let frozen = home.canonicalize().or_error()?.join(lower::FROZEN);
         std::fs::DirBuilder::new().mode(0o700).create(&frozen).or_error()?;
         let host = Arc::new(Root::open(dir)?);
-        let project = Project { dir: dir.into(), files: host.clone() };
+        let project = Project { dir: dir.into(), repository: None, files: host.clone() };
         start::start(&host, &project, &mut Journal::open(home)?, Some(&Root::open(&frozen)?))
     }
 

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 
 use nexus_history::ChangeStatus;
 use nexus_history::plain::{PatchFile, edits, lines, quote, write_binary_file, write_text_file};
 use nexus_history::rules::attributes::is_lost_in_patch;
-use nexus_history::rules::path::{ancestors, is_within, join, names, reported};
+use nexus_history::rules::path::{ancestors, is_within, join, names};
 use nexus_kernel::Result;
 use nexus_kernel::model::FileKind;
 
@@ -16,7 +17,7 @@ use super::filter::Filter;
 use super::run_steps::{MoveBack, RunVersions};
 use super::steps::{Changes, Step, base_of, target_of};
 use super::three_way::{Policy, carry};
-use crate::disk::{OwnerAccess, split};
+use crate::disk::{OwnerAccess, shown_path, split};
 use crate::record::{Content, Move, Renamed};
 use crate::recorder::Recorder;
 use crate::tree::Tree;
@@ -52,6 +53,9 @@ pub struct Diff {
     pub left_out: Vec<PathBuf>,
     /// What else the user should know.
     pub notes: Vec<String>,
+    /// The host's path of the linked git directory, for [`shown_path`].
+    #[doc(hidden)]
+    pub repository: Option<PathBuf>,
 }
 
 impl Change {
@@ -185,6 +189,10 @@ impl Change {
     }
 }
 
+fn quoted(path: &[u8], repository: Option<&Path>) -> String {
+    quote("", shown_path(path, repository).as_os_str().as_bytes())
+}
+
 impl Diff {
     /// What a run has done since one of its checkpoints, without what others did in between.
     pub fn of_run(run: &Recorder, since: u32, filter: &Filter) -> Result<Diff> {
@@ -230,9 +238,9 @@ impl Diff {
             diff.show_move(back, &run.tree);
         }
         let shown = diff.changes.iter().filter(|change| mixed.binary_search(&change.path).is_ok());
-        diff.notes.extend(
-            shown.map(|it| format!("{} includes changes that others made during the run", quote("", &it.path))),
-        );
+        diff.notes.extend(shown.map(|it| {
+            format!("{} includes changes that others made during the run", quoted(&it.path, run.tree.host.repository()))
+        }));
         Ok(diff)
     }
 
@@ -274,7 +282,8 @@ impl Diff {
             );
         }
         let changes = Change::with_renames(listed, &changes.renames);
-        Ok(Diff { changes, left_out: filtered.left_out, notes: filtered.scopes.notes() })
+        let repository = tree.host.repository().map(Path::to_owned);
+        Ok(Diff { changes, left_out: filtered.left_out, notes: filtered.scopes.notes(), repository })
     }
 
     /// Writes a patch in git's format, and returns the paths that it cannot carry, each with the reason.
@@ -282,6 +291,7 @@ impl Diff {
         let _access = OwnerAccess::begin();
         let listed: HashSet<_> = self.changes.iter().map(|change| &*change.path).collect();
         let parents: HashSet<_> = self.changes.iter().flat_map(|it| [split(&it.path).0, split(&it.origin).0]).collect();
+        let repository = self.repository.as_deref();
         let mut omitted = Vec::new();
         // The directories that `git apply` cannot empty.
         let mut remaining = HashSet::new();
@@ -304,9 +314,11 @@ impl Diff {
                     ChangeStatus::Deleted => "deleted",
                     _ => "changed",
                 };
-                writeln!(out, "# {verb} {what}: {}", quote("", &change.path))?;
+                writeln!(out, "# {verb} {what}: {}", quoted(&change.path, repository))?;
             }
-            omitted.extend(skipped.or_else(|| change.loss(&parents)).map(|what| (reported(&change.path), what)));
+            omitted.extend(
+                skipped.or_else(|| change.loss(&parents)).map(|what| (shown_path(&change.path, repository), what)),
+            );
             Ok(())
         };
         let (deletions, others): (Vec<_>, Vec<_>) = self.changes.iter().partition(|change| change.new.is_none());

@@ -4,14 +4,14 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 
 use nexus_history::rules::filter::Scope;
-use nexus_history::rules::path::{ancestors, file_name, reported};
+use nexus_history::rules::path::{ancestors, file_name};
 use nexus_history::rules::{Files, MemoryFiles};
 use nexus_history::{ExcludesFile, PathFilter};
 use nexus_kernel::Result;
 
 use super::file::{File, is_dir};
 use super::steps::{Changes, Step, Steps, base_of, target_of};
-use crate::disk::split;
+use crate::disk::{shown_path, split};
 use crate::record::Renamed;
 use crate::scopes::Scopes;
 use crate::tree::Tree;
@@ -80,7 +80,8 @@ impl Filter {
         let above = covered.iter().flat_map(|path| ancestors(path)).map(|(dir, _)| dir).filter(is_new);
         covered.extend(above.map(<[u8]>::to_vec).collect::<BTreeSet<_>>());
         let hidden = changes.steps.extract_if(.., |path, _| !covered.contains(path)).collect();
-        Ok(Filtered { hidden, left_out: left_out.iter().map(|path| reported(path)).collect(), scopes })
+        let left_out = left_out.iter().map(|path| shown_path(path, tree.host.repository())).collect();
+        Ok(Filtered { hidden, left_out, scopes })
     }
 }
 

@@ -1,4 +1,4 @@
-//! [`Root`]: resolves paths below one directory. It keeps only that directory open.
+//! [`Root`]: resolves paths below one directory. It keeps only that directory open, and any [`Linked`] one.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -7,11 +7,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use nexus_history::rules::path::{below, is_within, join, names};
 use nexus_history::rules::{FileStat, Files};
 use nexus_kernel::{Error, Result};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, ResolveFlags};
 
 use super::access::{self, OwnerAccess, Widened};
+use super::linked::{HOLDER, LINKED_GIT_DIR, Linked};
 use super::{OrError, Status, unless_absent};
 
 /// Linux refuses a path that leaves the directory, passes a symbolic link, or enters another mount.
@@ -21,7 +23,10 @@ const MAX_PATH_BYTES: usize = 4000;
 const LISTING_BUFFER_BYTES: usize = 32 << 10;
 
 /// An open directory.
-pub struct Root(OwnedFd);
+pub struct Root {
+    dir: OwnedFd,
+    linked: Option<Linked>,
+}
 
 /// A name in an open directory. It need not exist.
 pub struct Location<'a> {
@@ -44,54 +49,108 @@ pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
     }
 }
 
+fn resolve_as_owner(top: &OwnedFd, path: &[u8], flags: OFlags) -> Result<OwnedFd> {
+    let mut dir = top.try_clone().or_error()?;
+    for name in names(path) {
+        let _searchable = Widened::to(&dir, 0o100);
+        dir = resolve(&dir, name, OFlags::PATH)?;
+    }
+    let _readable = Widened::to(&dir, 0o500);
+    resolve(&dir, b"", flags)
+}
+
+fn resolve(top: &OwnedFd, mut path: &[u8], flags: OFlags) -> Result<OwnedFd> {
+    let open = |dir: &OwnedFd, path: &[u8], flags: OFlags| {
+        let path = if path.is_empty() { b"." } else { path };
+        rustix::fs::openat2(dir, path, flags | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), CONFINED).or_error()
+    };
+    let mut reached = None;
+    while let Some(start) = path.get(..MAX_PATH_BYTES) {
+        let (piece, _) = split(start);
+        reached = Some(open(reached.as_ref().unwrap_or(top), piece, OFlags::PATH)?);
+        path = path.get(piece.len() + 1..).unwrap_or_default();
+    }
+    open(reached.as_ref().unwrap_or(top), path, flags)
+}
+
 impl Root {
     /// Opens a directory by its canonical path. A symbolic link that has appeared in it since is refused.
     pub fn open(path: &Path) -> Result<Root> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        rustix::fs::openat2(rustix::fs::CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS).or_error().map(Root)
+        let dir = rustix::fs::openat2(rustix::fs::CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS);
+        Ok(Root { dir: dir.or_error()?, linked: None })
+    }
+
+    /// Opens a directory, and a git directory outside it, by their canonical paths.
+    pub fn open_linked(path: &Path, repository: &Path) -> Result<Root> {
+        if repository.starts_with(path) {
+            return Err(Error::Invalid);
+        }
+        Ok(Root { linked: Some(Linked::new(Root::open(repository)?.dir, repository, path)), ..Root::open(path)? })
+    }
+
+    /// The host's path of what it has at [`LINKED_GIT_DIR`].
+    pub fn repository(&self) -> Option<&Path> {
+        self.linked.as_ref().map(|linked| &*linked.path)
+    }
+
+    /// The path of the open directory that has a path. Each may be on a file system of its own.
+    pub fn top_of(&self, path: &[u8]) -> &'static [u8] {
+        if self.linked.is_some() && is_within(path, HOLDER) { LINKED_GIT_DIR } else { b"" }
+    }
+
+    /// The paths of all open directories.
+    pub fn tops(&self) -> &'static [&'static [u8]] {
+        if self.linked.is_some() { &[b"", LINKED_GIT_DIR] } else { &[b""] }
+    }
+
+    /// Returns the open directory that has a path, and the rest of the path.
+    fn start<'a>(&self, path: &'a [u8]) -> (&OwnedFd, &'a [u8]) {
+        match (&self.linked, below(path, LINKED_GIT_DIR)) {
+            (Some(linked), Some(rest)) => (&linked.dir, rest),
+            (Some(linked), None) if path == HOLDER => (&linked.dir, b""),
+            _ => (&self.dir, path),
+        }
+    }
+
+    /// See [`Linked::is_in_placeholder`].
+    pub fn is_in_placeholder(&self, path: &[u8]) -> bool {
+        self.linked.as_ref().is_some_and(|linked| linked.is_in_placeholder(path))
+    }
+
+    /// Fails for a directory that has to stay at its path, like a mount point.
+    pub fn check_movable(&self, path: &[u8]) -> Result<()> {
+        if self.linked.as_ref().is_some_and(|linked| linked.is_fixed(path)) { Err(Error::Busy) } else { Ok(()) }
+    }
+
+    /// Tells a placeholder from the directory whose attributes it has.
+    fn identified(&self, path: &[u8], mut status: Status) -> Status {
+        status.identity.path_hash = self.is_in_placeholder(path).into();
+        status
     }
 
     /// Opens a directory below this one. With [`OFlags::PATH`] that needs no right to read it.
     pub fn directory(&self, path: &[u8], flags: OFlags) -> Result<OwnedFd> {
-        match self.resolve(path, flags) {
-            Err(Error::AccessDenied) if OwnerAccess::is_active() => self.resolve_as_owner(path, flags),
+        if self.is_in_placeholder(path) {
+            return Err(Error::CrossZone);
+        }
+        let (top, path) = self.start(path);
+        match resolve(top, path, flags) {
+            Err(Error::AccessDenied) if OwnerAccess::is_active() => resolve_as_owner(top, path, flags),
             opened => opened,
         }
     }
 
-    fn resolve_as_owner(&self, path: &[u8], flags: OFlags) -> Result<OwnedFd> {
-        let mut dir = Root(self.0.try_clone().or_error()?);
-        for name in nexus_history::rules::path::names(path) {
-            let _searchable = Widened::to(&dir.0, 0o100);
-            dir = Root(dir.resolve(name, OFlags::PATH)?);
-        }
-        let _readable = Widened::to(&dir.0, 0o500);
-        dir.resolve(b"", flags)
-    }
-
-    fn resolve(&self, mut path: &[u8], flags: OFlags) -> Result<OwnedFd> {
-        let open = |dir: &OwnedFd, path: &[u8], flags: OFlags| {
-            let path = if path.is_empty() { b"." } else { path };
-            rustix::fs::openat2(dir, path, flags | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), CONFINED)
-                .or_error()
-        };
-        let mut reached = None;
-        while let Some(start) = path.get(..MAX_PATH_BYTES) {
-            let (piece, _) = split(start);
-            reached = Some(open(reached.as_ref().unwrap_or(&self.0), piece, OFlags::PATH)?);
-            path = path.get(piece.len() + 1..).unwrap_or_default();
-        }
-        open(reached.as_ref().unwrap_or(&self.0), path, flags)
-    }
-
     /// Opens the directory that has a path's last name.
     pub fn locate<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
-        let (dir, name) = split(path);
+        let (top, rest) = self.start(path);
+        let (_, name) = split(rest);
         if name == b".." {
             return Err(Error::Invalid);
         }
         // Resolving `.` would need the right to search it, which a change of its mode may have taken.
-        let dir = if path.is_empty() { self.0.try_clone().or_error()? } else { self.directory(dir, OFlags::PATH)? };
+        let dir =
+            if rest.is_empty() { top.try_clone().or_error()? } else { self.directory(split(path).0, OFlags::PATH)? };
         if name.is_empty() {
             return Ok(Location { dir, name: b".", _searchable: None });
         }
@@ -99,10 +158,12 @@ impl Root {
     }
 
     pub fn status(&self, path: &[u8]) -> Result<Option<Status>> {
-        match split(path) {
-            (b"", name) if name != b".." && !OwnerAccess::is_active() => unless_absent(Status::at(&self.0, name)),
-            _ => unless_absent(self.locate(path).and_then(|location| location.status())),
-        }
+        let (top, rest) = self.start(path);
+        let status = match split(rest) {
+            (b"", name) if name != b".." && !OwnerAccess::is_active() => Status::at(top, name),
+            _ => self.locate(path).and_then(|location| location.status()),
+        };
+        unless_absent(status.map(|status| self.identified(path, status)))
     }
 
     /// Returns the entries of a directory. One that is missing, or is a mount point, has none.
@@ -132,7 +193,11 @@ impl Root {
                 continue;
             }
             match Status::at(&dir, name) {
-                Ok(status) => listed.push(Listed { name: Bytes::copy_from_slice(name), status }),
+                Ok(_) if self.linked.is_some() && path.is_empty() && name == HOLDER => {}
+                Ok(status) => {
+                    let status = if status.is_dir() { self.identified(&join(path, name), status) } else { status };
+                    listed.push(Listed { name: Bytes::copy_from_slice(name), status });
+                }
                 // It is gone, or is the mount point of a file system that does not answer.
                 Err(Error::NotFound | Error::Io(_) | Error::AccessDenied) => {}
                 Err(error) => return Err(error),
@@ -143,17 +208,22 @@ impl Root {
 
     /// The space that its file system has left for the user.
     pub fn free_bytes(&self) -> u64 {
-        rustix::fs::fstatvfs(&self.0).map_or(u64::MAX, |stats| stats.f_bavail.saturating_mul(stats.f_frsize))
+        rustix::fs::fstatvfs(&self.dir).map_or(u64::MAX, |stats| stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
-    pub fn is_on_device_of(&self, other: &Root) -> bool {
-        let device = |root: &Root| Status::of(&root.0).map(|status| status.number.device);
-        device(self) == device(other)
+    /// Whether it is on the same file system as a path of `other`.
+    pub fn is_on_device_of(&self, other: &Root, path: &[u8]) -> bool {
+        let device = |dir: &OwnedFd| Status::of(dir).map(|status| status.number.device);
+        device(&self.dir) == device(other.start(path).0)
     }
 
-    /// Makes everything on the directory's file system durable.
+    /// Makes everything on the directory's file systems durable.
     pub fn sync_all(&self) -> Result<()> {
-        rustix::fs::syncfs(self.directory(b"", OFlags::RDONLY)?).or_error()
+        rustix::fs::syncfs(self.directory(b"", OFlags::RDONLY)?).or_error()?;
+        if !self.is_on_device_of(self, LINKED_GIT_DIR) {
+            rustix::fs::syncfs(self.directory(LINKED_GIT_DIR, OFlags::RDONLY)?).or_error()?;
+        }
+        Ok(())
     }
 }
 

@@ -27,7 +27,7 @@ pub struct Identity {
     pub number: FileNumber,
     birth: Timestamp,
     kind: FileKind,
-    /// In a branch, each name of a host's file is a file of its own.
+    /// In a branch, each name of a host's file is a file of its own. So is a placeholder.
     pub path_hash: u64,
 }
 

@@ -260,6 +260,9 @@ impl HostFs {
     /// Returns a file's path, after making it safe to change in place.
     fn for_change(&self, file: FileId) -> Result<Vec<u8>> {
         let Resolved { link, path, status } = self.resolve(file)?;
+        if self.tree().host.is_in_placeholder(&path) {
+            return Err(Error::NotPermitted);
+        }
         if !status.is_below_branch && (status.is_dir() || status.inode.nlink <= 1) {
             return Ok(path);
         }
@@ -308,7 +311,7 @@ impl HostFs {
     fn save_before_removal(&self, dir: FileId, name: &[u8]) {
         let file = self.nodes.lock().at(&Link::new(dir, name));
         if let Some(resolved) = file.and_then(|file| self.slow_to_save(file))
-            && !self.recorder.store.root.is_on_device_of(self.tree().writable())
+            && !self.recorder.store.root.is_on_device_of(self.tree().writable(), &resolved.path)
         {
             let _ = self.recorder.save_ahead(&resolved.path);
         }

@@ -37,10 +37,14 @@ pub struct Events {
 impl Watch {
     /// Returns `None` if inotify is used up, or would miss changes of this directory.
     pub fn new(host: &Root) -> Option<Watch> {
-        let kind = rustix::fs::fstatfs(host.directory(b"", OFlags::PATH).ok()?).ok()?.f_type as u32;
+        for top in host.tops() {
+            let kind = rustix::fs::fstatfs(host.directory(top, OFlags::PATH).ok()?).ok()?.f_type as u32;
+            if !LOCAL_FILE_SYSTEMS.contains(&kind) {
+                return None;
+            }
+        }
         let limit: usize =
             std::fs::read_to_string("/proc/sys/fs/inotify/max_user_watches").ok()?.trim().parse().ok()?;
-        LOCAL_FILE_SYSTEMS.contains(&kind).then_some(())?;
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok()?;
         Some(Watch { inotify, limit: limit / SHARE_OF_WATCHES })
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use nexus_history::rules::Subtree;
+use nexus_history::rules::git::layout::common_dir;
 use nexus_history::rules::git::objects::{self, HashKind, ObjectId, ObjectStore};
 use nexus_history::rules::git::refs::{self, HEAD};
 use nexus_history::rules::path::{below, entries_below};
@@ -44,8 +45,11 @@ impl Recording<'_> {
                 }
             }
         }
-        let repository = Subtree { files: self.tree, dir: git_dir };
-        let now = refs::read(&repository)?;
+        let repository = Subtree { files: self.tree, dir: common_dir(git_dir) };
+        let mut now = refs::read(&repository)?;
+        if repository.dir != git_dir {
+            now.extend(refs::read(&Subtree { files: self.tree, dir: git_dir })?);
+        }
         for id in now.values() {
             old.remove(id);
         }

@@ -244,6 +244,7 @@ impl Recording<'_> {
     }
 
     pub fn remove(&mut self, path: &[u8], is_dir: bool) -> Result<()> {
+        self.tree.host.check_movable(path)?;
         self.change_for(Purpose::Removal, &[path], |this| this.unnaming(path, |this| this.tree.remove(path, is_dir)))
     }
 

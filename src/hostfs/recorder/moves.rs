@@ -21,6 +21,8 @@ const MAX_MOVES: usize = 1000;
 
 impl Recording<'_> {
     pub fn rename(&mut self, from: &[u8], to: &[u8], mode: RenameMode) -> Result<()> {
+        self.tree.host.check_movable(from)?;
+        self.tree.host.check_movable(to)?;
         let paths = Renamed::new(from, to);
         if mode != RenameMode::Exchange
             && self.tree.branch.is_none()

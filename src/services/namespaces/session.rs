@@ -228,7 +228,7 @@ impl ViewSession {
     /// Records an event that no journal sees by itself: an open, or a change in an attached bucket or an offline zone.
     pub fn record(&self, op: &str, place: &Place, target: Option<&Place>, detail: &str) -> Result<()> {
         let entry = self.entry(op, Some(place), detail);
-        let target = target.map(|target| path_in_zone(target).1).or(entry.target);
+        let target = target.map(|target| path_in_zone(&self.tree, target).1).or(entry.target);
         self.service.log.note(JournalEntry { target, ..entry })
     }
 
@@ -250,7 +250,7 @@ impl ViewSession {
     }
 
     fn entry(&self, op: &str, place: Option<&Place>, detail: &str) -> JournalEntry {
-        let (zone, path) = place.map(path_in_zone).unzip();
+        let (zone, path) = place.map(|place| path_in_zone(&self.tree, place)).unzip();
         let is_in_branch = place.is_some_and(|place| Some(place.id.zone()) == self.tree.branch());
         let workspace = self.task.as_ref().and_then(|task| task.workspace.as_ref()).filter(|_| is_in_branch);
         JournalEntry {
@@ -266,9 +266,9 @@ impl ViewSession {
     }
 }
 
-fn path_in_zone(place: &Place) -> ([u8; 16], Vec<u8>) {
+fn path_in_zone(tree: &Tree, place: &Place) -> ([u8; 16], Vec<u8>) {
     let (zone, path) = place.in_zone();
-    let mut path = path.into_os_string().into_vec();
+    let mut path = tree.host_path(path).into_os_string().into_vec();
     path.truncate(MAX_JOURNAL_PATH_BYTES);
     (zone, path)
 }

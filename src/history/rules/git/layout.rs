@@ -105,6 +105,14 @@ impl Treatment {
     }
 }
 
+/// Returns the directory that has the objects and branches of a git directory, which may be that of a linked worktree.
+pub fn common_dir(git_dir: &[u8]) -> &[u8] {
+    match path::ancestors(git_dir).nth(1) {
+        Some((common, rest)) if rest.starts_with(b"worktrees/") => common,
+        _ => git_dir,
+    }
+}
+
 /// Returns whether a file in `objects` is temporary, or a cache that git rebuilds and that describes one set of packs.
 pub fn is_derived(path: &[u8]) -> bool {
     let name = path::names(path).last().unwrap_or_default();

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::path::Path;
 
-use nexus_history::rules::path::{is_within, names};
+use nexus_history::rules::path::{is_within, join, names};
 use nexus_kernel::command::RenameMode;
 use nexus_kernel::model::FileKind;
 use nexus_kernel::util::failpoint;
@@ -34,10 +34,9 @@ pub(super) fn execute(actions: &[Action], order: &Order, recorder: &Recorder, ho
     // What moves here is no stray copy, and copying it could fill the disk.
     recorder.save_moved_directories_up_to(0);
     let staged = Root::open(&home.join(STAGED).canonicalize().or_error()?)?;
-    let near = [NEAR_PREFIX, home.file_name().unwrap_or_default().as_encoded_bytes()].concat();
-    let near = (!staged.is_on_device_of(recorder.tree.writable())).then_some(near);
+    let near_name = [NEAR_PREFIX, home.file_name().unwrap_or_default().as_encoded_bytes()].concat();
     let mut executor =
-        Executor { recording: recorder.lock(), staged, near, failures: Vec::new(), failed: HashSet::new() };
+        Executor { recording: recorder.lock(), staged, near_name, failures: Vec::new(), failed: HashSet::new() };
     for moved in &order.moves {
         executor.move_directory(moved, actions);
     }
@@ -66,7 +65,9 @@ pub(super) fn execute(actions: &[Action], order: &Order, recorder: &Recorder, ho
             failpoint::reach("tracked.written");
         }
     }
-    executor.remove_near();
+    for top in recorder.tree.writable().tops() {
+        executor.remove_near(top);
+    }
     // A directory gets its mode and time last.
     for action in actions.iter().rev() {
         if let Some(wanted) = action.wanted.as_ref().filter(|wanted| wanted.is_dir()) {
@@ -81,13 +82,18 @@ pub(super) fn execute(actions: &[Action], order: &Order, recorder: &Recorder, ho
 struct Executor<'a> {
     recording: Recording<'a>,
     staged: Root,
-    /// If the tree is on another file system, the directory in it that staged files are copied to.
-    near: Option<Vec<u8>>,
+    near_name: Vec<u8>,
     failures: Vec<Failure>,
     failed: HashSet<Vec<u8>>,
 }
 
 impl Executor<'_> {
+    /// If a path is on another file system than the staged files, the directory there that they are copied to.
+    fn near(&self, path: &[u8]) -> Option<Vec<u8>> {
+        let root = self.recording.tree.writable();
+        (!self.staged.is_on_device_of(root, path)).then(|| join(root.top_of(path), &self.near_name))
+    }
+
     /// Changes a path, unless that has failed before.
     fn attempt(&mut self, path: &[u8], part: impl Fn(&mut Self) -> Result<()>) {
         if !self.failed.contains(path)
@@ -162,24 +168,24 @@ impl Executor<'_> {
         if !is_directory && !self.is_as_expected(action)? {
             return Err(Error::Conflict);
         }
-        if self.near.is_some() && !is_directory {
+        if self.near(&action.path).is_some() && !is_directory {
             self.recording.save_now(&action.path)?;
         }
         if action.is_staged {
-            self.staged_file(number.to_string().as_bytes())?;
+            self.staged_file(number.to_string().as_bytes(), &action.path)?;
         }
         Ok(())
     }
 
-    /// Returns a staged file on the tree's own file system, or `None` if an interrupted attempt has used it.
-    fn staged_file<'n>(&mut self, name: &'n [u8]) -> Result<Option<Location<'n>>> {
+    /// Returns a staged file on the file system of `path`, or `None` if an interrupted attempt has used it.
+    fn staged_file<'n>(&mut self, name: &'n [u8], path: &[u8]) -> Result<Option<Location<'n>>> {
         let far = self.staged.locate(name)?;
         let is_there = self.staged.status(name)?.is_some();
-        let Some(dir) = self.near.clone() else { return Ok(is_there.then_some(far)) };
+        let Some(dir) = self.near(path) else { return Ok(is_there.then_some(far)) };
         let root = self.recording.tree.writable();
         if root.status(&dir)?.is_none() {
             self.in_writable_directory(&dir, |_| {
-                rustix::fs::mkdirat(root.locate(&dir)?.dir, &*dir, Mode::RWXU).or_error()
+                rustix::fs::mkdirat(root.locate(&dir)?.dir, split(&dir).1, Mode::RWXU).or_error()
             })?;
         }
         let near = root.locate(&[&dir[..], b"/", name].concat())?.sibling(name)?;
@@ -192,8 +198,8 @@ impl Executor<'_> {
         Ok(near.status().is_ok().then_some(near))
     }
 
-    fn remove_near(&mut self) {
-        let Some(dir) = self.near.clone() else { return };
+    fn remove_near(&mut self, top: &[u8]) {
+        let Some(dir) = self.near(top) else { return };
         let root = self.recording.tree.writable();
         for entry in root.list(&dir).unwrap_or_default() {
             let _ = root.locate(&[&dir[..], b"/", &entry.name].concat()).and_then(|file| file.remove(false));
@@ -226,7 +232,7 @@ impl Executor<'_> {
         let path = &*action.path;
         let now = self.recording.tree.status(path)?;
         let name = number.to_string();
-        let staged = if action.is_staged { self.staged_file(name.as_bytes())? } else { None };
+        let staged = if action.is_staged { self.staged_file(name.as_bytes(), path)? } else { None };
         if now.is_some_and(|now| now.is_dir()) && wanted.is_dir() || action.is_staged && staged.is_none() {
             return Ok(());
         }

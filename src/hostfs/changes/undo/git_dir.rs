@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nexus_history::ConflictKind;
 use nexus_history::rules::git::index::INDEX;
-use nexus_history::rules::git::layout::{Part, Reversal, Treatment};
+use nexus_history::rules::git::layout::{Part, Reversal, Treatment, common_dir};
 use nexus_history::rules::git::objects::{self, HashKind, Link, ObjectId, ObjectStore, Presence};
 use nexus_history::rules::git::refs::{self, HEAD, PACKED_REFS};
 use nexus_history::rules::git::revert::{Authorship, ChangedBy, GitOutcome, GitRevert};
-use nexus_history::rules::path::{below, entries_below, file_name, is_within, join, lineage};
+use nexus_history::rules::path::{below, entries_below, is_within, join, lineage};
 use nexus_history::rules::units::{self, RepositoryKind, Unit, UnitKind};
 use nexus_history::rules::{Draft, FileStat, Files, Subtree};
 use nexus_kernel::{Error, Result};
@@ -110,8 +110,7 @@ impl GitDir {
 
     /// The directory that has its objects.
     fn main(&self) -> &[u8] {
-        let parent = split(&self.path).0;
-        if file_name(parent) == b"worktrees" { split(parent).0 } else { &self.path }
+        common_dir(&self.path)
     }
 
     /// Plans all but the refs and the index.

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use nexus_history::rules::Files;
 use nexus_history::rules::git::staged;
 use nexus_history::rules::ignore::build_directory_above;
-use nexus_history::rules::path::{entries_within, reported};
+use nexus_history::rules::path::{below, entries_within, file_name, join, reported};
+use nexus_history::rules::units::GIT;
+use nexus_history::rules::{FileStat, Files, MAX_TEXT_BYTES};
 use nexus_kernel::Result;
 use nexus_kernel::util::text::printable;
 use nexus_services::{UndoAction, UndoChange, UndoNote};
@@ -16,8 +17,9 @@ use super::selection::Selection;
 use crate::changes::our_renames::is_searched;
 use crate::changes::plan::Plan;
 use crate::changes::steps::target_of;
-use crate::disk::split;
+use crate::disk::{LINKED_GIT_DIR, split};
 use crate::record::{Move, Record};
+use crate::tree::Tree;
 
 pub fn describe(plan: &Plan<'_>, record: &Record, selection: &Selection<'_>) -> Result<UndoOutcome> {
     let mut report = UndoOutcome { changes: changes(plan), notes: plan.notes.clone(), ..UndoOutcome::default() };
@@ -66,9 +68,9 @@ pub fn describe(plan: &Plan<'_>, record: &Record, selection: &Selection<'_>) -> 
     report.kept.sort();
     report.kept.dedup();
     report.notes.extend(unsaved);
+    let result = WithOwnGitDir { files: &plan.result(), git_dir: own_git_dir(plan.tree) };
     report.notes.extend(
-        staged::notes(staged::Start::Time(record.started), &plan.result(), &report.changes, Path::new(""))
-            .unwrap_or_default(),
+        staged::notes(staged::Start::Time(record.started), &result, &report.changes, Path::new("")).unwrap_or_default(),
     );
     if record.had_power_cut {
         let is_uncertain = |path: &&Vec<u8>| record.paths.get(*path).into_iter().flatten().any(|one| one.is_uncertain);
@@ -82,6 +84,42 @@ pub fn describe(plan: &Plan<'_>, record: &Record, selection: &Selection<'_>) -> 
         ));
     }
     Ok(report)
+}
+
+/// Returns the git directory that has the index of a tree.
+fn own_git_dir(tree: &Tree) -> Vec<u8> {
+    if tree.host.repository().is_none() {
+        return GIT.to_vec();
+    }
+    let link = tree.content(GIT, MAX_TEXT_BYTES).ok().flatten().unwrap_or_default();
+    let of_worktree = [LINKED_GIT_DIR, b"/worktrees/", file_name(link.trim_ascii_end())].concat();
+    if tree.is_dir(&of_worktree) == Ok(true) { of_worktree } else { LINKED_GIT_DIR.to_vec() }
+}
+
+/// Shows a git directory as `.git`.
+struct WithOwnGitDir<'a> {
+    files: &'a dyn Files,
+    git_dir: Vec<u8>,
+}
+
+impl WithOwnGitDir<'_> {
+    fn place(&self, path: &[u8]) -> Vec<u8> {
+        below(path, GIT).map_or_else(|| path.to_vec(), |rest| join(&self.git_dir, rest))
+    }
+}
+
+impl Files for WithOwnGitDir<'_> {
+    fn stat(&self, path: &[u8]) -> Result<Option<FileStat>> {
+        self.files.stat(&self.place(path))
+    }
+
+    fn names_in(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
+        self.files.names_in(&self.place(dir))
+    }
+
+    fn read_at(&self, path: &[u8], offset: u64, len: u64) -> Result<Vec<u8>> {
+        self.files.read_at(&self.place(path), offset, len)
+    }
 }
 
 fn note(path: &[u8], text: &str) -> UndoNote {

@@ -75,12 +75,14 @@ impl Files<'_> {
             }
             let Some(name) = rest.pop() else { return Ok(Resolved { file: self.find(&at)?, path: Some(at), links }) };
             if name == ".." {
+                at = self.tree.host_path(at);
                 if !at.pop() {
                     return Ok(Resolved { links, ..Resolved::default() });
                 }
+                at = self.tree.view_path(at);
                 continue;
             }
-            at.push(name);
+            at = self.tree.view_path(self.tree.host_path(at).join(name));
             if let Some(link) = self.find(&at)?.filter(|found| found.inode.kind == FileKind::Symlink)
                 && links.len() < MAX_LINKS
             {
@@ -99,7 +101,7 @@ impl Files<'_> {
         let start: PathBuf = path.components().take_while(|part| *part != Component::ParentDir).collect();
         let Ok(inside) = self.mounts.to_volume(&start) else { return Ok(None) };
         if let Some(tracked) = self.tree.tracked() {
-            return Ok(inside.starts_with(self.tree.path(tracked.root)?).then(|| path.to_owned()));
+            return Ok(self.tree.view_path(inside).starts_with(self.tree.path(tracked.root)?).then(|| path.to_owned()));
         }
         // The paths of a server's client start at the root, which does not tell where that is mounted.
         let is_unmapped = self.mounts.mount_of(&inside).is_some_and(|(point, _)| point == Path::new("/"));

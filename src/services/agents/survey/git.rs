@@ -66,7 +66,47 @@ pub fn protect(files: Files<'_>, repositories: &BTreeSet<PathBuf>) -> Result<Pro
                 .hint("give fewer repositories"));
         }
     }
+    for top in repositories {
+        protected.rules.extend(other_worktrees(files, top)?);
+    }
     Ok(protected)
+}
+
+/// Protects what the other working trees of a linked repository have checked out and staged. The command lacks their
+/// files, and the owner's next commit there would record its changes.
+fn other_worktrees(files: Files<'_>, top: &Path) -> Result<Vec<Rule>> {
+    let Some(linked) = files.tree.linked_repository().filter(|linked| linked.tracked_dir == top) else {
+        return Ok(Vec::new());
+    };
+    let own = git_directory(files, top)?.path;
+    let Some(own) = own.filter(|own| own.starts_with(&linked.in_view)) else { return Ok(Vec::new()) };
+    let mut git_dirs = vec![linked.in_view.clone()];
+    let worktrees = linked.in_view.join("worktrees");
+    if let Some(found) = files.find(&worktrees)? {
+        for (_, entry) in files.entries(found.node, 0, MAX_RULES)? {
+            let dir = join(&worktrees, &entry.name);
+            if matches!(&*entry.name, b"." | b"..") {
+                continue;
+            }
+            let dot_git = follow_pointer(files, &dir, files.resolve(&dir.join("gitdir"))?, b"")?;
+            if !dot_git.path.is_some_and(|path| path.starts_with(top) && !path.starts_with(&linked.in_view)) {
+                git_dirs.push(dir);
+            }
+        }
+    }
+    let mut rules = Vec::new();
+    for dir in git_dirs.iter().filter(|dir| **dir != own) {
+        if let Some(found) = files.find(dir)? {
+            let base = Some(files.tree.key(found.node)?);
+            rules.push(Rule {
+                base,
+                pattern: "{HEAD,index}".into(),
+                hides: false,
+                origin: Some("--protect-git".into()),
+            });
+        }
+    }
+    Ok(rules)
 }
 
 /// Returns the git directory of a working tree or bare repository.

@@ -1,0 +1,111 @@
+//! [`GitLink`]: where the `.git` file of a linked worktree or a submodule leads.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::FileType;
+
+use crate::machine::Machine;
+
+/// The longest of git's files that is read.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+/// The most worktrees and hooks that are looked at.
+const MAX_ENTRIES: usize = 256;
+
+/// The git directories of a working tree, by their canonical paths. For a submodule, both are the same.
+pub struct GitLink {
+    /// Has its `HEAD` and index.
+    pub own: PathBuf,
+    /// Has the objects, the branches and the configuration.
+    pub common: PathBuf,
+}
+
+impl GitLink {
+    /// An earlier command may have written anything in `dir`, so a repository outside it must link back.
+    pub fn at(dir: &Path, machine: &Machine) -> Option<GitLink> {
+        let own = follow(dir, ".git", machine)?;
+        let common = follow(&own, "commondir", machine).unwrap_or_else(|| own.clone());
+        let link = GitLink { own, common };
+        let links_back = if link.is_worktree() {
+            link.own.parent()? == link.common.join("worktrees")
+                && follow(&link.own, "gitdir", machine)? == dir.join(".git")
+        } else {
+            machine.canonical(&link.own.join(link.core_setting("worktree", machine)?))? == dir
+        };
+        let is_repository = machine.exists(&link.common.join("HEAD")) && machine.is_dir(&link.common.join("objects"));
+        (links_back && is_repository && !link.own.starts_with(dir)).then_some(link)
+    }
+
+    pub fn is_worktree(&self) -> bool {
+        self.own != self.common
+    }
+
+    /// What users call the working tree.
+    pub fn noun(&self) -> &'static str {
+        if self.is_worktree() { "linked worktree" } else { "submodule" }
+    }
+
+    /// The main worktree or the superproject. For a bare repository, the directory around that.
+    pub fn main(&self) -> Option<&Path> {
+        self.common.ancestors().find(|dir| dir.ends_with(".git")).unwrap_or(&self.common).parent()
+    }
+
+    /// The canonical paths of the hooks that git runs in the working tree `dir`.
+    pub fn hooks(&self, dir: &Path, machine: &Machine) -> Vec<PathBuf> {
+        let configured = self.core_setting("hooksPath", machine).map(|path| dir.join(path));
+        let entries = machine.host.list(&configured.unwrap_or_else(|| self.common.join("hooks")), MAX_ENTRIES);
+        machine.all_canonical(entries.iter().map(|entry| &entry.path))
+    }
+
+    /// Reads a path from the section `core`, in the form in which git itself writes it.
+    fn core_setting(&self, key: &str, machine: &Machine) -> Option<PathBuf> {
+        let mut found = None;
+        for file in [self.common.join("config"), self.own.join("config.worktree")] {
+            let mut is_in_core = false;
+            for line in String::from_utf8_lossy(&read(&file, machine).unwrap_or_default()).lines().map(str::trim) {
+                if line.starts_with('[') {
+                    is_in_core = line.eq_ignore_ascii_case("[core]");
+                } else if is_in_core
+                    && let Some((name, value)) = line.split_once('=')
+                    && name.trim().eq_ignore_ascii_case(key)
+                {
+                    found = Some(value.trim().trim_matches('"').into());
+                }
+            }
+        }
+        found
+    }
+}
+
+/// Returns the `.git` files of a repository's linked worktrees.
+pub fn worktree_files(common: &Path, machine: &Machine) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in machine.host.list(&common.join("worktrees"), MAX_ENTRIES) {
+        if let Some(file) = follow(&entry.path, "gitdir", machine)
+            && let Some(dir) = file.parent()
+            && GitLink::at(dir, machine).is_some_and(|link| link.is_worktree() && link.own == entry.path)
+        {
+            files.push(file);
+        }
+    }
+    files
+}
+
+/// Returns the path that one of git's files in `dir` holds.
+pub fn named_path(dir: &Path, name: &str, machine: &Machine) -> Option<PathBuf> {
+    let text = read(&dir.join(name), machine)?;
+    Some(dir.join(OsStr::from_bytes(text.strip_prefix(b"gitdir: ").unwrap_or(&text).trim_ascii_end())))
+}
+
+fn follow(dir: &Path, name: &str, machine: &Machine) -> Option<PathBuf> {
+    machine.canonical(&named_path(dir, name, machine)?)
+}
+
+fn read(path: &Path, machine: &Machine) -> Option<Vec<u8>> {
+    let stat = machine.host.stat(path)?;
+    if stat.kind != FileType::RegularFile || stat.size_bytes > MAX_FILE_BYTES {
+        return None;
+    }
+    machine.host.read(path)
+}
