@@ -265,7 +265,7 @@ pub struct RunStatus {
     pub saved_bytes: u64,
     /// The number of changes that failed because the old version could not be saved.
     pub refused: u64,
-    /// What it could not save, and which saved versions have made room for its own.
+    /// What it could not save, which saved versions have made room for its own, and which ignored files need a review.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,

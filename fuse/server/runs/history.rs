@@ -5,6 +5,8 @@ use std::io::Write;
 use nexus_control::{ChangeCounts, DiffDetail, Parts, PathArgument, PathSelection, RunStatus, VersionStatus};
 use nexus_errors::CodedResult;
 use nexus_history::rules::FileStat;
+use nexus_history::rules::runnable::Runnable;
+use nexus_kernel::util::text::printable;
 use nexus_services::api::UndoInfo;
 
 /// The lines of more files are not counted.
@@ -19,7 +21,7 @@ pub(super) trait RunHistory {
     -> CodedResult<()>;
 
     /// The size of its whole diff.
-    fn count(&self) -> CodedResult<ChangeCounts>;
+    fn count(&self) -> CodedResult<Counted>;
 
     /// Takes its changes back, and keeps those of others. If the undo gets a number by which it can be undone itself, that
     /// is added to `own_numbers`, even after a failure.
@@ -39,6 +41,27 @@ pub(super) trait RunHistory {
 
     /// Removes its saved versions for good.
     fn drop_versions(&self) -> CodedResult<()>;
+}
+
+pub(super) struct Counted {
+    pub counts: ChangeCounts,
+    /// See [`runnable_notice`].
+    pub notices: Vec<String>,
+}
+
+/// Names the ignored files that a run has changed and that their owner may run. Those of a branch are not merged.
+pub(super) fn runnable_notice(run: &RunStatus, runnable: &Runnable) -> Option<String> {
+    if runnable.paths.is_empty() || run.branch.is_some() {
+        return None;
+    }
+    let names: Vec<_> = runnable.paths.iter().map(|path| printable(path).to_string()).collect();
+    let more = if runnable.has_more { " and more" } else { "" };
+    let server = if run.from_root { " --server ADDRESS" } else { "" };
+    Some(format!(
+        "ignored files that you may run have changed: {}{more}. See `nexus-fuse diff{server} --run {} --all`",
+        names.join(", "),
+        run.number
+    ))
 }
 
 #[derive(Clone, Copy)]

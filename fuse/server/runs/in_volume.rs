@@ -15,7 +15,7 @@ use nexus_services::api::{self, Action, LogFilter, Response, UndoInfo};
 use nexus_services::{RunPoint, Services};
 
 use super::Context;
-use super::history::{MAX_COUNTED_FILES, RunHistory, UndoOptions, Version, version_status};
+use super::history::{Counted, MAX_COUNTED_FILES, RunHistory, UndoOptions, Version, runnable_notice, version_status};
 use crate::snapshots::{Places, changes, guarding_dir};
 
 const CHANGES: [&str; 13] = [
@@ -39,16 +39,19 @@ impl RunHistory for VolumeHistory<'_> {
         detail: DiffDetail,
         parts: &mut Parts<'_>,
     ) -> CodedResult<()> {
-        for diff in diffs(self.context, self.run, since, selection)? {
+        for OwnDiff { mut diff, notice } in diffs(self.context, self.run, since, selection)? {
+            diff.notes.extend(notice);
             changes::send_diff(&diff, detail, parts)?;
         }
         Ok(())
     }
 
-    fn count(&self) -> CodedResult<ChangeCounts> {
+    fn count(&self) -> CodedResult<Counted> {
         let mut counts = ChangeCounts::default();
         let mut lines = (0, 0);
-        for diff in diffs(self.context, self.run, 0, &PathSelection::default())? {
+        let mut notices = Vec::new();
+        for OwnDiff { diff, notice } in diffs(self.context, self.run, 0, &PathSelection::default())? {
+            notices.extend(notice);
             counts.ignored += diff.left_out.len() as u64;
             for change in
                 diff.changes.iter().filter(|change| change.kind != FileKind::Directory || change.old_path.is_some())
@@ -62,7 +65,7 @@ impl RunHistory for VolumeHistory<'_> {
             }
         }
         counts.lines = (counts.files <= MAX_COUNTED_FILES).then_some(lines);
-        Ok(counts)
+        Ok(Counted { counts, notices })
     }
 
     fn undo(&self, options: UndoOptions<'_>, _own_numbers: &mut Vec<u64>) -> CodedResult<UndoInfo> {
@@ -174,13 +177,20 @@ fn has_same_content(sides: [&dyn Files; 2], path: &[u8], size_bytes: u64) -> boo
     offsets.all(|offset| one.read_at(path, offset, CHUNK_BYTES) == other.read_at(path, offset, CHUNK_BYTES))
 }
 
+/// A run's changes in one of its directories.
+struct OwnDiff {
+    diff: Diff,
+    /// See [`runnable_notice`].
+    notice: Option<String>,
+}
+
 /// Compares each of the run's snapshots with the state that the run has left, at the paths that it has touched.
-fn diffs(context: &Context<'_>, run: &RunStatus, since: u32, selection: &PathSelection) -> CodedResult<Vec<Diff>> {
+fn diffs(context: &Context<'_>, run: &RunStatus, since: u32, selection: &PathSelection) -> CodedResult<Vec<OwnDiff>> {
     let manager = context.served.volume.snapshots();
     if let Some(branch) = &run.branch {
         let from = Selector::from(branch.as_str());
         let filter = changes::filter(context.served, &[&from], selection)?;
-        return Ok(vec![manager.diff(&DiffRequest { from, to: None, filter })?]);
+        return Ok(vec![OwnDiff { diff: manager.diff(&DiffRequest { from, to: None, filter })?, notice: None }]);
     }
     let Some(point) = run.points.get(since as usize) else { return Ok(Vec::new()) };
     let all = manager.list(true)?;
@@ -209,6 +219,7 @@ fn diffs(context: &Context<'_>, run: &RunStatus, since: u32, selection: &PathSel
             change.old_path.iter().chain([&change.path]).any(|path| touched.has(&top.join(path)))
         };
         let mut diff = manager.diff(&DiffRequest { from: from.clone(), to: to.clone(), filter: filter.clone() })?;
+        let notice = runnable_notice(run, &diff.runnable(&|path| touched.has(&top.join(path)))?);
         let mut left_out = std::mem::take(&mut diff.left_out);
         left_out.retain(|path| touched.has_below(&top.join(path)));
         if !diff.changes.iter().all(|change| is_own(&change)) {
@@ -219,7 +230,7 @@ fn diffs(context: &Context<'_>, run: &RunStatus, since: u32, selection: &PathSel
             diff = manager.diff(&DiffRequest { from, to, filter: PathFilter { paths, exclude, ..filter } })?;
         }
         diff.left_out = left_out;
-        diffs.push(diff);
+        diffs.push(OwnDiff { diff, notice });
     }
     Ok(diffs)
 }

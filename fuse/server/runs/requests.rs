@@ -13,7 +13,7 @@ use nexus_services::api::hooks::{HookRequest, Phase};
 use nexus_services::api::{self, Response};
 use nexus_services::{RunStart, StartedRun};
 
-use super::history::{RunHistory, UndoOptions};
+use super::history::{Counted, RunHistory, UndoOptions};
 use super::in_volume::VolumeHistory;
 use super::tracked::{self, TrackedHistory};
 use super::{Active, Context, branches, is_own, now_sec, undo, versions};
@@ -402,11 +402,18 @@ pub(super) fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<Ru
 /// Adds the size of its diff to a run, and remembers it if the run has ended.
 pub(super) fn counted(context: &Context<'_>, mut run: RunStatus) -> RunStatus {
     if run.changes.is_none() && run.state != RunState::Expired {
-        let counts = context.history(&run).count();
-        run.changes =
-            counts.inspect_err(|error| tracing::warn!("cannot count the changes of run {}: {error}", run.number)).ok();
+        match context.history(&run).count() {
+            Ok(Counted { counts, notices }) => {
+                run.changes = Some(counts);
+                run.notices.extend(notices);
+            }
+            Err(error) => tracing::warn!("cannot count the changes of run {}: {error}", run.number),
+        }
         if run.state != RunState::Running {
-            let _ = context.runs.ledger.change(run.number, false, |stored| stored.changes = run.changes);
+            let _ = context.runs.ledger.change(run.number, false, |stored| {
+                stored.changes = run.changes;
+                stored.notices.clone_from(&run.notices);
+            });
         }
     }
     run

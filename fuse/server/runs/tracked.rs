@@ -22,7 +22,7 @@ use nexus_kernel::util::text::printable;
 use nexus_services::api::{UndoInfo, UndoLine};
 use nexus_services::{Tracked, UndoAction, UndoChange, UndoNote, undo_summary};
 
-use super::history::{MAX_COUNTED_FILES, RunHistory, UndoOptions, Version, version_status};
+use super::history::{Counted, MAX_COUNTED_FILES, RunHistory, UndoOptions, Version, runnable_notice, version_status};
 use super::ledger::{RunBudget, Unlimited};
 use super::{Context, Runs, TrackedRun, now_sec};
 use crate::admission::naming;
@@ -59,10 +59,11 @@ impl RunHistory for TrackedHistory<'_> {
         if run.state == RunState::Undone {
             diff.notes.push(format!("run {} has been undone", run.number));
         }
+        diff.notes.extend(runnable_notice(run, &diff.runnable));
         send_diff(diff, detail, parts)
     }
 
-    fn count(&self) -> CodedResult<ChangeCounts> {
+    fn count(&self) -> CodedResult<Counted> {
         let TrackedHistory { context, run } = *self;
         let runs = context.runs;
         let _reading = runs.ledger.reading.lock();
@@ -79,11 +80,12 @@ impl RunHistory for TrackedHistory<'_> {
                 .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
         };
         let count = files.len() as u64;
-        Ok(ChangeCounts {
+        let counts = ChangeCounts {
             files: count,
             lines: (count <= MAX_COUNTED_FILES).then(sum),
             ignored: diff.left_out.len() as u64,
-        })
+        };
+        Ok(Counted { counts, notices: Vec::from_iter(runnable_notice(run, &diff.runnable)) })
     }
 
     fn undo(&self, options: UndoOptions<'_>, own_numbers: &mut Vec<u64>) -> CodedResult<UndoInfo> {

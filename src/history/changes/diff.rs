@@ -1,6 +1,6 @@
 //! [`Diff`]: the differences between two trees, as a list and as a patch.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use nexus_kernel::model::FileKind;
@@ -12,6 +12,8 @@ use super::tree::{Entry, Tree};
 use super::types::{Omission, PathChange};
 use super::view::View;
 use super::{path, text};
+use crate::rules::filter::Scope;
+use crate::rules::runnable::{Candidate, Role, Runnable};
 
 /// The differences between two trees. File content is read only when it is asked for.
 pub struct Diff {
@@ -24,6 +26,8 @@ pub struct Diff {
     old: Tree,
     new: Tree,
     delta: Delta,
+    /// The inodes that may differ, including ignored ones.
+    changed: Vec<Ino>,
 }
 
 impl fmt::Debug for Diff {
@@ -34,7 +38,8 @@ impl fmt::Debug for Diff {
 
 impl Diff {
     pub(super) fn new(old: Tree, new: Tree, changed: impl IntoIterator<Item = Ino>) -> Result<Diff> {
-        let delta = Delta::new(&old, &new, changed, Purpose::Compare)?;
+        let changed = Vec::from_iter(changed);
+        let delta = Delta::new(&old, &new, changed.iter().copied(), Purpose::Compare)?;
         let mut changes = Vec::new();
         for change in &delta.changes {
             // A merge keeps a deleted directory for the sake of the hidden files in it, so it would be listed forever.
@@ -47,7 +52,29 @@ impl Diff {
             changes.extend(change.reported());
         }
         let left_out = delta.left_out.iter().map(|path| path::reported(path)).collect();
-        Ok(Diff { changes, left_out, notes: old.filter.notes(), old, new, delta })
+        Ok(Diff { changes, left_out, notes: old.filter.notes(), old, new, delta, changed })
+    }
+
+    /// Returns the changed files that were left out and that their owner may run, among the paths that are wanted.
+    #[doc(hidden)]
+    pub fn runnable(&self, is_wanted: &dyn Fn(&Path) -> bool) -> Result<Runnable> {
+        let mut candidates = Vec::new();
+        for ino in &self.changed {
+            for new in self.new.entries_of(*ino)? {
+                if let Scope::Ignored { top_len } = new.scope
+                    && let Some(role) = Role::of(&new.path, new.inode.kind, new.inode.mode)
+                    && is_wanted(&path::reported(&new.path))
+                {
+                    let is_new = entry_at(&self.old, &new.path)?.is_none();
+                    candidates.push(Candidate { path: new.path.clone(), top_len, role, is_new });
+                }
+            }
+        }
+        let is_same = |path: &[u8]| match (entry_at(&self.old, path)?, entry_at(&self.new, path)?) {
+            (Some(old), Some(new)) => self.old.version(&old).is_same(self.new.version(&new)),
+            _ => Ok(false),
+        };
+        Ok(Runnable::choose(candidates, |path| is_same(path) != Ok(true)))
     }
 
     /// Writes the changes as a patch that `git apply` accepts. A change that such a patch cannot express, as that of
@@ -70,6 +97,11 @@ impl Diff {
         let edits = text::edits(&text::lines(&old), &text::lines(&new));
         Some(edits.iter().fold((0, 0), |sum, edit| (sum.0 + edit.new.len() as u64, sum.1 + edit.old.len() as u64)))
     }
+}
+
+fn entry_at(tree: &Tree, path: &[u8]) -> Result<Option<Entry>> {
+    let Some((dir, name)) = path::ancestors(path).next() else { return Ok(None) };
+    tree.dir_at(dir)?.map_or(Ok(None), |dir| tree.lookup(&dir, name))
 }
 
 fn lines_of(view: &View, ino: Ino) -> Result<Option<Vec<u8>>> {

@@ -18,6 +18,8 @@ pub mod ignore;
 pub mod names;
 pub mod path;
 pub mod renames;
+#[doc(hidden)]
+pub mod runnable;
 pub mod units;
 pub mod verify;
 

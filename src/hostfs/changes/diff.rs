@@ -9,6 +9,7 @@ use nexus_history::ChangeStatus;
 use nexus_history::plain::{PatchFile, edits, lines, quote, write_binary_file, write_text_file};
 use nexus_history::rules::attributes::is_lost_in_patch;
 use nexus_history::rules::path::{ancestors, is_within, join, names};
+use nexus_history::rules::runnable::Runnable;
 use nexus_kernel::Result;
 use nexus_kernel::model::FileKind;
 
@@ -56,6 +57,9 @@ pub struct Diff {
     /// The host's path of the linked git directory, for [`shown_path`].
     #[doc(hidden)]
     pub repository: Option<PathBuf>,
+    /// The changed files that were left out and that their owner may run.
+    #[doc(hidden)]
+    pub runnable: Runnable,
 }
 
 impl Change {
@@ -283,7 +287,9 @@ impl Diff {
         }
         let changes = Change::with_renames(listed, &changes.renames);
         let repository = tree.host.repository().map(Path::to_owned);
-        Ok(Diff { changes, left_out: filtered.left_out, notes: filtered.scopes.notes(), repository })
+        let differs = |path: &[u8]| filtered.hidden.get(path).is_some_and(|steps| steps.iter().any(Step::is_change));
+        let runnable = Runnable::choose(filtered.runnable, differs);
+        Ok(Diff { changes, left_out: filtered.left_out, notes: filtered.scopes.notes(), repository, runnable })
     }
 
     /// Writes a patch in git's format, and returns the paths that it cannot carry, each with the reason.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use nexus_history::rules::filter::Scope;
 use nexus_history::rules::path::{ancestors, file_name};
+use nexus_history::rules::runnable::{Candidate, Role};
 use nexus_history::rules::{Files, MemoryFiles};
 use nexus_history::{ExcludesFile, PathFilter};
 use nexus_kernel::Result;
@@ -38,6 +39,8 @@ pub(crate) struct Filtered {
     /// The outermost ignored paths that had any change.
     pub left_out: Vec<PathBuf>,
     pub scopes: Scopes,
+    /// The ignored files that their owner may run.
+    pub runnable: Vec<Candidate>,
 }
 
 /// Whether a file says what git ignores.
@@ -69,7 +72,14 @@ impl Filter {
         }
         ignored.retain(|path, _| !covered.contains(*path));
         let mut left_out = BTreeSet::new();
+        let mut runnable = Vec::new();
         for (path, top_len) in ignored {
+            if let Some(new) = target_of(changes.of(path))
+                && let Some(role) = Role::of(path, new.version.kind(), new.version.mode)
+            {
+                let is_new = base_of(changes.of(path)).is_none();
+                runnable.push(Candidate { path: path.to_vec(), top_len, role, is_new });
+            }
             let top = path.get(..top_len).unwrap_or(path);
             if !left_out.contains(top) && changes.of(path).iter().any(Step::is_change) {
                 left_out.insert(top.to_vec());
@@ -81,7 +91,7 @@ impl Filter {
         covered.extend(above.map(<[u8]>::to_vec).collect::<BTreeSet<_>>());
         let hidden = changes.steps.extract_if(.., |path, _| !covered.contains(path)).collect();
         let left_out = left_out.iter().map(|path| shown_path(path, tree.host.repository())).collect();
-        Ok(Filtered { hidden, left_out, scopes })
+        Ok(Filtered { hidden, left_out, scopes, runnable })
     }
 }
 
