@@ -77,6 +77,12 @@ const TRACKED_CASES: &[&str] = &[
     "tracked merges lose no staged excluded or undone work",
     "presets and numbered runs work in a volume",
 ];
+/// Those of `presets/worktrees.sh`, which run as an ordinary user.
+const WORKTREE_CASES: &[&str] = &[
+    "tracked worktrees are logged guarded and undone",
+    "tracked repositories are linked in any layout",
+    "ignored files that the owner may run are named",
+];
 const STORY: &str = "tracked changes are live shown and undone";
 /// Those of `network.sh` and `limits.sh`, which run as an ordinary user in the namespaces of `internet.sh`.
 const NETWORK_CASES: &[&str] = &[
@@ -98,6 +104,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("tracked.sh"),
     include_str!("saved_versions.sh"),
     include_str!("rules.sh"),
+    include_str!("presets/worktrees.sh"),
     include_str!("cases.sh")
 );
 
@@ -108,7 +115,10 @@ pub fn cases() -> Vec<Case> {
         let case = case(name, ROOT);
         if SAME_FOR_ROOT.contains(name) { case.long() } else { case }
     });
-    let as_user = [CASES, RULE_CASES, TRACKED_CASES, NETWORK_CASES].concat().into_iter().map(|name| case(name, NOBODY));
+    let as_user = [CASES, RULE_CASES, TRACKED_CASES, WORKTREE_CASES, NETWORK_CASES]
+        .concat()
+        .into_iter()
+        .map(|name| case(name, NOBODY));
     let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
         .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));
     as_root.chain(as_user).chain([posix, case(LIMITS, ROOT).requires(|_| needs_cgroups())]).collect()
