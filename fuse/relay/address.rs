@@ -3,6 +3,8 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+pub(crate) const PRIVATE: &str = "a private address";
+
 /// Describes an address that is not public, such as "a private address". `own` are the addresses of this machine.
 pub(crate) fn internal_class(address: IpAddr, own: &[IpAddr]) -> Option<&'static str> {
     let class = match address {
@@ -18,7 +20,7 @@ pub(crate) fn internal_class(address: IpAddr, own: &[IpAddr]) -> Option<&'static
 fn class_v4(address: Ipv4Addr) -> Option<&'static str> {
     Some(match address.octets() {
         [127, ..] => "a loopback address",
-        [10, ..] | [172, 16..=31, ..] | [192, 168, ..] | [100, 64..=127, ..] => "a private address",
+        [10, ..] | [172, 16..=31, ..] | [192, 168, ..] | [100, 64..=127, ..] => PRIVATE,
         [169, 254, ..] => "a link-local address",
         [224..=239, ..] => "a multicast address",
         [0 | 240..=255, ..] | [192, 0, 0, _] | [198, 18..=19, ..] => "a reserved address",
@@ -31,7 +33,7 @@ fn class_v4(address: Ipv4Addr) -> Option<&'static str> {
 fn class_v6(address: Ipv6Addr) -> Option<&'static str> {
     Some(match address.segments() {
         _ if address.is_loopback() => "a loopback address",
-        [0xfc00..=0xfdff | 0xfec0..=0xfeff, ..] => "a private address",
+        [0xfc00..=0xfdff | 0xfec0..=0xfeff, ..] => PRIVATE,
         [0xfe80..=0xfebf, ..] => "a link-local address",
         [0xff00..=0xffff, ..] => "a multicast address",
         // Teredo, which tunnels to an IPv4 address.

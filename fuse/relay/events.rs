@@ -16,6 +16,9 @@ pub const MAX_CONNECTIONS: usize = 1024;
 pub const MAX_EVENTS: usize = 4096;
 /// The reason of a denial that a further rule would lift.
 pub const NOT_ALLOWED: &str = "not allowed";
+/// The reason of a failure that only the end of the command has caused.
+#[doc(hidden)]
+pub const SANDBOX_ENDED: &str = "the sandbox ended first";
 /// The host of a connection that came in through a published port.
 pub const PUBLISHED_HOST: &str = "(published)";
 /// The host of the event that reports how many events were dropped.
@@ -151,7 +154,7 @@ impl Events {
         let mut state = self.state.lock();
         self.closed.wait_while_until(&mut state, |state| !state.open.is_empty(), deadline);
         for id in state.open.keys().copied().collect::<Vec<_>>() {
-            state.close(id, Some(Refusal::Failed("the sandbox ended first".to_owned())));
+            state.close(id, Some(Refusal::Failed(SANDBOX_ENDED.to_owned())));
         }
     }
 

@@ -24,11 +24,13 @@
 //! ```
 
 mod address;
+mod bypass;
 mod dns;
 mod error;
 mod events;
 mod gateway;
 mod hello;
+mod lookups;
 mod monitor;
 mod namespace;
 mod outside;
@@ -41,6 +43,8 @@ mod session;
 mod stand_in;
 
 pub use error::Error;
+#[doc(hidden)]
+pub use events::SANDBOX_ENDED;
 pub use events::{Connection, MAX_CONNECTIONS, MAX_EVENTS, NOT_ALLOWED, OVERFLOW_HOST, PUBLISHED_HOST};
 pub use gateway::Inside;
 pub use namespace::prepare_namespace;

@@ -1,55 +1,48 @@
 //! Connects to allowed hosts, from this machine's network.
 
-use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
-use std::sync::Arc;
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags};
 use socket2::{Domain, Socket, Type};
 
-use crate::address::{internal_class, own_addresses};
+use crate::address::PRIVATE;
+use crate::bypass;
 use crate::error::Refusal;
-use crate::proxy::{Proxies, Proxy};
+use crate::lookups::{Lookups, Resolved};
+use crate::proxy::{Endpoint, Proxies, Proxy, Tunnel};
 use crate::pump::wait;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after which the next address is tried as well, as in Happy Eyeballs (RFC 8305).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-const CACHE_TIME: Duration = Duration::from_secs(30);
 
-#[derive(Clone)]
-struct Resolved {
-    address: IpAddr,
-    /// See [`internal_class`].
-    class: Option<&'static str>,
-}
-
-struct Lookup {
-    /// Empty if the name does not resolve.
-    addresses: Vec<Resolved>,
-    time: Instant,
+/// The way to an allowed host.
+pub(crate) enum Upstream {
+    Connected(TcpStream),
+    /// The proxy has refused a tunnel with this status, as most do for all ports but 443.
+    HttpOnly {
+        proxy: Proxy,
+        status: u16,
+    },
 }
 
 pub(crate) struct Outside {
     proxies: Proxies,
-    /// Holds only names that have a stand-in address, which bounds it. Each name has its own lock, so that concurrent
-    /// connections share one lookup.
-    cache: Mutex<HashMap<String, Arc<Mutex<Option<Lookup>>>>>,
+    lookups: Lookups,
 }
 
 impl Outside {
     pub fn new(proxies: Proxies) -> Self {
-        Self { proxies, cache: Mutex::default() }
+        Self { proxies, lookups: Lookups::default() }
     }
 
-    pub fn connect_address(&self, address: SocketAddr) -> Result<TcpStream, Refusal> {
+    pub fn connect_address(&self, address: SocketAddr) -> Result<Upstream, Refusal> {
         let host = address.ip().to_string();
         match self.proxies.choose(&host, address.port())? {
-            Some(proxy) => through_proxy(&proxy, &host, address.port()),
-            None => Ok(connect_any(&[address])?),
+            Some(proxy) => through_proxy(proxy, &host, address.port()),
+            None => Ok(Upstream::Connected(connect_any(&[address])?)),
         }
     }
 
@@ -59,35 +52,22 @@ impl Outside {
         name: &str,
         port: u16,
         is_allowed: impl Fn(SocketAddr) -> bool,
-    ) -> Result<TcpStream, Refusal> {
+    ) -> Result<Upstream, Refusal> {
         let proxy = self.proxies.choose(name, port)?;
-        let resolved = self.resolve(name, proxy.is_some())?;
-        // A proxy picks the address itself, so then every address must be acceptable.
-        let usable = usable_addresses(&resolved, port, proxy.is_some(), is_allowed)?;
+        let proxy_resolves = proxy.as_ref().is_some_and(Proxy::resolves_names);
+        let resolved = self.lookups.resolve(name, proxy_resolves)?;
+        // If the proxy picks the address, every address must be acceptable.
+        let usable = usable_addresses(&resolved, port, proxy_resolves, is_allowed)?;
+        let unresolved = || Refusal::Failed("the name does not resolve".to_owned());
         match proxy {
-            Some(proxy) => through_proxy(&proxy, name, port),
-            None if usable.is_empty() => Err(Refusal::Failed("the name does not resolve".to_owned())),
-            None => Ok(connect_any(&usable)?),
+            Some(proxy) if proxy_resolves => through_proxy(proxy, name, port),
+            Some(proxy) => {
+                let address = usable.iter().find(|address| address.is_ipv4()).ok_or_else(unresolved)?;
+                through_proxy(proxy, &address.ip().to_string(), port)
+            }
+            None if usable.is_empty() => Err(unresolved()),
+            None => Ok(Upstream::Connected(connect_any(&usable)?)),
         }
-    }
-
-    /// Behind a proxy, public names often do not resolve here, so the failure is cached too.
-    fn resolve(&self, name: &str, has_proxy: bool) -> io::Result<Vec<Resolved>> {
-        let entry = self.cache.lock().entry(name.to_owned()).or_default().clone();
-        let asked = Instant::now();
-        let mut entry = entry.lock();
-        if let Some(lookup) = &*entry
-            && lookup.time.elapsed() < CACHE_TIME
-            && (has_proxy || !lookup.addresses.is_empty() || lookup.time > asked)
-        {
-            return Ok(lookup.addresses.clone());
-        }
-        let own = own_addresses()?;
-        let found = (name, 0).to_socket_addrs().into_iter().flatten().map(|found| found.ip().to_canonical());
-        let addresses: Vec<_> =
-            found.map(|address| Resolved { address, class: internal_class(address, &own) }).collect();
-        *entry = Some(Lookup { addresses: addresses.clone(), time: Instant::now() });
-        Ok(addresses)
     }
 }
 
@@ -103,7 +83,9 @@ fn usable_addresses(
         let address = SocketAddr::new(found.address, port);
         match found.class {
             Some(class) if !is_allowed(address) => {
-                reason.get_or_insert_with(|| format!("resolves to {}, {class}", found.address));
+                let may_advise = class == PRIVATE && bypass::kind_of(&found.address.to_string(), Some(port)).is_none();
+                let advice = if may_advise { ", which needs a rule of its own" } else { "" };
+                reason.get_or_insert_with(|| format!("resolves to {}, {class}{advice}", found.address));
             }
             _ => usable.push(address),
         }
@@ -114,13 +96,19 @@ fn usable_addresses(
     }
 }
 
-fn through_proxy(proxy: &Proxy, host: &str, port: u16) -> Result<TcpStream, Refusal> {
-    let stream = (proxy.host.as_str(), proxy.port)
+fn through_proxy(proxy: Proxy, host: &str, port: u16) -> Result<Upstream, Refusal> {
+    let stream = connect_proxy(&proxy)?;
+    Ok(match proxy.tunnel(&stream, &Endpoint::new(host, port))? {
+        Tunnel::Open => Upstream::Connected(stream),
+        Tunnel::Refused(status) => Upstream::HttpOnly { proxy, status },
+    })
+}
+
+pub(crate) fn connect_proxy(proxy: &Proxy) -> Result<TcpStream, Refusal> {
+    (proxy.endpoint.host.as_str(), proxy.endpoint.port)
         .to_socket_addrs()
         .and_then(|addresses| connect_any(addresses.as_slice()))
-        .map_err(|error| Refusal::Failed(format!("cannot reach the proxy: {error}")))?;
-    proxy.tunnel(&stream, host, port)?;
-    Ok(stream)
+        .map_err(|error| Refusal::Failed(format!("cannot reach the proxy: {error}")))
 }
 
 /// Returns a blocking connection to the first of `addresses` that answers.
@@ -164,14 +152,18 @@ fn start_connecting(address: SocketAddr) -> io::Result<Socket> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
+
     use super::*;
+    use crate::address::internal_class;
 
     #[test]
     fn an_internal_address_is_used_only_if_it_is_allowed_too() {
         let resolved = [[10, 0, 0, 1], [203, 0, 113, 1]]
             .map(IpAddr::from)
             .map(|address| Resolved { address, class: internal_class(address, &[]) });
-        let denied = Err(Refusal::Denied("resolves to 10.0.0.1, a private address".into()));
+        let denied =
+            Err(Refusal::Denied("resolves to 10.0.0.1, a private address, which needs a rule of its own".into()));
         assert_eq!(usable_addresses(&resolved[..1], 80, false, |_| false), denied);
         assert_eq!(usable_addresses(&resolved, 80, true, |_| false), denied);
         assert_eq!(usable_addresses(&resolved, 80, false, |_| false), Ok(vec!["203.0.113.1:80".parse().unwrap()]));

@@ -14,7 +14,7 @@ use rustix::net::{RecvFlags, SendFlags};
 use socket2::{SockRef, TcpKeepalive};
 
 use crate::error::Refusal;
-use crate::events::Traffic;
+use crate::events::{SANDBOX_ENDED, Traffic};
 use crate::hello::HelloCheck;
 
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -84,6 +84,11 @@ pub(crate) struct Flow {
 impl Flow {
     pub fn new(check: Option<HelloCheck>) -> Self {
         Self { buffer: Vec::new(), written_bytes: 0, check, end: None, state: State::Open }
+    }
+
+    /// A direction in which nothing more may pass.
+    pub fn finished() -> Self {
+        Self { state: State::Done, ..Self::new(None) }
     }
 
     /// Reads until the check has passed, the sender has ended or `deadline` has come.
@@ -188,7 +193,7 @@ impl Pump<'_> {
             let deadline = self.ending.deadline();
             if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 reset_on_close(self.outside);
-                return Err(Refusal::Failed("the sandbox ended first".to_owned()));
+                return Err(Refusal::Failed(SANDBOX_ENDED.to_owned()));
             }
             if outbound.state == State::Open {
                 outbound.step(self.inside, self.outside, &self.traffic.sent_bytes)?;

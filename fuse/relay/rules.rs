@@ -33,6 +33,17 @@ pub const SETS: &[HostSet] = &[
     HostSet { name: "@rust", hosts: &["crates.io", "index.crates.io", "static.crates.io", "static.rust-lang.org"] },
     HostSet { name: "@npm", hosts: &["registry.npmjs.org", "registry.yarnpkg.com", "repo.yarnpkg.com"] },
     HostSet { name: "@python", hosts: &["pypi.org", "files.pythonhosted.org"] },
+    HostSet { name: "@go", hosts: &["proxy.golang.org", "sum.golang.org"] },
+    HostSet {
+        name: "@maven",
+        hosts: &[
+            "repo.maven.apache.org",
+            "repo1.maven.org",
+            "plugins.gradle.org",
+            "plugins-artifacts.gradle.org",
+            "services.gradle.org",
+        ],
+    },
     HostSet {
         name: "@github",
         hosts: &[
@@ -187,7 +198,7 @@ fn name_problem(name: &str) -> Option<&'static str> {
     })
 }
 
-fn is_host_name(name: &str) -> bool {
+pub(crate) fn is_host_name(name: &str) -> bool {
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     name.len() <= 253 && name.split('.').all(|label| (1..=63).contains(&label.len()) && label.bytes().all(is_valid))
 }

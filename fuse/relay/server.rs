@@ -1,5 +1,6 @@
 //! The relay's life cycle, and the thread that accepts connections and answers DNS queries.
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -22,6 +23,7 @@ use crate::outside::Outside;
 use crate::proxy::Proxies;
 use crate::pump::{Ending, reset_on_close};
 use crate::rules::{self, Policy, Rules};
+use crate::services::listening_address;
 use crate::session::{self, Shared};
 
 /// The pause after an error such as a lack of descriptors, which would otherwise repeat at once.
@@ -45,17 +47,18 @@ impl Relay {
         let policy = Policy::new(rules)?;
         let limit = rustix::process::getrlimit(Resource::Nofile);
         let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-        Self::serve(Gateway::open(policy, inside)?, monitor).map_err(Error::Start)
+        let proxies = Proxies::new(|name| std::env::var(name).ok());
+        let gateway = Gateway::open(policy, proxies.endpoints(), inside)?;
+        Self::serve(gateway, Outside::new(proxies), monitor).map_err(Error::Start)
     }
 
-    fn serve(gateway: Gateway, monitor: Option<OwnedFd>) -> io::Result<Self> {
+    fn serve(gateway: Gateway, outside: Outside, monitor: Option<OwnedFd>) -> io::Result<Self> {
         for monitor in monitor.map(Monitor::unpack).transpose()?.unwrap_or_default() {
             gateway.add(Source::Monitor(monitor))?;
         }
         let ending = Ending::new()?;
         // No source has this key. The signal only wakes the thread.
         epoll::add(&gateway.epoll, &ending.signal, epoll::EventData::new_u64(u64::MAX), epoll::EventFlags::IN)?;
-        let outside = Outside::new(Proxies::new(|name| std::env::var(name).ok()));
         let shared = Arc::new(Shared { gateway, outside, ending });
         let for_thread = shared.clone();
         let thread = thread::Builder::new().name("relay".into()).spawn(move || run(&for_thread))?;
@@ -65,12 +68,35 @@ impl Relay {
     /// Allows a further host, whatever the rules say.
     pub fn allow(&self, host: &str) -> Result<(), Error> {
         let rules = rules::parse(host)?;
+        self.change(|gateway| gateway.allow(rules))
+    }
+
+    /// Allows a further port of this machine, whatever the rules say. Repeating it is harmless.
+    #[doc(hidden)]
+    pub fn allow_local(&self, port: u16) -> Result<(), Error> {
+        self.change(|gateway| gateway.allow_local(port))
+    }
+
+    /// Publishes a further port, whatever the rules say. Repeating it is harmless.
+    #[doc(hidden)]
+    pub fn publish(&self, port: u16) -> Result<(), Error> {
+        self.change(|gateway| gateway.publish(port))
+    }
+
+    /// The ports of the command's servers that could be published. `table` has the sandbox's /proc/net/tcp and tcp6.
+    #[doc(hidden)]
+    pub fn unpublished_ports(&self, table: &str) -> BTreeSet<u16> {
+        let listeners = table.lines().filter_map(listening_address);
+        listeners.filter(|address| self.shared.gateway.could_publish(*address)).map(|address| address.port()).collect()
+    }
+
+    fn change(&self, apply: impl FnOnce(&Gateway) -> Result<(), Error>) -> Result<(), Error> {
         // The lock keeps `finish` from running while listeners are added.
         let thread = self.thread.lock();
         if thread.is_none() {
             return Err(Error::Finished);
         }
-        self.shared.gateway.allow(rules)
+        apply(&self.shared.gateway)
     }
 
     /// Returns the connections that have ended and the denials since the last call.
@@ -140,7 +166,7 @@ fn serve_one(shared: &Arc<Shared>, source: &Source) -> io::Result<()> {
             let local = client.local_addr()?;
             let destination = SocketAddr::new(local.ip().to_canonical(), local.port());
             match gateway.route(destination) {
-                Some(route) => session::spawn(shared, client, route),
+                Some(route) => session::spawn(shared, client, route, None),
                 None => {
                     gateway.deny(destination, NOT_ALLOWED);
                     reset_on_close(&client);
@@ -149,7 +175,7 @@ fn serve_one(shared: &Arc<Shared>, source: &Source) -> io::Result<()> {
         }
         Source::Published(listener) => {
             let (client, _) = listener.accept()?;
-            session::spawn(shared, client, Route::Published(listener.local_addr()?));
+            session::spawn(shared, client, Route::Published(listener.local_addr()?), None);
         }
     }
     Ok(())

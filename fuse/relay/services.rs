@@ -1,6 +1,7 @@
-//! [`Services`]: tells whether a port of the sandbox's loopback has a service on this machine's.
+//! Finds the listening TCP sockets of this machine and of the sandbox.
 
 use std::collections::HashSet;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -24,17 +25,35 @@ impl Services {
         reading.take_if(|reading| reading.at.elapsed() > LIFETIME);
         let read = || {
             let tables = ["tcp", "tcp6"].map(|name| std::fs::read_to_string(format!("/proc/self/net/{name}")));
-            let ports = tables.iter().flatten().flat_map(|table| table.lines()).filter_map(listening_port).collect();
+            let ports = tables
+                .iter()
+                .flatten()
+                .flat_map(|table| table.lines())
+                .filter_map(listening_address)
+                .map(|address| address.port())
+                .collect();
             Reading { at: Instant::now(), ports }
         };
         reading.get_or_insert_with(read).ports.contains(&port)
     }
 }
 
-fn listening_port(line: &str) -> Option<u16> {
+/// Parses a line of /proc/net/tcp or tcp6, which gives an address as words in the machine's byte order.
+pub(crate) fn listening_address(line: &str) -> Option<SocketAddr> {
     let mut fields = line.split_whitespace();
-    let port = fields.nth(1)?.rsplit_once(':')?.1;
-    u16::from_str_radix(port, 16).ok().filter(|_| fields.nth(1) == Some(LISTEN))
+    let (words, port) = fields.nth(1)?.split_once(':')?;
+    if fields.nth(1)? != LISTEN {
+        return None;
+    }
+    let mut octets = Vec::new();
+    for start in (0..words.len()).step_by(8) {
+        octets.extend(u32::from_str_radix(words.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
+    }
+    let address = match <[u8; 4]>::try_from(octets) {
+        Ok(octets) => IpAddr::from(octets),
+        Err(octets) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?).to_canonical(),
+    };
+    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
 }
 
 #[cfg(test)]
@@ -45,6 +64,6 @@ mod tests {
     fn a_listener_is_found() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         assert!(Services::default().has(listener.local_addr().unwrap().port()));
-        assert_eq!(listening_port("1: 0100007F:1538 0100007F:9C40 01 0"), None);
+        assert_eq!(listening_address("1: 0100007F:1538 0100007F:9C40 01 0"), None);
     }
 }

@@ -12,6 +12,12 @@ pub(crate) const OWN_V4: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 pub(crate) const OWN_V6: Ipv6Addr = Ipv6Addr::new(0xfd6e, 0x6578, 0x7573, 0, 0, 0, 0, 1);
 pub(crate) const RESOLVER: SocketAddr = SocketAddr::new(IpAddr::V4(OWN_V4), 53);
 
+// Tools that guard against request forgery refuse a name unless all its addresses are public. These blocks count as
+// public, but have no servers that a stand-in could shadow: the first belongs to a closed military network, and the
+// second has not been allocated. No packet for them leaves the namespace.
+const FIRST_V4: Ipv4Addr = Ipv4Addr::new(28, 78, 88, 1);
+const FIRST_V6: Ipv6Addr = Ipv6Addr::new(0x3d6e, 0x6578, 0x7573, 0, 0, 0, 0, 1);
+
 /// Whether the command means its own sandbox by `address`.
 pub(crate) fn is_own(address: IpAddr) -> bool {
     address.is_loopback() || address == OWN_V4 || address == OWN_V6
@@ -23,7 +29,7 @@ pub(crate) enum Family {
     V6,
 }
 
-/// The names that have a stand-in address. Addresses follow the sandbox's own, and are never reused.
+/// The names that have a stand-in address. Addresses are never reused.
 #[derive(Default)]
 pub(crate) struct StandIns {
     names: Vec<String>,
@@ -41,8 +47,8 @@ impl StandIns {
 
     pub fn name_of(&self, address: IpAddr) -> Option<&str> {
         let offset = match address {
-            IpAddr::V4(address) => u128::from(address.to_bits().checked_sub(OWN_V4.to_bits() + 1)?),
-            IpAddr::V6(address) => address.to_bits().checked_sub(OWN_V6.to_bits() + 1)?,
+            IpAddr::V4(address) => u128::from(address.to_bits().checked_sub(FIRST_V4.to_bits())?),
+            IpAddr::V6(address) => address.to_bits().checked_sub(FIRST_V6.to_bits())?,
         };
         self.names.get(usize::try_from(offset).ok()?).map(String::as_str)
     }
@@ -55,8 +61,8 @@ impl StandIns {
 
 fn address_at(index: usize, family: Family) -> IpAddr {
     match family {
-        Family::V4 => Ipv4Addr::from_bits(OWN_V4.to_bits() + 1 + index as u32).into(),
-        Family::V6 => Ipv6Addr::from_bits(OWN_V6.to_bits() + 1 + index as u128).into(),
+        Family::V4 => Ipv4Addr::from_bits(FIRST_V4.to_bits() + index as u32).into(),
+        Family::V6 => Ipv6Addr::from_bits(FIRST_V6.to_bits() + index as u128).into(),
     }
 }
 
@@ -74,7 +80,7 @@ mod tests {
             }
         }
         assert_eq!(stand_ins.assign("more", Family::V4), None);
-        assert_eq!(stand_ins.assign("0", Family::V4), Some([198, 18, 0, 2].into()));
+        assert_eq!(stand_ins.assign("0", Family::V4), Some(FIRST_V4.into()));
         assert_eq!(stand_ins.name_of(OWN_V4.into()), None);
         assert!(RESOLV_CONF.contains(&RESOLVER.ip().to_string()));
     }

@@ -1,0 +1,256 @@
+//! Reads and rewrites the HTTP/1 messages that are exchanged with a proxy.
+//!
+//! Outside a tunnel, each request tells the proxy where to connect. The command's bytes therefore never pass as they are:
+//! the relay writes the target and the framing itself, and sends exactly one request on a connection.
+
+use std::io::{self, Read, Write};
+
+use super::Endpoint;
+
+const MAX_HEAD_BYTES: usize = 64 * 1024;
+/// The headers that concern only one connection.
+const HOP_HEADERS: [&str; 5] = ["connection", "keep-alive", "proxy-connection", "proxy-authorization", "upgrade"];
+/// The headers of a request that the relay writes or answers itself.
+const OWN_HEADERS: [&str; 4] = ["host", "content-length", "transfer-encoding", "expect"];
+
+fn malformed() -> io::Error {
+    io::Error::other("an HTTP message to or from the proxy is malformed")
+}
+
+/// Reads one byte at a time, because what follows a head may belong to a tunnel.
+fn read_line(stream: &mut impl Read, max_bytes: usize) -> io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    let mut byte = [0];
+    loop {
+        stream.read_exact(&mut byte)?;
+        match byte {
+            [b'\n'] => break,
+            // Another parser might take a lone carriage return for the end of a line.
+            _ if line.len() >= max_bytes || line.ends_with(b"\r") => return Err(malformed()),
+            [byte] if byte.is_ascii_control() && !b"\t\r".contains(&byte) => return Err(malformed()),
+            [byte] => line.push(byte),
+        }
+    }
+    line.pop_if(|last| *last == b'\r');
+    Ok(line)
+}
+
+struct Header {
+    name: String,
+    value: Vec<u8>,
+}
+
+/// The first line and the headers of a request or response.
+pub(crate) struct Head {
+    first_line: String,
+    headers: Vec<Header>,
+}
+
+impl Head {
+    pub fn read(mut stream: impl Read) -> io::Result<Self> {
+        let first_line = String::from_utf8_lossy(&read_line(&mut stream, MAX_HEAD_BYTES)?).into_owned();
+        let mut headers = Vec::new();
+        let mut left_bytes = MAX_HEAD_BYTES;
+        loop {
+            let line = read_line(&mut stream, left_bytes)?;
+            if line.is_empty() {
+                return Ok(Self { first_line, headers });
+            }
+            left_bytes -= line.len();
+            let mut parts = line.splitn(2, |byte| *byte == b':');
+            let (Some(name), Some(value)) = (parts.next(), parts.next()) else { return Err(malformed()) };
+            if name.is_empty() || !name.iter().all(u8::is_ascii_graphic) {
+                return Err(malformed());
+            }
+            headers
+                .push(Header { name: String::from_utf8_lossy(name).into_owned(), value: value.trim_ascii().to_vec() });
+        }
+    }
+
+    /// The status of a response.
+    pub fn status(&self) -> Option<u16> {
+        self.first_line.strip_prefix("HTTP/")?.split_whitespace().nth(1)?.parse().ok()
+    }
+
+    /// The value of a header, in lower case.
+    pub fn get(&self, name: &str) -> Option<String> {
+        let header = self.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
+        Some(String::from_utf8_lossy(&header.value).to_ascii_lowercase())
+    }
+
+    /// Encodes it as the last message of its connection.
+    pub fn encode_as_last(&self) -> Vec<u8> {
+        self.encode(format!("{}\r\n", self.first_line), &[])
+    }
+
+    fn encode(&self, start: String, left_out: &[&str]) -> Vec<u8> {
+        let mut bytes = start.into_bytes();
+        for Header { name, value } in &self.headers {
+            if !HOP_HEADERS.iter().chain(left_out).any(|other| name.eq_ignore_ascii_case(other)) {
+                bytes.extend([name.as_bytes(), b": ", value, b"\r\n"].concat());
+            }
+        }
+        bytes.extend(b"Connection: close\r\n\r\n");
+        bytes
+    }
+}
+
+enum Body {
+    None,
+    Bytes(u64),
+    Chunked,
+}
+
+/// A request of the command, whose body has not been read yet.
+pub(crate) struct Request {
+    method: String,
+    /// Where it is to go, if it is addressed to a proxy.
+    pub target: Option<Endpoint>,
+    /// Without the leading slash.
+    path: String,
+    version: String,
+    head: Head,
+    body: Body,
+}
+
+impl Request {
+    pub fn read(stream: impl Read) -> io::Result<Self> {
+        let head = Head::read(stream)?;
+        let words: Vec<_> = head.first_line.split(' ').collect();
+        let &[method, url, version @ ("HTTP/1.0" | "HTTP/1.1")] = words.as_slice() else { return Err(malformed()) };
+        // The reply to TRACE would show the proxy's password.
+        let is_method = !matches!(method, "" | "TRACE") && method.bytes().all(|byte| byte.is_ascii_uppercase());
+        if !is_method || !url.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(malformed());
+        }
+        let (target, path) = if method == "CONNECT" {
+            (Endpoint::parse(url, 443), "")
+        } else if let Some(rest) = url.strip_prefix("http://") {
+            let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+            (Endpoint::parse(authority, 80), path)
+        } else {
+            (None, url.strip_prefix('/').ok_or_else(malformed)?)
+        };
+        let body = match (head.get("transfer-encoding").as_deref(), head.get("content-length")) {
+            (None, None) => Body::None,
+            (None, Some(length)) => Body::Bytes(length.parse().map_err(|_| malformed())?),
+            (Some("chunked"), None) if version == "HTTP/1.1" => Body::Chunked,
+            _ => return Err(malformed()),
+        };
+        // A proxy that expects no body would read it as a further request.
+        if matches!(method, "GET" | "HEAD") && !matches!(body, Body::None | Body::Bytes(0)) {
+            return Err(malformed());
+        }
+        Ok(Self { method: method.to_owned(), target, path: path.to_owned(), version: version.to_owned(), head, body })
+    }
+
+    pub fn is_for_tunnel(&self) -> bool {
+        self.method == "CONNECT"
+    }
+
+    pub fn expects_continue(&self) -> bool {
+        self.head.get("expect").is_some()
+    }
+
+    /// Sends it to `target`, whatever it names itself. `proxy_headers` are given if
+    /// `server` is a proxy.
+    pub fn send(
+        &self,
+        target: &Endpoint,
+        proxy_headers: Option<&str>,
+        mut client: impl Read,
+        mut server: impl Write,
+    ) -> io::Result<()> {
+        if self.is_for_tunnel() {
+            return Err(malformed());
+        }
+        let Self { method, path, version, .. } = self;
+        let authority = target.to_string();
+        let host = authority.strip_suffix(":80").unwrap_or(&authority);
+        let mut start = match proxy_headers {
+            Some(headers) => format!("{method} http://{host}/{path} {version}\r\nHost: {host}\r\n{headers}"),
+            None => format!("{method} /{path} {version}\r\nHost: {host}\r\n"),
+        };
+        match self.body {
+            Body::None => {}
+            Body::Bytes(length) => start += &format!("Content-Length: {length}\r\n"),
+            Body::Chunked => start += "Transfer-Encoding: chunked\r\n",
+        }
+        server.write_all(&self.head.encode(start, &OWN_HEADERS))?;
+        match self.body {
+            Body::None => Ok(()),
+            Body::Bytes(length) => copy_exactly(&mut client, &mut server, length),
+            Body::Chunked => copy_chunks(&mut client, &mut server),
+        }
+    }
+}
+
+fn copy_exactly(client: &mut impl Read, server: &mut impl Write, length: u64) -> io::Result<()> {
+    if io::copy(&mut client.take(length), server)? < length {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(())
+}
+
+fn copy_chunks(client: &mut impl Read, server: &mut impl Write) -> io::Result<()> {
+    loop {
+        let line = read_line(client, MAX_HEAD_BYTES)?;
+        let length = u32::from_str_radix(&String::from_utf8_lossy(&line), 16).map_err(|_| malformed())?;
+        server.write_all(format!("{length:x}\r\n").as_bytes())?;
+        copy_exactly(client, server, length.into())?;
+        if !read_line(client, MAX_HEAD_BYTES)?.is_empty() {
+            return Err(malformed());
+        }
+        server.write_all(b"\r\n")?;
+        if length == 0 {
+            return Ok(());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn for_proxy(text: &str) -> io::Result<String> {
+        let mut client = text.as_bytes();
+        let mut sent = Vec::new();
+        Request::read(&mut client)?.send(&Endpoint::new("a.test", 80), Some(""), client, &mut sent)?;
+        Ok(String::from_utf8(sent).unwrap())
+    }
+
+    #[test]
+    fn the_proxy_gets_one_request_for_the_allowed_host() {
+        for (framing, body) in [("Content-Length: 2", "hi"), ("Transfer-Encoding: chunked", "2\r\nhi\r\n0\r\n\r\n")] {
+            let first = format!("PUT http://b.test/x HTTP/1.1\r\nHost: b.test\r\n{framing}\r\nA: b\r\n\r\n{body}");
+            assert_eq!(
+                for_proxy(&format!("{first}GET http://b.test/ HTTP/1.1\r\n\r\n")).unwrap(),
+                format!(
+                    "PUT http://a.test/x HTTP/1.1\r\nHost: a.test\r\n{framing}\r\nA: b\r\nConnection: close\r\n\r\n{body}"
+                )
+            );
+        }
+    }
+
+    #[test]
+    fn ambiguous_requests_are_refused() {
+        for head in [
+            "GET @b.test/ HTTP/1.1",
+            "CONNECT b.test:443 HTTP/1.1",
+            "TRACE / HTTP/1.1",
+            "GET / HTTP/1.1\r\nA: b\rHost: b.test",
+            "GET / HTTP/1.1\r\nContent-Length: 1",
+            "PUT / HTTP/1.1\r\nContent-Length : 1",
+            "PUT / HTTP/1.1\r\nContent-Length: 1\r\nTransfer-Encoding: chunked",
+        ] {
+            assert!(for_proxy(&format!("{head}\r\n\r\n0\r\n\r\n")).is_err(), "{head}");
+        }
+    }
+
+    #[test]
+    fn the_bytes_after_a_head_are_left_for_the_tunnel() {
+        let mut stream = &b"HTTP/1.1 200 OK\r\nA: b\r\n\r\nSSH"[..];
+        assert_eq!(Head::read(&mut stream).unwrap().status(), Some(200));
+        assert_eq!(stream, b"SSH");
+    }
+}
