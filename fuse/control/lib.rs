@@ -48,6 +48,8 @@ pub use runs::{
     ChangeCounts, Confinement, DirectoryIdentity, NewRun, PrivateFolder, RunKind, RunPointStatus, RunReply, RunRequest,
     RunSelector, RunState, RunStatus, SavedSpace, VersionStatus,
 };
+#[doc(hidden)]
+pub use runs::{Granted, PortGrant, PortOutcome};
 pub use server::{ControlSocket, DENIED, Incoming, Peer, Responder, answer_line, denial};
 pub use socket::Listener;
 pub use status::{

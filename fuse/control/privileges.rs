@@ -54,6 +54,7 @@ impl Request {
             Runs { ask: RunRequest::Limit { .. } | RunRequest::DropVersions { .. } | RunRequest::Allow { .. } } => {
                 Level::Admin
             }
+            Runs { ask: RunRequest::AllowPort { .. } } => Level::Admin,
             Runs { .. } => Level::Agent,
             Ui { .. } => Level::Agent,
             UiListen { .. } | UiStop => Level::Admin,
@@ -133,6 +134,7 @@ impl Request {
                     | RunRequest::ForceUndo { dry_run: false, .. }
                     | RunRequest::DropVersions { .. }
                     | RunRequest::Allow { .. }
+                    | RunRequest::AllowPort { .. }
                     | RunRequest::Limit { limit_bytes: Some(_) }
             ),
             Quota { ask } => !matches!(ask, QuotaRequest::List { .. }),

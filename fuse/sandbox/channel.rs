@@ -27,6 +27,10 @@ pub enum Message {
     Network,
     /// From init, with the home directory if there is one: the sandbox is complete. Take over the signals, then send `Continue`.
     Ready,
+    /// From init, with a writable mount of the status file's directory.
+    StatusDir,
+    /// From init, with its /proc/self/net.
+    NetworkTables,
     /// From init: the command will not start.
     Failed(Error),
     /// From init: this signal has stopped the command. Suspend the job, then send `Resumed`.

@@ -117,6 +117,9 @@ pub struct Sandbox {
     pub timeout: Option<Duration>,
     /// Makes the sandbox run the commands of its clients instead of `command`.
     pub detached: Option<Detached>,
+    /// A read-only file, alone in its directory, that [`Monitor::write_status`] replaces while the command runs.
+    #[doc(hidden)]
+    pub status: Option<FileCopy>,
 }
 
 /// A file or directory of the host that the command can change.

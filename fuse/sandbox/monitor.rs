@@ -1,7 +1,8 @@
 //! [`Monitor`]: what the caller can learn about a sandbox, and change in it, while it runs.
 
+use std::ffi::OsString;
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,6 +23,14 @@ pub struct Monitor {
     pub(crate) cgroup: Option<Cgroup>,
     pub(crate) home: Option<Home>,
     pub(crate) has_timed_out: AtomicBool,
+    pub(crate) status: Option<StatusFile>,
+    pub(crate) network_tables: Option<OwnedFd>,
+}
+
+/// The file of [`Sandbox::status`](crate::Sandbox::status), through a mount that the command does not have.
+pub(crate) struct StatusFile {
+    pub name: OsString,
+    pub dir: OwnedFd,
 }
 
 /// The sandbox's private home directory. The descriptor keeps it after the sandbox has ended.
@@ -34,6 +43,23 @@ impl Monitor {
     /// The relay, if the sandbox has network rules.
     pub fn relay(&self) -> Option<&Relay> {
         self.relay.as_ref()
+    }
+
+    /// Replaces the status file in one step, if the sandbox has one.
+    #[doc(hidden)]
+    pub fn write_status(&self, content: &[u8]) -> io::Result<()> {
+        let Some(StatusFile { name, dir }) = &self.status else { return Ok(()) };
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        File::from(rustix::fs::openat(dir, ".next", flags, Mode::from_raw_mode(0o644))?).write_all(content)?;
+        Ok(rustix::fs::renameat(dir, ".next", dir, name)?)
+    }
+
+    /// A file of the sandbox's /proc/net, while it runs under network rules.
+    #[doc(hidden)]
+    pub fn network_table(&self, name: &str) -> Option<String> {
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC;
+        let file = rustix::fs::openat(self.network_tables.as_ref()?, name, flags, Mode::empty()).ok()?;
+        io::read_to_string(File::from(file)).ok()
     }
 
     /// The limits that the command has hit, in words such as "the memory limit".

@@ -28,9 +28,16 @@ pub fn make_private() -> io::Result<()> {
     Ok(rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?)
 }
 
-/// Replaces the root, and the working directory, with the tree that `plan` describes. Returns what is left to be
-/// [`attach`]ed: a mount for each of [`Plan::on_fuse`].
-pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Vec<OwnedFd>, Error> {
+/// The mounts that [`build`] leaves detached.
+pub struct Built {
+    /// One for each of [`Plan::on_fuse`], to be [`attach`]ed.
+    pub on_fuse: Vec<OwnedFd>,
+    /// The directory of [`Sandbox::status`], writable.
+    pub status_dir: Option<OwnedFd>,
+}
+
+/// Replaces the root, and the working directory, with the tree that `plan` describes.
+pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Built, Error> {
     let safe = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
     // First, because the program may be on a released mount. If an upgrade has just removed it, only transfers fail.
     let read_only = safe | MountAttrFlags::MOUNT_ATTR_RDONLY;
@@ -62,6 +69,9 @@ pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Vec<OwnedFd>, Error> {
     if let Some(files) = &sandbox.files {
         (files.write)(&under(NEW, &files.dir)).map_err(Error::Confine)?;
     }
+    let status_dir = sandbox.status.as_ref().and_then(|status| status.path.parent());
+    let status_dir =
+        status_dir.map(|dir| clone_tree(&under(NEW, dir), safe)).transpose().context("keep the status file")?;
     // Only now, because they hold the mount points of later steps.
     for dir in empty_dirs {
         sys::restrict_mount(dir, MountAttrFlags::MOUNT_ATTR_RDONLY, false).context("make a mount read-only")?;
@@ -70,7 +80,7 @@ pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Vec<OwnedFd>, Error> {
     let clone =
         |bind: &Bind| clone_tree(&under(OLD, &bind.source), safe).map_err(|error| Error::path(&bind.source, error));
     let on_fuse = plan.on_fuse.iter().map(clone).collect::<Result<_, _>>()?;
-    enter_new_root().context("change the root directory").map(|()| on_fuse)
+    enter_new_root().context("change the root directory").map(|()| Built { on_fuse, status_dir })
 }
 
 fn enter_scratch_root() -> io::Result<()> {

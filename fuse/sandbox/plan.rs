@@ -156,6 +156,12 @@ impl Plan {
         if plan.transfer_program.is_some() {
             plan.add_own_mount(Path::new(transfer::PATH), Step::EmptyFile, sandbox.user.as_ref())?;
         }
+        if let Some(status) = &sandbox.status
+            && let Some(dir) = status.path.parent()
+        {
+            plan.add_own_mount(dir, Step::EmptyDir, sandbox.user.as_ref())?;
+            plan.steps.insert(status.path.clone(), Step::File(status.content.clone()));
+        }
         if let Some(files) = &sandbox.files {
             plan.add_own_mount(&files.dir, Step::EmptyDir, sandbox.user.as_ref())?;
         }

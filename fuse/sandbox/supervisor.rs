@@ -21,7 +21,7 @@ use crate::cgroup::Cgroup;
 use crate::channel::{self, Channel, Message};
 use crate::error::{Context, Error};
 use crate::init::{self, Identity, Init};
-use crate::monitor::{Home, Monitor};
+use crate::monitor::{Home, Monitor, StatusFile};
 use crate::network::{self, HostNetwork};
 use crate::{Sandbox, TIMED_OUT, restrict, sys};
 
@@ -110,6 +110,15 @@ impl Supervisor<'_> {
             mask.thread_set_mask().context("unblock signals")?;
             monitor.relay = Some(relay?);
             next = self.send(&Message::Continue).and_then(|()| receive())?;
+        }
+        if let Some((Message::StatusDir, fds)) = &mut next {
+            let name = self.sandbox.status.as_ref().and_then(|status| status.path.file_name());
+            monitor.status = name.zip(fds.pop()).map(|(name, dir)| StatusFile { name: name.to_owned(), dir });
+            next = receive()?;
+        }
+        if let Some((Message::NetworkTables, fds)) = &mut next {
+            monitor.network_tables = fds.pop();
+            next = receive()?;
         }
         if let Some((Message::Serve, fds)) = &mut next
             && let Some(device) = fds.pop()

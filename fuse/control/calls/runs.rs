@@ -47,6 +47,9 @@ calls! {
     add_checkpoint = Checkpoint { number: u64 } -> u32, RunReply::Checkpoint(it) => it;
     report_connections = Report { number: u64, connections: Vec<Connection>, applied: usize }
         -> Vec<String>, RunReply::Allowed(it) => it;
+    #[doc(hidden)]
+    poll_grants = Poll { number: u64, connections: Vec<Connection>, applied: usize, ports: Vec<crate::PortOutcome> }
+        -> crate::Granted, RunReply::Granted(it) => it;
     report_own_command = Own { connections: Vec<Connection> } -> Vec<Containment>, RunReply::Inherited(it) => it;
     limit_saved_versions = Limit { limit_bytes: Option<u64> } -> SavedSpace, RunReply::Space(it) => it;
 }

@@ -1,10 +1,12 @@
 //! The requests about numbered runs, and where a user's private volume is.
 
+mod grants;
 mod private_folder;
 
 use nexus_services::api::{Connection, Containment, Scope, UndoInfo};
 use serde::{Deserialize, Serialize};
 
+pub use self::grants::{Granted, PortGrant, PortOutcome};
 pub use self::private_folder::PrivateFolder;
 use crate::{DiffDetail, PathArgument, PathSelection, RawPath};
 
@@ -35,6 +37,12 @@ pub enum RunRequest {
     Report { number: u64, connections: Vec<Connection>, applied: usize },
     /// Allows further hosts, and returns once the run has applied them.
     Allow { number: u64, hosts: Vec<String> },
+    /// Allows or publishes a further port, and returns once the run has done so or has failed to.
+    #[doc(hidden)]
+    AllowPort { number: u64, port: PortGrant },
+    /// Does what [`RunRequest::Report`] does, and says what has become of granted ports. Returns [`RunReply::Granted`].
+    #[doc(hidden)]
+    Poll { number: u64, connections: Vec<Connection>, applied: usize, ports: Vec<PortOutcome> },
     /// Sets, if given, how much the saved versions of tracked directories may take. Returns [`RunReply::Space`].
     Limit { limit_bytes: Option<u64> },
     /// Records the connections of a command that the sender confines in a branch under its own name. Returns
@@ -140,6 +148,8 @@ pub enum RunReply {
     },
     Checkpoint(u32),
     Allowed(Vec<String>),
+    #[doc(hidden)]
+    Granted(Granted),
     Space(SavedSpace),
     #[doc(hidden)]
     Versions(Vec<VersionStatus>),

@@ -121,7 +121,14 @@ impl Init<'_> {
         let plan = Plan::new(sandbox, self.network, &table, identity.is_root())?;
         let fuse =
             sandbox.fuse.as_ref().map(|fuse| mounts::open_fuse_device().map(|device| (fuse, device))).transpose()?;
-        let on_fuse = mounts::build(&plan, sandbox)?;
+        let mounts::Built { on_fuse, status_dir } = mounts::build(&plan, sandbox)?;
+        if let Some(dir) = status_dir {
+            self.channel.send(&Message::StatusDir, &[dir.as_fd()]).context("reach the supervisor")?;
+        }
+        if !sandbox.network.is_empty() {
+            let tables = File::open("/proc/self/net").context("open /proc/self/net")?;
+            self.channel.send(&Message::NetworkTables, &[tables.as_fd()]).context("reach the supervisor")?;
+        }
         if let Some((fuse, device)) = fuse {
             mounts::mount_fuse(fuse, &device, identity.uid, identity.gid)?;
             self.ask(&Message::Serve, Some(device))?;

@@ -4,6 +4,7 @@
 //! tracked directories (`tracked`), and branches of those (`branches`). The requests reach both kinds through `history`.
 
 mod branches;
+mod grants;
 mod history;
 mod in_volume;
 mod ledger;
@@ -18,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use nexus_control::{PrivateFolder, RunState, RunStatus};
+use nexus_control::{PortGrant, PortOutcome, PrivateFolder, RunState, RunStatus};
 use nexus_errors::CodedResult;
 use nexus_hostfs::{HostFs, Recorder};
 use nexus_kernel::{Clock, SystemClock};
@@ -59,6 +60,8 @@ struct Active {
     allowed: Option<Vec<String>>,
     /// How many of them are in effect.
     applied: usize,
+    /// The ports for whose outcome an admin waits.
+    ports: HashMap<PortGrant, Option<PortOutcome>>,
 }
 
 #[derive(Clone)]
@@ -161,8 +164,15 @@ impl Runs {
         if let Some(run) = self.ledger.all().into_iter().rfind(|run| run.agent == agent && run.generation == generation)
         {
             let keep_sec = run.expires.saturating_sub(run.started).unsigned_abs();
-            let active =
-                Active { agent: run.agent, generation, keep_sec, tracked: None, allowed: Some(Vec::new()), applied: 0 };
+            let active = Active {
+                agent: run.agent,
+                generation,
+                keep_sec,
+                tracked: None,
+                allowed: Some(Vec::new()),
+                applied: 0,
+                ports: HashMap::new(),
+            };
             self.active.lock().insert(run.number, active);
         }
     }

@@ -1,7 +1,6 @@
 //! Executes the requests about runs, whatever they work in.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use nexus_control::{
     NewRun, Parts, PathArgument, RawPath, Reply, Request, RunKind, RunPointStatus, RunReply, RunRequest, RunSelector,
@@ -16,13 +15,9 @@ use nexus_services::{RunStart, StartedRun};
 use super::history::{Counted, RunHistory, UndoOptions};
 use super::in_volume::VolumeHistory;
 use super::tracked::{self, TrackedHistory};
-use super::{Active, Context, branches, is_own, now_sec, undo, versions};
+use super::{Active, Context, branches, grants, is_own, now_sec, undo, versions};
 use crate::snapshots::{changes, own};
 
-/// How long a run may take to apply a further host.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most hosts that can be allowed while a run goes on.
-const MAX_ALLOWED: usize = 1024;
 /// The most runs whose changes one list counts.
 const MAX_COUNTED: usize = 20;
 const MAX_KEEP_DAYS: u64 = 30;
@@ -90,15 +85,15 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
         RunRequest::Report { number, connections, applied } => {
             let run = context.run(number)?;
             services.record_connections(&run.agent, run.generation, &connections)?;
-            let mut active = runs.active.lock();
-            let allowed = active.get_mut(&number).and_then(|run| {
-                run.applied = applied;
-                run.allowed.clone()
-            });
-            runs.applied.notify_all();
-            Ok(RunReply::Allowed(allowed.unwrap_or_default()))
+            Ok(RunReply::Allowed(grants::poll(runs, number, applied, Vec::new()).hosts))
         }
-        RunRequest::Allow { number, hosts } => allow(context, number, hosts).map(|()| RunReply::Done),
+        RunRequest::Poll { number, connections, applied, ports } => {
+            let run = context.run(number)?;
+            services.record_connections(&run.agent, run.generation, &connections)?;
+            Ok(RunReply::Granted(grants::poll(runs, number, applied, ports)))
+        }
+        RunRequest::Allow { number, hosts } => grants::allow_hosts(context, number, hosts).map(|()| RunReply::Done),
+        RunRequest::AllowPort { number, port } => grants::allow_port(context, number, port).map(|()| RunReply::Done),
         RunRequest::Limit { limit_bytes } => {
             limit_bytes.map(|bytes| runs.ledger.set_limit(bytes)).transpose()?;
             Ok(RunReply::Space(runs.ledger.space()))
@@ -270,6 +265,7 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
         tracked,
         allowed,
         applied: 0,
+        ports: Default::default(),
     };
     runs.active.lock().insert(run.number, active);
     runs.ledger.change(run.number, false, |stored| *stored = run.clone())?;
@@ -432,26 +428,4 @@ fn checkpoint(context: &Context<'_>, number: u64) -> CodedResult<u32> {
     runs.ledger
         .change(number, true, |run| run.points.push(RunPointStatus { after_event, snapshots, is_undone: false }))?;
     Ok(run.points.len() as u32)
-}
-
-fn allow(context: &Context<'_>, number: u64, hosts: Vec<String>) -> CodedResult<()> {
-    let runs = context.runs;
-    runs.ledger.get(number)?;
-    let mut active = runs.active.lock();
-    let run = active.get_mut(&number).ok_or_else(|| error!(InvalidState, "run {number} has ended"))?;
-    let allowed = run.allowed.as_mut().ok_or_else(|| error!(InvalidState, "run {number} has an open network"))?;
-    if allowed.len() + hosts.len() > MAX_ALLOWED {
-        return Err(error!(LimitExceeded, "at most {MAX_ALLOWED} hosts can be added to a run"));
-    }
-    allowed.extend(hosts);
-    let count = allowed.len();
-    let is_pending = |active: &mut std::collections::HashMap<u64, Active>| {
-        active.get(&number).is_some_and(|run| run.applied < count)
-    };
-    runs.applied.wait_while_for(&mut active, is_pending, APPLY_TIMEOUT);
-    match active.get(&number) {
-        Some(run) if run.applied >= count => Ok(()),
-        Some(_) => Err(error!(Unavailable, "run {number} has not applied the hosts yet").hint("it may be suspended")),
-        None => Err(error!(InvalidState, "run {number} has ended")),
-    }
 }
