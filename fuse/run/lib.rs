@@ -16,6 +16,7 @@ mod plan;
 mod policy;
 mod prepare;
 mod site;
+mod status;
 
 pub use nexus_errors::{CodedError as Error, ErrorCode};
 pub use nexus_services::api::UndoInfo;
@@ -32,6 +33,8 @@ pub mod preset;
 #[doc(hidden)]
 pub mod rules;
 #[doc(hidden)]
+pub mod saved;
+#[doc(hidden)]
 pub mod script;
 #[doc(hidden)]
 pub mod start;
@@ -45,4 +48,5 @@ pub use crate::{
     policy::Options,
     prepare::{Explanation, explain},
     site::Site,
+    status::SANDBOX_VARIABLE,
 };

@@ -9,6 +9,7 @@ use nexus_errors::{CodedResult, error};
 use crate::machine::Machine;
 use crate::preset::{Preset, Settings};
 use crate::rules::{GIT_RULE, Rules};
+use crate::saved::Grants;
 
 const DEFAULT_AGENT: &str = "run";
 
@@ -33,6 +34,8 @@ pub struct Policy {
     pub command: Vec<OsString>,
     /// The flags, over the profile, over the preset.
     pub rules: Rules,
+    /// The project's saved grants, once they have been added to `rules`.
+    pub saved: Grants,
     /// The agent's name, by default that of the preset.
     pub agent: String,
     pub detach: Option<String>,
@@ -92,6 +95,7 @@ impl Policy {
             command,
             agent: agent_name(rules.agent.as_deref().or(options.preset.as_deref()).unwrap_or(DEFAULT_AGENT))?,
             rules,
+            saved: Grants::default(),
             detach: options.detach.clone(),
             preset: preset.map(|preset| preset.settings),
             preset_patterns,

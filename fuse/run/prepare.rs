@@ -1,18 +1,22 @@
 //! Collects the inputs of a plan, for a start or for `--explain`.
 
 use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
 use std::path::{Path, PathBuf};
 
-use nexus_errors::{CodedResult, ErrorCode, OrCode};
+use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_sandbox::Shown;
 
 use crate::baseline::Baseline;
+use crate::creation::Creation;
 use crate::machine::Machine;
 use crate::manifest::read_manifest;
 use crate::plan::{Inputs, Plan};
 use crate::policy::{Options, Policy};
 use crate::rules;
+use crate::saved::{self, GrantFile};
 use crate::site::{Answers, Site};
+use crate::status::Status;
 
 pub(crate) enum Purpose {
     Start,
@@ -29,7 +33,58 @@ pub(crate) fn prepare(options: &Options, purpose: Purpose) -> CodedResult<Plan> 
         Purpose::Start => Answers::ask(&site, &policy)?,
         Purpose::Explain => Answers::ask_if_exists(&site, &policy)?,
     };
-    Inputs { policy, site, answers, machine }.plan(baseline)
+    let mut inputs = Inputs { policy, site, answers, machine };
+    let warnings = add_saved_grants(&mut inputs, options)?;
+    let folder = saved::folder().and_then(|folder| inputs.machine.resolve_parents(&folder));
+    let mut plan = inputs.plan(baseline)?;
+    plan.warnings.0.extend(warnings);
+    if let Some(folder) = folder {
+        hide_saved_grants(&mut plan, folder.path)?;
+    }
+    Status::new(&plan.run, &plan.sandbox, &plan.containment).add_to(&mut plan.sandbox);
+    Ok(plan)
+}
+
+/// Returns the warnings about those that are left out.
+fn add_saved_grants(inputs: &mut Inputs, options: &Options) -> CodedResult<Vec<String>> {
+    let mut warnings = Vec::new();
+    let Some(file) = inputs.directory().and_then(|dir| GrantFile::of(&dir)) else { return Ok(warnings) };
+    let policy = &mut inputs.policy;
+    policy.saved = file.read()?.applicable(&options.rules, &policy.rules);
+    // Usually another run of the project has the port, which must not keep this one from starting.
+    for port in policy.saved.publish.extract_if(.., |port| !is_free(port.get())) {
+        warnings
+            .push(format!("the saved port {port} is not published, because it is in use or reserved on this machine"));
+    }
+    policy.rules = policy.saved.add_to(std::mem::take(&mut policy.rules));
+    Ok(warnings)
+}
+
+fn is_free(port: u16) -> bool {
+    // IPv6 may be absent.
+    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+        && !TcpListener::bind((Ipv6Addr::LOCALHOST, port))
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse)
+}
+
+/// Keeps the command from granting anything to later runs, also if the folder is a link or does not exist yet.
+fn hide_saved_grants(plan: &mut Plan, folder: PathBuf) -> CodedResult<()> {
+    let folder = folder.canonicalize().unwrap_or(folder);
+    if plan.site.is_tracked() && folder.starts_with(plan.site.top()) {
+        return Err(error!(
+            InvalidInput,
+            "cannot track {}: Nexus keeps its own files in {}",
+            plan.site.top().display(),
+            folder.display()
+        ));
+    }
+    let mut writable = plan.sandbox.write.iter().chain(plan.sandbox.binds.iter().map(|bind| &bind.source));
+    if writable.any(|dir| folder.starts_with(dir.canonicalize().as_ref().unwrap_or(dir))) {
+        // A sandbox can hide only what exists.
+        plan.creations.push(Creation::dir(folder.clone()).private());
+        plan.sandbox.hide.push(folder);
+    }
+    Ok(())
 }
 
 /// Adds the warnings that only the daemon can give, because they depend on the volume's files.
@@ -71,6 +126,9 @@ pub fn explain(options: &Options) -> CodedResult<Explanation> {
     }
     for copy in sandbox.copies.extract_if(.., |copy| is_missing(&copy.path)) {
         paths.insert(copy.path, Shown::Copy);
+    }
+    if let Some(status) = sandbox.status.take() {
+        paths.insert(status.path, Shown::ReadOnly);
     }
     paths.extend(sandbox.explain().or_code(ErrorCode::InvalidInput)?);
     for path in sandbox.hide.iter().filter(|path| is_missing(path)) {

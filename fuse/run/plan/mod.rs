@@ -9,6 +9,7 @@
 //! 4. `warnings` says that the changes in `/srv/out` cannot be undone.
 
 mod additions;
+mod base_urls;
 mod git_link;
 mod home;
 mod paths;
@@ -42,6 +43,7 @@ use crate::machine::Machine;
 use crate::policy::Policy;
 use crate::rules::limit::SizeLimit;
 use crate::rules::{Variable, Warnings};
+use crate::saved::Grants;
 use crate::site::{Answers, Site, remote};
 
 const DEFAULT_KEEP_SEC: u64 = 7 * 24 * 3600;
@@ -53,6 +55,8 @@ pub struct Plan {
     pub sandbox: Sandbox,
     /// The agent's network rules and limits, and the run's own.
     pub containment: Vec<Containment>,
+    /// Those of the project's saved grants that the rules include.
+    pub saved: Grants,
     pub warnings: Warnings,
     pub(crate) quota_bytes: Option<u64>,
     pub(crate) creations: Vec<Creation>,
@@ -80,7 +84,9 @@ pub(crate) struct Inputs {
 }
 
 impl Inputs {
-    pub fn plan(self, baseline: Baseline) -> CodedResult<Plan> {
+    pub fn plan(mut self, baseline: Baseline) -> CodedResult<Plan> {
+        let variables = self.variables(baseline.sandbox.env.clone());
+        base_urls::allow(&mut self.policy, &variables, self.site.top(), &self.machine)?;
         let Inputs { policy, site, answers, machine } = &self;
         let rules = &policy.rules;
 
@@ -163,8 +169,26 @@ impl Inputs {
             logins: home.logins,
             context,
             liftable: self.policy.liftable,
+            saved: self.policy.saved,
             site: self.site,
         })
+    }
+
+    /// The directory of this machine under which the daemon will list the run.
+    pub fn directory(&self) -> Option<PathBuf> {
+        match &self.site {
+            Site::Tracked { project, .. } => Some(project.path.clone()),
+            Site::Volume { mount_point, .. } => {
+                let given = Given::new(&self.policy.rules, &self.site, &self.machine);
+                let registered = &self.answers.registered;
+                let mut paths = self.machine.all_canonical(given.write.iter().chain(&given.read));
+                paths.extend(registered.write.iter().chain(&registered.read).map(|path| path.0.clone()));
+                Some(
+                    paths.into_iter().find(|path| path.starts_with(mount_point)).unwrap_or_else(|| mount_point.clone()),
+                )
+            }
+            Site::Server(_) | Site::Workspace(_) => None,
+        }
     }
 
     /// The canonical paths of `--plain`.

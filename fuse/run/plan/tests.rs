@@ -138,6 +138,7 @@ fn facts(plan: &Plan) -> Vec<String> {
     }
     facts.extend(sandbox.env.iter().map(|(name, value)| format!("env {}={}", name.display(), value.display())));
     facts.extend(sandbox.network.iter().map(|rules| format!("hosts [{}]", rules.allow_host.join(" "))));
+    facts.extend(sandbox.network.iter().flat_map(|rules| &rules.allow_local).map(|port| format!("local {port}")));
     facts.extend(sandbox.limits.pids.map(|pids| format!("pids {pids}")));
     facts.extend(plan.logins.iter().map(|login| format!("login {} {:?}", login.path.display(), login.keys)));
     facts.extend(plan.warnings.0.iter().map(|warning| format!("warning {warning}")));
@@ -310,6 +311,23 @@ fn what_cannot_work_in_a_tracked_directory_is_named() {
         "warning ~/app belongs to user 1000...",
         "warning running without...",
     ]);
+}
+
+#[test]
+fn a_base_url_counts_only_if_no_run_could_have_written_it() {
+    let preset = "allow_host = ['@npm']\nbase_urls = ['URL', '~/a.jsonc#p.*.url', '~/b.toml#p.*.url']";
+    let check = |flags, files: &[&str], fact| tracked(flags, files).preset(preset).has(&[fact]);
+    let npmrc = "~/.npmrc: ;registry=https://old.test\nregistry = 'http://a.test/'";
+    check("--env URL=https://me:secret@A.test:8443/v1", &[], "hosts [@npm a.test:8443]");
+    check("--env URL=http://[::1]:11434", &[], "local 11434");
+    check("--env URL=https://*.test", &[], "hosts [@npm]");
+    check("", &["~/a.jsonc: // \"\n{\"p\":{/**/\"x\":{\"url\":\"https://a.test\",}}}"], "hosts [@npm a.test:443]");
+    check("", &["~/b.toml: [p.x]\nurl = 'https://a.test'"], "hosts [@npm a.test:443]");
+    check("", &[npmrc], "hosts [@npm a.test:80]");
+    check("--no-network --env URL=https://a.test", &[], "hosts []");
+    check("--open-network --env URL=https://a.test", &[], "!hosts...");
+    check("--write ~/.npmrc", &[npmrc], "hosts [@npm]");
+    check("", &["~/.npmrc -> ~/app/.npmrc", "~/app/.npmrc: registry=https://a.test"], "hosts [@npm]");
 }
 
 #[test]

@@ -27,8 +27,19 @@ const BASE: &str = "base";
 /// Those that are only parts of others.
 const UNLISTED: [&str; 2] = ["agent-settings", BASE];
 const MAX_LAYERS: usize = 32;
-const KEYS: [&str; 10] =
-    ["description", "extends", "command", "arguments", "install", "state", "copy", "keep", "keep_keys", "cache"];
+const KEYS: [&str; 11] = [
+    "description",
+    "extends",
+    "command",
+    "arguments",
+    "install",
+    "state",
+    "copy",
+    "keep",
+    "keep_keys",
+    "cache",
+    "base_urls",
+];
 
 /// A preset, with all that it extends.
 #[derive(Default)]
@@ -48,6 +59,8 @@ pub struct Settings {
     command: Vec<String>,
     /// What always follows the program.
     arguments: Vec<String>,
+    /// The variables, and the keys in the form `FILE#KEY`, whose URLs name further hosts.
+    pub base_urls: Vec<String>,
     /// Shown read-only.
     pub install: Vec<PathBuf>,
     /// Shown writable, and created if missing: as a directory if it ends in a slash.
@@ -202,6 +215,7 @@ impl Settings {
             extends: None,
             command: if has_command { self.command } else { below.command },
             arguments: [below.arguments, self.arguments].concat(),
+            base_urls: [below.base_urls, self.base_urls].concat(),
             install: [below.install, self.install].concat(),
             state: [below.state, self.state].concat(),
             copy: [below.copy, self.copy].concat(),

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use clap::Args;
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_services::api::{Containment, NetworkRules};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::limit::SizeLimit;
 
@@ -14,8 +14,8 @@ use super::limit::SizeLimit;
 #[derive(Args, Deserialize, Debug, Clone, Default, PartialEq)]
 #[serde(default)]
 pub struct ContainmentArgs {
-    /// Allow this name, *.domain, address, range or set (@rust, @npm, @python, @github), and deny the rest of the network.
-    /// The ports are 443 and 80 by default. Can be repeated
+    /// Allow this name, *.domain, address, range or set (@rust, @npm, @python, @go, @maven, @github), and deny the rest of
+    /// the network. The ports are 443 and 80 by default. Can be repeated
     #[arg(long, value_name = "HOST[:PORT]", help_heading = "Network")]
     #[serde(alias = "allow-host")]
     pub allow_host: Vec<HostRule>,
@@ -59,6 +59,11 @@ impl ContainmentArgs {
         }
     }
 
+    /// Whether the network has rules, and has not been turned off.
+    pub(crate) fn takes_further_hosts(&self) -> bool {
+        !self.no_network && self.get().network.is_some()
+    }
+
     /// The same rules in the form of the services.
     pub fn get(&self) -> Containment {
         let mut network = NetworkRules::default();
@@ -75,7 +80,7 @@ impl ContainmentArgs {
 }
 
 /// A valid value of `--allow-host`.
-#[derive(Deserialize, Debug, Clone, PartialEq)]
+#[derive(Serialize, Deserialize, Debug, Clone, PartialEq)]
 #[serde(try_from = "String")]
 pub struct HostRule(pub String);
 

@@ -1,7 +1,10 @@
 //! Carries out a plan: starts the sandbox, follows it, and says how it has ended.
 
+mod advisor;
+mod hosts;
 mod logins;
 mod served;
+mod servers;
 mod session;
 pub mod summary;
 
@@ -13,6 +16,7 @@ use nexus_errors::{CodedError, CodedResult, error};
 use nexus_mount::confine::write_bundle;
 use nexus_sandbox::{Error, Files};
 
+use self::advisor::Advisor;
 use self::logins::Logins;
 use self::session::Session;
 use crate::detached::Keeper;
@@ -22,6 +26,7 @@ use crate::manifest::read_manifest;
 use crate::plan::{Plan, PlannedContext};
 use crate::policy::Options;
 use crate::prepare::{Purpose, check_rules, prepare};
+use crate::status::Status;
 
 /// The exit status if `run` itself fails. This and the next two are those of env(1).
 pub const FAILED: u8 = 125;
@@ -105,9 +110,11 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
 }
 
 fn supervise(plan: Plan, audience: Audience<'_>) -> Outcome {
+    let status = Status::new(&plan.run, &plan.sandbox, &plan.containment);
+    let advisor = Advisor::new(status, plan.liftable.clone(), matches!(audience, Audience::Person));
     let Plan { site, run, sandbox, warnings, quota_bytes, logins, liftable, .. } = plan;
     let keeper = if let Audience::Keeper(keeper) = audience { Some(keeper) } else { None };
-    let session = Session::new(&site, run, Logins::new(logins), keeper);
+    let session = Session::new(&site, run, Logins::new(logins), advisor, keeper);
     // The run starts only once the sandbox stands, so that a refusal leaves no snapshot or branch, and fences nobody.
     let mut refusal = None;
     let serve = |device| {

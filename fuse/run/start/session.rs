@@ -6,22 +6,24 @@ use std::time::{Duration, Instant};
 use nexus_client::find::{self, STEP_TIMEOUT};
 use nexus_client::notice::warn;
 use nexus_control::format::count;
-use nexus_control::{Confinement, NewRun, Request, RunState, calls};
+use nexus_control::{Confinement, Granted, NewRun, PortGrant, PortOutcome, Request, RunState, calls};
 use nexus_errors::{CodedError, CodedResult};
 use nexus_mount::confine::take_connections;
 use nexus_sandbox::Monitor;
 use nexus_services::api::{self, Connection};
 use parking_lot::Mutex;
 
+use super::advisor::Advisor;
+use super::hosts::UnreachedHosts;
 use super::logins::Logins;
 use super::served::ServedFiles;
-use super::summary::{self, DeniedHosts};
+use super::summary;
 use crate::detached::Keeper;
 use crate::rules::Warnings;
 use crate::site::Site;
 use crate::site::remote::Remote;
 
-/// How often the daemon is asked for further hosts.
+/// How often the daemon is asked for further grants.
 const POLL_INTERVAL: Duration = Duration::from_millis(900);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most connections in one request.
@@ -49,7 +51,10 @@ struct State {
     reported_at: Option<Instant>,
     /// How many of the hosts that an admin has added are in effect.
     applied: usize,
-    denied: DeniedHosts,
+    /// What has become of granted ports, until the daemon knows.
+    port_outcomes: Vec<PortOutcome>,
+    unreached: UnreachedHosts,
+    advisor: Advisor,
     limits_hit: Vec<&'static str>,
 }
 
@@ -62,8 +67,14 @@ struct Started {
 }
 
 impl<'a> Session<'a> {
-    pub fn new(site: &'a Site, new: NewRun, logins: Logins, keeper: Option<&'a Keeper>) -> Session<'a> {
-        Session { site, new, keeper, state: Mutex::new(State { logins, ..State::default() }) }
+    pub fn new(
+        site: &'a Site,
+        new: NewRun,
+        logins: Logins,
+        advisor: Advisor,
+        keeper: Option<&'a Keeper>,
+    ) -> Session<'a> {
+        Session { site, new, keeper, state: Mutex::new(State { logins, advisor, ..State::default() }) }
     }
 
     /// Starts a new generation of the agent, with its undo point or branch, and has its view served on `device`.
@@ -91,6 +102,7 @@ impl<'a> Session<'a> {
         match volume.call(calls::start_numbered_run(Box::new(self.new.clone()))) {
             Ok(calls::Started { run, warnings: of_run }) => {
                 warnings.0.extend(of_run);
+                self.state.lock().advisor.start(&run, self.site);
                 Ok(Started { agent: run.agent, generation: run.generation, number: Some(run.number) })
             }
             Err(error) if !find::is_unknown_request(&error) => Err(error),
@@ -139,9 +151,16 @@ impl<'a> Session<'a> {
             state.has_announced = true;
             keeper.announce(self.site.volume(), number);
         }
+        self.follow_network(monitor, number, state);
+        state.advisor.follow(monitor, self.site);
+    }
+
+    /// Reports connections to the daemon, and applies the grants in its replies.
+    fn follow_network(&self, monitor: &Monitor, number: Option<u64>, state: &mut State) {
         let Some(relay) = monitor.relay() else { return };
         for connection in take_connections(monitor) {
-            state.denied.add(&connection);
+            state.unreached.add(&connection);
+            state.advisor.add_connection(&connection);
             if state.unreported.len() < MAX_KEPT {
                 state.unreported.push(connection);
             } else {
@@ -154,25 +173,47 @@ impl<'a> Session<'a> {
             state.reported_at = Some(Instant::now());
             let part: Vec<_> = state.unreported.iter().take(REPORT_CONNECTIONS).cloned().collect();
             let length = part.len();
-            let Ok(allowed) = self.report(number, part, state.applied) else { return };
+            let Ok(Granted { hosts, ports }) = self.report(number, part, state) else { return };
             state.unreported.drain(..length);
-            // `nexus-fuse allow` waits for the report that says that its hosts are in effect.
-            is_due = allowed.len() > state.applied;
-            for host in allowed.iter().skip(state.applied) {
-                if let Err(error) = relay.allow(host) {
-                    warn(&format!("cannot allow {host}: {error}"));
+            // `nexus-fuse allow` waits for the report that says that its grants are in effect.
+            is_due = hosts.len() > state.applied || !ports.is_empty();
+            for host in hosts.iter().skip(state.applied) {
+                match relay.allow(host) {
+                    Ok(()) => state.advisor.add_granted_host(host),
+                    Err(error) => warn(&format!("cannot allow {host}: {error}")),
                 }
             }
-            state.applied = allowed.len();
+            state.applied = hosts.len();
+            state.port_outcomes.clear();
+            for port in ports {
+                let result = match port {
+                    PortGrant::Local(port) => relay.allow_local(port.get()),
+                    PortGrant::Publish(port) => relay.publish(port.get()),
+                };
+                if result.is_ok() {
+                    state.advisor.add_granted_port(port);
+                }
+                state.port_outcomes.push(PortOutcome { port, error: result.err().map(|error| error.to_string()) });
+            }
         }
     }
 
-    /// Has connections recorded, and returns the hosts that an admin has allowed since the start.
-    fn report(&self, number: Option<u64>, connections: Vec<Connection>, applied: usize) -> CodedResult<Vec<String>> {
+    /// Has connections recorded, and returns what an admin has granted.
+    fn report(&self, number: Option<u64>, connections: Vec<Connection>, state: &State) -> CodedResult<Granted> {
         let volume = self.site.volume();
-        match number {
-            Some(number) => volume.call_within(calls::report_connections(number, connections, applied), REPORT_TIMEOUT),
-            None => volume.call_within(calls::report_own_command(connections), REPORT_TIMEOUT).map(|_| Vec::new()),
+        let Some(number) = number else {
+            return volume
+                .call_within(calls::report_own_command(connections), REPORT_TIMEOUT)
+                .map(|_| Granted::default());
+        };
+        let poll = calls::poll_grants(number, connections.clone(), state.applied, state.port_outcomes.clone());
+        match volume.call_within(poll, REPORT_TIMEOUT) {
+            // A daemon of release 0.2.0 grants only hosts.
+            Err(error) if find::is_unknown_request(&error) => {
+                let report = calls::report_connections(number, connections, state.applied);
+                Ok(Granted { hosts: volume.call_within(report, REPORT_TIMEOUT)?, ports: Vec::new() })
+            }
+            granted => granted,
         }
     }
 
@@ -220,7 +261,8 @@ impl<'a> Session<'a> {
             None => {}
         }
         let agent = state.started.as_ref().map_or(&self.new.agent, |started| &started.agent);
-        state.denied.print(volume, agent);
+        state.unreached.print(volume, agent);
+        state.advisor.finish();
         for limit in &state.limits_hit {
             warn(&format!("the command hit {limit}"));
         }

@@ -1,7 +1,7 @@
 //! The closing summary of a run, on standard error.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use nexus_client::find::Volume;
 use nexus_client::notice::{shell_word, warn};
@@ -11,14 +11,14 @@ use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{Connection, Event, LogFilter};
 
+use super::hosts::UnreachedHosts;
 use crate::rules::{GIT_RULE, covers};
 
 /// What a sandbox withholds without noticing.
 pub const IF_SOMETHING_WAS_MISSING: &str = "if the command missed a file or variable, --explain shows what it sees, and \
     --read, --write and --env give it more";
-/// The most paths, rules and hosts that are named.
+/// The most paths and rules that are named.
 const MAX_NAMED: usize = 5;
-const MAX_DENIED: usize = 100_000;
 
 /// Says what has gone wrong in a run, and with `is_wanted`, what it has done. `liftable` are the values for `--lift`.
 pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, liftable: &[String]) {
@@ -28,9 +28,7 @@ pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, liftable: &[Stri
         eprintln!("{}", printable(&headline(volume, run, &denied)));
         let mut by_rule = BTreeMap::new();
         for path in &denied {
-            let absolute = run.directory.0.join(path);
-            let denies = |rule: &&String| covers(if *rule == GIT_RULE { ".git" } else { rule }, &absolute);
-            if let Some(rule) = liftable.iter().find(denies) {
+            if let Some(rule) = lift_for(run, path, liftable) {
                 by_rule.insert(rule, path);
             }
         }
@@ -50,6 +48,12 @@ pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, liftable: &[Stri
             count(run.refused, "change")
         ));
     }
+}
+
+/// The value of `--lift` that would allow a denied path, which is absolute or relative to the run's directory.
+pub(super) fn lift_for(run: &RunStatus, path: &Path, liftable: &[String]) -> Option<String> {
+    let absolute = run.directory.0.join(path);
+    liftable.iter().find(|rule| covers(if *rule == GIT_RULE { ".git" } else { rule }, &absolute)).cloned()
 }
 
 /// The size of a diff, in words.
@@ -90,14 +94,14 @@ fn headline(volume: &Volume, run: &RunStatus, denied: &BTreeSet<PathBuf>) -> Str
 
 /// The paths that a run was denied, relative to its directory if they are in it.
 fn denied_paths(volume: &Volume, run: &RunStatus) -> CodedResult<BTreeSet<PathBuf>> {
-    let paths = denials(volume, run)?.into_iter().filter_map(|event| event.path);
+    let paths = events(volume, run, "denied")?.into_iter().filter_map(|event| event.path);
     Ok(paths.map(|path| path.0.strip_prefix(&run.directory.0).unwrap_or(&path.0).to_owned()).collect())
 }
 
-/// Names the hosts that were denied to a run that another process has followed.
+/// Names the hosts that a run did not reach, if another process has followed it.
 pub fn print_logged_denials(volume: &Volume, run: &RunStatus) {
-    let mut denied = DeniedHosts::default();
-    for event in denials(volume, run).unwrap_or_default() {
+    let mut denied = UnreachedHosts::default();
+    for event in events(volume, run, Connection::OP).unwrap_or_default() {
         if let Some(connection) = event.connection() {
             denied.add(&connection);
         }
@@ -105,10 +109,10 @@ pub fn print_logged_denials(volume: &Volume, run: &RunStatus) {
     denied.print(volume, &run.agent);
 }
 
-/// The events of all that a run was denied.
-fn denials(volume: &Volume, run: &RunStatus) -> CodedResult<Vec<Event>> {
+/// The events of one kind that a run has caused.
+fn events(volume: &Volume, run: &RunStatus, op: &str) -> CodedResult<Vec<Event>> {
     let principal = Some(format!("agent:{}", run.agent));
-    let filter = LogFilter { principal, ops: vec!["denied".to_owned()], ..LogFilter::default() };
+    let filter = LogFilter { principal, ops: vec![op.to_owned()], ..LogFilter::default() };
     let mut after = run.points.first().map(|start| start.after_event);
     let mut events = Vec::new();
     loop {
@@ -117,46 +121,6 @@ fn denials(volume: &Volume, run: &RunStatus) -> CodedResult<Vec<Event>> {
         after = Some(page.next);
         if !page.more {
             return Ok(events);
-        }
-    }
-}
-
-/// One denied connection for each host, port and reason.
-#[derive(Default)]
-pub struct DeniedHosts(BTreeMap<String, Connection>);
-
-impl DeniedHosts {
-    /// Remembers a connection if it was denied.
-    pub fn add(&mut self, connection: &Connection) {
-        if connection.denied.is_some() && self.0.len() < MAX_DENIED {
-            self.0.insert(connection.to_string(), connection.clone());
-        }
-    }
-
-    /// Prints a line for each, with what would allow it.
-    pub fn print(&self, volume: &Volume, agent: &str) {
-        if self.0.is_empty() {
-            return;
-        }
-        let inherited = volume.call(calls::inherited_limits(agent.to_owned(), None)).unwrap_or_default();
-        let has_own_rules = inherited.iter().any(|one| one.network.is_some());
-        for connection in self.0.values().take(2 * MAX_NAMED) {
-            let target = connection.target();
-            let flag = match connection.port {
-                Some(port) if connection.host == "localhost" => format!("--allow-local {port}"),
-                _ => format!("--allow-host {}", shell_word(&target)),
-            };
-            if !connection.lacks_rule() {
-                warn(&format!("denied {target}: {}", connection.denied.as_deref().unwrap_or_default()));
-            } else if has_own_rules {
-                warn(&format!("denied {target}: both agent {agent} and its run need {flag}"));
-            } else {
-                warn(&format!("denied {target}: {flag} would allow it"));
-            }
-        }
-        let rest = self.0.len().saturating_sub(2 * MAX_NAMED) as u64;
-        if rest > 0 {
-            warn(&format!("denied {}: `nexus-fuse log --op connect` lists all", count(rest, "more host")));
         }
     }
 }

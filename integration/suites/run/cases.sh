@@ -181,7 +181,7 @@ tmp_run_and_dev_are_private() {
     touch /tmp/outer /run/outer
     inside <<'END'
 for dir in /tmp /run /dev/shm; do
-    lists $dir
+    if [ $dir = /run ]; then lists $dir nexus-sandbox; else lists $dir; fi
     touch $dir/inner-of-run
 done
 lists /dev fd full null ptmx pts random shm stderr stdin stdout tty urandom zero

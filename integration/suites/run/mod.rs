@@ -95,11 +95,15 @@ const NETWORK_CASES: &[&str] = &[
     "the rules of an agent bind its runs jobs hooks and workers",
     "without cgroups limits are refused but a timeout holds",
 ];
+/// Those of `presets/grants.sh`, which run as [`NETWORK_CASES`] do.
+const GRANT_CASES: &[&str] =
+    &["tracked runs work behind company proxies", "tracked runs learn what to ask for and are granted it"];
 const DENIALS: &str = "what is denied fails at once and sends no packet";
 const LIMITS: &str = "a command that hits a limit suffers alone";
 /// `cases.sh` comes last, because it runs the case.
 const FUNCTIONS: &str = concat!(
     include_str!("network.sh"),
+    include_str!("presets/grants.sh"),
     include_str!("limits.sh"),
     include_str!("tracked.sh"),
     include_str!("saved_versions.sh"),
@@ -119,6 +123,7 @@ pub fn cases() -> Vec<Case> {
         .concat()
         .into_iter()
         .map(|name| case(name, NOBODY));
+    let as_user = as_user.chain(GRANT_CASES.iter().map(|name| case(name, NOBODY)));
     let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
         .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));
     as_root.chain(as_user).chain([posix, case(LIMITS, ROOT).requires(|_| needs_cgroups())]).collect()
@@ -143,7 +148,7 @@ fn needs_cgroups() -> Check {
 fn run(lab: &Lab, name: &str, uid: u32) -> Check {
     let scratch = Scratch::new(&lab.scratch, "run")?;
     let mut tool = Tool::new("unshare");
-    if NETWORK_CASES.contains(&name) || name == LIMITS {
+    if NETWORK_CASES.contains(&name) || GRANT_CASES.contains(&name) || name == LIMITS {
         tool = tool.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
         tool = tool.args(["bash", "-c", include_str!("internet.sh"), "bash", "unshare"]);
     }

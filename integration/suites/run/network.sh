@@ -224,7 +224,7 @@ presets_profiles_and_proxies_decide_how_the_network_is_reached() {
     online --write "$app" <<<'reaches 203.0.113.1 https://v4.example.test; reaches 10.9.0.1 http://10.9.0.1'
     # The relay answers these lookups itself.
     online_saying --write "$app" --preset shell <<'END'
-for name in index.crates.io registry.npmjs.org pypi.org github.com; do has 198.18. "$(getent ahostsv4 $name)"; done
+for name in index.crates.io registry.npmjs.org pypi.org github.com; do has 28.78. "$(getent ahostsv4 $name)"; done
 is_unknown https://v4.example.test
 END
     online_saying --write "$app" --preset shell --open-network <<<'reaches 203.0.113.1 https://v4.example.test'
@@ -247,7 +247,7 @@ reaches 203.0.113.1 http://proxied.example.test
 reaches 2001:db8::1 https://v6.example.test
 is_unknown https://denied.test
 is_cut https://metadata.example.test
-is_refused tcp 10.9.0.1 3128
+fails 403 get --proxy 10.9.0.1:3128 https://denied.test
 END
     has '(proxied.example.test:443 proxied.example.test:80)' "($(cut -d ' ' -f 2 /mnt/peers/tunnels | xargs))"
     has "Proxy-Authorization: Basic $(printf me:secret | base64)" "$(cat /mnt/peers/tunnels)"

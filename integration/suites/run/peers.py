@@ -115,19 +115,50 @@ def repeat(client: socket.socket) -> None:
     client.sendall(client.makefile("rb").readline() * 3)
 
 
+def carry(client: socket.socket, server: socket.socket) -> None:
+    while True:
+        source = select.select([client, server], [], [])[0][0]
+        if not (data := source.recv(65536)):
+            return
+        (server if source is client else client).sendall(data)
+
+
 def proxy(client: socket.socket) -> None:
-    """An HTTP proxy, for which every name is this host."""
+    """An HTTP proxy, for which every name is this host. On port 3129, it tunnels only to port 443."""
     lines = client.makefile("r")
     method, target, _ = lines.readline().split()
     headers = [line.strip() for line in iter(lines.readline, "\n")]
     record("tunnels", " ".join([method, target, *headers]))
-    with socket.create_connection((PUBLIC_V4, int(target.rpartition(":")[2]))) as server:
-        client.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
-        while True:
-            source = select.select([client, server], [], [])[0][0]
-            if not (data := source.recv(65536)):
-                return
-            (server if source is client else client).sendall(data)
+    if method != "CONNECT":
+        with socket.create_connection((PUBLIC_V4, 80)) as server:
+            server.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            carry(client, server)
+    elif client.getsockname()[1] == 3129 and not target.endswith(":443"):
+        client.sendall(b"HTTP/1.1 403 Forbidden\r\n\r\n")
+    else:
+        with socket.create_connection((PUBLIC_V4, int(target.rpartition(":")[2]))) as server:
+            client.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+            carry(client, server)
+
+
+def socks(client: socket.socket) -> None:
+    """A SOCKS proxy, for which every host is 198.51.100.1. Version 5 needs a password."""
+    request = client.recv(512)
+    if request[0] == 4:
+        host, port = request[9:-1].decode() or socket.inet_ntoa(request[4:8]), request[2:4]
+        client.sendall(b"\0\x5a" + bytes(6))
+    else:
+        client.sendall(b"\5\2")
+        if client.recv(512) != b"\1\2me\6secret":
+            client.sendall(b"\1\1")
+            return
+        client.sendall(b"\1\0")
+        request = client.recv(512)
+        host, port = request[5:-2].decode(), request[-2:]
+        client.sendall(b"\5\0\0\1" + bytes(6))
+    record("tunnels", f"SOCKS {host}")
+    with socket.create_connection(("198.51.100.1", int.from_bytes(port, "big"))) as server:
+        carry(client, server)
 
 
 def answer_queries(server: socket.socket) -> None:
@@ -135,6 +166,8 @@ def answer_queries(server: socket.socket) -> None:
         query, client = server.recvfrom(1500)
         name_end = query.index(0, 12)
         first_label = query[13 : 13 + query[12]].decode()
+        if first_label == "silent":
+            continue
         (kind,) = struct.unpack_from("!H", query, name_end + 1)
         answers = []
         for address in ADDRESSES.get(first_label, [PUBLIC_V4, PUBLIC_V6]):
@@ -225,7 +258,8 @@ def publish_repository() -> None:
 def internet() -> None:
     publish_packages()
     publish_repository()
-    for port, handle in {22: ssh, 80: http, 443: https, 3128: proxy, 7000: repeat, 8080: http}.items():
+    handlers = {22: ssh, 80: http, 443: https, 1080: socks, 3128: proxy, 3129: proxy, 7000: repeat, 8080: http}
+    for port, handle in handlers.items():
         serve(port, handle)
     # Linux completes these connections, but nothing ever reads them.
     stalled = socket.create_server(("", 7001), backlog=4096)

@@ -36,6 +36,7 @@ pub(super) fn lines(explanation: Explanation) -> Vec<String> {
     let is_used =
         |set: &&relay::HostSet| sandbox.network.iter().flat_map(|rules| &rules.allow_host).any(|host| host == set.name);
     lines.extend(relay::SETS.iter().filter(is_used).map(|set| field(set.name, set.hosts.join(", "))));
+    lines.extend(explanation.plan.saved.flags().iter().map(|flag| field("Saved", flag)));
     // Values may be secret.
     let names = sandbox.env.keys().map(|name| printable(name).to_string());
     let passes = |name: &String| sandbox.network.is_empty() || !relay::PROXY_VARIABLES.contains(&name.as_str());

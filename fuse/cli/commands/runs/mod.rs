@@ -1,5 +1,6 @@
-//! `nexus-fuse runs`, `checkpoint` and `allow`, and how other commands name a run.
+//! `nexus-fuse runs` and `checkpoint`, and how other commands name a run.
 
+mod allow;
 mod detached;
 
 use std::path::Path;
@@ -8,21 +9,21 @@ use std::str::FromStr;
 use clap::Args;
 use nexus_client::find::{self, Volume, private};
 use nexus_client::{connect, lookup};
-use nexus_control::{RawPath, RunKind, RunRequest, RunSelector, RunState, RunStatus, SavedSpace, calls};
+use nexus_control::{RawPath, RunKind, RunSelector, RunState, RunStatus, SavedSpace, calls};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use nexus_run::Located;
 use nexus_run::detached::{locate, sandbox_name};
-use nexus_run::rules::HostRule;
 use nexus_run::rules::limit::SizeLimit;
 use nexus_run::start::summary;
 use serde_json::json;
 
 use crate::exit::CommandResult;
-use crate::output::{Format, count, print_line, size, table, warn};
+use crate::output::{Format, count, size, table, warn};
 use crate::services::{or_dash, time};
 use crate::snapshots::explain_unknown;
 
+pub use self::allow::{AllowArgs, allow};
 pub use self::detached::{ExecArgs, StopArgs, exec, stop};
 
 /// A run, by its number or by the name of its detached sandbox.
@@ -222,29 +223,4 @@ pub fn checkpoint(args: &CheckpointArgs) -> CommandResult {
     let Located { volume, number } = args.run.locate([])?;
     let checkpoint = volume.call(calls::add_checkpoint(number)).map_err(explain_old_daemon)?;
     args.format.print(&[checkpoint.to_string()], &json!({ "run": number, "checkpoint": checkpoint }))
-}
-
-/// Let a running sandbox reach further hosts
-#[derive(Args, Debug, Clone)]
-#[command(after_help = "\
-Examples:
-  nexus-fuse allow 7 docs.rs
-  nexus-fuse allow box @npm db.example.com:5432
-
-It returns once the hosts can be reached, which they can until the run ends.")]
-pub struct AllowArgs {
-    /// The name of a detached sandbox, or the number of a run
-    run: RunName,
-    /// What `run --allow-host` takes
-    #[arg(value_name = "HOST[:PORT]", required = true)]
-    hosts: Vec<HostRule>,
-}
-
-/// Runs `allow`.
-pub fn allow(args: &AllowArgs) -> CommandResult {
-    let Located { volume, number } = args.run.locate([])?;
-    let hosts: Vec<_> = args.hosts.iter().map(|host| host.0.clone()).collect();
-    let done = format!("run {number} may reach {}", hosts.join(", "));
-    volume.send(RunRequest::Allow { number, hosts }).map_err(explain_old_daemon)?;
-    print_line(&done)
 }

@@ -1,0 +1,176 @@
+//! `nexus-fuse allow`: grants more to a running sandbox, and to the later runs of its project.
+
+use std::num::NonZeroU16;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgGroup, Args};
+use nexus_client::find;
+use nexus_control::{PortGrant, RunRequest, RunState};
+use nexus_errors::{CodedError, CodedResult, Context, error};
+use nexus_run::Located;
+use nexus_run::rules::HostRule;
+use nexus_run::saved::{GrantFile, Grants};
+use serde_json::json;
+
+use super::{RunName, explain_old_daemon, status};
+use crate::exit::CommandResult;
+use crate::output::{Format, field, print_line, print_lines};
+
+/// Grant a running sandbox further hosts, ports or files
+#[derive(Args, Debug, Clone)]
+#[command(group(ArgGroup::new("grants").multiple(true)), after_help = "\
+Examples:
+  nexus-fuse allow 7 docs.rs
+  nexus-fuse allow box @npm db.example.com:5432
+  nexus-fuse allow 7 --publish 8000 --allow-local 5432 --save
+  nexus-fuse allow . --list
+  nexus-fuse allow . --forget --publish 8000
+
+It returns once the grants are in effect, which they are until the run ends.")]
+pub struct AllowArgs {
+    /// The name of a detached sandbox, or the number of a run. For saved grants, also a project's path, such as .
+    run: Grantee,
+    /// What `run --allow-host` takes
+    #[arg(value_name = "HOST[:PORT]", group = "grants", required_unless_present_any = ["allow_local", "publish", "lift", "list"])]
+    hosts: Vec<HostRule>,
+    /// Allow the service on this port of this machine. Can be repeated
+    #[arg(long, value_name = "PORT", group = "grants")]
+    allow_local: Vec<NonZeroU16>,
+    /// Let this machine's loopback reach the command's server on this port. Can be repeated
+    #[arg(long, value_name = "PORT", group = "grants")]
+    publish: Vec<NonZeroU16>,
+    /// Drop this pattern of the preset or profile, or exempt this file from its patterns. Can be repeated
+    #[arg(long, value_name = "PATTERN|FILE", group = "grants", value_parser = NonEmptyStringValueParser::new())]
+    lift: Vec<String>,
+    /// Give these grants to the project's later runs too. The run may have ended
+    #[arg(long)]
+    save: bool,
+    /// Remove these saved grants. A running sandbox keeps them
+    #[arg(long, conflicts_with = "save")]
+    forget: bool,
+    /// Print the project's saved grants
+    #[arg(long, conflicts_with_all = ["grants", "save", "forget"])]
+    list: bool,
+    /// Print the list, or an error, as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Clone)]
+enum Grantee {
+    Run(RunName),
+    Project(PathBuf),
+}
+
+impl FromStr for Grantee {
+    type Err = CodedError;
+
+    fn from_str(text: &str) -> CodedResult<Grantee> {
+        if matches!(text, "." | "..") || text.contains('/') {
+            return Ok(Grantee::Project(text.into()));
+        }
+        text.parse().map(Grantee::Run)
+    }
+}
+
+/// Runs `allow`.
+pub fn allow(args: &AllowArgs) -> CommandResult {
+    let AllowArgs { hosts, allow_local, publish, lift, .. } = args.clone();
+    let grants = Grants { allow_host: hosts, allow_local, publish, lift };
+    let is_about_saved = args.save || args.forget || args.list;
+    match &args.run {
+        Grantee::Run(name) if !is_about_saved => grant(&name.locate([])?, &grants),
+        Grantee::Run(name) => {
+            let located = name.locate([])?;
+            let run = status(&located)?;
+            if run.from_root || located.volume.is_on_server() || !run.directory.0.is_absolute() {
+                return Err(error!(
+                    Unsupported,
+                    "run {} has no project on this machine to save grants for", run.number
+                )
+                .hint("put the flags into a preset or profile"));
+            }
+            let exit_code = manage_saved(args, &run.directory.0, &grants)?;
+            if args.save && run.state == RunState::Running {
+                return grant(&located, &grants);
+            }
+            Ok(exit_code)
+        }
+        Grantee::Project(_) if !is_about_saved => {
+            Err(error!(InvalidInput, "a path needs --save, --forget or --list")
+                .hint("`nexus-fuse runs` lists the runs"))
+        }
+        Grantee::Project(typed) => {
+            let project = match typed.join(".").canonicalize() {
+                // The grants of a deleted project can still be removed.
+                Err(_) if !args.save => std::path::absolute(typed)?.components().collect(),
+                found => found.with_context(|| format!("cannot access {}", typed.display()))?,
+            };
+            manage_saved(args, &project, &grants)
+        }
+    }
+}
+
+fn manage_saved(args: &AllowArgs, project: &Path, grants: &Grants) -> CommandResult {
+    // There, the file would go to the sandbox's own home directory, which no later run reads.
+    if std::env::var_os(nexus_run::SANDBOX_VARIABLE).is_some() {
+        return Err(error!(PermissionDenied, "saved grants are out of reach in a sandbox").hint("run this outside"));
+    }
+    let file = GrantFile::of(project)
+        .ok_or_else(|| error!(NotFound, "there is no home directory for saved grants").hint("set HOME"))?;
+    let project = project.display().to_string();
+    if args.save {
+        file.add(grants)?;
+        return print_line(&format!("later runs in {project} get {}", grants.flags().join(" ")));
+    }
+    if args.forget {
+        file.remove(grants)?;
+        return print_line(&format!("later runs in {project} no longer get {}", grants.flags().join(" ")));
+    }
+    let saved = file.read()?;
+    let path = file.path().display().to_string();
+    let mut lines = vec![project.clone(), field("File", &path)];
+    lines.extend(saved.flags().iter().map(|flag| field("Saved", flag)));
+    if saved == Grants::default() {
+        lines.push(field("Saved", "nothing"));
+    }
+    Format { json: args.json }.print(&lines, &json!({ "project": project, "file": path, "grants": saved }))
+}
+
+/// Prints each grant once it is in effect, since a later one may fail.
+fn grant(run: &Located, grants: &Grants) -> CommandResult {
+    let number = run.number;
+    if !grants.allow_host.is_empty() {
+        let hosts: Vec<_> = grants.allow_host.iter().map(|host| host.0.clone()).collect();
+        let done = format!("run {number} may reach {}", hosts.join(", "));
+        run.volume.send(RunRequest::Allow { number, hosts }).map_err(explain_old_daemon)?;
+        print_line(&done)?;
+    }
+    for port in &grants.allow_local {
+        grant_port(run, PortGrant::Local(*port))?;
+        print_line(&format!("run {number} may reach localhost:{port}"))?;
+    }
+    for port in &grants.publish {
+        grant_port(run, PortGrant::Publish(*port))?;
+        print_line(&format!("localhost:{port} leads to run {number}"))?;
+    }
+    if !grants.lift.is_empty() {
+        lift_in_run(run, &grants.lift)?;
+    }
+    print_lines(&grants.lift.iter().map(|rule| format!("lifted {rule} in run {number}")).collect::<Vec<_>>())
+}
+
+fn grant_port(run: &Located, port: PortGrant) -> CodedResult<()> {
+    match run.volume.send(RunRequest::AllowPort { number: run.number, port }) {
+        Err(error) if find::is_unknown_request(&error) => {
+            Err(error!(UnknownRequest, "the daemon is too old to grant a port").hint("give the flag to a new run"))
+        }
+        result => result.map(drop),
+    }
+}
+
+fn lift_in_run(run: &Located, rules: &[String]) -> CodedResult<()> {
+    Err(error!(Unsupported, "cannot lift {} while run {} goes on", rules.join(", "), run.number))
+}

@@ -1,0 +1,185 @@
+//! The grants that `allow --save` keeps for a project, as a profile in the user's configuration.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::num::NonZeroU16;
+use std::path::{Path, PathBuf};
+
+use nexus::config::Environment;
+use nexus_client::notice::shell_word;
+use nexus_control::PrivateFolder;
+use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
+use nexus_kernel::util::text::printable;
+use serde::{Deserialize, Serialize};
+
+use crate::creation::Creation;
+use crate::rules::toml_file::TomlFile;
+use crate::rules::{HostRule, Rules};
+
+/// The keys of a profile that can be granted.
+#[derive(Serialize, Deserialize, Debug, Clone, Default, PartialEq)]
+#[serde(default, deny_unknown_fields)]
+pub struct Grants {
+    #[serde(alias = "allow-host")]
+    pub allow_host: Vec<HostRule>,
+    #[serde(alias = "allow-local")]
+    pub allow_local: Vec<NonZeroU16>,
+    pub publish: Vec<NonZeroU16>,
+    pub lift: Vec<String>,
+}
+
+impl Grants {
+    /// Each grant as a flag of `run`.
+    pub fn flags(&self) -> Vec<String> {
+        let mut flags = Vec::new();
+        flags.extend(self.allow_host.iter().map(|host| format!("--allow-host {}", shell_word(&host.0))));
+        flags.extend(self.allow_local.iter().map(|port| format!("--allow-local {port}")));
+        flags.extend(self.publish.iter().map(|port| format!("--publish {port}")));
+        flags.extend(self.lift.iter().map(|rule| format!("--lift {}", shell_word(rule))));
+        flags
+    }
+
+    fn without(mut self, other: &Grants) -> Grants {
+        self.allow_host.retain(|host| !other.allow_host.contains(host));
+        self.allow_local.retain(|port| !other.allow_local.contains(port));
+        self.publish.retain(|port| !other.publish.contains(port));
+        self.lift.retain(|rule| !other.lift.contains(rule));
+        self
+    }
+
+    /// Leaves out what contradicts a run's `flags`, or all its `rules`. A network rule would close an open network.
+    pub(crate) fn applicable(mut self, flags: &Rules, rules: &Rules) -> Grants {
+        self.lift.retain(|rule| !flags.hide.contains(rule) && !flags.read_only.contains(rule));
+        if flags.protect_git {
+            self.lift.retain(|rule| rule != crate::rules::GIT_RULE);
+        }
+        if !rules.containment.takes_further_hosts() {
+            return Grants { lift: self.lift, ..Grants::default() };
+        }
+        self.allow_local.retain(|port| !rules.containment.publish.contains(port));
+        self.publish.retain(|port| !rules.containment.allow_local.contains(port));
+        self
+    }
+
+    pub(crate) fn add_to(&self, rules: Rules) -> Rules {
+        let lift = [rules.lift.as_slice(), &self.lift].concat();
+        let open_network = rules.open_network;
+        let mut granted = Rules { lift: self.lift.clone(), ..Rules::default() };
+        granted.containment.allow_host.clone_from(&self.allow_host);
+        granted.containment.allow_local.clone_from(&self.allow_local);
+        granted.containment.publish.clone_from(&self.publish);
+        Rules { lift, open_network, ..granted.over(rules) }
+    }
+}
+
+/// The folder of all saved grants. No sandbox shows the configuration around it.
+pub(crate) fn folder() -> Option<PathBuf> {
+    Some(Environment { root: false, ..Environment::of_process() }.config_file()?.with_file_name("projects"))
+}
+
+/// The file of one project, which need not exist.
+pub struct GrantFile {
+    project: PathBuf,
+    folder: PathBuf,
+}
+
+impl GrantFile {
+    /// `project` is canonical. Without a home directory, there is no file.
+    pub fn of(project: &Path) -> Option<GrantFile> {
+        Some(GrantFile { project: project.to_owned(), folder: folder()? })
+    }
+
+    pub fn path(&self) -> PathBuf {
+        self.folder.join(format!("{}.toml", PrivateFolder::key(&self.project)))
+    }
+
+    pub fn read(&self) -> CodedResult<Grants> {
+        let path = self.path();
+        let real = match path.canonicalize() {
+            Ok(real) => real,
+            // After su(1), the home directory may be another user's.
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied
+                ) =>
+            {
+                return Ok(Grants::default());
+            }
+            Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
+        };
+        if real.parent() != Some(&self.folder.canonicalize()?) {
+            return Err(error!(InvalidInput, "{} is a link, whose target a run might change", path.display())
+                .hint("replace it with a copy"));
+        }
+        let grants = TomlFile::read(&path, "profile")?.parse();
+        grants.map_err(|error| error.reword(|error| format!("{}, {error}", path.display())))
+    }
+
+    pub fn add(&self, grants: &Grants) -> CodedResult<()> {
+        self.change(|mut saved| {
+            let new = grants.clone().without(&saved);
+            saved.allow_host.extend(new.allow_host);
+            saved.allow_local.extend(new.allow_local);
+            saved.publish.extend(new.publish);
+            saved.lift.extend(new.lift);
+            if let Some(port) = saved.publish.iter().find(|port| saved.allow_local.contains(port)) {
+                return Err(error!(InvalidInput, "port {port} cannot be saved for both --publish and --allow-local")
+                    .hint("--forget removes a saved grant"));
+            }
+            Ok(saved)
+        })
+    }
+
+    pub fn remove(&self, grants: &Grants) -> CodedResult<()> {
+        self.change(|saved| {
+            if let Some(flag) = grants.clone().without(&saved).flags().first() {
+                return Err(
+                    error!(NotFound, "{flag} is not saved for {}", self.project.display()).hint("--list shows what is")
+                );
+            }
+            Ok(saved.without(grants))
+        })
+    }
+
+    fn change(&self, edit: impl FnOnce(Grants) -> CodedResult<Grants>) -> CodedResult<()> {
+        Creation::dir(self.folder.clone()).private().carry_out()?;
+        let path = self.path();
+        let cannot_write = || format!("cannot write {}", path.display());
+        // Two commands at once must not lose each other's grants.
+        let lock = File::create(self.folder.join(".lock")).with_context(cannot_write)?;
+        lock.lock().with_context(cannot_write)?;
+        let grants = edit(self.read()?)?;
+        if grants == Grants::default() {
+            return std::fs::remove_file(&path).with_context(cannot_write);
+        }
+        let keys = toml::to_string(&grants).or_code(ErrorCode::InvalidInput)?;
+        let text = format!(
+            "# For {}\n# `nexus-fuse allow` rewrites this file, and keeps no comments.\n{keys}",
+            printable(&self.project)
+        );
+        AtomicFile::new(&path).mode(0o600).write(text.as_bytes(), SyncScope::Full).map(drop).with_context(cannot_write)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_win_over_saved_grants() {
+        let rules = |text: &str| Rules::parse(&TomlFile(text.into()), &[]).unwrap();
+        let saved: Grants = TomlFile("publish = [1]\nlift = ['a']".into()).parse().unwrap();
+        for (flags, expected) in [
+            ("", "--publish 1 --lift a"),
+            ("hide = ['a']", "--publish 1"),
+            ("no_network = true", "--lift a"),
+            ("open_network = true", "--lift a"),
+            ("allow_local = [1]", "--lift a"),
+        ] {
+            let all = rules(flags).over(rules("allow_host = ['a.test']\nhide = ['a']"));
+            assert_eq!(saved.clone().applicable(&rules(flags), &all).flags().join(" "), expected, "{flags}");
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! [`Advisor`]: tells the command and its user what could be granted, while the run goes on.
+
+use std::collections::BTreeSet;
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
+
+use nexus_client::notice::{shell_word, warn};
+use nexus_control::{PortGrant, RunStatus, calls};
+use nexus_errors::CodedResult;
+use nexus_sandbox::Monitor;
+use nexus_services::api::{Connection, LogFilter};
+use rustix::termios::{LocalModes, tcgetattr};
+
+use super::hosts::{self, MissingRule};
+use super::servers::Servers;
+use super::summary::lift_for;
+use crate::site::Site;
+use crate::status::{Denial, Server, Status};
+
+/// How often the log is read for denied paths. Each request to a server is a new connection.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
+const SERVER_LOG_INTERVAL: Duration = Duration::from_secs(5);
+const LOG_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most servers that the user is told of in one run.
+const MAX_NAMED: usize = 10;
+
+#[derive(Default)]
+pub struct Advisor {
+    status: Status,
+    /// What the file has.
+    written: Status,
+    liftable: Vec<String>,
+    /// Whether a person reads standard error.
+    is_watched: bool,
+    run: Option<Followed>,
+    servers: Servers,
+    named_ports: BTreeSet<u16>,
+    /// The servers that started while a program had the screen.
+    unnamed_ports: BTreeSet<u16>,
+}
+
+struct Followed {
+    run: RunStatus,
+    /// The start of a command that grants something to it.
+    allow: String,
+    log_cursor: Option<u64>,
+    log_read_at: Instant,
+}
+
+impl Advisor {
+    pub fn new(status: Status, liftable: Vec<String>, is_watched: bool) -> Advisor {
+        Advisor { written: status.clone(), status, liftable, is_watched, ..Advisor::default() }
+    }
+
+    /// Nothing can be granted to a run without a number, for which this is not called.
+    pub fn start(&mut self, run: &RunStatus, site: &Site) {
+        let mut allow = format!("nexus-fuse allow {}", run.name.clone().unwrap_or_else(|| run.number.to_string()));
+        if let Some(remote) = site.remote() {
+            allow += &format!(" --server {}", shell_word(&remote.servers));
+        }
+        let log_cursor = run.points.first().map(|start| start.after_event);
+        self.run = Some(Followed { run: run.clone(), allow, log_cursor, log_read_at: Instant::now() });
+    }
+
+    fn grant(&self, arguments: &str) -> Option<String> {
+        Some(format!("{} {arguments}", self.run.as_ref()?.allow))
+    }
+
+    pub fn add_connection(&mut self, connection: &Connection) {
+        let target = connection.target();
+        let Some(reason) = connection.denied.as_deref().or(hosts::failure(connection)) else {
+            self.status.connections.remove(&target);
+            self.status.connections.remove(&connection.host);
+            return;
+        };
+        let mut denial = Denial { target, reason: reason.to_owned(), grant: None };
+        if let Some(rule) = MissingRule::of(connection) {
+            denial.reason += hosts::caution(connection);
+            denial.grant = self.grant(&rule.for_allow());
+        }
+        self.status.connections.add(denial);
+    }
+
+    pub fn add_granted_host(&mut self, host: &str) {
+        self.status.connections.remove(host);
+        self.status.granted.allow_host.push(host.to_owned());
+    }
+
+    pub fn add_granted_port(&mut self, grant: PortGrant) {
+        match grant {
+            PortGrant::Local(port) => {
+                self.status.connections.remove(&format!("localhost:{port}"));
+                self.status.granted.allow_local.push(port.get());
+            }
+            PortGrant::Publish(port) => {
+                self.unnamed_ports.remove(&port.get());
+                self.status.granted.publish.push(port.get());
+            }
+        }
+    }
+
+    /// Brings the status file up to date, and names new servers.
+    pub fn follow(&mut self, monitor: &Monitor, site: &Site) {
+        // The cursor stays after a failure, so the next call catches up.
+        let _ = self.read_denied_paths(site);
+        let ports = self.servers.ports(monitor).into_iter();
+        self.status.servers =
+            ports.map(|port| Server { port, grant: self.grant(&format!("--publish {port}")) }).collect();
+        if self.is_watched {
+            self.name_servers();
+        }
+        if self.status != self.written {
+            self.written.clone_from(&self.status);
+            if let Err(error) = monitor.write_status(&self.status.encode()) {
+                warn(&format!("cannot update the command's status file: {error}"));
+            }
+        }
+    }
+
+    fn read_denied_paths(&mut self, site: &Site) -> CodedResult<()> {
+        let Some(Followed { run, allow, log_cursor, log_read_at }) = &mut self.run else { return Ok(()) };
+        let interval = if site.remote().is_some() { SERVER_LOG_INTERVAL } else { LOG_INTERVAL };
+        if log_read_at.elapsed() < interval {
+            return Ok(());
+        }
+        let principal = Some(format!("agent:{}", run.agent));
+        let filter = LogFilter { principal, ops: vec!["denied".to_owned()], ..LogFilter::default() };
+        let page = site.volume().call_within(calls::read_log(filter, *log_cursor, 0), LOG_TIMEOUT);
+        if !page.as_ref().is_ok_and(|page| page.more) {
+            *log_read_at = Instant::now();
+        }
+        let page = page?;
+        *log_cursor = Some(page.next);
+        let events = page.events.into_iter().filter(|event| event.generation == run.generation);
+        for path in events.filter_map(|event| event.path) {
+            let path = path.0.strip_prefix(&run.directory.0).unwrap_or(&path.0);
+            let lift = lift_for(run, path, &self.liftable);
+            self.status.paths.add(Denial {
+                target: path.display().to_string(),
+                reason: "denied by the rules".to_owned(),
+                grant: lift.map(|rule| format!("{allow} --lift {}", shell_word(rule))),
+            });
+        }
+        Ok(())
+    }
+
+    fn name_servers(&mut self) {
+        for Server { port, grant } in &self.status.servers {
+            if self.named_ports.contains(port) || self.named_ports.len() >= MAX_NAMED {
+                continue;
+            }
+            if is_screen_taken() {
+                self.unnamed_ports.insert(*port);
+                continue;
+            }
+            self.named_ports.insert(*port);
+            let now = grant.as_ref().map(|grant| format!(", and `{grant}` does so now")).unwrap_or_default();
+            warn(&format!(
+                "a server listens on port {port} in the sandbox: --publish {port} would let you reach it{now}"
+            ));
+        }
+    }
+
+    /// Names the servers that could not be named while they ran.
+    pub fn finish(&self) {
+        for port in self.unnamed_ports.difference(&self.named_ports).take(MAX_NAMED) {
+            let save = self.grant(&format!("--publish {port} --save"));
+            let later = save.map(|save| format!(", and `{save}` does so for later runs")).unwrap_or_default();
+            warn(&format!(
+                "a server listened on port {port} in the sandbox: --publish {port} would let you reach it{later}"
+            ));
+        }
+    }
+}
+
+/// Whether a line would garble the terminal. Programs that draw on it turn its line editing off.
+fn is_screen_taken() -> bool {
+    let is_raw =
+        |stream: &dyn AsFd| tcgetattr(stream).is_ok_and(|modes| !modes.local_modes.contains(LocalModes::ICANON));
+    is_raw(&std::io::stderr()) || is_raw(&std::io::stdin())
+}

@@ -1,0 +1,103 @@
+//! [`Status`]: the file from which a command learns its rules, and what to ask its owner for.
+
+use std::path::{Path, PathBuf};
+
+use nexus_control::NewRun;
+use nexus_sandbox::{FileCopy, Sandbox};
+use nexus_services::api::{Containment, NetworkRules};
+use serde::Serialize;
+
+/// Names the file.
+pub const SANDBOX_VARIABLE: &str = "NEXUS_SANDBOX";
+const ABOUT: &str = "This command runs in a sandbox of `nexus-fuse run`, and cannot change its rules. If it needs \
+    something that is listed with a `grant`, ask the user to run that command in another terminal, in the project. \
+    With --save added, later runs get it too.";
+/// The most entries of each list of denials.
+const MAX_LATEST: usize = 50;
+
+#[derive(Serialize, Clone, Default, PartialEq)]
+pub struct Status {
+    about: &'static str,
+    rules: StartingRules,
+    /// What `allow` has added since the start.
+    pub granted: NetworkRules,
+    pub connections: Latest,
+    pub paths: Latest,
+    pub servers: Vec<Server>,
+}
+
+#[derive(Serialize, Clone, Default, PartialEq)]
+struct StartingRules {
+    read: Vec<String>,
+    write: Vec<String>,
+    hide: Vec<String>,
+    read_only: Vec<String>,
+    protect_git: bool,
+    /// Each must allow a connection. Without any, the network is open.
+    network: Vec<NetworkRules>,
+}
+
+/// Something that was denied or has failed.
+#[derive(Serialize, Clone, PartialEq)]
+pub struct Denial {
+    pub target: String,
+    pub reason: String,
+    /// The owner's command that allows it.
+    pub grant: Option<String>,
+}
+
+/// A server of the command that is not published.
+#[derive(Serialize, Clone, PartialEq)]
+pub struct Server {
+    pub port: u16,
+    pub grant: Option<String>,
+}
+
+/// The latest denial of each target, newest first.
+#[derive(Serialize, Clone, Default, PartialEq)]
+pub struct Latest(Vec<Denial>);
+
+impl Latest {
+    pub fn add(&mut self, denial: Denial) {
+        self.remove(&denial.target);
+        self.0.insert(0, denial);
+        self.0.truncate(MAX_LATEST);
+    }
+
+    pub fn remove(&mut self, target: &str) {
+        self.0.retain(|denial| denial.target != target);
+    }
+}
+
+impl Status {
+    pub fn new(run: &NewRun, sandbox: &Sandbox, containment: &[Containment]) -> Status {
+        let scope = run.scope.decode();
+        let text = |path: &PathBuf| path.display().to_string();
+        let rules = StartingRules {
+            read: scope.read.iter().map(|path| &path.0).chain(&sandbox.read).map(text).collect(),
+            write: scope.write.iter().map(|path| &path.0).chain(&sandbox.write).map(text).collect(),
+            hide: scope.hide,
+            read_only: scope.read_only,
+            protect_git: scope.protects_git,
+            network: containment.iter().filter_map(|one| one.network.clone()).collect(),
+        };
+        Status { about: ABOUT, rules, ..Status::default() }
+    }
+
+    /// Gives a sandbox the file and its variable.
+    pub fn add_to(&self, sandbox: &mut Sandbox) {
+        // The file needs a mount point, which only a directory of the sandbox's own can get.
+        let mut given = sandbox.read.iter().chain(&sandbox.write);
+        let has_real_run = given.any(|path| path.canonicalize().is_ok_and(|path| path == Path::new("/run")));
+        let path = Path::new(if has_real_run { "/dev" } else { "/run" }).join("nexus-sandbox/status.json");
+        sandbox.env.insert(SANDBOX_VARIABLE.into(), path.clone().into());
+        sandbox.status = Some(FileCopy { path, content: self.encode() });
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        // Strings, numbers and lists always have an encoding.
+        let mut bytes = serde_json::to_vec_pretty(self).unwrap_or_default();
+        bytes.push(b'\n');
+        bytes
+    }
+}
