@@ -10,6 +10,7 @@
 mod api;
 mod baseline;
 mod creation;
+mod credentials;
 mod located;
 mod machine;
 mod plan;
