@@ -23,11 +23,13 @@ mod connection;
 mod defaults;
 mod detached;
 mod error;
+mod extras;
 mod init;
 mod monitor;
 mod mount_table;
 mod mounts;
 mod network;
+mod overlay;
 mod plan;
 mod resolve;
 mod restrict;
@@ -50,9 +52,13 @@ pub use connection::Connection;
 pub use defaults::seems_secret;
 pub use detached::{Detached, Exec};
 pub use error::Error;
+#[doc(hidden)]
+pub use extras::Extras;
 pub use monitor::Monitor;
 pub use network::host_sockets;
 pub use nexus_relay as relay;
+#[doc(hidden)]
+pub use overlay::Overlay;
 pub use plan::Shown;
 pub use resolve::{Resolved, resolve};
 pub use restrict::has_landlock;
@@ -192,12 +198,27 @@ impl Sandbox {
         serve: impl FnOnce(OwnedFd) -> Result<(), String>,
         watch: &mut (dyn FnMut(&Monitor) + Send),
     ) -> Result<u8, Error> {
-        supervisor::run(self, serve, watch)
+        self.run_with(&Extras::default(), serve, watch)
+    }
+
+    #[doc(hidden)]
+    pub fn run_with(
+        &self,
+        extras: &Extras,
+        serve: impl FnOnce(OwnedFd) -> Result<(), String>,
+        watch: &mut (dyn FnMut(&Monitor) + Send),
+    ) -> Result<u8, Error> {
+        supervisor::run(self, extras, serve, watch)
     }
 
     /// What the command would find at each path, and beneath it unless a deeper path says otherwise.
     pub fn explain(&self) -> Result<BTreeMap<PathBuf, Shown>, Error> {
+        self.explain_with(&Extras::default())
+    }
+
+    #[doc(hidden)]
+    pub fn explain_with(&self, extras: &Extras) -> Result<BTreeMap<PathBuf, Shown>, Error> {
         let table = error::Context::context(mount_table::MountTable::read(), "read the mount table")?;
-        Ok(plan::Plan::new(self, &network::HostNetwork::read(self), &table, true)?.explain())
+        Ok(plan::Plan::new(self, extras, &network::HostNetwork::read(self), &table, true)?.explain())
     }
 }

@@ -15,13 +15,13 @@ use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags, MoveMount
 use crate::error::{Context, Error};
 use crate::mount_table::file_type;
 use crate::plan::{Plan, Step, is_unreachable};
-use crate::{Bind, FuseMount, Sandbox, sys, transfer};
+use crate::{Bind, FuseMount, Sandbox, overlay, sys, transfer};
 
-const OLD: &str = "/old";
-const NEW: &str = "/new";
+pub const OLD: &str = "/old";
+pub const NEW: &str = "/new";
 const EMPTY_FILE: &str = "/empty";
 const FILES: &str = "/files";
-const SAFE: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
+pub const SAFE: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
 
 /// Stops mounts from propagating to or from the host.
 pub fn make_private() -> io::Result<()> {
@@ -49,7 +49,11 @@ pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Built, Error> {
     let umask = rustix::process::umask(Mode::from_raw_mode(0o022));
     enter_scratch_root().context("change the root directory")?;
     let mut empty_dirs = Vec::new();
+    let mut overlays = overlay::Mounter::default();
     for (path, step) in &plan.steps {
+        if overlays.handle(plan, path, step) {
+            continue;
+        }
         let target = under(NEW, path);
         let creates = path.parent().and_then(|parent| plan.step_at(parent)).is_some_and(Step::is_own_dir);
         if has_subject(step, &target, creates) {
@@ -102,7 +106,7 @@ fn enter_new_root() -> io::Result<()> {
     std::env::set_current_dir("/")
 }
 
-fn under(root: &str, path: &Path) -> PathBuf {
+pub fn under(root: &str, path: &Path) -> PathBuf {
     Path::new(root).components().chain(path.components().skip(1)).collect()
 }
 
@@ -174,7 +178,7 @@ fn create_parent(path: &Path) -> io::Result<()> {
 }
 
 /// Opens a path of the plan. It had no symbolic links, so one that is there now is an attempt to redirect a mount.
-fn open(path: &Path) -> io::Result<OwnedFd> {
+pub fn open(path: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::openat2(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_SYMLINKS)?)
 }
 

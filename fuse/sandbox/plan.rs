@@ -12,7 +12,7 @@ use crate::mount_table::{MountTable, file_type};
 use crate::network::HostNetwork;
 use crate::resolve::resolve_existing;
 use crate::user::may_access;
-use crate::{Bind, FileCopy, Sandbox, User, resolve, transfer};
+use crate::{Bind, Extras, FileCopy, Overlay, Sandbox, User, resolve, transfer};
 
 const DEVICES: [&str; 6] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty"];
 const DEVICE_LINKS: [(&str, &str); 5] = [
@@ -76,7 +76,7 @@ pub enum Step {
 }
 
 impl Step {
-    fn host(path: &Path, writable: bool) -> Step {
+    pub fn host(path: &Path, writable: bool) -> Step {
         Step::Host { source: path.to_owned(), writable }
     }
 
@@ -116,6 +116,8 @@ pub struct Plan {
     pub on_fuse: Vec<Bind>,
     /// The host's executable that is mounted at [`transfer::PATH`].
     pub transfer_program: Option<PathBuf>,
+    /// The layers of the directories that are shown copy-on-write.
+    pub layers: BTreeMap<PathBuf, PathBuf>,
     hidden: BTreeSet<PathBuf>,
     /// The symbolic links that lead to what is shown.
     links: Vec<(PathBuf, PathBuf)>,
@@ -123,18 +125,26 @@ pub struct Plan {
 
 impl Plan {
     /// `can_unmount` tells whether inherited mounts can be unmounted. In a user namespace they cannot.
-    pub fn new(sandbox: &Sandbox, network: &HostNetwork, table: &MountTable, can_unmount: bool) -> Result<Plan, Error> {
+    pub fn new(
+        sandbox: &Sandbox,
+        extras: &Extras,
+        network: &HostNetwork,
+        table: &MountTable,
+        can_unmount: bool,
+    ) -> Result<Plan, Error> {
         let mut plan = Plan::default();
         plan.find_hidden(sandbox, table)?;
         plan.add_system(sandbox.is_nested);
         for home in &sandbox.homes {
             plan.add_home(home, table)?;
         }
+        extras.add_covers(&mut plan, sandbox, table)?;
         for (paths, writable) in [(&sandbox.read, false), (&sandbox.write, true)] {
             paths.iter().try_for_each(|path| plan.show(path, writable))?;
         }
         sandbox.read_if_present.iter().for_each(|path| plan.show_if_present(path));
         sandbox.binds.iter().for_each(|bind| plan.add_bind(bind, sandbox));
+        extras.add_overlays(&mut plan);
         for path in plan.hidden.clone() {
             plan.mask(&path)?;
         }
@@ -191,7 +201,13 @@ impl Plan {
         };
         let steps = self.steps.iter().filter(|(path, _)| !path.starts_with("/dev") && !path.starts_with("/proc"));
         let on_fuse = self.on_fuse.iter().map(|bind| (bind.target.clone(), Shown::Writable(bind.source.clone())));
-        steps.filter_map(|(path, step)| Some((path.clone(), shown(step)?))).chain(on_fuse).collect()
+        let overlay = |dir: &Path| Some(Shown::Writable(self.layer_at(dir)?.join(Overlay::UPPER)));
+        steps.filter_map(|(path, step)| Some((path.clone(), overlay(path).or(shown(step))?))).chain(on_fuse).collect()
+    }
+
+    /// The layer of the overlay at `dir`, unless a later step has replaced that.
+    pub fn layer_at(&self, dir: &Path) -> Option<&PathBuf> {
+        if matches!(self.steps.get(dir)?, Step::Host { .. }) { self.layers.get(dir) } else { None }
     }
 
     /// The step that decides about `path`: its own, or its nearest ancestor's.
@@ -207,7 +223,10 @@ impl Plan {
                 Step::Host { writable: true, .. } | Step::Private { .. } | Step::Pts | Step::Fuse | Step::PartOfFuse
             )
         };
-        self.steps.iter().filter(move |(_, step)| is_writable(step)).map(|(path, _)| path.as_path())
+        self.steps
+            .iter()
+            .filter(move |(path, step)| is_writable(step) || self.layer_at(path).is_some())
+            .map(|(path, _)| path.as_path())
     }
 
     fn find_hidden(&mut self, sandbox: &Sandbox, table: &MountTable) -> Result<(), Error> {
@@ -265,7 +284,7 @@ impl Plan {
         Ok(())
     }
 
-    fn hidden_ancestor(&self, path: &Path) -> Option<&PathBuf> {
+    pub fn hidden_ancestor(&self, path: &Path) -> Option<&PathBuf> {
         path.ancestors().find_map(|path| self.hidden.get(path))
     }
 
@@ -325,7 +344,7 @@ impl Plan {
     }
 
     /// Covers `path` with something empty, if it would be shown otherwise.
-    fn mask(&mut self, path: &Path) -> Result<(), Error> {
+    pub fn mask(&mut self, path: &Path) -> Result<(), Error> {
         if matches!(self.step_at(path), Some(Step::Host { .. }))
             && let Some(file_type) = if_reachable(file_type(path).map_err(io::Error::from), path)?
         {
@@ -453,7 +472,7 @@ mod tests {
     }
 
     fn plan(sandbox: &Sandbox) -> Result<Plan, Error> {
-        Plan::new(sandbox, &HostNetwork::default(), &MountTable::read().unwrap(), true)
+        Plan::new(sandbox, &Extras::default(), &HostNetwork::default(), &MountTable::read().unwrap(), true)
     }
 
     #[test]

@@ -23,13 +23,14 @@ use crate::error::{Context, Error};
 use crate::init::{self, Identity, Init};
 use crate::monitor::{Home, Monitor, StatusFile};
 use crate::network::{self, HostNetwork};
-use crate::{Sandbox, TIMED_OUT, restrict, sys};
+use crate::{Extras, Sandbox, TIMED_OUT, restrict, sys};
 
 /// The time between two calls of the caller's `watch`.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
 pub fn run(
     sandbox: &Sandbox,
+    extras: &Extras,
     serve: impl FnOnce(OwnedFd) -> Result<(), String>,
     watch: &mut (dyn FnMut(&Monitor) + Send),
 ) -> Result<u8, Error> {
@@ -37,7 +38,7 @@ pub fn run(
     restrict::check_support(sandbox.may_lack_landlock || sandbox.is_nested)?;
     let terminal = Terminal::open();
     // Without a terminal there is no job control, and nobody would resume this process.
-    let (supervisor, sockets) = Supervisor::start(sandbox, terminal.is_some())?;
+    let (supervisor, sockets) = Supervisor::start(sandbox, extras, terminal.is_some())?;
     let mask = SigSet::thread_get_mask().context("read the signal mask")?;
     let mut monitor = Monitor::default();
     let result = match supervisor.set_up(sockets, serve, &mut monitor) {
@@ -61,7 +62,11 @@ struct Supervisor<'a> {
 
 impl Supervisor<'_> {
     /// Starts init. Also returns the channel on which that gives out sockets.
-    fn start(sandbox: &Sandbox, has_job_control: bool) -> Result<(Supervisor<'_>, Channel), Error> {
+    fn start<'a>(
+        sandbox: &'a Sandbox,
+        extras: &Extras,
+        has_job_control: bool,
+    ) -> Result<(Supervisor<'a>, Channel), Error> {
         let identity = Identity::current();
         if sandbox.is_nested && identity.is_root() {
             return Err(Error::Confine(
@@ -76,6 +81,7 @@ impl Supervisor<'_> {
         let network = &HostNetwork::read(sandbox);
         let first = Init {
             sandbox,
+            extras,
             network,
             identity,
             has_job_control,

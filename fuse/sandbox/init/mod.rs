@@ -21,7 +21,7 @@ use crate::error::{Context, Error};
 use crate::mount_table::MountTable;
 use crate::network::{self, HostNetwork};
 use crate::plan::Plan;
-use crate::{Sandbox, User, mounts, restrict, sys};
+use crate::{Extras, Sandbox, User, mounts, restrict, sys};
 
 /// The exit status of init if the command did not start. The supervisor reports the error instead.
 const FAILED: u8 = 125;
@@ -77,6 +77,7 @@ impl Identity {
 /// What init gets from the supervisor.
 pub struct Init<'a> {
     pub sandbox: &'a Sandbox,
+    pub extras: &'a Extras,
     pub network: &'a HostNetwork,
     pub identity: Identity,
     pub has_job_control: bool,
@@ -118,7 +119,7 @@ impl Init<'_> {
 
         // No mount can appear any more, so the plan misses none.
         let table = MountTable::read().context("read the mount table")?;
-        let plan = Plan::new(sandbox, self.network, &table, identity.is_root())?;
+        let plan = Plan::new(sandbox, self.extras, self.network, &table, identity.is_root())?;
         let fuse =
             sandbox.fuse.as_ref().map(|fuse| mounts::open_fuse_device().map(|device| (fuse, device))).transpose()?;
         let mounts::Built { on_fuse, status_dir } = mounts::build(&plan, sandbox)?;
