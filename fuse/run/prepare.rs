@@ -130,7 +130,7 @@ pub fn explain(options: &Options) -> CodedResult<Explanation> {
     if let Some(status) = sandbox.status.take() {
         paths.insert(status.path, Shown::ReadOnly);
     }
-    paths.extend(sandbox.explain().or_code(ErrorCode::InvalidInput)?);
+    paths.extend(sandbox.explain_with(&plan.extras).or_code(ErrorCode::InvalidInput)?);
     for path in sandbox.hide.iter().filter(|path| is_missing(path)) {
         let above = path.ancestors().find_map(|dir| paths.get(dir));
         if matches!(above, Some(Shown::ReadOnly | Shown::Writable(_))) {

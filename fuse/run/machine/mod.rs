@@ -32,8 +32,8 @@ pub trait Host {
     fn sockets(&self) -> Vec<PathBuf>;
     /// The user's git configuration files, and the hooks and programs that they name.
     fn git_paths(&self) -> Vec<PathBuf>;
-    /// The user's git settings whose keys match a regular expression, as the program `git` finds them in `dir`.
-    fn git_settings(&self, git: &Path, dir: &Path, keys: &str) -> Option<Vec<GitSetting>>;
+    /// All settings that the program `git` finds in `dir`, with includes resolved. Later ones take precedence.
+    fn git_settings(&self, git: &Path, dir: &Path) -> Option<Vec<GitSetting>>;
 }
 
 #[derive(Clone, Copy)]
@@ -53,8 +53,10 @@ pub struct Entry {
 
 #[derive(Clone)]
 pub struct GitSetting {
-    pub section: String,
-    pub name: String,
+    /// Whether it is the user's, and not the system's or a repository's.
+    pub is_global: bool,
+    pub file: PathBuf,
+    pub key: String,
     pub value: String,
 }
 

@@ -89,16 +89,18 @@ impl Host for RealHost {
         nexus_services::user_git_paths()
     }
 
-    fn git_settings(&self, git: &Path, dir: &Path, keys: &str) -> Option<Vec<GitSetting>> {
+    fn git_settings(&self, git: &Path, dir: &Path) -> Option<Vec<GitSetting>> {
         let mut command = Command::new(git);
-        command.args(["config", "--global", "--includes", "--null", "--get-regexp", keys]);
+        command.args(["config", "--list", "--includes", "--null", "--show-scope", "--show-origin"]);
         let output = command.current_dir(dir).stdin(Stdio::null()).output().ok()?;
         let mut settings = Vec::new();
-        for setting in String::from_utf8_lossy(&output.stdout).split('\0') {
-            let Some((key, value)) = setting.split_once('\n') else { continue };
-            let Some((section, name)) = key.split_once('.') else { continue };
-            settings.push(GitSetting { section: section.to_owned(), name: name.to_owned(), value: value.to_owned() });
+        let text = String::from_utf8_lossy(&output.stdout);
+        let fields: Vec<_> = text.split('\0').collect();
+        for [scope, origin, setting] in fields.as_chunks().0 {
+            let (key, value) = setting.split_once('\n').unwrap_or((setting, "true"));
+            let file = origin.trim_start_matches("file:").into();
+            settings.push(GitSetting { is_global: *scope == "global", file, key: key.into(), value: value.into() });
         }
-        Some(settings)
+        output.status.success().then_some(settings)
     }
 }

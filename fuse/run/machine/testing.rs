@@ -126,7 +126,14 @@ impl Host for MemoryHost {
         vec![Path::new(HOME).join(".gitconfig")]
     }
 
-    fn git_settings(&self, _git: &Path, _dir: &Path, _keys: &str) -> Option<Vec<GitSetting>> {
-        Some(vec![GitSetting { section: "user".into(), name: "name".into(), value: "A \"B\"".into() }])
+    /// `~/.gitconfig` has a `KEY=VALUE` on each line.
+    fn git_settings(&self, _git: &Path, _dir: &Path) -> Option<Vec<GitSetting>> {
+        let file = Path::new(HOME).join(".gitconfig");
+        let mut settings = Vec::new();
+        for line in self.node(&file).map_or("", |node| &node.content).lines() {
+            let (key, value) = line.split_once('=')?;
+            settings.push(GitSetting { is_global: true, file: file.clone(), key: key.into(), value: value.into() });
+        }
+        Some(settings)
     }
 }

@@ -1,42 +1,22 @@
 //! Fills the empty home directory of a run as its preset says.
 
-use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
 use nexus_control::PrivateFolder;
 use nexus_errors::CodedResult;
-use nexus_sandbox::{Bind, FileCopy, seems_secret};
+use nexus_sandbox::{Bind, FileCopy};
 
 use super::additions::{Additions, in_place};
 use super::paths::HostPaths;
 use crate::creation::Creation;
-use crate::machine::{GitSetting, Machine};
+use crate::machine::Machine;
 use crate::preset::{Settings, absolute};
 use crate::site::Site;
-
-/// The variables that name certificates, which may be in the home directory.
-const CERTIFICATE_VARIABLES: [&str; 8] = [
-    "SSL_CERT_FILE",
-    "SSL_CERT_DIR",
-    "NODE_EXTRA_CA_CERTS",
-    "REQUESTS_CA_BUNDLE",
-    "CURL_CA_BUNDLE",
-    "GIT_SSL_CAINFO",
-    "CARGO_HTTP_CAINFO",
-    "PIP_CERT",
-];
-/// Settings that name package mirrors. They are copied unless they seem to hold a secret.
-const PACKAGE_SETTINGS: [&str; 4] = [".npmrc", ".config/pip/pip.conf", ".pip/pip.conf", ".config/uv/uv.toml"];
-/// The settings of git that pass. The others may hold credentials, or need programs and keys that the sandbox lacks.
-const GIT_KEYS: &str = r"^(user\.(name|email)|init\.defaultbranch|core\.(autocrlf|excludesfile)|pull\.(rebase|ff))$";
 
 #[derive(Default)]
 pub struct Home {
     pub additions: Additions,
     pub logins: Vec<LoginFile>,
-    /// A directory in the view that the command must be able to see, because a cache is mounted on it.
-    pub mount_point_in_view: Option<PathBuf>,
 }
 
 /// A file that is written back from the run's home directory to the user's.
@@ -51,9 +31,6 @@ pub struct LoginFile {
 /// What a home directory depends on.
 pub struct HomePlanner<'a> {
     pub settings: &'a Settings,
-    pub command: &'a [OsString],
-    /// The command's variables.
-    pub env: &'a BTreeMap<OsString, OsString>,
     pub host: &'a HostPaths,
     pub site: &'a Site,
     pub machine: &'a Machine,
@@ -63,12 +40,9 @@ impl HomePlanner<'_> {
     pub fn plan(&self) -> CodedResult<Home> {
         let dir = absolute("~".as_ref(), self.machine)?;
         let mut home = Home::default();
-        home.additions.read_if_present = [self.all_absolute(&self.settings.install)?, self.programs(&dir)].concat();
+        home.additions.read_if_present = self.all_absolute(&self.settings.install)?;
         self.add_caches_and_state(&dir, &mut home.additions)?;
-        // Of two copies at one path the later counts, so the generated files come before the preset's own.
-        self.add_git_identity(&dir, &mut home.additions);
-        self.add_pnpm_store(&dir, &mut home);
-        self.add_copies(&dir, &mut home.additions)?;
+        self.add_copies(&mut home.additions)?;
         for typed in &self.settings.keep {
             self.add_login(typed, None, &mut home)?;
         }
@@ -106,21 +80,6 @@ impl HomePlanner<'_> {
         shown.any(|path| self.machine.canonical_or_same(path).starts_with(&dir))
     }
 
-    /// The directories of `PATH` with their npm prefixes, the command's own installation, and certificates.
-    fn programs(&self, home: &Path) -> Vec<PathBuf> {
-        let mut paths = Vec::new();
-        for dir in self.machine.search_path() {
-            paths.extend([dir.with_file_name("lib").join("node_modules"), dir]);
-        }
-        if let Some(program) = self.command.first() {
-            paths.extend(self.machine.installation(program));
-        }
-        paths.extend(self.machine.program.clone());
-        paths.extend(CERTIFICATE_VARIABLES.iter().filter_map(|name| self.env.get(OsStr::new(name))).map(PathBuf::from));
-        paths.retain(|path| path.is_absolute() && !home.starts_with(path));
-        paths
-    }
-
     fn add_caches_and_state(&self, home: &Path, additions: &mut Additions) -> CodedResult<()> {
         for target in self.all_absolute(&self.settings.cache)? {
             if !self.is_given(&target) && !self.would_cover(&target) {
@@ -149,16 +108,9 @@ impl HomePlanner<'_> {
         additions.binds.push(Bind { source, target });
     }
 
-    fn add_copies(&self, home: &Path, additions: &mut Additions) -> CodedResult<()> {
+    fn add_copies(&self, additions: &mut Additions) -> CodedResult<()> {
         for path in self.all_absolute(&self.settings.copy)? {
             if let Some(content) = self.machine.host.read(&path) {
-                additions.copies.push(FileCopy { path, content });
-            }
-        }
-        for path in PACKAGE_SETTINGS.map(|name| home.join(name)) {
-            if let Some(content) = self.machine.host.read(&path)
-                && str::from_utf8(&content).is_ok_and(|text| !seems_secret(text))
-            {
                 additions.copies.push(FileCopy { path, content });
             }
         }
@@ -176,62 +128,5 @@ impl HomePlanner<'_> {
         }
         home.logins.push(LoginFile { path, keys, content: content.unwrap_or_default() });
         Ok(())
-    }
-
-    fn add_git_identity(&self, home: &Path, additions: &mut Additions) {
-        let project = self.project();
-        // It runs outside the sandbox, so it must not be a program that an earlier command has left.
-        let Some(git) = self.machine.find_program("git".as_ref()).filter(|git| !git.starts_with(&project)) else {
-            return;
-        };
-        let Some(settings) = self.machine.host.git_settings(&git, &project, GIT_KEYS) else { return };
-        let mut text = String::new();
-        for GitSetting { section, name, value } in settings {
-            if name == "excludesfile"
-                && let Ok(path) = absolute(value.as_ref(), self.machine)
-                && self.machine.is_file(&path)
-            {
-                additions.read_if_present.push(path);
-            }
-            let quoted = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            text += &format!("[{section}]\n\t{name} = \"{quoted}\"\n");
-        }
-        additions.copies.push(FileCopy { path: home.join(".gitconfig"), content: text.into_bytes() });
-    }
-
-    /// pnpm records the path of its store in `node_modules`, and refuses to work with another. So the run's store must have
-    /// the path of the owner's: in the home directory, or else as high as it can be on the project's file system.
-    fn add_pnpm_store(&self, dir: &Path, home: &mut Home) {
-        let machine = self.machine;
-        if machine.find_program("pnpm".as_ref()).is_none() {
-            return;
-        }
-        let project = self.project();
-        let device = |path: &Path| machine.host.stat(path).map(|stat| stat.device);
-        let store = if device(&project) == device(dir) {
-            let data = machine.path_variable("XDG_DATA_HOME").unwrap_or_else(|| dir.join(".local/share"));
-            machine.path_variable("PNPM_HOME").unwrap_or_else(|| data.join("pnpm")).join("store")
-        } else {
-            let is_usable = |dir: &&Path| device(dir) == device(&project) && machine.host.may_write(dir);
-            let store = project.ancestors().filter(is_usable).last().unwrap_or(&project).join(".pnpm-store");
-            if !machine.exists(&project.join("package.json")) || store.starts_with(&project) || machine.is_file(&store)
-            {
-                return;
-            }
-            home.additions.creations.push(Creation::dir(store.clone()).optional());
-            if store.starts_with(self.site.top()) {
-                home.mount_point_in_view = Some(store.clone());
-            }
-            store
-        };
-        let quoted = serde_json::json!(store.to_string_lossy());
-        for (name, content) in
-            [("rc", format!("store-dir={quoted}\n")), ("config.yaml", format!("storeDir: {quoted}\n"))]
-        {
-            home.additions
-                .copies
-                .push(FileCopy { path: dir.join(".config/pnpm").join(name), content: content.into_bytes() });
-        }
-        self.add_cache(store, dir, &mut home.additions);
     }
 }

@@ -5,8 +5,9 @@
 //!
 //! 1. `repository` finds that `~/app` has its own `.git`, and needs nothing outside.
 //! 2. `paths` gives `~/app` and the preset's patterns to the daemon's scope, and `/srv/out` to the sandbox.
-//! 3. `home` adds the preset's toolchains, and this project's caches, which the start has to create.
-//! 4. `warnings` says that the changes in `/srv/out` cannot be undone.
+//! 3. `home` adds the preset's files, and this project's caches, which the start has to create.
+//! 4. `tools` adds the user's toolchains and settings, without their credentials.
+//! 5. `warnings` says that the changes in `/srv/out` cannot be undone.
 
 mod additions;
 mod base_urls;
@@ -16,6 +17,7 @@ mod paths;
 mod repository;
 #[cfg(test)]
 mod tests;
+mod tools;
 mod warnings;
 
 use std::collections::BTreeMap;
@@ -28,7 +30,7 @@ use nexus_control::{NewRun, RawPath};
 use nexus_errors::{CodedResult, error};
 use nexus_mount::confine::contain;
 use nexus_mount::mounting::FS_TYPE;
-use nexus_sandbox::{FuseMount, Sandbox};
+use nexus_sandbox::{Extras, FuseMount, Sandbox};
 use nexus_services::api::context::Reader;
 use nexus_services::api::{Containment, DecodedScope, Launch, RightsSpec};
 
@@ -36,6 +38,7 @@ use self::additions::{Additions, in_place};
 pub(crate) use self::home::LoginFile;
 use self::home::{Home, HomePlanner};
 use self::paths::{Divided, Given};
+pub(crate) use self::tools::{Withheld, is_shared_folder, secret_stores};
 use self::warnings::Review;
 use crate::baseline::Baseline;
 use crate::creation::Creation;
@@ -59,6 +62,10 @@ pub struct Plan {
     pub saved: Grants,
     pub warnings: Warnings,
     pub(crate) quota_bytes: Option<u64>,
+    pub(crate) extras: Extras,
+    /// The folder of the overlays' layers.
+    pub(crate) layers: PathBuf,
+    pub(crate) withheld: Vec<Withheld>,
     pub(crate) creations: Vec<Creation>,
     pub(crate) logins: Vec<LoginFile>,
     /// The rules that the daemon compares with its files before the start, for further warnings.
@@ -84,7 +91,7 @@ pub(crate) struct Inputs {
 }
 
 impl Inputs {
-    pub fn plan(mut self, baseline: Baseline) -> CodedResult<Plan> {
+    pub fn plan(mut self, mut baseline: Baseline) -> CodedResult<Plan> {
         let variables = self.variables(baseline.sandbox.env.clone());
         base_urls::allow(&mut self.policy, &variables, self.site.top(), &self.machine)?;
         let Inputs { policy, site, answers, machine } = &self;
@@ -99,15 +106,15 @@ impl Inputs {
         let own_scope = paths::narrow(typed_scope.clone(), site, &policy.preset_patterns);
         let plain = self.plain_paths()?;
 
-        let mut env = self.variables(baseline.sandbox.env);
+        let mut env = self.variables(std::mem::take(&mut baseline.sandbox.env));
+        let tools = tools::plan(&self, &host, &mut env, &mut baseline.sandbox)?;
         let home = match &policy.preset {
-            Some(settings) => {
-                HomePlanner { settings, command: &policy.command, env: &env, host: &host, site, machine }.plan()?
-            }
+            Some(settings) => HomePlanner { settings, host: &host, site, machine }.plan()?,
             None => Home::default(),
         };
         let mut scope = own_scope.clone();
-        scope.read.extend(home.mount_point_in_view.map(RawPath));
+        scope.read.extend(tools.mount_point_in_view.map(RawPath));
+        scope.hide.extend(tools.hide_in_view);
         let context = self.context(&scope)?;
         if let Some(context) = &context {
             env.insert("NEXUS_CONTEXT".into(), context.dir.clone().into());
@@ -139,7 +146,8 @@ impl Inputs {
             ..Additions::default()
         };
         let mut creations = baseline.creations;
-        for additions in [repository.additions, of_rules, self.secrets_of_site(), home.additions] {
+        // Of two copies at one path the later counts, so the tools' come before the preset's own.
+        for additions in [repository.additions, of_rules, self.secrets_of_site(), tools.additions, home.additions] {
             sandbox.read_if_present.extend(additions.read_if_present);
             sandbox.hide.extend(additions.hide);
             sandbox.binds.extend(additions.binds);
@@ -159,12 +167,15 @@ impl Inputs {
             machine,
         };
         Ok(Plan {
-            warnings: Warnings(repository.warning.into_iter().chain(review.warnings()).collect()),
+            warnings: Warnings(repository.warning.into_iter().chain(tools.warnings).chain(review.warnings()).collect()),
             run: self.new_run(scope, &sandbox),
             to_check: self.to_check(own_scope),
             quota_bytes: rules.quota.and_then(SizeLimit::finite),
             sandbox,
             containment,
+            extras: tools.extras,
+            layers: tools.layers,
+            withheld: tools.withheld,
             creations,
             logins: home.logins,
             context,

@@ -3,6 +3,8 @@
 //! A plan is written out as one fact on each line. A row gives the flags, the files, and the facts that must be there, or
 //! with `!` must not. A fact that ends in `...` stands for all that start with it.
 
+mod tools;
+
 use clap::Parser;
 use nexus_client::find::Volume;
 use nexus_remote::{ConnectOptions, Endpoint};
@@ -136,6 +138,8 @@ fn facts(plan: &Plan) -> Vec<String> {
     for creation in &plan.creations {
         facts.push(format!("{} {}", if creation.is_dir { "mkdir" } else { "touch" }, creation.path.display()));
     }
+    facts.extend(plan.extras.overlays.iter().map(|overlay| format!("overlay {}", overlay.dir.display())));
+    facts.extend(plan.extras.covered.iter().map(|path| format!("cover {}", path.display())));
     facts.extend(sandbox.env.iter().map(|(name, value)| format!("env {}={}", name.display(), value.display())));
     facts.extend(sandbox.network.iter().map(|rules| format!("hosts [{}]", rules.allow_host.join(" "))));
     facts.extend(sandbox.network.iter().flat_map(|rules| &rules.allow_local).map(|port| format!("local {port}")));
@@ -265,8 +269,6 @@ fn a_preset_fills_the_home_directory() {
     tracked("", &[]).preset("keep_keys = { '~/s' = ['id'] }").has(&["login ~/s Some([\"id\"])"]);
     tracked("--write ~/d", &["~/d/s"]).preset("keep = ['~/d/s']").has(&["!login...", "!copy..."]);
     tracked("", &["~/.npmrc: registry=x"]).preset("").has(&["copy ~/.npmrc: registry=x"]);
-    tracked("", &["~/.npmrc: _authToken=x"]).preset("").has(&["!copy..."]);
-    tracked("", &["/usr/bin/git"]).preset("").has(&["copy ~/.gitconfig: [user]\n\tname = \"A \\\"B\\\"\"\n"]);
     let installed = ["/usr/bin/tool -> ~/venv/bin/tool", "~/venv/bin/tool", "~/venv/pyvenv.cfg"];
     tracked("", &installed).preset("command = ['tool']").has(&["host show ~/venv"]);
 }

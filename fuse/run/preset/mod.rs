@@ -27,12 +27,13 @@ const BASE: &str = "base";
 /// Those that are only parts of others.
 const UNLISTED: [&str; 2] = ["agent-settings", BASE];
 const MAX_LAYERS: usize = 32;
-const KEYS: [&str; 11] = [
+const KEYS: [&str; 12] = [
     "description",
     "extends",
     "command",
     "arguments",
     "install",
+    "toolchains",
     "state",
     "copy",
     "keep",
@@ -56,13 +57,15 @@ pub struct Preset {
 pub struct Settings {
     pub description: String,
     extends: Option<String>,
-    command: Vec<String>,
+    pub(crate) command: Vec<String>,
     /// What always follows the program.
     arguments: Vec<String>,
     /// The variables, and the keys in the form `FILE#KEY`, whose URLs name further hosts.
     pub base_urls: Vec<String>,
     /// Shown read-only.
     pub install: Vec<PathBuf>,
+    /// Shown copy-on-write, besides the installations that a run finds by itself.
+    pub toolchains: Vec<PathBuf>,
     /// Shown writable, and created if missing: as a directory if it ends in a slash.
     pub state: Vec<String>,
     /// Files that each run gets a copy of.
@@ -199,7 +202,7 @@ impl Settings {
     fn check(&self, machine: &Machine) -> CodedResult<()> {
         let paths =
             self.install.iter().chain(&self.copy).chain(&self.keep).chain(&self.cache).chain(self.keep_keys.keys());
-        for path in paths.map(PathBuf::as_path).chain(self.state.iter().map(Path::new)) {
+        for path in paths.chain(&self.toolchains).map(PathBuf::as_path).chain(self.state.iter().map(Path::new)) {
             absolute(path, machine)?;
         }
         Ok(())
@@ -217,6 +220,7 @@ impl Settings {
             arguments: [below.arguments, self.arguments].concat(),
             base_urls: [below.base_urls, self.base_urls].concat(),
             install: [below.install, self.install].concat(),
+            toolchains: [below.toolchains, self.toolchains].concat(),
             state: [below.state, self.state].concat(),
             copy: [below.copy, self.copy].concat(),
             keep: [below.keep, self.keep].concat(),

@@ -2,7 +2,9 @@
 
 mod advisor;
 mod hosts;
+mod layers;
 mod logins;
+mod missing;
 mod served;
 mod servers;
 mod session;
@@ -18,6 +20,7 @@ use nexus_sandbox::{Error, Files};
 
 use self::advisor::Advisor;
 use self::logins::Logins;
+use self::missing::FailedRun;
 use self::session::Session;
 use crate::detached::Keeper;
 use crate::located::Located;
@@ -93,6 +96,7 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
         }
     }
     check_rules(&mut plan)?;
+    let _lock = layers::claim(&plan.layers, &mut plan.extras.overlays, &mut plan.warnings.0)?;
     if let Some(PlannedContext { manifest, reader, dir }) = plan.context.take() {
         let call = calls::resolve_context(read_manifest(&manifest)?, reader, None, Default::default());
         let files = plan.site.volume().call(call)?;
@@ -112,7 +116,7 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
 fn supervise(plan: Plan, audience: Audience<'_>) -> Outcome {
     let status = Status::new(&plan.run, &plan.sandbox, &plan.containment);
     let advisor = Advisor::new(status, plan.liftable.clone(), matches!(audience, Audience::Person));
-    let Plan { site, run, sandbox, warnings, quota_bytes, logins, liftable, .. } = plan;
+    let Plan { site, run, sandbox, warnings, quota_bytes, logins, liftable, extras, withheld, .. } = plan;
     let keeper = if let Audience::Keeper(keeper) = audience { Some(keeper) } else { None };
     let session = Session::new(&site, run, Logins::new(logins), advisor, keeper);
     // The run starts only once the sandbox stands, so that a refusal leaves no snapshot or branch, and fences nobody.
@@ -123,13 +127,32 @@ fn supervise(plan: Plan, audience: Audience<'_>) -> Outcome {
         refusal = Some(error.clone());
         Err(error.to_string())
     };
-    let result = sandbox.run_watched(serve, &mut |monitor| session.watch(monitor));
+    let result = sandbox.run_with(&extras, serve, &mut |monitor| session.watch(monitor));
 
     let run = session.number().map(|number| Located { volume: site.volume().clone(), number });
     let wants_summary = result.is_ok() && matches!(audience, Audience::Person);
+    let contacted = session.contacted();
     let has_kept_files = session.end(wants_summary, &liftable);
-    if wants_summary && matches!(result, Ok(1..nexus_sandbox::TIMED_OUT)) {
-        warn(summary::IF_SOMETHING_WAS_MISSING);
+    if wants_summary && let Some(line) = layers::summary(&extras.overlays) {
+        warn(&line);
+    }
+    // A timeout or a signal says nothing about what was missing.
+    if wants_summary && !matches!(result, Ok(0 | nexus_sandbox::TIMED_OUT | 129..=192)) {
+        let failed = FailedRun {
+            sandbox: &sandbox,
+            shown: sandbox.explain_with(&extras).unwrap_or_default(),
+            project: site.remote().is_none().then(|| site.project_or_top()),
+            withheld: &withheld,
+            contacted: &contacted,
+            machine: &Machine::of_process(),
+        };
+        let hints = failed.hints();
+        for hint in &hints {
+            warn(hint);
+        }
+        if hints.is_empty() && matches!(result, Ok(1..nexus_sandbox::TIMED_OUT)) {
+            warn(summary::IF_SOMETHING_WAS_MISSING);
+        }
     }
     let status = match (result, refusal) {
         (Ok(0), _) if !has_kept_files => Ok(FAILED),

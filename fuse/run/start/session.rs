@@ -1,5 +1,6 @@
 //! [`Session`]: what `run` tells the daemon while its sandbox exists.
 
+use std::collections::BTreeSet;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
@@ -55,6 +56,7 @@ struct State {
     port_outcomes: Vec<PortOutcome>,
     unreached: UnreachedHosts,
     advisor: Advisor,
+    contacted: BTreeSet<String>,
     limits_hit: Vec<&'static str>,
 }
 
@@ -134,6 +136,11 @@ impl<'a> Session<'a> {
         self.state.lock().started.as_ref()?.number
     }
 
+    /// The hosts that the command has tried to reach.
+    pub fn contacted(&self) -> BTreeSet<String> {
+        self.state.lock().contacted.clone()
+    }
+
     /// Follows the sandbox for a moment.
     pub fn watch(&self, monitor: &Monitor) {
         let number = self.number();
@@ -161,6 +168,9 @@ impl<'a> Session<'a> {
         for connection in take_connections(monitor) {
             state.unreached.add(&connection);
             state.advisor.add_connection(&connection);
+            if state.contacted.len() < MAX_KEPT {
+                state.contacted.insert(connection.host.clone());
+            }
             if state.unreported.len() < MAX_KEPT {
                 state.unreported.push(connection);
             } else {

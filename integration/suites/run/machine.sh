@@ -40,6 +40,10 @@ if [ "$case" = name_resolution_survives_a_private_run_directory ]; then
     ln -s ../run/resolve/stub.conf /run/etc/upper/resolv.conf
     mount -t overlay -o lowerdir=/etc,upperdir=/run/etc/upper,workdir=/run/etc/work none /etc
 fi
+if [[ $case == *second_paths ]]; then
+    mkdir home/mounted
+    mount --bind second home/mounted
+fi
 if [[ $case == *full_disk ]]; then
     mkdir small
     mount -t tmpfs -o "size=400M,uid=$uid" none small

@@ -83,6 +83,13 @@ const WORKTREE_CASES: &[&str] = &[
     "tracked repositories are linked in any layout",
     "ignored files that the owner may run are named",
 ];
+/// Those of `presets/tools.sh`, which run as an ordinary user.
+const TOOL_CASES: &[&str] = &[
+    "tracked toolchains are copy on write",
+    "tracked settings arrive without credentials",
+    "tracked secrets are hidden at their second paths",
+    "tracked failures name what was withheld",
+];
 const STORY: &str = "tracked changes are live shown and undone";
 /// Those of `network.sh` and `limits.sh`, which run as an ordinary user in the namespaces of `internet.sh`.
 const NETWORK_CASES: &[&str] = &[
@@ -109,6 +116,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("saved_versions.sh"),
     include_str!("rules.sh"),
     include_str!("presets/worktrees.sh"),
+    include_str!("presets/tools.sh"),
     include_str!("cases.sh")
 );
 
@@ -119,7 +127,7 @@ pub fn cases() -> Vec<Case> {
         let case = case(name, ROOT);
         if SAME_FOR_ROOT.contains(name) { case.long() } else { case }
     });
-    let as_user = [CASES, RULE_CASES, TRACKED_CASES, WORKTREE_CASES, NETWORK_CASES]
+    let as_user = [CASES, RULE_CASES, TRACKED_CASES, WORKTREE_CASES, TOOL_CASES, NETWORK_CASES]
         .concat()
         .into_iter()
         .map(|name| case(name, NOBODY));
