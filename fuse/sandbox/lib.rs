@@ -54,6 +54,8 @@ pub use detached::{Detached, Exec};
 pub use error::Error;
 #[doc(hidden)]
 pub use extras::Extras;
+#[doc(hidden)]
+pub use init::replay;
 pub use monitor::Monitor;
 pub use network::host_sockets;
 pub use nexus_relay as relay;

@@ -106,7 +106,14 @@ impl Supervisor<'_> {
         serve: impl FnOnce(OwnedFd) -> Result<(), String>,
         monitor: &mut Monitor,
     ) -> Result<(), Error> {
-        monitor.cgroup = Cgroup::confine(self.init, self.sandbox.limits)?;
+        let mut limits = self.sandbox.limits;
+        // The thread of `replay` is not the command's.
+        if self.sandbox.fuse.is_some()
+            && let Some(pids @ 1..) = limits.pids
+        {
+            limits.pids = Some(pids.saturating_add(1));
+        }
+        monitor.cgroup = Cgroup::confine(self.init, limits)?;
         let receive = || self.channel.receive().context("hear from the sandbox");
         let mut next = receive()?;
         if let Some((Message::Network, packets)) = &mut next {

@@ -89,7 +89,10 @@ pub use {
         DelegatedRights, RunPoint, RunStart, Services, StartedRun, WorkspaceCloser, WorkspaceSource, WorkspaceView,
         WriteRights,
     },
-    namespaces::{SavedView, View, ViewRights, ViewState, escape as escape_pattern},
+    namespaces::{
+        Edit, EditKind, EntryName, SavedView, ShownName, View, ViewNames, ViewRights, ViewState,
+        escape as escape_pattern,
+    },
     principal::Caller,
     tasks::{Runner, Stream, Watcher, is_temporary_branch},
     tracked::{Tracked, TrackedFiles},

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use nexus_fuse_transport::{Bulk, Errno, Forget, Handler, Header, Operation, Reply};
 
-use super::handler::file_of;
+use super::handler::{file_of, replay};
 use super::{FuseHandler, View};
 use crate::monitor::counters::{COUNTERS, Outcome};
 use crate::monitor::watch::{Event, Origin, WATCHERS};
@@ -74,6 +74,10 @@ fn finish(header: &Header, outcome: Outcome, event: Option<Box<Event>>) {
 
 impl Handler for Observed {
     fn call(&self, header: &Header, operation: Operation<'_>) -> Reply {
+        // No program has made these requests, so they are not counted.
+        if let Some(reply) = replay::answer(&self.inner, header, operation) {
+            return reply;
+        }
         let mut event = self.event(header);
         if let Some(event) = &mut event {
             self.add_arguments(event, &operation);

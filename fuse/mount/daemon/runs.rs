@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat, makedev};
 
 use super::mounts::Mounts;
-use crate::adapter::{Coherence, listener_for_tracked};
+use crate::adapter::{Coherence, edit_listener_for_tracked, listener_for_tracked};
 use crate::mounting::{MountOptions, MountSpec, RunSpec, RunView, SavedRun};
 
 /// The major and minor number of /dev/fuse.
@@ -47,6 +47,7 @@ pub(super) fn serve(mounts: &Mounts, run: Run<'_>, device: Option<OwnedFd>) -> C
     let served = mounts.set.serve_run(run, &spec, &view, device)?;
     if let Some((files, tracked)) = files.zip(view.tracked()) {
         files.set_listener(listener_for_tracked(&served.handler, tracked));
+        files.set_edit_listener(edit_listener_for_tracked(&served.handler, tracked));
         let handler = Arc::downgrade(&served.handler);
         files.set_write_back(move || {
             let Some(handler) = handler.upgrade() else { return Ok(()) };

@@ -19,7 +19,7 @@ use super::connection::{Connection, RunSpec, SavedRun};
 use super::helper::{Helper, SavedHelper};
 use super::serve::{adopt, adopt_device, apply_options, start_on, start_on_device};
 use super::{MountError, MountOptions, MountSpec, Mounted, SavedVolumeMount, is_root};
-use crate::adapter::{AppendGate, Coherence, FuseHandler, WriteBackError, cache_names, write_back_pages};
+use crate::adapter::{AppendGate, Coherence, FuseHandler, WriteBackError, cache_names, offer_replay, write_back_pages};
 use crate::mounting::link;
 use crate::restart::recovery::Shown;
 
@@ -396,6 +396,11 @@ impl MountSet {
     fn add_run(&self, run: RunView, spec: &MountSpec, view: &View) -> Arc<RunView> {
         view.branch().map(|branch| run.handler.sink(branch));
         self.connect(&run.handler, Some(view), spec.options.lookup_cache);
+        if run.spec.is_some()
+            && let Some(names) = view.names()
+        {
+            offer_replay(&run.handler, names);
+        }
         let run = Arc::new(run);
         self.state.lock().runs.push(run.clone());
         run

@@ -1,6 +1,8 @@
 //! Process 1 of the sandbox: builds it, starts the command, delivers signals and reaps orphans.
 
 mod clients;
+#[doc(hidden)]
+pub mod replay;
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -142,6 +144,10 @@ impl Init<'_> {
         }
         restrict::apply(plan.writable(), sandbox)?;
         protect()?;
+        // Only now, so that the thread inherits the restrictions.
+        if let Some(fuse) = &sandbox.fuse {
+            replay::start(&fuse.target).context("start the thread that wakes watchers")?;
+        }
         let entered = plan.working_dirs.into_iter().find(|dir| std::env::set_current_dir(dir).is_ok());
         Ok(entered.unwrap_or_else(|| "/".into()))
     }

@@ -165,6 +165,9 @@ impl HostFs {
         };
         let listing = Arc::new(Listing { entries: listed.into_iter().map(enter).collect(), made: Instant::now() });
         drop(nodes);
+        for (_, entry) in &listing.entries {
+            self.watch_if_directory(*entry);
+        }
         let replaced = self.handles.lock().insert(handle, Open::Directory(Some(listing.clone())));
         if let Some(Open::Directory(Some(old))) = replaced {
             old.entries.iter().for_each(|(_, entry)| self.forget(*entry, 1));
@@ -273,7 +276,7 @@ impl FileSystem for HostFs {
             };
             made.or_error().and_then(|()| adopt(ctx, new, masked))
         })?;
-        self.find(dir, name)
+        self.find(dir, name).inspect(|attr| self.nodes.lock().note_own(attr.node))
     }
 
     fn link(&self, _: &RequestContext, file: FileId, dir: FileId, name: &[u8]) -> Result<Attr> {
@@ -295,7 +298,7 @@ impl FileSystem for HostFs {
             }
             Err(error) => return Err(error),
         }
-        self.find(dir, name)
+        self.find(dir, name).inspect(|attr| self.nodes.lock().note_own(attr.node))
     }
 
     fn unlink(&self, _: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
@@ -332,14 +335,17 @@ impl FileSystem for HostFs {
         }
         self.recorder.lock().rename(&old, &new, mode)?;
         let [from, to] = [from, to].map(|(dir, name)| Link::new(dir, name));
+        let renamed = self.tree().status(&new).ok().flatten();
         let mut nodes = self.nodes.lock();
         let moved = nodes.unname(&from);
+        nodes.recent.note_own(from.clone(), None);
         if mode == RenameMode::Exchange
             && let Some(other) = nodes.unname(&to)
         {
             nodes.name(from, other);
         }
         nodes.remove(&to);
+        nodes.recent.note_own(to.clone(), renamed);
         if let Some(moved) = moved {
             nodes.name(to, moved);
         }
@@ -394,6 +400,7 @@ impl FileSystem for HostFs {
         })?;
         let status = Status::of(&open)?;
         let node = self.nodes.lock().enter(Some(Link::new(dir, name)), status);
+        self.nodes.lock().note_own(node);
         Ok((Attr { node, inode: status.inode }, self.add_file(node, open, flags, &status)))
     }
 

@@ -7,12 +7,13 @@
 mod file_system;
 mod locks;
 mod nodes;
+mod recent;
 mod watch;
 
 use std::collections::HashMap;
 use std::fs::File;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -22,13 +23,13 @@ use nexus_kernel::fs::Attr;
 use nexus_kernel::model::Inode;
 use nexus_kernel::vfs::{Barrier, CacheControl, CachePolicy, Handle, Invalidation, LocalLocks, OpenFlags, Opened};
 use nexus_kernel::{Error, FileId, Name, Result};
-use nexus_services::TrackedFiles;
+use nexus_services::{Edit, TrackedFiles};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustix::fs::OFlags;
 
 use self::locks::HostLocks;
 use self::nodes::{Link, Node, Nodes};
-use self::watch::Watch;
+use self::watch::{Watch, follow};
 use crate::disk::Status;
 use crate::record::LARGE_BYTES;
 use crate::recorder::Recorder;
@@ -37,10 +38,9 @@ use crate::tree::Tree;
 /// How long a name and its attributes may be cached. inotify misses writes to a mapping, so even a watch has a limit.
 const WATCHED_TTL: Duration = Duration::from_secs(60);
 const UNWATCHED_TTL: Duration = Duration::from_secs(1);
-/// How long the watching thread may outlive the file system.
-const WATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Listener = Box<dyn Fn(&Invalidation<'_>) + Send + Sync>;
+type EditListener = Box<dyn Fn(Edit) + Send + Sync>;
 type WriteBack = Box<dyn Fn() -> Result<()> + Send + Sync>;
 
 /// A tracked directory as a [`FileSystem`](nexus_kernel::FileSystem), whose changes go through a [`Recorder`].
@@ -54,6 +54,7 @@ pub struct HostFs {
     locks: LocalLocks,
     watch: Option<Arc<Watch>>,
     listener: OnceLock<Listener>,
+    edit_listener: OnceLock<EditListener>,
     write_back: OnceLock<WriteBack>,
     /// How many of the branch's pins the open files have followed.
     followed_pins: AtomicU64,
@@ -92,6 +93,7 @@ impl HostFs {
             last_handle: AtomicU64::new(0),
             locks: LocalLocks::default(),
             listener: OnceLock::new(),
+            edit_listener: OnceLock::new(),
             write_back: OnceLock::new(),
             followed_pins: AtomicU64::new(0),
         });
@@ -111,6 +113,12 @@ impl HostFs {
         let _ = self.listener.set(Box::new(listener));
     }
 
+    /// Sets who is told what the host has done to each name, after the invalidations.
+    #[doc(hidden)]
+    pub fn set_edit_listener(&self, listener: impl Fn(Edit) + Send + Sync + 'static) {
+        let _ = self.edit_listener.set(Box::new(listener));
+    }
+
     /// Sets how the front end is made to write back what programs have stored through shared mappings.
     #[doc(hidden)]
     pub fn set_write_back(&self, write_back: impl Fn() -> Result<()> + Send + Sync + 'static) {
@@ -126,7 +134,7 @@ impl HostFs {
     /// Reports all that has changed other than through this file system, also where nothing is watched.
     pub fn refresh(&self) {
         let links = self.nodes.lock().all_links();
-        self.revalidate(links, vec![FileId::ROOT]);
+        self.revalidate(links, vec![FileId::ROOT], |_, _, _| ());
     }
 
     fn tree(&self) -> &Tree {
@@ -137,8 +145,14 @@ impl HostFs {
         self.listener.get().inspect(|listener| listener(change));
     }
 
-    /// Compares names and directories with the host, and reports the differences.
-    fn revalidate(&self, links: Vec<Link>, mut files: Vec<FileId>) {
+    /// Compares names and directories with the host, and reports the differences. `visit` gets the status of each name
+    /// while the run changes nothing.
+    fn revalidate(
+        &self,
+        links: Vec<Link>,
+        mut files: Vec<FileId>,
+        mut visit: impl FnMut(&mut Nodes, &Link, Option<Status>),
+    ) {
         let paths = self.paths.write();
         let mut replaced = Vec::new();
         for link in links {
@@ -156,9 +170,10 @@ impl HostFs {
                 }
                 if let Some(previous) = previous {
                     files.push(previous);
-                    replaced.push((link, previous));
+                    replaced.push((link.clone(), previous));
                 }
             }
+            visit(&mut nodes, &link, status);
         }
         for file in files {
             let stamp = self.resolve(file).ok().map(|resolved| resolved.status.stamp());
@@ -254,7 +269,15 @@ impl HostFs {
             nodes.unname(&link);
             return Err(Error::NotFound);
         };
-        Ok(Attr { node: nodes.enter(Some(link), status), inode: status.inode })
+        let node = nodes.enter(Some(link), status);
+        drop(nodes);
+        self.watch_if_directory(node);
+        Ok(Attr { node, inode: status.inode })
+    }
+
+    /// A program can watch a directory that it has never entered, and the front end would not learn of that.
+    fn watch_if_directory(&self, file: FileId) {
+        let _ = self.enter(file);
     }
 
     /// Returns a file's path, after making it safe to change in place.
@@ -367,6 +390,7 @@ impl HostFs {
         if let Some(node) = self.nodes.lock().get_mut(file) {
             node.update(identified(node));
         }
+        self.nodes.lock().note_own(file);
     }
 
     /// Ends the changes through a handle that is being closed.
@@ -421,29 +445,6 @@ impl HostFs {
     fn any_open(&self, file: FileId) -> Option<Arc<File>> {
         let handle = *self.nodes.lock().get(file)?.handles.first()?;
         self.file_of(handle).ok()
-    }
-}
-
-/// Reports the host's changes until the file system is gone.
-fn follow(fs: &Weak<HostFs>, watch: &Watch) {
-    loop {
-        watch.wait(WATCH_TIMEOUT);
-        let Some(fs) = fs.upgrade() else { return };
-        let events = watch.take();
-        if events.is_incomplete {
-            fs.refresh();
-        } else if !events.names.is_empty() {
-            let nodes = fs.nodes.lock();
-            let known = events
-                .names
-                .into_iter()
-                .filter_map(|(watch, name)| Some(Link { dir: *nodes.by_watch.get(&watch)?, name }));
-            let mut links: Vec<_> = known.collect();
-            drop(nodes);
-            let dirs: std::collections::HashSet<_> = links.iter().map(|link| link.dir).collect();
-            links.retain(|link| !link.name.is_empty());
-            fs.revalidate(links, dirs.into_iter().collect());
-        }
     }
 }
 

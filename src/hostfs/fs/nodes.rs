@@ -7,6 +7,7 @@ use nexus_history::rules::path::join;
 use nexus_kernel::FileId;
 use nexus_kernel::vfs::Handle;
 
+use super::recent::Recent;
 use crate::disk::{Identity, Status};
 
 /// A path cannot have more names.
@@ -49,6 +50,7 @@ pub struct Nodes {
     pub unused_watches: Vec<i32>,
     /// Changes whenever the path of a directory may have.
     pub layout: u64,
+    pub recent: Recent,
     last_id: u64,
 }
 
@@ -61,6 +63,7 @@ impl Nodes {
             by_watch: HashMap::new(),
             unused_watches: Vec::new(),
             layout: 0,
+            recent: Recent::default(),
             last_id: FileId::ROOT.0,
         }
     }
@@ -115,6 +118,14 @@ impl Nodes {
         file
     }
 
+    /// Records that the run has made a file what it is now.
+    pub fn note_own(&mut self, file: FileId) {
+        let Some(node) = self.by_id.get(&file) else { return };
+        for link in &node.links {
+            self.recent.note_own(link.clone(), Some(node.status));
+        }
+    }
+
     pub fn hold(&mut self, file: FileId) {
         if let Some(node) = self.get_mut(file) {
             node.references += 1;
@@ -142,6 +153,7 @@ impl Nodes {
     /// Records that a name is gone, and returns the file that it led to.
     pub fn unname(&mut self, link: &Link) -> Option<FileId> {
         let file = self.by_link.remove(link)?;
+        self.recent.note_lost(link, file);
         if let Some(node) = self.by_id.get_mut(&file) {
             node.links.retain(|other| other != link);
             self.layout += u64::from(node.status.is_dir());
@@ -152,7 +164,9 @@ impl Nodes {
 
     /// Records that the run has removed a name. Without any other, the file's numbers may be reused at once.
     pub fn remove(&mut self, link: &Link) {
-        let Some(node) = self.unname(link).and_then(|file| self.by_id.get_mut(&file)) else { return };
+        let file = self.unname(link);
+        self.recent.note_own(link.clone(), None);
+        let Some(node) = file.and_then(|file| self.by_id.get_mut(&file)) else { return };
         let inode = &mut node.status.inode;
         inode.nlink = if inode.is_dir() { 0 } else { inode.nlink.saturating_sub(1) };
         if inode.nlink == 0 {

@@ -1,15 +1,20 @@
 //! [`Watch`]: learns through inotify which names the host changes.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::Weak;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nexus_services::{Edit, EditKind, EntryName};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::OFlags;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
+use super::HostFs;
+use super::nodes::{Link, Nodes};
+use super::recent::Author;
 use crate::disk::Root;
 
 /// The file systems that no other machine or mount can change: ext4, XFS, Btrfs, tmpfs, F2FS, ZFS, bcachefs and overlayfs.
@@ -19,19 +24,31 @@ const LOCAL_FILE_SYSTEMS: [u32; 8] =
 const SHARE_OF_WATCHES: usize = 8;
 /// How long further events may collect after the first.
 const DELAY: Duration = Duration::from_millis(5);
+/// How long the watching thread may outlive the file system.
+const WATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub struct Watch {
     inotify: OwnedFd,
     pub limit: usize,
 }
 
-/// The changes of a moment.
+struct Event {
+    watch: i32,
+    /// The empty name stands for the directory itself.
+    name: Bytes,
+    flags: ReadFlags,
+    /// It is the same for both names of a rename.
+    cookie: u32,
+}
+
+/// The sum of the events of one name.
 #[derive(Default)]
-pub struct Events {
-    /// Each watch with a name in its directory. The empty name stands for the directory itself.
-    pub names: HashSet<(i32, Bytes)>,
-    /// Linux has dropped some.
-    pub is_incomplete: bool,
+struct Summary {
+    /// `None` if watchers need not hear of them.
+    kind: Option<EditKind>,
+    was_dir: bool,
+    has_moved_away: bool,
+    renamed_from: Option<Link>,
 }
 
 impl Watch {
@@ -66,7 +83,7 @@ impl Watch {
     }
 
     /// Waits up to `timeout` for events.
-    pub fn wait(&self, timeout: Duration) {
+    fn wait(&self, timeout: Duration) {
         let timeout = Timespec::try_from(timeout).ok();
         if poll(&mut [PollFd::new(&self.inotify, PollFlags::IN)], timeout.as_ref()).is_ok_and(|ready| ready > 0) {
             std::thread::sleep(DELAY);
@@ -74,17 +91,101 @@ impl Watch {
     }
 
     /// Takes the events that are waiting.
-    pub fn take(&self) -> Events {
+    fn take(&self) -> Vec<Event> {
         let mut buffer = [MaybeUninit::uninit(); 16 << 10];
         let mut reader = inotify::Reader::new(&self.inotify, &mut buffer);
-        let mut events = Events::default();
+        let mut events = Vec::new();
         // The bound keeps a busy host from holding the reader here.
         for _ in 0..1 << 16 {
             let Ok(event) = reader.next() else { break };
-            events.is_incomplete |= event.events().contains(ReadFlags::QUEUE_OVERFLOW);
-            let name = event.file_name().map_or(&b""[..], |name| name.to_bytes());
-            events.names.insert((event.wd(), Bytes::copy_from_slice(name)));
+            let name = Bytes::copy_from_slice(event.file_name().map_or(&b""[..], |name| name.to_bytes()));
+            events.push(Event { watch: event.wd(), name, flags: event.events(), cookie: event.cookie() });
         }
         events
+    }
+}
+
+/// Reports the host's changes until the file system is gone.
+pub fn follow(fs: &Weak<HostFs>, watch: &Watch) {
+    loop {
+        watch.wait(WATCH_TIMEOUT);
+        let Some(fs) = fs.upgrade() else { return };
+        let events = watch.take();
+        if events.iter().any(|event| event.flags.contains(ReadFlags::QUEUE_OVERFLOW)) {
+            fs.refresh();
+        }
+        if !events.is_empty() {
+            report(&fs, events);
+        }
+        fs.nodes.lock().recent.end_period();
+    }
+}
+
+fn report(fs: &HostFs, events: Vec<Event>) {
+    let Changes { mut links, summaries } = Changes::new(&fs.nodes.lock(), events);
+    let dirs: HashSet<_> = links.iter().map(|link| link.dir).collect();
+    links.retain(|link| !link.name.is_empty());
+    let entry_name = |link: &Link| EntryName { dir: link.dir, name: link.name.clone() };
+    let mut edits = Vec::new();
+    fs.revalidate(links, dirs.into_iter().collect(), |nodes, link, status| {
+        let Some(summary @ Summary { kind: Some(kind), .. }) = summaries.get(link) else { return };
+        let Author::Host { previous } = nodes.recent.take_author(link, status) else { return };
+        edits.push(Edit {
+            entry: entry_name(link),
+            kind: if previous.is_some() { EditKind::Replaced } else { *kind },
+            // A directory that has moved out of sight would pass for a deleted one.
+            previous: if summary.was_dir && summary.has_moved_away { None } else { previous },
+            was_dir: summary.was_dir,
+            renamed_from: summary.renamed_from.as_ref().map(entry_name),
+        });
+    });
+    if let Some(listener) = fs.edit_listener.get() {
+        edits.into_iter().for_each(listener);
+    }
+}
+
+/// The changes of a moment.
+#[derive(Default)]
+struct Changes {
+    /// In the order of their first events.
+    links: Vec<Link>,
+    summaries: HashMap<Link, Summary>,
+}
+
+impl Changes {
+    fn new(nodes: &Nodes, events: Vec<Event>) -> Changes {
+        let mut changes = Changes::default();
+        let mut moves = HashMap::new();
+        for Event { watch, name, flags, cookie } in events {
+            let Some(&dir) = nodes.by_watch.get(&watch) else { continue };
+            let link = Link { dir, name };
+            if !changes.summaries.contains_key(&link) {
+                changes.links.push(link.clone());
+            }
+            let summary = changes.summaries.entry(link.clone()).or_default();
+            let Some(kind) = edit_kind(flags) else { continue };
+            summary.kind = Some(summary.kind.map_or(kind, |earlier| earlier.followed_by(kind)));
+            summary.was_dir |= flags.contains(ReadFlags::ISDIR);
+            if flags.contains(ReadFlags::MOVED_FROM) {
+                summary.has_moved_away = true;
+                moves.insert(cookie, link);
+            } else if flags.contains(ReadFlags::MOVED_TO) {
+                summary.renamed_from = moves.remove(&cookie);
+            }
+        }
+        changes
+    }
+}
+
+/// A close does not count, since the run's own may come long after its writes.
+fn edit_kind(flags: ReadFlags) -> Option<EditKind> {
+    if flags.contains(ReadFlags::CREATE) {
+        Some(EditKind::Created)
+    } else if flags.intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM | ReadFlags::MOVED_TO) {
+        Some(EditKind::Replaced)
+    } else if flags.intersects(ReadFlags::MODIFY | ReadFlags::ATTRIB) && !flags.contains(ReadFlags::ISDIR) {
+        Some(EditKind::Modified)
+    } else {
+        None
     }
 }

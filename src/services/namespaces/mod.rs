@@ -3,6 +3,7 @@
 mod ancestors;
 mod copies;
 mod delegation;
+mod edits;
 pub mod git_guard;
 mod layer;
 mod open_files;
@@ -41,6 +42,7 @@ use crate::tracked::Tracked;
 use crate::tree::Tree;
 use crate::util::Worker;
 
+pub use edits::{Edit, EditKind, EntryName, ShownName, ViewNames};
 use policy::Policy;
 pub use rights::ViewRights;
 pub use rules::{RuleState, Rules, escape};
@@ -142,6 +144,12 @@ impl View {
     /// Starts following the view's rights. Returns `None` if its answers must not be cached.
     pub fn rights(&self) -> Option<ViewRights> {
         if self.has_foreign_layers { None } else { ViewRights::follow(self.session.clone()) }
+    }
+
+    /// Tells which names the view shows. Returns `None` if further layers may hide others.
+    #[doc(hidden)]
+    pub fn names(&self) -> Option<ViewNames> {
+        if self.has_foreign_layers { None } else { Some(ViewNames(self.session.clone())) }
     }
 
     /// The directory of the host that the view shows, if any.

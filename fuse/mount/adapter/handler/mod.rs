@@ -8,6 +8,7 @@ mod listing;
 mod names;
 mod nodes;
 mod paths;
+pub(super) mod replay;
 mod requests;
 mod saved;
 mod sink;
@@ -44,10 +45,12 @@ pub(crate) use names::cache_names;
 pub(super) use nodes::file_of;
 use nodes::{Nodes, is_disowned};
 pub(crate) use nodes::{disown_old_nodes, drop_old_names};
+use replay::Replay;
+pub(crate) use replay::offer_replay;
 pub(crate) use saved::SavedHandler;
 pub use sink::BlockingInvalidator;
 use sink::{HelperFactory, ZoneSink};
-pub(crate) use tracked::listener_for_tracked;
+pub(crate) use tracked::{edit_listener_for_tracked, listener_for_tracked};
 use watchers::Watchers;
 pub(crate) use watchers::{HeldEvents, WAKE_TIME, wake_watchers};
 use writeback_cache::WritebackCache;
@@ -112,6 +115,7 @@ pub struct FuseHandler {
     readers_lock: AtomicBool,
     /// Set for a mount of the owner.
     watchers: OnceLock<Watchers>,
+    replay: Replay,
     patches: Patches,
     writeback: Writeback,
     page_writes: PageWrites,
@@ -183,6 +187,7 @@ impl FuseHandler {
             names: Arc::default(),
             readers_lock: AtomicBool::new(false),
             watchers: OnceLock::new(),
+            replay: Replay::default(),
             patches: Patches::default(),
             writeback: Writeback::default(),
             page_writes: PageWrites::default(),
@@ -398,8 +403,11 @@ impl Handler for FuseHandler {
 
     fn forget(&self, forgotten: &[Forget]) {
         for forget in forgotten.iter().filter(|forget| !is_disowned(self, forget.node)) {
-            self.lookups.remove(forget.node, forget.lookups);
-            self.fs.forget(self.view.node(forget.node), forget.lookups);
+            let lookups = self.replay.forget(forget.node, forget.lookups);
+            if lookups > 0 {
+                self.lookups.remove(forget.node, lookups);
+                self.fs.forget(self.view.node(forget.node), lookups);
+            }
         }
     }
 

@@ -152,6 +152,8 @@ impl FuseHandler {
                 fs.setxattr(ctx, file, set.name, set.value, flags).map(|()| self.xattr_changed(file, set.name))
             }
             Operation::Removexattr { name } => fs.removexattr(ctx, file, name).map(|()| self.xattr_changed(file, name)),
+            // Every sandbox asks, and a view would log the question as a denial.
+            Operation::Getxattr { name: nexus_sandbox::replay::BEGIN, .. } => Err(Error::NoAttribute),
             Operation::Getxattr { name, size } => fit(fs.getxattr(ctx, file, name)?, size),
             Operation::Listxattr { size } => fit(fs.listxattr(ctx, file)?.into(), size),
             Operation::GetFileAttr(_) | Operation::SetFileAttr(_) if self.is_bucket => Ok(Errno::ENOTTY.into()),
@@ -366,7 +368,7 @@ impl FuseHandler {
 }
 
 /// Fits the value of an extended attribute to the caller's buffer.
-fn fit(value: Bytes, size: u32) -> Result<Reply> {
+pub(super) fn fit(value: Bytes, size: u32) -> Result<Reply> {
     Ok(match translate::xattr_answer(&value, size)? {
         XattrAnswer::Size(len) => Reply::XattrSize(len),
         XattrAnswer::Data(_) => Reply::Data(value),

@@ -32,6 +32,8 @@ pub(crate) struct SavedHandler {
     snapshot_inos: Vec<(u64, u64)>,
     #[serde(default)]
     names: SavedNames,
+    #[serde(default)]
+    replay_thread: Option<u32>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -82,6 +84,7 @@ impl SavedHandler {
             cookies32: handler.cookies32.as_ref().map(Cookies::save),
             snapshot_inos: handler.snapshot_inos.save(),
             names: handler.names.save(),
+            replay_thread: handler.replay.thread.get().copied(),
         }
     }
 
@@ -93,6 +96,9 @@ impl SavedHandler {
         handler.cookies32.iter().zip(self.cookies32).for_each(|(cookies, saved)| cookies.restore(saved));
         handler.snapshot_inos.restore(self.snapshot_inos);
         handler.names.restore(self.names);
+        if let Some(thread) = self.replay_thread {
+            let _ = handler.replay.thread.set(thread);
+        }
         for SavedHandle { handle, file, is_dir, read, write, append } in self.handles {
             let (mut ctx, flags) = (RequestContext::ROOT, OpenFlags { read, write, append, ..OpenFlags::default() });
             ctx.reopens = Some(handle);

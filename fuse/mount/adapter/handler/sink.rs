@@ -14,7 +14,7 @@ use nexus_kernel::vfs::{CachePolicy, Invalidation};
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 
 use super::paths::entry_path;
-use super::{FuseHandler, names, watchers};
+use super::{FuseHandler, names, replay, watchers};
 use crate::adapter::coherence::{CachedName, Outdated, PatchChanges};
 use crate::adapter::patch::{self, Progress};
 
@@ -361,7 +361,10 @@ impl InvalidationSink for ZoneSink {
     }
 
     fn edited(&self, files: &[FileId]) {
-        self.with(|handler| watchers::changed(handler, files));
+        self.with(|handler| {
+            watchers::changed(handler, files);
+            handler.replay.record_files(files);
+        });
     }
 
     fn invalidate(&self, change: &Invalidation<'_>) {
@@ -371,6 +374,7 @@ impl InvalidationSink for ZoneSink {
             }
             // Only now can the helper's touch find a new name.
             watchers::local_change(handler, change);
+            replay::record_change(handler, change);
         });
     }
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use nexus_kernel::vfs::{CachePolicy, Invalidation};
 use nexus_kernel::{Clock, FileId, SystemClock, fs};
-use nexus_services::Tracked;
+use nexus_services::{Edit, EntryName, Tracked};
 
-use super::{FuseHandler, names};
+use super::{FuseHandler, names, replay};
 use crate::adapter::view::FILE_TTL;
 
 /// Returns the function that passes the host's changes on to Linux.
@@ -27,6 +27,27 @@ pub(crate) fn listener_for_tracked(
                 Invalidation::Entry { dir: outer(dir), name, previous: previous.map(outer) }
             }
         });
+    }
+}
+
+/// Returns the function that passes the host's changes on to the run's watchers.
+pub(crate) fn edit_listener_for_tracked(
+    handler: &Arc<FuseHandler>,
+    tracked: &Tracked,
+) -> impl Fn(Edit) + Send + Sync + use<> {
+    let handler = Arc::downgrade(handler);
+    let zone = tracked.outer(FileId::ROOT).zone();
+    let outer = move |file: FileId| FileId::new(zone, file.ino());
+    let outer_name = move |entry: EntryName| EntryName { dir: outer(entry.dir), ..entry };
+    move |edit| {
+        let Some(handler) = handler.upgrade() else { return };
+        let edit = Edit {
+            entry: outer_name(edit.entry),
+            previous: edit.previous.map(outer),
+            renamed_from: edit.renamed_from.map(outer_name),
+            ..edit
+        };
+        replay::record_edit(&handler, edit);
     }
 }
 
