@@ -127,7 +127,7 @@ impl View {
         })
     }
 
-    fn owned(&self, inode: Inode) -> Inode {
+    pub(super) fn owned(&self, inode: Inode) -> Inode {
         Inode { uid: self.owner.uid.unwrap_or(inode.uid), gid: self.owner.gid.unwrap_or(inode.gid), ..inode }
     }
 

@@ -19,7 +19,9 @@ use super::connection::{Connection, RunSpec, SavedRun};
 use super::helper::{Helper, SavedHelper};
 use super::serve::{adopt, adopt_device, apply_options, start_on, start_on_device};
 use super::{MountError, MountOptions, MountSpec, Mounted, SavedVolumeMount, is_root};
-use crate::adapter::{AppendGate, Coherence, FuseHandler, WriteBackError, cache_names, offer_replay, write_back_pages};
+use crate::adapter::{
+    AppendGate, Coherence, FuseHandler, WriteBackError, cache_names, map_owners, offer_replay, write_back_pages,
+};
 use crate::mounting::link;
 use crate::restart::recovery::Shown;
 
@@ -395,6 +397,10 @@ impl MountSet {
 
     fn add_run(&self, run: RunView, spec: &MountSpec, view: &View) -> Arc<RunView> {
         view.branch().map(|branch| run.handler.sink(branch));
+        // Root starts the tasks of other users without a user namespace.
+        if run.spec.is_some() || !rustix::process::geteuid().is_root() {
+            map_owners(&run.handler);
+        }
         self.connect(&run.handler, Some(view), spec.options.lookup_cache);
         if run.spec.is_some()
             && let Some(names) = view.names()

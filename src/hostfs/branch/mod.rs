@@ -267,7 +267,7 @@ impl Branch {
         let own = self.files.locate(path)?;
         if shown.is_dir() {
             self.scaffold(state, path)?;
-            let _ = own.set_owner(Some(shown.inode.uid), Some(shown.inode.gid));
+            own.restore_owner(shown.inode.uid, shown.inode.gid);
             crate::disk::write_xattrs(&own, &crate::disk::read_xattrs(&original))?;
             own.set_mode(shown.inode.mode)?;
         } else {

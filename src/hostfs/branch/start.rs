@@ -224,7 +224,7 @@ impl Copier<'_> {
                 continue;
             };
             let copy = self.frozen.locate(dir)?;
-            let _ = copy.set_owner(Some(status.inode.uid), Some(status.inode.gid));
+            copy.restore_owner(status.inode.uid, status.inode.gid);
             write_xattrs(&copy, &read_xattrs(&self.host.locate(dir)?))?;
             set_times(&copy, None, status.inode.mtime)?;
             copy.set_mode(status.inode.mode)?;

@@ -57,8 +57,7 @@ pub fn copy_entry(from: &Location<'_>, status: &Status, to: &Location<'_>) -> Re
             rustix::fs::mknodat(&to.dir, to.name, kind, Mode::empty(), inode.rdev.into()).or_error()?;
         }
     }
-    // Only root can give a file away.
-    let _ = to.set_owner(Some(inode.uid), Some(inode.gid));
+    to.restore_owner(inode.uid, inode.gid);
     write_xattrs(to, &read_xattrs(from))?;
     if inode.kind != FileKind::Symlink {
         to.set_mode(inode.mode)?;

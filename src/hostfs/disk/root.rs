@@ -278,6 +278,13 @@ impl Location<'_> {
         access::set_mode(&file, mode).or_error()
     }
 
+    /// Sets as much of the ownership as this user may. Only root can give a file away, but a member can set its group.
+    pub fn restore_owner(&self, uid: u32, gid: u32) {
+        if self.set_owner(Some(uid), Some(gid)).is_err() {
+            let _ = self.set_owner(None, Some(gid));
+        }
+    }
+
     pub fn set_owner(&self, uid: Option<u32>, gid: Option<u32>) -> Result<()> {
         let uid = uid.map(rustix::fs::Uid::from_raw_unchecked);
         let gid = gid.map(rustix::fs::Gid::from_raw_unchecked);

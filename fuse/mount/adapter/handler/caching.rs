@@ -9,7 +9,7 @@ use nexus_kernel::model::{FileKind, SNAPSHOTS_NAME};
 use nexus_kernel::vfs::{CachePolicy, Handle, OpenFlags, Opened};
 use nexus_kernel::{FileId, fs};
 
-use super::{FuseHandler, names, tracked};
+use super::{FuseHandler, names, owners, tracked};
 use crate::adapter::coherence::{CACHED_TTL, Since};
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::adapter::view::{FILE_TTL, LONG_TTL, NAME_TTL, View};
@@ -43,7 +43,7 @@ impl FuseHandler {
 
     /// The attributes that programs see.
     pub(super) fn shown(&self, attr: &fs::Attr) -> Attr {
-        Attr { ino: self.shown_ino(attr.node), ..self.view.attr(attr) }
+        owners::present(self, attr, Attr { ino: self.shown_ino(attr.node), ..self.view.attr(attr) })
     }
 
     /// Counts a lookup and builds its reply. `since` is from before `attr` was read.

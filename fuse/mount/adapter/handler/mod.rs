@@ -7,6 +7,7 @@ mod dirty_pages;
 mod listing;
 mod names;
 mod nodes;
+mod owners;
 mod paths;
 pub(super) mod replay;
 mod requests;
@@ -45,6 +46,8 @@ pub(crate) use names::cache_names;
 pub(super) use nodes::file_of;
 use nodes::{Nodes, is_disowned};
 pub(crate) use nodes::{disown_old_nodes, drop_old_names};
+use owners::Owners;
+pub(crate) use owners::map_owners;
 use replay::Replay;
 pub(crate) use replay::offer_replay;
 pub(crate) use saved::SavedHandler;
@@ -93,6 +96,7 @@ pub struct FuseHandler {
     is_bucket: bool,
     /// The connection serves a tracked directory of the host.
     is_tracked: bool,
+    owners: Owners,
     handles: HandleTable,
     requests: Requests,
     lock_waits: LockWaits,
@@ -172,6 +176,7 @@ impl FuseHandler {
                 && volume.is_none()
                 && !options.is_remote,
             is_tracked: fs.cache().inode_number(view.root).is_some(),
+            owners: Owners::default(),
             handles: HandleTable::default(),
             requests: Requests::default(),
             lock_waits: LockWaits::default(),
@@ -381,11 +386,15 @@ impl Handler for FuseHandler {
             return Reply::Error(self.errno(header, &Error::Stale));
         }
         let _request = self.requests.enter(header.unique, header.pid);
-        let reply = match self.is_replicated(header.node) {
-            true => self.dispatch_in_zone(header, operation),
-            false if self.caching.get().is_some() => names::dispatch(self, header, operation),
-            false => self.dispatch(header, operation),
-        };
+        let reply = owners::dispatch(self, header, operation, |operation| {
+            if self.is_replicated(header.node) {
+                self.dispatch_in_zone(header, operation)
+            } else if self.caching.get().is_some() {
+                names::dispatch(self, header, operation)
+            } else {
+                self.dispatch(header, operation)
+            }
+        });
         // A caller that has waited for other nodes' changes must not find older attributes in the cache.
         self.invalidator.deliver(header.node);
         reply.unwrap_or_else(|error| Reply::Error(self.errno(header, &error)))
@@ -396,6 +405,7 @@ impl Handler for FuseHandler {
             return Err(self.errno(header, &Error::Stale));
         }
         let _request = self.requests.enter(header.unique, header.pid);
+        owners::note_caller(self, header);
         let filled = self.bulk(header, bulk, out);
         self.invalidator.deliver(header.node);
         filled.map_err(|error| self.errno(header, &error))

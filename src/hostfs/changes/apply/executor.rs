@@ -251,7 +251,10 @@ impl Executor<'_> {
                 // Writing in place needs room for the new content and for a copy of the old. Replacing needs none, so it
                 // also completes a write that has failed half way.
                 let free_bytes = self.staged.free_bytes().min(self.recording.tree.writable().free_bytes());
-                if let Some(now) = now.filter(|now| action.in_place && now.is_regular())
+                // Replacing a colleague's file would make it this user's.
+                let user = rustix::process::geteuid();
+                if let Some(now) = now.filter(|now| now.is_regular())
+                    && (action.in_place || !user.is_root() && now.inode.uid != user.as_raw())
                     && free_bytes > MARGIN_BYTES.saturating_add(now.inode.size).saturating_add(stored.size)
                     && self.write_in_place(path, &staged, wanted).is_ok()
                 {
@@ -322,9 +325,8 @@ impl Executor<'_> {
 
 fn set_attributes(file: &Location<'_>, wanted: &Version) -> Result<()> {
     let inode = file.status()?.inode;
-    // Only root can give a file away, and the content matters more.
     if inode.uid != wanted.uid || inode.gid != wanted.gid {
-        let _ = file.set_owner(Some(wanted.uid), Some(wanted.gid));
+        file.restore_owner(wanted.uid, wanted.gid);
     }
     if read_xattrs(file) != wanted.xattrs {
         if inode.kind != FileKind::Symlink && inode.mode & 0o600 != 0o600 {

@@ -106,6 +106,7 @@ pub(in crate::adapter) fn answer(handler: &FuseHandler, header: &Header, operati
     if replay.thread.get() != Some(&header.pid) {
         return None;
     }
+    super::owners::note_caller(handler, header);
     let reply = match operation {
         Operation::Getxattr { name: BEGIN, size } => {
             let changes = std::mem::take(&mut *replay.pending.lock());
