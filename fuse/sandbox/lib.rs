@@ -174,12 +174,15 @@ impl Sandbox {
     /// A sandbox with the default profile: a few harmless variables of this process's environment, and a home directory
     /// that holds only the user's toolchains, read-only and without their credentials.
     pub fn new(command: Vec<OsString>) -> Sandbox {
-        Sandbox { command, ..defaults::profile(&std::env::vars_os().collect()) }
+        let mut sandbox = Sandbox { command, ..defaults::profile(&std::env::vars_os().collect()) };
+        sandbox.copies.extend(User::current().account_files());
+        sandbox
     }
 
     /// Has root run the command as another user, without the toolchains and the home directory of either.
     pub fn switch_to(&mut self, user: User) {
         defaults::switch_user(self, user.uid);
+        self.copies.extend(user.account_files());
         self.user = Some(user);
     }
 
