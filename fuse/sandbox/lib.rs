@@ -48,6 +48,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use cgroup::Limits;
+#[doc(hidden)]
+pub use cgroup::units::{move_to_own_unit, warning_about_unit};
 pub use connection::Connection;
 pub use defaults::seems_secret;
 pub use detached::{Detached, Exec};

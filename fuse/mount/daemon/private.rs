@@ -33,7 +33,10 @@ pub fn start(folder: &PrivateFolder) -> CodedResult<()> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0(PROCESS_NAME).arg(folder.data()).current_dir("/").stderr(Stdio::null()).env_clear();
     command.envs(VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
-    spawn(command, &Layout::of(&folder.data()).daemon_log).map(drop)
+    let ready = spawn(command, &Layout::of(&folder.data()).daemon_log)?;
+    // A failure matters only to the runs of other units, and each of those warns of it.
+    let _ = nexus_sandbox::move_to_own_unit(ready.pid);
+    Ok(())
 }
 
 /// Runs as the daemon.

@@ -97,6 +97,7 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
     }
     check_rules(&mut plan)?;
     let _lock = layers::claim(&plan.layers, &mut plan.extras.overlays, &mut plan.warnings.0)?;
+    plan.warnings.0.extend(warning_about_daemon(&plan));
     if let Some(PlannedContext { manifest, reader, dir }) = plan.context.take() {
         let call = calls::resolve_context(read_manifest(&manifest)?, reader, None, Default::default());
         let files = plan.site.volume().call(call)?;
@@ -111,6 +112,15 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
         plan.sandbox.detached = Some(keeper.listen()?);
     }
     Ok(supervise(plan, audience))
+}
+
+/// The daemon of tracked directories serves all the user's runs, and may have stayed in the unit of the first.
+fn warning_about_daemon(plan: &Plan) -> Option<String> {
+    if !plan.site.is_tracked() {
+        return None;
+    }
+    let daemon = nexus::data_dir::DataDir::holder(plan.site.volume().data.as_deref()?).ok()??;
+    nexus_sandbox::warning_about_unit(daemon.pid?)
 }
 
 fn supervise(plan: Plan, audience: Audience<'_>) -> Outcome {

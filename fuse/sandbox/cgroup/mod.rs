@@ -10,6 +10,7 @@ mod hierarchy;
 mod scope;
 #[cfg(test)]
 mod tests;
+pub mod units;
 mod v1;
 mod v2;
 

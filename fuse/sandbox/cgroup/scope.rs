@@ -32,36 +32,41 @@ impl Scope {
         let keeper = Keeper::start()?;
         let keeper_pid = Pid::from_raw(keeper.0.id().cast_signed());
         let unit = format!("{}.scope", group::name(init));
-        let is_root = geteuid().is_root();
-        let mut busctl = command("busctl");
-        if !is_root {
-            busctl.arg("--user");
-            if std::env::var_os("XDG_RUNTIME_DIR").is_none() {
-                busctl.env("XDG_RUNTIME_DIR", format!("/run/user/{}", geteuid()));
-            }
+        let mut properties = vec![["Delegate", "b", "true"]];
+        if let Some(slice) = slice(own, geteuid().is_root()) {
+            properties.push(["Slice", "s", slice]);
         }
-        busctl.arg(format!("--timeout={}", TIMEOUT.as_secs()));
-        busctl.args(["call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1"]);
-        busctl.args(["org.freedesktop.systemd1.Manager", "StartTransientUnit", "ssa(sv)a(sa(sv))", &unit, "fail"]);
-        let slice = slice(own, is_root);
-        // Each array starts with its length: the properties, the process ids, and at the end the auxiliary units.
-        busctl.arg(if slice.is_some() { "4" } else { "3" });
-        busctl.args(["PIDs", "au", "2", &keeper_pid.to_string(), &init.to_string()]);
-        busctl.args(["Delegate", "b", "true", "CollectMode", "s", "inactive-or-failed"]);
-        if let Some(slice) = slice {
-            busctl.args(["Slice", "s", slice]);
-        }
-        let output = busctl.arg("0").output().map_err(|error| cannot_run("busctl", &error))?;
-        if !output.status.success() {
-            let cause = String::from_utf8_lossy(&output.stderr);
-            return Err(io::Error::other(format!("systemd did not start a scope: {}", cause.trim())));
-        }
+        request(&unit, &[keeper_pid, init], &properties)?;
         wait_until_in(&unit, keeper_pid)?;
         let dir = wait_until_in(&unit, init)?;
         create_dir(&dir.join("keeper"))?;
         write(&dir.join("keeper/cgroup.procs"), keeper_pid)?;
         Ok(Scope { dir, _keeper: keeper })
     }
+}
+
+/// Asks the caller's manager for a scope with these processes. Each property is a name, a D-Bus type and a value.
+pub(super) fn request(unit: &str, processes: &[Pid], properties: &[[&str; 3]]) -> io::Result<()> {
+    let mut busctl = command("busctl");
+    if !geteuid().is_root() {
+        busctl.arg("--user");
+        if std::env::var_os("XDG_RUNTIME_DIR").is_none() {
+            busctl.env("XDG_RUNTIME_DIR", format!("/run/user/{}", geteuid()));
+        }
+    }
+    busctl.arg(format!("--timeout={}", TIMEOUT.as_secs()));
+    busctl.args(["call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1"]);
+    busctl.args(["org.freedesktop.systemd1.Manager", "StartTransientUnit", "ssa(sv)a(sa(sv))", unit, "fail"]);
+    // Each array starts with its length: the properties, the process ids, and at the end the auxiliary units.
+    busctl.arg((properties.len() + 2).to_string());
+    busctl.args(["PIDs", "au", &processes.len().to_string()]).args(processes.iter().map(Pid::to_string));
+    busctl.args(["CollectMode", "s", "inactive-or-failed"]).args(properties.as_flattened());
+    let output = busctl.arg("0").output().map_err(|error| cannot_run("busctl", &error))?;
+    if !output.status.success() {
+        let cause = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("systemd did not start a scope: {}", cause.trim())));
+    }
+    Ok(())
 }
 
 struct Keeper(Child);
@@ -116,7 +121,7 @@ fn is_user_manager(dir: &Path) -> bool {
 }
 
 /// Returns the unit's cgroup. systemd answers when it has queued the job, before it moves the processes.
-fn wait_until_in(unit: &str, process: Pid) -> io::Result<PathBuf> {
+pub(super) fn wait_until_in(unit: &str, process: Pid) -> io::Result<PathBuf> {
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         if let Some(location) = Hierarchies::of(process)?.v2().filter(|location| location.dir.ends_with(unit)) {
@@ -124,7 +129,7 @@ fn wait_until_in(unit: &str, process: Pid) -> io::Result<PathBuf> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    Err(io::Error::other(format!("systemd did not move the sandbox to {unit} within {} s", TIMEOUT.as_secs())))
+    Err(io::Error::other(format!("systemd did not move process {process} to {unit} within {} s", TIMEOUT.as_secs())))
 }
 
 fn command(program: &str) -> Command {
