@@ -3,6 +3,7 @@
 mod advisor;
 mod hosts;
 mod layers;
+mod automounts;
 mod logins;
 mod missing;
 mod served;
@@ -83,6 +84,10 @@ impl From<Error> for NotStarted {
 /// Runs a command to its end. The process must have a single thread, because the sandbox forks and takes over signals.
 pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
     let mut plan = prepare(options, Purpose::Start)?;
+    if automounts::mount_for(&plan.sandbox) {
+        plan = prepare(options, Purpose::Start)?;
+    }
+    plan.warnings.0.extend(automounts::warning(&plan.sandbox));
     if plan.sandbox.command.is_empty() && options.detach.is_none() {
         return Err(error!(InvalidInput, "the preset has no command").hint("give one after --"));
     }
