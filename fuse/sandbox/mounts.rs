@@ -10,6 +10,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags};
+use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 
 use crate::error::{Context, Error};
@@ -158,7 +159,12 @@ fn apply(step: &Step, target: &Path, creates: bool) -> io::Result<()> {
             // Read-only as a whole: uid 0 needs no capability to write most of /proc/sys, or to change modes here.
             let mut flags = SAFE | MountFlags::NOEXEC;
             flags.set(MountFlags::RDONLY, !writable);
-            Ok(rustix::mount::mount("proc", target, "proc", flags, c"hidepid=ptraceable")?)
+            match rustix::mount::mount("proc", target, "proc", flags, c"hidepid=ptraceable") {
+                Err(Errno::PERM) => Err(io::Error::other(
+                    "Linux refuses that while parts of it are covered. A container needs `--security-opt systempaths=unconfined`",
+                )),
+                result => Ok(result?),
+            }
         }
         Step::Pts => {
             prepare(true)?;
@@ -231,7 +237,11 @@ pub fn bind_part(fuse: &FuseMount, part: &Bind) -> io::Result<()> {
 /// Opens the FUSE device. Linux mounts it only in the user namespace in which it was opened.
 pub fn open_fuse_device() -> Result<OwnedFd, Error> {
     rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).map_err(|errno| {
-        let advice = if errno == rustix::io::Errno::ACCESS { ". As root, `chmod 666 /dev/fuse` allows it" } else { "" };
+        let advice = match errno {
+            Errno::ACCESS => ". As root, `chmod 666 /dev/fuse` allows it",
+            Errno::NOENT | Errno::PERM => ". A container needs `--device /dev/fuse`",
+            _ => "",
+        };
         Error::Confine(format!("failed to open /dev/fuse: {}{advice}", io::Error::from(errno)))
     })
 }

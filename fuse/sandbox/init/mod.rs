@@ -59,7 +59,9 @@ impl Identity {
     pub fn refusal(self, action: &str, error: &io::Error) -> Error {
         let advice = match error.raw_os_error() {
             Some(libc::ENOSPC) => ". A limit in /proc/sys/user, such as max_user_namespaces, is zero or used up",
-            Some(libc::EPERM | libc::EACCES) if self.is_root() => ". Root needs CAP_SYS_ADMIN, also in a container",
+            Some(libc::EPERM | libc::EACCES) if self.is_root() => {
+                ". Root needs CAP_SYS_ADMIN, but an ordinary user does not: `nexus-fuse doctor` has the options for a container"
+            }
             Some(libc::EPERM | libc::EACCES) => {
                 ". Ordinary users need user namespaces: `nexus-fuse doctor` says how to allow them"
             }

@@ -69,7 +69,7 @@ fn machine_and_mount(lab: &Lab) -> Check {
         || Tool::new("setpriv").args(["--bounding-set=-sys_admin", "--inh-caps=-sys_admin"]).arg(&lab.binary);
     Report::of(unprivileged(), mount.point())?.expect(0, &[("namespaces", "warning")])?;
     let strict = unprivileged().args(["doctor", "--strict"]).arg(mount.point()).run()?;
-    ensure!(strict.code == 1 && strict.out.contains("fix: give the container CAP_SYS_ADMIN"), "{strict:?}");
+    ensure!(strict.code == 1 && strict.out.contains("--security-opt systempaths=unconfined"), "{strict:?}");
 
     let mut daemon = mount.take_daemon()?;
     daemon.kill()?;

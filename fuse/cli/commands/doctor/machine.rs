@@ -1,11 +1,18 @@
 //! The checks of what Linux offers to this user.
 
+use std::path::Path;
+
 use nexus_fuse_transport::Transport;
 use nexus_mount::mounting::{self as mount, MountError, MountOptions};
 use nexus_run::baseline_sandbox;
 use nexus_sandbox::{WITHOUT_LANDLOCK, has_landlock};
 
+use super::apparmor::{self, Profile};
 use super::finding::{Finding, Level};
+
+/// Docker's seccomp profile denies user namespaces, its AppArmor profile mounts, and its masked paths a new /proc.
+const IN_CONTAINER: &str = "start the container as an ordinary user (--user), with `--device /dev/fuse \
+    --security-opt seccomp=unconfined --security-opt apparmor=unconfined --security-opt systempaths=unconfined`";
 
 pub fn check() -> Vec<Finding> {
     // The check of io_uring may start threads.
@@ -19,7 +26,7 @@ fn fuse() -> Finding {
         Ok(()) => return Finding::ok("fuse", "this user can open /dev/fuse"),
         Err(MountError::NoDevice) => (
             "/dev/fuse is missing".to_owned(),
-            "run `modprobe fuse` as root; start a container with `--device /dev/fuse --cap-add SYS_ADMIN`",
+            "run `modprobe fuse` as root; start a container with `--device /dev/fuse`",
         ),
         Err(MountError::DeviceRefused(error)) => {
             (format!("cannot open /dev/fuse: {error}"), "run `chmod 666 /dev/fuse` as root")
@@ -46,19 +53,33 @@ fn io_uring() -> Finding {
 }
 
 fn namespaces() -> Finding {
-    let (passed, fix) = match rustix::process::geteuid().is_root() {
-        true => (
-            "root can create the namespaces of a sandbox",
-            "give the container CAP_SYS_ADMIN, and raise any limit in /proc/sys/user that is zero",
-        ),
-        false => (
-            "this user can create user namespaces",
-            "on Ubuntu 24.04 and later, copy share/nexus-fuse/apparmor/nexus-fuse of the installation to /etc/apparmor.d, \
-             and load it with `apparmor_parser -r`; elsewhere, raise the sysctl user.max_user_namespaces above 0, and set \
-             kernel.unprivileged_userns_clone=1 if it exists",
-        ),
-    };
-    sandbox_feature("namespaces", nexus_sandbox::check_namespaces(), passed, fix)
+    let result = nexus_sandbox::check_namespaces();
+    if rustix::process::geteuid().is_root() {
+        let fix = format!("{IN_CONTAINER}; elsewhere, raise any limit in /proc/sys/user that is zero");
+        return sandbox_feature("namespaces", result, "root can create the namespaces of a sandbox", &fix);
+    }
+    sandbox_feature("namespaces", result, "this user can create user namespaces", &how_to_allow_namespaces())
+}
+
+fn how_to_allow_namespaces() -> String {
+    let is_in_container = ["/.dockerenv", "/run/.containerenv"].iter().any(|marker| Path::new(marker).exists())
+        || ["container", "KUBERNETES_SERVICE_HOST"].iter().any(|name| std::env::var_os(name).is_some());
+    let mut lines = Vec::new();
+    if is_in_container {
+        lines.push(IN_CONTAINER.to_owned());
+    }
+    if (!is_in_container || apparmor::restricts_namespaces())
+        && let Ok(profile) = Profile::of_this_program()
+    {
+        lines.push("on Ubuntu 24.04 and later, the host needs this AppArmor profile:".to_owned());
+        lines.extend(profile.lines().iter().map(|line| format!("    {line}")));
+        lines.push(format!("install it with `{}`", profile.install_command()));
+    }
+    lines.push(
+        "the sysctls user.max_user_namespaces and, if it exists, kernel.unprivileged_userns_clone must be above 0"
+            .to_owned(),
+    );
+    lines.join("\n")
 }
 
 fn landlock() -> Finding {
@@ -83,8 +104,7 @@ fn sandbox() -> Option<Finding> {
         Ok(status) => Err(nexus_sandbox::Error::Confine(format!("a test command exited with {status}"))),
         Err(error) => Err(error),
     };
-    let fix = "in a container, allow mount and pivot_root in its seccomp and AppArmor profiles";
-    Some(sandbox_feature("sandbox", result, "a test command has run in a sandbox", fix))
+    Some(sandbox_feature("sandbox", result, "a test command has run in a sandbox", IN_CONTAINER))
 }
 
 fn sandbox_feature(check: &'static str, result: Result<(), nexus_sandbox::Error>, passed: &str, fix: &str) -> Finding {

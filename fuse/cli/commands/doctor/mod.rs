@@ -1,5 +1,6 @@
 //! `nexus-fuse doctor`: checks this machine and its volumes, and says how to fix each finding.
 
+mod apparmor;
 mod finding;
 mod machine;
 mod volume;
@@ -10,7 +11,7 @@ use serde_json::json;
 use self::finding::{Finding, Level};
 use crate::args::{VolumeSelector, all_mounts_by_default};
 use crate::exit::CommandResult;
-use crate::output::{Format, check_status, count};
+use crate::output::{Format, check_status, count, print_lines};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -30,12 +31,18 @@ pub struct DoctorArgs {
     /// Also exit with 1 if there is a warning
     #[arg(long)]
     strict: bool,
+    /// Only print the AppArmor profile that `run` needs on Ubuntu 24.04 and later
+    #[arg(long, conflicts_with_all = ["strict", "json"])]
+    apparmor_profile: bool,
     #[command(flatten)]
     format: Format,
 }
 
 /// Runs the command.
 pub fn run(args: &DoctorArgs) -> CommandResult {
+    if args.apparmor_profile {
+        return print_lines(&apparmor::Profile::of_this_program()?.lines());
+    }
     // These come first, because one of them forks and so needs a process without threads.
     let mut findings = machine::check();
     findings.extend(volume::check(args.volume.name())?);
@@ -57,7 +64,9 @@ fn describe(findings: &[Finding]) -> Vec<String> {
                 Level::Error => "ERROR",
             };
             lines.push(format!("  {level:<8} {check:<11} {message}"));
-            lines.extend(fix.iter().map(|fix| format!("{:23}fix: {fix}", "")));
+            for (number, line) in fix.iter().flat_map(|fix| fix.lines()).enumerate() {
+                lines.push(format!("{:>27} {line}", if number == 0 { "fix:" } else { "" }));
+            }
         }
         lines.push(String::new());
     }
