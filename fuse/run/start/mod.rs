@@ -1,9 +1,9 @@
 //! Carries out a plan: starts the sandbox, follows it, and says how it has ended.
 
 mod advisor;
+mod automounts;
 mod hosts;
 mod layers;
-mod automounts;
 mod logins;
 mod missing;
 mod served;

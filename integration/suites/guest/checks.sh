@@ -84,6 +84,14 @@ check_limits() {
     fi
 }
 
+add_user_bus() {
+    # The disk lacks the package dbus-user-session, which consists of these two units.
+    printf '[Socket]\nListenStream=%%t/bus\n' >/etc/systemd/user/dbus.socket
+    printf '[Unit]\nRequires=dbus.socket\n[Service]\nExecStart=%s\n' \
+        'dbus-daemon --session --address=systemd: --nofork --nopidfile --systemd-activation' >/etc/systemd/user/dbus.service
+    systemctl --global add-wants sockets.target dbus.socket
+}
+
 # Limits in cgroup v2: in a scope of the system, in a delegated subtree, and in a scope of a user who has logged in.
 limits() {
     local script
@@ -97,17 +105,56 @@ limits() {
         'cd /sys/fs/cgroup/system.slice/delegated.scope; mkdir main; echo $$ >main/cgroup.procs; exec bash "$@"' \
         - "$script" '/delegated.scope/nexus-run-'
 
-    # The disk lacks the package dbus-user-session, which consists of these two units.
-    printf '[Socket]\nListenStream=%%t/bus\n' >/etc/systemd/user/dbus.socket
-    printf '[Unit]\nRequires=dbus.socket\n[Service]\nExecStart=%s\n' \
-        'dbus-daemon --session --address=systemd: --nofork --nopidfile --systemd-activation' >/etc/systemd/user/dbus.service
-    systemctl --global add-wants sockets.target dbus.socket
+    add_user_bus
     useradd --create-home --shell /bin/bash limited
     runuser --login limited --command "bash $script '/user@.*/nexus-run-.*scope/nexus-run-'"
 
     # systemd removes a scope shortly after its last process has ended.
     # shellcheck disable=SC2016
     timeout 60 sh -c 'while [ -n "$(find /sys/fs/cgroup -name "nexus-run-*")" ]; do sleep 1; done'
+}
+
+# A run keeps its files when the unit that has started their daemon stops. $1 is --system or --user.
+check_other_unit() {
+    cd "$(mktemp -d -p /var/tmp)"
+    mkdir first second
+    systemd-run "$1" --scope --unit editor nexus-fuse run --project first -- sh -c 'touch up; exec sleep 600' &
+    timeout 200 sh -c 'until [ -e first/up ]; do sleep 1; done'
+    nexus-fuse run --project second -- sh -c 'touch up; while [ -e up ]; do sleep 1; done; echo kept >result' 2>said &
+    timeout 200 sh -c 'until [ -e second/up ]; do sleep 1; done'
+    systemctl "$1" stop editor.scope
+    rm second/up
+    wait $!
+    grep -x kept second/result
+    if grep 'loses its files' said; then false; fi
+}
+
+other_units() {
+    check_other_unit --system
+    add_user_bus
+    useradd --create-home --shell /bin/bash dev
+    runuser --login dev --command "set -ex; $(declare -f check_other_unit); check_other_unit --user"
+
+    # This user's services have no manager to ask, so the second is warned.
+    useradd --create-home builder
+    install -d -o builder /srv/build
+    systemd-run --unit build --uid builder nexus-fuse run --project /srv/build -- sh -c 'touch up; exec sleep 600'
+    timeout 200 sh -c 'until [ -e /srv/build/up ]; do sleep 1; done'
+    systemd-run --pipe --uid builder nexus-fuse run --project /srv/build -- true 2>&1 </dev/null |
+        grep 'loses its files if build.service stops'
+    systemctl stop build
+}
+
+# An automount is readable, read-only and filtered. One that fails is named.
+automounted_tools() {
+    mkdir -p /srv/export /srv/project
+    echo tool >/srv/export/tool
+    echo key >/srv/export/key
+    systemd-mount --automount=yes --fsck=no --type none --options bind /srv/export /srv/tools
+    systemd-mount --automount=yes --fsck=no --type tmpfs --options invalid none /srv/broken
+    nexus-fuse run --project /srv/project --hide /srv/export/key -- \
+        sh -c 'grep tool /srv/tools/tool && ! grep key /srv/tools/key && ! touch /srv/tools/new' 2>&1 | tee /tmp/said
+    grep 'not mounted yet at /srv/broken:' /tmp/said
 }
 
 tour() {

@@ -28,6 +28,7 @@ pub fn cases() -> Vec<Case> {
         case("the unit, fstab and automount work on Debian 12", "bookworm", "unit fstab automount kernel"),
         case("the tour works on Debian 12", "bookworm", "tour"),
         case("resource limits hold under cgroup v2", "bookworm", "limits"),
+        case("runs outlive other units and use automounts", "bookworm", "other_units automounted_tools"),
         case("mounts work on the kernel of Debian 11", "bullseye", "kernel"),
     ]
 }

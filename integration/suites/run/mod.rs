@@ -90,6 +90,17 @@ const TOOL_CASES: &[&str] = &[
     "tracked secrets are hidden at their second paths",
     "tracked failures name what was withheld",
 ];
+/// Those of `presets/host.sh`, each with the user who starts it.
+const HOST_CASES: &[(&str, u32)] = &[
+    ("tracked files of a group keep their owners and permissions", ROOT),
+    ("files of a group keep their owners and permissions in a volume", ROOT),
+    ("tracked runs know the names of a directory service", ROOT),
+    ("tracked runs get no later mount of the host", ROOT),
+    ("tracked runs get an apparmor profile and container options from doctor", ROOT),
+    ("tracked runs outlive the session that started their daemon", NOBODY),
+    ("tracked watchers see the editors changes and no hidden name", NOBODY),
+    ("watchers see the changes through another mount", NOBODY),
+];
 const STORY: &str = "tracked changes are live shown and undone";
 /// Those of `network.sh` and `limits.sh`, which run as an ordinary user in the namespaces of `internet.sh`.
 const NETWORK_CASES: &[&str] = &[
@@ -117,6 +128,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("rules.sh"),
     include_str!("presets/worktrees.sh"),
     include_str!("presets/tools.sh"),
+    include_str!("presets/host.sh"),
     include_str!("cases.sh")
 );
 
@@ -132,6 +144,7 @@ pub fn cases() -> Vec<Case> {
         .into_iter()
         .map(|name| case(name, NOBODY));
     let as_user = as_user.chain(GRANT_CASES.iter().map(|name| case(name, NOBODY)));
+    let as_user = as_user.chain(HOST_CASES.iter().map(|(name, uid)| case(name, *uid)));
     let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
         .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));
     as_root.chain(as_user).chain([posix, case(LIMITS, ROOT).requires(|_| needs_cgroups())]).collect()

@@ -152,7 +152,7 @@ impl FuseHandler {
                 fs.setxattr(ctx, file, set.name, set.value, flags).map(|()| self.xattr_changed(file, set.name))
             }
             Operation::Removexattr { name } => fs.removexattr(ctx, file, name).map(|()| self.xattr_changed(file, name)),
-            // Every sandbox asks, and a view would log the question as a denial.
+            // Every sandbox asks at its start, which must not wait for a server.
             Operation::Getxattr { name: nexus_sandbox::replay::BEGIN, .. } => Err(Error::NoAttribute),
             Operation::Getxattr { name, size } => fit(fs.getxattr(ctx, file, name)?, size),
             Operation::Listxattr { size } => fit(fs.listxattr(ctx, file)?.into(), size),
