@@ -35,6 +35,9 @@ pub struct Extras {
     pub read_only: Vec<PathBuf>,
     /// Canonical paths that are covered wherever they are mounted. Unlike `hide`, this yields to all that is shown.
     pub covered: Vec<PathBuf>,
+    /// An empty directory of the host that holds the first home directory, which is in memory otherwise. It gets the mount
+    /// points and copies before the FUSE mount is served.
+    pub home_source: Option<PathBuf>,
 }
 
 impl Extras {

@@ -8,13 +8,15 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nexus_relay::Relay;
-use rustix::fs::{Mode, OFlags, ResolveFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags};
 
 use crate::cgroup::Cgroup;
 use crate::resolve::resolve_existing;
 
 /// The largest file that is read back from the home directory.
 const MAX_FILE_BYTES: u64 = 16 << 20;
+/// Follows none of the command's links and mounts.
+const CONFINED: ResolveFlags = ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_XDEV);
 
 /// A sandbox that runs, or has just ended.
 #[derive(Default)]
@@ -73,11 +75,34 @@ impl Monitor {
         let home = self.home.as_ref()?;
         let path = resolve_existing(path.parent()?).path.join(path.file_name()?);
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let confined = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
         let below = path.strip_prefix(&home.path).ok()?;
-        let file = File::from(rustix::fs::openat2(&home.dir, below, flags, Mode::empty(), confined).ok()?);
+        let file = File::from(rustix::fs::openat2(&home.dir, below, flags, Mode::empty(), CONFINED).ok()?);
         file.metadata().ok().filter(|metadata| metadata.is_file() && metadata.len() <= MAX_FILE_BYTES)?;
         let mut content = Vec::new();
         file.take(MAX_FILE_BYTES).read_to_end(&mut content).ok().map(|_| content)
+    }
+
+    /// Replaces the file that [`Monitor::home_file`] reads, in one step.
+    #[doc(hidden)]
+    pub fn replace_home_file(&self, path: &Path, content: &[u8]) -> io::Result<()> {
+        const TEMPORARY: &str = ".nexus-new";
+        let outside = || io::Error::other("it is not in the run's home directory");
+        let (Some(home), Some(parent), Some(name)) = (&self.home, path.parent(), path.file_name()) else {
+            return Err(outside());
+        };
+        let mut dir = home.dir.try_clone()?;
+        for part in resolve_existing(parent).path.strip_prefix(&home.path).map_err(|_| outside())? {
+            // It usually exists. Opening it reports any other failure.
+            let _ = rustix::fs::mkdirat(&dir, part, Mode::RWXU);
+            dir = rustix::fs::openat2(&dir, part, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), CONFINED)?;
+        }
+        let _ = rustix::fs::unlinkat(&dir, TEMPORARY, AtFlags::empty());
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let mut file = File::from(rustix::fs::openat(&dir, TEMPORARY, flags, Mode::RUSR | Mode::WUSR)?);
+        let result = file.write_all(content).and_then(|()| Ok(rustix::fs::renameat(&dir, TEMPORARY, &dir, name)?));
+        if result.is_err() {
+            let _ = rustix::fs::unlinkat(&dir, TEMPORARY, AtFlags::empty());
+        }
+        result
     }
 }

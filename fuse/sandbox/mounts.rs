@@ -55,6 +55,8 @@ pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Built, Error> {
         if overlays.handle(plan, path, step) {
             continue;
         }
+        let storage = plan.storage_of(path);
+        let step = storage.as_ref().unwrap_or(step);
         let target = under(NEW, path);
         let creates = path.parent().and_then(|parent| plan.step_at(parent)).is_some_and(Step::is_own_dir);
         if has_subject(step, &target, creates) {

@@ -118,6 +118,8 @@ pub struct Plan {
     pub transfer_program: Option<PathBuf>,
     /// The layers of the directories that are shown copy-on-write.
     pub layers: BTreeMap<PathBuf, PathBuf>,
+    /// The `Private` directory that is not in memory.
+    stored_home: Option<Bind>,
     hidden: BTreeSet<PathBuf>,
     /// The symbolic links that lead to what is shown.
     links: Vec<(PathBuf, PathBuf)>,
@@ -137,6 +139,10 @@ impl Plan {
         plan.add_system(sandbox.is_nested);
         for home in &sandbox.homes {
             plan.add_home(home, table)?;
+        }
+        if let (Some(source), Some(home)) = (&extras.home_source, sandbox.homes.first()) {
+            plan.stored_home =
+                Some(Bind { source: resolve_existing(source).path, target: resolve_existing(home).path });
         }
         extras.add_covers(&mut plan, sandbox, table)?;
         for (paths, writable) in [(&sandbox.read, false), (&sandbox.write, true)] {
@@ -202,12 +208,24 @@ impl Plan {
         let steps = self.steps.iter().filter(|(path, _)| !path.starts_with("/dev") && !path.starts_with("/proc"));
         let on_fuse = self.on_fuse.iter().map(|bind| (bind.target.clone(), Shown::Writable(bind.source.clone())));
         let overlay = |dir: &Path| Some(Shown::Writable(self.layer_at(dir)?.join(Overlay::UPPER)));
-        steps.filter_map(|(path, step)| Some((path.clone(), overlay(path).or(shown(step))?))).chain(on_fuse).collect()
+        steps
+            .filter_map(|(path, step)| {
+                Some((path.clone(), overlay(path).or(shown(self.storage_of(path).as_ref().unwrap_or(step)))?))
+            })
+            .chain(on_fuse)
+            .collect()
     }
 
     /// The layer of the overlay at `dir`, unless a later step has replaced that.
     pub fn layer_at(&self, dir: &Path) -> Option<&PathBuf> {
         if matches!(self.steps.get(dir)?, Step::Host { .. }) { self.layers.get(dir) } else { None }
+    }
+
+    /// What is mounted in place of the `Private` step at `path`, if that is not in memory.
+    pub fn storage_of(&self, path: &Path) -> Option<Step> {
+        let home = self.stored_home.as_ref().filter(|home| home.target == path)?;
+        let is_private = matches!(self.steps.get(path), Some(Step::Private { .. }));
+        is_private.then(|| Step::Host { source: home.source.clone(), writable: true })
     }
 
     /// The step that decides about `path`: its own, or its nearest ancestor's.
@@ -316,8 +334,11 @@ impl Plan {
         if sandbox.fuse.as_ref().is_some_and(|fuse| target.path.starts_with(&fuse.target)) {
             self.on_fuse.push(Bind { source, target: target.path });
         } else if is_in_own_dir || target.path.exists() {
-            // What is shown below it would need mount points in the source.
-            self.steps.retain(|path, _| !path.starts_with(&target.path));
+            // What is shown below it would need mount points in the source, which only the same directory has.
+            let is_protected = |path: &Path| {
+                source == target.path && sandbox.read.iter().any(|read| resolve_existing(read).path == path)
+            };
+            self.steps.retain(|path, _| !path.starts_with(&target.path) || is_protected(path));
             self.steps.insert(target.path, Step::Host { source, writable: true });
         }
     }
