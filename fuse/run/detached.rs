@@ -47,6 +47,9 @@ struct Record {
     #[serde(flatten)]
     address: RunAddress,
     limits_hit: Vec<String>,
+    /// The lines of the summary about the home directory.
+    #[serde(default)]
+    notices: Vec<String>,
 }
 
 impl Record {
@@ -143,7 +146,20 @@ impl Keeper {
     /// Records the sandbox's run, and the limits that it has hit.
     pub fn record(&self, volume: &Volume, run: u64, limits_hit: &[&str]) -> std::io::Result<()> {
         let limits_hit = limits_hit.iter().map(|limit| (*limit).to_owned()).collect();
-        let json = serde_json::to_vec(&Record { address: RunAddress::new(volume, run), limits_hit })?;
+        self.write(&Record { address: RunAddress::new(volume, run), limits_hit, notices: Vec::new() })
+    }
+
+    /// Records lines for `stop` to print.
+    pub(crate) fn add_notices(&self, notices: Vec<String>) -> std::io::Result<()> {
+        if notices.is_empty() {
+            return Ok(());
+        }
+        let record = serde_json::from_slice(&std::fs::read(self.socket.with_extension("json"))?)?;
+        self.write(&Record { notices, ..record })
+    }
+
+    fn write(&self, record: &Record) -> std::io::Result<()> {
+        let json = serde_json::to_vec(record)?;
         self.record.write_all_at(&json, 0).and_then(|()| self.record.set_len(json.len() as u64))
     }
 
@@ -186,6 +202,7 @@ pub struct Stopped {
     pub volume: Volume,
     pub run: Box<RunStatus>,
     pub limits_hit: Vec<String>,
+    pub notices: Vec<String>,
 }
 
 /// Ends a sandbox, unless it has ended already.
@@ -199,5 +216,6 @@ pub fn stop(name: &str) -> CodedResult<Stopped> {
         .and_then(|record| record.lock_shared())
         .context("cannot wait for the sandbox")?;
     let run = volume.call(calls::end_numbered_run(number, true))?;
-    Ok(Stopped { volume, run, limits_hit: Record::read(name)?.limits_hit })
+    let Record { limits_hit, notices, .. } = Record::read(name)?;
+    Ok(Stopped { volume, run, limits_hit, notices })
 }

@@ -28,6 +28,8 @@ pub use crate::api::{Finished, Run, init};
 #[doc(hidden)]
 pub mod detached;
 #[doc(hidden)]
+pub mod home;
+#[doc(hidden)]
 pub mod manifest;
 #[doc(hidden)]
 pub mod preset;

@@ -36,6 +36,8 @@ pub struct Policy {
     pub rules: Rules,
     /// The project's saved grants, once they have been added to `rules`.
     pub saved: Grants,
+    /// The flags over the profile, without the preset.
+    pub own_rules: Rules,
     /// The agent's name, by default that of the preset.
     pub agent: String,
     pub detach: Option<String>,
@@ -73,6 +75,7 @@ impl Policy {
         let mut preset_patterns = patterns(&of_preset);
         preset_patterns.retain(|pattern| !own_patterns.contains(pattern));
 
+        let own_rules = options.rules.clone().over(profile.clone());
         let inherited = profile.over(of_preset);
         let mut liftable = patterns(&inherited);
         if inherited.protect_git {
@@ -96,6 +99,7 @@ impl Policy {
             agent: agent_name(rules.agent.as_deref().or(options.preset.as_deref()).unwrap_or(DEFAULT_AGENT))?,
             rules,
             saved: Grants::default(),
+            own_rules,
             detach: options.detach.clone(),
             preset: preset.map(|preset| preset.settings),
             preset_patterns,

@@ -7,13 +7,18 @@
 //! 2. `paths` gives `~/app` and the preset's patterns to the daemon's scope, and `/srv/out` to the sandbox.
 //! 3. `home` adds the preset's files, and this project's caches, which the start has to create.
 //! 4. `tools` adds the user's toolchains and settings, without their credentials.
-//! 5. `warnings` says that the changes in `/srv/out` cannot be undone.
+//! 5. `references` adds the scripts that an agent's settings name, and `lasting` decides what stays of the home directory.
+//! 6. `warnings` says that the changes in `/srv/out` cannot be undone.
 
 mod additions;
 mod base_urls;
+mod flags;
 mod git_link;
 mod home;
+mod lasting;
 mod paths;
+mod project_names;
+mod references;
 mod repository;
 #[cfg(test)]
 mod tests;
@@ -35,9 +40,13 @@ use nexus_services::api::context::Reader;
 use nexus_services::api::{Containment, DecodedScope, Launch, RightsSpec};
 
 use self::additions::{Additions, in_place};
+use self::flags::Flags;
 pub(crate) use self::home::LoginFile;
 use self::home::{Home, HomePlanner};
+pub(crate) use self::lasting::LastingHome;
+use self::lasting::LastingPlanner;
 use self::paths::{Divided, Given};
+use self::references::References;
 pub(crate) use self::tools::{Withheld, is_shared_folder, secret_stores};
 use self::warnings::Review;
 use crate::baseline::Baseline;
@@ -67,7 +76,9 @@ pub struct Plan {
     pub(crate) layers: PathBuf,
     pub(crate) withheld: Vec<Withheld>,
     pub(crate) creations: Vec<Creation>,
-    pub(crate) logins: Vec<LoginFile>,
+    pub(crate) home: Option<LastingHome>,
+    /// What to say if the command turns out to be no program.
+    pub(crate) prompt_hint: Option<String>,
     /// The rules that the daemon compares with its files before the start, for further warnings.
     pub(crate) to_check: Option<RightsSpec>,
     pub(crate) context: Option<PlannedContext>,
@@ -107,9 +118,10 @@ impl Inputs {
         let plain = self.plain_paths()?;
 
         let mut env = self.variables(std::mem::take(&mut baseline.sandbox.env));
-        let tools = tools::plan(&self, &host, &mut env, &mut baseline.sandbox)?;
-        let home = match &policy.preset {
-            Some(settings) => HomePlanner { settings, host: &host, site, machine }.plan()?,
+        let mut tools = tools::plan(&self, &host, &mut env, &mut baseline.sandbox)?;
+        let flags = Flags::new(&policy.own_rules, &host, site.top(), machine);
+        let mut home = match &policy.preset {
+            Some(settings) => HomePlanner { settings, host: &host, flags: &flags, site, machine }.plan()?,
             None => Home::default(),
         };
         let mut scope = own_scope.clone();
@@ -154,6 +166,14 @@ impl Inputs {
             sandbox.copies.extend(additions.copies);
             creations.extend(additions.creations);
         }
+        let mut lasting = None;
+        if let Some(settings) = &policy.preset {
+            sandbox.read.extend(home.read);
+            let references = References { settings, top: site.top(), extras: &tools.extras, flags: &flags, machine };
+            home.warnings.extend(references.add_to(&mut sandbox, &home.files.settings)?);
+            let planner = LastingPlanner { settings, branch: rules.branch.as_ref(), flags: &flags, machine };
+            lasting = Some(planner.plan(home.files, &mut sandbox, &mut tools.extras)?);
+        }
         let containment = self.containment();
         contain(&mut sandbox, &containment);
 
@@ -167,7 +187,15 @@ impl Inputs {
             machine,
         };
         Ok(Plan {
-            warnings: Warnings(repository.warning.into_iter().chain(tools.warnings).chain(review.warnings()).collect()),
+            warnings: Warnings(
+                repository
+                    .warning
+                    .into_iter()
+                    .chain(tools.warnings)
+                    .chain(home.warnings)
+                    .chain(review.warnings())
+                    .collect(),
+            ),
             run: self.new_run(scope, &sandbox),
             to_check: self.to_check(own_scope),
             quota_bytes: rules.quota.and_then(SizeLimit::finite),
@@ -177,7 +205,8 @@ impl Inputs {
             layers: tools.layers,
             withheld: tools.withheld,
             creations,
-            logins: home.logins,
+            home: lasting,
+            prompt_hint: policy.preset.as_ref().and_then(|settings| settings.prompt_hint(&policy.command)),
             context,
             liftable: self.policy.liftable,
             saved: self.policy.saved,

@@ -3,6 +3,7 @@
 //! A plan is written out as one fact on each line. A row gives the flags, the files, and the facts that must be there, or
 //! with `!` must not. A fact that ends in `...` stands for all that start with it.
 
+mod home;
 mod tools;
 
 use clap::Parser;
@@ -144,7 +145,12 @@ fn facts(plan: &Plan) -> Vec<String> {
     facts.extend(sandbox.network.iter().map(|rules| format!("hosts [{}]", rules.allow_host.join(" "))));
     facts.extend(sandbox.network.iter().flat_map(|rules| &rules.allow_local).map(|port| format!("local {port}")));
     facts.extend(sandbox.limits.pids.map(|pids| format!("pids {pids}")));
-    facts.extend(plan.logins.iter().map(|login| format!("login {} {:?}", login.path.display(), login.keys)));
+    facts.extend(
+        plan.home
+            .iter()
+            .flat_map(|home| &home.logins)
+            .map(|login| format!("login {} {:?}", login.path.display(), login.keys)),
+    );
     facts.extend(plan.warnings.0.iter().map(|warning| format!("warning {warning}")));
     facts
 }

@@ -5,11 +5,13 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use nexus::config::Environment;
+use nexus_client::notice::shell_word;
 use nexus_errors::{CodedResult, error};
 use serde::{Deserialize, Serialize};
 
 use crate::machine::Machine;
 use crate::rules::Rules;
+use crate::rules::limit::SizeLimit;
 use crate::rules::toml_file::TomlFile;
 
 const BUILT_IN: [(&str, &str); 8] = [
@@ -27,7 +29,7 @@ const BASE: &str = "base";
 /// Those that are only parts of others.
 const UNLISTED: [&str; 2] = ["agent-settings", BASE];
 const MAX_LAYERS: usize = 32;
-const KEYS: [&str; 12] = [
+const KEYS: [&str; 19] = [
     "description",
     "extends",
     "command",
@@ -40,7 +42,16 @@ const KEYS: [&str; 12] = [
     "keep_keys",
     "cache",
     "base_urls",
+    "downloads",
+    "download_limit",
+    "history",
+    "answers",
+    "inactive",
+    "temporary",
+    "prompt_arguments",
 ];
+/// Stands for the project in a path of `state` and in a key of `answers`.
+pub(crate) const PROJECT: &str = "{project}";
 
 /// A preset, with all that it extends.
 #[derive(Default)]
@@ -76,6 +87,24 @@ pub struct Settings {
     pub keep_keys: BTreeMap<PathBuf, Vec<String>>,
     /// Directories that last between the runs in a project, apart from the owner's.
     pub cache: Vec<PathBuf>,
+    /// Caches whose content is removed when those of all projects exceed `download_limit`.
+    pub downloads: Vec<PathBuf>,
+    pub download_limit: Option<SizeLimit>,
+    /// Like `cache`, but stored with the project's lasting files. A directory ends in a slash.
+    pub history: Vec<String>,
+    /// JSON or TOML files that are copied, and of which these keys last for the project.
+    pub answers: BTreeMap<PathBuf, Vec<String>>,
+    /// Paths at which a run does not see what earlier ones have written.
+    pub inactive: Vec<PathBuf>,
+    /// Paths whose content ends with the run.
+    pub temporary: Vec<PathBuf>,
+    /// What comes between the program and a prompt.
+    prompt_arguments: Vec<String>,
+    #[serde(skip)]
+    pub name: String,
+    /// The part of `install` that is not the everyday tools of the built-in base.
+    #[serde(skip)]
+    pub agent_install: Vec<PathBuf>,
 }
 
 /// One file of a preset.
@@ -140,8 +169,12 @@ impl Preset {
             }
         };
         let source = own.as_ref().map_or("built in".to_owned(), |path| path.display().to_string());
-        let Preset { rules, settings, .. } =
+        let Preset { rules, mut settings, .. } =
             Preset::parse(&file, machine).map_err(|error| error.reword(|error| format!("{source}, {error}")))?;
+        settings.name = name.to_owned();
+        if name == BASE && own.is_none() {
+            settings.agent_install.clear();
+        }
         let extended = match settings.extends.as_deref() {
             None if own.is_some() && built_in.is_some() => Some(name),
             None if own.is_some() => Some(BASE),
@@ -161,7 +194,8 @@ impl Preset {
     /// Parses one file, without what it extends.
     pub(crate) fn parse(file: &TomlFile, machine: &Machine) -> CodedResult<Preset> {
         let rules = Rules::parse(file, &KEYS)?;
-        let settings: Settings = file.parse()?;
+        let mut settings: Settings = file.parse()?;
+        settings.agent_install.clone_from(&settings.install);
         settings.check(machine)?;
         Ok(Preset { rules, settings, layers: Vec::new() })
     }
@@ -199,10 +233,36 @@ impl Preset {
 }
 
 impl Settings {
+    /// Says how to pass `words`, which could not be run as a command, to the preset's program.
+    pub(crate) fn prompt_hint(&self, words: &[OsString]) -> Option<String> {
+        let program = self.command.first()?;
+        let first = words.first()?.to_string_lossy();
+        let is_prompt = first.contains(char::is_whitespace);
+        if !is_prompt && (program == "$SHELL" || first == *program || first.contains('/')) {
+            return None;
+        }
+        let mut line = self.command.clone();
+        if is_prompt {
+            line.extend(self.prompt_arguments.iter().cloned());
+        }
+        line.extend(words.iter().map(shell_word));
+        Some(format!(
+            "to pass it to {program}, name the program first: nexus-fuse run --preset {} -- {}",
+            self.name,
+            line.join(" ")
+        ))
+    }
+
     fn check(&self, machine: &Machine) -> CodedResult<()> {
         let paths =
             self.install.iter().chain(&self.copy).chain(&self.keep).chain(&self.cache).chain(self.keep_keys.keys());
-        for path in paths.chain(&self.toolchains).map(PathBuf::as_path).chain(self.state.iter().map(Path::new)) {
+        let paths =
+            paths.chain(&self.downloads).chain(&self.inactive).chain(&self.temporary).chain(self.answers.keys());
+        for path in paths
+            .chain(&self.toolchains)
+            .map(PathBuf::as_path)
+            .chain(self.state.iter().chain(&self.history).map(Path::new))
+        {
             absolute(path, machine)?;
         }
         Ok(())
@@ -211,6 +271,9 @@ impl Settings {
     fn over(self, mut below: Settings) -> Settings {
         for (path, keys) in self.keep_keys {
             below.keep_keys.entry(path).or_default().extend(keys);
+        }
+        for (path, keys) in self.answers {
+            below.answers.entry(path).or_default().extend(keys);
         }
         let has_command = !self.command.is_empty();
         Settings {
@@ -226,6 +289,19 @@ impl Settings {
             keep: [below.keep, self.keep].concat(),
             keep_keys: below.keep_keys,
             cache: [below.cache, self.cache].concat(),
+            downloads: [below.downloads, self.downloads].concat(),
+            download_limit: self.download_limit.or(below.download_limit),
+            history: [below.history, self.history].concat(),
+            answers: below.answers,
+            inactive: [below.inactive, self.inactive].concat(),
+            temporary: [below.temporary, self.temporary].concat(),
+            prompt_arguments: if has_command || !self.prompt_arguments.is_empty() {
+                self.prompt_arguments
+            } else {
+                below.prompt_arguments
+            },
+            name: self.name,
+            agent_install: [below.agent_install, self.agent_install].concat(),
         }
     }
 }

@@ -31,7 +31,7 @@ pub struct ContainmentArgs {
     #[arg(long, conflicts_with = "allow_host", help_heading = "Network")]
     #[serde(alias = "no-network")]
     pub no_network: bool,
-    /// Limit its memory, with its /tmp and home, such as 4G
+    /// Limit its memory, with its /tmp, such as 4G
     #[arg(long, value_name = "SIZE", help_heading = "Resource limits")]
     pub memory: Option<SizeLimit>,
     /// Limit its processor time to that of this many processors, such as 2 or 0.5

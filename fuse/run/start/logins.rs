@@ -1,127 +1,162 @@
-//! [`Logins`]: the files of a run's home directory that are written back to the user's.
+//! [`Logins`]: the files of a run's home directory that are kept in step with the user's, in both directions.
+//!
+//! A renewal reaches the other open runs by way of the user's file.
 
-use std::fs::{self, DirBuilder};
-use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use nexus_client::notice::warn;
-use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_sandbox::Monitor;
-use serde_json::Value;
 
+use super::renewal::{Parts, Refusal, Renewals};
+use crate::home::{document, store};
 use crate::plan::LoginFile;
 
-/// They are written while the command runs too, since a renewed token ends the one that other runs would start with.
-#[derive(Default)]
-pub struct Logins(Vec<Login>);
+pub struct Logins {
+    files: Vec<Login>,
+    lock: PathBuf,
+}
 
 struct Login {
-    path: PathBuf,
-    /// The keys that are written back, unless the whole file is.
-    keys: Option<Vec<String>>,
-    /// The sandbox's version when it was copied in or last written back.
-    saved: Vec<u8>,
-    /// Its version at the last look.
-    seen: Vec<u8>,
-    /// At the last look, the sandbox had none.
-    is_missing: bool,
+    file: LoginFile,
+    renewals: Renewals,
+    /// Both files at the last look.
+    seen: Contents,
+    /// Whether nothing is left to do about `seen`.
+    is_settled: bool,
+    refusal: Option<Refusal>,
+    error: Option<io::Error>,
+}
+
+/// A missing file is empty.
+#[derive(Default, PartialEq)]
+struct Contents {
+    owners: Vec<u8>,
+    runs: Vec<u8>,
 }
 
 impl Logins {
-    pub fn new(files: Vec<LoginFile>) -> Logins {
+    /// All of a user's runs have the same `lock` file.
+    pub fn new(files: Vec<LoginFile>, lock: PathBuf) -> Logins {
         let login = |file: LoginFile| Login {
-            path: file.path,
-            keys: file.keys,
-            saved: file.content.clone(),
-            seen: file.content,
-            is_missing: false,
+            renewals: Renewals::new(parts(&file, &file.content).unwrap_or_default()),
+            seen: Contents { owners: file.content.clone(), runs: file.content.clone() },
+            file,
+            is_settled: true,
+            refusal: None,
+            error: None,
         };
-        Logins(files.into_iter().map(login).collect())
+        Logins { files: files.into_iter().map(login).collect(), lock }
     }
 
-    /// Writes back what has changed and then stayed the same since the last call, and so is not half written.
     pub fn follow(&mut self, monitor: &Monitor) {
-        for login in &mut self.0 {
-            let content = monitor.home_file(&login.path);
-            login.is_missing = content.is_none();
-            match content {
-                // A failure is reported at the end.
-                Some(content) if content == login.seen => drop(login.save()),
-                Some(content) => login.seen = content,
-                None => {}
-            }
+        for login in &mut self.files {
+            login.error = login.follow(monitor, &self.lock).err();
         }
     }
 
-    /// Writes back the rest, once the sandbox has ended.
-    pub fn finish(self) {
-        for mut login in self.0 {
-            if login.is_missing && login.keys.is_none() && !login.saved.is_empty() {
-                // A command that clears its home directory must not log the user out.
-                warn(&format!(
-                    "the command removed its copy of {}, but yours stays: log out outside the run",
-                    login.path.display()
-                ));
+    /// Writes back the rest, once the sandbox has ended. Returns what the user should know.
+    pub fn finish(self) -> Vec<String> {
+        let mut notices = Vec::new();
+        for mut login in self.files {
+            let result = if login.is_settled { Ok(()) } else { login.settle(None, &self.lock) };
+            let path = login.file.path.display();
+            if let Some(error) = result.err().or(login.error) {
+                notices.push(format!("cannot keep {path} in step with the run's copy: {error}"));
             }
-            login.save().unwrap_or_else(|error| warn(&format!("cannot save {}: {error}", login.path.display())));
+            let is_removed = login.file.keys.is_none() && login.seen.runs.is_empty() && !login.file.content.is_empty();
+            if is_removed || login.refusal == Some(Refusal::Blanked) {
+                notices
+                    .push(format!("the command cleared its copy of {path}, but yours stays: log out outside the run"));
+            } else if login.refusal == Some(Refusal::Outdated) {
+                notices.push(format!("{path} was renewed elsewhere, so the command's version was not saved"));
+            }
         }
+        notices
     }
 }
 
 impl Login {
-    fn save(&mut self) -> io::Result<()> {
-        if self.seen == self.saved || self.seen.is_empty() {
+    fn follow(&mut self, monitor: &Monitor, lock: &Path) -> io::Result<()> {
+        let path = &self.file.path;
+        let now = Contents { owners: read(path)?, runs: monitor.home_file(path).unwrap_or_default() };
+        // A file may be half written, unless it is a JSON object or has stayed the same since the last look.
+        let is_whole = |now: &[u8], seen: &[u8]| {
+            now == seen || serde_json::from_slice::<serde_json::Value>(now).is_ok_and(|value| value.is_object())
+        };
+        let are_whole = is_whole(&now.owners, &self.seen.owners) && is_whole(&now.runs, &self.seen.runs);
+        self.is_settled &= now == self.seen;
+        self.seen = now;
+        if are_whole && !self.is_settled { self.settle(Some(monitor), lock) } else { Ok(()) }
+    }
+
+    fn settle(&mut self, monitor: Option<&Monitor>, lock: &Path) -> io::Result<()> {
+        let _lock = store::lock(lock)?;
+        let path = &self.file.path;
+        let content = read(path)?;
+        // The files may have changed during the wait for the lock. The next look decides then.
+        if let Some(monitor) = monitor
+            && (content != self.seen.owners || monitor.home_file(path).unwrap_or_default() != self.seen.runs)
+        {
             return Ok(());
         }
-        match &self.keys {
-            None => replace(&self.path, &self.seen)?,
-            Some(keys) => {
-                let parse =
-                    |bytes: &[u8]| if bytes.is_empty() { Ok(Value::Null) } else { serde_json::from_slice(bytes) };
-                let missing_is_empty = |error: io::Error| {
-                    if error.kind() == io::ErrorKind::NotFound { Ok(Vec::new()) } else { Err(error) }
-                };
-                let mut owners = parse(&fs::read(&self.path).or_else(missing_is_empty)?)?;
-                if merge_keys(keys, &parse(&self.saved)?, &parse(&self.seen)?, &mut owners) {
-                    replace(&self.path, &serde_json::to_vec_pretty(&owners)?)?;
-                }
-            }
+        let owners = parts(&self.file, &content)?;
+        let mut renewals = self.renewals.clone();
+        let decision = renewals.decide(&owners, &parts(&self.file, &self.seen.runs)?);
+        if decision.login != owners {
+            let real = path.canonicalize().unwrap_or_else(|_| path.clone());
+            store::replace(&real, &with_parts(&self.file, &content, &decision.login)?)?;
+            self.refusal = None;
         }
-        self.saved = self.seen.clone();
+        if decision.updates_run
+            && let Some(monitor) = monitor
+        {
+            monitor.replace_home_file(path, &with_parts(&self.file, &self.seen.runs, &decision.login)?)?;
+        }
+        // Only now, so that the next look tries again after a failure.
+        self.renewals = renewals;
+        self.refusal = decision.refusal.or(self.refusal);
+        self.is_settled = true;
         Ok(())
     }
 }
 
-/// Copies those of `keys` into `owners` that have another value in `new` than in `old`. Returns whether there were any.
-fn merge_keys(keys: &[String], old: &Value, new: &Value, owners: &mut Value) -> bool {
-    fn get<'a>(value: &'a Value, key: &str) -> Option<&'a Value> {
-        key.split('.').try_fold(value, |value, name| value.get(name))
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        result => result,
     }
-    let mut has_changed = false;
-    for key in keys {
-        let Some(value) = get(new, key).filter(|value| Some(*value) != get(old, key)) else { continue };
-        let place = key.split('.').try_fold(&mut *owners, |parent, name| {
-            if parent.is_null() {
-                *parent = Value::Object(Default::default());
-            }
-            Some(parent.as_object_mut()?.entry(name).or_insert(Value::Null))
-        });
-        if let Some(place) = place {
-            *place = value.clone();
-            has_changed = true;
-        }
-    }
-    has_changed
 }
 
-/// Replaces a file, or the one that it links to, in one step.
-fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    if let Some(dir) = path.parent() {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+fn parse(content: &[u8]) -> io::Result<serde_json::Value> {
+    Ok(if content.trim_ascii().is_empty() { serde_json::Value::Null } else { serde_json::from_slice(content)? })
+}
+
+fn parts(file: &LoginFile, content: &[u8]) -> io::Result<Parts> {
+    let mut parts = Parts::default();
+    if let Some(keys) = &file.keys {
+        let whole = parse(content)?;
+        for key in keys {
+            if let Some(value) = document::get(&whole, &document::split(key)) {
+                parts.0.insert(key.clone(), serde_json::to_vec(value)?);
+            }
+        }
+    } else if !content.is_empty() {
+        parts.0.insert(String::new(), content.to_vec());
     }
-    AtomicFile::new(&path).mode(0o600).unique_temporary().write(content, SyncScope::Content).map(drop)
+    Ok(parts)
+}
+
+/// Puts a login into a file's content, whose other keys stay.
+fn with_parts(file: &LoginFile, content: &[u8], parts: &Parts) -> io::Result<Vec<u8>> {
+    let Some(keys) = &file.keys else { return Ok(parts.0.get("").cloned().unwrap_or_default()) };
+    let mut whole = parse(content)?;
+    for key in keys {
+        match parts.0.get(key) {
+            Some(value) => document::set(&mut whole, &document::split(key), parse(value)?),
+            None => document::remove(&mut whole, &document::split(key)),
+        }
+    }
+    Ok(serde_json::to_vec_pretty(&whole)?)
 }
 
 #[cfg(test)]
@@ -132,12 +167,18 @@ mod tests {
 
     #[test]
     fn only_listed_keys_that_the_run_has_changed_are_taken() {
-        let keys = ["account".to_owned(), "auth.kind".to_owned(), "theme".to_owned()];
-        let old = json!({ "theme": "dark" });
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("login");
+        fs::write(&path, r#"{"theme": "light"}"#).unwrap();
+        let keys = Some(["account", "auth.kind", "theme"].map(str::to_owned).into());
+        let file = LoginFile { path: path.clone(), keys, content: br#"{"theme": "dark"}"#.into() };
+        let mut logins = Logins::new(vec![file], dir.path().join("lock"));
         let new =
             json!({ "theme": "dark", "account": 1, "auth": { "kind": "key", "helper": "evil" }, "servers": ["evil"] });
-        let mut owners = json!({ "theme": "light" });
-        assert!(merge_keys(&keys, &old, &new, &mut owners));
+        logins.files[0].seen.runs = new.to_string().into();
+        logins.files[0].is_settled = false;
+        assert!(logins.finish().is_empty());
+        let owners = parse(&read(&path).unwrap()).unwrap();
         assert_eq!(owners, json!({ "theme": "light", "account": 1, "auth": { "kind": "key" } }));
     }
 }

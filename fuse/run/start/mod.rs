@@ -2,10 +2,12 @@
 
 mod advisor;
 mod automounts;
+mod home;
 mod hosts;
 mod layers;
 mod logins;
 mod missing;
+mod renewal;
 mod served;
 mod servers;
 mod session;
@@ -17,10 +19,11 @@ use nexus_client::notice::{shell_word, warn};
 use nexus_control::calls;
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_mount::confine::write_bundle;
-use nexus_sandbox::{Error, Files};
+use nexus_sandbox::{Error, Extras, Files};
+use parking_lot::Mutex;
 
 use self::advisor::Advisor;
-use self::logins::Logins;
+use self::home::OpenHome;
 use self::missing::FailedRun;
 use self::session::Session;
 use crate::detached::Keeper;
@@ -62,6 +65,19 @@ pub struct NotStarted {
     pub status: u8,
 }
 
+impl NotStarted {
+    /// Adds a hint for a command that is no program, unless there is a better one.
+    fn or_hint(mut self, hint: Option<String>) -> NotStarted {
+        if let Some(hint) = hint
+            && self.status != FAILED
+            && self.error.next_step().is_none()
+        {
+            self.error = self.error.hint(hint);
+        }
+        self
+    }
+}
+
 impl From<Error> for NotStarted {
     fn from(error: Error) -> NotStarted {
         let status = match error {
@@ -91,6 +107,7 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
     if plan.sandbox.command.is_empty() && options.detach.is_none() {
         return Err(error!(InvalidInput, "the preset has no command").hint("give one after --"));
     }
+    let home = plan.home.take().map(|home| OpenHome::open(home, &mut plan.extras)).transpose()?;
     // The daemon's check and the manifest may name these paths.
     for creation in &plan.creations {
         creation.carry_out()?;
@@ -116,7 +133,7 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
     if let Audience::Keeper(keeper) = audience {
         plan.sandbox.detached = Some(keeper.listen()?);
     }
-    Ok(supervise(plan, audience))
+    Ok(supervise(plan, home.map(Mutex::new), audience))
 }
 
 /// The daemon of tracked directories serves all the user's runs, and may have stayed in the unit of the first.
@@ -128,31 +145,48 @@ fn warning_about_daemon(plan: &Plan) -> Option<String> {
     nexus_sandbox::warning_about_unit(daemon.pid?)
 }
 
-fn supervise(plan: Plan, audience: Audience<'_>) -> Outcome {
+fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, audience: Audience<'_>) -> Outcome {
     let status = Status::new(&plan.run, &plan.sandbox, &plan.containment);
     let advisor = Advisor::new(status, plan.liftable.clone(), matches!(audience, Audience::Person));
-    let Plan { site, run, sandbox, warnings, quota_bytes, logins, liftable, extras, withheld, .. } = plan;
+    let Plan { site, run, sandbox, warnings, quota_bytes, prompt_hint, liftable, extras, withheld, .. } = plan;
     let keeper = if let Audience::Keeper(keeper) = audience { Some(keeper) } else { None };
-    let session = Session::new(&site, run, Logins::new(logins), advisor, keeper);
+    let session = Session::new(&site, run, advisor, keeper);
     // The run starts only once the sandbox stands, so that a refusal leaves no snapshot or branch, and fences nobody.
     let mut refusal = None;
     let serve = |device| {
-        let Err(error) = session.start(warnings, quota_bytes, device) else { return Ok(()) };
+        let restored = home.as_ref().map_or(Ok(()), |home| home.lock().restore());
+        let Err(error) = restored.and_then(|()| session.start(warnings, quota_bytes, device)) else { return Ok(()) };
         // The sandbox passes on only the text, without the code.
         refusal = Some(error.clone());
         Err(error.to_string())
     };
-    let result = sandbox.run_with(&extras, serve, &mut |monitor| session.watch(monitor));
+    let result = sandbox.run_with(&extras, serve, &mut |monitor| {
+        if let Some(home) = &home {
+            home.lock().follow(monitor);
+        }
+        session.watch(monitor);
+    });
+    // Before any output, which fails if the terminal has been closed.
+    let notices = home.map(|home| home.into_inner().close()).unwrap_or_default();
 
     let run = session.number().map(|number| Located { volume: site.volume().clone(), number });
     let wants_summary = result.is_ok() && matches!(audience, Audience::Person);
     let contacted = session.contacted();
     let has_kept_files = session.end(wants_summary, &liftable);
+    for notice in &notices {
+        warn(notice);
+    }
+    if let Some(keeper) = keeper {
+        // A keeper has nobody to report a failure to.
+        let _ = keeper.add_notices(notices);
+    }
     if wants_summary && let Some(line) = layers::summary(&extras.overlays) {
         warn(&line);
     }
     // A timeout or a signal says nothing about what was missing.
     if wants_summary && !matches!(result, Ok(0 | nexus_sandbox::TIMED_OUT | 129..=192)) {
+        // The hints take a private directory for one that hides the user's files.
+        let extras = Extras { home_source: None, ..extras };
         let failed = FailedRun {
             sandbox: &sandbox,
             shown: sandbox.explain_with(&extras).unwrap_or_default(),
@@ -173,7 +207,7 @@ fn supervise(plan: Plan, audience: Audience<'_>) -> Outcome {
         (Ok(0), _) if !has_kept_files => Ok(FAILED),
         (Ok(status), _) => Ok(status),
         (Err(_), Some(error)) => Err(NotStarted { error, status: FAILED }),
-        (Err(error), None) => Err(error.into()),
+        (Err(error), None) => Err(NotStarted::from(error).or_hint(prompt_hint)),
     };
     Outcome { status, run }
 }

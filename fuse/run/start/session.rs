@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 
 use super::advisor::Advisor;
 use super::hosts::UnreachedHosts;
-use super::logins::Logins;
 use super::served::ServedFiles;
 use super::summary;
 use crate::detached::Keeper;
@@ -45,7 +44,6 @@ struct State {
     /// The files of a server, which this process serves.
     served: Option<ServedFiles>,
     has_announced: bool,
-    logins: Logins,
     unreported: Vec<Connection>,
     /// The number of connections for which `unreported` had no room.
     dropped: usize,
@@ -69,14 +67,8 @@ struct Started {
 }
 
 impl<'a> Session<'a> {
-    pub fn new(
-        site: &'a Site,
-        new: NewRun,
-        logins: Logins,
-        advisor: Advisor,
-        keeper: Option<&'a Keeper>,
-    ) -> Session<'a> {
-        Session { site, new, keeper, state: Mutex::new(State { logins, advisor, ..State::default() }) }
+    pub fn new(site: &'a Site, new: NewRun, advisor: Advisor, keeper: Option<&'a Keeper>) -> Session<'a> {
+        Session { site, new, keeper, state: Mutex::new(State { advisor, ..State::default() }) }
     }
 
     /// Starts a new generation of the agent, with its undo point or branch, and has its view served on `device`.
@@ -146,7 +138,6 @@ impl<'a> Session<'a> {
         let number = self.number();
         let state = &mut *self.state.lock();
         state.limits_hit = monitor.limits_hit();
-        state.logins.follow(monitor);
         // A daemon of release 0.1.0 takes no reports.
         if number.is_none() && !matches!(self.site, Site::Workspace(_)) {
             return;
@@ -232,7 +223,6 @@ impl<'a> Session<'a> {
     pub fn end(self, wants_summary: bool, liftable: &[String]) -> bool {
         let state = self.state.into_inner();
         let volume = self.site.volume();
-        state.logins.finish();
         let mut has_kept_files = true;
         // The server must have all changes before the end of the run counts them.
         if let Some(served) = &state.served {

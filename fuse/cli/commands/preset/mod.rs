@@ -1,8 +1,13 @@
-//! `nexus-fuse preset`: prints the named profiles of `run`.
+//! `nexus-fuse preset`: prints the named profiles of `run`, and manages what they keep.
+
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use nexus_client::values::typed_path;
+use nexus_control::format::size;
 use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
+use nexus_run::home::usage::{self, Removal, Usage};
 use nexus_run::preset::{self, Preset};
 use serde::Serialize;
 
@@ -13,11 +18,12 @@ const EXAMPLES: &str = "\
 Examples:
   nexus-fuse preset ls
   nexus-fuse preset show claude
+  nexus-fuse preset du
 
 Your own presets are the files NAME.toml in ~/.config/nexus/presets. One with the name of a built-in
 preset extends that, and base.toml extends all of them. Presets are never looked up in a project.";
 
-/// List and print the presets of `run`
+/// List the presets of `run`, and manage what they keep
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
 pub struct PresetArgs {
@@ -38,6 +44,24 @@ enum Action {
     Show {
         /// The preset
         name: String,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// List what is kept for each project: files written to the home directory, conversations and downloads
+    #[command(after_help = "Examples:\n  nexus-fuse preset du")]
+    Du {
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Remove a project's cached downloads, or all that is kept for it
+    #[command(after_help = "Examples:\n  nexus-fuse preset clean\n  nexus-fuse preset clean --everything ~/src/app")]
+    Clean {
+        /// The project or its folder, as `preset du` prints them
+        #[arg(default_value = ".", value_parser = typed_path())]
+        project: PathBuf,
+        /// Also remove the files, conversations and answers that its runs have left. This cannot be undone
+        #[arg(long)]
+        everything: bool,
         #[command(flatten)]
         format: Format,
     },
@@ -78,5 +102,20 @@ pub fn run(args: &PresetArgs) -> CommandResult {
             lines.pop();
             format.print(&lines, &layers)
         }
+        Action::Du { format } => {
+            let all = usage::list()?;
+            format.print(&table(["PROJECT", "KEPT", "DOWNLOADS", "FOLDER"], all.iter().map(usage_row)), &all)
+        }
+        Action::Clean { project, everything, format } => {
+            let freed_bytes =
+                usage::clean(project, if *everything { Removal::Everything } else { Removal::Downloads })?;
+            format.print(&[format!("freed {}", size(freed_bytes))], &serde_json::json!({ "freed_bytes": freed_bytes }))
+        }
     }
+}
+
+fn usage_row(usage: &Usage) -> [String; 4] {
+    let project = usage.project.as_ref().map_or("unknown".to_owned(), |path| path.0.display().to_string());
+    let folder = if usage.project.is_some() { &usage.folder } else { &usage.cache_folder };
+    [project, size(usage.kept_bytes), size(usage.download_bytes), folder.0.display().to_string()]
 }

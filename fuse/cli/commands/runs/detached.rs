@@ -75,9 +75,12 @@ pub struct StopArgs {
 
 /// Runs `stop`.
 pub fn stop(args: &StopArgs) -> CommandResult {
-    let Stopped { volume, run, limits_hit } = detached::stop(&args.name)?;
+    let Stopped { volume, run, limits_hit, notices } = detached::stop(&args.name)?;
     summary::print(&volume, &run, !args.format.json, &[]);
     summary::print_logged_denials(&volume, &run);
+    for notice in notices {
+        warn(&notice);
+    }
     for limit in limits_hit {
         warn(&format!("the command hit {limit}"));
     }
