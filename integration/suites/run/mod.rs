@@ -101,6 +101,13 @@ const HOST_CASES: &[(&str, u32)] = &[
     ("tracked watchers see the editors changes and no hidden name", NOBODY),
     ("watchers see the changes through another mount", NOBODY),
 ];
+/// Those of `presets/home.sh`, which run as an ordinary user.
+const HOME_CASES: &[&str] = &[
+    "tracked logins are renewed in all open runs",
+    "tracked agents get their own history answers and hooks",
+    "tracked writes to home last and are named",
+    "tracked downloads are trimmed and conversations stay",
+];
 const STORY: &str = "tracked changes are live shown and undone";
 /// Those of `network.sh` and `limits.sh`, which run as an ordinary user in the namespaces of `internet.sh`.
 const NETWORK_CASES: &[&str] = &[
@@ -129,6 +136,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("presets/worktrees.sh"),
     include_str!("presets/tools.sh"),
     include_str!("presets/host.sh"),
+    include_str!("presets/home.sh"),
     include_str!("cases.sh")
 );
 
@@ -139,7 +147,7 @@ pub fn cases() -> Vec<Case> {
         let case = case(name, ROOT);
         if SAME_FOR_ROOT.contains(name) { case.long() } else { case }
     });
-    let as_user = [CASES, RULE_CASES, TRACKED_CASES, WORKTREE_CASES, TOOL_CASES, NETWORK_CASES]
+    let as_user = [CASES, RULE_CASES, TRACKED_CASES, WORKTREE_CASES, TOOL_CASES, HOME_CASES, NETWORK_CASES]
         .concat()
         .into_iter()
         .map(|name| case(name, NOBODY));
