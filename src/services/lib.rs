@@ -70,6 +70,15 @@ mod triggers;
 #[cfg(feature = "builtin")]
 mod util;
 
+/// What the layer for held changes needs. Not a stable API.
+#[cfg(feature = "builtin")]
+#[doc(hidden)]
+pub mod holding {
+    pub use crate::agents::git_config;
+    pub use crate::namespaces::git_guard::GitPlace;
+    pub use crate::namespaces::guard::{Effect, Holder, PathRules, ViewGuard};
+}
+
 /// Internals for the fuzz targets. Not a stable API.
 #[cfg(feature = "builtin")]
 #[doc(hidden)]

@@ -1,6 +1,7 @@
 //! [`AgentRegistry`] and its implementation, which also starts and undoes runs.
 
 pub mod branches;
+mod lift;
 mod runs;
 mod scope;
 pub mod store;
@@ -27,7 +28,7 @@ use crate::tree::Tree;
 pub use runs::NewRun;
 pub use scope::{Anchor, Limits, Rule};
 use store::{Agent, MAX_CHAIN, Record};
-pub use survey::{Survey, named_paths, user_git_paths};
+pub use survey::{Survey, git_config, named_paths, user_git_paths};
 pub use undo::{RunPoint, UndoOptions};
 
 /// An agent counts as running for this long after a heartbeat.

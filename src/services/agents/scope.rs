@@ -7,7 +7,7 @@ use nexus_kernel::FileId;
 use nexus_kernel::util::text::printable;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Action, Containment, Scope};
+use crate::api::{Action, Containment, Holding, RuleRole, Scope};
 use crate::encoding::{DecodedScope, StoredLimits, UnknownRule};
 use crate::error::{Error, Result, invalid, refused};
 use crate::host::MountMap;
@@ -29,6 +29,7 @@ pub struct Limits {
     pub rules: Vec<Rule>,
     pub protects_git: bool,
     pub containment: Vec<Containment>,
+    pub holding: Holding,
     pub unknown: Vec<UnknownRule>,
 }
 
@@ -50,6 +51,8 @@ pub struct Rule {
     /// The pattern or flag that a [`Survey`](super::Survey) has derived it from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<String>,
+    #[serde(default, skip_serializing_if = "RuleRole::is_firm")]
+    pub role: RuleRole,
 }
 
 impl Limits {
@@ -59,7 +62,7 @@ impl Limits {
         {
             return Err(refused!(LimitExceeded, "an agent has at most {MAX_ENTRIES} paths and {MAX_ENTRIES} patterns"));
         }
-        let DecodedScope { read, write, hide, read_only, protects_git, containment, unknown } = given.decode();
+        let DecodedScope { read, write, hide, read_only, protects_git, containment, holding, unknown } = given.decode();
         let (mut anchors, mut dirs, mut all, tree) = (Vec::new(), Vec::new(), Vec::new(), caller.tree());
         let paths = write.iter().map(|path| (path, true)).chain(read.iter().map(|path| (path, false)));
         for (path, is_writable) in paths {
@@ -91,8 +94,28 @@ impl Limits {
             }
         }
         let given_patterns = [hide, read_only].concat();
-        let limits =
-            Limits { given: given.clone(), given_patterns, anchors, rules, protects_git, containment, unknown };
+        if holding.roles.len() > MAX_ENTRIES {
+            return Err(refused!(LimitExceeded, "an agent has at most {MAX_ENTRIES} patterns"));
+        }
+        for (rule, text) in rules.iter_mut().zip(&given_patterns) {
+            rule.role = holding.role(text);
+        }
+        for (text, role) in holding.roles.iter().filter(|(_, role)| !role.restricts()) {
+            rules.push(Rule { role: *role, origin: Some(text.clone()), ..Rule::new(text, true, &dirs, tree, mounts)? });
+        }
+        if holding.needs_overlay() {
+            rules.push(Rule::new(Holding::TEMPORARY_NAME, false, &dirs, tree, mounts)?);
+        }
+        let limits = Limits {
+            given: given.clone(),
+            given_patterns,
+            anchors,
+            rules,
+            protects_git,
+            containment,
+            holding,
+            unknown,
+        };
         Rules::of(&[&limits])?;
         Ok(limits)
     }
@@ -105,6 +128,7 @@ impl Limits {
             self.anchors = registered.anchors.clone();
         }
         self.protects_git |= registered.protects_git;
+        self.holding.git &= !registered.protects_git;
         self
     }
 
@@ -125,10 +149,19 @@ impl Limits {
 }
 
 impl Rule {
-    fn new(text: &str, hides: bool, dirs: &[(PathBuf, FileId)], tree: &Tree, mounts: &MountMap) -> Result<Rule> {
+    /// The origin of the rules for what git's configuration names.
+    pub const OF_GIT: &str = "--protect-git";
+
+    pub(super) fn new(
+        text: &str,
+        hides: bool,
+        dirs: &[(PathBuf, FileId)],
+        tree: &Tree,
+        mounts: &MountMap,
+    ) -> Result<Rule> {
         match text.starts_with('/') {
             true => Rule::below_scope(&mounts.to_volume(Path::new(text))?, hides, dirs, tree),
-            false => Ok(Rule { base: None, pattern: text.to_owned(), hides, origin: None }),
+            false => Ok(Rule { base: None, pattern: text.to_owned(), hides, origin: None, role: RuleRole::Firm }),
         }
     }
 
@@ -141,6 +174,6 @@ impl Rule {
         let pattern = path.strip_prefix(dir).ok().and_then(Path::to_str);
         let pattern =
             pattern.ok_or_else(|| invalid!("{} cannot be part of a pattern: it is not UTF-8", printable(path)))?;
-        Ok(Rule { base: Some(tree.key(*id)?), pattern: pattern.to_owned(), hides, origin: None })
+        Ok(Rule { base: Some(tree.key(*id)?), pattern: pattern.to_owned(), hides, origin: None, role: RuleRole::Firm })
     }
 }

@@ -3,6 +3,7 @@
 mod containment;
 pub mod context;
 mod facts;
+mod holding;
 pub mod hooks;
 pub mod jobs;
 mod replies;
@@ -17,6 +18,8 @@ mod types;
 pub use crate::encoding::DecodedScope;
 pub use containment::{Connection, Containment, NetworkRules};
 pub use facts::{Cause, EventFacts};
+#[doc(hidden)]
+pub use holding::{Holding, RuleRole};
 pub use replies::{
     AgentInfo, ChainHead, Event, EventPage, GrantInfo, GroupInfo, LogSettings, Response, RunInfo, ServiceInfo,
     TokenInfo, UndoInfo, UndoLine, UserInfo, Verdict, Verification,

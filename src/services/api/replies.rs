@@ -251,9 +251,9 @@ impl Event {
         "gap",
     ];
 
-    /// [`Event::OPS`], and the operation of connections.
+    /// [`Event::OPS`], and the operations of connections and of held changes.
     pub fn all_ops() -> Vec<&'static str> {
-        [&Event::OPS[..], &[super::Connection::OP]].concat()
+        [&Event::OPS[..], &[super::Connection::OP, super::Holding::OP]].concat()
     }
 }
 

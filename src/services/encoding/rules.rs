@@ -1,15 +1,16 @@
 //! `--protect-git`, network rules and resource limits as entries among patterns, and as words before a program.
 //!
-//! The entries are `{protect-git`, and `{containment ` followed by JSON. Neither is a valid pattern or a program, so
+//! The entries are `{protect-git`, and `{containment ` or `{holding ` followed by JSON. None is a valid pattern or a program, so
 //! the releases of 0.1.0 can list a scope that has them, but refuse to grant or run anything under it.
 
 use serde::{Deserialize, Serialize};
 
 use crate::agents::{Anchor, Limits, Rule};
-use crate::api::{Containment, Launch, RawPath, Scope};
+use crate::api::{Containment, Holding, Launch, RawPath, RuleRole, Scope};
 use crate::error::{Error, Result, invalid};
 
 const CONTAINMENT_PREFIX: &str = "{containment ";
+const HOLDING_PREFIX: &str = "{holding ";
 const MAX_CONTAINMENT_BYTES: usize = 64 << 10;
 
 /// What a text in a list of patterns stands for.
@@ -17,6 +18,7 @@ enum Entry {
     Pattern,
     ProtectGit,
     Containment(Containment),
+    Holding(Holding),
     Unknown(UnknownRule),
 }
 
@@ -32,6 +34,13 @@ impl Entry {
     fn decode(text: &str, hides: bool) -> Entry {
         if text == Scope::PROTECT_GIT && !hides {
             return Entry::ProtectGit;
+        }
+        if let Some(json) = text.strip_prefix(HOLDING_PREFIX) {
+            let unknown = |error| UnknownRule {
+                entry: text.to_owned(),
+                error: invalid!("unknown rules for held changes: {error}"),
+            };
+            return serde_json::from_str(json).map_err(unknown).map_or_else(Entry::Unknown, Entry::Holding);
         }
         let Some(json) = text.strip_prefix(CONTAINMENT_PREFIX) else { return Entry::Pattern };
         match decode_containment(json) {
@@ -85,6 +94,7 @@ pub struct DecodedScope {
     pub protects_git: bool,
     /// Network rules and resource limits, which all apply.
     pub containment: Vec<Containment>,
+    pub holding: Holding,
     pub(crate) unknown: Vec<UnknownRule>,
 }
 
@@ -93,6 +103,9 @@ impl DecodedScope {
     pub fn encode(&self) -> Scope {
         let mut read_only = self.read_only.clone();
         read_only.extend(encode_entries(self.protects_git, &self.containment, &self.unknown));
+        if self.holding != Holding::default() {
+            read_only.push(format!("{HOLDING_PREFIX}{}", serde_json::to_string(&self.holding).unwrap_or_default()));
+        }
         Scope { read: self.read.clone(), write: self.write.clone(), hide: self.hide.clone(), read_only }
     }
 }
@@ -117,6 +130,7 @@ impl Scope {
                     Entry::Pattern => decoded.read_only.push(text.clone()),
                     Entry::ProtectGit => decoded.protects_git = true,
                     Entry::Containment(containment) => decoded.containment.push(containment),
+                    Entry::Holding(holding) => decoded.holding = holding,
                     Entry::Unknown(rule) => decoded.unknown.push(rule),
                 }
             }
@@ -175,7 +189,7 @@ impl From<Limits> for StoredLimits {
     fn from(limits: Limits) -> StoredLimits {
         let Limits { given, anchors, mut rules, protects_git, containment, unknown, .. } = limits;
         for pattern in encode_entries(protects_git, &containment, &unknown) {
-            rules.push(Rule { base: None, pattern, hides: false, origin: None });
+            rules.push(Rule { base: None, pattern, hides: false, origin: None, role: RuleRole::Firm });
         }
         StoredLimits { given, anchors, rules }
     }
@@ -184,14 +198,16 @@ impl From<Limits> for StoredLimits {
 impl From<StoredLimits> for Limits {
     fn from(stored: StoredLimits) -> Limits {
         let StoredLimits { given, anchors, rules } = stored;
-        let DecodedScope { hide, read_only, .. } = given.decode();
-        let mut limits = Limits { given, given_patterns: [hide, read_only].concat(), anchors, ..Limits::default() };
+        let DecodedScope { hide, read_only, holding, .. } = given.decode();
+        let mut limits =
+            Limits { given, given_patterns: [hide, read_only].concat(), anchors, holding, ..Limits::default() };
         // The rules decide, not `given`: a run also has the `--protect-git` of its agent.
         for rule in rules {
             match Entry::decode(&rule.pattern, rule.hides) {
                 Entry::Pattern => limits.rules.push(rule),
                 Entry::ProtectGit => limits.protects_git = true,
                 Entry::Containment(containment) => limits.containment.push(containment),
+                Entry::Holding(_) => {}
                 Entry::Unknown(unknown) => limits.unknown.push(unknown),
             }
         }

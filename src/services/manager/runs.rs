@@ -158,6 +158,12 @@ impl Services {
         self.agents.run_warnings(agent, generation, mounts)
     }
 
+    /// Lifts patterns and files in a run that is in progress.
+    #[doc(hidden)]
+    pub fn lift_in_run(&self, agent: &str, generation: u64, rules: &[String], mounts: &MountMap) -> Result<()> {
+        self.agents.lift(agent, generation, rules, mounts)
+    }
+
     /// Records the connections of a run.
     pub fn record_connections(&self, agent: &str, generation: u64, connections: &[Connection]) -> Result<()> {
         let author = Some(Author { principal: Principal::Agent(agent.to_owned()).to_string(), generation });

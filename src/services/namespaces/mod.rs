@@ -5,6 +5,7 @@ mod copies;
 mod delegation;
 mod edits;
 pub mod git_guard;
+pub mod guard;
 mod layer;
 mod open_files;
 mod policy;
@@ -112,6 +113,7 @@ pub struct View {
     extensions: Vec<Arc<dyn ViewExtension>>,
     /// Whether a service of another crate has a layer, whose answers may change at any time.
     has_foreign_layers: bool,
+    holder: Option<Box<dyn guard::Holder>>,
     quota_bytes: Option<u64>,
     ledger: Arc<Mutex<quota::Ledger>>,
 }
@@ -120,6 +122,20 @@ impl View {
     /// Limits the bytes that can be added through the view.
     pub fn with_quota(self, quota_bytes: Option<u64>) -> View {
         View { quota_bytes, ..self }
+    }
+
+    /// Has [`View::wrap`] add a layer for held changes.
+    #[doc(hidden)]
+    pub fn with_holder(self, holder: Box<dyn guard::Holder>) -> View {
+        View { holder: Some(holder), ..self }
+    }
+
+    /// What the view's run holds.
+    #[doc(hidden)]
+    pub fn holding(&self) -> Result<crate::api::Holding> {
+        let viewpoint = self.session.viewpoint()?;
+        let limits = viewpoint.policy.agents.first().and_then(|agent| agent.record.run.as_ref()?.limits.as_ref());
+        Ok(limits.map(|limits| limits.holding.clone()).unwrap_or_default())
     }
 
     /// The file system below the view must be a handle of this author's, from
@@ -180,7 +196,10 @@ impl View {
     /// Returns the part of `base` that is below `dir`, a path from the volume's root, as the principal sees it, and the id
     /// of that directory.
     pub fn wrap(&self, base: Arc<dyn FileSystem>, dir: &Path) -> Result<(Arc<dyn FileSystem>, FileId)> {
-        let stack = self.stack(dir)?;
+        let mut stack = self.layers_below_holder(dir, self.holder.is_some())?;
+        if let Some(holder) = &self.holder {
+            stack.owned.push(holder.layer(guard::ViewGuard::new(self, base.clone(), stack.root())?)?);
+        }
         Ok((stack.build(base), stack.root()))
     }
 
@@ -191,6 +210,10 @@ impl View {
 
     /// Returns the layers that show `dir`, a path from the volume's root, as the principal sees it.
     pub fn stack(&self, dir: &Path) -> Result<Stack<'_>> {
+        self.layers_below_holder(dir, false)
+    }
+
+    fn layers_below_holder(&self, dir: &Path, lists_secrets: bool) -> Result<Stack<'_>> {
         let root = self.session.tree.resolve(dir)?;
         if !root.inode.is_dir() {
             return Err(KernelError::NotDirectory.into());
@@ -198,7 +221,7 @@ impl View {
         let root = root.node;
         let extensions = self.extensions.iter().cloned();
         let mut owned: Vec<_> = extensions.filter_map(|extension| extension.outer_layer(&self.session, root)).collect();
-        owned.push(Box::new(layer::ViewLayer { session: self.session.clone(), root }));
+        owned.push(Box::new(layer::ViewLayer { session: self.session.clone(), root, lists_secrets }));
         if let Some(limit_bytes) = self.quota_bytes {
             owned.push(Box::new(quota::QuotaLayer { limit_bytes, ledger: self.ledger.clone() }));
         }
@@ -264,7 +287,15 @@ impl Namespaces {
         let mut sessions = self.sessions.lock();
         sessions.retain(|session| session.strong_count() > 0);
         sessions.push(Arc::downgrade(&session));
-        Ok(View { session, layers, extensions, has_foreign_layers, quota_bytes: None, ledger: Arc::default() })
+        Ok(View {
+            session,
+            layers,
+            extensions,
+            has_foreign_layers,
+            holder: None,
+            quota_bytes: None,
+            ledger: Arc::default(),
+        })
     }
 
     fn open_sessions(&self) -> Vec<Arc<ViewSession>> {

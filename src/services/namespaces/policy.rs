@@ -45,8 +45,17 @@ pub struct Standing {
     pub rules: RuleState,
     /// The rights of the user at the top of the chain.
     pub user: Rights,
+    /// What the principal's rights would be without its patterns and `--protect-git`.
+    pub granted: Rights,
     /// The principal's rights.
     pub rights: Rights,
+}
+
+impl Standing {
+    /// Whether it is hidden in such a way that another version may be shown in its place.
+    pub fn allows_substitute(&self) -> bool {
+        self.granted.read && self.rules.hidden_by.is_some() && !self.rules.marks.has_no_substitute
+    }
 }
 
 impl Policy {
@@ -155,8 +164,9 @@ impl Policy {
             own.reduce(Rights::or).unwrap_or(*inherited)
         });
         let reach = if reach.clone().eq(dir.reach.iter().copied()) { dir.reach.clone() } else { reach.collect() };
-        let rights = reach.iter().copied().fold(user, Rights::and).and(allowed_by(&rules));
-        Standing { lineage, reach, rules, user, rights }
+        let granted = reach.iter().copied().fold(user, Rights::and);
+        let rights = granted.and(allowed_by(&rules));
+        Standing { lineage, reach, rules, user, granted, rights }
     }
 }
 

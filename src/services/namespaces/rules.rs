@@ -14,6 +14,7 @@ use globset::{GlobBuilder, GlobMatcher};
 use super::copies::originals;
 use super::git_guard::GitPlace;
 use crate::agents::{Limits, Rule};
+use crate::api::RuleRole;
 use crate::error::{Error, Result, invalid};
 use crate::tree::FileKey;
 
@@ -53,6 +54,8 @@ pub struct Rules {
     rules: Vec<Rule>,
     hides_any: bool,
     protects_git: bool,
+    /// Some limits protect git without holding.
+    pub(super) refuses_git: bool,
 }
 
 /// A pattern that a name has advanced.
@@ -74,12 +77,27 @@ pub struct RuleState {
     /// The last name is part of a longer read-only pattern, as `.git` is of `.git/config`.
     pub leads_to_read_only: bool,
     pub git: GitPlace,
+    pub marks: Marks,
+}
+
+/// What follows from the [roles](RuleRole) of the patterns that have matched a path or a directory above it.
+#[derive(Clone, Copy, Default)]
+pub struct Marks {
+    /// A change is refused, and not held.
+    pub is_refused: bool,
+    /// It is hidden by a pattern that does not hold.
+    pub has_no_substitute: bool,
+    /// Later runs do not see a held change.
+    pub is_for_one_run: bool,
+    pub is_inspected: bool,
+    is_uninspected: bool,
+    is_lifted: bool,
 }
 
 impl RuleState {
     /// Whether the rules apply alike below both paths.
     pub fn continues_like(&self, other: &RuleState) -> bool {
-        self.pending == other.pending && self.git == other.git
+        self.pending == other.pending && self.git == other.git && self.marks.is_lifted == other.marks.is_lifted
     }
 
     /// Whether any pattern that has begun can still match below this path.
@@ -91,10 +109,18 @@ impl RuleState {
 impl Rules {
     /// Compiles the rules of several limits, which all apply. Fails if any cannot be enforced.
     pub fn of(all: &[&Limits]) -> Result<Rules> {
-        let mut compiled = Rules::compile(all.iter().flat_map(|limits| &limits.rules))?;
+        let mut rules: Vec<_> = all.iter().flat_map(|limits| &limits.rules).cloned().collect();
+        // An exception must not reach the rules of other limits, such as those of the agent that has started this one.
+        if all.iter().filter(|limits| limits.rules.iter().any(|rule| !rule.role.is_firm())).count() > 1 {
+            for rule in rules.iter_mut().filter(|rule| matches!(rule.role, RuleRole::Lifted | RuleRole::Uninspected)) {
+                rule.role = RuleRole::Dropped;
+            }
+        }
+        let mut compiled = Rules::compile(&rules)?;
         for limits in all {
             limits.check_known()?;
             compiled.protects_git |= limits.protects_git;
+            compiled.refuses_git |= limits.protects_git && !limits.holding.git;
         }
         Ok(compiled)
     }
@@ -103,6 +129,9 @@ impl Rules {
     pub fn compile<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Result<Rules> {
         let mut compiled = Rules { rules: rules.into_iter().cloned().collect(), ..Rules::default() };
         for (index, rule) in compiled.rules.iter().enumerate() {
+            if rule.role == RuleRole::Dropped {
+                continue;
+            }
             compiled.hides_any |= rule.hides;
             let refuse = |problem: Error| invalid!("invalid pattern {:?}: {problem}", rule.pattern);
             if rule.pattern.len() > MAX_PATTERN_BYTES {
@@ -185,22 +214,51 @@ impl Rules {
     fn advanced_steps(&self, dir: &RuleState, name: &[u8]) -> Vec<usize> {
         let originals = if self.hides_any { originals(name) } else { Vec::new() };
         let is_match = |(step, rule): &(Step, usize)| {
-            step.matches(name) || self.hides(*rule) && originals.iter().any(|original| step.matches(original))
+            step.matches(name) || self.covers_copies(*rule) && originals.iter().any(|original| step.matches(original))
         };
         dir.pending.iter().filter(|at| self.steps.get(**at).is_some_and(is_match)).map(|at| at + 1).collect()
+    }
+
+    fn covers_copies(&self, rule: usize) -> bool {
+        self.rules.get(rule).is_some_and(|rule| rule.hides && rule.role != RuleRole::Lifted)
     }
 
     fn hides(&self, rule: usize) -> bool {
         self.rules.get(rule).is_some_and(|rule| rule.hides)
     }
 
+    /// Applies the rules whose patterns are complete at a path.
+    fn apply(&self, complete: &[usize], state: &mut RuleState) {
+        let has = |role| complete.iter().filter_map(|index| self.rules.get(*index)).any(|rule| rule.role == role);
+        let marks = &mut state.marks;
+        marks.is_lifted |= has(RuleRole::Lifted);
+        marks.is_uninspected |= has(RuleRole::Uninspected);
+        marks.is_inspected = has(RuleRole::Inspected) && !has(RuleRole::Lifted) && !marks.is_uninspected;
+        for index in complete {
+            let Some(&Rule { role, hides, .. }) = self.rules.get(*index) else { continue };
+            // The secrets in a lifted directory stay hidden.
+            let is_lifted = if hides { has(RuleRole::Lifted) } else { marks.is_lifted };
+            if !role.restricts() || is_lifted && !matches!(role, RuleRole::Firm | RuleRole::GitProgram) {
+                continue;
+            }
+            marks.is_refused |= !role.holds();
+            marks.has_no_substitute |= hides && !role.holds();
+            marks.is_for_one_run |= matches!(role, RuleRole::AgentSetting | RuleRole::GitProgram);
+            if hides {
+                state.hidden_by.get_or_insert(*index);
+            } else {
+                state.read_only_by.get_or_insert(*index);
+            }
+        }
+    }
+
     /// Adds the steps that follow a `**` which matches nothing, and notes the patterns that are complete.
     fn advance(&self, dir: &RuleState, mut reached: Vec<usize>) -> RuleState {
         let (mut state, mut pending) = (dir.clone(), Vec::with_capacity(dir.pending.len()));
+        let mut complete = Vec::new();
         while let Some(at) = reached.pop() {
             match self.steps.get(at) {
-                Some((Step::End, rule)) if self.hides(*rule) => drop(state.hidden_by.get_or_insert(*rule)),
-                Some((Step::End, rule)) => drop(state.read_only_by.get_or_insert(*rule)),
+                Some((Step::End, rule)) => complete.push(*rule),
                 Some((step, _)) => {
                     reached.extend(matches!(step, Step::AnyDepth(_)).then_some(at + 1));
                     pending.push(at);
@@ -208,6 +266,7 @@ impl Rules {
                 None => {}
             }
         }
+        self.apply(&complete, &mut state);
         pending.sort_unstable();
         pending.dedup();
         if *state.pending != *pending {
@@ -316,7 +375,7 @@ mod tests {
 
     fn compile(pattern: &str) -> Result<Rules> {
         let (base, pattern) = pattern.strip_prefix('/').map_or((None, pattern), |rest| (Some(ROOT), rest));
-        Rules::compile(&[Rule { base, pattern: pattern.into(), hides: false, origin: None }])
+        Rules::compile(&[Rule { base, pattern: pattern.into(), hides: false, origin: None, role: RuleRole::Firm }])
     }
 
     fn state(pattern: &str, path: &[u8]) -> RuleState {

@@ -147,6 +147,11 @@ impl Viewpoint {
         Ok(place)
     }
 
+    /// Forgets the places of directories, some of which may have become git directories.
+    pub(super) fn forget_directories(&self) {
+        self.directories.clear();
+    }
+
     fn cached(&self, dir: FileId) -> Option<Arc<Place>> {
         let is_current = |(zone, layout): &(ZoneIndex, u64)| self.tree.layout(*zone).is_ok_and(|now| now == *layout);
         self.directories.get(&dir).filter(|place| place.layouts.iter().all(is_current))
@@ -205,8 +210,9 @@ impl Viewpoint {
 
     /// Keeps an agent that works on a branch from changing anything else.
     fn confine(&self, mut standing: Standing, zone: ZoneIndex) -> Standing {
-        standing.rights.write &=
+        standing.granted.write &=
             !self.policy.is_read_only && (!self.policy.is_confined || self.tree.branch() == Some(zone));
+        standing.rights.write &= standing.granted.write;
         standing
     }
 
@@ -264,7 +270,7 @@ impl Viewpoint {
         paths.filter(|path| !matches!(path, Err(Error::Volume(KernelError::NotFound)))).collect()
     }
 
-    fn has_several_names(&self, file: FileId) -> bool {
+    pub(super) fn has_several_names(&self, file: FileId) -> bool {
         self.tree.peek(file).is_some_and(|inode| inode.nlink > 1 && !inode.is_dir())
     }
 

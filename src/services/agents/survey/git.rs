@@ -13,6 +13,7 @@ use super::Note;
 use super::files::{Files, Resolved};
 use super::git_config::{MAX_INCLUDE_DEPTH, Named, Role, named_paths};
 use crate::agents::Rule;
+use crate::api::RuleRole;
 use crate::error::{Result, refused};
 use crate::host::join;
 use crate::namespaces::escape;
@@ -46,7 +47,7 @@ struct Protector<'a> {
 }
 
 /// Protects what these working trees and bare repositories name.
-pub fn protect(files: Files<'_>, repositories: &BTreeSet<PathBuf>) -> Result<Protected> {
+pub fn protect(files: Files<'_>, repositories: &BTreeSet<PathBuf>, role: RuleRole) -> Result<Protected> {
     let mut paths = BTreeSet::new();
     let mut protected = Protected::default();
     for top in repositories {
@@ -59,7 +60,7 @@ pub fn protect(files: Files<'_>, repositories: &BTreeSet<PathBuf>) -> Result<Pro
             let Some(found) = files.find(dir)?.filter(|found| found.inode.is_dir()) else { continue };
             let pattern = escape(path.strip_prefix(dir).unwrap_or(path));
             let base = Some(files.tree.key(found.node)?);
-            protected.rules.push(Rule { base, pattern, hides: false, origin: Some("--protect-git".into()) });
+            protected.rules.push(Rule { base, pattern, hides: false, origin: Some(Rule::OF_GIT.into()), role });
         }
         if protected.rules.len() > MAX_RULES {
             return Err(refused!(LimitExceeded, "--protect-git needs more than {MAX_RULES} rules here")
@@ -102,7 +103,8 @@ fn other_worktrees(files: Files<'_>, top: &Path) -> Result<Vec<Rule>> {
                 base,
                 pattern: "{HEAD,index}".into(),
                 hides: false,
-                origin: Some("--protect-git".into()),
+                origin: Some(Rule::OF_GIT.into()),
+                role: RuleRole::Firm,
             });
         }
     }

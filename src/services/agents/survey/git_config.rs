@@ -10,7 +10,7 @@ pub const MAX_INCLUDE_DEPTH: usize = 10;
 /// Each setting has a copy of its section's name, which is cut to this length. All names that matter are shorter.
 const MAX_SECTION_BYTES: usize = 32;
 /// The keys, in any section, whose value is a command line.
-const COMMAND_KEYS: [&str; 15] = [
+pub const COMMAND_KEYS: [&str; 15] = [
     "askpass",
     "clean",
     "cmd",
@@ -143,7 +143,8 @@ fn parse(text: &[u8]) -> Vec<Setting> {
     found
 }
 
-fn name(input: &mut Peekable<impl Iterator<Item = u8>>) -> String {
+/// Reads the name of a section or key, in lower case.
+pub fn name(input: &mut Peekable<impl Iterator<Item = u8>>) -> String {
     let bytes = std::iter::from_fn(|| input.next_if(|byte| byte.is_ascii_alphanumeric() || *byte == b'-'));
     bytes.map(|byte| char::from(byte.to_ascii_lowercase())).collect()
 }
@@ -161,7 +162,8 @@ fn skip_subsection(input: &mut impl Iterator<Item = u8>) {
     }
 }
 
-fn value(input: &mut Peekable<impl Iterator<Item = u8>>) -> Vec<u8> {
+/// Reads a value, up to its comment or the end of its line.
+pub fn value(input: &mut Peekable<impl Iterator<Item = u8>>) -> Vec<u8> {
     let mut value = Vec::new();
     // The length without trailing white space.
     let mut len = 0;

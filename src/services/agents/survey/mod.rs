@@ -10,7 +10,7 @@
 
 mod files;
 mod git;
-mod git_config;
+pub mod git_config;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
@@ -21,6 +21,7 @@ use nexus_kernel::{FileId, Ino};
 
 use self::files::Files;
 use super::{Limits, Rule};
+use crate::api::RuleRole;
 use crate::error::Result;
 use crate::host::{Host, MountMap, join, names};
 use crate::namespaces::git_guard::{is_dot_git, is_git_directory};
@@ -102,7 +103,8 @@ impl<'a> Survey<'a> {
         if !survey.rules.is_empty() {
             survey.walk()?;
         }
-        let protected = git::protect(survey.files, &survey.repositories)?;
+        let role = if limits.holding.git { RuleRole::GitProgram } else { RuleRole::Firm };
+        let protected = git::protect(survey.files, &survey.repositories, role)?;
         survey.derived.extend(protected.rules);
         survey.notes.extend(protected.notes);
         Ok(survey)
@@ -262,9 +264,12 @@ impl<'a> Survey<'a> {
     }
 
     fn derive(&mut self, rule: usize, base: FileKey, pattern: String) {
-        let hides = self.limits.rules.get(rule).is_some_and(|rule| rule.hides);
+        let Some(&Rule { hides, role, .. }) = self.limits.rules.get(rule) else { return };
+        if !role.restricts() {
+            return;
+        }
         let origin = Some(self.given(rule).unwrap_or(self.rules.pattern(rule)).to_owned());
-        let derived = Rule { base: Some(base), pattern, hides, origin };
+        let derived = Rule { base: Some(base), pattern, hides, origin, role };
         if self.derived.len() >= MAX_DERIVED {
             self.has_too_many_directories = true;
         } else if !self.derived.contains(&derived) {

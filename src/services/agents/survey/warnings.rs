@@ -149,6 +149,9 @@ impl Writer<'_> {
         let files = self.survey.files;
         let mut by_work_tree = BTreeMap::<&Path, Vec<&Path>>::new();
         for path in hidden {
+            if !self.survey.state_at(path)?.marks.has_no_substitute {
+                continue;
+            }
             for top in path.ancestors().skip(1) {
                 if files.find(&top.join(".git"))?.is_some() {
                     by_work_tree.entry(top).or_default().push(path);
@@ -178,7 +181,7 @@ impl Writer<'_> {
                     above.last().map(|(dir, state)| (dir.join(name), rules.descend(state, name.as_bytes(), None)));
                 above.extend(next);
             }
-            above.last().is_some_and(|(_, state)| state.hidden_by.is_some())
+            above.last().is_some_and(|(_, state)| state.hidden_by.is_some() && state.marks.has_no_substitute)
         };
         self.check_repository(top, host, MAX_TRACKED_INDEX_BYTES, is_hidden)
     }

@@ -25,6 +25,8 @@ pub struct ViewLayer {
     pub session: Arc<ViewSession>,
     /// The directory that the front end serves.
     pub root: FileId,
+    /// Listings have the hidden names that allow a substitute. The layer for held changes then decides about them.
+    pub lists_secrets: bool,
 }
 
 impl Layer for ViewLayer {
@@ -33,7 +35,7 @@ impl Layer for ViewLayer {
     }
 
     fn wrap(&self, inner: Arc<dyn FileSystem>) -> Arc<dyn FileSystem> {
-        Arc::new(ViewFs { inner, session: self.session.clone(), root: self.root })
+        Arc::new(ViewFs { inner, session: self.session.clone(), root: self.root, lists_secrets: self.lists_secrets })
     }
 }
 
@@ -41,6 +43,7 @@ struct ViewFs {
     inner: Arc<dyn FileSystem>,
     session: Arc<ViewSession>,
     root: FileId,
+    lists_secrets: bool,
 }
 
 impl ViewFs {
@@ -174,6 +177,9 @@ impl ViewFs {
         }
         let place = check.decide(check.view.existing(dir, entry.name.clone(), entry.node))?;
         entry.attr = entry.attr.map(|attr| present(attr, &place));
+        if self.lists_secrets && place.standing.allows_substitute() {
+            return Ok(Some(entry));
+        }
         Ok((place.standing.rights.read || is_dir && check.decide(check.view.shows(&place))?).then_some(entry))
     }
 }
