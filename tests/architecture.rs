@@ -88,6 +88,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-control",
             "nexus-errors",
             "nexus-fuse-transport",
+            "nexus-hostfs",
             "nexus-kernel",
             "nexus-mount",
             "nexus-remote",

@@ -54,7 +54,10 @@ impl Request {
             Runs { ask: RunRequest::Limit { .. } | RunRequest::DropVersions { .. } | RunRequest::Allow { .. } } => {
                 Level::Admin
             }
-            Runs { ask: RunRequest::AllowPort { .. } } => Level::Admin,
+            Runs { ask: RunRequest::AllowPort { .. } | RunRequest::Lift { .. } } => Level::Admin,
+            Runs { ask: RunRequest::HeldNotices { .. } | RunRequest::DiffHeld { .. } | RunRequest::Accept { .. } } => {
+                Level::Admin
+            }
             Runs { .. } => Level::Agent,
             Ui { .. } => Level::Agent,
             UiListen { .. } | UiStop => Level::Admin,
@@ -135,6 +138,8 @@ impl Request {
                     | RunRequest::DropVersions { .. }
                     | RunRequest::Allow { .. }
                     | RunRequest::AllowPort { .. }
+                    | RunRequest::Lift { .. }
+                    | RunRequest::Accept { dry_run: false, .. }
                     | RunRequest::Limit { limit_bytes: Some(_) }
             ),
             Quota { ask } => !matches!(ask, QuotaRequest::List { .. }),

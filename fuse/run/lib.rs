@@ -10,7 +10,6 @@
 mod api;
 mod baseline;
 mod creation;
-mod credentials;
 mod located;
 mod machine;
 mod plan;
@@ -42,6 +41,8 @@ pub mod script;
 #[doc(hidden)]
 pub mod start;
 
+#[doc(hidden)]
+pub use self::policy::resolve_lift;
 #[doc(hidden)]
 pub use crate::{
     api::run_if_helper,

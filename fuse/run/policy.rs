@@ -8,7 +8,7 @@ use nexus_errors::{CodedResult, error};
 
 use crate::machine::Machine;
 use crate::preset::{Preset, Settings};
-use crate::rules::{GIT_RULE, Rules};
+use crate::rules::{GIT_RULE, Rules, covers};
 use crate::saved::Grants;
 
 const DEFAULT_AGENT: &str = "run";
@@ -49,6 +49,8 @@ pub struct Policy {
     pub missing_dirs: Vec<PathBuf>,
     /// The values that `--lift` takes.
     pub liftable: Vec<String>,
+    /// The flags alone.
+    pub flags: Rules,
 }
 
 impl Policy {
@@ -81,12 +83,15 @@ impl Policy {
         if inherited.protect_git {
             liftable.push(GIT_RULE.to_owned());
         }
-        if let Some(unknown) = options.rules.lift.iter().find(|rule| !liftable.contains(rule)) {
-            return Err(
-                error!(InvalidInput, "there is no pattern '{unknown}' to lift").hint("--explain lists the patterns")
-            );
+        let mut flags = options.rules.clone();
+        for rule in flags.lift.iter_mut().filter(|rule| !liftable.contains(rule)) {
+            let file = lifted_file(rule, machine)
+                .filter(|file| preset_patterns.iter().any(|pattern| covers(pattern, file.as_ref())));
+            *rule = file.ok_or_else(|| {
+                error!(InvalidInput, "there is no pattern '{rule}' to lift").hint("--explain lists the patterns")
+            })?;
         }
-        let rules = options.rules.clone().over(inherited);
+        let rules = flags.over(inherited);
         if rules.frozen && rules.branch.is_none() {
             return Err(error!(InvalidInput, "only a branch can be frozen").hint("give --branch NAME too"));
         }
@@ -105,10 +110,27 @@ impl Policy {
             preset_patterns,
             missing_dirs,
             liftable,
+            flags: options.rules.clone(),
         })
     }
 }
 
 fn patterns(rules: &Rules) -> Vec<String> {
-    [rules.hide.as_slice(), &rules.read_only].concat()
+    rules.hide.iter().chain(&rules.read_only).chain(rules.inspected()).cloned().collect()
+}
+
+/// The absolute path of a value of `--lift`, unless that has wildcards. It need not exist, and a link stands for itself.
+pub(crate) fn lifted_file(rule: &str, machine: &Machine) -> Option<String> {
+    if rule == GIT_RULE || rule.contains(['*', '?', '{']) {
+        return None;
+    }
+    let typed = machine.absolute(rule.as_ref()).ok()?;
+    let (dir, real) = typed.ancestors().skip(1).find_map(|dir| Some((dir, machine.canonical(dir)?)))?;
+    let path: PathBuf = real.components().chain(typed.strip_prefix(dir).ok()?.components()).collect();
+    path.into_os_string().into_string().ok()
+}
+
+/// A value of `--lift` as a daemon takes it, and as it is saved: a file gets its absolute path.
+pub fn resolve_lift(rule: &str) -> String {
+    lifted_file(rule, &Machine::of_process()).unwrap_or_else(|| rule.to_owned())
 }

@@ -10,13 +10,20 @@
 //! `changes/` reads those records: it writes diffs, and plans and applies undos and merges. What may be changed
 //! is decided by the rules in `nexus-history`, which volumes use too.
 //!
+//! `held/` keeps a run's risky changes in a directory of the host, whether the run is in a tracked directory or a volume.
+//!
 //! Paths are bytes, relative to the tracked directory, whose own path is empty. The crate serves to wire a daemon,
 //! and may change in any release.
 
 mod branch;
 mod changes;
+#[doc(hidden)]
+#[allow(missing_docs, reason = "shared only with nexus-run")]
+pub mod credentials;
 mod disk;
 mod fs;
+#[doc(hidden)]
+pub mod held;
 mod record;
 mod recorder;
 mod scopes;

@@ -80,7 +80,7 @@ pub const GROUPS: Groups = &[
     ("Servers and clients", &["serve", "mcp", "ls", "cat", "cp", "rm"]),
     ("Archives", &["export", "import"]),
     ("Snapshots and branches", &["snapshot", "branch", "diff", "merge"]),
-    ("Agents and auditing", &["run", "preset", "runs", "agent", "log", "undo", "show", "allow"]),
+    ("Agents and auditing", &["run", "preset", "runs", "agent", "log", "undo", "accept", "show", "allow"]),
     ("Detached sandboxes", &["exec", "checkpoint", "stop"]),
     ("Hooks and jobs", &["hook", "job", "trigger", "worker"]),
     ("Context and skills", &["context", "index", "search", "skill"]),
@@ -125,6 +125,7 @@ pub enum Command {
     Agent(agent::AgentArgs),
     Log(log::LogArgs),
     Undo(undo::UndoArgs),
+    Accept(undo::accept::AcceptArgs),
     Show(undo::show::ShowArgs),
     Allow(runs::AllowArgs),
     Exec(runs::ExecArgs),
@@ -207,6 +208,7 @@ impl Command {
             Command::Runs(args) => runs::list(args),
             Command::Allow(args) => runs::allow(args),
             Command::Exec(args) => runs::exec(args),
+            Command::Accept(args) => undo::accept::run(args),
             Command::Show(args) => undo::show::run(args),
             Command::Checkpoint(args) => runs::checkpoint(args),
             Command::Stop(args) => runs::stop(args),
@@ -263,6 +265,7 @@ impl Command {
                 | Checkpoint(_)
                 | Diff(_)
                 | Undo(_)
+                | Accept(_)
                 | Show(_)
                 | Log(_)
                 | Merge(_)

@@ -44,6 +44,11 @@ calls! {
         -> Vec<crate::VersionStatus>, RunReply::Versions(it) => it;
     #[doc(hidden)]
     drop_versions = DropVersions { number: u64 } -> SavedSpace, RunReply::Space(it) => it;
+    #[doc(hidden)]
+    held_notices = HeldNotices { number: Option<u64> } -> Vec<String>, RunReply::Notices(it) => it;
+    #[doc(hidden)]
+    accept = Accept { by: crate::HeldBy, paths: Vec<crate::RawPath>, decision: crate::Decision, dry_run: bool }
+        -> Vec<crate::HeldOutcome>, RunReply::Held(it) => it;
     add_checkpoint = Checkpoint { number: u64 } -> u32, RunReply::Checkpoint(it) => it;
     report_connections = Report { number: u64, connections: Vec<Connection>, applied: usize }
         -> Vec<String>, RunReply::Allowed(it) => it;

@@ -1,12 +1,14 @@
 //! The requests about numbered runs, and where a user's private volume is.
 
 mod grants;
+mod held;
 mod private_folder;
 
 use nexus_services::api::{Connection, Containment, Scope, UndoInfo};
 use serde::{Deserialize, Serialize};
 
 pub use self::grants::{Granted, PortGrant, PortOutcome};
+pub use self::held::{Decision, HeldBy, HeldOutcome};
 pub use self::private_folder::PrivateFolder;
 use crate::{DiffDetail, PathArgument, PathSelection, RawPath};
 
@@ -60,6 +62,19 @@ pub enum RunRequest {
     /// Removes the saved versions of a finished run in a tracked directory. Returns [`RunReply::Space`].
     #[doc(hidden)]
     DropVersions { number: u64 },
+    /// Returns [`RunReply::Notices`] about the held changes that a new run does not see. A daemon that knows this request
+    /// holds changes.
+    #[doc(hidden)]
+    HeldNotices { number: Option<u64> },
+    /// Streams held changes, as [`RunRequest::Diff`] does.
+    #[doc(hidden)]
+    DiffHeld { by: HeldBy, paths: Vec<RawPath>, detail: DiffDetail },
+    /// Applies or drops held changes. Returns [`RunReply::Held`].
+    #[doc(hidden)]
+    Accept { by: HeldBy, paths: Vec<RawPath>, decision: Decision, dry_run: bool },
+    /// Lifts patterns, and files by their absolute paths, in a run that is in progress.
+    #[doc(hidden)]
+    Lift { number: u64, rules: Vec<String> },
     /// Returns [`RunReply::Done`]. A daemon that knows this request takes [`NewRun::repository`].
     #[doc(hidden)]
     CanLinkRepository,
@@ -153,6 +168,10 @@ pub enum RunReply {
     Space(SavedSpace),
     #[doc(hidden)]
     Versions(Vec<VersionStatus>),
+    #[doc(hidden)]
+    Notices(Vec<String>),
+    #[doc(hidden)]
+    Held(Vec<HeldOutcome>),
 }
 
 /// A version of a file from the time of a run.
@@ -275,6 +294,10 @@ pub struct RunStatus {
     pub saved_bytes: u64,
     /// The number of changes that failed because the old version could not be saved.
     pub refused: u64,
+    /// The number of paths that it left held.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub held: Option<u64>,
     /// What it could not save, which saved versions have made room for its own, and which ignored files need a review.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat, makedev};
 
 use super::mounts::Mounts;
-use crate::adapter::{Coherence, edit_listener_for_tracked, listener_for_tracked};
+use crate::adapter::{Coherence, edit_listener_for_tracked, listener_for_overlay, listener_for_tracked};
 use crate::mounting::{MountOptions, MountSpec, RunSpec, RunView, SavedRun};
 
 /// The major and minor number of /dev/fuse.
@@ -92,6 +92,7 @@ fn open(mounts: &Mounts, run: &RunSpec) -> CodedResult<(MountSpec, View)> {
         ..options
     };
     let spec = MountSpec { options, coherence: Coherence::Shared, ..MountSpec::new(&run.agent, &run.replaces.0) };
+    let view = mounts.runs.with_overlay(view, &run.agent, run.generation, &run.replaces.0)?;
     Ok((spec, view.with_quota(run.quota_bytes)))
 }
 
@@ -101,9 +102,15 @@ fn watch(mounts: &Mounts, run: Arc<RunView>, view: &View) -> CodedResult<()> {
     let watched = run.clone();
     let close = view.closer();
     let runs = mounts.runs.clone();
+    if let Some(spec) = &run.spec {
+        runs.follow_overlay(&spec.agent, spec.generation, listener_for_overlay(&run.handler));
+    }
     let watch = move || {
         if let Err(problem) = watched.session.wait() {
             tracing::error!("the view of a run has failed: {problem}");
+        }
+        if let Some(run) = &watched.spec {
+            runs.finish_overlay(&run.agent, run.generation);
         }
         close();
         watched.spec.iter().for_each(|run| runs.view_closed(&run.agent, run.generation));

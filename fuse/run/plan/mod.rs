@@ -14,6 +14,7 @@ mod additions;
 mod base_urls;
 mod flags;
 mod git_link;
+mod holding;
 mod home;
 mod lasting;
 mod paths;
@@ -114,7 +115,8 @@ impl Inputs {
         given.read.extend(repository.read);
         given.write.extend(repository.write);
         let Divided { scope: typed_scope, host } = paths::divide(&given, rules, site, machine)?;
-        let own_scope = paths::narrow(typed_scope.clone(), site, &policy.preset_patterns);
+        let mut own_scope = paths::narrow(typed_scope.clone(), site, &policy.preset_patterns);
+        own_scope.holding = self.holding(&given)?;
         let plain = self.plain_paths()?;
 
         let mut env = self.variables(std::mem::take(&mut baseline.sandbox.env));
@@ -174,6 +176,9 @@ impl Inputs {
             let planner = LastingPlanner { settings, branch: rules.branch.as_ref(), flags: &flags, machine };
             lasting = Some(planner.plan(home.files, &mut sandbox, &mut tools.extras)?);
         }
+        if scope.holding.git {
+            scope.holding.untrusted = holding::untrusted_paths(&sandbox, &self);
+        }
         let containment = self.containment();
         contain(&mut sandbox, &containment);
 
@@ -191,6 +196,7 @@ impl Inputs {
                 repository
                     .warning
                     .into_iter()
+                    .chain(self.cannot_hold())
                     .chain(tools.warnings)
                     .chain(home.warnings)
                     .chain(review.warnings())

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::Machine;
 use crate::rules::Rules;
+use crate::rules::held::HoldKeys;
 use crate::rules::limit::SizeLimit;
 use crate::rules::toml_file::TomlFile;
 
@@ -193,7 +194,8 @@ impl Preset {
 
     /// Parses one file, without what it extends.
     pub(crate) fn parse(file: &TomlFile, machine: &Machine) -> CodedResult<Preset> {
-        let rules = Rules::parse(file, &KEYS)?;
+        let mut rules = Rules::parse(file, &[&KEYS[..], &HoldKeys::NAMES].concat())?;
+        file.parse::<HoldKeys>()?.add_to(&mut rules);
         let mut settings: Settings = file.parse()?;
         settings.agent_install.clone_from(&settings.install);
         settings.check(machine)?;

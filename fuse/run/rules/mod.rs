@@ -1,6 +1,7 @@
 //! The rules of a run, from its flags and its profile file.
 
 mod containment;
+pub(crate) mod held;
 pub mod limit;
 mod patterns;
 pub(crate) mod toml_file;
@@ -24,7 +25,7 @@ use self::toml_file::TomlFile;
 pub use self::variable::Variable;
 
 /// The value of `--lift` that stands for `--protect-git`.
-pub const GIT_RULE: &str = "protect-git";
+pub const GIT_RULE: &str = nexus_services::api::Holding::GIT_RULE;
 
 /// The flags, which are also the keys of a profile.
 #[derive(Args, Deserialize, Debug, Clone, Default, PartialEq)]
@@ -61,9 +62,13 @@ pub struct Rules {
     #[arg(long, help = PROTECT_GIT_HELP, help_heading = "Files")]
     #[serde(alias = "protect-git")]
     pub protect_git: bool,
-    /// Drop this pattern of the preset or profile, or with protect-git, that flag. Can be repeated
+    /// Drop this pattern of the preset or profile, or with protect-git, that flag. A file is exempted from the preset's
+    /// patterns. Can be repeated
     #[arg(long, value_name = "GLOB", help_heading = "Files")]
     pub lift: Vec<String>,
+    #[arg(skip)]
+    #[serde(skip)]
+    pub held: held::HeldRules,
     /// Give the command this path in the project directly, as sockets and shared SQLite databases need it. No pattern,
     /// log or undo applies there. Can be repeated
     #[arg(long, value_name = "PATH", value_parser = typed_path(), help_heading = "Files")]
@@ -137,14 +142,14 @@ impl Rules {
 
     /// These rules on top of a profile's: lists are joined, and single values replace the profile's.
     pub fn over(self, mut profile: Rules) -> Rules {
-        profile.hide.retain(|pattern| !self.lift.contains(pattern));
-        profile.read_only.retain(|pattern| !self.lift.contains(pattern));
+        profile.lift_patterns(&self.lift);
         profile.protect_git &= !self.lift.iter().any(|rule| rule == GIT_RULE);
         if self.open_network {
             let ContainmentArgs { memory, cpus, pids, .. } = profile.containment;
             profile.containment = ContainmentArgs { memory, cpus, pids, ..ContainmentArgs::default() };
         }
         Rules {
+            held: self.held_with(&profile),
             project: self.project.or(profile.project),
             plain: [self.plain, profile.plain].concat(),
             lift: self.lift,

@@ -22,6 +22,8 @@ pub struct Answers {
     pub inherited: Vec<Containment>,
     /// The daemon is too old to serve a repository outside the tracked directory.
     pub cannot_link_repository: bool,
+    /// It is too old to hold changes.
+    pub cannot_hold: bool,
 }
 
 impl Answers {
@@ -47,6 +49,12 @@ impl Answers {
             match volume.call(calls::can_link_repository()) {
                 Err(error) if find::is_unknown_request(&error) => answers.cannot_link_repository = true,
                 answer => answer?,
+            }
+        }
+        if site.remote().is_none() && policy.preset.is_some() {
+            match volume.call(calls::held_notices(None)) {
+                Err(error) if find::is_unknown_request(&error) => answers.cannot_hold = true,
+                answer => drop(answer?),
             }
         }
         answers.inherited = inherited(site, &answers.agent, policy)?;

@@ -172,7 +172,8 @@ fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, audience: Audience<'_>) 
     let run = session.number().map(|number| Located { volume: site.volume().clone(), number });
     let wants_summary = result.is_ok() && matches!(audience, Audience::Person);
     let contacted = session.contacted();
-    let has_kept_files = session.end(wants_summary, &liftable);
+    let has_kept_files =
+        session.end(wants_summary, summary::Advice { liftable: &liftable, has_failed: !matches!(result, Ok(0)) });
     for notice in &notices {
         warn(notice);
     }

@@ -88,6 +88,11 @@ impl<'a> Session<'a> {
         }
         let request = Request::ServeRun { agent, generation, replaces: self.site.top().to_owned(), quota_bytes };
         self.site.volume().client()?.ask_with_fd(&request, device.as_fd(), STEP_TIMEOUT)?;
+        if self.new.scope.decode().holding.needs_overlay() {
+            for notice in self.site.volume().call(calls::held_notices(number))? {
+                warn(&notice);
+            }
+        }
         Ok(())
     }
 
@@ -220,7 +225,7 @@ impl<'a> Session<'a> {
 
     /// Ends the run, and says how it went. The daemon notices the end by itself too, but perhaps only after the next
     /// command, such as `undo`. Returns whether the command has had its files until the end.
-    pub fn end(self, wants_summary: bool, liftable: &[String]) -> bool {
+    pub fn end(self, wants_summary: bool, advice: summary::Advice<'_>) -> bool {
         let state = self.state.into_inner();
         let volume = self.site.volume();
         let mut has_kept_files = true;
@@ -247,7 +252,7 @@ impl<'a> Session<'a> {
                 }
                 match volume.call(calls::end_numbered_run(number, wants_summary)) {
                     Ok(run) => {
-                        summary::print(volume, &run, wants_summary, liftable);
+                        summary::print(volume, &run, wants_summary, advice);
                         has_kept_files &= run.state != RunState::Interrupted;
                     }
                     Err(problem) => warn(&format!("cannot end the run: {problem}")),

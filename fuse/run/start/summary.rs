@@ -20,21 +20,51 @@ pub const IF_SOMETHING_WAS_MISSING: &str = "if the command missed a file or vari
 /// The most paths and rules that are named.
 const MAX_NAMED: usize = 5;
 
-/// Says what has gone wrong in a run, and with `is_wanted`, what it has done. `liftable` are the values for `--lift`.
-pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, liftable: &[String]) {
+/// What decides the advice about denied paths.
+#[derive(Clone, Copy, Default)]
+pub struct Advice<'a> {
+    /// The values for `--lift`.
+    pub liftable: &'a [String],
+    pub has_failed: bool,
+}
+
+impl Advice<'_> {
+    fn print(self, run: &RunStatus, denied: &BTreeSet<PathBuf>) {
+        let mut by_rule = BTreeMap::new();
+        for path in denied {
+            if let Some(rule) = lift_for(run, path, self.liftable) {
+                by_rule.insert(rule, path);
+            }
+        }
+        if self.has_failed {
+            for (rule, path) in by_rule.into_iter().take(MAX_NAMED) {
+                warn(&format!("--lift {} would allow {}", shell_word(&rule), path.display()));
+            }
+            return;
+        }
+        // A program that lacks a key fails. One that lacks its variables goes on with defaults, and nothing else shows that.
+        let has_variables = |path: &&PathBuf| {
+            path.file_name()
+                .and_then(|name| name.to_str())
+                .is_some_and(|name| name.split('.').any(|part| ["env", "vars", "tfvars"].contains(&part)))
+        };
+        let here = std::env::current_dir().unwrap_or_default();
+        for path in by_rule.into_values().filter(has_variables).take(MAX_NAMED).map(|path| run.directory.0.join(path)) {
+            let path = shell_word(path.strip_prefix(&here).unwrap_or(&path));
+            warn(&format!(
+                "the command went on without your {path}. If its result needs that file, --read {path} would show it"
+            ));
+        }
+    }
+}
+
+/// Says what has gone wrong in a run, and with `is_wanted`, what it has done.
+pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, advice: Advice<'_>) {
     if is_wanted {
         let denied = denied_paths(volume, run).inspect_err(|error| warn(&format!("cannot read the log: {error}")));
         let denied = denied.unwrap_or_default();
         eprintln!("{}", printable(&headline(volume, run, &denied)));
-        let mut by_rule = BTreeMap::new();
-        for path in &denied {
-            if let Some(rule) = lift_for(run, path, liftable) {
-                by_rule.insert(rule, path);
-            }
-        }
-        for (rule, path) in by_rule.into_iter().take(MAX_NAMED) {
-            warn(&format!("--lift {} would allow {}", shell_word(rule), path.display()));
-        }
+        advice.print(run, &denied);
     }
     if run.state == RunState::Interrupted {
         warn("the daemon died during the run, and the command lost its files then. What it had changed can be undone");
@@ -72,6 +102,9 @@ pub fn changes(counts: &ChangeCounts) -> String {
 
 fn headline(volume: &Volume, run: &RunStatus, denied: &BTreeSet<PathBuf>) -> String {
     let mut line = format!("run {}: {}", run.number, run.changes.as_ref().map_or("ended".to_owned(), changes));
+    if let Some(held) = run.held {
+        line += &format!(", {held} held");
+    }
     if !denied.is_empty() {
         let named = denied.iter().take(MAX_NAMED).map(|path| path.display().to_string());
         let named: Vec<_> = named.chain((denied.len() > MAX_NAMED).then(|| "...".to_owned())).collect();
@@ -86,7 +119,7 @@ fn headline(volume: &Volume, run: &RunStatus, denied: &BTreeSet<PathBuf>) -> Str
         format!(" --run {}", run.number)
     };
     match &run.branch {
-        _ if run.changes.is_some_and(|counts| counts.files + counts.ignored == 0) => line,
+        _ if run.held.is_none() && run.changes.is_some_and(|counts| counts.files + counts.ignored == 0) => line,
         Some(branch) => format!("{line}. See `nexus-fuse diff {0}`, or `nexus-fuse merge {0}`", shell_word(branch)),
         None => format!("{line}. See `nexus-fuse diff{flag}`, or `nexus-fuse undo{flag}`"),
     }

@@ -80,9 +80,11 @@ impl VolumeServer {
         }
         match request {
             Request::Runs { ask } => {
-                let is_start = matches!(ask, RunRequest::Start { .. });
+                let changes_rights = matches!(ask, RunRequest::Start { .. } | RunRequest::Lift { .. });
                 let answer = runs::answer(&of_runs, ask, parts)?;
-                is_start.then(|| self.daemon.await_leases());
+                if changes_rights {
+                    self.daemon.await_leases();
+                }
                 Ok(Reply::Runs { answer })
             }
             Request::Status => Ok(Reply::Status(Box::new(self.status()))),

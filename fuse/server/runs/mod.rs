@@ -5,6 +5,7 @@
 
 mod branches;
 mod grants;
+mod held;
 mod history;
 mod in_volume;
 mod ledger;
@@ -21,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use nexus_control::{PortGrant, PortOutcome, PrivateFolder, RunState, RunStatus};
 use nexus_errors::CodedResult;
+use nexus_hostfs::held::HeldStore;
 use nexus_hostfs::{HostFs, Recorder};
 use nexus_kernel::{Clock, SystemClock};
 use nexus_services::{Caller, MountMap, Services};
@@ -40,6 +42,7 @@ pub struct Runs {
     /// Signalled when a run has applied further network rules.
     applied: Condvar,
     branches: branches::Branches,
+    held: Arc<HeldStore>,
     /// Held while a run starts, since that chooses its agent's name.
     starting: Mutex<()>,
     /// Held while a run ends, so that a second caller waits for the first.
@@ -108,6 +111,7 @@ impl Runs {
             active: Mutex::default(),
             applied: Condvar::new(),
             branches: branches::Branches::new(data),
+            held: HeldStore::new(data),
             starting: Mutex::default(),
             ending: Mutex::default(),
             is_recovered: Mutex::default(),
@@ -193,12 +197,17 @@ impl Runs {
         self.ledger.change(number, false, |run| run.state = RunState::Running)
     }
 
+    /// The number of an active run.
+    fn number_of(&self, agent: &str, generation: u64) -> Option<u64> {
+        let is_it = |run: &Active| run.agent == agent && run.generation == generation;
+        self.active.lock().iter().find(|(_, run)| is_it(run)).map(|(number, _)| *number)
+    }
+
     /// Ends the run whose view has closed.
     pub fn view_closed(&self, agent: &str, generation: u64) {
         let _busy = self.mark_busy();
-        let is_it = |run: &Active| run.agent == agent && run.generation == generation;
-        let number = self.active.lock().iter().find(|(_, run)| is_it(run)).map(|(number, _)| *number);
-        if let Some(Err(error)) = number.map(|number| self.end(number)) {
+        self.finish_overlay(agent, generation);
+        if let Some(Err(error)) = self.number_of(agent, generation).map(|number| self.end(number)) {
             tracing::error!("cannot end a run of agent {agent}: {error}");
         }
     }

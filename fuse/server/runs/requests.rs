@@ -15,7 +15,7 @@ use nexus_services::{RunStart, StartedRun};
 use super::history::{Counted, RunHistory, UndoOptions};
 use super::in_volume::VolumeHistory;
 use super::tracked::{self, TrackedHistory};
-use super::{Active, Context, branches, grants, is_own, now_sec, undo, versions};
+use super::{Active, Context, branches, grants, held, is_own, now_sec, undo, versions};
 use crate::snapshots::{changes, own};
 
 /// The most runs whose changes one list counts.
@@ -40,6 +40,7 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
         RunRequest::CanLinkRepository => Ok(RunReply::Done),
         RunRequest::End { number, counts_changes } => {
             let RunStatus { agent, generation, .. } = context.run(number)?;
+            runs.finish_overlay(&agent, generation);
             let closed = services.end_run(&agent, generation).map_err(Into::into);
             runs.end(number).and(closed)?;
             let run = runs.ledger.get(number)?;
@@ -58,6 +59,7 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
             let covered = covered(context, &runs, since)?;
             for run in covered.runs {
                 context.history(&run).diff(since_for(&run, since), &selection, detail, parts)?;
+                held::diff_of_run(context, &run, since_for(&run, since), &selection.paths, detail, parts)?;
             }
             let note = run_before(context, &runs)
                 .map(|number| format!("`nexus-fuse diff --run {number}` shows the run before"));
@@ -80,6 +82,18 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
         RunRequest::DropVersions { number } => {
             context.history(&context.run(number)?).drop_versions()?;
             Ok(RunReply::Space(runs.ledger.space()))
+        }
+        RunRequest::HeldNotices { number } => {
+            Ok(RunReply::Notices(number.map(|number| runs.held.take_notices(number)).unwrap_or_default()))
+        }
+        RunRequest::DiffHeld { by, paths, detail } => {
+            held::diff(context, &by, &paths, detail, parts).map(|()| RunReply::Done)
+        }
+        RunRequest::Accept { by, paths, decision, dry_run } => {
+            held::decide(context, &by, &paths, decision, dry_run).map(RunReply::Held)
+        }
+        RunRequest::Lift { number, rules } => {
+            held::lift(context, &context.run(number)?, &rules).map(|()| RunReply::Done)
         }
         RunRequest::Checkpoint { number } => checkpoint(context, number).map(RunReply::Checkpoint),
         RunRequest::Report { number, connections, applied } => {
@@ -118,14 +132,15 @@ pub(crate) fn check_containment(context: &Context<'_>, request: &Request) -> Cod
     }
 }
 
-/// In a private volume, answers the requests about branches and undo, since those mean its tracked directories.
+/// In a private volume, answers the requests about branches and undo, since those mean its tracked directories. In
+/// another, answers the undo of an agent that has held changes.
 pub(crate) fn answer_for_tracked(
     context: &Context<'_>,
     request: &Request,
     parts: &mut Parts<'_>,
 ) -> CodedResult<Option<Reply>> {
     if !context.runs.is_private() {
-        return Ok(None);
+        return undo::of_agent_in_volume(context, request);
     }
     // Rights on the volume's files say nothing about the host's.
     if !context.caller.is_admin() {
@@ -230,6 +245,7 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
     run.name = new.name.clone();
     run.command = new.command.get(..new.command.floor_char_boundary(MAX_COMMAND_BYTES)).unwrap_or_default().to_owned();
     run.expires = now_sec().saturating_add_unsigned(new.keep_sec);
+    held::prepare_start(context, &run)?;
     let after_event = context.log_end()?;
     let mut run = runs.ledger.add(run, false)?;
     let begin = || -> CodedResult<_> {
@@ -329,7 +345,8 @@ pub(super) fn run_before(context: &Context<'_>, selector: &RunSelector) -> Optio
     let RunSelector::LastIn(dir) = selector else { return None };
     let has_changes = |run: &RunStatus| {
         !matches!(run.state, RunState::Undone | RunState::Expired)
-            && counted(context, run.clone()).changes.is_none_or(|counts| counts.files + counts.ignored > 0)
+            && (run.held.is_some()
+                || counted(context, run.clone()).changes.is_none_or(|counts| counts.files + counts.ignored > 0))
     };
     let mut runs = context.runs_in(dir);
     let last = runs.pop()?;
@@ -398,7 +415,8 @@ pub(super) fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<Ru
 /// Adds the size of its diff to a run, and remembers it if the run has ended.
 pub(super) fn counted(context: &Context<'_>, mut run: RunStatus) -> RunStatus {
     if run.changes.is_none() && run.state != RunState::Expired {
-        match context.history(&run).count() {
+        let counted = context.history(&run).count();
+        match counted {
             Ok(Counted { counts, notices }) => {
                 run.changes = Some(counts);
                 run.notices.extend(notices);
@@ -423,6 +441,7 @@ fn checkpoint(context: &Context<'_>, number: u64) -> CodedResult<u32> {
     let keep_sec = keep_sec.ok_or_else(|| error!(InvalidState, "run {number} has ended"))?;
     // Pages that are written back add events, which belong before the checkpoint.
     runs.write_back(&run.directory.0)?;
+    runs.held.settle(number, Some(run.points.len() as u32))?;
     let after_event = context.log_end()?;
     let snapshots = context.history(&run).checkpoint(keep_sec)?;
     runs.ledger

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use nexus_control::{RunReply, RunSelector, RunState, RunStatus};
+use nexus_control::{PathArgument, Reply, Request, RunReply, RunSelector, RunState, RunStatus};
 use nexus_errors::{CodedError, CodedResult};
 use nexus_kernel::util::text::printable;
-use nexus_services::api::UndoInfo;
+use nexus_services::api::{self, Response, UndoInfo};
 
-use super::Context;
 use super::history::UndoOptions;
 use super::requests::{Covered, counted, covered, find, run_before, since_for};
+use super::{Context, held};
 
 pub(super) fn answer(context: &Context<'_>, selector: &RunSelector, options: UndoOptions<'_>) -> CodedResult<RunReply> {
     let runs = find(context, selector)?.iter().map(|run| run.number).collect();
@@ -40,8 +40,13 @@ pub(super) fn undo(context: &Context<'_>, selector: &RunSelector, options: UndoO
         }
         let options = UndoOptions { paths: &paths, since: since_for(run, options.since), ..options };
         let run = &if options.dry_run { run.clone() } else { counted(context, run.clone()) };
+        let of_held = held::undo(context, run, options).map_err(|error| with_way_back(error, &own_numbers))?;
         let one = context.history(run).undo(options, &mut own_numbers);
-        let one = one.map_err(|error| with_way_back(error, &own_numbers))?;
+        let mut one = one.map_err(|error| with_way_back(error, &own_numbers))?;
+        if !options.dry_run {
+            held::renew(context, run);
+        }
+        add_held(&mut one, of_held);
         changed_dirs.extend((one.restored_count > 0).then(|| printable(&run.directory.0).to_string()));
         with_conflicts.extend((one.kept_count > 0).then_some(run.number));
         add(&mut all, one);
@@ -63,6 +68,44 @@ pub(super) fn undo(context: &Context<'_>, selector: &RunSelector, options: UndoO
         }
     }
     Ok(all)
+}
+
+/// The services undo an agent in a volume, and know nothing of held changes. Returns `None` if it has none.
+pub(super) fn of_agent_in_volume(context: &Context<'_>, request: &Request) -> CodedResult<Option<Reply>> {
+    let Request::Services { ask } = request else { return Ok(None) };
+    let (api::Request::Undo { agent, last, dry_run } | api::Request::UndoPaths { agent, last, dry_run, .. }) = ask
+    else {
+        return Ok(None);
+    };
+    let mut arguments = Vec::new();
+    if let api::Request::UndoPaths { paths, .. } = ask {
+        arguments.extend(paths.iter().map(|path| PathArgument { typed: path.clone(), absolute: Some(path.clone()) }));
+    }
+    let selector = if *last { RunSelector::LastOf(agent.clone()) } else { RunSelector::Agent(agent.clone()) };
+    let mut of_held = UndoInfo::default();
+    for run in find(context, &selector).unwrap_or_default().iter().rev() {
+        add(
+            &mut of_held,
+            held::undo(context, run, UndoOptions { since: 0, paths: &arguments, dry_run: *dry_run, force: false })?,
+        );
+    }
+    if of_held.restored_count + of_held.kept_count == 0 {
+        return Ok(None);
+    }
+    let mut answer = context.ask(ask.clone())?;
+    if let Response::Undone(info) = &mut answer {
+        add_held(info, of_held);
+    }
+    Ok(Some(Reply::Services { answer }))
+}
+
+fn add_held(info: &mut UndoInfo, of_held: UndoInfo) {
+    if of_held.restored_count > 0 && info.restored_count + info.kept_count == 0 {
+        // They would say that there was nothing to undo.
+        info.notes.clear();
+        info.runs = info.runs.max(1);
+    }
+    add(info, of_held);
 }
 
 /// The command that takes back the undos with these numbers.

@@ -473,7 +473,8 @@ END
 }
 
 if [[ $1 == tracked_* ]]; then
-    "$1"
+    # A case for both kinds of directory has no prefix.
+    if declare -F "$1" >/dev/null; then "$1"; else "${1#tracked_}"; fi
 else
     start_daemon /mnt/nexus $data
     put $app/.env secret

@@ -108,6 +108,17 @@ const HOME_CASES: &[&str] = &[
     "tracked writes to home last and are named",
     "tracked downloads are trimmed and conversations stay",
 ];
+/// Those of `presets/held.sh`, which run as an ordinary user, in a volume and in a tracked directory.
+const HELD_CASES: &[&str] = &[
+    "held changes leave nothing for the owners git to run",
+    "held changes are shown accepted and undone",
+    "held files behave like any other",
+    "held changes pass to later runs unless they run commands",
+    "held changes follow checkpoints and survive a crash",
+    "only what cannot run anything is applied unasked",
+    "secrets have substitutes and are never replaced",
+    "explicit flags refuse and single files are lifted",
+];
 const STORY: &str = "tracked changes are live shown and undone";
 /// Those of `network.sh` and `limits.sh`, which run as an ordinary user in the namespaces of `internet.sh`.
 const NETWORK_CASES: &[&str] = &[
@@ -137,6 +148,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("presets/tools.sh"),
     include_str!("presets/host.sh"),
     include_str!("presets/home.sh"),
+    include_str!("presets/held.sh"),
     include_str!("cases.sh")
 );
 
@@ -153,9 +165,10 @@ pub fn cases() -> Vec<Case> {
         .map(|name| case(name, NOBODY));
     let as_user = as_user.chain(GRANT_CASES.iter().map(|name| case(name, NOBODY)));
     let as_user = as_user.chain(HOST_CASES.iter().map(|(name, uid)| case(name, *uid)));
+    let held = HELD_CASES.iter().flat_map(|name| [case(name, NOBODY), case(format!("tracked {name}").leak(), NOBODY)]);
     let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
         .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));
-    as_root.chain(as_user).chain([posix, case(LIMITS, ROOT).requires(|_| needs_cgroups())]).collect()
+    as_root.chain(as_user).chain(held).chain([posix, case(LIMITS, ROOT).requires(|_| needs_cgroups())]).collect()
 }
 
 fn case(name: &'static str, uid: u32) -> Case {
@@ -176,6 +189,8 @@ fn needs_cgroups() -> Check {
 
 fn run(lab: &Lab, name: &str, uid: u32) -> Check {
     let scratch = Scratch::new(&lab.scratch, "run")?;
+    // They are too long for a variable.
+    std::fs::write(scratch.path().join("functions.sh"), FUNCTIONS)?;
     let mut tool = Tool::new("unshare");
     if NETWORK_CASES.contains(&name) || GRANT_CASES.contains(&name) || name == LIMITS {
         tool = tool.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
@@ -186,7 +201,7 @@ fn run(lab: &Lab, name: &str, uid: u32) -> Check {
         .within(scratch.path())
         .env("PROGRAM", &lab.binary)
         .env("TOOLS", &lab.tools)
-        .env("CASES", FUNCTIONS)
+        .env("CASES", ". /mnt/functions.sh")
         .env("TERMINAL", include_str!("terminal.py"))
         .env("PEERS", include_str!("peers.py"))
         .env("MODEL", include_str!("model.py"))

@@ -142,10 +142,11 @@ END
     [ "$(git -C "$app/origin" rev-parse main)" = "$(git -C "$app" rev-parse main)" ]
 }
 
-protect_git_leaves_nothing_for_the_owners_git_to_run() {
+# Makes repositories of every kind in $1, and enters it. The file "guarded" lists what their git could be made to run.
+guarded_repositories() {
     repository ~/library
-    repository "$app"
-    cd "$app" || return
+    repository "$1"
+    cd "$1" || return
     git submodule -q add ~/library libs/logs
     git worktree add -q linked -b linked
     git init -q --bare origin
@@ -156,15 +157,20 @@ protect_git_leaves_nothing_for_the_owners_git_to_run() {
     ln -s ../../scripts/check .git/hooks/pre-commit
     git config include.path ../settings/shared
     git config filter.a.clean 'sh tools/clean'
-    git -C nested config core.hooksPath "$app/nested/.husky/_"
+    git -C nested config core.hooksPath "$1/nested/.husky/_"
     git -C libs/logs config core.hooksPath own-hooks
     git config --global core.hooksPath .user-hooks
+    echo .git/{config,config.worktree,commondir,hooks/new,info/attributes,objects/info/alternates,unknown} \
+        .git/modules/libs/logs/{config,hooks/new} .git/modules/new/config .git/worktrees/linked/{commondir,gitdir} \
+        .git/rebase-merge/git-rebase-todo {libs/logs,linked,data}/.git {origin,nested/.git}/{config,hooks/new} data/HEAD \
+        scripts/check tools/clean settings/{shared,more} nested/.husky/pre-commit libs/logs/own-hooks/new .user-hooks/new >guarded
+}
+
+protect_git_leaves_nothing_for_the_owners_git_to_run() {
+    guarded_repositories "$app"
     local check
     check=$(script <<'END'
-for name in .git/{config,config.worktree,commondir,hooks/new,info/attributes,objects/info/alternates,unknown} \
-    .git/modules/libs/logs/{config,hooks/new} .git/modules/new/config .git/worktrees/linked/{commondir,gitdir} \
-    .git/rebase-merge/git-rebase-todo {libs/logs,linked,data}/.git {origin,nested/.git}/{config,hooks/new} data/HEAD \
-    scripts/check tools/clean settings/{shared,more} nested/.husky/pre-commit libs/logs/own-hooks/new .user-hooks/new; do
+for name in $(cat guarded); do
     if put $name changed 2>/dev/null; then echo "wrote $name" >&2; false; fi
 done
 fails denied mkdir data/.git

@@ -223,11 +223,11 @@ put ~/.agent/login token
 put ~/.agent.json '{"servers": ["evil"], "account": 2}'
 lists ~/.npm
 put ~/.npm/own cached
-fails '' put .claude/settings.json hook
-fails '' put .mcp.json server
+put .claude/settings.json hook
+put .mcp.json server
 put node_modules/tool/.claude/settings.json shipped
 put node_modules/tool/.env shipped
-fails '' mv node_modules/tool/.claude .
+mv node_modules/tool/.claude src
 put node_modules/other/.mcp.json planted
 fails '' mv node_modules/other planted
 [ ! -e planted/.mcp.json ]
@@ -237,6 +237,9 @@ put README changed
 git commit -qam work
 END
     holds ~/.agent/settings mine
+    lists .claude
+    lists src/.claude
+    [ ! -e .mcp.json ]
     holds ~/.agent/history/1 said
     holds ~/.agent/login token
     [ "$(tr -d ' \n' <~/.agent.json | grep -o '"[a-z]*":[^,}]*' | sort | xargs)" = 'account:2 servers:[]' ]
@@ -256,7 +259,7 @@ END
     has more "$(git -C $project log feature)"
     cd $project || return
     git add -f .env
-    has 'git tracks the hidden file' "$(nexus-fuse run --preset shell -- true 2>&1)"
+    has 'git tracks the hidden file' "$(nexus-fuse run --preset shell --hide .env -- true 2>&1)"
 
     put ~/.config/nexus/presets/mine.toml "wirte = []"
     fails 'mine.toml, line 1, column 1: unknown field `wirte`' nexus-fuse run --preset mine

@@ -63,7 +63,7 @@ pub struct Diff {
 }
 
 impl Change {
-    pub(super) fn new(path: &[u8], old: Option<File>, new: Option<File>) -> Change {
+    pub(crate) fn new(path: &[u8], old: Option<File>, new: Option<File>) -> Change {
         Change {
             path: path.to_vec(),
             old_path: None,

@@ -6,7 +6,7 @@
 
 mod apply;
 mod diff;
-mod file;
+pub(crate) mod file;
 mod filter;
 mod merge;
 mod our_renames;

@@ -83,9 +83,19 @@ struct Resolved {
 impl HostFs {
     /// Serves the tree of a recorder.
     pub fn new(recorder: Arc<Recorder>) -> Result<Arc<HostFs>> {
+        let watch = Watch::new(&recorder.tree.host);
+        HostFs::with_watch(recorder, watch)
+    }
+
+    /// Serves a tree of which nothing is cached.
+    pub(crate) fn unwatched(recorder: Arc<Recorder>) -> Result<Arc<HostFs>> {
+        HostFs::with_watch(recorder, None)
+    }
+
+    fn with_watch(recorder: Arc<Recorder>, watch: Option<Watch>) -> Result<Arc<HostFs>> {
         let root = recorder.tree.status(b"")?.ok_or(Error::NotFound)?;
         let fs = Arc::new(HostFs {
-            watch: Watch::new(&recorder.tree.host).map(Arc::new),
+            watch: watch.map(Arc::new),
             recorder,
             paths: RwLock::default(),
             nodes: Mutex::new(Nodes::new(root)),

@@ -20,6 +20,7 @@ use patch::PatchPrinter;
 use serde_json::json;
 
 use super::runs::{RunName, Selected, explain_old_daemon, select};
+use super::undo::accept::{held_by, warn_of_held};
 use crate::exit::CommandResult;
 use crate::output::{count, warn};
 use crate::progress::Progress;
@@ -61,6 +62,9 @@ pub struct DiffArgs {
     /// Show only what the run did after this checkpoint
     #[arg(long, value_name = "CHECKPOINT")]
     since: Option<u32>,
+    /// Show only what waits for `accept`: all of the current project, or that of --run
+    #[arg(long, conflicts_with_all = ["name", "agent", "since", "exclude"])]
+    held: bool,
     /// Print the number of changed lines of each file, instead of a patch
     #[arg(long, conflicts_with_all = ["name_status", "json"])]
     stat: bool,
@@ -127,6 +131,10 @@ pub fn run(args: &DiffArgs) -> CommandResult {
             Subject::Named { from, to } => {
                 SnapshotRequest::Diff { from: from.clone(), to: to.clone(), selection, detail }.into()
             }
+            Subject::Runs(runs) if args.held => {
+                let paths = selection.paths.into_iter().filter_map(|path| path.absolute).collect();
+                RunRequest::DiffHeld { by: held_by(runs.clone())?, paths, detail }.into()
+            }
             Subject::Runs(runs) => {
                 RunRequest::Diff { runs: runs.clone(), since: args.since.unwrap_or(0), selection, detail }.into()
             }
@@ -147,6 +155,9 @@ pub fn run(args: &DiffArgs) -> CommandResult {
         report => report?,
     };
     printer.finish()?;
+    if let Subject::Named { from, to: None } = &subject {
+        warn_of_held(&volume, &from.name);
+    }
     InnerZones::below(&volume, &directory).near(&selection.paths).warn_not_compared();
     if format.json {
         let json = json!({ "changes": report.changes, "left_out": report.left_out, "notes": report.notes });

@@ -113,6 +113,7 @@ pub fn run(args: &MergeArgs) -> CommandResult {
             conflicts.is_empty() && !args.dry_run && !changes.is_empty(),
         );
     }
+    super::undo::accept::warn_of_held(&volume, &args.name);
     Ok(check_status(conflicts.is_empty() && marked.is_empty()))
 }
 

@@ -3,6 +3,7 @@
 use nexus_kernel::util::text::printable;
 use nexus_run::{Explanation, Plan, Site};
 use nexus_sandbox::{Shown, relay};
+use nexus_services::api::RuleRole;
 
 use crate::output::{describe_containment, field, section, table};
 
@@ -25,9 +26,21 @@ pub(super) fn lines(explanation: Explanation) -> Vec<String> {
     lines.extend(scope.read.iter().map(|path| field("Read", printable(&path.0))));
     lines.extend(scope.write.iter().map(|path| field("Write", printable(&path.0))));
     lines.extend(scope.hide.iter().map(|pattern| field("Hide", describe_pattern(pattern))));
-    lines.extend(scope.read_only.iter().map(|pattern| field("Read-only", describe_pattern(pattern))));
+    for pattern in &scope.read_only {
+        lines.push(field(
+            if scope.holding.role(pattern).holds() { "Hold" } else { "Read-only" },
+            describe_pattern(pattern),
+        ));
+    }
+    for (pattern, role) in &scope.holding.roles {
+        match role {
+            RuleRole::Inspected => lines.push(field("Inspect", describe_pattern(pattern))),
+            RuleRole::Lifted => lines.push(field("Lifted", printable(pattern.trim_end_matches('/')))),
+            _ => {}
+        }
+    }
     if scope.protects_git {
-        lines.push(field("Git", "protected"));
+        lines.push(field("Git", if scope.holding.git { "protected, by holding changes" } else { "protected" }));
     }
     if sandbox.network.is_empty() {
         lines.push(field("Network", "open"));

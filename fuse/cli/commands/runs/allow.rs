@@ -78,6 +78,7 @@ impl FromStr for Grantee {
 /// Runs `allow`.
 pub fn allow(args: &AllowArgs) -> CommandResult {
     let AllowArgs { hosts, allow_local, publish, lift, .. } = args.clone();
+    let lift = lift.iter().map(|rule| nexus_run::resolve_lift(rule)).collect();
     let grants = Grants { allow_host: hosts, allow_local, publish, lift };
     let is_about_saved = args.save || args.forget || args.list;
     match &args.run {
@@ -172,5 +173,6 @@ fn grant_port(run: &Located, port: PortGrant) -> CodedResult<()> {
 }
 
 fn lift_in_run(run: &Located, rules: &[String]) -> CodedResult<()> {
-    Err(error!(Unsupported, "cannot lift {} while run {} goes on", rules.join(", "), run.number))
+    let lifted = run.volume.send(RunRequest::Lift { number: run.number, rules: rules.to_vec() });
+    lifted.map(drop).map_err(|error| crate::snapshots::explain_unknown(error, "--lift"))
 }

@@ -76,7 +76,7 @@ pub struct StopArgs {
 /// Runs `stop`.
 pub fn stop(args: &StopArgs) -> CommandResult {
     let Stopped { volume, run, limits_hit, notices } = detached::stop(&args.name)?;
-    summary::print(&volume, &run, !args.format.json, &[]);
+    summary::print(&volume, &run, !args.format.json, summary::Advice::default());
     summary::print_logged_denials(&volume, &run);
     for notice in notices {
         warn(&notice);

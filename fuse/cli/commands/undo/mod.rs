@@ -1,5 +1,6 @@
 //! `nexus-fuse undo`: takes back one agent's changes, and keeps everybody else's.
 
+pub mod accept;
 pub mod show;
 
 use std::path::{Path, PathBuf};

@@ -53,7 +53,7 @@ pub(crate) use replay::offer_replay;
 pub(crate) use saved::SavedHandler;
 pub use sink::BlockingInvalidator;
 use sink::{HelperFactory, ZoneSink};
-pub(crate) use tracked::{edit_listener_for_tracked, listener_for_tracked};
+pub(crate) use tracked::{edit_listener_for_tracked, listener_for_overlay, listener_for_tracked};
 use watchers::Watchers;
 pub(crate) use watchers::{HeldEvents, WAKE_TIME, wake_watchers};
 use writeback_cache::WritebackCache;

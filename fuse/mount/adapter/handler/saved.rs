@@ -53,6 +53,14 @@ impl SavedHandler {
             if file.zone() == SKILLS_INDEX {
                 return Err("a file of a skill is open");
             }
+            // A file of the volume expires only if it stands for a held one.
+            if nexus_server::runs::Runs::is_held_file(file)
+                || !is_attached(file)
+                    && handler.volume.is_some()
+                    && handler.policy(file) == nexus_kernel::vfs::CachePolicy::UNCACHED
+            {
+                return Err("a held file is open");
+            }
             let volume = handler.volume.as_ref().filter(|_| flags.write && !is_attached(file));
             if volume.is_some_and(|fs| fs.handover().has_unreported_error(file, handle)) {
                 return Err("an open file has a write error that its program has not seen yet");

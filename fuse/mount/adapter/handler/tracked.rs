@@ -51,6 +51,16 @@ pub(crate) fn edit_listener_for_tracked(
     }
 }
 
+/// Returns the function that passes on the changes of a run's overlay, which has the ids of its view.
+pub(crate) fn listener_for_overlay(handler: &Arc<FuseHandler>) -> impl Fn(&Invalidation<'_>) + Send + Sync + use<> {
+    let handler = Arc::downgrade(handler);
+    move |change| {
+        if let Some(handler) = handler.upgrade() {
+            handler.invalidate_local(change);
+        }
+    }
+}
+
 /// Limits the lifetime that the directory offers for a file to what the connection can invalidate.
 pub(super) fn ttl(
     handler: &FuseHandler,

@@ -5,12 +5,12 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use nexus_client::notice::shell_word;
+use nexus_hostfs::credentials::Syntax;
 use nexus_sandbox::FileCopy;
 
 use super::access::Access;
 use super::packages::{filtered, hosts, read_flag};
 use super::{Tools, Variables, Withheld};
-use crate::credentials::Syntax;
 use crate::machine::GitSetting;
 
 const GIT: &[&str] = &["git"];

@@ -4,11 +4,11 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use nexus_client::notice::shell_word;
+use nexus_hostfs::credentials::{Syntax, Unwanted, without, without_credentials};
 use nexus_sandbox::{FileCopy, Sandbox};
 
 use super::access::{Access, name_of};
 use super::{Tools, Variables, Withheld};
-use crate::credentials::{Syntax, Unwanted, without, without_credentials};
 
 struct Family {
     programs: &'static [&'static str],

@@ -11,7 +11,7 @@ mod tests;
 mod xml;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Syntax {
+pub enum Syntax {
     Git,
     /// A key and a value on each line, which a backslash continues.
     Flat,
@@ -22,7 +22,7 @@ pub(crate) enum Syntax {
 }
 
 impl Syntax {
-    pub(crate) fn of(file_name: &str) -> Syntax {
+    pub fn of(file_name: &str) -> Syntax {
         let name = file_name.to_ascii_lowercase();
         match name.rsplit('.').next().unwrap_or_default() {
             _ if name == "nuget.config" => Syntax::Xml,
@@ -37,19 +37,19 @@ impl Syntax {
 
 /// What a filter removes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unwanted {
+pub enum Unwanted {
     Credentials,
     /// The settings that choose an HTTP proxy.
     Proxies,
 }
 
 /// Returns `None` if there is nothing to remove. The name `config` stands for git's syntax.
-pub(crate) fn without_credentials(file_name: &str, text: &str) -> Option<String> {
+pub fn without_credentials(file_name: &str, text: &str) -> Option<String> {
     without(Unwanted::Credentials, Syntax::of(file_name), text)
 }
 
 /// Returns `None` if there is nothing to remove.
-pub(crate) fn without(unwanted: Unwanted, syntax: Syntax, text: &str) -> Option<String> {
+pub fn without(unwanted: Unwanted, syntax: Syntax, text: &str) -> Option<String> {
     let kept = if syntax == Syntax::Xml { xml::filter(unwanted, text) } else { lines::filter(unwanted, syntax, text) };
     (kept != text).then_some(kept)
 }

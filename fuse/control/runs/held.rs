@@ -1,0 +1,44 @@
+//! The arguments and results of the requests about held changes.
+
+use serde::{Deserialize, Serialize};
+
+use crate::RawPath;
+
+/// Whose held changes are meant.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HeldBy {
+    /// The runs in the project around a directory, as far as their changes are pending.
+    Project(RawPath),
+    /// The runs on a branch, likewise.
+    Branch(String),
+    /// One run, also if its changes were undone, discarded or replaced.
+    Run(u64),
+}
+
+/// What the owner decides about held changes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Decision {
+    /// Apply them where the real files are as the run found them.
+    Accept,
+    /// Apply them also where those have changed.
+    Force,
+    /// Drop them.
+    Discard,
+}
+
+/// What has become of one held change.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HeldOutcome {
+    /// The run that made it.
+    pub run: u64,
+    /// Its absolute path.
+    pub path: RawPath,
+    /// The key, if it is a setting of git.
+    pub key: Option<String>,
+    /// `added`, `deleted` or `modified`.
+    pub status: String,
+    /// Why it stays held, if it does.
+    pub obstacle: Option<String>,
+}

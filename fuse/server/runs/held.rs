@@ -1,0 +1,277 @@
+//! Gives runs their overlays for held changes, and executes the requests about those.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use nexus::remote::messages::status_name;
+use nexus_control::{Decision, DiffDetail, HeldBy, HeldOutcome, Parts, PathArgument, RawPath, RunState, RunStatus};
+use nexus_errors::{CodedError, CodedResult, error};
+use nexus_history::ChangeStatus;
+use nexus_hostfs::held::{Action, Origin, Outcome, PathFs, Selection, Which};
+use nexus_kernel::util::text::printable;
+use nexus_kernel::vfs::Invalidation;
+use nexus_kernel::{Error, FileId};
+use nexus_services::api::UndoInfo;
+use nexus_services::{UndoAction, UndoChange, View, undo_summary};
+
+use super::history::UndoOptions;
+use super::{Context, Runs, tracked};
+use crate::exports::find_root;
+
+/// The most paths in the report of an undo.
+const MAX_REPORTED: usize = 1000;
+
+impl Runs {
+    /// Gives the view of a run an overlay, if its rules hold anything. `top` is where the run sees the view.
+    #[doc(hidden)]
+    pub fn with_overlay(&self, view: View, agent: &str, generation: u64, top: &Path) -> CodedResult<View> {
+        let holding = view.holding()?;
+        let Some(number) = self.number_of(agent, generation) else { return Ok(view) };
+        if !holding.needs_overlay() {
+            return Ok(view);
+        }
+        let run = self.ledger.get(number)?;
+        let origin = Origin {
+            run: number,
+            directory: run.directory,
+            top: RawPath(top.to_owned()),
+            in_volume: (!run.tracked).then(RawPath::default),
+            birth_ns: run.identity.map(|identity| identity.birth_ns),
+            repository: run.repository,
+            branch: run.branch,
+            untrusted: holding.untrusted,
+        };
+        Ok(view.with_holder(self.held.holder(origin)))
+    }
+
+    /// Sets who is told when a run's overlay changes other than by the run's own calls.
+    #[doc(hidden)]
+    pub fn follow_overlay(
+        &self,
+        agent: &str,
+        generation: u64,
+        listener: impl Fn(&Invalidation<'_>) + Send + Sync + 'static,
+    ) {
+        if let Some(number) = self.number_of(agent, generation) {
+            self.held.set_listener(number, listener);
+        }
+    }
+
+    /// Whether an id of a view is that of a held file.
+    #[doc(hidden)]
+    pub fn is_held_file(file: FileId) -> bool {
+        nexus_hostfs::held::is_held_file(file)
+    }
+
+    /// Applies a run's safe changes, and notes those that stay held. It must come before its view is closed.
+    #[doc(hidden)]
+    pub fn finish_overlay(&self, agent: &str, generation: u64) {
+        let _ending = self.ending.lock();
+        let Some(number) = self.number_of(agent, generation) else { return };
+        let Some(finished) = self.held.finish(number).transpose() else { return };
+        let noted = self.ledger.change(number, false, |run| match finished {
+            Ok(report) => {
+                run.held = (report.held_count > 0).then_some(report.held_count);
+                run.notices.extend(report.notices);
+            }
+            Err(error) => {
+                run.notices.push(format!(
+                    "cannot settle the held changes ({error}). They are kept: see `nexus-fuse diff --held`"
+                ));
+                run.notices.dedup();
+            }
+        });
+        noted.unwrap_or_else(|error| tracing::error!("{error}"));
+    }
+}
+
+/// Calls `act` with a way to the real files.
+fn with_action<T>(
+    context: &Context<'_>,
+    force: bool,
+    dry_run: bool,
+    act: impl FnOnce(Action<'_>) -> nexus_kernel::Result<T>,
+) -> CodedResult<T> {
+    let mounts = &context.served.mounts;
+    let sessions = RefCell::new(Vec::new());
+    let open = |dir: &Path| {
+        // The volume's own mount drops what it has cached only while there is a session.
+        sessions.borrow_mut().push(mounts.add_session(dir).map_err(|error| Error::Unavailable(error.to_string()))?);
+        let tree = mounts.exports().guard(mounts.exports().own_tree(None).table);
+        let root = find_root(&*tree, dir)?;
+        Ok(PathFs::new(tree, root))
+    };
+    act(Action { open: &open, force, dry_run }).map_err(|problem| match problem {
+        Error::Busy => error!(Busy, "a run has a held file open for writing")
+            .hint("try again once it has closed that, or has ended"),
+        problem => CodedError::from(problem).context("cannot reach the held changes or their project"),
+    })
+}
+
+/// Calls `act` with the changes that a request means.
+fn with_selection<T>(by: &HeldBy, paths: &[RawPath], act: impl FnOnce(&Selection<'_>) -> T) -> T {
+    let is_chosen = |origin: &Origin| match by {
+        HeldBy::Project(RawPath(dir)) => {
+            let is_same = |birth_ns| tracked::identity(&origin.directory.0).is_some_and(|now| now.birth_ns == birth_ns);
+            origin.branch.is_none() && dir.starts_with(&origin.directory.0) && origin.birth_ns.is_none_or(is_same)
+        }
+        HeldBy::Branch(name) => origin.branch.as_ref() == Some(name),
+        HeldBy::Run(_) => false,
+    };
+    let which = if let HeldBy::Run(run) = *by { Which::Run { run, since: 0 } } else { Which::Pending(&is_chosen) };
+    act(&Selection { which, paths: &Vec::from_iter(paths.iter().map(|path| path.0.clone())) })
+}
+
+/// Removes the records that have expired, and drops what was held on an earlier branch of a new one's name.
+pub(super) fn prepare_start(context: &Context<'_>, run: &RunStatus) -> CodedResult<()> {
+    let Runs { held, ledger, branches, .. } = context.runs;
+    held.remove_expired(|number| !ledger.get(number).is_ok_and(|run| run.state != RunState::Expired))?;
+    let Some(name) = &run.branch else { return Ok(()) };
+    let exists = if run.tracked {
+        branches.tree(name).is_ok()
+    } else {
+        context.served.volume.snapshots().branch_ids()?.iter().any(|(other, _)| other == name)
+    };
+    if !exists {
+        decide(context, &HeldBy::Branch(name.clone()), &[], Decision::Discard, false)?;
+    }
+    Ok(())
+}
+
+pub(super) fn diff(
+    context: &Context<'_>,
+    by: &HeldBy,
+    paths: &[RawPath],
+    detail: DiffDetail,
+    parts: &mut Parts<'_>,
+) -> CodedResult<()> {
+    tracked::send_diff(with_selection(by, paths, |selection| context.runs.held.diff(selection))?, detail, parts)
+}
+
+/// Outside a run's directory, a relative path starts there.
+fn absolute_paths(run: &RunStatus, paths: &[PathArgument]) -> Vec<PathBuf> {
+    let mut all = Vec::new();
+    for path in paths {
+        all.extend(path.absolute.as_ref().map(|path| path.0.clone()));
+        if !path.absolute.as_ref().is_some_and(|path| path.0.starts_with(&run.directory.0)) {
+            all.push(run.directory.0.join(&path.typed.0));
+        }
+    }
+    all
+}
+
+/// Adds a run's held changes to its diff.
+pub(super) fn diff_of_run(
+    context: &Context<'_>,
+    run: &RunStatus,
+    since: u32,
+    paths: &[PathArgument],
+    detail: DiffDetail,
+    parts: &mut Parts<'_>,
+) -> CodedResult<()> {
+    let selection = Selection { which: Which::Run { run: run.number, since }, paths: &absolute_paths(run, paths) };
+    let diff = context.runs.held.diff(&selection)?;
+    if diff.changes.is_empty() { Ok(()) } else { tracked::send_diff(diff, detail, parts) }
+}
+
+pub(super) fn decide(
+    context: &Context<'_>,
+    by: &HeldBy,
+    paths: &[RawPath],
+    decision: Decision,
+    dry_run: bool,
+) -> CodedResult<Vec<HeldOutcome>> {
+    let held = &context.runs.held;
+    let outcomes = with_selection(by, paths, |selection| {
+        with_action(context, decision == Decision::Force, dry_run, |action| match decision {
+            Decision::Accept | Decision::Force => held.accept(selection, action),
+            Decision::Discard => held.discard(selection, action),
+        })
+    })?;
+    if let HeldBy::Run(number) = by
+        && outcomes.is_empty()
+    {
+        context.runs.ledger.get(*number)?;
+    }
+    let convert = |Outcome { run, path, key, status, obstacle }| HeldOutcome {
+        run,
+        path: RawPath(path),
+        key,
+        status: status_name(status).to_owned(),
+        obstacle: obstacle.map(|obstacle| obstacle.to_string()),
+    };
+    Ok(outcomes.into_iter().map(convert).collect())
+}
+
+/// Takes back what a run has held. That comes before the rest of its undo, which may remove the directories around it.
+pub(super) fn undo(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>) -> CodedResult<UndoInfo> {
+    let mut info = UndoInfo::default();
+    // A volume's branch is not undone.
+    if !run.tracked && run.branch.is_some() {
+        return Ok(info);
+    }
+    let paths = absolute_paths(run, options.paths);
+    let outcomes = with_action(context, options.force, options.dry_run, |action| {
+        context.runs.held.undo(run.number, options.since, &paths, action)
+    })?;
+    let mut seen = BTreeSet::new();
+    let mut changes = Vec::new();
+    for Outcome { path, status, obstacle, .. } in outcomes {
+        if obstacle.is_some() {
+            info.kept.push(RawPath(path));
+        } else if seen.insert(path.clone()) {
+            let action = match status {
+                ChangeStatus::Added => UndoAction::Removed,
+                ChangeStatus::Deleted => UndoAction::BroughtBack,
+                _ => UndoAction::Reverted,
+            };
+            changes.push(UndoChange { path, action });
+        }
+    }
+    changes.sort();
+    info.kept.dedup();
+    info.summary = [undo_summary::of_changes(&changes), undo_summary::of_kept(&info.kept)].concat();
+    info.kept_count = info.kept.len() as u64;
+    info.restored_count = changes.len() as u64;
+    if !changes.is_empty() && !options.dry_run {
+        info.notes.push(format!(
+            "that includes held changes, which `nexus-fuse accept --run {}` can still apply",
+            run.number
+        ));
+    }
+    info.restored = changes.into_iter().take(MAX_REPORTED).map(|change| RawPath(change.path)).collect();
+    Ok(info)
+}
+
+/// Has a run that goes on see the real files as they are after an undo.
+pub(super) fn renew(context: &Context<'_>, run: &RunStatus) {
+    if run.state == RunState::Running
+        && let Err(error) = with_action(context, false, false, |action| context.runs.held.renew(run.number, action))
+    {
+        tracing::warn!("run {} may see outdated settings: {error}", run.number);
+    }
+}
+
+pub(super) fn lift(context: &Context<'_>, run: &RunStatus, rules: &[String]) -> CodedResult<()> {
+    let held = &context.runs.held;
+    let is_file = |rule: &&String| rule.starts_with('/') && !rule.contains(['*', '?', '{']);
+    let files: Vec<_> = rules.iter().filter(is_file).map(|rule| RawPath(rule.into())).collect();
+    for file in &files {
+        if held.is_guarded(run.number, file) == Some(false) {
+            return Err(error!(NotFound, "no pattern of run {} applies to {}", run.number, printable(&file.0)));
+        }
+    }
+    context.served.volume.service_manager().lift_in_run(&run.agent, run.generation, rules, context.mounts)?;
+    held.settle(run.number, None)?;
+    renew(context, run);
+    match files.iter().find(|file| held.is_guarded(run.number, file) == Some(true)) {
+        Some(RawPath(file)) => Err(error!(
+            InvalidState,
+            "{} stays guarded: by a flag, by git's guard, or as part of its directory",
+            printable(file)
+        )
+        .hint("lift the pattern, or protect-git")),
+        None => Ok(()),
+    }
+}

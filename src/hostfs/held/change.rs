@@ -1,0 +1,184 @@
+//! [`Change`]: one held change of a file, or of one key of a git configuration.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
+use nexus_kernel::Timestamp;
+use nexus_kernel::model::Inode;
+use nexus_services::RawPath;
+use serde::{Deserialize, Serialize};
+
+use super::blobs::Blob;
+use super::config::{Key, Value};
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Change {
+    /// From the top of the run's view.
+    pub path: RawPath,
+    pub edit: Edit,
+    pub original: Original,
+    pub state: State,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Edit {
+    File { base: Option<Version>, new: Option<Version> },
+    Setting { key: Key, base: Vec<Value>, new: Vec<Value> },
+}
+
+/// How the real file relates to the base of a change.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Original {
+    /// It is the base.
+    Plain,
+    /// It is the base. It has the name of a secret, but git has the same content.
+    Committed,
+    /// The run has seen a substitute, or nothing. It is never replaced.
+    Secret,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum State {
+    Held,
+    /// It is held, but its own run no longer sees it, because the real file has changed.
+    Displaced,
+    Accepted,
+    Discarded,
+    /// Its run has been undone, so what an earlier run holds for the same target counts again.
+    Undone,
+    /// It is an earlier run's, and this run has ended it, as by finishing a rebase.
+    Ended,
+}
+
+/// A state of a file. Two are equal whatever their owners and times.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Version {
+    pub content: Content,
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
+    pub mtime: Timestamp,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Content {
+    File(Blob),
+    Directory,
+    Symlink(RawPath),
+    /// A socket, named pipe or device. It has no data, and is never applied.
+    Special,
+}
+
+/// What a change is about. Of several changes with one target, the latest counts.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Target {
+    path: Vec<u8>,
+    key: Option<Key>,
+}
+
+pub fn raw(path: &[u8]) -> RawPath {
+    RawPath(OsStr::from_bytes(path).into())
+}
+
+pub fn bytes(path: &RawPath) -> &[u8] {
+    path.0.as_os_str().as_bytes()
+}
+
+impl Change {
+    pub fn path(&self) -> &[u8] {
+        bytes(&self.path)
+    }
+
+    pub fn key(&self) -> Option<&Key> {
+        if let Edit::Setting { key, .. } = &self.edit { Some(key) } else { None }
+    }
+
+    pub fn target(&self) -> Target {
+        Target { path: self.path().to_vec(), key: self.key().cloned() }
+    }
+
+    pub fn base(&self) -> Option<&Version> {
+        if let Edit::File { base, .. } = &self.edit { base.as_ref() } else { None }
+    }
+
+    pub fn result(&self) -> Option<&Version> {
+        if let Edit::File { new, .. } = &self.edit { new.as_ref() } else { None }
+    }
+
+    /// Whether it waits for `accept`.
+    pub fn is_pending(&self) -> bool {
+        matches!(self.state, State::Held | State::Displaced)
+    }
+
+    pub fn is_removal(&self) -> bool {
+        matches!(self.edit, Edit::File { new: None, .. })
+    }
+
+    pub fn adds_directory(&self) -> bool {
+        self.base().is_none() && self.result().is_some_and(Version::is_dir)
+    }
+
+    pub fn removes_directory(&self) -> bool {
+        self.is_removal() && self.base().is_some_and(Version::is_dir)
+    }
+
+    pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
+        self.base().into_iter().chain(self.result()).filter_map(Version::blob)
+    }
+
+    /// The change that takes this one back.
+    pub fn reversed(&self) -> Change {
+        let edit = match self.edit.clone() {
+            Edit::File { base, new } => Edit::File { base: new, new: base },
+            Edit::Setting { key, base, new } => Edit::Setting { key, base: new, new: base },
+        };
+        Change { edit, ..self.clone() }
+    }
+}
+
+impl Version {
+    /// Setuid and setgid are never held.
+    pub fn new(content: Content, inode: &Inode) -> Version {
+        Version { content, mode: inode.mode & 0o777, uid: inode.uid, gid: inode.gid, mtime: inode.mtime }
+    }
+
+    pub fn is_dir(&self) -> bool {
+        self.content == Content::Directory
+    }
+
+    pub fn is_symlink(&self) -> bool {
+        matches!(self.content, Content::Symlink(_))
+    }
+
+    pub fn blob(&self) -> Option<&Blob> {
+        if let Content::File(blob) = &self.content { Some(blob) } else { None }
+    }
+}
+
+impl PartialEq for Version {
+    fn eq(&self, other: &Version) -> bool {
+        self.content == other.content && (self.blob().is_none() || self.mode == other.mode)
+    }
+}
+
+/// Tells quickly whether a list has the same edit of the same target.
+pub struct ChangeSet<'a>(BTreeMap<Target, Vec<&'a Edit>>);
+
+impl<'a> ChangeSet<'a> {
+    pub fn new(changes: impl IntoIterator<Item = &'a Change>) -> ChangeSet<'a> {
+        let mut by_target = BTreeMap::<_, Vec<_>>::new();
+        for change in changes {
+            by_target.entry(change.target()).or_default().push(&change.edit);
+        }
+        ChangeSet(by_target)
+    }
+
+    pub fn has(&self, change: &Change) -> bool {
+        self.0.get(&change.target()).is_some_and(|edits| edits.contains(&&change.edit))
+    }
+}

@@ -1,0 +1,240 @@
+//! [`HeldStore`]: the held changes of all runs of a volume, in a folder for each run.
+//!
+//! A run's *record* lists its changes. While it has an overlay, that has the latest state, and is read into the list before
+//! the list is used. Of all changes with one target, that of the latest run counts. So a run that goes on with an earlier
+//! one's rebase hides that one's files, and undoing it shows them again.
+
+pub mod json;
+mod origin;
+mod report;
+mod review;
+mod running;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use nexus_history::rules::path::names;
+use nexus_kernel::Result;
+use nexus_kernel::util::atomic_file::SyncScope;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+pub use self::origin::Origin;
+pub use self::report::Report;
+pub use self::review::{Action, Outcome, Selection, Which};
+use super::blobs::Blobs;
+use super::change::{Change, ChangeSet, State};
+use super::overlay::claims::Claims;
+use super::overlay::{Overlay, SCRATCH};
+use super::repository::Tips;
+use crate::disk::{OrError, unless_absent};
+
+/// The held changes of a volume's runs.
+pub struct HeldStore(Mutex<Store>);
+
+struct Store {
+    dir: PathBuf,
+    /// By run. They are read at the first use.
+    records: BTreeMap<u64, Record>,
+    is_read: bool,
+    overlays: HashMap<u64, Arc<Overlay>>,
+    /// What each run is still to be told about earlier ones.
+    notices: HashMap<u64, Vec<String>>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Record {
+    origin: Origin,
+    /// Oldest first.
+    changes: Vec<Change>,
+    /// The changes of earlier runs that its overlay was filled with.
+    inherited: Vec<Change>,
+    /// The list at each checkpoint.
+    points: BTreeMap<u32, Vec<Change>>,
+    /// Its overlay is complete, and may be newer than the list.
+    has_overlay: bool,
+    /// The number of overlays that it has had.
+    overlay_count: usize,
+    /// The tips at its start, until all that it may have committed has been examined.
+    tips: Option<Tips>,
+    /// The commit of `HEAD` at its start, or when it was last settled.
+    checked_out: Option<String>,
+    provenance_file: Option<nexus_services::RawPath>,
+}
+
+/// Where a change is listed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    run: u64,
+    index: usize,
+}
+
+impl Record {
+    /// Takes what its overlay has now.
+    fn update(&mut self, current: &[Change]) {
+        let present = ChangeSet::new(current);
+        let (kept, ended): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.inherited).into_iter().partition(|change| present.has(change));
+        self.inherited = kept;
+        let inherited = ChangeSet::new(&self.inherited);
+        self.changes.retain(|change| change.state != State::Held);
+        self.changes.extend(ended.into_iter().map(|change| Change { state: State::Ended, ..change }));
+        self.changes.extend(current.iter().filter(|change| !inherited.has(change)).cloned());
+    }
+
+    fn digests(&self) -> BTreeSet<&str> {
+        self.changes
+            .iter()
+            .chain(self.points.values().flatten())
+            .flat_map(Change::blobs)
+            .map(|blob| &*blob.digest)
+            .collect()
+    }
+}
+
+/// Whether it is the lock file of a git that was killed.
+fn is_stale_lock(change: &Change) -> bool {
+    change.base().is_none() && change.path().ends_with(b".lock") && names(change.path()).any(|name| name == b".git")
+}
+
+impl HeldStore {
+    /// For the volume in a data directory. Nothing is read yet.
+    pub fn new(data: &Path) -> Arc<HeldStore> {
+        let dir = data.canonicalize().unwrap_or_else(|_| data.to_owned()).join("held");
+        Arc::new(HeldStore(Mutex::new(Store {
+            dir,
+            records: BTreeMap::new(),
+            is_read: false,
+            overlays: HashMap::new(),
+            notices: HashMap::new(),
+        })))
+    }
+
+    fn lock(&self) -> Result<parking_lot::MutexGuard<'_, Store>> {
+        let mut store = self.0.lock();
+        if !store.is_read {
+            store.read()?;
+            store.is_read = true;
+        }
+        Ok(store)
+    }
+
+    /// Removes the records of the runs that can no longer be undone, unless they hold anything.
+    pub fn remove_expired(&self, has_expired: impl Fn(u64) -> bool) -> Result<()> {
+        let mut store = self.lock()?;
+        for run in Vec::from_iter(store.records.keys().copied()) {
+            if !has_expired(run) || store.overlays.contains_key(&run) {
+                continue;
+            }
+            let Record { origin, tips, .. } = store.record(run)?.clone();
+            let pending = store.pending(&origin);
+            if tips.is_some() || pending.iter().any(|position| position.run == run) {
+                continue;
+            }
+            // What it hides must not count again.
+            for (earlier, mut record) in store.records.clone() {
+                if earlier < run && record.origin.is_like(&origin) && !store.overlays.contains_key(&earlier) {
+                    for (index, change) in record.changes.iter_mut().enumerate() {
+                        if change.is_pending() && !pending.contains(&Position { run: earlier, index }) {
+                            change.state = State::Discarded;
+                        }
+                    }
+                    store.save(record)?;
+                }
+            }
+            store.remove(run)?;
+        }
+        Ok(())
+    }
+}
+
+impl Store {
+    fn home(&self, run: u64) -> PathBuf {
+        self.dir.join(run.to_string())
+    }
+
+    fn blobs(&self, run: u64) -> Blobs {
+        Blobs::of(&self.home(run))
+    }
+
+    fn record(&self, run: u64) -> Result<&Record> {
+        self.records.get(&run).ok_or(nexus_kernel::Error::NotFound)
+    }
+
+    fn change(&self, Position { run, index }: Position) -> Result<&Change> {
+        self.record(run)?.changes.get(index).ok_or(nexus_kernel::Error::NotFound)
+    }
+
+    /// Reads the records, and the overlays that the last daemon has left. Nothing of those is applied.
+    fn read(&mut self) -> Result<()> {
+        for entry in unless_absent(fs::read_dir(&self.dir).or_error())?.into_iter().flatten().flatten() {
+            let Some(mut record) = json::read::<Record>(&entry.path().join(json::RECORD))? else { continue };
+            if record.has_overlay {
+                let mut current = Claims::open(&entry.path())?.changes(&Blobs::of(&entry.path()))?;
+                current.retain(|change| !is_stale_lock(change));
+                record.update(&current);
+                self.close(record)?;
+            } else {
+                self.records.insert(record.origin.run, record);
+            }
+        }
+        Ok(())
+    }
+
+    fn create(&self, dir: &Path) -> Result<()> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).or_error()
+    }
+
+    /// Most runs hold nothing, and wait for no sync.
+    fn save(&mut self, record: Record) -> Result<()> {
+        let run = record.origin.run;
+        let mut sync = SyncScope::Unsynced;
+        if !record.changes.is_empty() {
+            self.blobs(run).sync(&record.digests())?;
+            sync = SyncScope::Ancestors(3);
+        }
+        json::write(&self.home(run).join(json::RECORD), &record, sync)?;
+        self.records.insert(run, record);
+        Ok(())
+    }
+
+    /// Stores the final list of a run, and removes its overlay.
+    fn close(&mut self, mut record: Record) -> Result<()> {
+        let run = record.origin.run;
+        record.has_overlay = false;
+        record.inherited.clear();
+        self.save(record)?;
+        Claims::open(&self.home(run))?.clear()?;
+        let record = self.record(run)?;
+        if record.tips.is_none() && record.changes.is_empty() && record.points.values().all(Vec::is_empty) {
+            return self.remove(run);
+        }
+        self.blobs(run).retain(&record.digests())?;
+        unless_absent(fs::remove_dir_all(self.home(run).join(SCRATCH)).or_error()).map(drop)
+    }
+
+    fn remove(&mut self, run: u64) -> Result<()> {
+        self.records.remove(&run);
+        fs::remove_file(self.home(run).join(json::RECORD)).or_error()?;
+        fs::remove_dir_all(self.home(run)).or_error()
+    }
+
+    /// The changes that wait for `accept` where a run works.
+    fn pending(&self, origin: &Origin) -> BTreeSet<Position> {
+        let mut latest = BTreeMap::new();
+        for (run, record) in self.records.iter().filter(|(_, record)| record.origin.is_like(origin)) {
+            for (index, change) in record.changes.iter().enumerate() {
+                if change.is_pending() {
+                    latest.insert(change.target(), Position { run: *run, index });
+                } else if change.state != State::Undone {
+                    latest.remove(&change.target());
+                }
+            }
+        }
+        latest.into_values().collect()
+    }
+}

@@ -1,0 +1,94 @@
+//! [`Origin`]: where the changes of a run belong, and how its paths relate to those of the host.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+
+use nexus_history::rules::path::{self, join};
+use nexus_services::RawPath;
+use serde::{Deserialize, Serialize};
+
+use crate::{LINKED_GIT_DIR, shown_path};
+
+/// The run that holds some changes. It is stored with them, since they outlast the run's own record.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Origin {
+    /// The run's number.
+    pub run: u64,
+    /// Its project.
+    pub directory: RawPath,
+    /// Where it sees its view, at which the paths of its changes start.
+    pub top: RawPath,
+    /// That directory's path from the root of the volume, unless it is a tracked one.
+    pub in_volume: Option<RawPath>,
+    /// When a tracked directory was created, which tells it from a later one at its path.
+    pub birth_ns: Option<u64>,
+    /// The git directory that is tracked with a linked worktree.
+    pub repository: Option<RawPath>,
+    /// The branch that it works on.
+    pub branch: Option<String>,
+    /// The paths outside its view at which a run may have prepared a repository.
+    #[serde(skip)]
+    pub untrusted: Vec<RawPath>,
+}
+
+impl Origin {
+    /// Whether the runs work on the same files.
+    pub(super) fn is_like(&self, other: &Origin) -> bool {
+        self.directory == other.directory
+            && self.top == other.top
+            && self.birth_ns == other.birth_ns
+            && self.branch == other.branch
+    }
+
+    /// The project's path in the view.
+    pub(crate) fn project(&self) -> Vec<u8> {
+        self.inner(&self.directory.0).unwrap_or_default()
+    }
+
+    /// The host's path for one in the view.
+    pub(crate) fn absolute(&self, path: &[u8]) -> PathBuf {
+        self.top.0.join(shown_path(path, self.repository.as_ref().map(|path| &*path.0))).components().collect()
+    }
+
+    /// A path as reports show it: from the project, if it is in that.
+    pub(crate) fn shown(&self, path: &[u8]) -> PathBuf {
+        let absolute = self.absolute(path);
+        absolute.strip_prefix(&self.directory.0).unwrap_or(&absolute).to_owned()
+    }
+
+    fn inner(&self, absolute: &Path) -> Option<Vec<u8>> {
+        if let Ok(rest) = absolute.strip_prefix(&self.top.0) {
+            // The host has another directory at that path, or none.
+            let holder = crate::disk::split(LINKED_GIT_DIR).0;
+            return path::parse(rest).filter(|path| !path::is_within(path, holder));
+        }
+        Some(join(LINKED_GIT_DIR, &path::parse(absolute.strip_prefix(&self.repository.as_ref()?.0).ok()?)?))
+    }
+
+    /// Where a path leads from a directory of the view, if that is in the view too. Only its start may have `..`, since a
+    /// name before that could be a symbolic link.
+    pub(crate) fn follow(&self, dir: &[u8], path: &[u8]) -> Option<Vec<u8>> {
+        if path.iter().any(u8::is_ascii_control) {
+            return None;
+        }
+        let mut absolute = self.absolute(dir);
+        let mut parts = Path::new(OsStr::from_bytes(path)).components().peekable();
+        while parts.next_if_eq(&Component::ParentDir).is_some() {
+            absolute.pop();
+        }
+        absolute.extend(parts);
+        self.inner(&absolute)
+    }
+
+    /// Follows the content of a `.git` file in `dir`.
+    pub(crate) fn follow_dot_git(&self, dir: &[u8], text: &[u8]) -> Option<Vec<u8>> {
+        self.follow_pointer(dir, text.strip_prefix(b"gitdir: ")?)
+    }
+
+    /// Follows the content of a file `commondir` or `gitdir` in `dir`.
+    pub(crate) fn follow_pointer(&self, dir: &[u8], text: &[u8]) -> Option<Vec<u8>> {
+        self.follow(dir, text.strip_suffix(b"\n").unwrap_or(text))
+    }
+}
