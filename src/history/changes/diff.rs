@@ -1,5 +1,6 @@
 //! [`Diff`]: the differences between two trees, as a list and as a patch.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
@@ -26,7 +27,7 @@ pub struct Diff {
     old: Tree,
     new: Tree,
     delta: Delta,
-    /// The inodes that may differ, including ignored ones.
+    /// The inodes that may differ, including ignored ones. A new directory stands for all that is in it.
     changed: Vec<Ino>,
 }
 
@@ -59,8 +60,16 @@ impl Diff {
     #[doc(hidden)]
     pub fn runnable(&self, is_wanted: &dyn Fn(&Path) -> bool) -> Result<Runnable> {
         let mut candidates = Vec::new();
+        let mut seen = HashSet::new();
         for ino in &self.changed {
-            for new in self.new.entries_of(*ino)? {
+            let mut pending = self.new.entries_of(*ino)?;
+            while let Some(new) = pending.pop() {
+                if !seen.insert(new.slot.clone()) {
+                    continue;
+                }
+                if new.is_dir() && self.old.dir(new.ino)?.is_none() {
+                    pending.extend(self.new.list(&new)?);
+                }
                 if let Scope::Ignored { top_len } = new.scope
                     && let Some(role) = Role::of(&new.path, new.inode.kind, new.inode.mode)
                     && is_wanted(&path::reported(&new.path))
