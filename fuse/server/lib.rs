@@ -39,8 +39,6 @@ pub mod zones;
 
 pub use handler::{Clients, VolumeServer, exiting};
 #[doc(hidden)]
-pub use nexus_hostfs::LINKED_GIT_DIR;
-#[doc(hidden)]
 pub use private_paths::credentials_in_home;
 pub use served::Served;
 pub use settings::{Extras, ServerSettings};

@@ -58,10 +58,15 @@ impl GitLink {
         machine.all_canonical(entries.iter().map(|entry| &entry.path))
     }
 
+    /// The configuration files, in ascending precedence.
+    pub fn settings(&self) -> [PathBuf; 2] {
+        [self.common.join("config"), self.own.join("config.worktree")]
+    }
+
     /// Reads a path from the section `core`, in the form in which git itself writes it.
     fn core_setting(&self, key: &str, machine: &Machine) -> Option<PathBuf> {
         let mut found = None;
-        for file in [self.common.join("config"), self.own.join("config.worktree")] {
+        for file in self.settings() {
             let mut is_in_core = false;
             for line in String::from_utf8_lossy(&read(&file, machine).unwrap_or_default()).lines().map(str::trim) {
                 if line.starts_with('[') {

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 
 use nexus_client::notice::shell_word;
 use nexus_errors::CodedResult;
+use nexus_hostfs::LINKED_GIT_DIR;
+use nexus_hostfs::credentials::without_credentials;
 use nexus_kernel::util::text::printable;
 use nexus_sandbox::{Bind, FileCopy, Sandbox};
-use nexus_server::LINKED_GIT_DIR;
 use nexus_services::api::DecodedScope;
 use nexus_services::escape_pattern;
 
@@ -87,6 +88,15 @@ pub fn plan(given: &Given, inputs: &Inputs) -> CodedResult<Repository> {
     if let Some(link) = &link {
         // The path may pass symbolic links, which the sandbox then needs too.
         shown.extend(named);
+        if repository.linked.is_none() && !common.starts_with(site.top()) && !is_given(&common) {
+            repository.additions.copies.extend(settings_without_credentials(link, machine));
+        }
+        let writable = machine.all_canonical(&given.write);
+        let is_writable = |path: &Path| writable.iter().any(|dir| path.starts_with(dir));
+        if is_given(&common) && is_writable(dir) && !is_writable(&link.own) {
+            let text = format!("git cannot commit, because --read covers {}: give narrower paths", printable(&common));
+            repository.warning = Some(text);
+        }
         repository.warning = repository.warning.or_else(|| missing_hooks(link, dir, is_given, machine));
     } else if let Some(named) = named {
         if !is_given(&machine.canonical_or_same(&named)) {
@@ -193,6 +203,18 @@ pub fn secrets_around(project: &Path, patterns: &[String], machine: &Machine) ->
         }
     }
     secrets
+}
+
+/// Outside the view, only copies can keep the tokens in a repository's configuration from the command.
+fn settings_without_credentials(link: &GitLink, machine: &Machine) -> Vec<FileCopy> {
+    let mut copies = Vec::new();
+    for path in link.settings() {
+        let text = machine.host.read(&path).unwrap_or_default();
+        if let Some(filtered) = without_credentials("config", &String::from_utf8_lossy(&text)) {
+            copies.push(FileCopy { path, content: filtered.into_bytes() });
+        }
+    }
+    copies
 }
 
 /// Gives a linked worktree what a commit needs, directly on the host.

@@ -51,6 +51,10 @@ END
     nexus-fuse undo --run 2
     has agent "$(git log -1)"
 
+    git remote add origin https://me:token@example.invalid/app
+    inside --preset shell <<<'git rebase -q main; lacks token "$(git remote -v)"'
+    inside --preset shell --branch b <<<'has https://example.invalid/app "$(git remote -v)"'
+    has 'git cannot commit' "$(nexus-fuse run --preset shell --read "$project" -- true 2>&1)"
     inside --preset shell --hide .git <<<"lists $project/.git"
     git config core.hooksPath "$project/src"
     has "--read $project/src has them" "$(nexus-fuse run --preset shell -- true 2>&1)"
