@@ -214,7 +214,7 @@ fn read_only_on_the_host_takes_access_away_and_gives_none() {
 fn patterns_match_no_more_than_is_meant() {
     const PRESET: &str = "hide = ['**/.env', '/missing']";
     tracked("--hide me/**", &[]).has(&["view hide ~/app/**/me/**"]);
-    tracked("", &[]).preset(PRESET).has(&["view hide **!node_modules!site-packages/.env", "!host hide..."]);
+    tracked("", &[]).preset(PRESET).has(&["view hide **!node_modules!site-packages/.env", "!host hide /missing"]);
     tracked("--hide **/.env", &[]).preset(PRESET).has(&["view hide **/.env", "!view hide **!..."]);
     tracked("--lift **/.env", &[]).preset(PRESET).has(&["!view hide..."]);
     tracked("--lift .env", &[]).preset(PRESET).has(&["error there is no pattern '.env' to lift..."]);

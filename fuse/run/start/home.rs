@@ -16,7 +16,7 @@ use crate::plan::LastingHome;
 
 /// The most paths that a line names.
 const MAX_NAMED: usize = 5;
-/// So many kept files delay a run by about a second.
+/// So many kept files delay a run by a second or more.
 const MANY_ENTRIES: usize = 20_000;
 
 pub struct OpenHome {
