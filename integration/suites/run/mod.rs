@@ -86,6 +86,7 @@ const WORKTREE_CASES: &[&str] = &[
 /// Those of `presets/tools.sh`, which run as an ordinary user.
 const TOOL_CASES: &[&str] = &[
     "tracked toolchains are copy on write",
+    "pnpm gets the owners store path without a project",
     "tracked settings arrive without credentials",
     "tracked secrets are hidden at their second paths",
     "tracked failures name what was withheld",

@@ -56,7 +56,12 @@ fn configured_store(access: &Access<'_>) -> Option<PathBuf> {
 }
 
 fn default_store(access: &Access<'_>, tools: &mut Tools) -> Option<PathBuf> {
-    let Access { machine, project, home, .. } = access;
+    let Access { machine, site, home, .. } = access;
+    // A run in a volume need not have a project.
+    let project = match &machine.current_dir {
+        Some(here) if site.project().is_none() && here.starts_with(&access.project) => here,
+        _ => &access.project,
+    };
     let device = |path: &Path| machine.host.stat(path).map(|stat| stat.device);
     if device(project) == device(home) {
         let default = access.relocated(&home.join(".local/share/pnpm"));

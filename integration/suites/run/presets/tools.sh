@@ -38,6 +38,17 @@ END
     [ "$(kit)" = upgraded ]
 }
 
+pnpm_gets_the_owners_store_path_without_a_project() {
+    put ~/bin/pnpm ''
+    put "$app/package.json" '{}'
+    cd "$app" || return
+    PATH=~/bin:$PATH inside --preset shell --mount /mnt/nexus --write . <<'END'
+holds ~/.config/pnpm/rc 'store-dir="/mnt/nexus/.pnpm-store"'
+put /mnt/nexus/.pnpm-store/package own
+END
+    lists /mnt/nexus/.pnpm-store
+}
+
 tracked_settings_arrive_without_credentials() {
     new_project
     put ~/.config/git/config $'[core]\nattributesFile = ~/attributes\n[includeIf "gitdir:~/src/"]\npath = work'
