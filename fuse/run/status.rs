@@ -32,6 +32,9 @@ struct StartingRules {
     write: Vec<String>,
     hide: Vec<String>,
     read_only: Vec<String>,
+    /// The patterns whose changes succeed, but wait for `accept`.
+    hold: Vec<String>,
+    hold_git: bool,
     protect_git: bool,
     /// Each must allow a connection. Without any, the network is open.
     network: Vec<NetworkRules>,
@@ -73,12 +76,16 @@ impl Status {
     pub fn new(run: &NewRun, sandbox: &Sandbox, containment: &[Containment]) -> Status {
         let scope = run.scope.decode();
         let text = |path: &PathBuf| path.display().to_string();
+        let is_held = |pattern: &String| scope.holding.roles.get(pattern).is_some_and(|role| role.holds());
+        let (hold, read_only) = scope.read_only.into_iter().partition(is_held);
         let rules = StartingRules {
             read: scope.read.iter().map(|path| &path.0).chain(&sandbox.read).map(text).collect(),
             write: scope.write.iter().map(|path| &path.0).chain(&sandbox.write).map(text).collect(),
             hide: scope.hide,
-            read_only: scope.read_only,
-            protect_git: scope.protects_git,
+            read_only,
+            hold,
+            hold_git: scope.holding.git,
+            protect_git: scope.protects_git && !scope.holding.git,
             network: containment.iter().filter_map(|one| one.network.clone()).collect(),
         };
         Status { about: ABOUT, rules, ..Status::default() }

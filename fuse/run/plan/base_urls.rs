@@ -64,7 +64,14 @@ pub fn allow(
             Some((file, key)) => {
                 read_key(&absolute(file.as_ref(), machine)?, key, &writable, machine).unwrap_or_default()
             }
-            None => Vec::from_iter(env.get(OsStr::new(setting)).map(|value| value.to_string_lossy().into_owned())),
+            None => {
+                let mut value = env.get(OsStr::new(setting));
+                // The variables of package managers pass without `env`, in a later step of the plan.
+                if MIRRORS.iter().any(|(_, of_set)| of_set.contains(&setting)) {
+                    value = value.or(machine.variable(setting));
+                }
+                Vec::from_iter(value.map(|value| value.to_string_lossy().into_owned()))
+            }
         };
         for value in values {
             // Only Go has a list. Elsewhere a comma may be part of a password.

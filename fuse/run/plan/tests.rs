@@ -331,6 +331,10 @@ fn a_base_url_counts_only_if_no_run_could_have_written_it() {
     check("--env URL=https://*.test", &[], "hosts [@npm]");
     check("", &["~/a.jsonc: // \"\n{\"p\":{/**/\"x\":{\"url\":\"https://a.test\",}}}"], "hosts [@npm a.test:443]");
     check("", &["~/b.toml: [p.x]\nurl = 'https://a.test'"], "hosts [@npm a.test:443]");
+    let mut with_variables = tracked("", &[]).preset(preset);
+    with_variables.machine.env.insert("NPM_CONFIG_REGISTRY".into(), "https://a.test".into());
+    with_variables.machine.env.insert("URL".into(), "https://withheld.test".into());
+    with_variables.has(&["hosts [@npm a.test:443]"]);
     check("", &[npmrc], "hosts [@npm a.test:80]");
     check("--no-network --env URL=https://a.test", &[], "hosts []");
     check("--open-network --env URL=https://a.test", &[], "!hosts...");
