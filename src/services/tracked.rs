@@ -20,6 +20,11 @@ pub trait TrackedFiles: FileSystem {
     fn has_entry(&self, dir: FileId, name: &[u8]) -> bool;
     /// A number that changes whenever the path of a directory may have.
     fn layout(&self) -> u64;
+    /// The paths of the working trees below the top directory, as far as a short search finds them.
+    #[doc(hidden)]
+    fn nested_work_trees(&self) -> Vec<Vec<u8>> {
+        Vec::new()
+    }
 }
 
 /// The files of one run's tracked directory, with the ids of a mount table.
@@ -93,6 +98,10 @@ impl Tracked {
 
     pub(crate) fn has_entry(&self, dir: FileId, name: &[u8]) -> bool {
         self.files.has_entry(Tracked::inner(dir), name)
+    }
+
+    pub(crate) fn nested_work_trees(&self) -> Vec<Vec<u8>> {
+        self.files.nested_work_trees()
     }
 
     pub(crate) fn layout(&self) -> u64 {

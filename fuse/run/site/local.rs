@@ -11,7 +11,7 @@ use super::answers::registered_scope;
 use super::{KERNEL_DIRS, Project, SYSTEM_DIRS, Site};
 use crate::machine::Machine;
 use crate::policy::Policy;
-use crate::rules::Rules;
+use crate::rules::{Rules, covers};
 
 /// `mount` is the value of `--mount`.
 pub(super) fn choose(
@@ -22,7 +22,19 @@ pub(super) fn choose(
 ) -> CodedResult<Site> {
     let rules = &policy.rules;
     let names_volume = |typed: &&PathBuf| machine.canonical(typed).is_some_and(|path| is_in_own_volume(&path));
-    let volume_name = rules.write.iter().chain(&rules.read).find(names_volume).map(PathBuf::as_path).or(mount);
+    // Such a file is an exception in the current project, and not a place to work in.
+    let is_guarded_file = |typed: &PathBuf| {
+        machine.is_file(typed)
+            && policy.preset_patterns.iter().any(|pattern| covers(pattern, &machine.canonical_or_same(typed)))
+    };
+    let volume_name = rules
+        .write
+        .iter()
+        .chain(&rules.read)
+        .filter(|typed| !is_guarded_file(typed))
+        .find(names_volume)
+        .map(PathBuf::as_path)
+        .or(mount);
     let implies_project = || policy.preset.is_some() || rules.branch.is_some() && !has_registered_paths(rules, machine);
     let typed = match &rules.project {
         Some(typed) => typed.clone(),

@@ -103,7 +103,7 @@ class Attempt:
             return output
         if output.status == 0:
             raise Failure(f"the run succeeded without {self.task.flag}")
-        advice = re.search(rf"({self.task.flag} \S+) would ", output.stderr)
+        advice = re.search(rf"({self.task.flag} \S+) (would|has) ", output.stderr)
         if not advice:
             raise Failure(f"the run did not name a value for {self.task.flag}")
         return self.shell(script, self.task.directory, f"{run} {advice[1]} --")

@@ -116,6 +116,7 @@ const HELD_CASES: &[&str] = &[
     "held files behave like any other",
     "held changes pass to later runs unless they run commands",
     "held changes follow checkpoints and survive a crash",
+    "held changes yield to what others do meanwhile",
     "only what cannot run anything is applied unasked",
     "secrets have substitutes and are never replaced",
     "explicit flags refuse and single files are lifted",

@@ -37,6 +37,8 @@ pub struct Change {
     origin: Vec<u8>,
     /// For a renamed directory, the files that have moved with it unchanged, which only a patch names.
     contents: Contents,
+    /// Its content is shown even in `.git`, where no patch applies.
+    is_for_review: bool,
 }
 
 enum Contents {
@@ -71,6 +73,7 @@ impl Change {
             new,
             origin: path.to_vec(),
             contents: Contents::Listed(Vec::new()),
+            is_for_review: false,
         }
     }
 
@@ -101,6 +104,21 @@ impl Change {
             }
         }
         all.into_values().collect()
+    }
+
+    /// Has a patch show it also if it is in `.git`, as a comment.
+    pub(crate) fn for_review(self) -> Change {
+        let is_for_review = names(&self.path).any(|name| name == b".git");
+        Change { is_for_review, ..self }
+    }
+
+    fn write_comment(&self, out: &mut dyn Write) -> io::Result<Option<&'static str>> {
+        let mut patch = Vec::new();
+        let skipped = self.write(&mut patch, false)?;
+        for line in patch.split_inclusive(|byte| *byte == b'\n') {
+            out.write_all(&[b"# ", line].concat())?;
+        }
+        Ok(skipped)
     }
 
     /// What happened.
@@ -164,7 +182,7 @@ impl Change {
         let sides = [&files.old, &files.new];
         if sides.iter().all(|side| side.is_none()) {
             return Ok(None);
-        } else if names(&self.path).any(|name| name == b".git") {
+        } else if names(&self.path).any(|name| name == b".git") && !self.is_for_review {
             return Ok(Some("file in .git"));
         } else if sides.iter().copied().flatten().any(|file| mode(file).is_none()) {
             return Ok(Some("special file"));
@@ -306,6 +324,8 @@ impl Diff {
                 with_binary && remaining.contains(&change.path) && change.new.as_ref().is_some_and(|new| !new.is_dir());
             let skipped = if is_blocked {
                 Some("file in the place of a special file's directory")
+            } else if change.is_for_review {
+                change.write_comment(out)?
             } else {
                 change.write(out, with_binary)?
             };

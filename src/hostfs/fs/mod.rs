@@ -9,6 +9,7 @@ mod locks;
 mod nodes;
 mod recent;
 mod watch;
+mod work_trees;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -507,6 +508,10 @@ impl TrackedFiles for HostFs {
             nodes.path(&Link::new(dir, name))
         };
         path.is_some_and(|path| matches!(self.tree().status(&path), Ok(Some(_))))
+    }
+
+    fn nested_work_trees(&self) -> Vec<Vec<u8>> {
+        work_trees::nested(&self.tree().host)
     }
 
     fn layout(&self) -> u64 {

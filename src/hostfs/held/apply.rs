@@ -81,6 +81,12 @@ impl<'a> Applier<'a> {
             Edit::File { .. } if change.original == Original::Secret && self.real.exists(&path)? => {
                 return Err(Obstacle::Secret);
             }
+            Edit::File { base, new }
+                if change.original == Original::Committed
+                    && ![&None, &*base, &*new].contains(&&self.real.version(&path, None)?) =>
+            {
+                return Err(Obstacle::Secret);
+            }
             Edit::File { base, new } => self.apply_file(&path, base, new.as_ref(), blobs)?,
             Edit::Setting { key, base, new } => self.apply_setting(&path, key, base, new)?,
         }

@@ -19,6 +19,8 @@ pub struct Change {
     pub edit: Edit,
     pub original: Original,
     pub state: State,
+    /// When it was first listed. Runs overlap, so their numbers do not say which change is the latest.
+    pub listed: Timestamp,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -34,7 +36,7 @@ pub enum Edit {
 pub enum Original {
     /// It is the base.
     Plain,
-    /// It is the base. It has the name of a secret, but git has the same content.
+    /// It is the base. It has the name of a secret, but is absent or has what git has. Only that version is ever replaced.
     Committed,
     /// The run has seen a substitute, or nothing. It is never replaced.
     Secret,
@@ -131,6 +133,11 @@ impl Change {
         self.base().into_iter().chain(self.result()).filter_map(Version::blob)
     }
 
+    /// The entry that marks it as ended. That hides it, and no later change.
+    pub fn ended(self) -> Change {
+        Change { state: State::Ended, ..self }
+    }
+
     /// The change that takes this one back.
     pub fn reversed(&self) -> Change {
         let edit = match self.edit.clone() {
@@ -167,18 +174,22 @@ impl PartialEq for Version {
 }
 
 /// Tells quickly whether a list has the same edit of the same target.
-pub struct ChangeSet<'a>(BTreeMap<Target, Vec<&'a Edit>>);
+pub struct ChangeSet<'a>(BTreeMap<Target, Vec<&'a Change>>);
 
 impl<'a> ChangeSet<'a> {
     pub fn new(changes: impl IntoIterator<Item = &'a Change>) -> ChangeSet<'a> {
         let mut by_target = BTreeMap::<_, Vec<_>>::new();
         for change in changes {
-            by_target.entry(change.target()).or_default().push(&change.edit);
+            by_target.entry(change.target()).or_default().push(change);
         }
         ChangeSet(by_target)
     }
 
     pub fn has(&self, change: &Change) -> bool {
-        self.0.get(&change.target()).is_some_and(|edits| edits.contains(&&change.edit))
+        self.find(change).is_some()
+    }
+
+    pub fn find(&self, change: &Change) -> Option<&'a Change> {
+        self.0.get(&change.target())?.iter().copied().find(|other| other.edit == change.edit)
     }
 }

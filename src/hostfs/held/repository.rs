@@ -11,7 +11,7 @@ use super::store::Origin;
 
 const MAX_POINTER_BYTES: u64 = 8192;
 
-/// The commits of `HEAD` and of the local and remote branches, in hexadecimal, by the full names of their refs.
+/// The commits of `HEAD`, of the stash and of the local and remote branches, in hexadecimal, by the full names of their refs.
 pub type Tips = BTreeMap<String, String>;
 
 pub struct Repository {
@@ -44,7 +44,10 @@ impl Repository {
         }
         let mut tips = Tips::new();
         for name in all.keys().filter(|name| {
-            *name == refs::HEAD || name.starts_with(b"refs/heads/") || name.starts_with(b"refs/remotes/")
+            *name == refs::HEAD
+                || *name == refs::STASH
+                || name.starts_with(b"refs/heads/")
+                || name.starts_with(b"refs/remotes/")
         }) {
             if let Some(id) = refs::resolve(&all, name) {
                 tips.insert(name.escape_ascii().to_string(), id.to_ascii_lowercase().escape_ascii().to_string());

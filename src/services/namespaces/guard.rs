@@ -103,6 +103,11 @@ impl PathRules {
         self.place.standing.rules.leads_to_read_only
     }
 
+    /// Whether that pattern is one of a preset that holds, and not derived from a repository's configuration.
+    pub fn leads_to_held(&self) -> bool {
+        self.place.standing.rules.leads_to_held
+    }
+
     pub fn git(&self) -> GitPlace {
         self.place.standing.rules.git
     }

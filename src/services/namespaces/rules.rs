@@ -76,6 +76,8 @@ pub struct RuleState {
     pub read_only_by: Option<usize>,
     /// The last name is part of a longer read-only pattern, as `.git` is of `.git/config`.
     pub leads_to_read_only: bool,
+    /// That pattern holds changes.
+    pub leads_to_held: bool,
     pub git: GitPlace,
     pub marks: Marks,
 }
@@ -91,7 +93,7 @@ pub struct Marks {
     pub is_for_one_run: bool,
     pub is_inspected: bool,
     is_uninspected: bool,
-    is_lifted: bool,
+    pub is_lifted: bool,
 }
 
 impl RuleState {
@@ -195,9 +197,12 @@ impl Rules {
         }
         let mut next = self.advanced_steps(dir, name);
         let leads_to_read_only = next.iter().filter_map(|at| self.steps.get(*at)).any(|(_, rule)| !self.hides(*rule));
+        let mut advanced = next.iter().filter_map(|at| self.rules.get(self.steps.get(*at)?.1));
+        let leads_to_held =
+            advanced.any(|rule| !rule.hides && matches!(rule.role, RuleRole::Held | RuleRole::AgentSetting));
         next.extend(dir.pending.iter().filter(|at| matches!(self.steps.get(**at), Some((Step::AnyDepth(except), _)) if except.iter().all(|other| other != name))));
         next.extend(key.and_then(|key| self.starts.get(&Some(key))).into_iter().flatten());
-        RuleState { leads_to_read_only, git: dir.git.descend(name), ..self.advance(dir, next) }
+        RuleState { leads_to_read_only, leads_to_held, git: dir.git.descend(name), ..self.advance(dir, next) }
     }
 
     /// The patterns that a name in a directory advances, other than by `**`.

@@ -116,6 +116,7 @@ touch .claude/many/{1..200} .claude/{1..200}
 rm -r .claude/many .claude/1*
 truncate -s 2 .vscode/settings.json
 chmod 400 .vscode/settings.json
+mv web/.vscode web/editor
 END
     declare -f fingerprint >>/mnt/host/work
     echo 'fingerprint | grep -v "\./\.git"' >>/mnt/host/work
@@ -209,15 +210,17 @@ ln -s ../../../file linked/.git/refs/link
 put pointer/.git 'gitdir: ../.git'
 git worktree add -q tree
 git config branch.main.remote ./plain
+git config branch.main.merge refs/heads/other
+git config branch.second.merge refs/hidden/commit
 git switch -qc planted
 put .vscode/settings.json evil
 git commit -qam evil
 git switch -q main
 END
-    has 'new commits change .vscode/settings.json' "$said"
+    has 'new commits or stashes change .vscode/settings.json' "$said"
     [ "$(find . -name .git | sort | xargs)" = './.git ./hooked/.git ./plain/.git' ]
     diff -r plain/.git hooked/.git
-    fails '' git config branch.main.remote
+    fails '' git config --get-regexp ^branch
     nexus-fuse accept --discard >/dev/null
 
     # The branch is there before this run, but a run has written its version.
@@ -318,4 +321,40 @@ END
     nexus-fuse stop box
     holding <<<'grep DUMMY .env.staging; fails "" cat .env'
     has '--read .env would' "$said"
+}
+
+held_changes_yield_to_what_others_do_meanwhile() {
+    held_project
+    in_box() { nexus-fuse exec box -- bash -c "$(script)"; }
+    put env.sh mine
+    ln -s env.sh .envrc
+    repository inner
+    nexus-fuse run --preset shell --detach box
+    in_box <<'END'
+put .envrc evil
+put .env made
+put .vscode/settings.json tried
+git checkout -q .vscode
+cd inner
+git switch -qc planted
+put .envrc evil
+git add .envrc
+git commit -qm evil
+git switch -q main
+END
+    holds env.sh mine
+    put .vscode/settings.json later
+    put .env TOKEN=DUMMY
+    put .env.qa $'PORT=1\nTOKEN=DUMMY'
+    holding <<<'put .mcp.json second'
+    nexus-fuse accept .mcp.json
+    in_box <<<'holds .vscode/settings.json later; put .mcp.json first; git add .env.qa'
+    has 'git now tracks .env.qa without its secrets' "$(nexus-fuse stop box 2>&1)"
+    fails 'never replaced' nexus-fuse accept --force
+    holds .env TOKEN=DUMMY
+    holds .mcp.json first
+
+    cd inner || return
+    holding <<<'git switch -q planted'
+    [ ! -e .envrc ]
 }

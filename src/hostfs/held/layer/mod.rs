@@ -23,8 +23,8 @@ use super::path_fs::{CTX, Stream};
 use crate::disk::{split, unless_absent};
 
 const MAX_REDIRECTS: usize = 1 << 16;
-/// The largest hole that a held file can get, since it is copied and hashed whole.
-const MAX_HOLE_BYTES: u64 = 256 << 20;
+/// The size of all holes that a run can make in held files, since those are copied and hashed whole.
+const MAX_HOLE_BYTES: u64 = 1 << 30;
 
 pub struct HoldingLayer(pub Arc<Overlay>);
 
@@ -34,7 +34,13 @@ impl Layer for HoldingLayer {
     }
 
     fn wrap(&self, view: Arc<dyn FileSystem>) -> Arc<dyn FileSystem> {
-        Arc::new(HoldingFs { view, overlay: self.0.clone(), redirects: RwLock::default(), listings: Mutex::default() })
+        Arc::new(HoldingFs {
+            view,
+            overlay: self.0.clone(),
+            redirects: RwLock::default(),
+            hole_bytes: Mutex::default(),
+            listings: Mutex::default(),
+        })
     }
 }
 
@@ -42,6 +48,7 @@ struct HoldingFs {
     view: Arc<dyn FileSystem>,
     overlay: Arc<Overlay>,
     redirects: RwLock<Redirects>,
+    hole_bytes: Mutex<u64>,
     /// For each open real directory that has been read: its entries, if it had claims then.
     listings: Mutex<HashMap<Descriptor, Option<Arc<[DirEntry]>>>>,
 }
@@ -160,8 +167,17 @@ impl HoldingFs {
     }
 
     fn check_hole(&self, file: FileId, end_bytes: u64) -> Result<()> {
-        let is_too_large = |inode: Inode| end_bytes > inode.size && end_bytes > inode.allocated + MAX_HOLE_BYTES;
-        if is_held_file(file) && self.peek(file).is_some_and(is_too_large) { Err(Error::FileTooLarge) } else { Ok(()) }
+        if is_held_file(file)
+            && let Some(inode) = self.peek(file)
+        {
+            let mut hole_bytes = self.hole_bytes.lock();
+            let total_bytes = hole_bytes.saturating_add(end_bytes.saturating_sub(inode.size));
+            if total_bytes > MAX_HOLE_BYTES {
+                return Err(Error::FileTooLarge);
+            }
+            *hole_bytes = total_bytes;
+        }
+        Ok(())
     }
 
     /// Checks and logs a change of the overlay.
@@ -230,7 +246,7 @@ impl HoldingFs {
         let (Some(rules), false) = (held, is_dir) else { return Ok(Side { _turn: Some(turn), ..side }) };
         self.admit(rules, op)?;
         let Overlay { files, blobs, .. } = &*self.overlay;
-        let copy = self.overlay.with_claim(&rules.path(), Cover::Real, |claim| {
+        let copy = self.overlay.with_claim(rules, Cover::Real, |claim| {
             files.create(claim.slot.as_bytes(), claim.base.as_ref().ok_or(Error::Stale)?, blobs)?;
             files.fs.lookup(CTX, files.root, claim.slot.as_bytes())
         })?;

@@ -90,7 +90,7 @@ impl HoldingFs {
         }
         let cover = self.overlay.cover(at.dir, &at.rules)?;
         self.admit(&at.rules, op)?;
-        self.overlay.with_claim(&at.rules.path(), cover, |claim| change(self.overlay.files.root, claim.slot.as_bytes()))
+        self.overlay.with_claim(&at.rules, cover, |claim| change(self.overlay.files.root, claim.slot.as_bytes()))
     }
 
     /// Gives a new file in the overlay its name.
@@ -166,7 +166,8 @@ impl HoldingFs {
         let source = self.existing(ctx, from)?.ok_or(Error::NotFound)?;
         let [old, new] = [from.rules.path(), to.rules.path()];
         let is_dir = source.attr.inode.is_dir();
-        let leaving = from.rules.on_removal();
+        let leaving =
+            if is_dir && from.rules.leads_to_held() { from.rules.on_symlink() } else { from.rules.on_removal() };
         // A directory, like a link, would bring files under a pattern that has begun to match.
         let arriving = if is_dir && to.rules.leads_to_guarded() || source.attr.inode.kind == FileKind::Symlink {
             to.rules.on_symlink()

@@ -8,9 +8,9 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use nexus_history::rules::path::{ancestors, below, entries_below, entries_within, join, lineage};
-use nexus_kernel::Result;
 use nexus_kernel::model::FileKind;
 use nexus_kernel::util::atomic_file::SyncScope;
+use nexus_kernel::{Clock, Result, SystemClock};
 use nexus_services::RawPath;
 use serde::{Deserialize, Serialize};
 
@@ -193,6 +193,7 @@ impl Claims {
             }
         }
         let mut changes = Vec::new();
+        let listed = SystemClock.now();
         for (path, new) in results {
             let base = self.get(&path).and_then(|claim| claim.base.clone());
             if base == new {
@@ -207,6 +208,7 @@ impl Claims {
                 edit,
                 original,
                 state: State::Held,
+                listed,
             }));
         }
         Ok(changes)

@@ -27,7 +27,8 @@ impl Overlay {
         // The substitute of a directory must exist before anything changes in it.
         if self.project.rules_at(split(path).0)?.is_secret() {
             for (above, _) in ancestors(path) {
-                let (parent, rules) = (split(above).0, self.project.rules_at(above)?);
+                let parent = split(above).0;
+                let rules = self.project.rules_at(above)?;
                 if rules.is_secret()
                     && !self.project.rules_at(parent)?.is_secret()
                     && let Some(parent) = self.project.real.find(parent)?
@@ -42,9 +43,10 @@ impl Overlay {
             let Some(dir) = dir.filter(|dir| dir.attr.inode.is_dir()) else {
                 return Ok(if change.is_removal() { Loaded::InPlace } else { Loaded::Displaced });
             };
-            let cover = self.cover(dir.id(), &self.project.rules_at(path)?)?;
+            let rules = self.project.rules_at(path)?;
+            let cover = self.cover(dir.id(), &rules)?;
             let is_new = !matches!(cover, Cover::Claimed(_));
-            let loaded = self.with_claim(path, cover, |claim| {
+            let loaded = self.with_claim(&rules, cover, |claim| {
                 if change.key().is_none() && claim.original == Original::Secret && change.original != Original::Secret {
                     return Ok(Loaded::Displaced);
                 }

@@ -174,11 +174,12 @@ impl Overlay {
     /// Says what a name in a real directory leads to, and makes or renews its substitute. The caller has the lock.
     pub fn cover(&self, dir: FileId, rules: &PathRules) -> Result<Cover> {
         let path = rules.path();
-        let claim = self.claims.read().get(&path).cloned();
-        if let Some(claim) = claim.clone()
-            && claim.substitute_of.is_none()
-        {
-            return Ok(Cover::Claimed(claim));
+        let mut claim = self.claims.read().get(&path).cloned();
+        if let Some(own) = claim.take_if(|claim| claim.substitute_of.is_none()) {
+            if !self.is_outdated_copy(dir, &own) {
+                return Ok(Cover::Claimed(own));
+            }
+            self.claims.write().remove(&path)?;
         }
         let mut verdict = None;
         if (rules.is_secret() || rules.is_inspected())
@@ -226,15 +227,31 @@ impl Overlay {
         Ok(Cover::Claimed(top))
     }
 
+    /// Whether a claim has no change left, as after a switch to another branch and back, while the real file has one.
+    fn is_outdated_copy(&self, dir: FileId, claim: &Claim) -> bool {
+        let Some(base) = claim.base.as_ref().filter(|base| !base.is_dir()) else { return false };
+        let real = self.project.real.child(dir, split(bytes(&claim.path)).1);
+        real.is_ok_and(|real| real.is_none_or(|real| real.attr.inode.mtime != base.mtime))
+            && self.writers.lock().is_empty()
+            && self.files.version(claim.slot.as_bytes(), None).is_ok_and(|own| own == claim.base)
+    }
+
     /// Runs a change of the slot that stands for a path. If that succeeds, the path is claimed as long as it needs to be.
-    pub fn with_claim<T>(&self, path: &[u8], cover: Cover, change: impl FnOnce(&Claim) -> Result<T>) -> Result<T> {
+    pub fn with_claim<T>(
+        &self,
+        rules: &PathRules,
+        cover: Cover,
+        change: impl FnOnce(&Claim) -> Result<T>,
+    ) -> Result<T> {
+        let path = &rules.path();
         let is_new = !matches!(cover, Cover::Claimed(_));
         let claim = match cover {
             Cover::Claimed(claim) => claim,
             Cover::Withheld => self.claims.write().prepare(path, None, Original::Secret),
             Cover::Real => {
                 let base = self.project.real.version(path, Some(&self.blobs))?;
-                self.claims.write().prepare(path, base, Original::Plain)
+                let original = if rules.is_secret() { Original::Committed } else { Original::Plain };
+                self.claims.write().prepare(path, base, original)
             }
         };
         // The claim comes first, so that neither a crash nor a full disk leaves a renamed file without one.

@@ -19,6 +19,7 @@ use nexus_kernel::model::{FileKind, Inode};
 use nexus_kernel::vfs::{Handle, OpenFlags};
 use nexus_kernel::{Error, FileId, Result};
 use nexus_services::holding::PathRules;
+use serde_json::Value;
 
 use super::Project;
 use crate::credentials::without_credentials;
@@ -62,6 +63,8 @@ pub struct Verdict {
 #[derive(Default)]
 pub struct Secrets {
     verdicts: HashMap<Vec<u8>, Arc<Verdict>>,
+    /// The untracked files that the run has seen without their credentials.
+    filtered: BTreeSet<Vec<u8>>,
     /// The digests of the inspected files that runs have written themselves, such as the keys of a test.
     pub written: BTreeSet<String>,
     /// The inspected files that the run has open for writing.
@@ -87,7 +90,10 @@ fn inspect(name: &[u8], content: &[u8]) -> Finding {
     } else if has_part(&EXAMPLES) || has_part(&["pem", "ppk"]) {
         false
     } else if has_part(&["json"]) {
+        // A tokenizer's settings have keys such as "bos_token", so only some names get this test.
+        let is_named_so = ["secret", "credential", "token.json"].iter().any(|word| name.contains(word));
         contains(&JSON_MARKERS)
+            || is_named_so && serde_json::from_slice(content).is_ok_and(|json| has_credential("", &json))
     } else if has_part(&["key", "p8", "p12", "pfx", "jks", "keystore"]) {
         let is_one_word = text.trim().len() >= MIN_KEY_BYTES && !text.trim().contains(char::is_whitespace);
         // Keynote's presentations are zip files with this extension.
@@ -98,6 +104,17 @@ fn inspect(name: &[u8], content: &[u8]) -> Finding {
         return without_credentials(&name, &text).map_or(Finding::Harmless, Finding::Filtered);
     };
     if is_secret { Finding::Secret } else { Finding::Harmless }
+}
+
+fn has_credential(key: &str, value: &Value) -> bool {
+    match value {
+        Value::String(text) => {
+            !text.contains(char::is_whitespace) && without_credentials("", &format!("{key}={text}")).is_some()
+        }
+        Value::Array(items) => items.iter().any(|item| has_credential(key, item)),
+        Value::Object(fields) => fields.iter().any(|(key, value)| has_credential(key, value)),
+        _ => false,
+    }
 }
 
 fn read(project: &Project, file: FileId) -> Result<Vec<u8>> {
@@ -125,6 +142,16 @@ impl Secrets {
         }
     }
 
+    /// The files that the run has seen without their credentials, and that git has begun to track since.
+    pub fn staged_without_secrets(&self, project: &Project) -> Vec<Vec<u8>> {
+        let is_staged = |path: &[u8]| {
+            let repository = Repository::around(&project.real, &project.origin, split(path).0)?;
+            let index = Index::read(&Subtree { files: &project.real, dir: &repository.git_dir }).ok()??;
+            Some(index.paths.contains_key(below(path, &repository.work_tree)?))
+        };
+        self.filtered.iter().filter(|path| !is_config_path(path) && is_staged(path) == Some(true)).cloned().collect()
+    }
+
     pub fn judge(&mut self, project: &Project, blobs: &Blobs, rules: &PathRules, file: &Attr) -> Result<Arc<Verdict>> {
         let path = rules.path();
         if !rules.is_secret() && self.writing.values().any(|open| *open == file.node) {
@@ -143,7 +170,7 @@ impl Secrets {
         Ok(verdict)
     }
 
-    fn examine(&self, project: &Project, blobs: &Blobs, rules: &PathRules, file: &Attr) -> Result<Verdict> {
+    fn examine(&mut self, project: &Project, blobs: &Blobs, rules: &PathRules, file: &Attr) -> Result<Verdict> {
         let path = rules.path();
         let mut verdict = Verdict { shown: Shown::Real, index: None, stamp: stamp(project, &file.inode, None)? };
         let mut finding = Finding::Secret;
@@ -183,6 +210,7 @@ impl Secrets {
             && substitutes.is_empty()
         {
             let version = Version::new(Content::File(blobs.add_bytes(text.as_bytes())?), &file.inode);
+            self.filtered.insert(path.clone());
             substitutes.insert(path, Substitute { version, original: Original::Secret });
         }
         verdict.shown = if substitutes.is_empty() { Shown::Nothing } else { Shown::Substitute(substitutes) };
@@ -248,6 +276,8 @@ mod tests {
             ("answers.key", "1 a\n2 c\n", Finding::Harmless),
             ("credentials.json", "{\"client_secret\": \"a\"}", Finding::Secret),
             ("credentials.json", "{\"title\": \"Sign in\"}", Finding::Harmless),
+            ("secrets.json", "{\"db\": {\"password\": \"dummy\"}}", Finding::Secret),
+            ("tokenizer.json", "{\"bos_token\": \"start\"}", Finding::Harmless),
             (".env.example", "TOKEN=yours\n", Finding::Harmless),
             (".env.qa", "PORT=1\nTOKEN=dummy\n", Finding::Filtered("PORT=1\n".into())),
         ] {

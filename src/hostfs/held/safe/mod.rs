@@ -51,8 +51,8 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// Returns the indexes of the safe changes.
-    pub fn choose(mut self, inherited: &ChangeSet<'_>, trust: &mut Trust<'_>) -> BTreeSet<usize> {
+    /// Returns the indexes of the safe changes. Without `trust`, no checkout is.
+    pub fn choose(mut self, inherited: &ChangeSet<'_>, trust: Option<&mut Trust<'_>>) -> BTreeSet<usize> {
         // Outer git directories come before those inside them.
         for change in self.changes.iter().filter(|change| change.adds_directory()) {
             self.review_git_dir(change.path());
@@ -70,7 +70,9 @@ impl<'a> Review<'a> {
                 self.safe.insert(index);
             }
         }
-        self.review_checkouts(trust);
+        if let Some(trust) = trust {
+            self.review_checkouts(trust);
+        }
         self.add_directories();
         let Review { project, changes, mut safe, .. } = self;
         safe.retain(|index| {

@@ -84,7 +84,9 @@ impl Trust<'_> {
 
     /// Whether the result of a change is what one of the owner's branches has at `path`.
     pub fn is_at_tip(&self, objects: &Objects<'_>, blobs: &Blobs, path: &[u8], change: &Change) -> bool {
-        entry_for(change.result(), objects, blobs).is_ok_and(|entry| self.is_trusted(objects, path, entry))
+        // A link may lead to a file that the run has written.
+        !change.result().is_some_and(Version::is_symlink)
+            && entry_for(change.result(), objects, blobs).is_ok_and(|entry| self.is_trusted(objects, path, entry))
     }
 
     /// Whether a change replaces a committed version with that of one of the owner's branches. If so, the version that the
@@ -103,7 +105,7 @@ impl Trust<'_> {
         is_checkout
     }
 
-    /// Distrusts what the refs that have moved bring to held paths. Returns those paths of the local branches.
+    /// Distrusts what the refs that have moved bring to held paths. Returns those paths of all but the remote branches.
     pub fn examine_commits(&mut self, project: &Project, repository: &Repository) -> BTreeSet<Vec<u8>> {
         let known: HashSet<_> =
             self.before.iter().filter(|(name, _)| name.starts_with(LOCAL)).map(|(_, commit)| commit).collect();
@@ -130,7 +132,7 @@ impl Trust<'_> {
                 .ok()
                 .and_then(|objects| self.compare(project, repository, objects, [old, Some(commit)], &mut seen).ok());
             match compared {
-                Some(paths) if name == HEAD || name.starts_with(LOCAL) => touched.extend(paths),
+                Some(paths) if !name.starts_with("refs/remotes/") => touched.extend(paths),
                 Some(_) => {}
                 None => {
                     // The next comparison must not skip what this one has left unfinished.

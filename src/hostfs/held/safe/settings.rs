@@ -13,6 +13,9 @@ use crate::held::config::{Config, Key};
 /// The keys that go with a deleted or renamed branch.
 const OF_BRANCH: [&str; 5] = ["remote", "merge", "rebase", "description", "vscode-merge-base"];
 
+/// With more changed keys in one file, all stay held. Each is written and synced by itself.
+const MAX_KEYS: usize = 500;
+
 fn is_boolean(value: &str) -> bool {
     matches!(value, "true" | "false")
 }
@@ -61,7 +64,7 @@ impl Review<'_> {
     pub(super) fn is_safe_setting(&self, change: &Change) -> bool {
         let Edit::Setting { key, base, new } = &change.edit else { return false };
         let git_dir = split(change.path()).0;
-        if !self.is_git_dir(git_dir) {
+        if self.by_path.get(change.path()).is_none_or(|all| all.len() > MAX_KEYS) || !self.is_git_dir(git_dir) {
             return false;
         }
         let value = match &new[..] {
@@ -72,8 +75,7 @@ impl Review<'_> {
         // A worktree's own settings would override those of the owner's repository.
         let is_new = self.new_git_dirs.contains(git_dir) && change.path().ends_with(b"/config");
         match (&*key.section, key.subsection.is_some(), &*key.name) {
-            ("branch", true, "remote") => value == "." || self.has_remote(change.path(), value, is_new),
-            ("branch", true, "merge") => is_ref(value),
+            ("branch", true, "remote" | "merge") => self.is_safe_upstream(change.path(), key, is_new),
             ("branch", true, "description" | "vscode-merge-base") => true,
             ("branch", true, "rebase") | ("submodule", true, "active") | ("index", false, "sparse") => {
                 is_boolean(value)
@@ -98,6 +100,23 @@ impl Review<'_> {
             ("user", false, "name" | "email") => !value.contains(char::is_control),
             _ => false,
         }
+    }
+
+    /// The two keys of an upstream are safe only together: half of it would name another branch.
+    fn is_safe_upstream(&self, config: &[u8], of_branch: &Key, is_new: bool) -> bool {
+        self.within(config).iter().all(|change| match &change.edit {
+            Edit::Setting { key, new, .. }
+                if key.section == of_branch.section && key.subsection == of_branch.subsection =>
+            {
+                match (&*key.name, &new[..]) {
+                    ("remote", [Some(name)]) => name == "." || self.has_remote(config, name, is_new),
+                    // Only the commits of branches are examined.
+                    ("merge", [Some(name)]) => name.starts_with("refs/heads/") && is_ref(name),
+                    (name, _) => !matches!(name, "remote" | "merge"),
+                }
+            }
+            _ => true,
+        })
     }
 
     /// Whether a remote has a URL, or is about to get one. Git takes any other name for a path.

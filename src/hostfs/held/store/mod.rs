@@ -1,7 +1,7 @@
 //! [`HeldStore`]: the held changes of all runs of a volume, in a folder for each run.
 //!
 //! A run's *record* lists its changes. While it has an overlay, that has the latest state, and is read into the list before
-//! the list is used. Of all changes with one target, that of the latest run counts. So a run that goes on with an earlier
+//! the list is used. Of all changes with one target, the latest counts. So a run that goes on with an earlier
 //! one's rebase hides that one's files, and undoing it shows them again.
 
 pub mod json;
@@ -81,9 +81,15 @@ impl Record {
             std::mem::take(&mut self.inherited).into_iter().partition(|change| present.has(change));
         self.inherited = kept;
         let inherited = ChangeSet::new(&self.inherited);
-        self.changes.retain(|change| change.state != State::Held);
-        self.changes.extend(ended.into_iter().map(|change| Change { state: State::Ended, ..change }));
-        self.changes.extend(current.iter().filter(|change| !inherited.has(change)).cloned());
+        let before: Vec<_> = self.changes.extract_if(.., |change| change.state == State::Held).collect();
+        let before = ChangeSet::new(&before);
+        self.changes.extend(ended.into_iter().map(Change::ended));
+        self.changes.extend(
+            current
+                .iter()
+                .filter(|change| !inherited.has(change))
+                .map(|change| before.find(change).unwrap_or(change).clone()),
+        );
     }
 
     fn digests(&self) -> BTreeSet<&str> {
@@ -136,15 +142,31 @@ impl HeldStore {
                 continue;
             }
             // What it hides must not count again.
-            for (earlier, mut record) in store.records.clone() {
-                if earlier < run && record.origin.is_like(&origin) && !store.overlays.contains_key(&earlier) {
-                    for (index, change) in record.changes.iter_mut().enumerate() {
-                        if change.is_pending() && !pending.contains(&Position { run: earlier, index }) {
-                            change.state = State::Discarded;
-                        }
+            let targets: BTreeSet<_> = store
+                .record(run)?
+                .changes
+                .iter()
+                .filter(|change| change.state != State::Undone)
+                .map(Change::target)
+                .collect();
+            let is_hidden = |run, index, change: &Change| {
+                change.is_pending() && !pending.contains(&Position { run, index }) && targets.contains(&change.target())
+            };
+            let has_hidden = |record: &&Record| {
+                record.origin.is_like(&origin)
+                    && record
+                        .changes
+                        .iter()
+                        .enumerate()
+                        .any(|(index, change)| is_hidden(record.origin.run, index, change))
+            };
+            for mut record in store.records.values().filter(has_hidden).cloned().collect::<Vec<_>>() {
+                for (index, change) in record.changes.iter_mut().enumerate() {
+                    if is_hidden(record.origin.run, index, change) {
+                        change.state = State::Discarded;
                     }
-                    store.save(record)?;
                 }
+                store.save(record)?;
             }
             store.remove(run)?;
         }
@@ -225,14 +247,19 @@ impl Store {
 
     /// The changes that wait for `accept` where a run works.
     fn pending(&self, origin: &Origin) -> BTreeSet<Position> {
-        let mut latest = BTreeMap::new();
+        let mut all = Vec::new();
         for (run, record) in self.records.iter().filter(|(_, record)| record.origin.is_like(origin)) {
-            for (index, change) in record.changes.iter().enumerate() {
-                if change.is_pending() {
-                    latest.insert(change.target(), Position { run: *run, index });
-                } else if change.state != State::Undone {
-                    latest.remove(&change.target());
-                }
+            all.extend(
+                record.changes.iter().enumerate().map(|(index, change)| (Position { run: *run, index }, change)),
+            );
+        }
+        all.sort_by_key(|(_, change)| (change.listed, change.state == State::Ended));
+        let mut latest = BTreeMap::new();
+        for (position, change) in all {
+            if change.is_pending() {
+                latest.insert(change.target(), position);
+            } else if change.state != State::Undone {
+                latest.remove(&change.target());
             }
         }
         latest.into_values().collect()

@@ -136,7 +136,7 @@ impl Store {
         if !committed.is_empty() {
             let paths = committed.iter().map(|path| printable(&origin.shown(path)).to_string());
             report.notices.push(format!(
-                "new commits change {}: your checkout of them installs that without `accept`, and until then your `git commit -a` reverts it",
+                "new commits or stashes change {}: your checkout of them installs that without `accept`, and until then your `git commit -a` reverts it",
                 first(paths.collect())
             ));
         }

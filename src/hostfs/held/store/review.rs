@@ -361,5 +361,5 @@ fn shown_change(origin: &Origin, changes: &[&Change], blobs: &Arc<Root>) -> Opti
         sides = [before, after].map(|text| Some(File::of_bytes(text.into(), &like(record::Content::Directory, 0o644))));
     }
     let [old, new] = sides;
-    Some(crate::Change::new(origin.shown(first.path()).as_os_str().as_bytes(), old, new))
+    Some(crate::Change::new(origin.shown(first.path()).as_os_str().as_bytes(), old, new).for_review())
 }

@@ -1,12 +1,13 @@
 //! The life of a run's overlay: it is filled at the start, and *settled* at each checkpoint and at the end.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use nexus_history::rules::path::{ancestors, names};
 use nexus_kernel::util::atomic_file::SyncScope;
+use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::{Invalidation, Layer};
 use nexus_kernel::{Error, Result};
 use nexus_services::RawPath;
@@ -80,7 +81,8 @@ impl HeldStore {
         let _turn = overlay.lock();
         overlay.has_ended.store(true, Ordering::SeqCst);
         let mut record = store.record(run)?.clone();
-        let earlier: Vec<_> = store.pending(&record.origin).into_iter().filter(|position| position.run < run).collect();
+        let earlier: Vec<_> =
+            store.pending(&record.origin).into_iter().filter(|position| position.run != run).collect();
         let settled = store.settle(&overlay, &mut record)?;
         if settled.is_examined {
             record.tips = None;
@@ -89,7 +91,14 @@ impl HeldStore {
         // After a failure above, the overlay is read again when its changes are asked for.
         store.overlays.remove(&run);
         store.notices.remove(&run);
-        store.report(&overlay.project.origin, &earlier, &settled.committed).map(Some)
+        let mut report = store.report(&overlay.project.origin, &earlier, &settled.committed)?;
+        for path in overlay.secrets.lock().staged_without_secrets(&overlay.project) {
+            report.notices.push(format!(
+                "git now tracks {} without its secrets: untrack and ignore it, or your next checkout erases them, and `git commit -a` records them",
+                printable(&overlay.project.origin.shown(&path))
+            ));
+        }
+        Ok(Some(report))
     }
 
     /// Whether a run's patterns or git's guard apply at an absolute path, if it has an overlay.
@@ -140,6 +149,16 @@ impl Store {
     fn provenance_file(&self, origin: &Origin, repository: Option<&Repository>) -> PathBuf {
         let git_dir =
             repository.map_or_else(|| origin.directory.0.join(".git"), |found| origin.absolute(&found.common_dir));
+        self.provenance_of(&git_dir)
+    }
+
+    /// Whether a run has had this repository inside its project, where nobody examines its commits.
+    fn was_nested(&self, origin: &Origin, own_file: &Path) -> bool {
+        let mut above = origin.directory.0.ancestors().map(|dir| self.provenance_of(&dir.join(".git")));
+        above.any(|file| file != own_file && file.exists())
+    }
+
+    fn provenance_of(&self, git_dir: &Path) -> PathBuf {
         self.dir.join(format!("{:032x}.json", xxhash_rust::xxh3::xxh3_128(git_dir.as_os_str().as_encoded_bytes())))
     }
 
@@ -197,19 +216,19 @@ impl Store {
                 crashed.push(Record { tips: None, ..record.clone() });
             }
         }
-        if provenance != stored {
+        if provenance != stored || !file.0.exists() {
             json::write(&file.0, &provenance, SyncScope::Full)?;
         }
         crashed.into_iter().try_for_each(|record| self.close(record))?;
         Ok(provenance)
     }
 
-    /// Fills an empty overlay with what is pending: the run's own changes, and those of the runs that ended before it.
+    /// Fills an empty overlay with what is pending: the run's own changes, and those of the runs that have ended.
     fn fill(&mut self, overlay: &Overlay) -> Result<LeftOut> {
         let origin = &overlay.project.origin;
         let mut record = self.record(origin.run)?.clone();
         let mut positions = self.pending(origin);
-        positions.retain(|position| position.run < origin.run && !self.overlays.contains_key(&position.run));
+        positions.retain(|position| position.run != origin.run && !self.overlays.contains_key(&position.run));
         positions.extend(
             record
                 .changes
@@ -251,7 +270,7 @@ impl Store {
             }
             match if is_in_place { Loaded::InPlace } else { load() } {
                 Loaded::Shown => record.inherited.push(change),
-                Loaded::InPlace => record.changes.push(Change { state: State::Ended, ..change }),
+                Loaded::InPlace => record.changes.push(change.ended()),
                 Loaded::Displaced => left_out.displaced.push(change),
             }
         }
@@ -338,8 +357,9 @@ impl Store {
             if let Some(repository) = &repository {
                 settled.committed = trust.examine_commits(project, repository);
             }
+            let checkouts = if self.was_nested(&project.origin, &file) { None } else { Some(&mut trust) };
             let safe =
-                Review::new(project, &overlay.blobs, &current).choose(&ChangeSet::new(&record.inherited), &mut trust);
+                Review::new(project, &overlay.blobs, &current).choose(&ChangeSet::new(&record.inherited), checkouts);
             settled.applied = apply_safe(overlay, &mut current, &safe)?;
             // The project's repository may be one that has only now been put in place.
             let (found, now) =

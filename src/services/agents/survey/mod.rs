@@ -25,7 +25,7 @@ use crate::api::RuleRole;
 use crate::error::Result;
 use crate::host::{Host, MountMap, join, names};
 use crate::namespaces::git_guard::{is_dot_git, is_git_directory};
-use crate::namespaces::{RuleState, Rules, Viewpoint};
+use crate::namespaces::{RuleState, Rules, Viewpoint, escape};
 use crate::tree::FileKey;
 
 pub use git_config::{named_paths, user_git_paths};
@@ -167,7 +167,10 @@ impl<'a> Survey<'a> {
             }
             let is_repository = self.note_repository(&dir)?;
             // A run must start at once in a host's directory of any size, so that is never listed.
-            if self.files.tree.tracking(dir.file).is_some() {
+            if let Some(tracked) = self.files.tree.tracking(dir.file) {
+                if dir.file == tracked.root && self.protects_git() {
+                    self.repositories.extend(tracked.nested_work_trees().iter().map(|path| join(&dir.path, path)));
+                }
                 let names: Vec<_> = self.rules.expected_names(&dir.state).into_iter().map(<[u8]>::to_vec).collect();
                 for name in names {
                     if let Some(found) = self.files.find(&join(&dir.path, &name))? {
@@ -258,9 +261,23 @@ impl<'a> Survey<'a> {
                 && let Some(target) = self.files.resolve(&path)?.file.filter(|target| target.inode.is_dir())
             {
                 self.derive(advance.rule, self.files.tree.key(target.node)?, advance.rest);
+            } else if kind == FileKind::Symlink && is_complete {
+                self.derive_for_target(advance.rule, &path)?;
             }
         }
         Ok(is_dir.then(|| Visit { file, path, state: self.rules.descend(&dir.state, name, Some(key)) }))
+    }
+
+    /// Extends a pattern that holds to the target of a link that it matches. The others only warn of that.
+    fn derive_for_target(&mut self, rule: usize, link: &Path) -> Result<()> {
+        if self.limits.rules.get(rule).is_some_and(|rule| rule.role.holds())
+            && let Some(target) = self.files.resolve(link)?.path.filter(|target| !link.starts_with(target))
+            && let Some(dir) = target.ancestors().skip(1).find(|dir| link.starts_with(dir))
+            && let Some(found) = self.files.find(dir)?
+        {
+            self.derive(rule, self.files.tree.key(found.node)?, escape(target.strip_prefix(dir).unwrap_or(&target)));
+        }
+        Ok(())
     }
 
     fn derive(&mut self, rule: usize, base: FileKey, pattern: String) {

@@ -101,6 +101,10 @@ impl Writer<'_> {
         }
         if let Some(path) = self.survey.scope.keys().find(|path| complete().any(|found| path.starts_with(&found.path)))
             && (given.hides || self.survey.scope.get(path) == Some(&true))
+            && self
+                .survey
+                .state_at(path)
+                .is_ok_and(|state| state.hidden_by.or(state.read_only_by).is_some() && !state.marks.is_lifted)
         {
             self.lines.push(format!("{label} covers all of {}, which --read or --write names", self.show(path)));
         }
