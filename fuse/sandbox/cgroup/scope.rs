@@ -101,7 +101,7 @@ pub(super) fn advice() -> &'static str {
     if geteuid().is_root() {
         "Check that systemd and its D-Bus service are running"
     } else {
-        "Install dbus-user-session and log in again, have root run `loginctl enable-linger` for this user"
+        "Install dbus-user-session and log in again, or have root run `loginctl enable-linger` for this user"
     }
 }
 

@@ -164,7 +164,7 @@ impl Changes {
             }
             let summary = changes.summaries.entry(link.clone()).or_default();
             let Some(kind) = edit_kind(flags) else { continue };
-            summary.kind = Some(summary.kind.map_or(kind, |earlier| earlier.followed_by(kind)));
+            summary.kind = summary.kind.max(Some(kind));
             summary.was_dir |= flags.contains(ReadFlags::ISDIR);
             if flags.contains(ReadFlags::MOVED_FROM) {
                 summary.has_moved_away = true;

@@ -18,9 +18,9 @@ pub struct EntryName {
     pub name: Bytes,
 }
 
-/// What has happened to a name.
+/// What has happened to a name. The sum of several changes is the greatest of them.
 #[doc(hidden)]
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum EditKind {
     /// Its file has other content or attributes.
     Modified,
@@ -28,13 +28,6 @@ pub enum EditKind {
     Created,
     /// It may have existed, and now leads to another file or to none.
     Replaced,
-}
-
-impl EditKind {
-    /// The sum of this change and a later one.
-    pub fn followed_by(self, later: EditKind) -> EditKind {
-        if self == EditKind::Modified { later } else { self }
-    }
 }
 
 /// A change of one name.
@@ -79,11 +72,18 @@ impl ViewNames {
         place.standing.rights.read.then_some(ShownName { path, file })
     }
 
-    /// Whether the view showed a name while `file` had it. Rules can follow a file, or match another of its names.
-    pub fn showed(&self, entry: &EntryName, file: FileId) -> bool {
+    /// Whether the view showed a name before an edit. Rules can follow a file, or match another of its names.
+    pub fn showed(&self, edit: &Edit) -> bool {
+        let Edit { entry, previous, .. } = edit;
         let Ok(view) = self.0.viewpoint() else { return false };
-        let place = view.directory(entry.dir).and_then(|dir| view.entry(&dir, entry.name.clone(), Some(file)));
-        place.is_ok_and(|place| place.standing.rights.read) && !view.rights(file).is_ok_and(|rights| !rights.read)
+        let place = view.directory(entry.dir).and_then(|dir| view.entry(&dir, entry.name.clone(), *previous));
+        let Ok(place) = place else { return false };
+        let may_have_been_hidden = match previous {
+            Some(file) => view.rights(*file).is_ok_and(|rights| !rights.read),
+            // The content that decided is gone.
+            None => place.standing.rules.marks.is_inspected,
+        };
+        place.standing.rights.read && !may_have_been_hidden
     }
 
     /// One name of a file, which may be hidden.

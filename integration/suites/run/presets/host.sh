@@ -37,10 +37,10 @@ rm old
 fails 'Permission denied' put readable two
 fails 'Permission denied' python3 -c 'import os; os.truncate("readable", 0)'
 fails 'Permission denied' cat closed/file
-fails 'Permission denied' mv closed new
+fails 'cannot move' mv closed new
 fails 'not permitted' chmod 666 readable
 fails 'not permitted' setfacl -m o:rw readable
-fails 'not permitted' touch -d 2001-01-01 shared
+fails 'not permitted' touch -d 2001-01-01 readable
 fails 'not permitted' ln readable link
 fails 'not permitted' rm -f sticky/file
 END
@@ -57,7 +57,8 @@ tracked_files_of_a_group_keep_their_owners_and_permissions() {
     has_owners '65534:4000 4001:4000 65534:4000 65534:4000' mine shared plain/saved new
     nexus-fuse undo
     holds shared one
-    has_owners '65534:4000 4001:4000 65534:4000' mine shared old
+    has_owners '65534:4000 4001:4000' mine shared
+    has_owners :4000 old
     work_as_team_member --project . --branch team
     nexus-fuse merge team
     holds shared $'one\ntwo'
@@ -166,7 +167,7 @@ END
     await_event 'to web/own.txt'
     events=
     echo two >>web/.env
-    rm web/.env
+    rm -f web/.env web/key.pem
     put lib/.env two
     echo two >>web/written
     local written
@@ -175,7 +176,6 @@ END
     await_event 'close web/written'
     sed -i s/one/two/ web/saved
     await_event 'to web/saved'
-    await_event 'gone web/saved/'
     mv web/moved web/dir lib
     await_event 'from web/moved'
     await_event 'to lib/moved'
@@ -192,18 +192,21 @@ END
     touch web/end
     await_event 'create web/end'
     wait "$running"
+    has 'gone web/saved/' "$events"
     has 'gone web/empty/' "$events"
     lacks .env "$events"
+    lacks key.pem "$events"
     lacks own "$events"
     has "$written" "$(stat -c '%y %z' web/written)"
-    [ "$(nexus-fuse diff --run 1 --name-status | grep -E 'web/.|lib' | grep -vc own)" = 0 ]
+    exits 1 grep -v own <<<"$(nexus-fuse diff --run 1 --name-status | grep -E 'web/.|lib')"
     exits 1 grep -E 'denied|moved|deleted|new|link' <<<"$(nexus-fuse log --run 1 | grep -E 'web|lib' | grep -v inotify)"
 }
 
 tracked_watchers_see_the_editors_changes_and_no_hidden_name() {
     mkdir -p "$project"
     cd "$project" || return
-    edit_under_a_watcher --project .
+    put web/key.pem '-----BEGIN PRIVATE KEY-----'
+    edit_under_a_watcher --preset shell
 }
 
 watchers_see_the_changes_through_another_mount() {

@@ -42,11 +42,12 @@ pub struct Scene {
     before: Vec<Before>,
     /// The positions in `before` that Linux has not looked up yet.
     unseen: Vec<usize>,
+    pub has_renamed: bool,
 }
 
 impl Scene {
     pub fn new(before: Vec<Before>) -> Scene {
-        Scene { unseen: (0..before.len()).collect(), before }
+        Scene { unseen: (0..before.len()).collect(), before, has_renamed: false }
     }
 
     pub fn answer(&mut self, handler: &FuseHandler, header: &Header, operation: Operation<'_>) -> Result<Reply> {
@@ -66,6 +67,7 @@ impl Scene {
             Getattr { .. } | Statx { .. } | Getxattr { .. } | Write { .. } => Ok(handler.call(header, operation)),
             Mknod { name, .. } | Mkdir { name, .. } | Symlink { name, .. } => real_entry(handler, header, file, name),
             Unlink { .. } | Rmdir { .. } | Rename { .. } if self.unseen.is_empty() && !self.before.is_empty() => {
+                self.has_renamed = matches!(operation, Rename { .. });
                 Ok(Reply::Done)
             }
             // Linux has used its cache, and might take a live file for deleted. This makes it look the names up.

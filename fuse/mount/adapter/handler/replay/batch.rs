@@ -34,10 +34,9 @@ impl Changes {
         self.files.extend(files.iter().take(room));
     }
 
-    /// `was_seen` tells that the command knows the file that has lost the name, however briefly it had it.
-    pub fn add_edit(&mut self, edit: Edit, was_seen: bool) {
+    pub fn add_edit(&mut self, edit: Edit) {
         if let Some(sum) = self.edits.get_mut(&edit.entry) {
-            sum.kind = if was_seen { EditKind::Replaced } else { sum.kind.followed_by(edit.kind) };
+            sum.kind = sum.kind.max(edit.kind);
             sum.previous = sum.previous.or(edit.previous);
             sum.renamed_from = edit.renamed_from;
         } else if self.edits.len() < MAX_PENDING {
@@ -60,6 +59,8 @@ pub struct Batch {
     order: VecDeque<EntryName>,
     /// The names that are gone. They come last, since they may turn out to be the old names of renames.
     gone: VecDeque<EntryName>,
+    /// The old name of the rename in `steps`. It counts as removed if that call fails.
+    renaming: Option<EntryName>,
     old_names: HashMap<FileId, EntryName>,
     files: Vec<FileId>,
     /// The files whose modification has got its calls.
@@ -74,9 +75,14 @@ impl Batch {
         Batch { edits, order, old_names, files: files.into_iter().collect(), ..Batch::default() }
     }
 
-    pub fn next_step(&mut self, handler: &FuseHandler, names: &ViewNames) -> Option<Step> {
+    /// `has_renamed` tells that the last call was a rename, and has succeeded.
+    pub fn next_step(&mut self, handler: &FuseHandler, names: &ViewNames, has_renamed: bool) -> Option<Step> {
+        if has_renamed && let Some(source) = &self.renaming {
+            self.edits.remove(source);
+        }
         let view = View { handler, names };
         while self.steps.is_empty() {
+            self.renaming = None;
             if let Some(entry) = self.order.pop_front() {
                 match view.find(&entry) {
                     Some(ShownName { path, file: Some(file) }) => self.plan_present(&view, &entry, path.into(), &file),
@@ -100,8 +106,8 @@ impl Batch {
     fn plan_present(&mut self, view: &View<'_>, entry: &EntryName, path: OsString, file: &fs::Attr) {
         let Some(edit) = self.edits.remove(entry) else { return };
         let is_dir = file.inode.is_dir();
-        if edit.kind != EditKind::Modified && edit.previous != Some(file.node) {
-            let replaced = match view.held(&edit) {
+        if edit.kind != EditKind::Modified {
+            let replaced = match view.held(&edit).filter(|old| old.node != file.node) {
                 Some(old) if is_dir || old.inode.is_dir() => {
                     self.push(removal(path.clone(), old.inode.is_dir()), vec![view.before(entry, Former::Held(old))]);
                     Former::Absent
@@ -116,7 +122,7 @@ impl Batch {
             if let Some(source) = source
                 && let Some(from) = self.edits.get(&source).and_then(|edit| view.removed_path(edit))
             {
-                self.edits.remove(&source);
+                self.renaming = Some(source.clone());
                 self.push(Call::Rename { from, to: path.clone() }, vec![view.before(&source, moved), target]);
             } else if is_new && let Some(call) = creation(path.clone(), file.inode.kind) {
                 self.push(call, vec![target]);
@@ -181,8 +187,8 @@ impl View<'_> {
 
     /// The path of a name that the view has shown, and that is gone.
     fn removed_path(&self, edit: &Edit) -> Option<OsString> {
-        let is_hidden = |file| self.handler.known(file).is_none() && !self.names.showed(&edit.entry, file);
-        if edit.kind != EditKind::Replaced || edit.previous.is_some_and(is_hidden) {
+        let was_seen = edit.previous.is_some_and(|file| self.handler.known(file).is_some());
+        if edit.kind != EditKind::Replaced || !(was_seen || self.names.showed(edit)) {
             return None;
         }
         let ShownName { path, file: None } = self.find(&edit.entry)? else { return None };

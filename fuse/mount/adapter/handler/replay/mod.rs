@@ -70,8 +70,7 @@ pub(crate) fn offer_replay(handler: &FuseHandler, names: ViewNames) {
 pub(super) fn record_edit(handler: &FuseHandler, edit: Edit) {
     // Linux holds every directory that is watched.
     if handler.replay.thread.get().is_some() && handler.known(edit.entry.dir).is_some() {
-        let was_seen = edit.previous.is_some_and(|file| handler.known(file).is_some());
-        handler.replay.pending.lock().add_edit(edit, was_seen);
+        handler.replay.pending.lock().add_edit(edit);
     }
 }
 
@@ -115,7 +114,8 @@ pub(in crate::adapter) fn answer(handler: &FuseHandler, header: &Header, operati
             fit(value.into(), size)
         }
         Operation::Getxattr { name: NEXT, size } => {
-            let step = replay.batch.lock().next_step(handler, names);
+            let has_renamed = replay.scene.lock().has_renamed;
+            let step = replay.batch.lock().next_step(handler, names, has_renamed);
             let value = step.as_ref().and_then(|step| serde_json::to_vec(&step.call).ok());
             *replay.scene.lock() = Scene::new(step.map(|step| step.before).unwrap_or_default());
             fit(value.unwrap_or_default().into(), size)
