@@ -1,6 +1,6 @@
 //! [`Diff`]: the differences between two trees, as a list and as a patch.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
@@ -60,6 +60,8 @@ impl Diff {
     #[doc(hidden)]
     pub fn runnable(&self, is_wanted: &dyn Fn(&Path) -> bool) -> Result<Runnable> {
         let mut candidates = Vec::new();
+        let mut old_dirs = HashMap::new();
+        let mut versions = HashMap::new();
         let mut seen = HashSet::new();
         for ino in &self.changed {
             let mut pending = self.new.entries_of(*ino)?;
@@ -74,16 +76,14 @@ impl Diff {
                     && let Some(role) = Role::of(&new.path, new.inode.kind, new.inode.mode)
                     && is_wanted(&path::reported(&new.path))
                 {
-                    let is_new = entry_at(&self.old, &new.path)?.is_none();
-                    candidates.push(Candidate { path: new.path.clone(), top_len, role, is_new });
+                    let old = entry_at(&self.old, &new.path, &mut old_dirs)?;
+                    candidates.push(Candidate { path: new.path.clone(), top_len, role, is_new: old.is_none() });
+                    versions.extend(old.map(|old| (new.path.clone(), [old, new.clone()])));
                 }
             }
         }
-        let is_same = |path: &[u8]| match (entry_at(&self.old, path)?, entry_at(&self.new, path)?) {
-            (Some(old), Some(new)) => self.old.version(&old).is_same(self.new.version(&new)),
-            _ => Ok(false),
-        };
-        Ok(Runnable::choose(candidates, |path| is_same(path) != Ok(true)))
+        let differs = |[old, new]: &[Entry; 2]| self.old.version(old).is_same(self.new.version(new)) != Ok(true);
+        Ok(Runnable::choose(candidates, |path| versions.get(path).is_none_or(differs)))
     }
 
     /// Writes the changes as a patch that `git apply` accepts. A change that such a patch cannot express, as that of
@@ -108,9 +108,14 @@ impl Diff {
     }
 }
 
-fn entry_at(tree: &Tree, path: &[u8]) -> Result<Option<Entry>> {
+/// Looks up a path. `dirs` remembers the directories between calls.
+fn entry_at(tree: &Tree, path: &[u8], dirs: &mut HashMap<Vec<u8>, Option<Entry>>) -> Result<Option<Entry>> {
     let Some((dir, name)) = path::ancestors(path).next() else { return Ok(None) };
-    tree.dir_at(dir)?.map_or(Ok(None), |dir| tree.lookup(&dir, name))
+    if !dirs.contains_key(dir) {
+        dirs.insert(dir.to_vec(), tree.dir_at(dir)?);
+    }
+    let Some(Some(dir)) = dirs.get(dir) else { return Ok(None) };
+    tree.lookup(dir, name)
 }
 
 fn lines_of(view: &View, ino: Ino) -> Result<Option<Vec<u8>>> {

@@ -11,8 +11,6 @@ use super::path;
 use super::units::GIT;
 
 const MAX_NAMED: usize = 5;
-/// The most files of one ignored directory that are compared with their old versions. Further ones count as changed.
-const MAX_COMPARED: usize = 2000;
 /// The directories whose files are commands, links to commands, or scripts that a shell sources.
 const COMMAND_DIRS: [&[u8]; 2] = [b"bin", b".bin"];
 /// How the names end of scripts, and of the files that Python runs whenever it starts.
@@ -78,9 +76,8 @@ impl Runnable {
         }
         let mut chosen = Vec::new();
         for all in by_top.into_values() {
-            let changed =
-                all.into_iter().enumerate().filter(|(at, one)| one.is_new || *at >= MAX_COMPARED || differs(&one.path));
-            chosen.extend(changed.map(|(_, one)| one).take(MAX_NAMED + 1).enumerate());
+            let changed = all.into_iter().filter(|one| one.is_new || differs(&one.path));
+            chosen.extend(changed.take(MAX_NAMED + 1).enumerate());
         }
         chosen.sort_by_cached_key(|(round, one)| (*round, one.rank()));
         let paths = chosen.iter().take(MAX_NAMED).map(|(_, one)| path::reported(&one.path)).collect();

@@ -90,6 +90,8 @@ impl Filter {
         let above = covered.iter().flat_map(|path| ancestors(path)).map(|(dir, _)| dir).filter(is_new);
         covered.extend(above.map(<[u8]>::to_vec).collect::<BTreeSet<_>>());
         let hidden = changes.steps.extract_if(.., |path, _| !covered.contains(path)).collect();
+        // The other directories have been compared in full, and need not be again.
+        runnable.retain(|file| file.path.get(..file.top_len).is_some_and(|top| left_out.contains(top)));
         let left_out = left_out.iter().map(|path| shown_path(path, tree.host.repository())).collect();
         Ok(Filtered { hidden, left_out, scopes, runnable })
     }
