@@ -45,7 +45,7 @@ pub fn claim(folder: &Path, overlays: &mut [Overlay], warnings: &mut Vec<String>
 
 /// Says that the owner's copy lacks what a run has installed.
 pub fn summary(overlays: &[Overlay]) -> Option<String> {
-    let changed: Vec<_> = overlays.iter().filter(|it| has_new_file(&it.layer)).map(|it| shell_word(&it.dir)).collect();
+    let changed: Vec<_> = overlays.iter().filter(|it| has_changed(&it.layer)).map(|it| shell_word(&it.dir)).collect();
     if changed.is_empty() {
         return None;
     }
@@ -55,7 +55,7 @@ pub fn summary(overlays: &[Overlay]) -> Option<String> {
     ))
 }
 
-fn has_new_file(layer: &Path) -> bool {
+fn has_changed(layer: &Path) -> bool {
     let Ok(start) = layer.join(CHECKED).metadata() else { return false };
     let mut dirs = VecDeque::from([layer.join(Overlay::UPPER)]);
     let mut budget = MAX_EXAMINED;
@@ -63,9 +63,11 @@ fn has_new_file(layer: &Path) -> bool {
         for entry in dir.read_dir().into_iter().flatten().flatten().take(budget) {
             budget -= 1;
             let Ok(metadata) = entry.metadata() else { continue };
+            // Empty files are mostly locks, and a character device marks a removal.
+            let is_change = metadata.is_file() && metadata.len() > 0 || metadata.file_type().is_char_device();
             if metadata.is_dir() && entry.file_name() != "__pycache__" {
                 dirs.push_back(entry.path());
-            } else if metadata.is_file() && metadata.len() > 0 && changed_at(&metadata) >= changed_at(&start) {
+            } else if is_change && changed_at(&metadata) >= changed_at(&start) {
                 return true;
             }
         }

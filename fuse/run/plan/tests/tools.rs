@@ -19,6 +19,7 @@ fn installations_are_derived_from_path_links_interpreters_and_variables() {
         .has(&["overlay ~/.rbenv/versions", "env RBENV_VERSION=3", "!host show ~/.rbenv", "!host show ~/.rbenv/login"]);
     with("PATH=~/c/condabin", "", &["~/c/condabin/", "~/c/conda-meta/", "~/c/envs/a/.condarc: token: X", "~/c/.env"])
         .has(&["overlay ~/c", "!overlay ~/c/...", "copy ~/c/envs/a/.condarc: ", "host hide ~/c/.env"]);
+    with("PATH=~/.t/bin", "", &["~/.t -> /mnt/nexus/t", "/mnt/nexus/t/bin/"]).has(&["overlay /mnt/nexus/t/bin"]);
     with("JDK_HOME=~/j", "", &["~/j/bin/", "~/j/lib/jvm.cfg"]).has(&["overlay ~/j", "env JDK_HOME=~/j"]);
     with("PATH=~/bin", "", &["~/bin/zig -> ~/zig-0.1/zig", "~/zig-0.1/zig"]).has(&["overlay ~/zig-0.1"]);
     with("PATH=~/bin", "", &["~/bin/a: #!~/e/bin/python", "~/e/bin/python", "~/e/pyvenv.cfg"]).has(&["overlay ~/e"]);

@@ -70,7 +70,7 @@ pub fn plan(inputs: &Inputs, host: &HostPaths, env: &mut Variables, baseline: &m
     let mut tools = Tools { layers, ..Tools::default() };
     let second_paths = SecondPaths::find(&access);
     let installations = Installations::find(&access, &second_paths, env)?;
-    toolchains::add(&access, &installations, env, &mut tools)?;
+    toolchains::add(&access, &installations, &second_paths, env, &mut tools)?;
     packages::add(&access, env, baseline, &mut tools);
     pnpm::add(&access, &mut tools);
     git::add(&access, env, &mut tools);

@@ -10,6 +10,7 @@ use rustix::fs::FileType;
 
 use super::access::{Access, is_in, name_of};
 use super::installations::{COLLECTIONS, Installations, MAX_ENTRIES, PREFIX_VARIABLES, TREE_VARIABLES, is_environment};
+use super::second_paths::SecondPaths;
 use super::{Tools, Variables, packages};
 use crate::creation::Creation;
 use crate::plan::paths::{Pattern, classify};
@@ -47,7 +48,13 @@ const DATA_EXTENSIONS: [&str; 7] = ["", "json", "toml", "yml", "yaml", "txt", "i
 /// Libraries have files with any name, and are too large to search.
 const CODE_DIRS: [&str; 9] = ["bin", "lib", "lib64", "include", "share", "src", "node_modules", "gems", "pkgs"];
 
-pub fn add(access: &Access<'_>, found: &Installations, env: &mut Variables, tools: &mut Tools) -> CodedResult<()> {
+pub fn add(
+    access: &Access<'_>,
+    found: &Installations,
+    second_paths: &SecondPaths,
+    env: &mut Variables,
+    tools: &mut Tools,
+) -> CodedResult<()> {
     let machine = access.machine;
     let shown = &mut tools.additions.read_if_present;
     shown.extend(found.paths.iter().cloned().chain(machine.program.clone()));
@@ -56,11 +63,12 @@ pub fn add(access: &Access<'_>, found: &Installations, env: &mut Variables, tool
     tools.extras.read_only = read_only_paths(access)?;
     for dir in found.trees.iter().filter(|dir| !access.is_given(dir)) {
         let is_inner = tools.extras.overlays.last().is_some_and(|outer| dir.starts_with(&outer.dir));
-        let is_own = is_own(dir, access);
+        let is_personal = second_paths.is_private(dir, access) || is_environment(dir, access);
+        let is_own = is_personal && is_own(dir, access);
         if is_own && !is_inner && !is_in(dir, &tools.extras.read_only) {
             add_overlay(dir, access, tools);
         }
-        if is_own || dir.starts_with(&access.real_home) {
+        if is_personal {
             remove_credentials(dir, usize::from(!CODE_DIRS.contains(&name_of(dir))), access, tools);
         }
     }
@@ -81,8 +89,7 @@ pub fn add(access: &Access<'_>, found: &Installations, env: &mut Variables, tool
 /// Whether the user installs packages in a directory. Root may write anywhere.
 fn is_own(dir: &Path, access: &Access<'_>) -> bool {
     let owner = |path: &Path| access.machine.host.stat(path).map(|stat| stat.uid);
-    access.machine.host.may_write(dir)
-        && (dir.starts_with(&access.real_home) || owner(dir) == owner(&access.home) && is_environment(dir, access))
+    access.machine.host.may_write(dir) && (dir.starts_with(&access.real_home) || owner(dir) == owner(&access.home))
 }
 
 fn add_overlay(dir: &Path, access: &Access<'_>, tools: &mut Tools) {
