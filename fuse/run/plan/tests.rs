@@ -217,7 +217,7 @@ fn patterns_match_no_more_than_is_meant() {
     tracked("", &[]).preset(PRESET).has(&["view hide **!node_modules!site-packages/.env", "!host hide /missing"]);
     tracked("--hide **/.env", &[]).preset(PRESET).has(&["view hide **/.env", "!view hide **!..."]);
     tracked("--lift **/.env", &[]).preset(PRESET).has(&["!view hide..."]);
-    tracked("--lift .env", &[]).preset(PRESET).has(&["error there is no pattern '.env' to lift..."]);
+    tracked("--lift .envy", &[]).preset(PRESET).has(&["error there is no pattern '.envy' to lift..."]);
 }
 
 #[test]

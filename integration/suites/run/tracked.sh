@@ -35,7 +35,7 @@ sed -i s/two/2/ src/auth.rs
 put notes new
 END
     has 'run 1: 2 files changed (+2 -1), 1 denied (.env). See `nexus-fuse diff`, or `nexus-fuse undo`' "$(cat /tmp/said)"
-    has "--lift '**/.env' would allow .env" "$(cat /tmp/said)"
+    has '--read .env would show it' "$(cat /tmp/said)"
     has $'-two\n+2' "$(nexus-fuse diff)"
     has notes "$(cd src && nexus-fuse diff --agent shell --name-status)"
     has denied "$(nexus-fuse log --run 1 --path .env)"

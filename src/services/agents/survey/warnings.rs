@@ -128,6 +128,8 @@ impl Writer<'_> {
             match self.survey.files.resolve(&link.path)?.path {
                 None => lines
                     .push(format!("{label} does not cover the target of the link {name}: it is outside the volume")),
+                Some(target)
+                    if self.survey.limits.holding.role(given.text).holds() && !link.path.starts_with(&target) => {}
                 Some(target) if link.is_complete && self.may_name(&target) => {
                     if self.access(&target)?.is_some_and(|is_writable| given.hides || is_writable) {
                         let stays = if given.hides { "visible" } else { "writable" };
