@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use nexus_history::rules::path::{ancestors, join};
+use nexus_kernel::model::mode::S_ISGID;
 use nexus_kernel::{Error, Result};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{AtFlags, Mode, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
@@ -70,10 +71,17 @@ struct Ahead {
 impl Branch {
     /// Opens or creates the branch of `dir` that is stored in `home`.
     pub fn open(dir: &Path, home: &Path, budget: Arc<dyn Budget>) -> Result<Arc<Branch>> {
+        let is_new = !home.join(FILES).exists();
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(home.join(FILES)).or_error()?;
         let home = home.canonicalize().or_error()?;
         let host = Arc::new(Root::open(dir)?);
         let project = Project { dir: dir.into(), repository: None, files: host.clone() };
+        // New files inherit the group of a setgid directory.
+        if is_new && let Some(top) = host.status(b"")?.filter(|top| top.inode.mode & S_ISGID != 0) {
+            let files = Root::open(&home)?.locate(FILES.as_bytes())?;
+            let _ = files.set_owner(None, Some(top.inode.gid));
+            files.set_mode(S_ISGID | 0o700)?;
+        }
         let mut journal = Journal::open(&home)?;
         if journal.is_new() {
             start::start(&host, &project, &mut journal, None)?;

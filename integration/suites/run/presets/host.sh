@@ -40,7 +40,7 @@ fails 'Permission denied' cat closed/file
 fails 'cannot move' mv closed new
 fails 'not permitted' chmod 666 readable
 fails 'not permitted' setfacl -m o:rw readable
-fails 'not permitted' touch -d 2001-01-01 readable
+fails 'not permitted' touch -h -d 2001-01-01 readable
 fails 'not permitted' ln readable link
 fails 'not permitted' rm -f sticky/file
 END
