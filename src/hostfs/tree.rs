@@ -57,6 +57,11 @@ impl Tree {
         self.branch.as_ref().map_or_else(|| self.host.status(path), |branch| branch.status(path))
     }
 
+    /// See [`Root::probe`].
+    pub(crate) fn probe(&self, path: &[u8]) -> Result<Option<Status>> {
+        self.branch.as_ref().map_or_else(|| self.host.probe(path), |branch| branch.status(path))
+    }
+
     pub(crate) fn list(&self, path: &[u8]) -> Result<Vec<Listed>> {
         self.branch.as_ref().map_or_else(|| self.host.list(path), |branch| branch.list(path))
     }
@@ -77,7 +82,7 @@ impl Tree {
 
     /// Finds a file for reading.
     pub(crate) fn locate<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
-        self.branch.as_ref().map_or_else(|| self.host.locate(path), |branch| branch.locate(path))
+        self.branch.as_ref().map_or_else(|| self.host.inspect(path), |branch| branch.locate(path))
     }
 
     /// Finds a file to change it.
@@ -111,7 +116,9 @@ impl Tree {
         };
         let from = self.writable().locate(from)?;
         let to = self.writable().locate(to)?;
-        rustix::fs::renameat_with(&from.dir, from.name, &to.dir, to.name, flags).or_error()
+        rustix::fs::renameat_with(&from.dir, from.name, &to.dir, to.name, flags)
+            .or_error()
+            .map(|()| crate::disk::note_move())
     }
 
     /// Makes a file and its name durable, as far as they still exist.

@@ -24,12 +24,13 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{AtFlags, Mode, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 
 use self::lower::Lower;
-pub(crate) use self::pins::is_object_store;
 use crate::disk::{
-    Digest, Identity, Listed, Location, OrError, Root, Status, copy_entry, set_times, split, unless_absent,
+    Digest, Identity, Listed, Location, Memo, OrError, Root, Status, copy_entry, set_times, split, unless_absent,
 };
 use crate::record::{Budget, Entry, Journal, LARGE_BYTES, Renamed, Room, Store, Version};
 use crate::scopes::{Project, Worth, is_git_object};
+
+pub(crate) use self::pins::is_object_store;
 
 const FILES: &str = "files";
 /// The name of a copy until it is complete.
@@ -155,7 +156,7 @@ impl Branch {
     /// Finds the file that a path shows, for reading.
     pub(crate) fn locate<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
         let status = self.status(path)?.ok_or(Error::NotFound)?;
-        if status.is_below_branch { self.lower.root(path) } else { &self.files }.locate(path)
+        if status.is_below_branch { self.lower.root(path) } else { &self.files }.inspect(path)
     }
 
     /// Gives the branch its own version of a file, and returns that.
@@ -334,6 +335,7 @@ impl Branch {
         }
         self.add_base(state, path, Some(self.lower.root(path)))?;
         // Asked after the base was read, so that a change in between counts.
+        let _fresh = Memo::suspend();
         if self.lower.has_changed_since_start(&state.journal.record, path)? {
             state.journal.append(Entry::Mixed { path: path.to_vec() })?;
         }

@@ -14,7 +14,7 @@ use nexus_history::rules::units::{self, GIT, RepositoryKind};
 use nexus_kernel::{Error, Result};
 
 use super::{Branch, State};
-use crate::disk::{Root, split};
+use crate::disk::{Memo, Root, split};
 use crate::record::{Entry, Pin};
 
 /// How often a unit is compared with its copy before it counts as never holding still.
@@ -88,6 +88,7 @@ impl Branch {
             return Ok(());
         }
         // A pass that finds nothing to copy shows that the copies are of one moment.
+        let _fresh = Memo::suspend();
         for _ in 0..MAX_PASSES {
             if pin == Pin::Git {
                 wait_for_git(self.lower.root(unit), unit);

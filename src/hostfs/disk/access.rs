@@ -8,7 +8,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use rustix::fs::Mode;
 
-use super::Status;
+use super::{Changing, Status};
 
 thread_local! {
     static IS_ACTIVE: Cell<bool> = const { Cell::new(false) };
@@ -39,6 +39,7 @@ impl Drop for OwnerAccess {
 pub(super) struct Widened {
     file: OwnedFd,
     mode: u32,
+    _changing: Changing,
 }
 
 impl Widened {
@@ -53,7 +54,7 @@ impl Widened {
         }
         let file = file.try_clone().ok()?;
         set_mode(&file, mode | needed).ok()?;
-        Some(Widened { file, mode })
+        Some(Widened { file, mode, _changing: Changing::begin() })
     }
 }
 

@@ -6,6 +6,7 @@
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use nexus_history::rules::path::{below, is_within, join, reported};
 
@@ -15,7 +16,7 @@ pub const LINKED_GIT_DIR: &[u8] = b".nexus-repository/.git";
 pub const HOLDER: &[u8] = b".nexus-repository";
 
 pub struct Linked {
-    pub dir: OwnedFd,
+    pub dir: Arc<OwnedFd>,
     /// Its canonical path on the host.
     pub path: PathBuf,
     /// The second path of the tracked directory, if that lies in the git directory, as is common with a bare repository.
@@ -23,7 +24,7 @@ pub struct Linked {
 }
 
 impl Linked {
-    pub fn new(dir: OwnedFd, path: &Path, tracked: &Path) -> Linked {
+    pub fn new(dir: Arc<OwnedFd>, path: &Path, tracked: &Path) -> Linked {
         let second_path = tracked.strip_prefix(path).ok().map(|rest| join(LINKED_GIT_DIR, rest.as_os_str().as_bytes()));
         Linked { dir, path: path.to_owned(), second_path }
     }

@@ -4,6 +4,7 @@ mod access;
 mod blocks;
 mod copy;
 mod linked;
+mod memo;
 mod root;
 mod status;
 
@@ -11,6 +12,7 @@ pub use access::OwnerAccess;
 pub use blocks::{Digest, has_same_bytes, read_range};
 pub use copy::{Xattr, copy_content, copy_entry, read_xattrs, set_times, write_xattrs};
 pub use linked::{LINKED_GIT_DIR, shown_path};
+pub use memo::{Changing, Memo, note_move};
 pub use root::{Listed, Location, Root, split};
 pub use status::{DirectoryId, FileNumber, Identity, Status};
 

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_history::rules::path::{below, is_within, join, names};
@@ -14,7 +15,7 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, ResolveFlags};
 
 use super::access::{self, OwnerAccess, Widened};
 use super::linked::{HOLDER, LINKED_GIT_DIR, Linked};
-use super::{OrError, Status, unless_absent};
+use super::{Changing, OrError, Status, memo, unless_absent};
 
 /// Linux refuses a path that leaves the directory, passes a symbolic link, or enters another mount.
 const CONFINED: ResolveFlags = ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_XDEV);
@@ -24,15 +25,16 @@ const LISTING_BUFFER_BYTES: usize = 32 << 10;
 
 /// An open directory.
 pub struct Root {
-    dir: OwnedFd,
+    dir: Arc<OwnedFd>,
     linked: Option<Linked>,
 }
 
 /// A name in an open directory. It need not exist.
 pub struct Location<'a> {
-    pub dir: OwnedFd,
+    pub dir: Arc<OwnedFd>,
     pub name: &'a [u8],
     _searchable: Option<Widened>,
+    _changing: Option<Changing>,
 }
 
 /// An entry of a directory.
@@ -78,7 +80,7 @@ impl Root {
     pub fn open(path: &Path) -> Result<Root> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let dir = rustix::fs::openat2(rustix::fs::CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS);
-        Ok(Root { dir: dir.or_error()?, linked: None })
+        Ok(Root { dir: Arc::new(dir.or_error()?), linked: None })
     }
 
     /// Opens a directory, and a git directory outside it, by their canonical paths.
@@ -105,7 +107,7 @@ impl Root {
     }
 
     /// Returns the open directory that has a path, and the rest of the path.
-    fn start<'a>(&self, path: &'a [u8]) -> (&OwnedFd, &'a [u8]) {
+    fn start<'a>(&self, path: &'a [u8]) -> (&Arc<OwnedFd>, &'a [u8]) {
         match (&self.linked, below(path, LINKED_GIT_DIR)) {
             (Some(linked), Some(rest)) => (&linked.dir, rest),
             (Some(linked), None) if path == HOLDER => (&linked.dir, b""),
@@ -143,27 +145,56 @@ impl Root {
 
     /// Opens the directory that has a path's last name.
     pub fn locate<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
+        self.inspect(path).map(Location::for_change)
+    }
+
+    /// Like [`Root::locate`], for a caller that changes nothing there.
+    pub fn inspect<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
         let (top, rest) = self.start(path);
-        let (_, name) = split(rest);
+        let (above, name) = split(rest);
         if name == b".." {
             return Err(Error::Invalid);
         }
         // Resolving `.` would need the right to search it, which a change of its mode may have taken.
-        let dir =
-            if rest.is_empty() { top.try_clone().or_error()? } else { self.directory(split(path).0, OFlags::PATH)? };
+        let dir = if above.is_empty() {
+            top.clone()
+        } else {
+            memo::directory(top, above, || self.directory(split(path).0, OFlags::PATH).map(Arc::new))?
+        };
         if name.is_empty() {
-            return Ok(Location { dir, name: b".", _searchable: None });
+            return Ok(Location { dir, name: b".", _searchable: None, _changing: None });
         }
-        Ok(Location { _searchable: Widened::to(&dir, 0o100), dir, name })
+        Ok(Location { _searchable: Widened::to(&dir, 0o100), dir, name, _changing: None })
     }
 
     pub fn status(&self, path: &[u8]) -> Result<Option<Status>> {
+        memo::status(&self.dir, path, || {
+            let status = self.inspect(path).and_then(|location| location.status());
+            unless_absent(status.map(|status| self.identified(path, status)))
+        })
+    }
+
+    /// Opens a file with one system call. It fails for a very long path, and gets no help from [`OwnerAccess`].
+    pub fn open_directly(&self, path: &[u8], flags: OFlags) -> Result<File> {
+        if self.is_in_placeholder(path) {
+            return Err(Error::Invalid);
+        }
         let (top, rest) = self.start(path);
-        let status = match split(rest) {
-            (b"", name) if name != b".." && !OwnerAccess::is_active() => Status::at(top, name),
-            _ => self.locate(path).and_then(|location| location.status()),
-        };
-        unless_absent(status.map(|status| self.identified(path, status)))
+        if rest.is_empty() {
+            return Err(Error::Invalid);
+        }
+        rustix::fs::openat2(top, rest, flags | OFlags::CLOEXEC | OFlags::NOFOLLOW, Mode::empty(), CONFINED)
+            .or_error()
+            .map(File::from)
+    }
+
+    /// Like [`Root::status`], for a call that needs nothing else. An absent path then costs one system call.
+    pub fn probe(&self, path: &[u8]) -> Result<Option<Status>> {
+        match self.open_directly(path, OFlags::PATH) {
+            Ok(file) => Status::of(file).map(Some),
+            Err(Error::NotFound) => Ok(None),
+            Err(_) => self.status(path),
+        }
     }
 
     /// Returns the entries of a directory. One that is missing, or is a mount point, has none.
@@ -228,6 +259,11 @@ impl Root {
 }
 
 impl Location<'_> {
+    /// Allows changes through it.
+    pub fn for_change(self) -> Self {
+        Location { _changing: Some(Changing::begin()), ..self }
+    }
+
     pub fn status(&self) -> Result<Status> {
         Status::at(&self.dir, if self.name == b"." { b"" } else { self.name })
     }
@@ -293,7 +329,11 @@ impl Location<'_> {
 
     pub fn remove(&self, is_dir: bool) -> Result<()> {
         rustix::fs::unlinkat(&self.dir, self.name, if is_dir { AtFlags::REMOVEDIR } else { AtFlags::empty() })
-            .or_error()
+            .or_error()?;
+        if is_dir {
+            memo::note_move();
+        }
+        Ok(())
     }
 
     /// Gives the file another name.
@@ -303,12 +343,12 @@ impl Location<'_> {
 
     /// Moves the file, in place of any other.
     pub fn move_to(&self, new: &Location<'_>) -> Result<()> {
-        rustix::fs::renameat(&self.dir, self.name, &new.dir, new.name).or_error()
+        rustix::fs::renameat(&self.dir, self.name, &new.dir, new.name).or_error().map(|()| memo::note_move())
     }
 
     /// Another name in the same directory.
     pub fn sibling<'a>(&self, name: &'a [u8]) -> Result<Location<'a>> {
-        Ok(Location { dir: self.dir.try_clone().or_error()?, name, _searchable: None })
+        Ok(Location { dir: self.dir.clone(), name, _searchable: None, _changing: Some(Changing::begin()) })
     }
 }
 
@@ -325,6 +365,6 @@ impl Files for Root {
     }
 
     fn read_at(&self, path: &[u8], offset: u64, len: u64) -> Result<Vec<u8>> {
-        super::read_range(&self.locate(path)?.open_regular()?, offset, len)
+        super::read_range(&self.inspect(path)?.open_regular()?, offset, len)
     }
 }

@@ -20,7 +20,7 @@ use rustix::io::ReadWriteFlags;
 
 use super::nodes::Link;
 use super::{HostFs, Listing, Open, Resolved};
-use crate::disk::{Location, OrError, Status};
+use crate::disk::{Location, Memo, OrError, Status};
 
 /// The most that Linux stores in one extended attribute, and in the list of their names.
 const MAX_XATTR_BYTES: usize = 64 << 10;
@@ -106,7 +106,7 @@ impl HostFs {
         by_descriptor: impl FnOnce(&File) -> Result<()>,
     ) -> Result<()> {
         let _copy = self.copy_ahead(file);
-        let _paths = self.paths.read();
+        let _paths = self.use_paths();
         match self.for_change(file) {
             Ok(path) => self.recorder.lock().set_attributes(&path, by_name)?,
             Err(Error::Stale) => {
@@ -124,23 +124,23 @@ impl HostFs {
         self.resolve(file).map(|resolved| self.update(file, resolved.status)).or(Ok(()))
     }
 
-    /// Reads through the path of a file, which must not be followed, or through its descriptor if it has no name.
+    /// Reads through a descriptor of a file if it is open, and otherwise through its path, which must not be followed.
     fn reading<T>(
         &self,
         file: FileId,
         by_name: impl FnOnce(&Location<'_>) -> rustix::io::Result<T>,
         by_descriptor: impl FnOnce(&File) -> rustix::io::Result<T>,
     ) -> Result<T> {
-        let _paths = self.paths.read();
-        match self.resolve(file) {
-            Ok(Resolved { path, .. }) => by_name(&self.tree().locate(&path)?).or_error(),
-            Err(error) => by_descriptor(&*self.any_open(file).ok_or(error)?).or_error(),
+        if let Some(open) = self.any_open(file) {
+            return by_descriptor(&open).or_error();
         }
+        let _paths = self.use_paths();
+        by_name(&self.tree().locate(&self.resolve(file)?.path)?).or_error()
     }
 
     fn remove(&self, dir: FileId, name: &[u8], is_dir: bool) -> Result<()> {
         self.save_before_removal(dir, name);
-        let _paths = self.paths.read();
+        let _paths = self.use_paths();
         self.recorder.lock().remove(&self.child(dir, name)?, is_dir)?;
         self.nodes.lock().remove(&Link::new(dir, name));
         Ok(())
@@ -154,7 +154,7 @@ impl HostFs {
         {
             return Ok(old);
         }
-        let _paths = self.paths.read();
+        let _paths = self.use_paths();
         let listed = match self.enter(dir) {
             Err(Error::NotFound) => Vec::new(),
             path => self.tree().list(&path?)?,
@@ -175,6 +175,20 @@ impl HostFs {
         Ok(listing)
     }
 
+    /// Opens a regular file for reading where it was last seen, and checks afterwards that it is the same.
+    fn open_by_last_name(&self, file: FileId, flags: OpenFlags) -> Option<Opened> {
+        if self.tree().branch.is_some() {
+            return None;
+        }
+        let _paths = self.paths.read();
+        let Resolved { path, status, .. } = self.last_seen(file).filter(|seen| seen.status.is_regular())?;
+        let open = self.tree().host.open_directly(&path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY).ok()?;
+        let now = Status::of(&open).ok().filter(|now| now.identity == status.identity)?;
+        self.nodes.lock().get_mut(file)?.status = now;
+        self.report_unless(file, Some(now.stamp()));
+        Some(self.add_file(file, open, flags, &now))
+    }
+
     fn parent(&self, dir: FileId) -> FileId {
         self.nodes.lock().get(dir).and_then(|node| node.links.first()).map_or(dir, |link| link.dir)
     }
@@ -182,7 +196,7 @@ impl HostFs {
 
 impl FileSystem for HostFs {
     fn lookup(&self, _: &RequestContext, dir: FileId, name: &[u8]) -> Result<Attr> {
-        let _paths = self.paths.read();
+        let _paths = self.use_paths();
         match name {
             b"." => self.attr(dir, None),
             b".." => self.attr(self.parent(dir), None),
@@ -196,7 +210,7 @@ impl FileSystem for HostFs {
     }
 
     fn getattr(&self, _: &RequestContext, file: FileId, handle: Option<Handle>) -> Result<Attr> {
-        let _paths = self.paths.read();
+        let _paths = self.use_paths();
         self.attr(file, handle)
     }
 
@@ -255,12 +269,12 @@ impl FileSystem for HostFs {
     }
 
     fn readlink(&self, _: &RequestContext, file: FileId) -> Result<Bytes> {
-        let _paths = self.paths.read();
+        let _paths = self.use_paths();
         self.tree().locate(&self.resolve(file)?.path)?.read_link().map(Bytes::from)
     }
 
     fn mknod(&self, ctx: &RequestContext, dir: FileId, name: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
-        let _paths = self.paths.read();
+        let _paths = self.use_paths();
         self.recorder.lock().create(&self.child(dir, name)?, |new| {
             let masked = masked(ctx, new, mode);
             let mode = Mode::from_raw_mode(masked.unwrap_or(mode));
@@ -280,7 +294,7 @@ impl FileSystem for HostFs {
     }
 
     fn link(&self, _: &RequestContext, file: FileId, dir: FileId, name: &[u8]) -> Result<Attr> {
-        let _paths = self.paths.read();
+        let _paths = self.use_paths();
         let path = self.child(dir, name)?;
         match self.for_change(file) {
             Ok(source) => {
@@ -323,6 +337,7 @@ impl FileSystem for HostFs {
         let moved = self.nodes.lock().at(&Link::new(from.0, from.1));
         let _copy = moved.and_then(|file| self.copy_ahead(file));
         let _paths = self.paths.write();
+        let _memo = Memo::begin();
         let old = self.child(from.0, from.1)?;
         let new = self.child(to.0, to.1)?;
         let source = self.tree().status(&old)?.ok_or(Error::NotFound)?;
@@ -354,8 +369,11 @@ impl FileSystem for HostFs {
 
     fn open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<Opened> {
         let write = flags.write || flags.truncate;
+        if !write && let Some(opened) = self.open_by_last_name(file, flags) {
+            return Ok(opened);
+        }
         let copy = if write { self.copy_ahead(file) } else { None };
-        let paths = self.paths.read();
+        let paths = self.use_paths();
         let Resolved { mut path, status, .. } = self.resolve(file)?;
         match status.inode.kind {
             FileKind::Regular => {}
@@ -392,7 +410,7 @@ impl FileSystem for HostFs {
         mode: u32,
         flags: OpenFlags,
     ) -> Result<(Attr, Opened)> {
-        let _paths = self.paths.read();
+        let _paths = self.use_paths();
         let open = self.recorder.lock().create(&self.child(dir, name)?, |new| {
             let masked = masked(ctx, new, mode);
             let open = new.open(OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, masked.unwrap_or(mode))?;
@@ -405,7 +423,7 @@ impl FileSystem for HostFs {
     }
 
     fn tmpfile(&self, ctx: &RequestContext, dir: FileId, mode: u32) -> Result<(Attr, Opened)> {
-        let _paths = self.paths.read();
+        let _paths = self.use_paths();
         let path = if self.tree().branch.is_some() { Vec::new() } else { self.enter(dir)? };
         let dir = self.tree().writable().directory(&path, OFlags::PATH)?;
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
@@ -512,7 +530,7 @@ impl FileSystem for HostFs {
     }
 
     fn opendir(&self, _: &RequestContext, dir: FileId) -> Result<Handle> {
-        let _paths = self.paths.read();
+        let _paths = self.use_paths();
         if !self.attr(dir, None)?.inode.is_dir() {
             return Err(Error::NotDirectory);
         }
@@ -559,7 +577,7 @@ impl FileSystem for HostFs {
 
     fn fsyncdir(&self, _: &RequestContext, dir: FileId, _: Handle) -> Result<()> {
         let path = {
-            let _paths = self.paths.read();
+            let _paths = self.use_paths();
             self.resolve(dir)?.path
         };
         let open = crate::disk::unless_absent(self.tree().writable().directory(&path, OFlags::RDONLY))?;

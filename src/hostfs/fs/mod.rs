@@ -25,13 +25,13 @@ use nexus_kernel::model::Inode;
 use nexus_kernel::vfs::{Barrier, CacheControl, CachePolicy, Handle, Invalidation, LocalLocks, OpenFlags, Opened};
 use nexus_kernel::{Error, FileId, Name, Result};
 use nexus_services::{Edit, TrackedFiles};
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use rustix::fs::OFlags;
 
 use self::locks::HostLocks;
 use self::nodes::{Link, Node, Nodes};
 use self::watch::{Watch, follow};
-use crate::disk::Status;
+use crate::disk::{Memo, Status};
 use crate::record::LARGE_BYTES;
 use crate::recorder::Recorder;
 use crate::tree::Tree;
@@ -73,7 +73,13 @@ struct Listing {
     made: Instant,
 }
 
-/// A name of a file that has just been verified.
+/// While it lives, no other call changes the paths of files, and this one resolves each only once.
+struct PathsInUse<'a> {
+    _memo: Memo,
+    _paths: RwLockReadGuard<'a, ()>,
+}
+
+/// A name of a file, and the status that it has there.
 struct Resolved {
     /// `None` for the top directory.
     link: Option<Link>,
@@ -148,6 +154,18 @@ impl HostFs {
         self.revalidate(links, vec![FileId::ROOT], |_, _, _| ());
     }
 
+    fn use_paths(&self) -> PathsInUse<'_> {
+        PathsInUse { _paths: self.paths.read(), _memo: Memo::begin() }
+    }
+
+    /// The newest name of a file and its last status, neither of which is verified.
+    fn last_seen(&self, file: FileId) -> Option<Resolved> {
+        let nodes = self.nodes.lock();
+        let node = nodes.get(file)?;
+        let link = node.links.last()?;
+        Some(Resolved { path: nodes.path(link)?, link: Some(link.clone()), status: node.status })
+    }
+
     fn tree(&self) -> &Tree {
         &self.recorder.tree
     }
@@ -165,6 +183,7 @@ impl HostFs {
         mut visit: impl FnMut(&mut Nodes, &Link, Option<Status>),
     ) {
         let paths = self.paths.write();
+        let _memo = Memo::begin();
         let mut replaced = Vec::new();
         for link in links {
             let Some(path) = self.nodes.lock().path(&link) else { continue };
@@ -273,7 +292,7 @@ impl HostFs {
 
     /// Takes a reference to the file that has a name.
     fn find(&self, dir: FileId, name: &[u8]) -> Result<Attr> {
-        let status = self.tree().status(&self.child(dir, name)?)?;
+        let status = self.tree().probe(&self.child(dir, name)?)?;
         let mut nodes = self.nodes.lock();
         let link = Link::new(dir, name);
         let Some(status) = status else {
@@ -330,7 +349,7 @@ impl HostFs {
         if !self.nodes.lock().get(file).is_some_and(is_slow) {
             return None;
         }
-        let _paths = self.paths.read();
+        let _paths = self.use_paths();
         self.resolve(file).ok()
     }
 
@@ -358,7 +377,7 @@ impl HostFs {
         if self.followed_pins.load(Ordering::SeqCst) == pins {
             return;
         }
-        let _paths = self.paths.read();
+        let _paths = self.use_paths();
         let links = self.nodes.lock().all_links();
         for link in links {
             let open = {
@@ -388,7 +407,7 @@ impl HostFs {
         if let Some(Resolved { path, .. }) = self.slow_to_save(file).filter(|it| !units::is_shared_memory(&it.path)) {
             let _ = self.recorder.save_ahead(units::stem(&path));
         }
-        let _paths = self.paths.read();
+        let _paths = self.use_paths();
         let path = self.resolve(file).ok().map(|resolved| resolved.path);
         let (result, status) = self.recorder.lock_for_write(&open)?.write(path.as_deref(), &open, || change(&open))?;
         self.update(file, status);
@@ -409,8 +428,9 @@ impl HostFs {
         if !matches!(self.open_of(handle), Some(Open::File { flags: OpenFlags { write: true, .. }, .. })) {
             return Ok(());
         }
-        let _paths = self.paths.read();
-        self.resolve(file).map_or(Ok(()), |Resolved { path, status, .. }| self.recorder.lock().close(&path, &status))
+        let _paths = self.use_paths();
+        // The record has the writes under this name, whatever is there now.
+        self.last_seen(file).map_or(Ok(()), |Resolved { path, status, .. }| self.recorder.lock().close(&path, &status))
     }
 
     fn add_handle(&self, file: FileId, open: Open) -> Handle {
@@ -507,7 +527,7 @@ impl TrackedFiles for HostFs {
             let nodes = self.nodes.lock();
             nodes.path(&Link::new(dir, name))
         };
-        path.is_some_and(|path| matches!(self.tree().status(&path), Ok(Some(_))))
+        path.is_some_and(|path| matches!(self.tree().probe(&path), Ok(Some(_))))
     }
 
     fn nested_work_trees(&self) -> Vec<Vec<u8>> {

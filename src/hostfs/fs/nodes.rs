@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use nexus_history::rules::path::join;
+
 use nexus_kernel::FileId;
 use nexus_kernel::vfs::Handle;
 
@@ -90,7 +90,7 @@ impl Nodes {
 
     /// The path of a name, unless a directory above it has lost its own.
     pub fn path(&self, link: &Link) -> Option<Vec<u8>> {
-        let mut names = vec![&link.name];
+        let mut names = vec![&*link.name];
         let mut dir = link.dir;
         while dir != FileId::ROOT {
             if names.len() >= MAX_DEPTH {
@@ -100,7 +100,8 @@ impl Nodes {
             names.push(&above.name);
             dir = above.dir;
         }
-        Some(names.iter().rev().fold(Vec::new(), |path, name| join(&path, name)))
+        names.reverse();
+        Some(names.join(&b'/'))
     }
 
     /// Takes a reference to a file, which gets an id if it has none.

@@ -122,7 +122,7 @@ impl Store {
     }
 
     pub fn open_blob(&self, blob: Blob) -> Result<File> {
-        self.root.locate(&self.name(blob))?.open_regular()
+        self.root.inspect(&self.name(blob))?.open_regular()
     }
 
     /// Saves a file by giving it another name. Returns `false` if that takes a copy.

@@ -28,7 +28,7 @@ use nexus_kernel::{Clock, Error, Result, SystemClock, Timestamp};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::intervals::Purpose;
-use crate::disk::{FileNumber, Identity, Location, OwnerAccess, Status, copy_entry};
+use crate::disk::{Changing, FileNumber, Identity, Location, OwnerAccess, Status, copy_entry};
 use crate::record::{Blob, Budget, Content, Entry, Interval, Journal, Record, Store, Stored};
 use crate::scopes::Worth;
 use crate::tree::Tree;
@@ -332,7 +332,9 @@ impl Recording<'_> {
             known.blob = self.state.journal.record.new_blob();
         }
         self.state.journal.renew();
+        let changing = Changing::begin();
         let written = write();
+        drop(changing);
         let after = Status::of(file)?;
         let Known { blob, .. } = known;
         let now = Known::new(blob, &after);

@@ -139,9 +139,9 @@ impl Executor<'_> {
             if result != Err(Error::AccessDenied) {
                 return result;
             }
-            tree.locate(from)?.set_mode(status.inode.mode | 0o200)?;
+            tree.locate(from)?.for_change().set_mode(status.inode.mode | 0o200)?;
             let result = this.in_writable_directory(from, rename);
-            tree.locate(if result.is_ok() { to } else { from })?.set_mode(status.inode.mode).and(result)
+            tree.locate(if result.is_ok() { to } else { from })?.for_change().set_mode(status.inode.mode).and(result)
         };
         if let Err(error) = self.in_writable_directory(to, with_itself) {
             self.fail(to, error.clone());
