@@ -12,7 +12,7 @@ use nexus_kernel::command::{NewKind, RangeOp, RenameMode, XattrMode};
 use nexus_kernel::error::Errno;
 use nexus_kernel::fs::{Attr, DirEntry, FsStats, LockFound, LockRequest, Seek, XattrFlags};
 use nexus_kernel::model::mode::{S_ISGID, S_ISUID, S_IXGRP};
-use nexus_kernel::model::{FileKind, Protection};
+use nexus_kernel::model::{FileKind, Inode, Protection};
 use nexus_kernel::vfs::{CacheControl, DirSink, Handle, OpenFlags, Opened, Position, SetAttr, SetTime};
 use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result};
 use rustix::fs::{AtFlags, CWD, FallocateFlags, FileType, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
@@ -21,6 +21,7 @@ use rustix::io::ReadWriteFlags;
 use super::nodes::Link;
 use super::{HostFs, Listing, Open, Resolved};
 use crate::disk::{Location, Memo, OrError, Status};
+use crate::recorder::NewFile;
 
 /// The most that Linux stores in one extended attribute, and in the list of their names.
 const MAX_XATTR_BYTES: usize = 64 << 10;
@@ -47,9 +48,9 @@ fn masked(ctx: &RequestContext, new: &Location<'_>, mode: u32) -> Option<u32> {
     rustix::fs::getxattr(dir, "system.posix_acl_default", &mut [0u8; 0]).is_err().then_some(mode & !ctx.umask)
 }
 
-/// Gives a new file the caller as its owner, and a mode that this process's own umask has no part in.
-fn adopt(ctx: &RequestContext, new: &Location<'_>, mode: Option<u32>) -> Result<()> {
-    let inode = new.status()?.inode;
+/// Gives a new file the caller as its owner, and a mode that this process's own umask has no part in. Returns whether
+/// that has changed it.
+fn adopt(ctx: &RequestContext, new: &Location<'_>, mode: Option<u32>, inode: Inode) -> Result<bool> {
     let is_given = (inode.uid != ctx.uid || inode.gid != ctx.gid) && rustix::process::geteuid().is_root();
     if is_given {
         let inherits_group = Status::of(&new.dir)?.inode.mode & S_ISGID != 0;
@@ -57,11 +58,11 @@ fn adopt(ctx: &RequestContext, new: &Location<'_>, mode: Option<u32>) -> Result<
     }
     let wanted = inode.mode & !0o777 | mode.unwrap_or(inode.mode) & 0o777;
     let has_lost_bits = wanted != inode.mode || is_given && wanted & (S_ISUID | S_ISGID) != 0;
-    if has_lost_bits && inode.kind != FileKind::Symlink { new.set_mode(wanted) } else { Ok(()) }
+    if has_lost_bits && inode.kind != FileKind::Symlink { new.set_mode(wanted).map(|()| true) } else { Ok(is_given) }
 }
 
 /// Clears setuid and setgid as Linux would. It does not when a privileged daemon makes the change.
-fn drop_privileges(ctx: &RequestContext, file: &File) -> Result<()> {
+pub(super) fn drop_privileges(ctx: &RequestContext, file: &File) -> Result<()> {
     if !ctx.drops_privileges {
         return Ok(());
     }
@@ -88,7 +89,7 @@ impl HostFs {
             Err(Error::Stale) => {
                 match handle.and_then(|handle| self.file_of(handle).ok()).or_else(|| self.any_open(file)) {
                     // The link in the store is none of the file's names.
-                    Some(open) if is_removed.is_some() => nexus_kernel::model::Inode { nlink: 0, ..of_open(open)? },
+                    Some(open) if is_removed.is_some() => Inode { nlink: 0, ..of_open(open)? },
                     Some(open) => of_open(open)?,
                     None => is_removed.ok_or(Error::Stale)?,
                 }
@@ -221,9 +222,8 @@ impl FileSystem for HostFs {
             });
             let through =
                 writer.map_or_else(|| self.open(ctx, file, OpenFlags::WRITE).map(|opened| opened.handle), Ok)?;
-            let truncate =
-                |open: &File| drop_privileges(ctx, open).and_then(|()| rustix::fs::ftruncate(open, size).or_error());
-            let truncated = self.change_content(file, through, truncate);
+            let truncate = |open: &File| rustix::fs::ftruncate(open, size).or_error();
+            let truncated = self.change_content(ctx, file, through, truncate);
             truncated.and(if writer.is_none() { self.release(ctx, file, through) } else { Ok(()) })?;
         }
         let SetAttr { mode, uid, gid, .. } = *change;
@@ -258,6 +258,12 @@ impl FileSystem for HostFs {
             Ok(())
         };
         if has_owner || has_times || mode.is_some() {
+            if let Some(open) = self.any_open(file)
+                && let Some(changed) = self.change_new_file(file, &open, |_| by_descriptor(&open))
+            {
+                changed?;
+                return Ok(Attr { node: file, inode: self.peek(file).ok_or(Error::Stale)? });
+            }
             self.set_attributes(file, by_name, by_descriptor)?;
         }
         self.getattr(ctx, file, handle)
@@ -288,7 +294,7 @@ impl FileSystem for HostFs {
                 NewKind::CharDevice(device) => node(FileType::CharacterDevice, *device),
                 NewKind::BlockDevice(device) => node(FileType::BlockDevice, *device),
             };
-            made.or_error().and_then(|()| adopt(ctx, new, masked))
+            made.or_error().and_then(|()| adopt(ctx, new, masked, new.status()?.inode))
         })?;
         self.find(dir, name).inspect(|attr| self.nodes.lock().note_own(attr.node))
     }
@@ -411,15 +417,21 @@ impl FileSystem for HostFs {
         flags: OpenFlags,
     ) -> Result<(Attr, Opened)> {
         let _paths = self.use_paths();
-        let open = self.recorder.lock().create(&self.child(dir, name)?, |new| {
+        let NewFile { file: open, status, .. } = self.recorder.create_file(&self.child(dir, name)?, |new| {
             let masked = masked(ctx, new, mode);
             let open = new.open(OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, masked.unwrap_or(mode))?;
-            adopt(ctx, new, masked).map(|()| open)
+            let mut status = Status::of(&open)?;
+            if adopt(ctx, new, masked, status.inode)? {
+                status = Status::of(&open)?;
+            }
+            Ok(NewFile { file: open, status, has_inherited_acl: masked.is_none() })
         })?;
-        let status = Status::of(&open)?;
         let node = self.nodes.lock().enter(Some(Link::new(dir, name)), status);
         self.nodes.lock().note_own(node);
-        Ok((Attr { node, inode: status.inode }, self.add_file(node, open, flags, &status)))
+        Ok((
+            Attr { node, inode: status.inode },
+            self.add_file(node, open, OpenFlags { exclusive: true, ..flags }, &status),
+        ))
     }
 
     fn tmpfile(&self, ctx: &RequestContext, dir: FileId, mode: u32) -> Result<(Attr, Opened)> {
@@ -449,13 +461,10 @@ impl FileSystem for HostFs {
     }
 
     fn write(&self, ctx: &RequestContext, file: FileId, handle: Handle, at: Position, data: &[u8]) -> Result<usize> {
-        self.change_content(file, handle, |open| {
-            drop_privileges(ctx, open)?;
-            match at {
-                Position::At(offset) => open.write_at(data, offset).or_error(),
-                Position::End => {
-                    rustix::io::pwritev2(open, &[std::io::IoSlice::new(data)], 0, ReadWriteFlags::APPEND).or_error()
-                }
+        self.change_content(ctx, file, handle, |open| match at {
+            Position::At(offset) => open.write_at(data, offset).or_error(),
+            Position::End => {
+                rustix::io::pwritev2(open, &[std::io::IoSlice::new(data)], 0, ReadWriteFlags::APPEND).or_error()
             }
         })
     }
@@ -495,9 +504,7 @@ impl FileSystem for HostFs {
             RangeOp::Collapse => FallocateFlags::COLLAPSE_RANGE,
             RangeOp::Insert => FallocateFlags::INSERT_RANGE,
         };
-        self.change_content(file, handle, |open| {
-            drop_privileges(ctx, open).and_then(|()| rustix::fs::fallocate(open, flags, range.0, range.1).or_error())
-        })
+        self.change_content(ctx, file, handle, |open| rustix::fs::fallocate(open, flags, range.0, range.1).or_error())
     }
 
     fn seek(&self, _: &RequestContext, _: FileId, handle: Handle, offset: u64, what: Seek) -> Result<u64> {
@@ -515,8 +522,7 @@ impl FileSystem for HostFs {
     ) -> Result<u64> {
         let source = self.file_of(from.1)?;
         let [mut read_at, mut write_at] = [from.2, to.2];
-        let copied = self.change_content(to.0, to.1, |open| {
-            drop_privileges(ctx, open)?;
+        let copied = self.change_content(ctx, to.0, to.1, |open| {
             rustix::fs::copy_file_range(
                 &source,
                 Some(&mut read_at),

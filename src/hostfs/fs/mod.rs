@@ -22,12 +22,14 @@ use nexus_history::rules::path::join;
 use nexus_history::rules::units;
 use nexus_kernel::fs::Attr;
 use nexus_kernel::model::Inode;
+use nexus_kernel::model::mode::{S_ISGID, S_ISUID};
 use nexus_kernel::vfs::{Barrier, CacheControl, CachePolicy, Handle, Invalidation, LocalLocks, OpenFlags, Opened};
-use nexus_kernel::{Error, FileId, Name, Result};
+use nexus_kernel::{Error, FileId, Name, RequestContext, Result};
 use nexus_services::{Edit, TrackedFiles};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use rustix::fs::OFlags;
 
+use self::file_system::drop_privileges;
 use self::locks::HostLocks;
 use self::nodes::{Link, Node, Nodes};
 use self::watch::{Watch, follow};
@@ -399,19 +401,57 @@ impl HostFs {
     }
 
     /// Changes the content of an open file.
-    fn change_content<T>(&self, file: FileId, handle: Handle, change: impl FnOnce(&File) -> Result<T>) -> Result<T> {
+    fn change_content<T>(
+        &self,
+        ctx: &RequestContext,
+        file: FileId,
+        handle: Handle,
+        mut change: impl FnMut(&File) -> Result<T>,
+    ) -> Result<T> {
         let Some(Open::File { file: open, flags: OpenFlags { write: true, .. } }) = self.open_of(handle) else {
             return Err(Error::BadHandle);
         };
+        let of_new = self.change_new_file(file, &open, |before| {
+            if before.inode.mode & (S_ISUID | S_ISGID) != 0 {
+                drop_privileges(ctx, &open)?;
+            }
+            change(&open)
+        });
+        if let Some(result) = of_new {
+            return result;
+        }
         // A rename would wait for the lock of the paths, and everything else for the rename, so this comes first.
         if let Some(Resolved { path, .. }) = self.slow_to_save(file).filter(|it| !units::is_shared_memory(&it.path)) {
             let _ = self.recorder.save_ahead(units::stem(&path));
         }
         let _paths = self.use_paths();
         let path = self.resolve(file).ok().map(|resolved| resolved.path);
-        let (result, status) = self.recorder.lock_for_write(&open)?.write(path.as_deref(), &open, || change(&open))?;
+        let (result, status) = self
+            .recorder
+            .lock_for_write(&open)?
+            .write(path.as_deref(), &open, || drop_privileges(ctx, &open).and_then(|()| change(&open)))?;
         self.update(file, status);
         Ok(result)
+    }
+
+    /// Changes a file that the run is still writing for the first time, by its descriptor. Returns `None` for any other.
+    ///
+    /// Its path is not resolved. If somebody moves the file, its ctime tells, and if they move a directory above it, the watch.
+    fn change_new_file<T>(
+        &self,
+        file: FileId,
+        open: &File,
+        change: impl FnOnce(&Status) -> Result<T>,
+    ) -> Option<Result<T>> {
+        let _paths = self.paths.read();
+        let Resolved { link, path, .. } = self.last_seen(file)?;
+        if self.tree().branch.is_none() {
+            self.nodes.lock().get(link?.dir)?.watch?;
+        }
+        Some(self.recorder.change_new_file(&path, open, change)?.map(|(result, status)| {
+            self.update(file, status);
+            result
+        }))
     }
 
     /// Takes the status of an open file after the run's own change.
@@ -425,12 +465,13 @@ impl HostFs {
 
     /// Ends the changes through a handle that is being closed.
     fn finish_writes(&self, file: FileId, handle: Handle) -> Result<()> {
-        if !matches!(self.open_of(handle), Some(Open::File { flags: OpenFlags { write: true, .. }, .. })) {
+        // A file that was created for reading has an open interval too.
+        if !matches!(self.open_of(handle), Some(Open::File { flags, .. }) if flags.write || flags.exclusive) {
             return Ok(());
         }
         let _paths = self.use_paths();
         // The record has the writes under this name, whatever is there now.
-        self.last_seen(file).map_or(Ok(()), |Resolved { path, status, .. }| self.recorder.lock().close(&path, &status))
+        self.last_seen(file).map_or(Ok(()), |Resolved { path, status, .. }| self.recorder.close(&path, &status))
     }
 
     fn add_handle(&self, file: FileId, open: Open) -> Handle {

@@ -14,6 +14,7 @@
 mod dropped_commits;
 mod intervals;
 mod moves;
+mod own_files;
 mod saving;
 mod turns;
 
@@ -28,6 +29,7 @@ use nexus_kernel::{Clock, Error, Result, SystemClock, Timestamp};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::intervals::Purpose;
+pub(crate) use self::own_files::NewFile;
 use crate::disk::{Changing, FileNumber, Identity, Location, OwnerAccess, Status, copy_entry};
 use crate::record::{Blob, Budget, Content, Entry, Interval, Journal, Record, Store, Stored};
 use crate::scopes::Worth;
@@ -43,8 +45,8 @@ pub struct Recorder {
     pub(crate) tree: Tree,
     pub(crate) store: Store,
     state: Mutex<State>,
-    /// Signalled when a large file has been saved.
-    copied: Condvar,
+    /// Signalled when a large file has been saved, or a path is no longer in flight.
+    progress: Condvar,
 }
 
 struct State {
@@ -56,6 +58,10 @@ struct State {
     worth: Worth,
     /// The large files that are being saved without the lock.
     copying: HashSet<FileNumber>,
+    /// The new files that are being changed without the lock.
+    in_flight: Vec<Vec<u8>>,
+    /// The number of threads that wait for those. No further change goes without the lock meanwhile.
+    waiting: usize,
     /// The git directories whose refs have changed since the last sync.
     git_dirs: BTreeSet<Vec<u8>>,
     /// A renamed directory with more entries is not saved file by file.
@@ -118,6 +124,8 @@ impl Recorder {
             links: HashMap::new(),
             worth: Worth::in_project(&tree.project()),
             copying: HashSet::new(),
+            in_flight: Vec::new(),
+            waiting: 0,
             git_dirs: BTreeSet::new(),
             max_saved_entries: moves::MAX_SAVED_ENTRIES,
             unsaved_moves: BTreeSet::new(),
@@ -125,14 +133,18 @@ impl Recorder {
             refused: 0,
             last_link: None,
         };
-        let recorder = Recorder { tree, store, state: Mutex::new(state), copied: Condvar::new() };
+        let recorder = Recorder { tree, store, state: Mutex::new(state), progress: Condvar::new() };
         let _access = OwnerAccess::begin();
         recorder.lock().recover()?;
         Ok(Arc::new(recorder))
     }
 
     pub(crate) fn lock(&self) -> Recording<'_> {
-        Recording { tree: &self.tree, store: &self.store, state: self.state.lock() }
+        let mut state = self.state.lock();
+        state.waiting += 1;
+        self.progress.wait_while(&mut state, |state| !state.in_flight.is_empty());
+        state.waiting -= 1;
+        Recording { tree: &self.tree, store: &self.store, state }
     }
 
     /// Makes all that the run has done so far durable, and keeps the versions that it has left.

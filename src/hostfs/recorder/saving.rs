@@ -30,7 +30,10 @@ impl Recorder {
             if !recording.state.copying.contains(&status.number) {
                 break status;
             }
-            self.copied.wait(&mut recording.state);
+            self.progress.wait(&mut recording.state);
+            // Other changes may be in flight by now.
+            drop(recording);
+            recording = self.lock();
         };
         if !recording.is_as_left(path, Some(&status)) {
             recording.change(&[path], |_| Ok(()))?;
@@ -46,7 +49,7 @@ impl Recorder {
         recording.state.copying.insert(status.number);
         let copied = MutexGuard::unlocked(&mut recording.state, || self.store.copy(known.blob, &file, Room::Needed));
         recording.state.copying.remove(&status.number);
-        self.copied.notify_all();
+        self.progress.notify_all();
         copied.map(|()| recording.mark_saved(&status, known.blob, Saved::AsCopy))
     }
 
@@ -54,7 +57,10 @@ impl Recorder {
     pub(crate) fn lock_for_write(&self, file: &File) -> Result<Recording<'_>> {
         let mut recording = self.lock();
         while !recording.state.copying.is_empty() && recording.state.copying.contains(&Status::of(file)?.number) {
-            self.copied.wait(&mut recording.state);
+            self.progress.wait(&mut recording.state);
+            // Other changes may be in flight by now.
+            drop(recording);
+            recording = self.lock();
         }
         Ok(recording)
     }
