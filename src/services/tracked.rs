@@ -20,6 +20,11 @@ pub trait TrackedFiles: FileSystem {
     fn has_entry(&self, dir: FileId, name: &[u8]) -> bool;
     /// A number that changes whenever the path of a directory may have.
     fn layout(&self) -> u64;
+    /// Whether a lookup has found a name absent, and an invalidation will follow if it appears.
+    #[doc(hidden)]
+    fn reports_creation(&self, _dir: FileId, _name: &[u8]) -> bool {
+        false
+    }
     /// The paths of the working trees below the top directory, as far as a short search finds them.
     #[doc(hidden)]
     fn nested_work_trees(&self) -> Vec<Vec<u8>> {
@@ -102,6 +107,10 @@ impl Tracked {
 
     pub(crate) fn nested_work_trees(&self) -> Vec<Vec<u8>> {
         self.files.nested_work_trees()
+    }
+
+    pub(crate) fn reports_creation(&self, dir: FileId, name: &[u8]) -> bool {
+        self.files.reports_creation(Tracked::inner(dir), name)
     }
 
     pub(crate) fn layout(&self) -> u64 {

@@ -366,6 +366,7 @@ impl FileSystem for HostFs {
             nodes.name(from, other);
         }
         nodes.remove(&to);
+        nodes.take_absent(&to);
         nodes.recent.note_own(to.clone(), renamed);
         if let Some(moved) = moved {
             nodes.name(to, moved);

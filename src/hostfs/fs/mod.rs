@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use nexus_history::rules::path::join;
+use nexus_history::rules::path::{join, names};
 use nexus_history::rules::units;
 use nexus_kernel::fs::Attr;
 use nexus_kernel::model::Inode;
@@ -33,7 +33,7 @@ use self::file_system::drop_privileges;
 use self::locks::HostLocks;
 use self::nodes::{Link, Node, Nodes};
 use self::watch::{Watch, follow};
-use crate::disk::{Memo, Status};
+use crate::disk::{Memo, Status, split};
 use crate::record::LARGE_BYTES;
 use crate::recorder::Recorder;
 use crate::tree::Tree;
@@ -152,7 +152,8 @@ impl HostFs {
 
     /// Reports all that has changed other than through this file system, also where nothing is watched.
     pub fn refresh(&self) {
-        let links = self.nodes.lock().all_links();
+        let mut links = self.nodes.lock().all_links();
+        links.extend(self.nodes.lock().absent_links());
         self.revalidate(links, vec![FileId::ROOT], |_, _, _| ());
     }
 
@@ -202,8 +203,11 @@ impl HostFs {
                 }
                 if let Some(previous) = previous {
                     files.push(previous);
-                    replaced.push((link.clone(), previous));
+                    replaced.push((link.clone(), Some(previous)));
                 }
+            }
+            if status.is_some() && nodes.take_absent(&link) {
+                replaced.push((link.clone(), None));
             }
             visit(&mut nodes, &link, status);
         }
@@ -214,7 +218,7 @@ impl HostFs {
         // The front end may wait for a call that is waiting for the lock.
         drop(paths);
         for (Link { dir, name }, previous) in replaced {
-            self.report(&Invalidation::Entry { dir, name: &name, previous: Some(previous) });
+            self.report(&Invalidation::Entry { dir, name: &name, previous });
         }
     }
 
@@ -294,11 +298,19 @@ impl HostFs {
 
     /// Takes a reference to the file that has a name.
     fn find(&self, dir: FileId, name: &[u8]) -> Result<Attr> {
-        let status = self.tree().probe(&self.child(dir, name)?)?;
+        let path = self.child(dir, name)?;
+        let status = self.tree().probe(&path)?;
         let mut nodes = self.nodes.lock();
         let link = Link::new(dir, name);
         let Some(status) = status else {
             nodes.unname(&link);
+            // The watch reports a moment later, and git and SQLite rely on seeing another program's files at once.
+            if !units::is_journal(name)
+                && !name.ends_with(b".lock")
+                && !names(split(&path).0).any(|dir| dir.ends_with(b".git"))
+            {
+                nodes.note_absent(link);
+            }
             return Err(Error::NotFound);
         };
         let node = nodes.enter(Some(link), status);
@@ -569,6 +581,12 @@ impl TrackedFiles for HostFs {
             nodes.path(&Link::new(dir, name))
         };
         path.is_some_and(|path| matches!(self.tree().probe(&path), Ok(Some(_))))
+    }
+
+    fn reports_creation(&self, dir: FileId, name: &[u8]) -> bool {
+        let nodes = self.nodes.lock();
+        let link = Link::new(dir, name);
+        nodes.is_absent(&link) && nodes.at(&link).is_none()
     }
 
     fn nested_work_trees(&self) -> Vec<Vec<u8>> {

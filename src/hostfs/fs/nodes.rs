@@ -1,6 +1,6 @@
 //! [`Nodes`]: the files that have an id, and the names by which they were reached.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
 
@@ -12,6 +12,9 @@ use crate::disk::{Identity, Status};
 
 /// A path cannot have more names.
 const MAX_DEPTH: usize = 4096;
+
+/// The most absent names that are remembered in one directory.
+const MAX_ABSENT: usize = 128;
 
 /// A name in a directory.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -36,6 +39,8 @@ pub struct Node {
     pub handles: Vec<Handle>,
     /// The inotify watch of a directory.
     pub watch: Option<i32>,
+    /// The names in a watched directory that the front end may have cached as absent.
+    pub absent: HashSet<Bytes>,
     /// The run has removed its last name.
     pub is_removed: bool,
     references: u64,
@@ -88,6 +93,29 @@ impl Nodes {
         self.by_link.keys().cloned().collect()
     }
 
+    pub fn absent_links(&self) -> Vec<Link> {
+        self.by_id
+            .iter()
+            .flat_map(|(dir, node)| node.absent.iter().map(|name| Link { dir: *dir, name: name.clone() }))
+            .collect()
+    }
+
+    /// Remembers that a lookup has found nothing, if the watch will report the name.
+    pub fn note_absent(&mut self, link: Link) {
+        if let Some(dir) = self.get_mut(link.dir).filter(|dir| dir.watch.is_some() && dir.absent.len() < MAX_ABSENT) {
+            dir.absent.insert(link.name);
+        }
+    }
+
+    pub fn is_absent(&self, link: &Link) -> bool {
+        self.get(link.dir).is_some_and(|dir| dir.absent.contains(&link.name))
+    }
+
+    /// Forgets that a name was absent, and returns whether it was.
+    pub fn take_absent(&mut self, link: &Link) -> bool {
+        self.get_mut(link.dir).is_some_and(|dir| dir.absent.remove(&link.name))
+    }
+
     /// The path of a name, unless a directory above it has lost its own.
     pub fn path(&self, link: &Link) -> Option<Vec<u8>> {
         let mut names = vec![&*link.name];
@@ -122,8 +150,10 @@ impl Nodes {
     /// Records that the run has made a file what it is now.
     pub fn note_own(&mut self, file: FileId) {
         let Some(node) = self.by_id.get(&file) else { return };
-        for link in &node.links {
-            self.recent.note_own(link.clone(), Some(node.status));
+        let status = node.status;
+        for link in node.links.clone() {
+            self.take_absent(&link);
+            self.recent.note_own(link, Some(status));
         }
     }
 
@@ -219,6 +249,7 @@ impl Node {
             links: Vec::new(),
             handles: Vec::new(),
             watch: None,
+            absent: HashSet::new(),
             is_removed: false,
             references: 0,
         }

@@ -45,6 +45,16 @@ impl Recent {
         }
     }
 
+    /// Whether the last that happened to a name was the run's doing.
+    pub fn has_own(&self, link: &Link) -> bool {
+        matches!(self.get(link), Some(Note::Own(_)))
+    }
+
+    /// Whether a name has what the run has left there.
+    pub fn is_own(&self, link: &Link, status: Option<Status>) -> bool {
+        self.get(link) == Some(Note::Own(status.map(version)))
+    }
+
     /// Attributes the present `status` of a name that had an event.
     pub fn take_author(&mut self, link: &Link, status: Option<Status>) -> Author {
         let previous = match self.get(link) {

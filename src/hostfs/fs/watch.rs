@@ -15,7 +15,7 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use super::HostFs;
 use super::nodes::{Link, Nodes};
 use super::recent::Author;
-use crate::disk::Root;
+use crate::disk::{Memo, Root};
 
 /// The file systems that no other machine or mount can change: ext4, XFS, Btrfs, tmpfs, F2FS, ZFS, bcachefs and overlayfs.
 const LOCAL_FILE_SYSTEMS: [u32; 8] =
@@ -121,8 +121,26 @@ pub fn follow(fs: &Weak<HostFs>, watch: &Watch) {
     }
 }
 
+/// Whether the events of a name are those of the run's own changes, which Linux knows of. It holds up no call.
+fn is_echo(fs: &HostFs, link: &Link) -> bool {
+    let path = {
+        let nodes = fs.nodes.lock();
+        if nodes.recent.has_own(link) { nodes.path(link) } else { None }
+    };
+    let Some(Ok(status)) = path.map(|path| fs.tree().status(&path)) else { return false };
+    let nodes = fs.nodes.lock();
+    // The note of a directory says nothing of its attributes, for which its own watch has events.
+    nodes.recent.is_own(link, status) && nodes.at(link) == status.and_then(|status| nodes.with_identity(&status))
+}
+
 fn report(fs: &HostFs, events: Vec<Event>) {
     let Changes { mut links, summaries } = Changes::new(&fs.nodes.lock(), events);
+    let memo = Memo::begin();
+    links.retain(|link| !is_echo(fs, link));
+    drop(memo);
+    if links.is_empty() {
+        return;
+    }
     let dirs: HashSet<_> = links.iter().map(|link| link.dir).collect();
     links.retain(|link| !link.name.is_empty());
     let entry_name = |link: &Link| EntryName { dir: link.dir, name: link.name.clone() };

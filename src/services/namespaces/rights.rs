@@ -66,6 +66,12 @@ impl ViewRights {
         links.filter(|link| !is_shown(link)).map(|link| (link.dir, link.name)).collect()
     }
 
+    /// Whether a name in a tracked directory is absent, not hidden, and an invalidation will follow if it appears.
+    #[doc(hidden)]
+    pub fn reports_creation(&self, dir: FileId, name: &[u8]) -> bool {
+        self.0.session.tree.tracking(dir).is_some_and(|tracked| tracked.reports_creation(dir, name))
+    }
+
     /// Whether a change of an agent's skills can make this name lead elsewhere.
     pub fn may_cover(name: &[u8]) -> bool {
         matches!(name, b".agents" | b"skills")

@@ -95,6 +95,9 @@ impl FuseHandler {
     /// How long Linux may cache the absence of a name in `dir`, if at all. It was looked up after `since`.
     pub(super) fn negative_ttl(&self, dir: FileId, name: &[u8], since: Option<Since>) -> Option<Duration> {
         match self.policy(dir) {
+            CachePolicy::Expires { ttl, .. } if self.is_tracked && ttl > FILE_TTL => {
+                Some(names::absent_ttl(self, dir, name, since).unwrap_or_default().min(ttl))
+            }
             CachePolicy::Expires { negative_ttl, .. } => Some(negative_ttl),
             CachePolicy::Local if self.is_in_snapshot(dir) => Some(LONG_TTL),
             // It appears with the directory's first snapshot.
@@ -116,7 +119,11 @@ impl FuseHandler {
 
     /// Whether closing a handle has more to do than to release locks.
     pub(super) fn needs_flush(&self, file: FileId, flags: OpenFlags) -> bool {
-        flags.write || !self.is_tracked && self.policy(file) != CachePolicy::Local
+        if self.is_tracked {
+            // The recorder keeps an edit at its close, before others can change the file. A new file can wait for RELEASE.
+            return flags.write && !flags.exclusive;
+        }
+        flags.write || self.policy(file) != CachePolicy::Local
     }
 
     /// Whether a further mount appends through the page cache. Before Linux 6.6, the file could not be mapped otherwise.

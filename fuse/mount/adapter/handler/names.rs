@@ -211,10 +211,13 @@ fn has_raced(handler: &FuseHandler, dir: FileId, since: Option<Since>) -> bool {
     handler.invalidator.has_changed(handler.view.fuse_id(dir), since) || handler.patches.may_have_changed(since)
 }
 
-/// How long Linux may cache that a lookup in a local directory has found nothing.
+/// How long Linux may cache that a lookup in a local or tracked directory has found nothing.
 pub(super) fn absent_ttl(handler: &FuseHandler, dir: FileId, name: &[u8], since: Option<Since>) -> Option<Duration> {
     // Each attempt to reach a hidden file must be logged.
-    let is_absent = || handler.volume.as_ref().is_some_and(|fs| matches!(fs.lookup(dir, name), Err(Error::NotFound)));
+    let is_absent = || match handler.caching.get() {
+        Some(Caching { rights: Some(rights), .. }) if handler.is_tracked => rights.reports_creation(dir, name),
+        _ => handler.volume.as_ref().is_some_and(|fs| matches!(fs.lookup(dir, name), Err(Error::NotFound))),
+    };
     let node = handler.view.fuse_id(dir);
     let may_cache = may_cache_file(handler, dir, false)
         && !ViewRights::may_cover(name)

@@ -82,7 +82,8 @@ impl FuseHandler {
                 let (ctx, flags) =
                     (masking(umask).with_drops_privileges(kill_privileges), translate::open_flags(flags));
                 let (attr, opened) = self.view.create(fs, &ctx, (file, name), self.file_mode(mode), flags)?;
-                let opened = self.track(attr.node, flags, opened)?;
+                let is_new = flags.exclusive || self.is_tracked && attr.inode.size == 0;
+                let opened = self.track(attr.node, OpenFlags { exclusive: is_new, ..flags }, opened)?;
                 Ok(Reply::Created(self.entry(&attr, since), opened))
             }
             Operation::Tmpfile { mode, umask, .. } => {

@@ -102,7 +102,7 @@ impl FileSystem for HoldingFs {
         }
         let linked = self.view.link(ctx, side.file, at.dir, name)?;
         if at.rules.is_inspected() {
-            self.note_written(side.file);
+            self.overlay.note_written(side.file);
         }
         Ok(linked)
     }
@@ -141,7 +141,7 @@ impl FileSystem for HoldingFs {
         self.note_open(file, side.file, opened.handle);
         if writes && is_held_file(side.file) {
             self.overlay.writers.lock().insert(opened.handle);
-        } else if writes && self.inspected_name(side.file).is_some() {
+        } else if writes && self.overlay.inspected_name(side.file).is_some() {
             self.overlay.secrets.lock().writing.insert(opened.handle, side.file);
         }
         Ok(opened)
@@ -198,10 +198,7 @@ impl FileSystem for HoldingFs {
 
     fn flush(&self, ctx: &RequestContext, file: FileId, handle: Handle, lock_owner: u64) -> Result<()> {
         let owner = self.owner(file, handle);
-        // The release may never come if the run ends now.
-        if self.overlay.secrets.lock().writing.get(&handle) == Some(&owner) {
-            self.note_written(owner);
-        }
+
         self.fs_of(owner).flush(ctx, owner, handle, lock_owner)
     }
 
@@ -210,7 +207,8 @@ impl FileSystem for HoldingFs {
         if is_held_file(owner) {
             self.overlay.writers.lock().remove(&handle);
             self.overlay.closed.notify_all();
-        } else {
+        } else if self.overlay.secrets.lock().writing.contains_key(&handle) {
+            self.overlay.note_written(owner);
             self.overlay.secrets.lock().writing.remove(&handle);
         }
         self.fs_of(owner).release(ctx, owner, handle)

@@ -10,7 +10,6 @@ mod names;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use nexus_history::rules::path::file_name;
 use nexus_kernel::fs::DirEntry;
 use nexus_kernel::model::Inode;
 use nexus_kernel::vfs::{Barrier, CacheControl, CachePolicy, Handle, Layer, OpenFlags, Stage};
@@ -252,18 +251,6 @@ impl HoldingFs {
         })?;
         self.redirect(side.file, copy.node);
         self.side(copy.node)
-    }
-
-    /// The name under which a real file is inspected, if it is.
-    fn inspected_name(&self, file: FileId) -> Option<Vec<u8>> {
-        let names = self.guard().of_file(file).ok()?;
-        names.iter().find(|rules| rules.is_inspected()).map(|rules| file_name(&rules.path()).to_vec())
-    }
-
-    fn note_written(&self, file: FileId) {
-        if let Some(name) = self.inspected_name(file) {
-            self.overlay.secrets.lock().note_written(&self.overlay.project, file, &name);
-        }
     }
 }
 

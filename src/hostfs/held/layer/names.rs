@@ -179,7 +179,7 @@ impl HoldingFs {
         if stays_real && !(mode == RenameMode::Exchange && has_claims(&old)) {
             self.view.rename(ctx, (from.dir, from.name), (to.dir, to.name), mode, false)?;
             if to.rules.is_inspected() {
-                self.note_written(source.id());
+                self.overlay.note_written(source.id());
             }
             return self.overlay.claims.write().rename(&old, &new);
         }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use nexus_history::rules::path::{below, join, names};
+use nexus_history::rules::path::{below, file_name, join, names};
 use nexus_kernel::vfs::{AttachedFileSystems, Handle, Invalidation, Resolved};
 use nexus_kernel::{Error, FileId, FileSystem, Ino, Result, ZoneIndex};
 use nexus_services::TrackedFiles;
@@ -18,7 +18,6 @@ use nexus_services::holding::{Effect, PathRules, ViewGuard};
 use parking_lot::{Condvar, Mutex, ReentrantMutex, ReentrantMutexGuard, RwLock};
 
 use self::claims::{Claim, Claims, FILES};
-pub use self::load::Loaded;
 use self::secrets::{Secrets, Shown};
 use super::blobs::Blobs;
 use super::change::{Original, bytes};
@@ -26,6 +25,8 @@ use super::path_fs::{self, PathFs};
 use super::store::Origin;
 use crate::disk::split;
 use crate::{HostFs, Tree};
+
+pub use self::load::Loaded;
 
 /// An overlay has one of these indexes in the ids of its files. It gets the next after each restart of the daemon, so that
 /// the ids from before are stale.
@@ -263,6 +264,18 @@ impl Overlay {
             self.claims.write().remove(bytes(&claim.path))?;
         }
         result
+    }
+
+    /// The name under which a real file is inspected, if it is.
+    pub fn inspected_name(&self, file: FileId) -> Option<Vec<u8>> {
+        let names = self.project.guard.of_file(file).ok()?;
+        names.iter().find(|rules| rules.is_inspected()).map(|rules| file_name(&rules.path()).to_vec())
+    }
+
+    pub fn note_written(&self, file: FileId) {
+        if let Some(name) = self.inspected_name(file) {
+            self.secrets.lock().note_written(&self.project, file, &name);
+        }
     }
 
     pub fn has_content(&self, claim: &Claim) -> Result<bool> {

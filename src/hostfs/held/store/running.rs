@@ -346,6 +346,9 @@ impl Store {
             let file = self.provenance_file(&project.origin, repository.as_ref());
             let stored: Provenance = json::read(&file)?.unwrap_or_default();
             let mut provenance = stored.clone();
+            // The last release may never come if the run has ended.
+            let open: Vec<_> = overlay.secrets.lock().writing.values().copied().collect();
+            open.into_iter().for_each(|file| overlay.note_written(file));
             provenance.written.extend(overlay.secrets.lock().written.iter().cloned());
             let before = record.tips.clone().unwrap_or_default();
             let mut trust = Trust {
