@@ -3,11 +3,11 @@
 //! The state after a directory's path decides how the rules apply to everything that is or will be below it. Comparing
 //! two states therefore tells whether a rename would carry files out from under a rule, without visiting any.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use globset::{GlobBuilder, GlobMatcher};
 
@@ -27,16 +27,46 @@ enum Step {
     /// `**`: any number of directories. With `**!a!b`, none of them has one of these names.
     AnyDepth(Vec<Vec<u8>>),
     Name(Vec<u8>),
-    Glob(GlobMatcher),
+    Glob(Glob),
     /// The pattern has matched.
     End,
+}
+
+#[derive(Clone)]
+struct Glob {
+    /// What all its matches start and end with, and a part that they contain. Most names fail these cheap tests.
+    prefix: Vec<u8>,
+    suffix: Vec<u8>,
+    part: Vec<u8>,
+    parsed: globset::Glob,
+    /// It is compiled when a name has passed them.
+    matcher: Arc<OnceLock<GlobMatcher>>,
+}
+
+impl Glob {
+    fn new(text: &str) -> Result<Glob> {
+        let parsed =
+            GlobBuilder::new(text).backslash_escape(true).build().map_err(|error| invalid!("{}", error.kind()))?;
+        let mut literals = text.split(['*', '?', '[', ']', '\\']);
+        let prefix = literals.next().unwrap_or_default().into();
+        let suffix = literals.next_back().unwrap_or_default().into();
+        Ok(Glob { prefix, suffix, part: required_part(text).into(), parsed, matcher: Arc::default() })
+    }
+
+    fn matches(&self, name: &[u8]) -> bool {
+        self.suffix.last().is_none_or(|last| name.last() == Some(last))
+            && name.ends_with(&self.suffix)
+            && name.starts_with(&self.prefix)
+            && (self.part.is_empty() || name.windows(self.part.len()).any(|part| part == self.part))
+            && self.matcher.get_or_init(|| self.parsed.compile_matcher()).is_match(OsStr::from_bytes(name))
+    }
 }
 
 impl Step {
     fn matches(&self, name: &[u8]) -> bool {
         match self {
             Step::Name(wanted) => wanted == name,
-            Step::Glob(glob) => glob.is_match(OsStr::from_bytes(name)),
+            Step::Glob(glob) => glob.matches(name),
             Step::AnyDepth(_) | Step::End => false,
         }
     }
@@ -49,6 +79,9 @@ pub struct Rules {
     steps: Vec<(Step, usize)>,
     /// The text of each step.
     texts: Vec<String>,
+    /// All names and globs of the steps, except for `*`.
+    names: HashSet<Vec<u8>>,
+    globs: Vec<Glob>,
     /// The steps that start at each directory, or else at the root.
     starts: HashMap<Option<FileKey>, Vec<usize>>,
     rules: Vec<Rule>,
@@ -71,6 +104,8 @@ pub struct Advance {
 pub struct RuleState {
     /// The steps that the next name is compared with, in order.
     pending: Arc<[usize]>,
+    /// They stay the same below a name that no pattern mentions.
+    is_steady: bool,
     /// The first rule that hides this path or a directory above it.
     pub hidden_by: Option<usize>,
     pub read_only_by: Option<usize>,
@@ -149,6 +184,14 @@ impl Rules {
                 compiled.texts.push(String::new());
             }
         }
+        for ((step, _), text) in compiled.steps.iter().zip(&compiled.texts) {
+            match step {
+                Step::Name(name) => drop(compiled.names.insert(name.clone())),
+                Step::AnyDepth(except) => compiled.names.extend(except.iter().cloned()),
+                Step::Glob(glob) if text != "*" => compiled.globs.push(glob.clone()),
+                Step::Glob(_) | Step::End => {}
+            }
+        }
         Ok(compiled)
     }
 
@@ -195,6 +238,16 @@ impl Rules {
         if self.is_empty() {
             return dir.clone();
         }
+        if dir.is_steady && self.is_unmentioned(name) && key.is_none_or(|key| !self.starts.contains_key(&Some(key))) {
+            let marks = Marks { is_inspected: false, ..dir.marks };
+            return RuleState {
+                leads_to_read_only: false,
+                leads_to_held: false,
+                git: dir.git.descend(name),
+                marks,
+                ..dir.clone()
+            };
+        }
         let mut next = self.advanced_steps(dir, name);
         let leads_to_read_only = next.iter().filter_map(|at| self.steps.get(*at)).any(|(_, rule)| !self.hides(*rule));
         let mut advanced = next.iter().filter_map(|at| self.rules.get(self.steps.get(*at)?.1));
@@ -203,6 +256,24 @@ impl Rules {
         next.extend(dir.pending.iter().filter(|at| matches!(self.steps.get(**at), Some((Step::AnyDepth(except), _)) if except.iter().all(|other| other != name))));
         next.extend(key.and_then(|key| self.starts.get(&Some(key))).into_iter().flatten());
         RuleState { leads_to_read_only, leads_to_held, git: dir.git.descend(name), ..self.advance(dir, next) }
+    }
+
+    fn is_unmentioned(&self, name: &[u8]) -> bool {
+        !self.names.contains(name)
+            && !self.globs.iter().any(|glob| glob.matches(name))
+            && (!self.hides_any || originals(name).is_empty())
+    }
+
+    /// Whether each step is a `**` or follows one of those, and none is `*`.
+    fn is_steady(&self, pending: &[usize]) -> bool {
+        let is_any_depth = |at: usize| matches!(self.steps.get(at), Some((Step::AnyDepth(_), _)));
+        pending.iter().all(|&at| {
+            if is_any_depth(at) {
+                return pending.binary_search(&(at + 1)).is_ok();
+            }
+            at.checked_sub(1).is_some_and(|before| is_any_depth(before) && pending.binary_search(&before).is_ok())
+                && self.texts.get(at).is_some_and(|text| text != "*")
+        })
     }
 
     /// The patterns that a name in a directory advances, other than by `**`.
@@ -274,6 +345,7 @@ impl Rules {
         self.apply(&complete, &mut state);
         pending.sort_unstable();
         pending.dedup();
+        state.is_steady = self.is_steady(&pending);
         if *state.pending != *pending {
             state.pending = pending.into();
         }
@@ -309,11 +381,7 @@ fn step(name: &str) -> Result<Step> {
             Ok(Step::AnyDepth(name.split('!').skip(1).map(Vec::from).collect()))
         }
         _ if !name.contains(['*', '?', '[', '\\']) => Ok(Step::Name(name.into())),
-        _ => {
-            let glob =
-                GlobBuilder::new(name).backslash_escape(true).build().map_err(|error| invalid!("{}", error.kind()))?;
-            Ok(Step::Glob(glob.compile_matcher()))
-        }
+        _ => Glob::new(name).map(Step::Glob),
     }
 }
 
@@ -409,6 +477,30 @@ mod tests {
                         "{pattern} {}",
                         path.escape_ascii()
                     );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_short_way_for_unmentioned_names_gives_the_same_state() {
+        let names = ["a", "b", "lib", "x.key", "x.key~", "other", ""];
+        for pattern in ["**!lib/a", "a/**", "a/*/b", "/a/**/b", "*.key", "**/*", "a/**!lib", "[ab]", "?", "o*[e]r"] {
+            let rules = compile(pattern).unwrap();
+            let mut states = vec![rules.root(ROOT)];
+            for _ in 0..3 {
+                for dir in std::mem::take(&mut states) {
+                    for name in names {
+                        let short = rules.descend(&dir, name.as_bytes(), None);
+                        let long = rules.descend(&RuleState { is_steady: false, ..dir.clone() }, name.as_bytes(), None);
+                        assert!(
+                            short.continues_like(&long)
+                                && short.read_only_by == long.read_only_by
+                                && short.leads_to_read_only == long.leads_to_read_only,
+                            "{pattern} {name}"
+                        );
+                        states.push(short);
+                    }
                 }
             }
         }
