@@ -63,11 +63,16 @@ fn has_changed(layer: &Path) -> bool {
         for entry in dir.read_dir().into_iter().flatten().flatten().take(budget) {
             budget -= 1;
             let Ok(metadata) = entry.metadata() else { continue };
-            // Empty files are mostly locks, and a character device marks a removal.
-            let is_change = metadata.is_file() && metadata.len() > 0 || metadata.file_type().is_char_device();
+            let is_change = if metadata.file_type().is_char_device() {
+                // Whiteouts are links to one inode, whose ctime changes at the next mount too.
+                metadata.modified().is_ok_and(|time| time >= changed_at(&start))
+            } else {
+                // Empty files are mostly locks.
+                metadata.is_file() && metadata.len() > 0 && changed_at(&metadata) >= changed_at(&start)
+            };
             if metadata.is_dir() && entry.file_name() != "__pycache__" {
                 dirs.push_back(entry.path());
-            } else if is_change && changed_at(&metadata) >= changed_at(&start) {
+            } else if is_change {
                 return true;
             }
         }
