@@ -131,14 +131,10 @@ SECTIONS = {
             "cargo build",
         ]),
     ]),
-    "tracked": Section("--tracked start,work,network --runs 3", [
+    "tracked": Section("--tracked start,network --runs 3", [
         Table("Whole command", [Column(files, files, "tracked: {}") for files in ("100 files", "500,000 files")], [
             "run -- true", "run -- true, starting the daemon", "run -- true, a user's first", "exec -- true",
         ]),
-        Table("Workload", [
-            Column(name, name, "tracked: {}")
-            for name in ("run", "ext4", "run/ext4", "run/fuse-overlayfs", "run/bindfs")
-        ], ["git status, warm", "cargo build", "npm ci", "rm -rf node_modules"]),
         Table("Time", [
             Column("Open network", "open", "network: {}"),
             *(Column(f"Added by --{flag}", "fact", f"added by {flag} to {{}}") for flag in ("no-network", *ALLOW_FLAGS)),
@@ -147,6 +143,12 @@ SECTIONS = {
             Column("Open network", "open", "network: {}"),
             *(Column(f"With --{flag}", flag, "network: {}") for flag in ALLOW_FLAGS),
         ], ["download"]),
+    ]),
+    "tracked-work": Section("--tracked work --runs 3", [
+        Table("Workload", [
+            Column(name, name, "tracked: {}")
+            for name in ("run", "ext4", "run/ext4", "run/fuse-overlayfs", "run/bindfs")
+        ], ["git status, warm", "rg, warm", "untar", "cp -r", "cargo build", "npm ci", "rm -rf node_modules"]),
     ]),
     "tracked-large": Section("--tracked rename,save,frozen --runs 3", [
         Table("Renaming the directory", [

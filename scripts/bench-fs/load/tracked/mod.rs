@@ -1,5 +1,6 @@
 //! The benchmark of `nexus-fuse run` in a tracked directory of the host, and of its network rules.
 
+mod account;
 pub mod download;
 mod frozen;
 mod network;
@@ -19,7 +20,7 @@ use crate::scenario::{self, Outcome};
 pub enum Part {
     /// `run -- true` and `exec -- true`, in a small directory and in a large one.
     Start,
-    /// git status, a build, npm ci and rm -rf, against ext4, fuse-overlayfs and bindfs.
+    /// An ordinary user's file work, a build and npm ci under the preset `shell`, against ext4, fuse-overlayfs and bindfs.
     Work,
     /// What network rules add to `run -- true`, to a connection and to a download.
     Network,

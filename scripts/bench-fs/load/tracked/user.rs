@@ -41,6 +41,11 @@ impl<'a> User<'a> {
         Ok(User { program: bench.program, interrupt: bench.interrupt, home: bench.scratch()? })
     }
 
+    /// The home directory.
+    pub fn home(&self) -> &Path {
+        self.home.path()
+    }
+
     /// Returns a command that has the caller's toolchain, but none of the caller's settings or proxies.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);

@@ -6,6 +6,7 @@ use std::process::Command;
 use nexus_bench::{Context, Failure, Report, Role, Row, Unit};
 
 use super::Bench;
+use super::account::{AS_USER, Account};
 use super::user::User;
 use crate::scenario::{Outcome, in_turn};
 use crate::services::work::{WORK, in_overlay, parse_steps, write_project};
@@ -14,7 +15,7 @@ use crate::worker::group::time_program;
 
 const REMOVE: &str = "rm -rf node_modules";
 /// Gives the project `$1` a `node_modules` that is a copy of its tree.
-const INSTALL: &str = r#"cp -r "$1/tree" "$1/node_modules""#;
+const INSTALL: &str = r#"cp -a "$1/tree" "$1/node_modules""#;
 
 /// A way to run a command in the project.
 #[derive(Clone, Copy)]
@@ -37,11 +38,15 @@ impl Setting<'_> {
     }
 
     /// Returns the command that runs `steps` of the script.
-    fn command(self, user: &User<'_>, project: &Path, steps: &[&str]) -> Command {
-        let mut command = if let Setting::Tracked = self { user.run(project) } else { user.command("env") };
-        command.arg("--");
+    fn command(self, user: &User<'_>, account: &Account, project: &Path, steps: &[&str]) -> Command {
+        let mut command = user.command("env");
+        command.env_clear().env("HOME", user.home()).env("PATH", account.search_path());
         if let Setting::Overlay = self {
             command.args(in_overlay(project));
+        }
+        command.args(AS_USER);
+        if let Setting::Tracked = self {
+            command.current_dir(project).arg(account.program()).args(["run", "--preset", "shell", "--"]);
         }
         let dir = if let Setting::Bindfs(dir) = self { dir } else { project };
         // None of these steps uses the number of files to create.
@@ -55,7 +60,10 @@ pub fn measure(bench: &Bench<'_>, outcome: &mut Outcome) -> Result<(), Failure> 
     let scratch = bench.scratch()?;
     let project = scratch.path().join("app");
     write_project(bench, &project, bench.sizes.tree_files, bench.sizes.crates)?;
+    let account = Account::new(bench)?;
     let user = User::new(bench)?;
+    Account::give(bench, scratch.path())?;
+    Account::give(bench, user.home())?;
 
     let mut settings = vec![Setting::Local, Setting::Tracked];
     match peers::program("fuse-overlayfs") {
@@ -70,13 +78,13 @@ pub fn measure(bench: &Bench<'_>, outcome: &mut Outcome) -> Result<(), Failure> 
     outcome.facts.extend(peers::versions(bindfs.iter().map(|bindfs| bindfs.column.name.as_str())));
 
     let mut steps = vec!["git status, warm"; bench.sizes.repeats];
-    steps.extend(["cargo build", "npm ci"]);
+    steps.extend(["rg, warm", "untar", "cp -r", "cargo build", "npm ci"]);
     let mut report = Report::new(settings.iter().map(|setting| setting.column(bench)).collect());
     for run in 0..bench.runs {
         for (column, &setting) in in_turn(&settings, run) {
             let mut time_steps = |steps: &[&str]| {
                 user.wait_until_idle();
-                let mut command = setting.command(&user, &project, steps);
+                let mut command = setting.command(&user, &account, &project, steps);
                 let (whole, output) = time_program(bench.interrupt, &mut command)?;
                 for (name, time) in parse_steps(&output)? {
                     report.record(&format!("tracked: {name}"), Unit::Latency, column, time);
