@@ -132,6 +132,13 @@ impl FuseHandler {
         flags.append && flags.read && !maps_direct_io() && self.policy(file) == CachePolicy::Local
     }
 
+    /// Whether a view's new file bypasses the page cache, which would split unaligned writes and be dropped at the next
+    /// open. A handle that cannot read cannot be mapped.
+    fn writes_directly(&self, file: FileId, flags: OpenFlags) -> bool {
+        let is_local_view = self.is_tracked || self.options.is_view && self.policy(file) == CachePolicy::Local;
+        is_local_view && flags.exclusive && !flags.read && !self.options.writeback
+    }
+
     fn page_flags(&self, file: FileId, flags: OpenFlags, opened: Opened) -> u32 {
         let node = self.view.fuse_id(file);
         let may_keep = match self.policy(file) {
@@ -142,6 +149,7 @@ impl FuseHandler {
             // Where others append too, Linux does not know at which offset its data ends up. And when another node
             // extends a file, a reader finds zeros in a last page that was cached before the new size arrived.
             _ if flags.append => self.appends_to_pages(file, flags).then_some(false),
+            _ if self.writes_directly(file, flags) => None,
             CachePolicy::Replicated { strict: true } => None,
             CachePolicy::Replicated { .. } => Some(!self.sink(file.zone()).is_shared()),
             CachePolicy::Local | CachePolicy::Expires { .. } => Some(!self.options.note_every_read),
