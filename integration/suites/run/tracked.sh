@@ -253,9 +253,11 @@ END
     inside --preset shell <<'END'
 put README again
 git commit -qam more
-fails '' git config core.fsmonitor evil
-fails '' put "$(git rev-parse --git-dir)/commondir" elsewhere
+git config core.fsmonitor evil
+put "$(git rev-parse --git-dir)/commondir" elsewhere
 END
+    lacks evil "$(git config --list)"
+    holds $project/.git/worktrees/feature/commondir ../..
     has more "$(git -C $project log feature)"
     cd $project || return
     git add -f .env
