@@ -33,7 +33,6 @@ mod overlay;
 mod plan;
 mod resolve;
 mod restrict;
-mod seccomp;
 mod supervisor;
 mod support;
 mod sys;

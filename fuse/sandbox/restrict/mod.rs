@@ -1,5 +1,7 @@
 //! Takes a process's privileges away for good: capabilities, Landlock and the seccomp filter.
 
+mod seccomp;
+
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
@@ -14,7 +16,7 @@ use rustix::io::Errno;
 use rustix::thread::{CapabilitiesSecureBits, CapabilitySet, CapabilitySets};
 
 use crate::error::{Context, Error};
-use crate::{Limits, Sandbox, User, seccomp};
+use crate::{Limits, Sandbox, User};
 
 /// The first version that allows renames between directories (Linux 5.19).
 const OLDEST: ABI = ABI::V2;
