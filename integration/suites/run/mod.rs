@@ -102,6 +102,14 @@ const HOST_CASES: &[(&str, u32)] = &[
     ("tracked watchers see the editors changes and no hidden name", NOBODY),
     ("watchers see the changes through another mount", NOBODY),
 ];
+/// Those of `costs.sh`. Only root may trace the daemon everywhere.
+const COST_CASES: &[(&str, u32)] = &[
+    ("tracked work needs few requests", NOBODY),
+    ("tracked names that were absent appear", NOBODY),
+    ("tracked locks on new files end at close", NOBODY),
+    ("tracked new files need few system calls", ROOT),
+    ("tracked files that are created in parallel are undone", NOBODY),
+];
 /// Those of `presets/home.sh`, which run as an ordinary user.
 const HOME_CASES: &[&str] = &[
     "tracked logins are renewed in all open runs",
@@ -146,6 +154,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("tracked.sh"),
     include_str!("saved_versions.sh"),
     include_str!("rules.sh"),
+    include_str!("costs.sh"),
     include_str!("presets/worktrees.sh"),
     include_str!("presets/tools.sh"),
     include_str!("presets/host.sh"),
@@ -166,7 +175,7 @@ pub fn cases() -> Vec<Case> {
         .into_iter()
         .map(|name| case(name, NOBODY));
     let as_user = as_user.chain(GRANT_CASES.iter().map(|name| case(name, NOBODY)));
-    let as_user = as_user.chain(HOST_CASES.iter().map(|(name, uid)| case(name, *uid)));
+    let as_user = as_user.chain(HOST_CASES.iter().chain(COST_CASES).map(|(name, uid)| case(name, *uid)));
     let held = HELD_CASES.iter().flat_map(|name| [case(name, NOBODY), case(format!("tracked {name}").leak(), NOBODY)]);
     let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
         .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));

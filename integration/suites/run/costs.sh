@@ -1,0 +1,134 @@
+#!/usr/bin/env bash
+# shellcheck disable=SC2016,SC2154 # Quoted words are expanded later, and cases.sh sets the variables.
+# The cases of mod.rs that guard the speed of tracked directories. They count requests and system calls, not time.
+
+# Enters a project with 200 files in `tree` and their archive, and starts the sandbox `box` with these flags.
+costed_project() {
+    new_project
+    mkdir tree
+    for number in $(seq 200); do echo "text $number" >"tree/$number"; done
+    # Git reads the files again that are as new as its index.
+    touch -d @1000 tree/*
+    tar -cf tree.tar tree
+    git add -A
+    git commit -qm tree
+    nexus-fuse run --preset shell "$@" --detach box
+}
+
+requests_so_far() {
+    nexus-fuse metrics "$private" | awk '/^nexus_operation_duration_seconds_count/ && !/forget/ { sum += $NF } END { print sum }'
+}
+
+between() { (($1 <= $3 && $3 <= $2)) || { echo "$3 is not between $1 and $2" >&2; return 1; }; }
+
+# Checks that the script $3 causes between $1 and $2 requests.
+costs() {
+    local before
+    before=$(requests_so_far)
+    nexus-fuse exec box -- bash -ec "$3"
+    between "$1" "$2" $(($(requests_so_far) - before))
+}
+
+tracked_work_needs_few_requests() {
+    costed_project
+    # LOOKUP, CREATE, WRITE, SETATTR and RELEASE. Older kernels also ask for the directory's attributes.
+    costs 1000 1300 'tar -xf tree.tar -C build'
+    # Where Linux cannot be made to drop a view's names, it caches none.
+    if printf '6.5\n%s\n' "$(uname -r)" | sort -VC; then
+        soon costs 1 150 'git status -s'
+        soon costs 400 450 'cat tree/*'
+        costs 0 20 'for _ in $(seq 200); do [ ! -e tree/missing ]; done'
+    fi
+    nexus-fuse stop box
+}
+
+tracked_names_that_were_absent_appear() {
+    new_project
+    local flags name
+    for flags in '' '--branch side'; do
+        # shellcheck disable=SC2086
+        nexus-fuse run --preset shell $flags --detach box
+        for name in src/made src/moved src/folder/file .vscode/tasks.json; do
+            nexus-fuse exec box -- test ! -e $name
+            if [ $name = src/moved ]; then mv src/made $name; else put $name text; fi
+            # An absent name would expire by itself after a minute.
+            nexus-fuse exec box -- timeout 30 sh -c "until [ -e $name ]; do sleep 0.02; done"
+        done
+        # The watch reports the new file when its directory has moved already.
+        nexus-fuse exec box -- test ! -e src/folder/late
+        python3 -c 'import os; open("src/folder/late", "w").close(); os.rename("src/folder", "src/renamed")'
+        nexus-fuse exec box -- timeout 30 sh -c 'until [ -e src/renamed/late ]; do sleep 0.02; done'
+        nexus-fuse stop box
+        rm -r src/moved src/renamed .vscode
+    done
+}
+
+tracked_new_files_need_few_system_calls() {
+    costed_project
+    strace -f -y -o /tmp/trace -e trace=%file,%desc -p "$(private_pid)" 2>/tmp/attached &
+    local tracer=$!
+    soon grep attached /tmp/attached
+    nexus-fuse exec box -- tar --no-same-owner --no-same-permissions -xf tree.tar -C build
+    kill $tracer
+    wait $tracer || true
+    nexus-fuse stop box
+    # The calls of the FUSE workers from one creation to the next, without FUSE's own and those that timers cause.
+    awk 'NR == FNR { if ($2 ~ /^writev/) workers[$1]; next }
+        !($1 in workers) || $2 ~ /^(<|read\(|writev|ppoll|fcntl)|^utimensat.*journal|\.log>/ { next }
+        { calls++ }
+        /O_CREAT/ { print calls; calls = 0 }' /tmp/trace /tmp/trace | sort -n >/tmp/calls
+    between 200 210 "$(wc -l </tmp/calls)"
+    between 5 20 "$(sed -n 100p /tmp/calls)"
+}
+
+tracked_files_that_are_created_in_parallel_are_undone() {
+    new_project
+    inside --preset shell <<'END'
+for writer in 1 2 3 4; do
+    (
+        mkdir new$writer
+        for number in $(seq 40); do
+            echo $writer >new$writer/$number
+            echo $writer >>src/shared$number
+            mv new$writer/$number new$writer/$number.done
+        done
+    ) &
+done
+wait
+END
+    [ "$(cat src/shared* new*/*.done | wc -l)" = 320 ]
+    nexus-fuse undo
+    [ -z "$(git status --porcelain)" ]
+
+    # The owner writes to a file that the run has created and still has open.
+    start_inside --preset shell <<'END'
+exec 3>>notes
+echo first >&3
+echo
+soon test -e go
+echo last >&3
+END
+    echo mine >>notes
+    touch go
+    wait "$running"
+    nexus-fuse undo || true
+    has mine "$(cat notes)"
+}
+
+tracked_locks_on_new_files_end_at_close() {
+    new_project
+    nexus-fuse run --project . -- python3 -c '
+import fcntl, os
+file = open("lock", "w")
+copy = os.dup(file.fileno())
+fcntl.lockf(file, fcntl.LOCK_EX)
+file.close()
+if os.fork() == 0:
+    fcntl.lockf(open("lock", "w"), fcntl.LOCK_EX | fcntl.LOCK_NB)
+    os._exit(0)
+assert os.wait()[1] == 0
+for number in range(100):
+    for mode in "xa":
+        with open(f"lock{number}", mode) as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)'
+}
