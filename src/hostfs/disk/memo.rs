@@ -65,6 +65,11 @@ impl Memo {
         Memo::set(false)
     }
 
+    /// Has this thread examine each path again, because it is about to record what it finds.
+    pub fn forget_statuses() {
+        STATE.with_borrow_mut(|state| state.statuses.clear());
+    }
+
     fn set(is_active: bool) -> Memo {
         Memo {
             was_active: STATE.with_borrow_mut(|state| std::mem::replace(&mut state.is_active, is_active)),

@@ -189,12 +189,20 @@ impl HostFs {
         let _memo = Memo::begin();
         let mut replaced = Vec::new();
         for link in links {
+            // Whatever its path has now: its directory may have moved since.
+            if self.nodes.lock().take_absent(&link) {
+                replaced.push((link.clone(), None));
+            }
             let Some(path) = self.nodes.lock().path(&link) else { continue };
             let status = self.tree().status(&path).ok().flatten();
             let mut nodes = self.nodes.lock();
             let previous = nodes.at(&link);
             let current = status.and_then(|status| nodes.with_identity(&status));
             files.extend(current);
+            // Another call may have noticed the change first, without the front end's knowledge.
+            if let Some(lost) = nodes.recent.lost(&link).filter(|lost| Some(*lost) != current) {
+                replaced.push((link.clone(), Some(lost)));
+            }
             if previous != current {
                 nodes.unname(&link);
                 // A file that has moved here keeps its id, so that a working directory or an open file follows.
@@ -205,9 +213,6 @@ impl HostFs {
                     files.push(previous);
                     replaced.push((link.clone(), Some(previous)));
                 }
-            }
-            if status.is_some() && nodes.take_absent(&link) {
-                replaced.push((link.clone(), None));
             }
             visit(&mut nodes, &link, status);
         }
@@ -299,9 +304,16 @@ impl HostFs {
     /// Takes a reference to the file that has a name.
     fn find(&self, dir: FileId, name: &[u8]) -> Result<Attr> {
         let path = self.child(dir, name)?;
+        let link = Link::new(dir, name);
+        let before = self.nodes.lock().at(&link);
         let status = self.tree().probe(&path)?;
         let mut nodes = self.nodes.lock();
-        let link = Link::new(dir, name);
+        // A later lookup has overtaken this one, whose result must not replace that.
+        if nodes.at(&link) != before {
+            drop(nodes);
+            Memo::forget_statuses();
+            return self.find(dir, name);
+        }
         let Some(status) = status else {
             nodes.unname(&link);
             // The watch reports a moment later, and git and SQLite rely on seeing another program's files at once.

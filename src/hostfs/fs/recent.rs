@@ -45,6 +45,11 @@ impl Recent {
         }
     }
 
+    /// The file that somebody else has taken a name from.
+    pub fn lost(&self, link: &Link) -> Option<FileId> {
+        if let Some(Note::Lost(file)) = self.get(link) { Some(file) } else { None }
+    }
+
     /// Whether the last that happened to a name was the run's doing.
     pub fn has_own(&self, link: &Link) -> bool {
         matches!(self.get(link), Some(Note::Own(_)))

@@ -134,7 +134,7 @@ fn is_echo(fs: &HostFs, link: &Link) -> bool {
 }
 
 fn report(fs: &HostFs, events: Vec<Event>) {
-    let Changes { mut links, summaries } = Changes::new(&fs.nodes.lock(), events);
+    let Changes { mut links, summaries } = Changes::new(&mut fs.nodes.lock(), events);
     let memo = Memo::begin();
     links.retain(|link| !is_echo(fs, link));
     drop(memo);
@@ -171,11 +171,19 @@ struct Changes {
 }
 
 impl Changes {
-    fn new(nodes: &Nodes, events: Vec<Event>) -> Changes {
+    fn new(nodes: &mut Nodes, events: Vec<Event>) -> Changes {
         let mut changes = Changes::default();
         let mut moves = HashMap::new();
         for Event { watch, name, flags, cookie } in events {
             let Some(&dir) = nodes.by_watch.get(&watch) else { continue };
+            // The directory is gone. A branch may keep its id for the next one at that path.
+            if flags.contains(ReadFlags::IGNORED) {
+                nodes.by_watch.remove(&watch);
+                if let Some(node) = nodes.get_mut(dir) {
+                    node.watch = None;
+                    changes.links.extend(node.absent.iter().map(|name| Link { dir, name: name.clone() }));
+                }
+            }
             let link = Link { dir, name };
             if !changes.summaries.contains_key(&link) {
                 changes.links.push(link.clone());

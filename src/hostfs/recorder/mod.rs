@@ -29,11 +29,12 @@ use nexus_kernel::{Clock, Error, Result, SystemClock, Timestamp};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::intervals::Purpose;
-pub(crate) use self::own_files::NewFile;
-use crate::disk::{Changing, FileNumber, Identity, Location, OwnerAccess, Status, copy_entry};
+use crate::disk::{Changing, FileNumber, Identity, Location, Memo, OwnerAccess, Status, copy_entry};
 use crate::record::{Blob, Budget, Content, Entry, Interval, Journal, Record, Store, Stored};
 use crate::scopes::Worth;
 use crate::tree::Tree;
+
+pub(crate) use self::own_files::NewFile;
 
 /// With more changed paths, syncing their file system is cheaper than syncing each.
 const MAX_SYNCED_PATHS: usize = 64;
@@ -144,6 +145,7 @@ impl Recorder {
         state.waiting += 1;
         self.progress.wait_while(&mut state, |state| !state.in_flight.is_empty());
         state.waiting -= 1;
+        Memo::forget_statuses();
         Recording { tree: &self.tree, store: &self.store, state }
     }
 
@@ -226,7 +228,7 @@ impl Recording<'_> {
         }
         self.change(&[path], |this| {
             let location = this.tree.for_create(path)?;
-            let created = create(&location)?;
+            let created = this.unless_taken(path, create(&location))?;
             // Linux reuses the numbers of files that are gone.
             let number = location.status()?.number;
             this.state.known.remove(&number);
@@ -234,6 +236,14 @@ impl Recording<'_> {
             this.state.last_link = None;
             Ok(created)
         })
+    }
+
+    /// Keeps a file that somebody else has just created from counting as the run's.
+    fn unless_taken<T>(&mut self, path: &[u8], created: Result<T>) -> Result<T> {
+        if matches!(created, Err(Error::Exists)) {
+            self.settle(path)?;
+        }
+        created
     }
 
     /// Gives a file another name. The new name of an open file without any has no `source`.
@@ -248,7 +258,7 @@ impl Recording<'_> {
         }
         self.change(&[path], |this| {
             let location = this.tree.for_create(path)?;
-            link(&location)?;
+            this.unless_taken(path, link(&location))?;
             let names = source.into_iter().chain([path]).map(<[u8]>::to_vec);
             this.state.links.entry(location.status()?.number).or_default().extend(names);
             Ok(())

@@ -62,10 +62,8 @@ impl Recorder {
         recording.enter_unit(path, Purpose::Change)?;
         recording.begin(path, None, Purpose::Change)?;
         let created = self.unlocked(&mut recording, path, || create(&self.tree.for_create(path)?));
-        let new = match created {
+        let new = match recording.unless_taken(path, created) {
             Ok(new) => new,
-            // That file is somebody else's.
-            Err(Error::Exists) => return recording.settle(path).and(Err(Error::Exists)),
             Err(error) => return recording.end(path).and(Err(error)),
         };
         // Linux reuses the numbers of files that are gone.

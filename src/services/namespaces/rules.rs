@@ -47,7 +47,7 @@ impl Glob {
     fn new(text: &str) -> Result<Glob> {
         let parsed =
             GlobBuilder::new(text).backslash_escape(true).build().map_err(|error| invalid!("{}", error.kind()))?;
-        let mut literals = text.split(['*', '?', '[', ']', '\\']);
+        let mut literals = text.split(['*', '?', '[', ']', '{', '}', '\\']);
         let prefix = literals.next().unwrap_or_default().into();
         let suffix = literals.next_back().unwrap_or_default().into();
         Ok(Glob { prefix, suffix, part: required_part(text).into(), parsed, matcher: Arc::default() })

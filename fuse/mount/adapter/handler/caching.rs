@@ -120,8 +120,9 @@ impl FuseHandler {
     /// Whether closing a handle has more to do than to release locks.
     pub(super) fn needs_flush(&self, file: FileId, flags: OpenFlags) -> bool {
         if self.is_tracked {
-            // The recorder keeps an edit at its close, before others can change the file. A new file can wait for RELEASE.
-            return flags.write && !flags.exclusive;
+            // The recorder keeps an edit at its close, before others can change the file. A new file can wait for
+            // RELEASE, unless it is opened as lock files and databases are.
+            return flags.write && (flags.read || !flags.exclusive);
         }
         flags.write || self.policy(file) != CachePolicy::Local
     }

@@ -82,8 +82,7 @@ impl FuseHandler {
                 let (ctx, flags) =
                     (masking(umask).with_drops_privileges(kill_privileges), translate::open_flags(flags));
                 let (attr, opened) = self.view.create(fs, &ctx, (file, name), self.file_mode(mode), flags)?;
-                let is_new = flags.exclusive || self.is_tracked && attr.inode.size == 0;
-                let opened = self.track(attr.node, OpenFlags { exclusive: is_new, ..flags }, opened)?;
+                let opened = self.track(attr.node, flags, opened)?;
                 Ok(Reply::Created(self.entry(&attr, since), opened))
             }
             Operation::Tmpfile { mode, umask, .. } => {
@@ -357,10 +356,11 @@ impl FuseHandler {
             false => take(ctx)?,
         }
         // Only RELEASE will tell of this close, after it has returned. This has conflicting locks allow for that.
-        if !lock.flock
-            && self.handles.get(Handle(request.handle)).is_some_and(|open| !self.needs_flush(file, open.flags))
+        if let Some(open) = self.handles.get(Handle(request.handle))
+            && (open.flags.write || !lock.flock)
+            && !self.needs_flush(file, open.flags)
         {
-            self.readers_lock.store(true, std::sync::atomic::Ordering::SeqCst);
+            self.readers_lock.fetch_or(!lock.flock, std::sync::atomic::Ordering::SeqCst);
             self.fs.flush(ctx, file, Handle(request.handle), NO_LOCK_OWNER)?;
         }
         // The mount has ended meanwhile, so nobody would release the lock.
