@@ -121,27 +121,42 @@ pub fn follow(fs: &Weak<HostFs>, watch: &Watch) {
     }
 }
 
-/// Whether the events of a name are those of the run's own changes, which Linux knows of. It holds up no call.
-fn is_echo(fs: &HostFs, link: &Link) -> bool {
+/// How much of a name's present state is the run's own doing, which Linux knows of.
+#[derive(PartialEq)]
+enum Echo {
+    None,
+    /// The run has put this file there, so its directory has no news.
+    Name,
+    All,
+}
+
+fn echo(fs: &HostFs, link: &Link) -> Echo {
     let path = {
         let nodes = fs.nodes.lock();
         if nodes.recent.has_own(link) { nodes.path(link) } else { None }
     };
-    let Some(Ok(status)) = path.map(|path| fs.tree().status(&path)) else { return false };
+    let Some(Ok(status)) = path.map(|path| fs.tree().status(&path)) else { return Echo::None };
     let nodes = fs.nodes.lock();
+    let named = nodes.at(link).and_then(|file| nodes.get(file)).map(|node| node.status.identity);
+    if named != status.map(|status| status.identity) {
+        return Echo::None;
+    }
     // The note of a directory says nothing of its attributes, for which its own watch has events.
-    nodes.recent.is_own(link, status) && nodes.at(link) == status.and_then(|status| nodes.with_identity(&status))
+    if nodes.recent.is_own(link, status) { Echo::All } else { Echo::Name }
 }
 
 fn report(fs: &HostFs, events: Vec<Event>) {
     let Changes { mut links, summaries } = Changes::new(&mut fs.nodes.lock(), events);
     let memo = Memo::begin();
-    links.retain(|link| !is_echo(fs, link));
+    links.retain(|link| echo(fs, link) != Echo::All);
     drop(memo);
     if links.is_empty() {
         return;
     }
-    let dirs: HashSet<_> = links.iter().map(|link| link.dir).collect();
+    // Some were in the middle of a call. Linux would ask for an invalidated directory at each step of the next ones.
+    let paths = fs.paths.write();
+    let dirs: HashSet<_> = links.iter().filter(|link| echo(fs, link) == Echo::None).map(|link| link.dir).collect();
+    drop(paths);
     links.retain(|link| !link.name.is_empty());
     let entry_name = |link: &Link| EntryName { dir: link.dir, name: link.name.clone() };
     let mut edits = Vec::new();

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use nexus_history::rules::Files;
 use nexus_history::rules::git::layout::Part;
 use nexus_history::rules::git::refs::{self, HEAD, PACKED_REFS};
-use nexus_history::rules::path::{ancestors, below, entries_below, file_name, join};
+use nexus_history::rules::path::{ancestors, below, entries_below, file_name, join, names};
 use nexus_history::rules::units::{self, GIT};
 use nexus_kernel::Result;
 
@@ -54,7 +54,8 @@ impl Recording<'_> {
 
     /// Whether an undo reads a file by its meaning, and so needs each version.
     pub(super) fn is_git_state(&self, path: &[u8]) -> bool {
-        self.git_dir_of(path, &[Part::Ref, Part::Index]).is_some()
+        names(path).any(|name| matches!(name, b"refs" | b"logs" | b"HEAD" | b"packed-refs" | b"index"))
+            && self.git_dir_of(path, &[Part::Ref, Part::Index]).is_some()
     }
 
     /// Whether a path is an object that the commits of others may need, even if the run has written it.

@@ -66,8 +66,11 @@ impl Place {
     /// The id of the innermost zone on the path, and the path from that zone's root.
     pub fn in_zone(&self) -> ([u8; 16], PathBuf) {
         let root_of = |place: &Place| place.key.filter(|key| key.ino == Ino::ROOT.0).map(|key| key.zone);
-        let below: Vec<_> = self.upward().take_while(|place| root_of(place).is_none()).collect();
-        let path = below.iter().rev().fold("/".into(), |path: PathBuf, place| join(&path, &place.name));
+        let mut below = Vec::with_capacity(self.depth);
+        below.extend(self.upward().take_while(|place| root_of(place).is_none()).map(|place| &*place.name));
+        let mut path = PathBuf::with_capacity(below.iter().map(|name| name.len() + 1).sum());
+        path.push("/");
+        path.extend(below.into_iter().rev().map(OsStr::from_bytes));
         (self.upward().find_map(root_of).unwrap_or_default(), path)
     }
 }
