@@ -43,6 +43,9 @@ pub struct Tracked {
     pub(crate) attached: Arc<AttachedFileSystems>,
     files: Arc<dyn TrackedFiles>,
     pub(crate) repository: Option<Arc<LinkedRepository>>,
+    /// Whether opens for reading are logged.
+    #[doc(hidden)]
+    pub logs_reads: bool,
 }
 
 /// A git directory that lies outside a tracked directory on the host, and inside it in a view.
@@ -71,7 +74,14 @@ impl Tracked {
     /// Shows `files` in place of the volume's directory `site`.
     pub fn new(site: FileId, files: Arc<dyn TrackedFiles>) -> Result<Tracked> {
         let attached = Arc::<AttachedFileSystems>::default();
-        Ok(Tracked { site, root: attached.attach(site, files.clone())?, attached, files, repository: None })
+        Ok(Tracked {
+            site,
+            root: attached.attach(site, files.clone())?,
+            attached,
+            files,
+            repository: None,
+            logs_reads: true,
+        })
     }
 
     /// Says that the files of `tracked_dir` have the host's git directory `on_host` at the relative path `inner`.

@@ -124,6 +124,10 @@ pub struct NewRun {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub frozen: bool,
+    /// Its opens for reading in a tracked directory are not logged.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_read_log: bool,
 }
 
 /// Names some runs.

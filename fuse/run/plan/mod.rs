@@ -363,6 +363,7 @@ impl Inputs {
             repository: sandbox.part_of_fuse.as_ref().map(|part| RawPath(part.target.clone())),
             name: detach.clone(),
             command: if detach.is_some() { String::new() } else { command_line(&words) },
+            no_read_log: rules.no_read_log && self.site.is_tracked(),
             frozen: rules.frozen && self.site.is_tracked(),
             has_network_rules: !sandbox.network.is_empty(),
         }

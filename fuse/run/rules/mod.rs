@@ -42,6 +42,10 @@ pub struct Rules {
     /// branch is always frozen
     #[arg(long, help_heading = "Project and undo")]
     pub frozen: bool,
+    /// In a tracked directory, log changes and denials but not the files that are read, which makes searches faster
+    #[arg(long, help_heading = "Project and undo")]
+    #[serde(alias = "no-read-log")]
+    pub no_read_log: bool,
     /// How long to keep what `undo` needs, such as 12h or 30d [default: 7d]
     #[arg(long, value_name = "DURATION", help_heading = "Project and undo")]
     #[serde(alias = "keep-snapshot")]
@@ -169,6 +173,7 @@ impl Rules {
             without_landlock: self.without_landlock || profile.without_landlock,
             branch: self.branch.or(profile.branch),
             frozen: self.frozen || profile.frozen,
+            no_read_log: self.no_read_log || profile.no_read_log,
             quota: self.quota.or(profile.quota),
             context: self.context.or(profile.context),
             keep_snapshot: self.keep_snapshot.or(profile.keep_snapshot),

@@ -261,13 +261,19 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
             return Ok((services.begin_run(context.caller, &start, context.mounts)?, None));
         }
         // A tracked directory has its branches itself, so the volume makes none.
-        let (tracked, shown) = tracked::open(context, &run, new.frozen)?;
+        let (tracked, mut shown) = tracked::open(context, &run, new.frozen)?;
+        shown.logs_reads = !new.no_read_log;
         let start = RunStart { branch: None, tracked: Some(&shown), ..start };
         Ok((services.begin_run(context.caller, &start, context.mounts)?, Some(tracked)))
     };
     let (StartedRun { info, mut warnings }, tracked) = begin().inspect_err(|_| runs.ledger.remove(run.number))?;
-    let described =
-        format!("start_run agent={:?} number={} scope={}", run.agent, run.number, serde_json::json!(new.scope));
+    let unlogged = if new.no_read_log && run.tracked { " reads=unlogged" } else { "" };
+    let described = format!(
+        "start_run agent={:?} number={}{unlogged} scope={}",
+        run.agent,
+        run.number,
+        serde_json::json!(new.scope)
+    );
     services.record_command(context.caller, &described, None);
     run.generation = info.generation;
     run.directory =

@@ -134,3 +134,15 @@ for number in range(100):
         with open(f"lock{number}", mode) as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)'
 }
+
+tracked_reads_can_be_left_out_of_the_log() {
+    new_project
+    local work='cat README; ! cat .env; echo more >>src/auth.rs' log
+    nexus-fuse run --preset shell --no-read-log -- sh -c "$work"
+    log=$(nexus-fuse log --run 1)
+    lacks README "$log"
+    has auth.rs "$log"
+    has denied "$log"
+    nexus-fuse run --preset shell -- sh -c "$work"
+    has README "$(nexus-fuse log --run 2)"
+}

@@ -107,6 +107,7 @@ const COST_CASES: &[(&str, u32)] = &[
     ("tracked work needs few requests", NOBODY),
     ("tracked names that were absent appear", NOBODY),
     ("tracked locks on new files end at close", NOBODY),
+    ("tracked reads can be left out of the log", NOBODY),
     ("tracked new files need few system calls", ROOT),
     ("tracked files that are created in parallel are undone", NOBODY),
 ];

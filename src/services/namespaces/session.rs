@@ -194,6 +194,9 @@ impl ViewSession {
 
     /// Records an open for reading, unless one at the same path was recorded within `window`.
     pub fn record_read(&self, place: &Place, window: Duration) -> Result<()> {
+        if self.tree.tracking(place.id).is_some_and(|tracked| !tracked.logs_reads) {
+            return Ok(());
+        }
         let entry = self.entry("open", Some(place), "read");
         if window.is_zero() {
             return self.service.log.note(entry);
