@@ -49,6 +49,8 @@ pub struct Policy {
     pub missing_dirs: Vec<PathBuf>,
     /// The values that `--lift` takes.
     pub liftable: Vec<String>,
+    /// Those that would change anything: no flag lifts or repeats them.
+    pub worth_lifting: Vec<String>,
     /// The flags alone.
     pub flags: Rules,
 }
@@ -91,6 +93,10 @@ impl Policy {
                 error!(InvalidInput, "there is no pattern '{rule}' to lift").hint("--explain lists the patterns")
             })?;
         }
+        let in_flags = [patterns(&flags), flags.lift.clone()].concat();
+        let is_in_flags =
+            |rule: &str| in_flags.iter().any(|given| given.trim_start_matches("**/") == rule.trim_start_matches("**/"));
+        let worth_lifting = liftable.iter().filter(|rule| !is_in_flags(rule)).cloned().collect();
         let rules = flags.over(inherited);
         if rules.frozen && rules.branch.is_none() {
             return Err(error!(InvalidInput, "only a branch can be frozen").hint("give --branch NAME too"));
@@ -110,6 +116,7 @@ impl Policy {
             preset_patterns,
             missing_dirs,
             liftable,
+            worth_lifting,
             flags: options.rules.clone(),
         })
     }

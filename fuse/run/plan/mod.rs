@@ -214,7 +214,7 @@ impl Inputs {
             home: lasting,
             prompt_hint: policy.preset.as_ref().and_then(|settings| settings.prompt_hint(&policy.command)),
             context,
-            liftable: self.policy.liftable,
+            liftable: self.policy.worth_lifting,
             saved: self.policy.saved,
             site: self.site,
         })

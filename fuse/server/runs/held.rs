@@ -236,7 +236,7 @@ pub(super) fn undo(context: &Context<'_>, run: &RunStatus, options: UndoOptions<
     info.restored_count = changes.len() as u64;
     if !changes.is_empty() && !options.dry_run {
         info.notes.push(format!(
-            "that includes held changes, which `nexus-fuse accept --run {}` can still apply",
+            "that includes held changes, which were in your project only if you had accepted them. `nexus-fuse accept --run {}` can still apply them",
             run.number
         ));
     }

@@ -122,6 +122,7 @@ const HOME_CASES: &[&str] = &[
 const HELD_CASES: &[&str] = &[
     "held changes leave nothing for the owners git to run",
     "held changes are shown accepted and undone",
+    "hook managers are held and bare repositories filtered",
     "held files behave like any other",
     "held changes pass to later runs unless they run commands",
     "held changes follow checkpoints and survive a crash",

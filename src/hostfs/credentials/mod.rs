@@ -57,7 +57,7 @@ pub fn without(unwanted: Unwanted, syntax: Syntax, text: &str) -> Option<String>
 impl Unwanted {
     fn matches(self, key: &str, value: &str) -> bool {
         match self {
-            Unwanted::Credentials => recognise::is_credential_key(key) && !recognise::is_harmless(value),
+            Unwanted::Credentials => recognise::is_credential(key, value),
             Unwanted::Proxies => recognise::is_proxy_key(key),
         }
     }

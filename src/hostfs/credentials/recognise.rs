@@ -21,6 +21,7 @@ const LAST_WORDS: [&str; 5] = ["pat", "otp", "jwt", "sig", "signature"];
 const BUNDLER_GROUPS: [&str; 5] = ["BUILD", "GEM", "LOCAL", "MIRROR", "PATH"];
 const TOKEN_PREFIXES: [&str; 11] =
     ["ghp_", "gho_", "ghs_", "ghu_", "github_pat_", "glpat-", "npm_", "pypi-Ag", "xoxb-", "AKIA", "sk-ant-"];
+const QUANTITY_WORDS: [&str; 9] = ["max", "min", "ttl", "length", "limit", "timeout", "expiry", "seconds", "rounds"];
 const MIN_TOKEN_LENGTH: usize = 20;
 const QUOTES: [char; 2] = ['"', '\''];
 
@@ -40,6 +41,15 @@ pub fn is_credential_key(key: &str) -> bool {
     KEY_PARTS.iter().any(|part| letters.contains(part))
         || KEY_ENDINGS.iter().any(|end| letters.ends_with(end))
         || last_part(key).rsplit(['_', '-']).next().is_some_and(|word| LAST_WORDS.contains(&word))
+}
+
+/// Whether a setting is a credential. `MAX_TOKENS=4096` is none, and `PASSWORD=4096` is one.
+pub fn is_credential(key: &str, value: &str) -> bool {
+    let is_quantity = || {
+        value.trim().trim_matches(QUOTES).parse::<u32>().is_ok()
+            && last_part(key).split(['_', '-', ' ']).any(|word| QUANTITY_WORDS.contains(&word))
+    };
+    is_credential_key(key) && !is_harmless(value) && !is_quantity()
 }
 
 /// `GOPROXY` is none: it names a registry.
@@ -78,7 +88,7 @@ pub fn holds_credential(text: &str) -> bool {
             let before = text[..at].trim_end().trim_end_matches(QUOTES);
             let key = before.rsplit(is_outside_word).next().unwrap_or_default();
             let value = text[at + separator.len()..].split_whitespace().next();
-            if is_credential_key(key) && value.is_some_and(|value| !is_harmless(value.trim_end_matches(','))) {
+            if value.is_some_and(|value| is_credential(key, value.trim_end_matches(','))) {
                 return true;
             }
         }

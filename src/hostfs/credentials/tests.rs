@@ -21,6 +21,7 @@ fn credentials_go_and_the_rest_stays() {
         (".yarnrc", "registry \"https://h\"\n«\"//h/:_authToken\" \"X\"\n# \"_auth\" \"X\"\n»"),
         (".yarnrc.yml", "npmScopes:\n  a:\n«    npmAuthToken: >\n      X\n»    npmAlwaysAuth: true\n"),
         ("pip.conf", "[global]\nindex-url = https://«X@»h/\nfind-links =\n  https://«a@b:X@»h\n  http://«a:X/X@»h/key"),
+        (".env.qa", "MAX_TOKENS=4096\nTOKEN_TTL=60\n«PASSWORD=4096\nMAX_TOKEN=X\n»"),
         (".condarc", "channels:\n- https://h/«t/X/»main\n"),
         ("config.toml", "[registry] # it's\n«token = '''\nX\n'''\n»a = { index = 'x'«, token = \"X,\" »}\n"),
         ("config.toml", "«[pypi-token]\nown = 'X'\n»[[index]]\nurl = [\n'https://«a:X@»h«?token=X»',\n]\n"),
@@ -47,6 +48,7 @@ fn proxies_go_and_registries_stay() {
     for (name, marked) in [
         (".npmrc", "«https-proxy=http://h\nnoproxy=h\n»registry=http://proxy\n_auth=X"),
         ("env", "GOPROXY=https://h\n"),
+        (".env.qa", "MAX_TOKENS=4096\nTOKEN_TTL=60\n«PASSWORD=4096\nMAX_TOKEN=X\n»"),
         (".condarc", "«proxy_servers:\n  http: h\n»a: 1\n"),
         ("gradle.properties", "«systemProp.https.proxyHost=h\n»"),
         ("settings.xml", "<s>«<proxies><proxy>h</proxy></proxies>»</s>"),

@@ -48,7 +48,8 @@ struct Setting {
 }
 
 pub fn is_config_path(path: &[u8]) -> bool {
-    matches!(file_name(path), b"config" | b"config.worktree") && names(path).any(|name| name.ends_with(b".git"))
+    matches!(file_name(path), b"config" | b"config.worktree")
+        && names(path).any(|name| name.ends_with(b".git") || name == b".bare")
 }
 
 impl fmt::Display for Key {

@@ -89,6 +89,14 @@ pub fn run(args: &AcceptArgs) -> CommandResult {
         }
     }
     args.format.print(&lines, &json!({ "changes": done, "left": left, "dry_run": args.dry_run }))?;
+    for key in done.iter().filter_map(|outcome| outcome.key.as_deref()) {
+        if !args.discard && (key == "core.hookspath" || key.starts_with("include")) {
+            warn(&format!(
+                "{} has git use further files. Review them, and restart any open run, which may not hold its changes of them",
+                printable(key)
+            ));
+        }
+    }
     let mut is_complete = left.is_empty();
     for path in paths.iter().filter(|path| !outcomes.iter().any(|outcome| outcome.path.0.starts_with(&path.0))) {
         warn(&format!("nothing is held at {}", printable(&path.0)));

@@ -358,3 +358,22 @@ END
     holding <<<'git switch -q planted'
     [ ! -e .envrc ]
 }
+
+hook_managers_are_held_and_bare_repositories_filtered() {
+    held_project
+    git init -q --bare .bare
+    git -C .bare remote add origin https://me:hunter2@example.com/app
+    put .envrc $'export API_TOKEN=hunter2\nexport MAX_TOKENS=4096'
+    holding <<'END'
+has https://example.com/app "$(git -C .bare remote -v)"
+holds .envrc 'export MAX_TOKENS=4096'
+put .husky/pre-commit unreviewed
+put .pre-commit-config.yaml unreviewed
+git config core.hooksPath .husky
+END
+    [ ! -e .husky/pre-commit ]
+    [ ! -e .pre-commit-config.yaml ]
+    has 'has git use further files' "$(nexus-fuse accept 2>&1)"
+    holds .husky/pre-commit unreviewed
+    lacks --lift "$(nexus-fuse run --preset shell --hide .env -- sh -c 'echo >.env' 2>&1 || true)"
+}

@@ -91,7 +91,7 @@ fn inspect(name: &[u8], content: &[u8]) -> Finding {
         false
     } else if has_part(&["json"]) {
         // A tokenizer's settings have keys such as "bos_token", so only some names get this test.
-        let is_named_so = ["secret", "credential", "token.json"].iter().any(|word| name.contains(word));
+        let is_named_so = ["secret", "credential", "token.json", "auth.json"].iter().any(|word| name.contains(word));
         contains(&JSON_MARKERS)
             || is_named_so && serde_json::from_slice(content).is_ok_and(|json| has_credential("", &json))
     } else if has_part(&["key", "p8", "p12", "pfx", "jks", "keystore"]) {
