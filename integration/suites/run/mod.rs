@@ -123,6 +123,7 @@ const HELD_CASES: &[&str] = &[
     "held changes leave nothing for the owners git to run",
     "held changes are shown accepted and undone",
     "hook managers are held and bare repositories filtered",
+    "an open run and its owner share checkouts and settings",
     "held files behave like any other",
     "held changes pass to later runs unless they run commands",
     "held changes follow checkpoints and survive a crash",

@@ -377,3 +377,29 @@ END
     holds .husky/pre-commit unreviewed
     lacks --lift "$(nexus-fuse run --preset shell --hide .env -- sh -c 'echo >.env' 2>&1 || true)"
 }
+
+an_open_run_and_its_owner_share_checkouts_and_settings() {
+    held_project
+    git switch -qc theirs
+    put .vscode/settings.json theirs
+    git commit -qam theirs
+    git switch -q -
+    nexus-fuse run --preset shell --detach box
+    nexus-fuse exec box -- git config alias.mine status
+    git config user.email work@example.com
+    has work@example.com "$(nexus-fuse exec box -- git config user.email)"
+    has status "$(nexus-fuse exec box -- git config alias.mine)"
+
+    nexus-fuse exec box -- git switch -q theirs
+    soon holds .vscode/settings.json theirs
+    put .vscode/settings.json edited
+    has edited "$(nexus-fuse exec box -- cat .vscode/settings.json)"
+    nexus-fuse stop box
+    lacks alias "$(git config --local --list)"
+    git commit -qam edited
+
+    holding <<<'GIT_SEQUENCE_EDITOR="sed -i 1s/pick/edit/" git rebase -i HEAD~'
+    git switch -q theirs
+    holding <<<'fails "rebase in progress" git rebase --abort'
+    has 'yours wins' "$said"
+}

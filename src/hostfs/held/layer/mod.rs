@@ -9,6 +9,7 @@ mod names;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Instant;
 
 use nexus_kernel::fs::DirEntry;
 use nexus_kernel::model::Inode;
@@ -186,6 +187,9 @@ impl HoldingFs {
             return Err(Error::AccessDenied);
         }
         self.overlay.claims.write().touch(&rules.path());
+        if !rules.git().is_in_git_directory() {
+            *self.overlay.work_tree_changed.lock() = Some(Instant::now());
+        }
         self.guard().record(rules, op);
         Ok(())
     }

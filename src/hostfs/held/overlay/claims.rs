@@ -228,7 +228,12 @@ fn read_version(files: &Root, path: &[u8], blobs: &Blobs) -> Result<Version> {
 }
 
 /// Returns the changed keys, if both versions are a configuration of git.
-fn setting_edits(path: &[u8], base: Option<&Version>, new: Option<&Version>, blobs: &Blobs) -> Option<Vec<Edit>> {
+pub(super) fn setting_edits(
+    path: &[u8],
+    base: Option<&Version>,
+    new: Option<&Version>,
+    blobs: &Blobs,
+) -> Option<Vec<Edit>> {
     if !is_config_path(path) {
         return None;
     }

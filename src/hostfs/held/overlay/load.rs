@@ -2,13 +2,14 @@
 
 use nexus_history::rules::Files;
 use nexus_history::rules::path::{ancestors, join};
-use nexus_kernel::{Error, Result};
+use nexus_kernel::{Clock, Error, Result, SystemClock};
 
+use super::claims::{Claim, setting_edits};
 use super::{Cover, Overlay};
 use crate::disk::split;
 use crate::held::blobs::MAX_PARSED_BYTES;
-use crate::held::change::{Change, Content, Edit, Original, Version};
-use crate::held::config::Config;
+use crate::held::change::{Change, Content, Edit, Original, State, Version, bytes};
+use crate::held::config::{Config, is_config_path};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Loaded {
@@ -64,6 +65,39 @@ impl Overlay {
             self.claims.write().touch(path);
         }
         Ok(loaded)
+    }
+
+    /// Carries the run's keys over to a configuration of git that somebody else has changed since. Returns whether it has.
+    pub(super) fn follow_real_settings(&self, claim: &Claim) -> Result<bool> {
+        let path = bytes(&claim.path);
+        let Some(base) = &claim.base else { return Ok(false) };
+        if !is_config_path(path)
+            || self.project.real.inode(path)?.is_none_or(|real| real.mtime == base.mtime)
+            || self.claims.read().get(&[path, b".lock"].concat()).is_some()
+            || !self.writers.lock().is_empty()
+        {
+            return Ok(false);
+        }
+        let own = self.files.version(claim.slot.as_bytes(), Some(&self.blobs))?;
+        let Some(edits) = setting_edits(path, Some(base), own.as_ref(), &self.blobs) else { return Ok(false) };
+        let text = self.project.real.content(path, MAX_PARSED_BYTES)?.unwrap_or_default();
+        let Some(real) = Config::parse(&text) else { return Ok(false) };
+        // A key that both have changed stays held, until `accept` reports the conflict.
+        if !edits.iter().all(|edit| matches!(edit, Edit::Setting { key, base, .. } if real.values(key) == *base)) {
+            return Ok(false);
+        }
+        self.claims.write().remove(path)?;
+        for edit in edits {
+            let listed = SystemClock.now();
+            self.load(&Change {
+                path: claim.path.clone(),
+                edit,
+                original: claim.original,
+                state: State::Held,
+                listed,
+            })?;
+        }
+        Ok(true)
     }
 
     /// Where a path is stored, if it is below a directory of the overlay.

@@ -8,8 +8,9 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use nexus_history::rules::Files;
 use nexus_history::rules::path::{below, file_name, join, names};
 use nexus_kernel::vfs::{AttachedFileSystems, Handle, Invalidation, Resolved};
 use nexus_kernel::{Error, FileId, FileSystem, Ino, Result, ZoneIndex};
@@ -67,6 +68,8 @@ pub struct Overlay {
     /// Taken before the other locks, by all that reads or changes claimed paths.
     turn: ReentrantMutex<()>,
     pub has_ended: AtomicBool,
+    /// When the run last changed a held file of a working tree, as a checkout does.
+    pub work_tree_changed: Mutex<Option<Instant>>,
     pub listener: OnceLock<Listener>,
 }
 
@@ -126,6 +129,7 @@ impl Overlay {
             closed: Condvar::new(),
             turn: ReentrantMutex::new(()),
             has_ended: AtomicBool::new(false),
+            work_tree_changed: Mutex::default(),
             listener: OnceLock::new(),
         })
     }
@@ -177,6 +181,9 @@ impl Overlay {
         let path = rules.path();
         let mut claim = self.claims.read().get(&path).cloned();
         if let Some(own) = claim.take_if(|claim| claim.substitute_of.is_none()) {
+            if self.follow_real_settings(&own)? {
+                return self.cover(dir, rules);
+            }
             if !self.is_outdated_copy(dir, &own) {
                 return Ok(Cover::Claimed(own));
             }
@@ -276,6 +283,14 @@ impl Overlay {
         if let Some(name) = self.inspected_name(file) {
             self.secrets.lock().note_written(&self.project, file, &name);
         }
+    }
+
+    /// Whether it can be made anew without disturbing a program: it has no directory, lock file or writer.
+    pub fn is_at_rest(&self) -> bool {
+        let claims = self.claims.read();
+        let is_dir = |claim: &Claim| self.files.is_dir(claim.slot.as_bytes()) != Ok(false);
+        let is_in_use = |path: &Vec<u8>| path.ends_with(b".lock") || claims.get(path).is_some_and(is_dir);
+        !claims.paths_within(b"").iter().any(is_in_use) && self.writers.lock().is_empty()
     }
 
     pub fn has_content(&self, claim: &Claim) -> Result<bool> {

@@ -4,6 +4,7 @@
 //! the list is used. Of all changes with one target, the latest counts. So a run that goes on with an earlier
 //! one's rebase hides that one's files, and undoing it shows them again.
 
+mod checkouts;
 pub mod json;
 mod origin;
 mod report;

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use nexus_history::rules::path::{ancestors, names};
+use nexus_history::rules::Files;
+use nexus_history::rules::path::{ancestors, join, names};
 use nexus_kernel::util::atomic_file::SyncScope;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::{Invalidation, Layer};
@@ -14,7 +15,7 @@ use nexus_services::RawPath;
 use nexus_services::holding::{Effect, Holder, ViewGuard};
 
 use super::report::{LeftOut, Report};
-use super::{HeldStore, Origin, Position, Record, Store, is_stale_lock, json};
+use super::{HeldStore, Origin, Position, Record, Store, checkouts, is_stale_lock, json};
 use crate::held::apply::{Applier, sort_for_applying};
 use crate::held::change::{Change, ChangeSet, Original, State, bytes};
 use crate::held::config::is_config_path;
@@ -36,7 +37,11 @@ impl Holder for NewOverlay {
         if let Some(path) = &mut origin.in_volume {
             *path = RawPath(guard.root_path.clone());
         }
-        Ok(Box::new(HoldingLayer(self.store.lock()?.open(Project::new(origin, guard))?)))
+        let overlay = self.store.lock()?.open(Project::new(origin, guard))?;
+        if self.origin.branch.is_none() {
+            checkouts::follow(Arc::downgrade(&self.store), Arc::downgrade(&overlay))?;
+        }
+        Ok(Box::new(HoldingLayer(overlay)))
     }
 }
 
@@ -108,8 +113,7 @@ impl HeldStore {
         let rules = overlay.project.rules_at(&path).ok()?;
         // Lifting a configuration of git shows its credentials, and its changes are still held.
         let is_protected = rules.is_guarded() || rules.git().is_read_only();
-        let has_guarded_entries =
-            overlay.project.rules_at(&nexus_history::rules::path::join(&path, b"-")).ok()?.is_guarded();
+        let has_guarded_entries = overlay.project.rules_at(&join(&path, b"-")).ok()?.is_guarded();
         Some(
             rules.is_inspected()
                 || !rules.is_readable()
@@ -119,7 +123,7 @@ impl HeldStore {
 }
 
 /// The project's repository and its tips. Without a repository, there are none.
-fn read_tips(project: &Project) -> Result<(Option<Repository>, Tips)> {
+pub(super) fn read_tips(project: &Project) -> Result<(Option<Repository>, Tips)> {
     let repository = Repository::around(&project.real, &project.origin, &project.origin.project());
     let tips = repository.as_ref().map(|found| found.tips(&project.real)).transpose()?.unwrap_or_default();
     Ok((repository, tips))
@@ -142,6 +146,14 @@ fn is_inactive(project: &Project, change: &Change) -> Result<bool> {
         || rules.on_write() == Effect::Refused
         || is_lifted
         || is_in_git && (is_hook || is_link || is_config_path(change.path()) && !change.is_removal()))
+}
+
+/// Whether it is the state of a rebase that somebody has left for a branch. `git rebase --abort` would drop their commits.
+fn is_abandoned_rebase(project: &Project, change: &Change) -> bool {
+    let is_on_branch =
+        |git_dir| project.real.read_at(&join(git_dir, b"HEAD"), 0, 4).is_ok_and(|start| start == b"ref:");
+    !change.is_removal()
+        && ancestors(change.path()).any(|(dir, rest)| names(rest).next() == Some(b"rebase-merge") && is_on_branch(dir))
 }
 
 impl Store {
@@ -262,6 +274,10 @@ impl Store {
                 && overlay.project.real.version(change.path(), None).is_ok_and(|real| real.as_ref() == change.result());
             if !is_in_place && is_inactive(&overlay.project, &change).unwrap_or(true) {
                 left_out.inactive.push(change);
+                continue;
+            }
+            if !is_in_place && is_abandoned_rebase(&overlay.project, &change) {
+                left_out.displaced.push(change);
                 continue;
             }
             for blob in change.blobs() {
