@@ -60,6 +60,7 @@ use crate::saved::Grants;
 use crate::site::{Answers, Site, remote};
 
 const DEFAULT_KEEP_SEC: u64 = 7 * 24 * 3600;
+const LOGS_READS: &str = "--no-read-log applies only to tracked directories, so this run's reads are logged";
 
 pub struct Plan {
     pub site: Site,
@@ -197,6 +198,7 @@ impl Inputs {
                     .warning
                     .into_iter()
                     .chain(self.cannot_hold())
+                    .chain((rules.no_read_log && !site.is_tracked()).then(|| LOGS_READS.to_owned()))
                     .chain(tools.warnings)
                     .chain(home.warnings)
                     .chain(review.warnings())

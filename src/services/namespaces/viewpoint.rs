@@ -19,7 +19,7 @@ use super::rules::RuleState;
 use crate::agents::Anchor;
 use crate::api::{Action, Containment};
 use crate::error::{Error, Result, refused};
-use crate::host::{MountMap, join, names};
+use crate::host::{MountMap, names};
 use crate::principal::Principal;
 use crate::rebac::Rights;
 use crate::tree::{FileKey, Link, MAX_DEPTH, Tree};
