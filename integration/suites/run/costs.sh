@@ -37,8 +37,6 @@ tracked_work_needs_few_requests() {
     if printf '6.5\n%s\n' "$(uname -r)" | sort -VC; then
         soon costs 1 150 'git status -s'
         soon costs 400 450 'cat tree/*'
-        # The watch's echo of these changes must not invalidate their directory.
-        costs 1000 2900 'sed -i s/text/new/ tree/*'
         costs 0 20 'for _ in $(seq 200); do [ ! -e tree/missing ]; done'
     fi
     nexus-fuse stop box

@@ -539,8 +539,9 @@ impl HostFs {
 
     /// A descriptor of a file, if it is open.
     fn any_open(&self, file: FileId) -> Option<Arc<File>> {
-        let handle = *self.nodes.lock().get(file)?.handles.first()?;
-        self.file_of(handle).ok()
+        // Some may be in the middle of their release.
+        let handles = self.nodes.lock().get(file)?.handles.clone();
+        handles.into_iter().find_map(|handle| self.file_of(handle).ok())
     }
 }
 
