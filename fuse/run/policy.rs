@@ -93,9 +93,10 @@ impl Policy {
                 error!(InvalidInput, "there is no pattern '{rule}' to lift").hint("--explain lists the patterns")
             })?;
         }
-        let in_flags = [patterns(&flags), flags.lift.clone()].concat();
-        let is_in_flags =
-            |rule: &str| in_flags.iter().any(|given| given.trim_start_matches("**/") == rule.trim_start_matches("**/"));
+        let given = patterns(&flags);
+        let is_in_flags = |rule: &String| {
+            flags.lift.contains(rule) || given.iter().any(|own| own == rule || covers(rule, own.as_ref()))
+        };
         let worth_lifting = liftable.iter().filter(|rule| !is_in_flags(rule)).cloned().collect();
         let rules = flags.over(inherited);
         if rules.frozen && rules.branch.is_none() {
