@@ -2,7 +2,7 @@
 # shellcheck disable=SC2016,SC2154 # Quoted words are expanded later, and cases.sh sets the variables.
 # The cases of mod.rs that guard the speed of tracked directories. They count requests and system calls, not time.
 
-# Enters a project with 200 files in `tree` and their archive, and starts the sandbox `box` with these flags.
+# Enters a project with 200 files in `tree` and their archive, and starts the sandbox `box`.
 costed_project() {
     new_project
     mkdir tree
@@ -12,7 +12,7 @@ costed_project() {
     tar -cf tree.tar tree
     git add -A
     git commit -qm tree
-    nexus-fuse run --preset shell "$@" --detach box
+    nexus-fuse run --preset shell --detach box
 }
 
 requests_so_far() {
