@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::mount_table::MountTable;
 use crate::plan::{Plan, Step};
 use crate::resolve::resolve_existing;
-use crate::{Overlay, Sandbox, resolve};
+use crate::{Sandbox, resolve};
 
 const SYSTEM_TREES: [&str; 14] = [
     "/bin",
@@ -26,6 +26,20 @@ const SYSTEM_TREES: [&str; 14] = [
 ];
 /// Users have folders of their own in these.
 const SYSTEM_DIRS: [&str; 7] = ["/", "/opt", "/run", "/tmp", "/var", "/var/lib", "/var/tmp"];
+
+/// A directory of the host whose changes go elsewhere.
+#[derive(Clone, Debug)]
+pub struct Overlay {
+    /// Canonical, and without a mount point beneath it.
+    pub dir: PathBuf,
+    /// A directory that no other sandbox is using. It is created if it is missing.
+    pub layer: PathBuf,
+}
+
+impl Overlay {
+    /// The directory in a layer that has the changes.
+    pub const UPPER: &str = "upper";
+}
 
 #[derive(Default)]
 pub struct Extras {

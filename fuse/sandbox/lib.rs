@@ -29,7 +29,6 @@ mod monitor;
 mod mount_table;
 mod mounts;
 mod network;
-mod overlay;
 mod plan;
 mod resolve;
 mod restrict;
@@ -54,14 +53,12 @@ pub use defaults::seems_secret;
 pub use detached::{Detached, Exec};
 pub use error::Error;
 #[doc(hidden)]
-pub use extras::Extras;
+pub use extras::{Extras, Overlay};
 #[doc(hidden)]
 pub use init::replay;
 pub use monitor::Monitor;
 pub use network::host_sockets;
 pub use nexus_relay as relay;
-#[doc(hidden)]
-pub use overlay::Overlay;
 pub use plan::Shown;
 pub use resolve::{Resolved, resolve};
 pub use restrict::has_landlock;

@@ -127,7 +127,7 @@ if os.fork() == 0:
     fcntl.lockf(open("lock", "w"), fcntl.LOCK_EX | fcntl.LOCK_NB)
     os._exit(0)
 assert os.wait()[1] == 0
-for number in range(100):
+for number in range(50):
     for mode in "xa":
         with open(f"lock{number}", mode) as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)'

@@ -6,7 +6,7 @@ use nexus_kernel::{Result, Timestamp};
 
 use super::{Known, Recording, Saved};
 use crate::disk::{Status, split};
-use crate::record::{Blob, Content, Entry, Interval, Version};
+use crate::record::{Blob, Content, Entry, Interval, Stored, Version};
 
 /// A path that changes hands more often between two checkpoints is left alone by an undo.
 const MAX_INTERVALS: usize = 64;
@@ -143,6 +143,22 @@ impl Recording<'_> {
         }
         let version = self.version(path, now.as_ref())?;
         self.leave(path, version, u64::MAX)
+    }
+
+    /// Notes, in memory, what an open interval has left so far.
+    pub(super) fn note_left(&mut self, path: &[u8], blob: Blob, status: &Status) -> Option<&mut Version> {
+        let Status { number, inode, .. } = *status;
+        self.state.known.insert(number, Known::new(blob, status));
+        let content = Content::File(Stored { blob, number, size: inode.size, is_below_branch: false });
+        let version = Version {
+            content,
+            mode: inode.mode,
+            uid: inode.uid,
+            gid: inode.gid,
+            xattrs: Vec::new(),
+            mtime: inode.mtime,
+        };
+        Some(self.state.journal.record.last_mut(path)?.left.insert(version))
     }
 
     /// Ends a change in progress with the version that the run last knew.

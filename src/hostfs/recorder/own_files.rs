@@ -11,9 +11,8 @@ use nexus_kernel::{Error, Result};
 use parking_lot::MutexGuard;
 
 use super::intervals::Purpose;
-use super::{Known, Recorder, Recording, Saved};
+use super::{Recorder, Recording, Saved};
 use crate::disk::{Changing, Location, Status, read_xattrs};
-use crate::record::{Blob, Content, Stored, Version};
 
 /// A regular file that has just been created.
 pub(crate) struct NewFile {
@@ -115,23 +114,5 @@ impl Recorder {
     pub(crate) fn close(&self, path: &[u8], status: &Status) -> Result<()> {
         let alone = self.lock_alone(path).filter(|recording| !recording.state.links.contains_key(&status.number));
         alone.unwrap_or_else(|| self.lock()).close(path, status)
-    }
-}
-
-impl Recording<'_> {
-    /// Notes, in memory, what an open interval has left so far.
-    fn note_left(&mut self, path: &[u8], blob: Blob, status: &Status) -> Option<&mut Version> {
-        let Status { number, inode, .. } = *status;
-        self.state.known.insert(number, Known::new(blob, status));
-        let content = Content::File(Stored { blob, number, size: inode.size, is_below_branch: false });
-        let version = Version {
-            content,
-            mode: inode.mode,
-            uid: inode.uid,
-            gid: inode.gid,
-            xattrs: Vec::new(),
-            mtime: inode.mtime,
-        };
-        Some(self.state.journal.record.last_mut(path)?.left.insert(version))
     }
 }

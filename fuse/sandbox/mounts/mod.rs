@@ -2,6 +2,8 @@
 //!
 //! While the tree is built, the root is a scratch file system with the host's tree at `/old` and the new one at `/new`.
 
+mod overlay;
+
 use std::ffi::CString;
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -16,7 +18,7 @@ use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags, MoveMount
 use crate::error::{Context, Error};
 use crate::mount_table::file_type;
 use crate::plan::{Plan, Step, is_unreachable};
-use crate::{Bind, FuseMount, Sandbox, overlay, sys, transfer};
+use crate::{Bind, FuseMount, Sandbox, sys, transfer};
 
 pub const OLD: &str = "/old";
 pub const NEW: &str = "/new";

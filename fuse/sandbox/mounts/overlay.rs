@@ -5,29 +5,16 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::Mode;
 
-use crate::mounts::{NEW, OLD, SAFE, open, under};
+use super::{NEW, OLD, SAFE, open, under};
+use crate::Overlay;
 use crate::plan::{Plan, Step};
 
 /// Where the scratch root holds the layers that cannot be on disk.
 const IN_MEMORY: &str = "/layers";
-
-/// A directory of the host whose changes go elsewhere.
-#[derive(Clone, Debug)]
-pub struct Overlay {
-    /// Canonical, and without a mount point beneath it.
-    pub dir: PathBuf,
-    /// A directory that no other sandbox is using. It is created if it is missing.
-    pub layer: PathBuf,
-}
-
-impl Overlay {
-    /// The directory in a layer that has the changes.
-    pub const UPPER: &str = "upper";
-}
 
 /// Mounts the overlays of a plan, and reports each kind of fallback once.
 #[derive(Default)]
