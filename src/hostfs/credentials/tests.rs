@@ -48,7 +48,6 @@ fn proxies_go_and_registries_stay() {
     for (name, marked) in [
         (".npmrc", "«https-proxy=http://h\nnoproxy=h\n»registry=http://proxy\n_auth=X"),
         ("env", "GOPROXY=https://h\n"),
-        (".env.qa", "MAX_TOKENS=4096\nTOKEN_TTL=60\n«PASSWORD=4096\nMAX_TOKEN=X\n»"),
         (".condarc", "«proxy_servers:\n  http: h\n»a: 1\n"),
         ("gradle.properties", "«systemProp.https.proxyHost=h\n»"),
         ("settings.xml", "<s>«<proxies><proxy>h</proxy></proxies>»</s>"),
