@@ -36,7 +36,7 @@ const PREPARE: &str = r#"cd "$1"; tar -cf tree.tar tree; mkdir vendor; echo '{}'
     git init -q; git add .; git -c user.name=bench -c user.email=bench@example.com commit -qm files"#;
 /// Runs its arguments after `$1` where that directory is covered by fuse-overlayfs.
 const IN_OVERLAY: &str = r#"dir=$1; shift; top=$(mktemp -d -p "$dir/.."); mkdir "$top"/{lower,upper,work}
-    trap 'cd /; umount "$dir" "$top/lower"; rm -rf --one-file-system "$top"' EXIT
+    trap 'cd /; umount "$dir"; umount --lazy "$top/lower"; rm -rf --one-file-system "$top"' EXIT
     mount --bind "$dir" "$top/lower"; chown --reference "$dir" "$top/upper"
     fuse-overlayfs -o "lowerdir=$top/lower,upperdir=$top/upper,workdir=$top/work" "$dir"; "$@""#;
 
