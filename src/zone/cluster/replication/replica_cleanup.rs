@@ -49,7 +49,7 @@ enum Effort {
 /// What the passes of one zone remember.
 struct Cleaner {
     began: Instant,
-    /// The blobs that the zone has had a record of. Once that is gone, they are dead.
+    /// The blobs that had a record at the last pass. A Raft snapshot drops records without a command.
     known: BTreeSet<BlobId>,
     /// What this node held of blobs that were not sealed, and when. Only while space is short.
     arrived: Option<(Instant, BlobRanges)>,
@@ -192,6 +192,7 @@ impl Cleaner {
 
     fn delete_dead(&mut self, joined: &JoinedZone) -> Result<()> {
         let replicas = joined.replica_store();
+        let dropped = joined.zone().replica().dropped_blobs.list();
         let mut never_seen = Vec::new();
         let mut known = BTreeSet::new();
         for (blob, touched) in replicas.blobs(joined.index()) {
@@ -199,11 +200,12 @@ impl Cleaner {
                 Some(record) if record.live > 0 || record.state == BlobState::Open => {
                     known.insert(blob);
                 }
-                None if !self.known.contains(&blob) => never_seen.push((blob, touched)),
+                None if !dropped.contains(&blob) && !self.known.contains(&blob) => never_seen.push((blob, touched)),
                 Some(_) | None => replicas.remove(joined.index(), blob)?,
             }
         }
         self.known = known;
+        joined.zone().replica().dropped_blobs.forget(&dropped);
         never_seen.retain(|(_, touched)| touched.unwrap_or(self.began).elapsed() >= GRACE_PERIOD);
         if !never_seen.is_empty() {
             // This node may not yet have seen that a blob was created.

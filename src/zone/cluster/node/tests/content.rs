@@ -6,7 +6,7 @@ use nexus_kernel::ports::disk::DiskSpace;
 use nexus_kernel::{BlobId, ContentStore, StoreId};
 
 use super::*;
-use crate::cluster::integrity::{damage, released_replicas};
+use crate::cluster::integrity::{damage, free_dead_replicas, released_replicas};
 use crate::cluster::replication::{Part, Ranges, SharedContent};
 
 const WRITER_SHORT_OF_SPACE: u32 = 99;
@@ -299,4 +299,26 @@ fn a_member_that_has_dropped_a_copy_in_flight_asks_for_a_census() {
     wait_until("a census is due", || small.integrity.inventory_version(&small) != before);
     first.close().unwrap();
     second.close().unwrap();
+}
+
+#[test]
+fn the_copy_of_a_blob_that_lived_between_two_passes_is_freed() {
+    let (_machines, nodes, [writer, holder]) = members::<2>();
+    let dropped = BlobId::new(1, 9);
+    let in_flight = BlobId::new(1, 10);
+    let replicas = holder.replica_store();
+    for blob in [dropped, in_flight] {
+        replicas.put(holder.index(), &[Part { blob, offset: 0, bytes: vec![7; 100].into() }], &[blob]).unwrap();
+    }
+    refer(&writer, dropped);
+    let zone = holder.zone();
+    let name = SmallBytes::from_slice(b"file");
+    zone.propose(&Command::Unlink { parent: Ino::ROOT, name, keep: false, now: zone.now() }).unwrap();
+    zone.propose(&Command::SealBlob { blob: dropped, len: 100 }).unwrap();
+    zone.propose(&Command::DropBlob { blob: dropped }).unwrap();
+
+    free_dead_replicas(&holder).unwrap();
+    assert!(!replicas.knows(dropped));
+    assert!(replicas.knows(in_flight));
+    nodes.iter().for_each(|node| node.close().unwrap());
 }

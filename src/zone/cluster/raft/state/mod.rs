@@ -1,6 +1,7 @@
 //! The replicated state machine: applying committed entries, and transferring the result as a Raft snapshot.
 
 pub mod check;
+mod dropped_blobs;
 pub mod listener;
 pub mod replica;
 pub mod settings;

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use super::check::{CHECK_KEY, CheckedState};
+use super::dropped_blobs::DroppedBlobs;
 use super::listener::{Change, Listener, RejectedChanges};
 use super::settings::{IDS_KEY, MODE_KEY, ZoneSettings};
 use super::snapshot::Incoming;
@@ -132,6 +133,8 @@ pub struct Replica {
     pub(crate) to_check: Mutex<Option<CheckedState>>,
     /// Set while blobs must not be dropped, because the zone is damaged and may yet need them.
     pub(crate) keeps_blobs: AtomicBool,
+    /// The dropped blobs of which this node may still have copies.
+    pub(crate) dropped_blobs: DroppedBlobs,
 }
 
 /// The state protected by the apply lock.
@@ -197,6 +200,7 @@ impl Replica {
             is_check: AtomicBool::new(false),
             to_check: Mutex::new(None),
             keeps_blobs: AtomicBool::new(false),
+            dropped_blobs: DroppedBlobs::default(),
         })
     }
 
@@ -486,6 +490,9 @@ impl Replica {
         }
         if matches!(command, Command::SetLock { .. } | Command::EndLocks { .. }) {
             self.locks.notify();
+        }
+        if let Command::DropBlob { blob } = command {
+            self.dropped_blobs.note(*blob);
         }
         self.listener.applied(&Change { command, outcome: &outcome, inodes: &inodes, ours });
         Ok(outcome)
