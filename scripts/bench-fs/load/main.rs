@@ -15,6 +15,7 @@ mod subject;
 mod tracked;
 mod worker;
 mod workloads;
+mod zone_store;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -66,6 +67,7 @@ Examples:
   scripts/bench --cluster --peers                three daemons, against GlusterFS and MooseFS
   scripts/bench --cluster --runs 5 --json results.json --markdown results.md
   scripts/bench --cluster --eventual --peers     eventual zones online and offline, against Syncthing
+  scripts/bench --zone-store                     zones with a store, against JuiceFS; zone_commit=close
   scripts/bench --snapshots --peers              snapshots and branches, against cp, git, JuiceFS and btrfs
   scripts/bench --snapshots overhead --baseline OLD/nexus-fuse
   scripts/bench --services                       views, the audit log, revocations, `run`, hooks and jobs
@@ -143,14 +145,21 @@ struct Run {
     /// Measure the Python package, which scripts/bench installs in the directory `python` next to this program.
     #[arg(long, conflicts_with_all = ["store", "cluster", "snapshots", "services", "remote", "production", "tracked", "peers"])]
     python: bool,
+    /// Measure zones with a store on MinIO, and `zone_commit=close`: these parts, or all if none is named.
+    #[arg(long, value_enum, value_name = "PARTS", value_delimiter = ',', num_args = 0.., conflicts_with_all = ["store", "cluster", "snapshots", "services", "remote", "production", "tracked", "python"])]
+    zone_store: Option<Vec<zone_store::Part>>,
+    /// MB that the part capacity of --zone-store writes [default: 5000, or 20 with --quick].
+    #[arg(long, requires = "zone_store", value_parser = clap::value_parser!(u64).range(10..))]
+    content_mb: Option<u64>,
     /// Another build of nexus-fuse. The overhead part of --snapshots compares a volume without snapshots with it.
     #[arg(long, value_name = "PROGRAM", requires = "snapshots")]
     baseline: Option<PathBuf>,
-    /// MiB of the large file with --store, --cluster or --remote [default: 512, or 64 with --quick; half with --remote].
+    /// MiB of the large file with --store, --cluster, --remote or --zone-store [default: 512, or 64 with --quick; half
+    /// with --remote; 128 with --zone-store].
     #[arg(long)]
     large_mib: Option<u64>,
     /// Runs of each workload; the table gives medians [default: 5, or 3 with --store, --cluster, --snapshots,
-    /// --services, --remote or --tracked].
+    /// --services, --remote, --tracked or --zone-store].
     #[arg(long)]
     runs: Option<usize>,
     /// Do one run with small sizes, as a smoke test. Its numbers are meaningless.
@@ -209,7 +218,7 @@ impl Run {
         }
         if self.remote.is_some() {
             remote::isolate(&[])?;
-        } else if self.tracked.is_some() {
+        } else if self.tracked.is_some() || self.zone_store.is_some() {
             remote::isolate(&["--mount"])?;
         }
         let interrupt = Interrupt::listen()?;
@@ -222,7 +231,8 @@ impl Run {
         sizes.latency_s = self.latency_s.unwrap_or(sizes.latency_s);
         let is_scenario =
             self.snapshots.is_some() || self.services.is_some() || self.remote.is_some() || self.tracked.is_some();
-        let default = if self.store.is_some() || self.cluster || is_scenario { 3 } else { 5 };
+        let default =
+            if self.store.is_some() || self.cluster || is_scenario || self.zone_store.is_some() { 3 } else { 5 };
         let runs = if self.quick { 1 } else { self.runs.unwrap_or(default).max(1) };
         eprintln!("working in {}, seed {}", directory.path().display(), self.seed);
         if self.store.is_some() {
@@ -246,6 +256,14 @@ impl Run {
             let sizes = if self.quick { tracked::Sizes::QUICK } else { tracked::Sizes::FULL };
             return self
                 .run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| tracked::run(bench, parts));
+        }
+        if let Some(parts) = &self.zone_store {
+            let parts = if parts.is_empty() { zone_store::Part::value_variants() } else { parts };
+            let mut sizes = if self.quick { zone_store::Sizes::QUICK } else { zone_store::Sizes::FULL };
+            sizes.content_mb = self.content_mb.unwrap_or(sizes.content_mb);
+            sizes.large_mib = self.large_mib.unwrap_or(sizes.large_mib).max(1);
+            return self
+                .run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| zone_store::run(bench, parts));
         }
         if self.python {
             let sizes = if self.quick { python::Sizes::QUICK } else { python::Sizes::FULL };

@@ -3,7 +3,7 @@
 mod clients;
 mod library;
 mod programs;
-mod systems;
+pub mod systems;
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;

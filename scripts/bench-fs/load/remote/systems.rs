@@ -16,13 +16,14 @@ use tempfile::TempDir;
 
 use super::{Bench, checked};
 use crate::cloud::server::{self as s3, BUCKET, KEY};
+use crate::scenario;
 use crate::scenario::volume::MountPoint;
 use crate::subject::Subject;
 use crate::subject::peers::{self, Peer};
 use crate::worker::group::time_program;
 
 /// The setting that `nexus-fuse mount` gives its daemon, and that peers get too.
-const TUNABLES: (&str, &str) = ("GLIBC_TUNABLES", "glibc.pthread.rseq=0");
+pub const TUNABLES: (&str, &str) = ("GLIBC_TUNABLES", "glibc.pthread.rseq=0");
 
 /// The root of a mount, and what keeps it mounted.
 pub type Mounted = (PathBuf, Box<dyn Any>);
@@ -47,7 +48,8 @@ impl Link {
     }
 }
 
-fn port_of(address: &str) -> &str {
+/// The port of `HOST:PORT`.
+pub fn port_of(address: &str) -> &str {
     address.rsplit(':').next().unwrap_or_default()
 }
 
@@ -95,10 +97,11 @@ impl System for Nexus {
 }
 
 /// A peer's server, which is killed on drop.
-struct Daemon(Process);
+pub struct Daemon(Process);
 
 impl Daemon {
-    fn start(command: Command, dir: &Path, ready: &'static str) -> Result<Daemon, Failure> {
+    /// Starts a server, and waits until its log in `dir` contains `ready`.
+    pub fn start(command: Command, dir: &Path, ready: &'static str) -> Result<Daemon, Failure> {
         checked(Process::start(command, dir.join("server.log"), ready)).map(Daemon)
     }
 }
@@ -110,7 +113,11 @@ impl Drop for Daemon {
 }
 
 /// Mounts a peer with the command that `command` makes from a mount point and an empty directory.
-fn mount_peer(bench: &Bench<'_>, peer: &Peer, command: impl Fn(&Path, &Path) -> Command) -> Result<Mounted, Failure> {
+fn mount_peer<S>(
+    bench: &scenario::Bench<'_, S>,
+    peer: &Peer,
+    command: impl Fn(&Path, &Path) -> Command,
+) -> Result<Mounted, Failure> {
     let dir = bench.scratch()?;
     let (point, column) = (dir.path().join("mnt"), bench.column(peer.name, Role::Peer));
     let mut command = command(&point, dir.path());
@@ -193,10 +200,15 @@ impl JuiceFs {
 
 impl System for JuiceFs {
     fn mount(&self, bench: &Bench<'_>) -> Result<Mounted, Failure> {
-        mount_peer(bench, &peers::JUICEFS, |point, cache| {
-            let mut mount = peers::command("juicefs");
-            mount.args(["mount", "--no-usage-report", "--cache-dir"]).arg(cache).arg(&self.metadata).arg(point);
-            mount
-        })
+        mount_juicefs(bench, &self.metadata)
     }
+}
+
+/// Mounts the JuiceFS volume with this metadata URL, with default options and an empty cache.
+pub fn mount_juicefs<S>(bench: &scenario::Bench<'_, S>, metadata: &str) -> Result<Mounted, Failure> {
+    mount_peer(bench, &peers::JUICEFS, |point, cache| {
+        let mut mount = peers::command("juicefs");
+        mount.args(["mount", "--no-usage-report", "--cache-dir"]).arg(cache).arg(metadata).arg(point);
+        mount
+    })
 }
