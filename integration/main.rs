@@ -50,6 +50,9 @@ struct Arguments {
     /// Test in a zone of three daemons, and send the model test's calls to each in turn.
     #[arg(long, conflicts_with_all = ["store", "no_mount", "zone", "zone_async"])]
     zone_spread: bool,
+    /// Mount the zone's members with `zone_commit=close`.
+    #[arg(long, requires = "zone", conflicts_with = "eventual")]
+    close: bool,
     /// Make the zone eventual.
     #[arg(long, requires = "zone")]
     eventual: bool,
@@ -132,6 +135,7 @@ fn run(arguments: Arguments) -> Check<bool> {
         store: arguments.store,
         zone: arguments.zone || arguments.zone_async || arguments.zone_spread,
         zone_async: arguments.zone_async,
+        zone_close: arguments.close,
         zone_eventual: arguments.eventual,
         zone_offline: arguments.offline,
         zone_spread: arguments.zone_spread,

@@ -29,6 +29,8 @@ const USER: &str = "tester";
 
 /// The mount option that enables write delegation: a node acknowledges changes before it replicates them.
 pub const ASYNC: &str = "zone_commit=async";
+/// The mount option with which the changes to an open file commit when it is closed.
+pub const CLOSE: &str = "zone_commit=close";
 /// How long the members of a zone may take to converge.
 const ZONE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -55,6 +57,8 @@ pub struct Lab {
     pub zone: bool,
     /// Whether that zone uses write delegation.
     pub zone_async: bool,
+    /// Whether its members commit a file when it is closed.
+    pub zone_close: bool,
     /// Whether that zone is eventual.
     pub zone_eventual: bool,
     /// Whether the member under test is offline until the target is finished.
@@ -154,6 +158,7 @@ impl Lab {
                 (true, _) => ASYNC,
                 // Otherwise a node may see another node's change slightly late.
                 (_, true) => "consistency=strict",
+                (false, false) if self.zone_close => CLOSE,
                 (false, false) => "",
             };
             let zone = Cluster::on_this_host(self, 3, options)?;

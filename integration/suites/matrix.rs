@@ -7,7 +7,7 @@ use nexus_harness::transport::Transport;
 use crate::Suite;
 use Variant::{
     Branch, Delegated, Disturbed, FurtherMount, Plain, Remote, Servers, Snapshots, Store, Via, View, Writeback, Zone,
-    ZoneAsync, ZoneEventual, ZoneOffline, ZoneSpread,
+    ZoneAsync, ZoneClose, ZoneEventual, ZoneOffline, ZoneSpread,
 };
 
 /// A configuration of the file system under test.
@@ -23,6 +23,8 @@ enum Variant {
     Zone,
     /// A zone with write delegation.
     ZoneAsync,
+    /// A zone whose members commit a file when it is closed.
+    ZoneClose,
     /// An eventual zone.
     ZoneEventual,
     /// An offline member of an eventual zone, which merges at the end.
@@ -64,6 +66,9 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Model, &[(Plain, ALL)]),
     (Suite::Pjdfstest, &[(ZoneEventual, 0), (ZoneOffline, 0)]),
     (Suite::Fsx, &[(ZoneEventual, 0), (ZoneOffline, 1)]),
+    (Suite::Pjdfstest, &[(ZoneClose, 0)]),
+    (Suite::Fsx, &[(ZoneClose, 0)]),
+    (Suite::Model, &[(ZoneClose, 0)]),
     (Suite::Pjdfstest, &[(FurtherMount, 0)]),
     (Suite::Fsx, &[(FurtherMount, 0)]),
     (Suite::Model, &[(FurtherMount, 0)]),
@@ -88,8 +93,8 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
         &[(Writeback(Transport::Device), 1), (Writeback(Transport::Ring), 0), (Writeback(Transport::Fuser), 0)],
     ),
     (Suite::Storm, &[(Plain, ALL), (DEVICE, 0), (RING, 0), (FUSER, 0)]),
-    // The six zone cases, and the three of the first seed.
-    (Suite::Crash, &[(Plain, 9)]),
+    // The nine zone cases, and the three of the first seed.
+    (Suite::Crash, &[(Plain, 12)]),
     (Suite::History, &[(Plain, 1)]),
     (Suite::Lifecycle, &[(Plain, ALL)]),
     (Suite::Upgrade, &[(Plain, 0)]),
@@ -158,6 +163,7 @@ impl Variant {
             Store => ("::store".to_owned(), Lab { store: true, ..lab }),
             Zone => ("::zone".to_owned(), Lab { zone: true, ..lab }),
             ZoneAsync => ("::zone_async".to_owned(), Lab { zone: true, zone_async: true, ..lab }),
+            ZoneClose => ("::zone_close".to_owned(), Lab { zone: true, zone_close: true, ..lab }),
             ZoneEventual => ("::zone_eventual".to_owned(), Lab { zone: true, zone_eventual: true, ..lab }),
             ZoneOffline => {
                 ("::zone_offline".to_owned(), Lab { zone: true, zone_eventual: true, zone_offline: true, ..lab })

@@ -108,6 +108,9 @@ pub struct MountOptions {
     pub zone_read_only: Option<bool>,
     /// `zone_commit=sync|async`: `true` if a change may be acknowledged before it is replicated.
     pub zone_async: Option<bool>,
+    /// `zone_commit=close`: `true` if the changes to an open file commit when it is closed.
+    #[doc(hidden)]
+    pub zone_close: Option<bool>,
     /// `backlog=SIZE`: the limit on content that waits to be uploaded to remote stores, in bytes.
     pub backlog_bytes: Option<u64>,
     /// `full=enospc|wait`: what a write does when there is no space for it.
@@ -224,11 +227,13 @@ impl MountOptions {
                 });
             }
             "zone_commit" => {
-                self.zone_async = Some(match input::keyword(needed(name, value)?).as_str() {
-                    "sync" => false,
+                let keyword = input::keyword(needed(name, value)?);
+                self.zone_async = Some(match keyword.as_str() {
+                    "sync" | "close" => false,
                     "async" => true,
-                    _ => return Err(bad(name, value, "must be sync or async")),
+                    _ => return Err(bad(name, value, "must be close, sync or async")),
                 });
+                self.zone_close = Some(keyword == "close");
             }
             "backlog" => self.backlog_bytes = Some(size(name, value)?),
             "full" => {
@@ -358,7 +363,7 @@ impl MountOptions {
             ("advertise", !self.advertise.is_empty() && self.advertise != first.advertise),
             ("http", differs(self.http, first.http)),
             ("zone_timeout", differs(self.zone_timeout, first.zone_timeout)),
-            ("zone_commit", differs(self.zone_async, first.zone_async)),
+            ("zone_commit", differs(self.zone_async, first.zone_async) || differs(self.zone_close, first.zone_close)),
             ("backlog", differs(self.backlog_bytes, first.backlog_bytes)),
             ("full", differs(self.when_full, first.when_full)),
             ("verify", self.verify.is_some_and(|verify| verify != first.verify.unwrap_or_default())),
@@ -599,6 +604,7 @@ mod tests {
             zone_timeout: Some(Duration::from_secs(5)),
             zone_read_only: Some(true),
             zone_async: Some(true),
+            zone_close: Some(false),
             backlog_bytes: Some(1 << 30),
             when_full: Some(WhenFull::Wait),
             verify: Some(true),

@@ -17,7 +17,7 @@ use std::time::Duration;
 use nexus_harness::case::Case;
 use nexus_harness::cluster::Cluster;
 use nexus_harness::failure::{Check, During, Stop, ensure, fail};
-use nexus_harness::lab::{ASYNC, Lab};
+use nexus_harness::lab::{ASYNC, CLOSE, Lab};
 use nexus_harness::mount::Mount;
 use nexus_harness::random::Random;
 use nexus_harness::scratch::{Image, ImageKind, Scratch};
@@ -36,7 +36,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub fn cases(lab: &Lab) -> Vec<Case> {
     let mut cases = Vec::new();
     let rounds = lab.scale(lab.shorten(6, 14), 60);
-    for options in ["", ASYNC] {
+    for options in ["", ASYNC, CLOSE] {
         for crash in [Crash::Kill, Crash::Power, Crash::AllPower] {
             let name = format!("{} seed={} {options}", crash.name(), lab.seed).trim_end().to_owned();
             let case = Case::new(name, move |lab| member(lab, options, crash, lab.seed, rounds / 3));
@@ -91,9 +91,9 @@ fn member(lab: &Lab, options: &str, crash: Crash, seed: u64, rounds: u64) -> Che
     let (worker, members) = (2, 3);
     let has_disk = |number| crash == Crash::AllPower || crash == Crash::Power && number == worker;
     let zone = Cluster::on_disks(lab, members, options, |number| has_disk(number).then_some(2048))?;
-    // A change is durable on a quorum before it is acknowledged, except under write delegation.
+    // An action closes its file, so it is durable on a quorum when it ends, except with asynchronous commits.
     let guarantee =
-        if crash == Crash::Kill || options.is_empty() { Guarantee::EveryAction } else { Guarantee::EverySync };
+        if crash == Crash::Kill || options != ASYNC { Guarantee::EveryAction } else { Guarantee::EverySync };
     let mut load = Load::new(seed);
     for round in 0..rounds {
         let context = || format!("round {round}");

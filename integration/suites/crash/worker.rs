@@ -144,8 +144,7 @@ pub fn perform(root: &Path, action: &Action) -> io::Result<()> {
     match action {
         Action::Create { name } => {
             let file = OpenOptions::new().write(true).create_new(true).mode(0o644).open(at(name))?;
-            drop(file);
-            Ok(())
+            close(file)
         }
         Action::Write { name, offset, bytes } => {
             change(name, &|file| whole(file.write_at(bytes, *offset as u64)?, bytes.len()))

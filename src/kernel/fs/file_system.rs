@@ -160,6 +160,11 @@ impl NexusFs {
     fn opened(&self, file: FileId, number: u64, flags: OpenFlags) -> Opened {
         if flags.write {
             self.watch.writers.open(file);
+            if let Ok(zone) = self.router.zone(file.zone())
+                && let Some(behind) = zone.behind()
+            {
+                behind.opened(file.ino(), number);
+            }
         }
         Opened { handle: to_handle(number, flags.write), version: self.peek(file).as_ref().map(version) }
     }
@@ -277,8 +282,8 @@ impl FileSystem for NexusFs {
         }
         let options = OpenOptions { truncate: flags.truncate, exclusive: false, kill_privileges };
         // The removal of the name is reported only once, so the second attempt succeeds.
-        let open = || match self.open(file, options) {
-            Err(Error::Stale) if flags.just_resolved => self.open(file, options),
+        let open = || match self.open_handle(file, options, flags.write) {
+            Err(Error::Stale) if flags.just_resolved => self.open_handle(file, options, flags.write),
             opened => opened,
         };
         let number = if flags.write { self.writable().and_then(|()| self.open_to_write(file, open))? } else { open()? };
@@ -307,7 +312,8 @@ impl FileSystem for NexusFs {
         let options = OpenOptions { exclusive: true, ..OpenOptions::default() };
         let owners = self.owners(dir)?;
         let (caller, mode) = self.new_file(ctx, owners.as_ref(), mode, false)?;
-        let (attr, number) = self.change_entries(&[(dir, name)], || self.create(&caller, dir, name, mode, options))?;
+        let (attr, number) =
+            self.change_entries(&[(dir, name)], || self.create_handle(&caller, dir, name, mode, options, flags.write))?;
         let attr = shown(owners.as_ref(), attr);
         if flags.write {
             self.watch.writers.open(attr.node);

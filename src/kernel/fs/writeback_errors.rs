@@ -54,6 +54,13 @@ impl WritebackErrors {
         self.has_errors.store(true, Ordering::Release);
     }
 
+    /// Records that a writer of the file has received an error in another way, so that later handles need none.
+    pub(super) fn mark_reported(&self, file: FileId) {
+        if let Some(loss) = self.losses.lock().get_mut(&file) {
+            loss.is_reported = true;
+        }
+    }
+
     fn take_error(&self, file: FileId, handle: u64) -> bool {
         let mut losses = self.losses.lock();
         let mut is_new = false;

@@ -38,6 +38,11 @@ pub struct FileWrite {
 /// - A loss is reported to every handle that contributed to it. Each `flush` reports it, until a `sync` or `write` has.
 /// - A power loss or process exit loses only buffered writes, which are the most recent writes of each file.
 pub trait WriteBehind: Send + Sync {
+    /// Announces a handle that can write, before its file is created or truncated. Changes to the file may then stay
+    /// uncommitted until the handle is flushed or released. Repeating the call has no effect.
+    #[doc(hidden)]
+    fn opened(&self, _ino: Ino, _handle: u64) {}
+
     /// Buffers a write and returns the updated inode. An error reports the loss of earlier writes through the same
     /// handle; this write is then not buffered.
     fn write(&self, write: FileWrite) -> Result<Inode>;

@@ -161,6 +161,12 @@ impl ZoneManager {
         self.deps.may_delegate.store(is_allowed, Ordering::Relaxed);
     }
 
+    /// Sets whether the changes to an open file commit together when it is closed, in strong and fast zones.
+    #[doc(hidden)]
+    pub fn set_commit_on_close(&self, is_on: bool) {
+        self.deps.commits_on_close.store(is_on, Ordering::Relaxed);
+    }
+
     /// Finds an open zone by its name or a prefix of its id.
     pub fn find(&self, name: &str) -> Result<Arc<JoinedZone>> {
         let mut found = self.joined();

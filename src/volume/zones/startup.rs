@@ -36,6 +36,7 @@ pub(super) struct NodeDeps {
     pub events: Arc<ZoneEvents>,
     pub quorum_timeout: Arc<QuorumTimeout>,
     pub may_delegate: Arc<AtomicBool>,
+    pub commits_on_close: Arc<AtomicBool>,
     pub shared: Arc<SharedContent>,
     wal: Arc<Wal>,
     content: Arc<SegmentStore>,
@@ -68,6 +69,7 @@ impl NodeDeps {
             zone: RaftZoneConfig {
                 patience: self.quorum_timeout.clone(),
                 may_be_alone: self.may_delegate.clone(),
+                commits_on_close: self.commits_on_close.clone(),
                 ..RaftZoneConfig::default()
             },
             group: or_tiny(GroupConfig::default(), tiny_group),
@@ -105,6 +107,7 @@ impl ZoneStartup {
             events: Arc::default(),
             quorum_timeout: Arc::default(),
             may_delegate: Arc::default(),
+            commits_on_close: Arc::default(),
             shared: SharedContent::new(content.clone(), writer),
             wal: wal.clone(),
             content: content.clone(),

@@ -151,9 +151,10 @@ pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
         "How stale a read in a zone may be after another node's change [default: close-to-open]",
     ),
     (
-        "zone_commit=sync|async",
-        "sync: follow each zone's mode. async: work as in the mode fast in every zone, so that changes to files that \
-         only this node uses commit shortly after they return. fsync waits for the commit either way [default: sync]",
+        "zone_commit=sync|close|async",
+        "sync: follow each zone's mode. close: in strong and fast zones, the changes to an open file commit together, \
+         and close waits for them. async: work as in the mode fast in every zone, so that changes to files \
+         that only this node uses commit shortly after they return. fsync always waits for the commit [default: sync]",
     ),
     ("zone_timeout=SECONDS", "How long a change in a zone waits for a quorum, 1 to 3600 [default: 30]"),
     ("zone_errno=EIO|EROFS", "The error that a change returns after zone_timeout [default: EIO]"),

@@ -104,6 +104,7 @@ impl Takeover {
             }
             options.zone_timeout = change.zone_timeout.or(options.zone_timeout);
             options.zone_async = change.zone_async.or(options.zone_async);
+            options.zone_close = change.zone_close.or(options.zone_close);
             policy = change.room_policy(policy);
             verify_policy = change.verify_policy(verify_policy);
         }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::open::with_writer;
 use crate::command::{Command, NewKind, ReadSet, RenameMode, SmallBytes};
 use crate::error::{Error, Result};
 use crate::fs::{Attr, Caller, NexusFs, directory_inode, existing_inode, outcome_attr};
@@ -106,6 +107,19 @@ impl NexusFs {
 
     /// Creates a file of any type. It covers mknod(2), mkdir(2) and symlink(2).
     pub fn mknod(&self, caller: &Caller, parent: FileId, name: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
+        self.create_inode(caller, parent, name, kind, mode, None)
+    }
+
+    /// Creates a file. `writer` is the handle through which it is about to be written, if any.
+    pub(super) fn create_inode(
+        &self,
+        caller: &Caller,
+        parent: FileId,
+        name: &[u8],
+        kind: NewKind,
+        mode: u32,
+        writer: Option<u64>,
+    ) -> Result<Attr> {
         self.writable()?;
         let (zone, dir) = self.router.resolve(parent)?;
         directory_inode(&self.router, &*zone, dir)?;
@@ -118,10 +132,11 @@ impl NexusFs {
                 _ => {}
             }
         }
+        let ino = zone.allocate_ino()?;
         let command = Command::Create {
             parent: dir,
             name,
-            ino: zone.allocate_ino()?,
+            ino,
             kind,
             mode,
             umask: caller.umask,
@@ -129,7 +144,7 @@ impl NexusFs {
             gid: caller.gid,
             now: zone.now(),
         };
-        outcome_attr(parent.zone(), &self.authorship.propose(&*zone, command)?)
+        with_writer(&*zone, ino, writer, || outcome_attr(parent.zone(), &self.authorship.propose(&*zone, command)?))
     }
 
     /// Removes a name of a non-directory.

@@ -4,8 +4,9 @@ use crate::command::{AttrChange, Command, NewKind, ReadSet};
 use crate::error::{Error, Result};
 use crate::fs::OpenOptions;
 use crate::fs::{Attr, Caller, NexusFs, directory_inode, existing_inode, outcome_attr};
-use crate::ids::FileId;
+use crate::ids::{FileId, Ino};
 use crate::model::{FileKind, Inode};
+use crate::ports::zone::Zone;
 use std::sync::atomic::Ordering;
 
 /// How often `create` retries when the name is created and removed concurrently.
@@ -14,8 +15,13 @@ const CREATE_TRIES: usize = 16;
 impl NexusFs {
     /// Opens a regular file and returns its handle.
     pub fn open(&self, file: FileId, options: OpenOptions) -> Result<u64> {
+        self.open_handle(file, options, false)
+    }
+
+    /// Opens a regular file. `is_writer` promises that the handle will be flushed or released after its changes.
+    pub(in crate::fs) fn open_handle(&self, file: FileId, options: OpenOptions, is_writer: bool) -> Result<u64> {
         let _gate = (!self.caching_client).then(|| self.open_gate.read());
-        self.open_file(file, options)
+        self.open_file(file, options, is_writer)
     }
 
     /// Opens a file for writing by calling `open`. Waits and retries while the zone is paused for sharing a directory.
@@ -30,12 +36,12 @@ impl NexusFs {
             if zone.is_paused() == Ok(false) {
                 return Ok(handle);
             }
-            self.close(file);
+            self.release(file, handle)?;
             zone.await_resumption(ino)?;
         }
     }
 
-    fn open_file(&self, file: FileId, options: OpenOptions) -> Result<u64> {
+    fn open_file(&self, file: FileId, options: OpenOptions, is_writer: bool) -> Result<u64> {
         let (zone, ino) = self.router.resolve(file)?;
         let before = zone.inode(ino)?;
         if self.revalidate(&*zone, ReadSet::Inode(ino))? && before.is_some_and(|inode| inode.nlink > 0) {
@@ -48,11 +54,12 @@ impl NexusFs {
         }
         // Count the handle first, so that the inode cannot be freed from here on.
         self.handles.open(file);
-        let opened = existing_inode(&*zone, ino)
-            .and_then(|inode| openable(&inode))
-            .and_then(|()| self.truncate_on_open(file, options));
+        let handle = self.next_handle.fetch_add(1, Ordering::Relaxed);
+        let opened = existing_inode(&*zone, ino).and_then(|inode| openable(&inode)).and_then(|()| {
+            with_writer(&*zone, ino, is_writer.then_some(handle), || self.truncate_on_open(file, options))
+        });
         match opened {
-            Ok(()) => Ok(self.next_handle.fetch_add(1, Ordering::Relaxed)),
+            Ok(()) => Ok(handle),
             Err(error) => {
                 self.close(file);
                 Err(error)
@@ -77,17 +84,31 @@ impl NexusFs {
         mode: u32,
         options: OpenOptions,
     ) -> Result<(Attr, u64)> {
+        self.create_handle(caller, parent, name, mode, options, false)
+    }
+
+    /// Implements [`NexusFs::create`], with `is_writer` as for [`NexusFs::open_handle`].
+    pub(in crate::fs) fn create_handle(
+        &self,
+        caller: &Caller,
+        parent: FileId,
+        name: &[u8],
+        mode: u32,
+        options: OpenOptions,
+        is_writer: bool,
+    ) -> Result<(Attr, u64)> {
         let _gate = (!self.caching_client).then(|| self.open_gate.read());
         for _ in 0..CREATE_TRIES {
-            match self.mknod(caller, parent, name, NewKind::Regular, mode) {
+            let handle = self.next_handle.fetch_add(1, Ordering::Relaxed);
+            match self.create_inode(caller, parent, name, NewKind::Regular, mode, is_writer.then_some(handle)) {
                 Ok(attr) => {
                     self.handles.open(attr.node);
-                    return Ok((attr, self.next_handle.fetch_add(1, Ordering::Relaxed)));
+                    return Ok((attr, handle));
                 }
                 Err(refused @ (Error::Exists | Error::ReadOnly)) => match self.lookup(parent, name) {
                     Ok(_) if options.exclusive => return Err(Error::Exists),
                     Ok(found) => {
-                        let handle = match self.open_file(found.node, options) {
+                        let handle = match self.open_file(found.node, options, is_writer) {
                             // Another node removed it after the lookup. The name is now free or refers to another file.
                             Err(Error::Stale) => continue,
                             opened => opened?,
@@ -131,14 +152,18 @@ impl NexusFs {
     /// Handles the close of a descriptor: commits the file's buffered writes and reports any that were lost.
     pub fn flush(&self, file: FileId, handle: u64) -> Result<()> {
         let zone = self.router.zone(file.zone())?;
-        zone.behind().map_or(Ok(()), |behind| behind.flush(file.ino(), handle))
+        zone.behind()
+            .map_or(Ok(()), |behind| behind.flush(file.ino(), handle))
+            .inspect_err(|_| self.writeback_errors.mark_reported(file))
     }
 
     /// Commits the file's buffered writes, for fsync. Unlike [`NexusFs::flush`], it reports the loss of the handle's
     /// writes only once.
     pub fn sync_writes(&self, file: FileId, handle: u64) -> Result<()> {
         let zone = self.router.zone(file.zone())?;
-        zone.behind().map_or(Ok(()), |behind| behind.sync(file.ino(), handle))
+        zone.behind()
+            .map_or(Ok(()), |behind| behind.sync(file.ino(), handle))
+            .inspect_err(|_| self.writeback_errors.mark_reported(file))
     }
 
     /// Releases a handle.
@@ -187,6 +212,18 @@ impl NexusFs {
         zone.sync_file(file.ino())?;
         self.back_up_if_required(&*zone, file.ino())
     }
+}
+
+/// Announces the handle `writer` to the zone, and makes the change that opening it involves.
+pub(super) fn with_writer<T>(
+    zone: &dyn Zone,
+    ino: Ino,
+    writer: Option<u64>,
+    change: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let (Some(behind), Some(handle)) = (zone.behind(), writer) else { return change() };
+    behind.opened(ino, handle);
+    change().inspect_err(|_| behind.released(ino, handle))
 }
 
 /// Rejects file types for which Linux never sends OPEN.

@@ -178,6 +178,7 @@ impl JoinedZone {
             return Err(incarnation::clone_error());
         }
         let rejections = Arc::new(ZoneRejections {
+            last_created: Default::default(),
             dir: node.rejected.clone(),
             id: record.zone(),
             name: record.name.clone(),

@@ -60,6 +60,8 @@ pub struct ZoneRejections {
     pub feed: Arc<ChangeFeed>,
     /// Set once the zone is open. Without it, files are known only by their inode numbers.
     pub zone: OnceLock<Weak<RaftZone>>,
+    /// The files of the last rejection that created any. Their buffered writes are rejected after it.
+    pub last_created: Mutex<HashMap<Ino, Link>>,
 }
 
 /// One step in the making of a file's copy.
@@ -121,7 +123,10 @@ impl ZoneRejections {
                 _ => {}
             }
         }
-        former.extend(created.into_iter().map(|(link, ino)| (ino, link)));
+        if !created.is_empty() {
+            *self.last_created.lock() = created.into_iter().map(|(link, ino)| (ino, link)).collect();
+        }
+        former.extend(self.last_created.lock().clone());
         let inodes: BTreeSet<Ino> = commands.iter().flat_map(Command::inodes).collect();
         Paths(paths_of(&*zone, &inodes, &former).unwrap_or_else(|error| {
             tracing::warn!("zone {}: cannot find the paths of rejected changes: {error}", self.name);

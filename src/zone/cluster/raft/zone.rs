@@ -27,7 +27,7 @@ use tokio::runtime::Handle;
 
 use super::consensus::{Consensus, Role};
 use super::copies::{Copies, Span};
-use super::delegation::Delegate;
+use super::delegation::{CommitOnClose, Delegate};
 use super::failover::FastFailover;
 use super::messages::{Links, Refusal};
 use super::offline::{Route, Switch, nested_zones_error, offline_error};
@@ -61,6 +61,9 @@ pub struct RaftZoneConfig {
     /// Whether this node may take write delegations whatever the zone's mode. All zones of a node may share the flag,
     /// and it can be changed at any time.
     pub may_be_alone: Arc<AtomicBool>,
+    /// Whether the changes to an open file commit when it is closed. It overrides `may_be_alone`, and is shared likewise.
+    #[doc(hidden)]
+    pub commits_on_close: Arc<AtomicBool>,
 }
 
 impl Default for RaftZoneConfig {
@@ -70,6 +73,7 @@ impl Default for RaftZoneConfig {
             read_patience: Duration::from_secs(3),
             checkpoint_idle: Duration::from_secs(10),
             may_be_alone: Arc::default(),
+            commits_on_close: Arc::default(),
         }
     }
 }
@@ -101,7 +105,8 @@ pub struct RaftZone {
     proposals: Arc<ProposalQueue>,
     delegate: Arc<Delegate>,
     pub(super) route: Arc<Route>,
-    pub(super) behind: WriteBehindBuffer,
+    pub(super) behind: Arc<WriteBehindBuffer>,
+    on_close: CommitOnClose,
     names: Arc<NameMap>,
     /// The user and group that run this node.
     user: (u32, u32),
@@ -132,15 +137,23 @@ impl RaftZone {
             Arc::new(ProposalQueue::new(shared.replica.clone(), proposer, content, copies, config.patience.clone()));
         let inos = Arc::new(Mutex::new(0..0));
         let (replica, allowed) = (shared.replica.clone(), config.may_be_alone.clone());
-        let delegate = Arc::new(Delegate::start(proposals.clone(), replica, allowed, folder, inos.clone())?);
+        let delegate = Arc::new(Delegate::start(
+            proposals.clone(),
+            replica,
+            allowed,
+            config.commits_on_close.clone(),
+            folder,
+            inos.clone(),
+        )?);
         let route = Arc::new(Route::new(delegate.clone()));
-        let behind = WriteBehindBuffer::start(route.clone(), DELAY)?;
+        let behind = Arc::new(WriteBehindBuffer::start(route.clone(), DELAY)?);
         let flushed = shared.clone();
         let idle = config.checkpoint_idle;
         let thread = Worker::spawn("nexus-drain", move |stop| flushed.run_flush(idle, stop))?;
         Ok(RaftZone {
             names: Arc::new(NameMap::new(shared.replica.clone(), proposals.clone())),
             user: (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw()),
+            on_close: CommitOnClose { buffer: behind.clone(), delegate: delegate.clone() },
             shared,
             proposals,
             delegate,
@@ -396,7 +409,7 @@ impl Zone for RaftZone {
     }
 
     fn behind(&self) -> Option<&dyn WriteBehind> {
-        Some(&self.behind)
+        Some(&self.on_close)
     }
 
     fn settle(&self) -> Result<()> {

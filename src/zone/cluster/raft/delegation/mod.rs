@@ -16,13 +16,18 @@
 //! - Acknowledged changes survive the holder's process in the intent [`Journal`]. An fsync waits for the commit.
 //! - After a revocation, the holder commits its changes up to the first that conflicts with another member's
 //!   ([`replay`]). The rest are kept outside the zone, and the next fsync of their files reports an error.
+//!
+//! With `zone_commit=close`, the same rounds carry the changes, but only those to open files return early
+//! ([`writers`]), and close waits for them ([`close`]).
 
+mod close;
 mod journal;
 mod replay;
 mod revocation;
 mod speculative;
 mod table;
 mod worker;
+mod writers;
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -48,7 +53,9 @@ use super::write_behind::Sink;
 use journal::{Journal, JournalRound};
 use speculative::SpeculativeState;
 use table::ends_delegation;
+use writers::{Writers, rejection};
 
+pub(crate) use close::CommitOnClose;
 pub(crate) use revocation::RevocationWatch;
 pub use table::{
     AccessSet, DELEGATION_VERSION, DelegationRecord, DelegationScope, DelegationTable, can_speculate, holder_key,
@@ -63,6 +70,17 @@ const MAX_CONTENT_BYTES: u64 = 16 << 20;
 const ACQUIRE_THRESHOLD: u32 = 16;
 /// The most inodes whose recent changes are counted.
 const MAX_COUNTED: usize = 4096;
+
+/// Which changes may return before they commit, according to the mount options and the zone's mode.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Policy {
+    /// None, so no delegation is taken.
+    Sync,
+    /// Those that a close will wait for.
+    Close,
+    /// All.
+    Async,
+}
 
 /// How this node's changes are acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -87,6 +105,9 @@ struct Shared {
     replica: Arc<Replica>,
     /// Whether this node may take delegations whatever the zone's mode.
     allowed: Arc<AtomicBool>,
+    /// Whether this node is mounted with `zone_commit=close`.
+    commits_on_close: Arc<AtomicBool>,
+    writers: Writers,
     speculative: SpeculativeState,
     state: Mutex<State>,
     /// Signalled when `state` changes.
@@ -125,6 +146,8 @@ struct State {
     /// How many commands were acknowledged speculatively, and how many of those have committed or failed.
     speculated: u64,
     settled: u64,
+    /// How many rounds have left commands uncommitted.
+    failed_rounds: u64,
     /// The error that currently prevents proposing.
     stuck: Option<Error>,
     /// The delegation must be released.
@@ -172,13 +195,14 @@ enum Step {
 }
 
 impl Delegate {
-    /// Creates the delegation logic of a zone. It takes delegations while `allowed` is set or the zone's mode asks for
-    /// them. The intent journal is kept in `journal_dir`, if given, and commands that an earlier process left there are
-    /// replayed first.
+    /// Creates the delegation logic of a zone. It takes delegations while `allowed` or `commits_on_close` is set, or the
+    /// zone's mode asks for them. The intent journal is kept in `journal_dir`, if given, and commands that an earlier
+    /// process left there are replayed first.
     pub fn start(
         proposals: Arc<ProposalQueue>,
         replica: Arc<Replica>,
         allowed: Arc<AtomicBool>,
+        commits_on_close: Arc<AtomicBool>,
         journal_dir: Option<PathBuf>,
         inos: Arc<Mutex<Range<u64>>>,
     ) -> Result<Delegate> {
@@ -188,6 +212,8 @@ impl Delegate {
             signal: replica.held.changed.clone(),
             replica,
             allowed,
+            commits_on_close,
+            writers: Writers::default(),
             speculative: SpeculativeState::default(),
             state: Mutex::default(),
             changed: Condvar::new(),
@@ -267,7 +293,7 @@ impl Delegate {
             }
             return self.shared.proposals.commit(command);
         }
-        let results = self.execute(&[command], || vec![self.shared.proposals.commit(command)]);
+        let results = self.execute(&[command], || vec![self.shared.commit(command)]);
         results.into_iter().next().unwrap_or_else(|| Err(outcome_unknown("there was no result")))
     }
 
@@ -301,9 +327,12 @@ impl Delegate {
                     return results;
                 }
                 Step::Speculate => {
+                    let must_wait = shared.policy() != Policy::Async
+                        && !commands.iter().all(|command| shared.writers.defers(command));
                     let speculated = commands.iter().map(|command| shared.speculate(&mut state, command));
                     // A command that touches more inodes than it names is always passed on its own; see `propose_all`.
                     match speculated.collect::<Option<Vec<_>>>() {
+                        Some(results) if must_wait => return shared.await_commit(state, until, commands, results),
                         Some(results) => return results,
                         // The delegated range of inode numbers is used up.
                         None if state.times.may_ask()
@@ -466,7 +495,7 @@ impl Sink for Delegate {
         let others: Vec<Command> = others.cloned().collect();
         let all: Vec<&Command> = others.iter().collect();
         let committed =
-            if all.is_empty() { Vec::new() } else { self.execute(&all, || self.shared.proposals.propose_all(&others)) };
+            if all.is_empty() { Vec::new() } else { self.execute(&all, || self.shared.commit_all(&others)) };
         let mut committed = committed.into_iter();
         let results = commands.iter().zip(own).map(|(command, own)| match own {
             true => self.propose(command),
@@ -476,7 +505,10 @@ impl Sink for Delegate {
     }
 
     fn propose_in_order(&self, first: &Command, then: &Command) -> [Result<Outcome>; 2] {
-        let results = self.execute(&[first, then], || self.shared.proposals.propose_in_order(first, then).into());
+        let results = self.execute(&[first, then], || match self.shared.writers.admit(first) {
+            Ok(()) => self.shared.proposals.propose_in_order(first, then).into(),
+            Err(error) => vec![Err(error.clone()), Err(error)],
+        });
         results.try_into().unwrap_or_else(|_| [(); 2].map(|()| Err(outcome_unknown("there was no result"))))
     }
 
@@ -503,7 +535,63 @@ impl Sink for Delegate {
 
 impl Shared {
     fn is_allowed(&self) -> bool {
-        self.allowed.load(Ordering::Relaxed) || self.replica.settings().mode.delegates()
+        self.policy() != Policy::Sync
+    }
+
+    fn policy(&self) -> Policy {
+        let mode = self.replica.settings().mode;
+        // An eventual zone works without a quorum, so a close cannot promise one.
+        if self.commits_on_close.load(Ordering::Relaxed) && mode != ZoneMode::Eventual {
+            Policy::Close
+        } else if self.allowed.load(Ordering::Relaxed) || mode.delegates() {
+            Policy::Async
+        } else {
+            Policy::Sync
+        }
+    }
+
+    /// Commits a command without speculation, unless it continues rejected changes.
+    fn commit(&self, command: &Command) -> Result<Outcome> {
+        self.writers.admit(command)?;
+        self.proposals.commit(command)
+    }
+
+    /// Commits commands without speculation, except those that continue rejected changes.
+    fn commit_all(&self, commands: &[Command]) -> Vec<Result<Outcome>> {
+        if commands.iter().all(|command| self.writers.admit(command).is_ok()) {
+            return self.proposals.propose_all(commands);
+        }
+        commands.iter().map(|command| self.commit(command)).collect()
+    }
+
+    /// Waits for the round of commands that were just executed, and returns their `results` if it has committed.
+    fn await_commit(
+        &self,
+        state: MutexGuard<'_, State>,
+        until: Instant,
+        commands: &[&Command],
+        mut results: Vec<Result<Outcome>>,
+    ) -> Vec<Result<Outcome>> {
+        if results.iter().all(Result::is_err) {
+            return results;
+        }
+        let failed_rounds = state.failed_rounds;
+        let error = match self.settle(state, until) {
+            Ok(state) if state.failed_rounds == failed_rounds => return results,
+            Ok(_) => rejection(),
+            Err(error) => error,
+        };
+        for (command, result) in commands.iter().zip(&mut results) {
+            // Linux takes the call for one without effect, although it may still commit.
+            for ino in command.inodes() {
+                self.proposals.lost(ino);
+            }
+            // A write shares the fate of its round, which keeps it if it is rejected.
+            if command.pieces().next().is_none() {
+                *result = Err(error.clone());
+            }
+        }
+        results
     }
 
     /// Whether this member certainly still has its delegation. The worker may not have noticed a revocation yet.
@@ -584,13 +672,17 @@ impl Shared {
 
     /// Counts changes that could not be speculated. Returns whether requesting a delegation is now worthwhile.
     fn count(&self, state: &mut State, commands: &[&Command]) -> bool {
-        if !self.is_allowed() {
+        let policy = self.policy();
+        if policy == Policy::Sync {
             return false;
         }
         if state.recent.len() >= MAX_COUNTED {
             state.recent.clear();
         }
         for command in commands.iter().filter(|command| can_speculate(command)) {
+            if policy == Policy::Close && !self.writers.defers(command) {
+                continue;
+            }
             state.made = state.made.saturating_add(1);
             command.inodes().into_iter().for_each(|ino| *state.recent.entry(ino).or_default() += 1);
         }
@@ -604,6 +696,9 @@ impl Shared {
 
     /// Executes a command speculatively. Returns `None` if it touches an inode outside the delegation.
     fn speculate(&self, state: &mut State, command: &Command) -> Option<Result<Outcome>> {
+        if let Err(error) = self.writers.admit(command) {
+            return Some(Err(error));
+        }
         let mut applied = Err(outcome_unknown("there was no result"));
         let read = self.read(&mut |below| {
             applied = machine::apply(below, command);
@@ -631,7 +726,8 @@ impl Shared {
         state.content += command.pieces().map(|piece| piece.len).sum::<u64>();
         state.speculated += 1;
         state.times.used(is_first);
-        if is_first || state.is_full() {
+        // A deferred round is due long after the next renewal of the lease, which wakes the worker anyway.
+        if is_first && self.policy() != Policy::Close || state.is_full() {
             self.signal.notify();
         }
         Ok(outcome)

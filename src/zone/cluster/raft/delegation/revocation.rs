@@ -107,7 +107,8 @@ impl LaterChanges {
     }
 }
 
-fn changes_content(command: &Command) -> bool {
+/// Whether a command changes the bytes or the size of a file.
+pub fn changes_content(command: &Command) -> bool {
     match command.unfenced() {
         Command::SetAttr { change, .. } => change.size.is_some(),
         Command::Write { .. }

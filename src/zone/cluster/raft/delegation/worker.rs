@@ -13,7 +13,7 @@ use parking_lot::MutexGuard;
 use super::journal::{Journal, JournalRound};
 use super::replay::{CutOff, REVOKED, is_refused};
 use super::table::{AccessSet, DELEGATION_VERSION, DelegationRecord, DelegationScope, holder_key, recall_key};
-use super::{Mode, Shared, State, created};
+use super::{Mode, Policy, Shared, State, created};
 use crate::cluster::raft::write_behind::Sink;
 use crate::cluster::raft::zone::INO_BLOCK;
 
@@ -21,6 +21,8 @@ use crate::cluster::raft::zone::INO_BLOCK;
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
 /// How long an acknowledged change waits for more to batch with, unless a caller is waiting for it.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
+/// How long a deferred change waits for its file to be closed.
+const CLOSE_DELAY: Duration = Duration::from_secs(5);
 /// How long an unused delegation is kept.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the read lease is renewed. It lasts three times as long.
@@ -173,15 +175,24 @@ impl Shared {
 
     fn next_action(&self) -> Action {
         let (now, is_ours) = (Instant::now(), self.held().is_some());
-        let is_allowed = self.is_allowed();
+        let policy = self.policy();
+        let is_allowed = policy != Policy::Sync;
         let recall = if is_ours { self.recall_mark() } else { None };
         let state = self.state.lock();
         let times = &state.times;
         let since = |at: Option<Instant>| at.map_or(IDLE_SLEEP, |at| now.duration_since(at));
+        let is_deferring = policy == Policy::Close && !state.queue.is_empty();
+        let delay = if is_deferring { CLOSE_DELAY } else { BATCH_DELAY };
+        let is_due = state.waiting > 0 || state.stopping || state.is_full() || since(times.first) >= delay;
         if state.mode == Mode::Delegated {
             let recalled = !is_ours || recall != times.recall;
-            if recalled || state.stopping || state.must_release || !is_allowed || since(times.used) >= IDLE_TIMEOUT {
+            let is_idle = !is_deferring && since(times.used) >= IDLE_TIMEOUT;
+            if recalled || state.stopping || state.must_release || !is_allowed || is_idle {
                 return Action::Release { recalled };
+            }
+            // On a slow link the next renewal is always due, and must not keep a close waiting.
+            if is_deferring && is_due {
+                return Action::CommitRound;
             }
             if since(times.renewed) >= RENEW_INTERVAL {
                 return Action::Renew;
@@ -191,8 +202,11 @@ impl Shared {
             }
         }
         if !state.queue.is_empty() {
-            let is_due = state.waiting > 0 || state.stopping || state.is_full() || since(times.first) >= BATCH_DELAY;
-            return if is_due { Action::CommitRound } else { Action::Wait(BATCH_DELAY - since(times.first)) };
+            return if is_due {
+                Action::CommitRound
+            } else {
+                Action::Wait((delay - since(times.first)).min(RENEW_INTERVAL))
+            };
         }
         match state.mode {
             Mode::Switching => Action::Wait(RETRY_DELAY),
@@ -467,14 +481,21 @@ impl Shared {
         let speculated = inodes_of(&commands);
         let count = commands.len();
         let rejected = match revoked {
-            Some(revoked) => self.replay(&revoked, commands),
-            None => Ok(commands),
+            // The programs behind deferred changes have yet to close their files, so they can be told. An exclusive
+            // create, for one, has excluded nobody since the revocation.
+            Some(revoked) if self.policy() != Policy::Close => self.replay(&revoked, commands),
+            _ => Ok(commands),
         };
         match rejected {
             Ok(rejected) => {
                 // Until the speculative state is discarded, it keeps the content from being collected.
                 self.replica.reject(&rejected, cause);
-                self.replica.listener().undone(&inodes_of(&rejected));
+                let inodes = inodes_of(&rejected);
+                if self.policy() != Policy::Async {
+                    self.writers.reject(&inodes);
+                }
+                self.replica.listener().undone(&inodes);
+                self.state.lock().failed_rounds += u64::from(!rejected.is_empty());
             }
             Err(CutOff) => self.leave_in_journal(count),
         }
@@ -486,7 +507,9 @@ impl Shared {
 
     /// Gives up on commands at a shutdown. The next process commits them, or keeps them as rejected.
     fn leave_in_journal(&self, count: usize) {
-        self.state.lock().keeps_journal = true;
+        let mut state = self.state.lock();
+        state.keeps_journal = true;
+        state.failed_rounds += 1;
         tracing::warn!("{count} uncommitted changes of a zone stay in the intent journal until it is mounted again");
     }
 

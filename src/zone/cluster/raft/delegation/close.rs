@@ -1,0 +1,82 @@
+//! [`CommitOnClose`]: makes close(2) and fsync(2) wait for the changes that `zone_commit=close` has deferred.
+
+use std::sync::Arc;
+
+use nexus_kernel::model::Inode;
+use nexus_kernel::ports::write_behind::{FileWrite, WriteBehind};
+use nexus_kernel::{Ino, Result, Timestamp};
+
+use super::writers::Writers;
+use super::{Delegate, Policy};
+use crate::cluster::raft::proposal::queue::outcome_unknown;
+use crate::cluster::raft::write_behind::WriteBehindBuffer;
+
+/// The write-behind buffer as the file system sees it. The buffer itself only passes writes on to the delegation.
+pub struct CommitOnClose {
+    pub buffer: Arc<WriteBehindBuffer>,
+    pub delegate: Arc<Delegate>,
+}
+
+impl CommitOnClose {
+    fn writers(&self) -> &Writers {
+        &self.delegate.shared.writers
+    }
+
+    fn commit(&self) -> Result<()> {
+        // A remount from `close` to `sync` can leave deferred changes, so both wait.
+        if self.delegate.shared.policy() == Policy::Async {
+            return Ok(());
+        }
+        self.delegate.flush()?;
+        if self.delegate.shared.state.lock().keeps_journal {
+            return Err(outcome_unknown("this node is shutting down"));
+        }
+        Ok(())
+    }
+}
+
+impl WriteBehind for CommitOnClose {
+    fn opened(&self, ino: Ino, handle: u64) {
+        self.writers().open(ino, handle);
+    }
+
+    fn write(&self, write: FileWrite) -> Result<Inode> {
+        self.writers().check(write.ino, write.handle)?;
+        self.buffer.write(write)
+    }
+
+    fn touch(&self, ino: Ino, now: Timestamp) -> Result<Option<Inode>> {
+        self.buffer.touch(ino, now)
+    }
+
+    fn flush(&self, ino: Ino, handle: u64) -> Result<()> {
+        if self.delegate.has_uncommitted() && self.delegate.shared.policy() == Policy::Close {
+            // A buffered ctime joins the round too. The flush below reports lost writes.
+            let _ = self.buffer.settle(ino);
+        }
+        let committed = self.buffer.flush(ino, handle).and_then(|()| self.commit());
+        self.writers().close(ino, handle);
+        self.writers().check(ino, handle).and(committed)
+    }
+
+    fn sync(&self, ino: Ino, handle: u64) -> Result<()> {
+        let committed = self.buffer.sync(ino, handle).and_then(|()| self.commit());
+        self.writers().check(ino, handle).and(committed)
+    }
+
+    fn flush_all(&self) -> Result<()> {
+        self.buffer.flush_all()
+    }
+
+    fn released(&self, ino: Ino, handle: u64) {
+        // Front ends other than FUSE may release a handle without a flush.
+        if self.writers().is_open(ino, handle)
+            && self.delegate.shared.policy() == Policy::Close
+            && let Err(error) = self.flush(ino, handle)
+        {
+            tracing::warn!("inode {ino} was released with uncommitted changes: {error}");
+        }
+        self.writers().release(ino, handle);
+        self.buffer.released(ino, handle);
+    }
+}
