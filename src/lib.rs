@@ -191,5 +191,8 @@ pub mod zones {
     };
     pub use crate::volume::zones::{KEEP_TIME, KeptBackup, KeptReason, RestoredZone};
     #[doc(hidden)]
-    pub use crate::volume::zones::{LostContent, LostFile, SavedFiles, Withheld, ZoneRepair};
+    pub use crate::volume::zones::{
+        LostContent, LostFile, NewZoneStore, SavedFiles, StoreApproval, Withheld, ZoneRepair, ZoneStoreStatus,
+        ZoneStores,
+    };
 }

@@ -7,7 +7,7 @@ use nexus_kernel::model::{BlobState, Extent};
 use nexus_kernel::query::history::{head, pins_in, read};
 use nexus_kernel::{BlobId, Ino, Result, Zone, machine};
 
-pub use nexus_kernel::query::scan::{BlobExtent, blob_extents, find_blob, zone_blobs};
+pub use nexus_kernel::query::scan::{BlobExtent, blob_extents, find_blob, member_blobs};
 
 /// The number of a file's extents per read transaction.
 const PAGE_EXTENTS: usize = 1024;
@@ -36,7 +36,7 @@ impl KnownBlob {
 pub fn known_blobs(zones: &[Arc<dyn Zone>]) -> Result<BTreeMap<BlobId, KnownBlob>> {
     let mut known: BTreeMap<BlobId, KnownBlob> = BTreeMap::new();
     for zone in zones {
-        for (id, blob) in zone_blobs(&**zone)? {
+        for (id, blob) in member_blobs(&**zone)? {
             let one = known.entry(id).or_insert(KnownBlob { state: BlobState::Sealed, len: 0, live: 0 });
             one.len = one.len.max(blob.len);
             one.live = one.live.saturating_add(blob.live);
@@ -56,7 +56,7 @@ pub fn known_blobs_exactly(zones: &[Arc<dyn Zone>], percent: u64) -> Result<BTre
         if read(&**zone, head)?.is_none() {
             continue;
         }
-        for (id, blob) in zone_blobs(&**zone)?.into_iter().filter(|(_, blob)| blob.live > 0) {
+        for (id, blob) in member_blobs(&**zone)?.into_iter().filter(|(_, blob)| blob.live > 0) {
             let pinned: u64 = read(&**zone, |state| pins_in(state, id))?.iter().map(|(_, pin)| pin.len).sum();
             let overlap = pinned.min(blob.live.saturating_sub(pinned));
             let Some(all) = known.get_mut(&id).filter(|_| overlap > 0) else { continue };

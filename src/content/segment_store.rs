@@ -184,6 +184,12 @@ impl SegmentStore {
         self.space.waiter.dead_replicas.set_counter(count);
     }
 
+    /// Makes the cache of the zones' stores give up disk space before a write is refused.
+    #[doc(hidden)]
+    pub fn set_zone_cache(&self, cache: &Arc<dyn ObjectStore>) {
+        self.space.budget.zone_cache.get_or_init(|| Arc::downgrade(cache));
+    }
+
     /// What garbage collection has done since the store was opened.
     pub fn gc_totals(&self) -> GcTotals {
         *self.gc_totals.lock()

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use nexus_kernel::{BlobId, Zone};
 use parking_lot::RwLock;
 
-use crate::metadata::zone_blobs;
+use crate::metadata::member_blobs;
 
 /// The blobs that a zone which is not open may refer to.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -78,7 +78,7 @@ impl ZoneSet {
     /// Removes a zone permanently. Blobs that only it refers to will be deleted, unless they are held.
     pub fn discard(&self, zone: &Arc<dyn Zone>) {
         self.remove(zone);
-        match zone_blobs(&**zone) {
+        match member_blobs(&**zone) {
             Ok(blobs) => self.0.write().discarded.extend(blobs.into_keys()),
             Err(error) => tracing::warn!("the content of a removed zone is kept until the next mount: {error}"),
         }

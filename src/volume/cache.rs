@@ -63,6 +63,7 @@ impl CacheManager {
             // Syncing last avoids writing uploaded content to this disk first.
             engine.sync()?;
             self.backups.back_up()?;
+            self.zones.flush_stores().map_err(|error| engine.error("flush", error))?;
         }
         Ok(Flushed { left_bytes, mark })
     }
@@ -72,7 +73,11 @@ impl CacheManager {
     pub fn flush_files(&self, files: &[FileId], mark: Option<u64>, upload: bool) -> Result<Flushed> {
         let mark = mark.unwrap_or_else(|| self.engine.content.newest_segment());
         let left = self.engine.content.flush_files(&*self.zone_of(files)?, &inos(files), mark, upload);
-        let left_bytes = left.map_err(|error| self.engine.error("flush content of", error))?;
+        let failed = |error| self.engine.error("flush content of", error);
+        let mut left_bytes = left.map_err(failed)?;
+        if left_bytes == 0 {
+            left_bytes = self.zones.flush_files(zone_index(files), &inos(files), upload).map_err(failed)?;
+        }
         if upload && left_bytes == 0 {
             // Syncing last avoids writing uploaded content to this disk first.
             self.engine.sync()?;
@@ -98,14 +103,22 @@ impl CacheManager {
     /// Evicts the blobs of `files` from the cache, except those with pinned content. Returns the bytes evicted.
     pub fn evict(&self, files: &[FileId]) -> Result<u64> {
         let (zone, pinned) = (self.zone_of(files)?, self.zones.pinned_blobs(self.origin_of(files)?));
-        let evicted = pinned.and_then(|pinned| self.engine.content.evict_except(&*zone, &inos(files), &pinned));
+        let origin = self.origin_of(files)?;
+        let evicted = pinned.and_then(|pinned| {
+            let blobs = &self.engine.content.blobs_of(&*zone, &inos(files))? - &pinned;
+            Ok(self.zones.evict_objects(origin, &blobs)?
+                + self.engine.content.evict_except(&*zone, &inos(files), &pinned)?)
+        });
         evicted.map_err(|error| self.engine.error("evict content of", error))
     }
 
     /// The combined cache limit of all stores, in bytes; `None` if no store has a cache.
     pub fn limit_bytes(&self) -> Option<u64> {
         let ids = self.stores.list().ids();
-        ids.into_iter().filter_map(|id| self.engine.content.cache_limit(id)).reduce(u64::saturating_add)
+        ids.into_iter()
+            .filter_map(|id| self.engine.content.cache_limit(id))
+            .chain(self.zones.cache_limit())
+            .reduce(u64::saturating_add)
     }
 
     /// What writes do when this disk is full, and how much content may wait for upload.

@@ -104,7 +104,7 @@ fn open(
     let Storage { clock, content, stores, wal, root, remote_backup, local_backup, .. } =
         recover(&dir, config, purpose, simulation)?;
 
-    let mut startup = ZoneStartup::new(&dir, config, &wal, &content, &clock);
+    let mut startup = ZoneStartup::new(&dir, config, &wal, &content, &clock, &stores);
     if is_serving {
         startup.open_zones(saved.is_some()).map_err(failed(path, "open the replicated zones"))?;
     }

@@ -15,7 +15,7 @@ use nexus_zone::{Access, LocalZone, Truncation, Wal, ZoneConfig, ZoneParts};
 use super::backup::{local, remote};
 use super::data_dir::{DataDir, Layout, has_zones};
 use super::simulation::Simulation;
-use super::stores::{StoreList, StoreOpener};
+use super::stores::{StoreList, StoreOpener, staging};
 use super::{root_zone, tuning};
 use crate::config::{Config, MetastoreKind};
 use crate::error::{Error, Result};
@@ -100,6 +100,9 @@ pub(super) fn recover(
     let content = SegmentStore::open(disk.clone(), objects, clock.clone(), path, content_config)
         .map_err(failed(path, "open the content store"))?;
     stores.mount_added(dir, &content)?;
+    if staging::path(path).exists() {
+        staging::mount(path, disk.clone(), &content).map_err(failed(path, "open the staging store"))?;
+    }
 
     let mut metastore = root_zone::open_metastore(dir, &layout, &disk, &memory)?;
     let has_local_backup = is_durable && identity.drivers.metastore == MetastoreKind::Redb && simulation.is_none();

@@ -269,7 +269,7 @@ fn missing_zones(volume: &Volume) -> nexus_kernel::Result<Vec<String>> {
             let place = if *index == ZoneIndex(0) { format!(" at /{}", Printable(&path)) } else { String::new() };
             format!(
                 "the files of zone {}{place} are not restored, because the backup lacks them: join it again, if it has \
-                 another member",
+                 another member, or use `nexus-fuse zone restore URL DIR` if it has a store",
                 printable(&mount.target.name)
             )
         }));

@@ -20,7 +20,8 @@ const EPHEMERAL_ORIGIN: Timestamp = Timestamp { sec: 1_735_689_600, nsec: 0 };
 /// Deletes the files that an earlier run of an ephemeral volume left behind.
 pub fn clear(layout: &Layout) -> Result<()> {
     let cache = layout.cache_of(StoreId(0));
-    for dir in [&layout.log, &layout.meta, &layout.segments, &layout.sums, &layout.blobs, &cache] {
+    let staging = super::stores::staging::path(&layout.folder);
+    for dir in [&layout.log, &layout.meta, &layout.segments, &layout.sums, &layout.blobs, &cache, &staging] {
         match std::fs::remove_dir_all(dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(Error::io(format!("clear {}", dir.display()), error));

@@ -9,7 +9,7 @@ use nexus_kernel::{BlobId, ContentStore, Error, Result, StoreId, Zone};
 use super::batch::Batch;
 use super::{GcState, Progress, Reclaimer};
 use crate::integrity::{RangeSet, extents_within};
-use crate::metadata::zone_blobs;
+use crate::metadata::member_blobs;
 use crate::zones::is_own;
 
 /// Maximum number of passes. More than one is needed when files change concurrently.
@@ -22,7 +22,7 @@ impl Reclaimer {
         let _pass = self.store.gc_lock.lock();
         let (mut copied, mut lost, mut failed) = (0, BTreeSet::new(), None);
         for _ in 0..PASSES {
-            let mut blobs = zone_blobs(&**zone)?;
+            let mut blobs = member_blobs(&**zone)?;
             blobs.retain(|id, blob| is_own(writer, *id) && blob.live > 0 && !lost.contains(id));
             if blobs.is_empty() {
                 return failed.map_or(Ok(copied), Err);

@@ -37,7 +37,7 @@ use parking_lot::Mutex;
 
 use crate::SegmentStore;
 use crate::config::ReclaimConfig;
-use crate::metadata::{find_blob, zone_blobs};
+use crate::metadata::{find_blob, member_blobs};
 use crate::segment::table::BlobPhase;
 use crate::space::{LAST_RESORT_LIVE_PERCENT, LOW_SPACE_LIVE_PERCENT};
 use crate::time::now_ms;
@@ -288,7 +288,7 @@ impl Reclaimer {
     fn finish_seals(&self) -> Result<()> {
         let mut unreachable = BTreeSet::new();
         for zone in &self.zones.all() {
-            for (id, blob) in zone_blobs(&**zone)? {
+            for (id, blob) in member_blobs(&**zone)? {
                 if !self.is_own(id)
                     || blob.state != BlobState::Open
                     || self.store.segments.phase_of(id) != BlobPhase::NotASegment
@@ -329,7 +329,7 @@ impl Reclaimer {
         let mut dead = BTreeSet::new();
         let mut dropped = BTreeSet::new();
         for zone in &self.zones.all() {
-            for (id, blob) in zone_blobs(&**zone)? {
+            for (id, blob) in member_blobs(&**zone)? {
                 if !self.is_own(id) || blob.state != BlobState::Sealed || blob.live != 0 {
                     continue;
                 }

@@ -1,8 +1,8 @@
 //! [`DiskBudget`]: charges writes against free disk space, evicting cached blobs before it rejects one.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
-use nexus_kernel::{Error, Result};
+use nexus_kernel::{Error, ObjectStore, Result};
 
 use super::gauge::{SpaceClass, SpaceGauge};
 use crate::store_table::StoreTable;
@@ -14,11 +14,13 @@ const SPARE_BYTES: u64 = 64 << 20;
 pub struct DiskBudget {
     stores: Arc<StoreTable>,
     pub gauge: SpaceGauge,
+    /// The cache of the zones' stores, which shares the disk.
+    pub zone_cache: OnceLock<Weak<dyn ObjectStore>>,
 }
 
 impl DiskBudget {
     pub fn new(stores: Arc<StoreTable>, gauge: SpaceGauge) -> DiskBudget {
-        DiskBudget { stores, gauge }
+        DiskBudget { stores, gauge, zone_cache: OnceLock::new() }
     }
 
     /// Charges `len` bytes, evicting cached blobs if necessary.
@@ -33,9 +35,10 @@ impl DiskBudget {
             return refused;
         }
         let (wanted, mut freed) = (self.gauge.shortfall(len, class).saturating_add(SPARE_BYTES), 0u64);
-        for store in self.stores.all() {
+        let own = self.stores.all().into_iter().map(|store| store.objects.clone());
+        for cache in own.chain(self.zone_cache.get().and_then(Weak::upgrade)) {
             if freed < wanted {
-                freed = freed.saturating_add(store.objects.shrink(wanted - freed));
+                freed = freed.saturating_add(cache.shrink(wanted - freed));
             }
         }
         if freed > 0 { ask() } else { refused }

@@ -17,7 +17,7 @@ use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{BlobId, Clock, Command, Error, Ino, ObjectStore, Result, StoreId, Zone, ZoneIndex, machine};
 use nexus_zone::{Access, Background, LocalZone, NewZone, Preallocate, Wal, WalConfig, ZoneConfig, ZoneParts};
 
-use crate::metadata::zone_blobs;
+use crate::metadata::member_blobs;
 use crate::tests::random::{RandomBytes, Rng};
 use crate::{ContentConfig, Finding, Progress, ReclaimConfig, Reclaimer, SegmentStore, Severity, check};
 
@@ -236,7 +236,7 @@ impl Rig {
     }
 
     pub fn blobs(&self) -> BTreeMap<BlobId, Blob> {
-        zone_blobs(&*self.zone).unwrap()
+        member_blobs(&*self.zone).unwrap()
     }
 
     /// Runs GC passes until there is no work left.

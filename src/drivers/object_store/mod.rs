@@ -7,6 +7,7 @@ mod cloud;
 mod credentials_file;
 mod local_disk_store;
 mod memory_store;
+mod predecessor;
 mod prefetcher;
 mod store_limits;
 mod transfer;
@@ -24,6 +25,8 @@ pub use cloud::{
 pub use credentials_file::CredentialsFile;
 pub use local_disk_store::LocalDiskStore;
 pub use memory_store::MemoryStore;
+#[doc(hidden)]
+pub use predecessor::Predecessor;
 pub use prefetcher::{ObjectPrefetcher, ObjectReader, Ranges};
 pub use store_limits::StoreLimits;
 pub use transfer::{StoreMemory, TransferMemory};

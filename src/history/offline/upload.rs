@@ -149,6 +149,8 @@ impl ContentSource for Upload {
             let part = extent.part(skip, COPY_BYTES.min(extent.len - skip));
             pieces.push(match self.branch.read_extent(part) {
                 Ok(bytes) => self.bytes(&bytes)?,
+                // The zone's store may have it, so the merge waits.
+                Err(error @ Error::Unavailable(_)) => return Err(error),
                 Err(error) => {
                     tracing::warn!("a file comes back without content that the zone has freed: {error}");
                     Piece::Extent(Extent { len: part.len, blob: BlobId::LOST, blob_offset: 0 })

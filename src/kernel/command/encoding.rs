@@ -13,8 +13,11 @@ use crate::error::{Error, Result};
 /// A command is encoded with the oldest version that has it, so that older builds can keep reading for as long as
 /// possible. Some versions add no commands and only signal capabilities: 8 witnesses, 9 read leases and 10 write
 /// delegations. Version 13 also stands for a zone's mode and its mapping of owners.
-pub const COMMAND_VERSION: u8 = ZONE_CONTENT_VERSION;
-/// The command version of release 0.3.0, whose members verify the zone's content and answer for it together.
+pub const COMMAND_VERSION: u8 = ZONE_STORE_VERSION;
+/// The command version of release 0.3.0, whose zones can have a store.
+#[doc(hidden)]
+pub const ZONE_STORE_VERSION: u8 = 17;
+/// The command version from which members verify the zone's content and answer for it together.
 #[doc(hidden)]
 pub const ZONE_CONTENT_VERSION: u8 = 16;
 /// The command version of release 0.2.0, whose commands keep merges, restores and undos from damaging work.

@@ -107,6 +107,25 @@ pub fn zone_blobs(zone: &dyn Zone) -> Result<BTreeMap<BlobId, Blob>> {
     Ok(found)
 }
 
+/// Returns the records of the blobs that nodes hold. It skips the objects in the zone's store, which may be millions.
+#[doc(hidden)]
+pub fn member_blobs(zone: &dyn Zone) -> Result<BTreeMap<BlobId, Blob>> {
+    let mut found = BTreeMap::new();
+    let mut next = Some(BlobId::NONE);
+    while let Some(from) = next.take() {
+        pages(zone, Table::Blob, from.0, u64::MAX, &mut |key, value| {
+            let id = BlobId(keys::parse_one(key)?);
+            if id.is_zone_object() {
+                next = Some(BlobId::zone_objects(id.origin().0).end);
+                return Ok(ControlFlow::Break(()));
+            }
+            found.insert(id, model::decode("blob", value)?);
+            Ok(ControlFlow::Continue(()))
+        })?;
+    }
+    Ok(found)
+}
+
 /// Returns up to about `limit` of the zone's extents and pins that refer to `blob`, and whether the list is complete. Files that
 /// no longer refer to the blob do not count towards the limit.
 pub fn blob_extents(zone: &dyn Zone, blob: BlobId, limit: usize) -> Result<(Vec<BlobExtent>, bool)> {

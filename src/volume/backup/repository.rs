@@ -112,27 +112,7 @@ impl BackupRepository {
     /// Reads as much as possible of an object that may be damaged or missing.
     #[cfg(feature = "cluster")]
     pub fn salvage(&self, number: u64) -> Result<Salvaged> {
-        let id = BlobId(number);
-        let len = match block_on(self.objects.head(id)) {
-            Err(error) if is_damage(&error) => return Ok(Salvaged::default()),
-            head => head?.len,
-        };
-        match block_on(self.objects.get(id, 0..len)) {
-            Err(error) if is_damage(&error) => {}
-            all => return Ok(Salvaged { bytes: all?.into(), is_whole: true }),
-        }
-        let mut salvaged = Salvaged { bytes: Vec::new(), is_whole: true };
-        for start in (0..len).step_by(SALVAGE_BYTES as usize) {
-            let end = len.min(start + SALVAGE_BYTES);
-            match block_on(self.objects.get(id, start..end)) {
-                Err(error) if is_damage(&error) => {
-                    salvaged.bytes.resize(end as usize, 0);
-                    salvaged.is_whole = false;
-                }
-                part => salvaged.bytes.extend_from_slice(&part?),
-            }
-        }
-        Ok(salvaged)
+        salvage(&*self.objects, BlobId(number))
     }
 
     /// Deletes the backups before `number`, which starts a new chain.
@@ -148,6 +128,31 @@ impl BackupRepository {
         let ids: Vec<BlobId> = numbers.iter().map(|number| BlobId(*number)).collect();
         ids.chunks(BATCH_SIZE).try_for_each(|some| block_on(self.objects.delete_all(some)))
     }
+}
+
+/// Reads as much as possible of an object of `store` that may be damaged or missing.
+#[cfg(feature = "cluster")]
+pub fn salvage(store: &dyn ObjectStore, id: BlobId) -> Result<Salvaged> {
+    let len = match block_on(store.head(id)) {
+        Err(error) if is_damage(&error) => return Ok(Salvaged::default()),
+        head => head?.len,
+    };
+    match block_on(store.get(id, 0..len)) {
+        Err(error) if is_damage(&error) => {}
+        all => return Ok(Salvaged { bytes: all?.into(), is_whole: true }),
+    }
+    let mut salvaged = Salvaged { bytes: Vec::new(), is_whole: true };
+    for start in (0..len).step_by(SALVAGE_BYTES as usize) {
+        let end = len.min(start + SALVAGE_BYTES);
+        match block_on(store.get(id, start..end)) {
+            Err(error) if is_damage(&error) => {
+                salvaged.bytes.resize(end as usize, 0);
+                salvaged.is_whole = false;
+            }
+            part => salvaged.bytes.extend_from_slice(&part?),
+        }
+    }
+    Ok(salvaged)
 }
 
 /// The numbers of the backups in `store`, in ascending order.

@@ -22,6 +22,8 @@
 //! services/     the services' files: records.db, the embedded database, and loaded, the list of loaded services
 //! zones/        this node's membership in replicated zones
 //! mirror/       copies of other members' content
+//! staging/      sealed content that waits for the store of its zone
+//! zone-cache/   the cache of the zones' stores; zone-scratch/ has their temporary files
 //! control.sock  the socket on which the daemon takes commands
 //! daemon.log    the daemon's log; daemon.log.1 is the previous one
 //! ```

@@ -126,7 +126,15 @@ impl Scrubber {
 
     /// Verifies the next batch of blobs with ids above `after`, as fast as possible.
     pub fn step(&self, after: BlobId) -> Result<Scrubbed> {
-        scrub_step(&[&self.shared.engine.integrity(), &self.shared.zones.replica_integrity()], after, STEP_BYTES)
+        scrub_step(
+            &[
+                &self.shared.engine.integrity(),
+                &self.shared.zones.replica_integrity(),
+                self.shared.zones.stored_objects(),
+            ],
+            after,
+            STEP_BYTES,
+        )
     }
 }
 
@@ -134,7 +142,7 @@ impl Shared {
     fn run(&self, stop: &Stop) {
         let own = self.engine.integrity();
         let replicas = self.zones.replica_integrity();
-        let holders: [&dyn Scrubbable; 2] = [&own, &replicas];
+        let holders: [&dyn Scrubbable; 3] = [&own, &replicas, self.zones.stored_objects()];
         let mut cycles =
             [Place::Local, Place::Remote].map(|place| Cycle::load(place, self.engine.path(), self.now_s()));
         let mut repairs = RepairSchedule { events: 0, rounds: 0, due: Some(Instant::now()) };

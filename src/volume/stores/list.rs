@@ -221,7 +221,7 @@ impl StoreList {
         }
         self.stores.iter().try_for_each(|other| check_no_overlap(&place, &other.name, &other.place))?;
         let id = self.last_id.saturating_add(1);
-        if id > StoreId::MAX.0 {
+        if id > StoreId::MAX.0 || id == super::staging::ID.0 && super::staging::path(&self.dir).exists() {
             return Err(error!(
                 LimitExceeded,
                 "the volume has used all of its {} store ids, which are never reused",

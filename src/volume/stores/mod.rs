@@ -7,6 +7,7 @@ mod manager;
 pub(crate) mod opened;
 mod opener;
 mod path;
+pub(crate) mod staging;
 mod usage;
 
 pub use list::{DEFAULT_STORE, NamedStore, StoreList};

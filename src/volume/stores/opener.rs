@@ -20,7 +20,7 @@ use crate::volume::tuning;
 pub(in crate::volume) struct StoreOpener {
     pub(super) list: StoreList,
     pub(super) connector: Connector,
-    pub(super) memory: Arc<TransferMemory>,
+    pub memory: Arc<TransferMemory>,
     /// One message for each store that did not respond.
     pub(super) warnings: Vec<String>,
     is_writable: bool,

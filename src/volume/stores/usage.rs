@@ -10,7 +10,7 @@ use nexus_kernel::model::{Inode, Placement, decode, keys};
 use nexus_kernel::ports::metastore::Table;
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::names::names_of;
-use nexus_kernel::query::scan::{blob_extents, pages_between, zone_blobs};
+use nexus_kernel::query::scan::{blob_extents, member_blobs, pages_between};
 use nexus_kernel::{BlobId, Ino, MetaRead, Result, StoreId, Zone, ZoneIndex};
 
 use crate::volume::engine::Engine;
@@ -147,6 +147,7 @@ fn path_below(state: &dyn MetaRead, top: Ino, ino: Ino) -> Result<Option<String>
 
 /// The blobs of `zone` that this node wrote to `store`, with their lengths.
 fn own_blobs(engine: &Engine, store: StoreId, zone: &dyn Zone) -> Result<Vec<(BlobId, u64)>> {
-    let blobs = zone_blobs(zone)?.into_iter().filter(|(id, _)| id.store() == store && id.origin().0 == engine.writer());
+    let blobs =
+        member_blobs(zone)?.into_iter().filter(|(id, _)| id.store() == store && id.origin().0 == engine.writer());
     Ok(blobs.map(|(id, blob)| (id, blob.len)).collect())
 }

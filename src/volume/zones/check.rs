@@ -12,6 +12,7 @@ use nexus_kernel::query::history::pins_in;
 use nexus_kernel::{BlobId, Error, Result, Table, Zone, ZoneIndex};
 use nexus_zone::cluster::node::{self, StoredZone, ZoneFiles, ZoneNode};
 use nexus_zone::cluster::replication::{ReplicaCheck, ReplicaStore};
+use nexus_zone::cluster::store::records::SETTING;
 
 use super::metastores::RedbZones;
 use super::replica_integrity;
@@ -63,6 +64,12 @@ pub(super) fn stored_zones(engine: &Engine, checker: &mut Checker) -> Result<()>
             }
             let reading: &mut Reading<'_> = &mut |read| stored.read(read);
             check_zone(engine, &name, checker, reading)?;
+            reading(&mut |state| {
+                if SETTING.get(state)?.is_some() {
+                    checker.add_checked(format!("zone {name}: its store is checked only while the volume is mounted"));
+                }
+                Ok(())
+            })?;
             let root = engine.path().join("mirror");
             let replicas = ReplicaStore::open_to_check(Arc::new(RealDisk::new()), root, &[index])?;
             check_replicas(&replicas, index, &name, checker, reading)

@@ -24,7 +24,14 @@ pub enum ZoneReport {}
 pub(super) struct ZoneStartup(Arc<SegmentStore>);
 
 impl ZoneStartup {
-    pub fn new(_: &DataDir, _: &Config, _: &Arc<Wal>, content: &Arc<SegmentStore>, _: &Arc<dyn Clock>) -> Self {
+    pub fn new(
+        _: &DataDir,
+        _: &Config,
+        _: &Arc<Wal>,
+        content: &Arc<SegmentStore>,
+        _: &Arc<dyn Clock>,
+        _: &super::stores::StoreOpener,
+    ) -> Self {
         ZoneStartup(content.clone())
     }
 
@@ -68,6 +75,30 @@ impl ZoneManager {
 
     pub fn replica_integrity(&self) -> NoReplicas {
         NoReplicas
+    }
+
+    pub fn stored_objects(&self) -> &dyn Scrubbable {
+        &NoReplicas
+    }
+
+    pub fn flush_stores(&self) -> Result<()> {
+        Ok(())
+    }
+
+    pub fn flush_files(&self, _: ZoneIndex, _: &[nexus_kernel::Ino], _: bool) -> Result<u64> {
+        Ok(0)
+    }
+
+    pub fn collect_stores(&self) -> Result<u64> {
+        Ok(0)
+    }
+
+    pub fn evict_objects(&self, _: ZoneIndex, _: &std::collections::BTreeSet<BlobId>) -> Result<u64> {
+        Ok(0)
+    }
+
+    pub fn cache_limit(&self) -> Option<u64> {
+        None
     }
 
     pub fn repair_content(&self) -> bool {

@@ -9,6 +9,7 @@ use nexus_kernel::ports::content::ContentSync;
 use nexus_kernel::{Command, FileId, Ino, NexusFs, Result as KernelResult, ZoneIndex};
 use nexus_zone::cluster::node::Listeners;
 use nexus_zone::cluster::raft::{Change, Listener};
+use nexus_zone::cluster::store::ObjectAccess;
 use parking_lot::RwLock;
 
 use crate::volume::data_dir::FormatGate;
@@ -29,6 +30,7 @@ pub struct ZoneEvents {
     fs: OnceLock<Weak<NexusFs>>,
     adopter: RwLock<Option<Adopter>>,
     content: OnceLock<Arc<dyn ContentSync>>,
+    objects: OnceLock<Weak<dyn ObjectAccess>>,
     format: OnceLock<Arc<FormatGate>>,
     /// The volume takes over the open files of another process.
     pub(super) resumes: AtomicBool,
@@ -152,6 +154,10 @@ impl Listeners for ZoneListeners {
         self.0.fs().map_or_else(|| Some(Vec::new()), |fs| fs.in_use(index, inodes, at_most))
     }
 
+    fn objects(&self) -> Option<Arc<dyn ObjectAccess>> {
+        self.0.objects.get()?.upgrade()
+    }
+
     fn is_resuming(&self) -> bool {
         self.0.resumes.load(Ordering::Acquire) && self.0.fs().is_none_or(|fs| fs.handover().is_resuming())
     }
@@ -189,6 +195,11 @@ impl ZoneEvents {
     /// Sets this node's content store. Must be called before any zone opens.
     pub(super) fn set_content(&self, content: Arc<dyn ContentSync>) {
         let _ = self.content.set(content);
+    }
+
+    /// Sets this node's access to the stores of its zones.
+    pub(super) fn set_objects(&self, objects: Weak<dyn ObjectAccess>) {
+        let _ = self.objects.set(objects);
     }
 
     /// Sets the file system that receives events and is asked for open files.

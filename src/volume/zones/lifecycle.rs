@@ -111,6 +111,12 @@ impl Lifecycle<'_> {
         if is_backed_up && joined.is_witness() {
             return Err(refused(joined, error!(InvalidState, "this node is only a witness and has none of its files")));
         }
+        if is_backed_up && joined.store_writer().is_some() {
+            return Err(refused(
+                joined,
+                error!(InvalidState, "it backs itself up to its own store").hint("see `nexus-fuse zone store`"),
+            ));
+        }
         let failed = |error| self.engine.error("back up a zone of", error);
         let backups = &self.zones.backups;
         let was_active = backups.is_active(joined.id()).map_err(failed)?;

@@ -171,6 +171,7 @@ impl Membership<'_> {
         // A member that was offline has its quorum now.
         recovered.zone().switch().reconnect();
         recovered.wait_for_leader().map_err(failed)?;
+        self.zones.stores().fence_lost_members(&recovered)?;
         let mut incomplete = Vec::new();
         for (id, name) in &plan.lost {
             let Some(member) = members.get(id) else { continue };

@@ -7,6 +7,7 @@
 //! - [`Sharing`]: turn a directory into a zone.
 //! - [`Offline`]: work without a quorum in an eventual zone, and its conflicts.
 //! - [`ContentRepair`]: restore lost content from other members.
+//! - `ZoneStores`: give a zone a store, and restore it from there.
 //! - `ZoneRepair`: list the files that are lost, and make the repairs that need the operator.
 
 pub(super) mod backup;
@@ -29,6 +30,7 @@ mod share;
 mod share_recovery;
 mod snapshot_checks;
 mod startup;
+mod store;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -37,6 +39,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nexus_content::OthersContent;
+use nexus_content::integrity::Scrubbable;
 use nexus_errors::{CodedError, error};
 use nexus_history::catalog::Catalog;
 use nexus_kernel::{BlobId, Result as KernelResult, ZoneIndex};
@@ -62,11 +65,13 @@ pub use self::metastores::RedbZones;
 use self::mount_points::MountPoints;
 pub use self::offline::*;
 use self::replica_integrity::ReplicaIntegrity;
-use self::replicas::Replicas;
+use self::replicas::{CachedContent, Replicas};
 pub use self::share::Sharing;
 use self::snapshot_checks::SnapshotChecks;
 use self::startup::NodeDeps;
 pub(super) use self::startup::ZoneStartup;
+#[doc(hidden)]
+pub use self::store::{NewZoneStore, StoreApproval, ZoneStoreStatus, ZoneStores};
 use super::backup::remote::zones::SharedZones;
 use super::check::Checker;
 use super::engine::Engine;
@@ -120,6 +125,12 @@ impl ZoneManager {
     #[doc(hidden)]
     pub fn repair(&self) -> ZoneRepair<'_> {
         ZoneRepair { engine: &self.engine }
+    }
+
+    /// Sets, approves and restores the stores of zones.
+    #[doc(hidden)]
+    pub fn stores(&self) -> ZoneStores<'_> {
+        ZoneStores { zones: self }
     }
 
     /// Returns this machine's node, and starts it if it is not running.
@@ -209,6 +220,7 @@ impl ZoneManager {
     /// next five.
     pub fn probe_members(&self) {
         if let Some(node) = self.running_node() {
+            self.deps.stores.request_checks();
             node.probe_members();
         }
     }
@@ -218,13 +230,17 @@ impl ZoneManager {
         let Some(node) = self.running_node() else { return (Vec::new(), self.backups.kept_conditions()) };
         let (reports, mut conditions) = health::collect(&node, &self.offline());
         conditions.extend(self.backups.conditions(&node, &reports));
+        conditions.extend(self.deps.stores.conditions());
         (reports, conditions)
     }
 
     /// Checks this node's replica of each zone.
     pub(super) fn check(&self, checker: &mut Checker) -> KernelResult<()> {
         match self.running_node() {
-            Some(node) => check::open_zones(&self.engine, &node, self.deps.shared.replica_store().as_deref(), checker),
+            Some(node) => {
+                check::open_zones(&self.engine, &node, self.deps.shared.replica_store().as_deref(), checker)?;
+                self.deps.stores.fsck(checker)
+            }
             None => check::stored_zones(&self.engine, checker),
         }
     }
@@ -241,7 +257,37 @@ impl ZoneManager {
 
     /// This node's copies of other members' content in a zone.
     pub(super) fn replicas(&self, zone: ZoneIndex) -> impl OthersContent {
-        Replicas::new(&self.deps.shared, zone)
+        CachedContent { replicas: Replicas::new(&self.deps.shared, zone), stores: &self.deps.stores }
+    }
+
+    /// The objects in the zones' stores, for the scrubber.
+    pub(super) fn stored_objects(&self) -> &dyn Scrubbable {
+        &*self.deps.stores
+    }
+
+    /// Waits until the zones' stores have all content, and a backup.
+    pub(super) fn flush_stores(&self) -> KernelResult<()> {
+        self.deps.stores.flush()
+    }
+
+    /// The bytes of a zone's files that its store lacks. With `upload`, waits until there are none.
+    pub(super) fn flush_files(&self, zone: ZoneIndex, files: &[nexus_kernel::Ino], upload: bool) -> KernelResult<u64> {
+        self.deps.stores.flush_files(zone, files, upload)
+    }
+
+    /// Collects the garbage in the zones' stores. Returns the bytes freed.
+    pub(super) fn collect_stores(&self) -> KernelResult<u64> {
+        self.deps.stores.collect()
+    }
+
+    /// Removes those of `blobs` that are objects of a zone's store from this disk. Returns the bytes freed.
+    pub(super) fn evict_objects(&self, zone: ZoneIndex, blobs: &BTreeSet<BlobId>) -> KernelResult<u64> {
+        CachedContent { replicas: Replicas::new(&self.deps.shared, zone), stores: &self.deps.stores }.evict(blobs)
+    }
+
+    /// The size limit of the cache of the zones' stores, if it is in use.
+    pub(super) fn cache_limit(&self) -> Option<u64> {
+        self.deps.stores.resources.cache_limit()
     }
 
     /// Deletes this node's copies of other members' dead content. Returns the bytes freed.
@@ -271,12 +317,14 @@ impl ZoneManager {
     /// Starts the background work of eventual zones and of backups.
     pub(super) fn start(&self) -> KernelResult<()> {
         self.backups.start()?;
+        self.deps.stores.start(&self.backups)?;
         self.drivers.start()
     }
 
     /// Ends that work.
     pub(super) fn stop(&self) {
         self.backups.stop();
+        self.deps.stores.stop();
         self.drivers.stop();
     }
 
@@ -291,6 +339,7 @@ impl ZoneManager {
     /// Closes all zones and stops the node.
     pub(super) fn close(&self) -> KernelResult<()> {
         self.backups.detach();
+        self.deps.stores.detach();
         self.node.lock().take().map_or(Ok(()), |node| node.close())
     }
 

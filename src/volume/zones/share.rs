@@ -244,7 +244,7 @@ pub(super) fn import(joined: &JoinedZone, state: &dyn MetaRead, top: Ino) -> std
 }
 
 /// The blobs that the files below the directory `top` refer to.
-fn blobs_below(state: &dyn MetaRead, top: Ino) -> std::result::Result<BTreeSet<BlobId>, ExportError> {
+pub(super) fn blobs_below(state: &dyn MetaRead, top: Ino) -> std::result::Result<BTreeSet<BlobId>, ExportError> {
     let mut blobs = BTreeSet::new();
     export(state, top, &mut |pairs| {
         for (table, key, _) in pairs {
@@ -321,7 +321,8 @@ impl Conversion<'_> {
         // Copy most of the content before pausing, to keep the pause short.
         let (_, state) = outer.zone().replica().snapshot(true)?;
         let mut foreign = blobs_below(&*state, self.dir.ino())?;
-        foreign.retain(|blob| self.is_foreign(*blob));
+        // A copy of an object would be uploaded again at once.
+        foreign.retain(|blob| self.is_foreign(*blob) && !blob.is_zone_object());
         drop(state);
         self.engine.rewriter().take_over(enclosing, &foreign.into_iter().collect::<Vec<_>>())?;
         let pause = Pause::begin(outer.zone(), self.joined.id().0).map_err(|error| match error {

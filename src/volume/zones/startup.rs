@@ -21,9 +21,11 @@ use super::backup::ZoneBackups;
 use super::events::{ZoneEvents, ZoneListeners};
 use super::metastores::RedbZones;
 use super::offline::Drivers;
+use super::store::{Registry, VolumeParts};
 use crate::config::Config;
 use crate::volume::data_dir::{DataDir, Layout, has_zones};
 use crate::volume::engine::Engine;
+use crate::volume::stores::StoreOpener;
 use crate::volume::tuning;
 
 /// How long the members of a zone that this node joins may take to connect back to it.
@@ -38,6 +40,7 @@ pub(super) struct NodeDeps {
     pub may_delegate: Arc<AtomicBool>,
     pub commits_on_close: Arc<AtomicBool>,
     pub shared: Arc<SharedContent>,
+    pub stores: Arc<Registry>,
     wal: Arc<Wal>,
     content: Arc<SegmentStore>,
     clock: Arc<dyn Clock>,
@@ -76,6 +79,7 @@ impl NodeDeps {
             reached_within: CONNECT_BACK_TIMEOUT,
         })?;
         self.shared.connect(&node);
+        self.stores.attach(&node);
         let weak = Arc::downgrade(&node);
         self.content.set_dead_replica_counter(Box::new(move || {
             weak.upgrade().map_or(0, |node| node.zones().iter().map(|joined| dead_replica_bytes(joined)).sum())
@@ -101,6 +105,7 @@ impl ZoneStartup {
         wal: &Arc<Wal>,
         content: &Arc<SegmentStore>,
         clock: &Arc<dyn Clock>,
+        stores: &StoreOpener,
     ) -> ZoneStartup {
         let writer = dir.identity().writer;
         let deps = NodeDeps {
@@ -109,6 +114,13 @@ impl ZoneStartup {
             may_delegate: Arc::default(),
             commits_on_close: Arc::default(),
             shared: SharedContent::new(content.clone(), writer),
+            stores: Registry::new(VolumeParts {
+                dir: dir.path(),
+                config,
+                content: content.clone(),
+                clock: clock.clone(),
+                transfers: stores.memory.clone(),
+            }),
             wal: wal.clone(),
             content: content.clone(),
             clock: clock.clone(),
@@ -118,6 +130,7 @@ impl ZoneStartup {
             zone_memory_bytes: config.memory / ZONE_MEMORY_DIVISOR,
         };
         deps.events.set_format(dir.format().clone());
+        deps.events.set_objects(Arc::downgrade(&deps.stores) as _);
         deps.events.set_content(deps.shared.clone());
         ZoneStartup { node: None, joined: Vec::new(), failed: Vec::new(), deps }
     }

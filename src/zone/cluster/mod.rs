@@ -5,6 +5,7 @@
 //! - [`raft`], which replicates each zone's metadata;
 //! - [`replication`], which copies file content between members and fetches it on demand;
 //! - `integrity`, which counts the good copies of content and compares the members' states;
+//! - `store`, which has the records and rules of a zone's store;
 //! - [`membership`], which adds, removes and recovers members;
 //! - `locks`, which expires the file locks of nodes that have failed;
 //! - [`pki`], which issues and verifies certificates and invitations;
@@ -19,3 +20,5 @@ pub mod pki;
 pub mod raft;
 pub mod replication;
 pub mod rpc;
+#[doc(hidden)]
+pub mod store;

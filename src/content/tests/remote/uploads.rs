@@ -213,7 +213,7 @@ fn a_segment_closed_during_a_pass_is_uploaded_by_that_pass() {
 fn on_demand_uploads_run_in_parallel() {
     let remote = Arc::new(RemoteStore::default());
     let (rig, files) = volume(&remote);
-    let blobs: Vec<_> = crate::metadata::zone_blobs(&*rig.zone).unwrap().into_keys().collect();
+    let blobs: Vec<_> = crate::metadata::member_blobs(&*rig.zone).unwrap().into_keys().collect();
     nexus_kernel::ContentStore::upload(&*rig.store, &blobs).unwrap();
     assert!((2..=8).contains(&remote.uploads.lock().max));
     assert_eq!(rig.store.unsealed_bytes(u64::MAX), 0);

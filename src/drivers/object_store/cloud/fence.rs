@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 
 use super::adapter::Fencing;
 use super::{CloudStore, Provider, Remote, StoreUrl};
+use crate::object_store::Predecessor;
 
 /// First line of the object and of the file.
 const TITLE: &str = "nexus volume in an object store, format 1";
@@ -110,6 +111,52 @@ impl CloudStore {
     /// Whether the store relies on conditional writes, as far as that is known yet.
     pub fn is_fenced(&self) -> bool {
         self.remote.fencing() == Fencing::On
+    }
+}
+
+/// A claim that all members of a zone hold together. Its token is in the zone's state, so there is no local record.
+#[doc(hidden)]
+impl CloudStore {
+    /// Makes the store writable for as long as the claim names `owner` and `token`. Sends no request.
+    pub fn with_shared_claim(mut self, owner: &str, token: &str) -> CloudStore {
+        let claimant = Claimant { volume: owner.to_owned(), word: token.to_owned(), file: PathBuf::new() };
+        let fence = Fence::new(claimant, None);
+        *fence.claimed.lock() = Some(Mark { volume: owner.to_owned(), epoch: 1, word: token.to_owned() });
+        self.fence = Some(fence);
+        self
+    }
+
+    /// Returns whether the prefix has that claim, after writing it if `predecessor` describes what is there.
+    pub fn take_shared_claim(&self, predecessor: Predecessor) -> Result<bool> {
+        let ours = self.fence.as_ref().and_then(|fence| fence.claimed.lock().clone()).ok_or(Error::ReadOnly)?;
+        let remote = self.opening();
+        self.run(async move {
+            let mode = match read_version(&remote).await? {
+                None if predecessor == Predecessor::Nobody => PutMode::Create,
+                None => {
+                    return Err(Error::Unavailable(format!(
+                        "{} lacks the object NEXUS: it is another bucket, or it was emptied",
+                        remote.name
+                    )));
+                }
+                Some(Claim { mark, version, fencing }) => {
+                    remote.counters.fencing.get_or_init(|| fencing);
+                    let may_replace = match &predecessor {
+                        Predecessor::Nobody => false,
+                        Predecessor::Owner(owner) => mark.volume == *owner,
+                        Predecessor::Tokens(tokens) => mark.volume == ours.volume && tokens.contains(&mark.word),
+                    };
+                    if mark == ours || !may_replace {
+                        return Ok(mark == ours);
+                    }
+                    PutMode::Update(version)
+                }
+            };
+            match put(&remote, &ours, mode).await {
+                Err(Error::Exists | Error::Conflict) => Ok(read(&remote).await? == Some(ours)),
+                written => written.map(|()| true),
+            }
+        })
     }
 }
 

@@ -112,6 +112,21 @@ impl CloudStore {
         self
     }
 
+    /// Runs the requests on threads that all such stores of the process share, for a node that may have hundreds.
+    #[doc(hidden)]
+    pub fn on_shared_threads(mut self) -> CloudStore {
+        static SHARED: Mutex<Option<Runtime>> = Mutex::new(None);
+        let mut shared = SHARED.lock();
+        match &*shared {
+            None => *shared = self.runtime.take(),
+            Some(runtime) => self.handle = runtime.handle().clone(),
+        }
+        if let Some(own) = self.runtime.take() {
+            own.shutdown_background();
+        }
+        self
+    }
+
     /// Like [`CloudStore::open`], but with request and bandwidth limits.
     pub fn limited(url: &StoreUrl, options: &CloudOptions, limiter: Arc<Limiter>) -> Result<CloudStore> {
         let (counters, coalescer) = (Arc::<Counters>::default(), Arc::<ReadCoalescer>::default());

@@ -327,3 +327,17 @@ pub fn bucket(location: &StoreLocation, limits: StoreLimits, memory: Arc<StoreMe
     }
     Ok(bucket)
 }
+
+/// Creates a client for a zone's store. Its timeouts are short, because other members may be able to help.
+#[cfg(feature = "cluster")]
+pub(crate) fn zone_store(location: &StoreLocation) -> CodedResult<CloudStore> {
+    let usual = options(location)?;
+    let options = CloudOptions { deadline: ATTACHED_TIMEOUTS.0, throttled_deadline: Some(usual.deadline), ..usual };
+    Ok(CloudStore::open(&location.url, &options)?.on_shared_threads())
+}
+
+/// Validates and creates the directory of a `file://` store for a zone of the volume in `data`.
+#[cfg(feature = "cluster")]
+pub(crate) fn prepare_directory(location: &StoreLocation, data: &Path) -> Result<()> {
+    dir_store::prepare(location, data).map(dir_store::CreatedDir::keep)
+}

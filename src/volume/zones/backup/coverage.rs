@@ -55,7 +55,7 @@ pub(super) fn publish(joined: &JoinedZone, is_active: bool) -> Result<()> {
 
 /// Records that the files of a new zone had backups, if the zone that they come from has any.
 pub(super) fn inherit(joined: &JoinedZone, outer: &JoinedZone) -> Result<()> {
-    if records(outer)?.is_empty() {
+    if records(outer)?.is_empty() && outer.store_writer().is_none() {
         return Ok(());
     }
     let record = Record { member: OUTER_ZONE, name: outer.name().to_owned(), is_active: false };

@@ -11,6 +11,7 @@ use nexus_kernel::{BlobId, Ino, MetaRead, Result, Table, Zone};
 use nexus_zone::backup::Changes;
 use nexus_zone::cluster::raft::{RaftZone, ZoneSettings};
 use nexus_zone::cluster::replication::Ranges;
+use nexus_zone::cluster::store::records::OBJECTS;
 
 use crate::volume::backup::lost_files::paths_of;
 
@@ -22,6 +23,8 @@ pub type Extents = Vec<Range<u64>>;
 pub struct Image {
     pub state: Arc<dyn MetaSnapshot>,
     pub zone: Arc<RaftZone>,
+    /// Whether a restore could reach this node's blobs, so that extents without a grant must be left out.
+    pub checks_grants: bool,
 }
 
 /// The content that an [`Image`] refers to.
@@ -85,7 +88,7 @@ impl Image {
             Table::BlobRef | Table::Orphan => None,
             Table::Sys if !is_kept_setting(key) => None,
             // A member can forge an extent in this node's private content. A restore must not take it for the zone's.
-            Table::Extent => match model::decode::<Extent>("extent", value) {
+            Table::Extent if self.checks_grants => match model::decode::<Extent>("extent", value) {
                 Ok(Extent { blob, blob_offset, len })
                     if blob.is_some() && !self.zone.is_entitled(blob, blob_offset, len) =>
                 {
@@ -106,6 +109,7 @@ fn is_kept_setting(key: &[u8]) -> bool {
     key.first() == Some(&history_keys::QUOTA)
         || [ZoneInfo::KEY, Usage::KEY].into_iter().any(|name| key == keys::sys(name).as_slice())
         || ZoneSettings::is_stored_at(key)
+        || key.starts_with(OBJECTS.prefix.as_bytes())
 }
 
 impl MetaRead for Image {

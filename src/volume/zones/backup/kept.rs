@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufReader, BufWriter, Read, Write};
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -255,12 +255,7 @@ impl KeptBackups {
 
     /// Creates a metastore whose file has no name.
     fn temporary_metastore(&self) -> Result<RedbMetastore> {
-        let path = self.scratch.lock();
-        forget(&path)?;
-        let options = RedbOptions { cache_bytes: 8 << 20, ..RedbOptions::default() };
-        let metastore = RedbMetastore::open_or_create(Arc::new(RealDisk::new()), &path, options)?;
-        forget(&path)?;
-        Ok(metastore)
+        temporary_metastore(&self.scratch.lock())
     }
 
     fn content_of(&self, state: &dyn MetaRead, repository: &BackupRepository, copies: &mut Copies) -> Result<Content> {
@@ -330,6 +325,15 @@ impl KeptBackups {
         let content = content_in(&header)?;
         Ok((LoadedZone { header, metastore }, content))
     }
+}
+
+/// Creates a metastore in an unlinked file, which is briefly named `path`.
+pub fn temporary_metastore(path: &Path) -> Result<RedbMetastore> {
+    forget(path)?;
+    let options = RedbOptions { cache_bytes: 8 << 20, ..RedbOptions::default() };
+    let metastore = RedbMetastore::open_or_create(Arc::new(RealDisk::new()), path, options)?;
+    forget(path)?;
+    Ok(metastore)
 }
 
 /// Reads the object of a kept backup, and returns its content.

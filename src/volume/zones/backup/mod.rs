@@ -10,8 +10,8 @@ mod copies;
 mod copy_format;
 mod copy_reader;
 mod coverage;
-mod image;
-mod kept;
+pub(super) mod image;
+pub(super) mod kept;
 pub(in crate::volume) mod restore;
 #[cfg(test)]
 mod tests;
@@ -180,6 +180,7 @@ impl ZoneBackups {
         for report in reports {
             // The other checks report a zone or a list that cannot be read.
             if let Some(joined) = node.zone(report.id)
+                && joined.store_writer().is_none()
                 && self.is_active(report.id) == Ok(false)
                 && let Ok(condition) = coverage::condition(&joined, report)
             {

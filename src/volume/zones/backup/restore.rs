@@ -144,10 +144,7 @@ pub(in crate::volume::zones) fn restore_kept(
     let (repository, number) = zones.backups.repository.get().zip(object).ok_or_else(unavailable)?;
     let (loaded, content) = kept.load(repository, number).map_err(failed)?;
     let copies = Arc::new(CopyReader::open(repository, &content.copies).map_err(failed)?);
-    let mut name = backup.name.clone();
-    while zones.joined().iter().any(|joined| joined.name() == name) {
-        name.push_str("-restored");
-    }
+    let name = unused_name(zones, &backup.name);
     // Before, so that the blobs count as stored, and after, since they can be condemned until a zone refers to them.
     engine.content.reprieve(&content.blobs);
     let mut restored = create(zones, &name, &loaded.metastore, &copies)?.ok_or_else(unavailable)?;
@@ -158,16 +155,40 @@ pub(in crate::volume::zones) fn restore_kept(
     }
     zones.node()?.finish_import(&restored.zone).map_err(failed)?;
     zones.backups.announce(&restored.zone);
-    let mut lost = lost_files::record(engine).map_err(failed)?;
-    lost.retain(|file| file.zone == restored.zone.index());
-    if !lost.is_empty() {
-        restored.notes.push(format!(
-            "these files had content that is not in the store, and reading it returns an error ({} lists all): {}",
-            lost_files::path(engine.path()).display(),
-            listed(lost.into_iter().map(|file| file.path).collect())
-        ));
-    }
+    restored.notes.extend(lost_files_note(engine, &restored.zone).map_err(failed)?);
     Ok(restored)
+}
+
+/// A name like `wanted` that no zone of this node has.
+pub(in crate::volume::zones) fn unused_name(zones: &ZoneManager, wanted: &str) -> String {
+    let mut name = wanted.to_owned();
+    while zones.joined().iter().any(|joined| joined.name() == name) {
+        name.push_str("-restored");
+    }
+    name
+}
+
+/// Says what is new about a restored zone.
+pub(in crate::volume::zones) fn new_zone_note(name: &str) -> String {
+    format!(
+        "zone {} is a new zone, with this node as its only member: invite the others again. Its snapshots, and the \
+         grants on its files, are not restored",
+        nexus_kernel::util::text::printable(name)
+    )
+}
+
+/// Records the files that are marked as lost, and names those of a restored zone.
+pub(in crate::volume::zones) fn lost_files_note(engine: &Engine, zone: &JoinedZone) -> KernelResult<Option<String>> {
+    let mut lost = lost_files::record(engine)?;
+    lost.retain(|file| file.zone == zone.index());
+    if lost.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "these files had content that is not in the store, and reading it returns an error ({} lists all): {}",
+        lost_files::path(engine.path()).display(),
+        listed(lost.into_iter().map(|file| file.path).collect())
+    )))
 }
 
 /// Creates an unfinished zone from the state in `image`, which it changes. Returns `None` if that is empty, because the
@@ -181,22 +202,15 @@ fn create(
     let failed = |error| zones.engine.error("restore a zone of", error);
     let doubtful = mark_lost(&zones.engine, image, copies).map_err(failed)?;
     let state = image.snapshot().map_err(failed)?;
-    let Some(info) = state.zone_info().map_err(failed)? else { return Ok(None) };
-    let root = state.inode(Ino::ROOT).and_then(|root| root.ok_or(KernelError::Stale)).map_err(failed)?;
-    let within = Some(zones.engine.root.info().id);
-    let root = NewRoot { hash_seed: info.hash_seed, mode: root.mode, uid: root.uid, gid: root.gid, within };
-    let zone = zones.node()?.create_zone(name, root).map_err(failed)?;
+    let Some(zone) = begin(zones, name, &*state)? else { return Ok(None) };
     if let Err(error) = fill(zones, &zone, &*state, copies) {
         if let Err(error) = zones.sharing().roll_back(&zone) {
             tracing::warn!("cannot remove the unfinished zone: {error}");
         }
         return Err(failed(error));
     }
+    let mut notes = vec![new_zone_note(name)];
     let name = nexus_kernel::util::text::printable(name);
-    let mut notes = vec![format!(
-        "zone {name} is a new zone, with this node as its only member: invite the others again. Its snapshots, and the \
-         grants on its files, are not restored"
-    )];
     let doubtful = paths_of(&**zone.zone(), &doubtful).map_err(failed)?;
     if !doubtful.is_empty() {
         notes.push(format!(
@@ -206,6 +220,42 @@ fn create(
         ));
     }
     Ok(Some(RestoredZone { zone, notes }))
+}
+
+/// Creates an unfinished zone with the root directory of `state`, unless that is empty.
+pub(in crate::volume::zones) fn begin(
+    zones: &ZoneManager,
+    name: &str,
+    state: &dyn MetaRead,
+) -> Result<Option<Arc<JoinedZone>>> {
+    let failed = |error| zones.engine.error("restore a zone of", error);
+    let Some(info) = state.zone_info().map_err(failed)? else { return Ok(None) };
+    let root = state.inode(Ino::ROOT).and_then(|root| root.ok_or(KernelError::Stale)).map_err(failed)?;
+    let within = Some(zones.engine.root.info().id);
+    let root = NewRoot { hash_seed: info.hash_seed, mode: root.mode, uid: root.uid, gid: root.gid, within };
+    let zone = zones.node()?.create_zone(name, root).map_err(failed)?;
+    Ok(Some(zone))
+}
+
+/// Copies the settings and the files of `state` into an unfinished zone.
+pub(in crate::volume::zones) fn import(
+    zones: &ZoneManager,
+    joined: &JoinedZone,
+    state: &dyn MetaRead,
+) -> KernelResult<()> {
+    zones.engine.zones.add(joined.zone().clone());
+    share::configure(joined, ZoneSettings::read(state)?)?;
+    share::import(joined, state, Ino::ROOT).map_err(export_failed)
+}
+
+/// The error of an export of a whole zone.
+pub(in crate::volume::zones) fn export_failed(error: ExportError) -> KernelError {
+    match error {
+        ExportError::Failed(error) => error,
+        ExportError::Linked { ino, .. } => {
+            KernelError::Corrupt(format!("inode {ino} of a zone lacks one of its names"))
+        }
+    }
 }
 
 fn listed(mut paths: Vec<String>) -> String {
@@ -300,14 +350,7 @@ fn fill(
 ) -> KernelResult<()> {
     let engine = &zones.engine;
     let zone: Arc<dyn Zone> = joined.zone().clone();
-    engine.zones.add(zone.clone());
-    share::configure(joined, ZoneSettings::read(state)?)?;
-    share::import(joined, state, Ino::ROOT).map_err(|error| match error {
-        ExportError::Failed(error) => error,
-        ExportError::Linked { ino, .. } => {
-            KernelError::Corrupt(format!("inode {ino} of a zone lacks one of its names"))
-        }
-    })?;
+    import(zones, joined, state)?;
     joined.grant_imported(&*engine.root)?;
     let rewriter = engine.reclaimer(Default::default()).with_source(copies.clone());
     // One call moves only so many extents of each blob.

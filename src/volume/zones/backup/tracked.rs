@@ -19,6 +19,7 @@ use super::copy_format::Quality;
 use super::image::{Blobs, Extents, Image};
 use crate::config::ByteSize;
 use crate::volume::backup::repository::BackupRepository;
+use crate::volume::zones::store::backs_itself_up;
 
 /// What the zones of one backup share.
 pub(super) struct Round<'a> {
@@ -147,10 +148,15 @@ impl Tracked {
         }
         self.needs_survey |= quality != self.quality;
         self.quality = quality;
-        let (changes, state) = zone.replica().take_changes()?;
+        // The zone's own backups need its changes. It is about to leave the volume's.
+        let (changes, state) = if backs_itself_up(&joined) {
+            (Changes::all(), zone.replica().snapshot(true)?.1)
+        } else {
+            zone.replica().take_changes()?
+        };
         let everything = Changes::all();
         self.pending.add(if round.is_full { everything.clone() } else { changes });
-        let image = Image { state, zone };
+        let image = Image { state, zone, checks_grants: true };
         let is_survey = self.pending == everything || self.needs_survey && round.improve_until.is_some();
         let blobs = image.blobs(round.writer, if is_survey { &everything } else { &self.pending })?;
         let extents = &blobs.foreign_extents;

@@ -29,6 +29,7 @@ use crate::cluster::raft::{Member, MemberId};
 use crate::cluster::replication::sources::bucket_of;
 use crate::cluster::replication::{Ranges, serving};
 use crate::cluster::rpc::{PeerClient, PeerHealth};
+use crate::cluster::store::records::DAMAGED;
 
 /// Number of blobs in one `KeptContent` request.
 const BLOBS_PER_REQUEST: usize = 8;
@@ -172,7 +173,9 @@ pub(crate) fn take(joined: &JoinedZone, enough: usize, visit: &mut Visit<'_>) ->
     let others = other_data_members(joined);
     let members = others.keys().copied().collect();
     let mut counter = Counter::begin(joined, others)?;
-    let blobs = live_blobs(joined)?;
+    let mut blobs = live_blobs(joined)?;
+    let live_bytes = blobs.iter().map(|(_, blob)| blob.live).sum::<u64>();
+    blobs.retain(|(blob, _)| !joined.has_object(*blob));
     let mut missing = counter.count(&blobs, enough, visit)?;
     if !missing.is_empty() && counter.absent.is_empty() && joined.zone().be_current(ReadSet::Anything).is_ok() {
         // This node may have been behind, and the others have deleted what they know to be dead.
@@ -180,12 +183,12 @@ pub(crate) fn take(joined: &JoinedZone, enough: usize, visit: &mut Visit<'_>) ->
         again.retain(|(blob, _)| missing.contains_key(blob));
         missing = counter.count(&again, 1, &mut |_, _| Ok(()))?;
     }
-    let live_bytes = blobs.iter().map(|(_, blob)| blob.live).sum();
-    let census = Census {
+    let mut census = Census {
         gaps: missing.into_iter().map(|(blob, ranges)| Gap { blob, ranges, cause: counter.cause(blob) }).collect(),
         absent: counter.absent,
         marked_lost: marked_lost(&**joined.zone(), live_bytes)?,
     };
+    census.gaps.extend(damaged_objects(joined)?);
     let mut totals =
         CensusTotals { began, members, lost_bytes: census.marked_lost.values().sum(), unreachable_bytes: 0 };
     for gap in &census.gaps {
@@ -222,6 +225,20 @@ fn live_blobs(joined: &JoinedZone) -> Result<Vec<(BlobId, Blob)>> {
         })
     })?;
     Ok(found)
+}
+
+/// Lists the live ranges that the zone's store has lost. Its other objects need no copy on a member.
+fn damaged_objects(joined: &JoinedZone) -> Result<Vec<Gap>> {
+    let mut gaps = Vec::new();
+    DAMAGED.for_each(&**joined.zone(), |id, damaged| {
+        let ranges = Ranges::from_bounds(damaged.into_iter().map(|range| (range.start, range.end)));
+        gaps.push(Gap { blob: BlobId(id), ranges, cause: Cause::Lost });
+    })?;
+    for gap in &mut gaps {
+        gap.ranges = gap.ranges.within(&live_ranges(&**joined.zone(), gap.blob)?);
+    }
+    gaps.retain(|gap| !gap.ranges.is_empty());
+    Ok(gaps)
 }
 
 /// Finds the extents that are marked as lost, given the live bytes of all blobs.

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use nexus_kernel::model::{self, Extent, Inode, keys};
-use nexus_kernel::query::scan::{blob_extents, zone_blobs};
+use nexus_kernel::query::scan::{blob_extents, member_blobs};
 use nexus_kernel::{Command, Ino, Result, Table, Timestamp, Zone};
 
 use super::census::live_ranges;
@@ -39,7 +39,7 @@ pub fn audit(joined: &JoinedZone, was_private: impl FnOnce(Timestamp) -> Result<
     }
     // After a crash, the state may lack the end of the import.
     let mut needed = logged.ranges;
-    for blob in zone_blobs(&**joined.zone())?.into_keys().filter(|blob| blob.origin().0 == joined.writer()) {
+    for blob in member_blobs(&**joined.zone())?.into_keys().filter(|blob| blob.origin().0 == joined.writer()) {
         needed.entry(blob).or_default().add_all(&live_ranges(&**joined.zone(), blob)?);
     }
     set_withheld(joined, ungranted(joined, needed))

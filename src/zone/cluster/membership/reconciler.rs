@@ -8,7 +8,7 @@ use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 use nexus_kernel::model::{self, keys};
-use nexus_kernel::query::scan::zone_blobs;
+use nexus_kernel::query::scan::member_blobs;
 use nexus_kernel::{Command, Error, MetaRead, Result, Table, Zone};
 
 use super::leadership::Leadership;
@@ -320,7 +320,7 @@ fn removal_timeout(joined: &JoinedZone, member: MemberId) -> Result<Duration> {
     let Some(about) = joined.zone().group().status().membership.members.remove(&member) else {
         return Ok(REMOVAL_TIMEOUT);
     };
-    let blobs = zone_blobs(&**joined.zone())?;
+    let blobs = member_blobs(&**joined.zone())?;
     let bytes: u64 = blobs.iter().filter(|(id, _)| id.origin().0 == about.writer).map(|(_, blob)| blob.live).sum();
     Ok(LEAVE_TIMEOUT.min(REMOVAL_TIMEOUT + Duration::from_secs(bytes / MIN_ADOPTION_BYTES_PER_SEC)))
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::reconciler::{JOINING, LEAVING};
 use crate::cluster::pki::{Fingerprint, TokenHash};
 use crate::cluster::raft::{MemberId, Session, holder_key, recall_key, version_key};
+use crate::cluster::store::records::MEMBERS;
 
 /// The CA's certificate and key, as PEM. Every member has them, so any member can admit others.
 pub const CA_KEY: &str = "zone/ca";
@@ -94,7 +95,15 @@ pub fn revoke_member(id: MemberId) -> Result<Vec<Command>> {
     let known = Some(Session::default().encode()?.to_vec());
     let mut all = vec![Command::CompareSys { key: Session::key(id), expect: None, value: known }];
     // The `leaving/` marker is deleted last, so that a new leader resumes an interrupted removal.
-    let records = [member_key(id), pin_key(id), version_key(id), incarnation_key(id), holder_key(id), recall_key(id)];
+    let records = [
+        member_key(id),
+        pin_key(id),
+        version_key(id),
+        incarnation_key(id),
+        holder_key(id),
+        recall_key(id),
+        MEMBERS.key(id.0),
+    ];
     let marks = [JOINING, LEAVING].map(|mark| format!("{mark}{id}"));
     all.extend(records.into_iter().chain(marks).map(|key| Command::SetSys { key, value: None }));
     Ok(all)

@@ -450,6 +450,9 @@ impl ZoneNode {
                 env!("CARGO_PKG_VERSION")
             )));
         }
+        if joined.store_writer() == Some(request.member.writer) {
+            return Err(denied("the joining volume has the writer id of the zone's store: join with another volume"));
+        }
         let mut used = zone.replica().command_version().min(known_version());
         // A witness does not know which features the zone uses.
         if !joined.is_witness() {

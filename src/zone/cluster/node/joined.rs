@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use nexus_kernel::ports::zone::ZoneStats;
-use nexus_kernel::query::scan::zone_blobs;
-use nexus_kernel::{Command, ContentStore, Error, Result, Zone, ZoneIndex};
+use nexus_kernel::query::scan::member_blobs;
+use nexus_kernel::{BlobId, Command, ContentStore, Error, Result, Zone, ZoneIndex};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -18,8 +18,7 @@ use super::rejected::ZoneRejections;
 use super::zone_dirs::ZoneFiles;
 use super::{Listeners, ZoneNode, orphans};
 use crate::cluster::integrity::{Integrity, digests, released_replicas};
-use crate::cluster::locks;
-use crate::cluster::locks::{LockSessionDeps, LockSessionManager};
+use crate::cluster::locks::{self, LockSessionDeps, LockSessionManager};
 use crate::cluster::membership::incarnation::{self, PeerChecks};
 use crate::cluster::membership::records::REPLICAS_KEY;
 use crate::cluster::membership::{address_update, reconciler, removal_detection, versions};
@@ -29,10 +28,9 @@ use crate::cluster::raft::{
     Consensus, Group, GroupLog, GroupStatus, LogStore, Member, MemberId, RaftParts, RaftZone, Replica, Role,
     ServedZone, ZoneMode,
 };
-use crate::cluster::replication::ReplicaStore;
 use crate::cluster::replication::grants::BlobGrants;
 use crate::cluster::replication::replicator::{Replicator, ReplicatorDeps, encode_replicas};
-use crate::cluster::replication::{locators, replica_cleanup, replica_repair};
+use crate::cluster::replication::{ReplicaStore, locators, replica_cleanup, replica_repair};
 use crate::cluster::rpc::links::ClientLinks;
 
 /// An open zone that this node is a member of.
@@ -347,6 +345,23 @@ impl JoinedZone {
         &self.lock_manager
     }
 
+    /// Returns the node's runtime.
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
+    /// Returns the writer id in the ids of the zone's objects, if the zone has a store.
+    #[doc(hidden)]
+    pub fn store_writer(&self) -> Option<u32> {
+        self.zone.replica().settings().store_writer
+    }
+
+    /// Returns whether a blob is an object in this zone's store.
+    #[doc(hidden)]
+    pub fn has_object(&self, blob: BlobId) -> bool {
+        blob.is_zone_object() && self.store_writer() == Some(blob.origin().0)
+    }
+
     /// Runs a future on the node's runtime. Must not be called from an async task.
     pub(crate) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         self.runtime.block_on(future)
@@ -434,7 +449,7 @@ impl JoinedZone {
         if let Some(bytes) = self.copies.shortfall().own_bytes(&self.copies.target()) {
             return Ok(bytes);
         }
-        let own = zone_blobs(&*self.zone)?.into_iter().filter(|(id, _)| id.origin().0 == self.writer);
+        let own = member_blobs(&*self.zone)?.into_iter().filter(|(id, _)| id.origin().0 == self.writer);
         Ok(own.map(|(_, blob)| blob.live).sum())
     }
 

@@ -24,13 +24,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use catch_up::{NotCaughtUp, STALL_TIMEOUT};
 use nexus_kernel::command::known_version;
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Metastore, Result, Zone, ZoneIndex};
 use parking_lot::{Mutex, RwLock};
+use rejected::RejectedDir;
 use tokio::runtime::Runtime;
+use zone_dirs::{ZoneDirs, ZoneRecord};
 
 use crate::cluster::integrity::{LastCopies, released_replicas};
+use crate::cluster::membership::records::{
+    CA_KEY, InviteRecord, MemberRecord, NAME_KEY, invite_key, member_key, pin_key, witness_invite_key,
+};
+use crate::cluster::membership::{incarnation, reconciler, removal_checks};
 use crate::cluster::pki::{Fingerprint, Invite, NodeKey, Token, ZoneCa, ZoneId, check_name};
 use crate::cluster::raft::{
     Flusher, GroupConfig, GroupLog, Listener, Member, MemberId, Metastores, ProcessId, RaftZoneConfig, ReplicaConfig,
@@ -38,15 +45,8 @@ use crate::cluster::raft::{
 };
 use crate::cluster::replication::ReplicaStore;
 use crate::cluster::rpc::{CallError, JoinClient, Limits, ServedZones, Server, ServerParts, Timing};
+use crate::cluster::store::ObjectAccess;
 use crate::wal::Wal;
-
-use crate::cluster::membership::records::{
-    CA_KEY, InviteRecord, MemberRecord, NAME_KEY, invite_key, member_key, pin_key, witness_invite_key,
-};
-use crate::cluster::membership::{incarnation, reconciler, removal_checks};
-use catch_up::{NotCaughtUp, STALL_TIMEOUT};
-use rejected::RejectedDir;
-use zone_dirs::{ZoneDirs, ZoneRecord};
 
 pub use crate::cluster::rpc::{NamedChange, WatchEvent};
 pub use change_paths::PathChange;
@@ -100,6 +100,12 @@ pub trait Listeners: Send + Sync {
     /// Returns those of `inodes` that programs on this node reference in any way, or `None` if that cannot be
     /// determined within `at_most`. An unlinked inode gains no new references.
     fn in_use(&self, index: ZoneIndex, inodes: &[Ino], at_most: Duration) -> Option<Vec<Ino>>;
+
+    /// Returns this node's access to the stores of its zones.
+    #[doc(hidden)]
+    fn objects(&self) -> Option<Arc<dyn ObjectAccess>> {
+        None
+    }
 
     /// Whether this node is still taking over the open files and locks of its previous process.
     fn is_resuming(&self) -> bool {

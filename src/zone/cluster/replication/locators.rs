@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use nexus_kernel::model::{self, BlobLocator};
-use nexus_kernel::query::scan::{blobs_with_locators, zone_blobs};
+use nexus_kernel::query::scan::{blobs_with_locators, member_blobs};
 use nexus_kernel::{Command, ContentStore, Result, Zone};
 
 use crate::cluster::node::JoinedZone;
@@ -54,7 +54,7 @@ pub async fn run(zone: Weak<JoinedZone>, content: Arc<dyn ContentStore>, writer:
 fn due(joined: &JoinedZone, content: &dyn ContentStore, writer: u32) -> Result<Vec<Command>> {
     let zone: &dyn Zone = &**joined.zone();
     // Read in this order, because a blob is created before its record.
-    let (published, blobs) = (blobs_with_locators(zone)?, zone_blobs(zone)?);
+    let (published, blobs) = (blobs_with_locators(zone)?, member_blobs(zone)?);
     let leads = joined.zone().group().status().leader == Some(joined.member());
     let stale = published.iter().filter(|blob| leads && !blobs.contains_key(blob));
     let stale = stale.map(|blob| Ok(Command::SetSys { key: BlobLocator::key(*blob), value: None }));

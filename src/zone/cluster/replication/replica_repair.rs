@@ -302,14 +302,8 @@ impl Pass {
             let chunk = joined.block_on(sources.chunk(start, needed));
             let mut parts = Vec::new();
             for range in wanted {
-                let within = (range.start - start) as usize..(range.end - start) as usize;
                 let offset = range.start;
-                let bytes = match &chunk {
-                    Some(chunk) if within.end <= chunk.bytes.len() && chunk.gaps.overlap(range.clone()) == 0 => {
-                        chunk.bytes.slice(within)
-                    }
-                    _ => joined.block_on(sources.any(range))?,
-                };
+                let bytes = joined.block_on(sources.part_of(chunk.as_ref(), range))?;
                 parts.push(Part { blob, offset, bytes });
             }
             joined.replica_store().put(joined.index(), &parts, &[])?;
@@ -354,7 +348,8 @@ fn adopt_abandoned(joined: &JoinedZone) -> Result<u64> {
     let (zone, status) = (joined.zone(), joined.zone().group().status());
     let left = || -> Result<Vec<_>> {
         // Read in this order, because a writer becomes a member before it creates blobs.
-        let (blobs, members) = (zone_blobs(&**zone)?, zone.group().status().membership.members);
+        let (mut blobs, members) = (zone_blobs(&**zone)?, zone.group().status().membership.members);
+        blobs.retain(|id, _| !joined.has_object(*id));
         Ok(blobs.into_iter().filter(|(id, _)| members.values().all(|about| about.writer != id.origin().0)).collect())
     };
     if status.role == Role::Leader {

@@ -17,6 +17,7 @@ use super::Ranges;
 use crate::cluster::node::JoinedZone;
 use crate::cluster::node::handlers::refused;
 use crate::cluster::rpc::{BlobRange, BoxStream, Padded, RpcError};
+use crate::cluster::store::records::MAX_OBJECT_BYTES;
 
 /// Size of the messages in which a blob is streamed.
 const STREAM_PIECE: usize = 128 << 10;
@@ -50,6 +51,10 @@ pub fn stream(
     if find_blob(&**joined.zone(), blob).map_err(|error| refused(&error))?.is_none() {
         return Err(RpcError::NotFound("the zone has no such blob".into()));
     }
+    if joined.has_object(blob) {
+        let read = tokio::task::block_in_place(|| read_object(&joined, range)).map_err(|error| refused(&error))?;
+        return Ok(Box::pin(stream::iter(pieces(read)).map(Ok)));
+    }
     let is_own = blob.origin().0 == joined.writer();
     if is_own && range.at_hand && !joined.content().is_at_hand(blob, range.offset..end) {
         return Err(RpcError::NotFound("the data is only in the object store".into()));
@@ -68,6 +73,20 @@ pub(crate) fn read(joined: &JoinedZone, blob: BlobId, range: Range<u64>, gaps: G
     } else {
         read_replica(joined, blob, range, gaps)
     }
+}
+
+/// Reads a range of an object in the zone's store at once, since each part would cost a request.
+fn read_object(joined: &Arc<JoinedZone>, range: BlobRange) -> Result<Padded> {
+    let end = range.offset.saturating_add(range.len);
+    if end > MAX_OBJECT_BYTES {
+        return Err(Error::NotFound);
+    }
+    if joined.replica_store().knows(range.blob)
+        && let Ok(pinned) = read_replica(joined, range.blob, range.offset..end, Gaps::Refuse)
+    {
+        return Ok(pinned);
+    }
+    joined.listeners().objects().ok_or(Error::NotFound)?.serve(joined, range).map(Padded::from)
 }
 
 fn read_own(joined: &JoinedZone, blob: BlobId, range: Range<u64>, gaps: Gaps) -> Result<Padded> {

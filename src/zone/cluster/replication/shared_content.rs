@@ -15,16 +15,21 @@ use nexus_kernel::ports::content::{
     ContentStore, ContentSync, JournalLimits, JournaledData, SecurityDomain, Staged, WriteHint,
 };
 use nexus_kernel::ports::disk::DiskSpace;
+use nexus_kernel::query::history;
+use nexus_kernel::query::scan::find_blob;
 use nexus_kernel::util::interrupt::unless_cancelled;
 use nexus_kernel::util::verified_read::{indexes, overlap};
-use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Zone, ZoneIndex};
+use nexus_kernel::{BlobId, Error, Ino, ReadSet, Result, StoreId, Zone, ZoneIndex};
 use parking_lot::Mutex;
 
 use super::replica_store::{Part, Ranges, ReplicaStore};
 use super::sources::{RecentFailures, Sources};
 use super::transfer_window::TransferWindow;
 use crate::cluster::node::ZoneNode;
+use crate::cluster::pki::ZoneId;
 use crate::cluster::rpc::Padded;
+use crate::cluster::store::ObjectAccess;
+use crate::cluster::store::records::{Forward, Forwards};
 
 /// Size and alignment of a fetch.
 const CHUNK: u64 = BlobLocator::CHUNK;
@@ -217,8 +222,62 @@ impl SharedContent {
         Ok(())
     }
 
-    /// Fetches a range of another member's blob.
+    fn objects(&self) -> Option<Arc<dyn ObjectAccess>> {
+        self.node.get()?.upgrade()?.parts.listeners.objects()
+    }
+
+    /// Fetches a range of a blob that this node did not write.
     fn fetch(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+        if blob.is_zone_object() {
+            return self.objects().ok_or(Error::NotFound)?.read(blob, offset, buf);
+        }
+        match self.fetch_from_members(blob, offset, buf) {
+            Err(error @ (Error::NotFound | Error::Io(_))) => self.follow_upload(blob, offset, buf, error),
+            fetched => fetched,
+        }
+    }
+
+    /// Handles the `error` of a fetch whose blob may have just moved into its zone's store.
+    fn follow_upload(&self, blob: BlobId, offset: u64, buf: &mut [u8], error: Error) -> Result<()> {
+        let node = self.node.get().and_then(Weak::upgrade).ok_or(Error::NotFound)?;
+        for joined in node.zones().iter().filter(|joined| joined.store_writer().is_some()) {
+            let zone = joined.zone();
+            if find_blob(&**zone, blob)?.is_some() {
+                // The others delete their copies without waiting for this member to learn of the upload.
+                zone.catch_up(ReadSet::Anything)?;
+            }
+            let forwards = history::read(&**zone, |state| Forwards::read(state, blob, &|_| Ok(true)))?;
+            let parts = forwards.follow(offset, buf.len() as u64);
+            if !parts.iter().all(|part| joined.has_object(part.to.blob)) {
+                continue;
+            }
+            // Only an offline branch keeps the old extent. Any other reader looks it up again.
+            if !zone.switch().is_offline() {
+                return Err(Error::NotFound);
+            }
+            for Forward { from_offset, to } in parts {
+                let part = buf.get_mut(indexes(&(from_offset..from_offset + to.len), offset)).ok_or(Error::Invalid)?;
+                self.read_foreign(to.blob, to.blob_offset, part)?;
+            }
+            return Ok(());
+        }
+        Err(error)
+    }
+
+    /// Waits for room in the upload backlog if a write is to a zone with a store. Returns where the data is to wait.
+    fn admit(&self, domain: SecurityDomain, len: u64) -> Result<Option<StoreId>> {
+        if let SecurityDomain::Zone(id) = domain
+            && let Some(joined) = self.node.get().and_then(Weak::upgrade).and_then(|node| node.zone(ZoneId(id)))
+            && joined.store_writer().is_some()
+            && let Some(objects) = self.objects()
+        {
+            return objects.admit(&joined, len);
+        }
+        Ok(None)
+    }
+
+    /// Fetches a range of another member's blob.
+    fn fetch_from_members(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         let node = self.node.get().and_then(Weak::upgrade).ok_or(Error::NotFound)?;
         let (first, rest) = buf.split_at_mut(buf.len().min((CHUNK - offset % CHUNK) as usize));
         let mut at = offset;
@@ -353,6 +412,9 @@ impl ContentSync for SharedContent {
 
 impl ContentStore for SharedContent {
     fn write(&self, hint: WriteHint, data: &[u8]) -> Result<Staged> {
+        if let Some(store) = self.admit(hint.audience, data.len() as u64)? {
+            return self.local.write(WriteHint { store, ..hint }, data);
+        }
         // Zones created by 0.1.0 (de83ad5) can name a store that only the creating member has.
         let is_known = hint.audience == SecurityDomain::Private || self.local.has_store(hint.store);
         let store = if is_known { hint.store } else { StoreId(0) };
@@ -405,6 +467,9 @@ impl ContentStore for SharedContent {
     }
 
     fn want(&self, blob: BlobId, range: Range<u64>) -> bool {
+        if blob.is_zone_object() {
+            return self.objects().is_none_or(|objects| objects.prefetch(blob, range));
+        }
         match blob.origin().0 == self.writer {
             true => self.local.want(blob, range),
             false => {
@@ -414,6 +479,9 @@ impl ContentStore for SharedContent {
     }
 
     fn depth(&self, blob: BlobId) -> u64 {
+        if blob.is_zone_object() {
+            return self.objects().map_or(0, |objects| objects.prefetch_window());
+        }
         if blob.origin().0 == self.writer { self.local.depth(blob) } else { 0 }
     }
 

@@ -135,6 +135,37 @@ impl Sources {
         stored.ok().map(Padded::from)
     }
 
+    /// Takes `range` out of the result of [`Sources::chunk`], or else fetches it from any source.
+    pub async fn part_of(&self, chunk: Option<&Padded>, range: Range<u64>) -> Result<Bytes> {
+        let start = range.start - range.start % BlobLocator::CHUNK;
+        let within = (range.start - start) as usize..(range.end - start) as usize;
+        match chunk {
+            Some(chunk) if within.end <= chunk.bytes.len() && chunk.gaps.overlap(range.clone()) == 0 => {
+                Ok(chunk.bytes.slice(within))
+            }
+            _ => self.any(range).await,
+        }
+    }
+
+    /// Fetches a range of an object in the zone's store from the first member that serves it.
+    pub async fn object(&self, range: BlobRange) -> Result<Bytes> {
+        if self.len == 0 {
+            return Err(Error::NotFound);
+        }
+        let mut others: Vec<&Peer> = self.others.iter().collect();
+        others.sort_by_key(|peer| !self.is_usable(peer.holder));
+        let timeout = if range.at_hand { FETCH_TIMEOUT } else { LAST_RESORT_TIMEOUT };
+        for peer in others {
+            if !range.at_hand {
+                peer.client.reset_backoff();
+            }
+            if let Ok(reply) = self.result_from(peer, peer.client.fetch_range(range, false, timeout).await) {
+                return Ok(reply.bytes);
+            }
+        }
+        Err(Error::Unavailable(format!("no other member can supply object {:016x} of the zone's store", self.blob.0)))
+    }
+
     /// Fetches exactly `range` from other members' copies, which may not cover the whole chunk.
     pub async fn copy(&self, range: &Range<u64>) -> Option<Bytes> {
         let mut others: Vec<&Peer> = self.others.iter().collect();

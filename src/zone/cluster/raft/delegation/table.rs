@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use crate::cluster::raft::log::entry::MemberId;
+use crate::cluster::store::rules::is_upload;
 use crate::replica::State;
 
 /// The command version that introduced delegations.
@@ -258,11 +259,14 @@ pub fn is_delegation_guard(command: &Command) -> bool {
     matches!(command, Command::CompareSys { key, .. } if key.starts_with(HOLDER))
 }
 
-/// Whether a command must respect other members' delegations. Reaping orphans and content maintenance need not.
+/// Whether a command must respect other members' delegations. Reaping orphans and a writer's own
+/// content maintenance need not.
 pub fn respects_delegations(command: &Command) -> bool {
     match command {
         Command::Pause { mark, .. } => mark.is_some(),
         Command::Reap { .. } => false,
+        // It moves what has just been written, and so would change extents below the holder's speculative ones.
+        command if is_upload(command) => true,
         Command::History(op) => op.reads_files(),
         command => !command.passes_pause() && !command.is_maintenance(),
     }
@@ -313,7 +317,8 @@ pub fn can_speculate(command: &Command) -> bool {
 
 /// Whether a command that cannot be speculated requires the holder to release its delegation first.
 pub fn ends_delegation(command: &Command) -> bool {
-    !matches!(command.without_author(), Command::SetLock { .. } | Command::Fenced { .. } | Command::Journal(_))
+    !is_upload(command)
+        && !matches!(command.without_author(), Command::SetLock { .. } | Command::Fenced { .. } | Command::Journal(_))
 }
 
 #[cfg(test)]

@@ -195,7 +195,8 @@ impl ProposalQueue {
     /// Syncs and replicates the content that `commands` refer to. Once other members know of it, it must survive the
     /// loss of this node's power or disk.
     pub fn persist_content<'a>(&self, commands: impl Iterator<Item = &'a Command>) -> Result<()> {
-        let spans: Vec<Span> = commands.flat_map(Command::pieces).map(Span::from).collect();
+        let spans: Vec<Span> =
+            commands.flat_map(Command::pieces).filter(|piece| !piece.blob.is_zone_object()).map(Span::from).collect();
         if spans.is_empty() || self.is_diverted() {
             return Ok(());
         }

@@ -59,6 +59,12 @@ impl Settings<'_> {
         if self.get().ids == ZoneIds::Names { self.names.name_imported(source) } else { Ok(()) }
     }
 
+    /// Fails unless every member can take part in a zone with a store.
+    #[doc(hidden)]
+    pub fn check_store_support(&self) -> Result<()> {
+        self.check_members(ZoneSettings { store_writer: Some(0), ..ZoneSettings::default() })
+    }
+
     fn store(&self, key: &str, name: Option<&str>) -> Result<()> {
         let value = name.map(|name| name.as_bytes().to_vec());
         self.delegate.propose(&Command::SetSys { key: key.to_owned(), value }).map(drop)

@@ -33,6 +33,8 @@ use crate::cluster::raft::log::entry::{Entry, MemberId, Membership, Payload, Pos
 use crate::cluster::raft::offline::Disconnection;
 use crate::cluster::raft::proposal::batch::{Batch, DedupResult, Session, is_deterministic};
 use crate::cluster::raft::proposal::pending::Pending;
+use crate::cluster::store::records::SETTING;
+use crate::cluster::store::rules;
 use crate::replica::{Base, MemTable, Reader, State};
 
 /// How often an apply that is stalled behind a flush checks again.
@@ -389,7 +391,7 @@ impl Replica {
                 continue;
             }
             let result = Command::decode(command).and_then(|command| {
-                made += u64::from(respects_delegations(&command));
+                made += u64::from(respects_delegations(&command) && !command.is_maintenance());
                 if !ours && batch.member == self.me {
                     self.listener.inherited(&command);
                 }
@@ -447,7 +449,14 @@ impl Replica {
             // Another member may have used up a quota since the holder of the delegation replied.
             let is_acknowledged = is_delegated && delegation::can_speculate(command);
             let apply = if is_acknowledged { machine::apply_acknowledged } else { machine::apply };
-            apply(&Reader { view: &view, caches: &state.caches }, command)?
+            let reader = Reader { view: &view, caches: &state.caches };
+            let mut applied = apply(&reader, command)?;
+            if let Some(writer) = self.settings().store_writer
+                && !self.is_witness
+            {
+                rules::apply(&reader, writer, command, &mut applied)?;
+            }
+            applied
         };
         held.map_or(Ok(()), |held| held.admit(by, command, &applied.inodes))?;
         let outcome = applied.outcome.clone();
@@ -470,7 +479,7 @@ impl Replica {
         }
         self.held.applied(command)?;
         if let Command::SetSys { key, .. } | Command::CompareSys { key, .. } = command
-            && [MODE_KEY, IDS_KEY].contains(&key.as_str())
+            && [MODE_KEY, IDS_KEY, SETTING.key].contains(&key.as_str())
         {
             *self.settings.write() = read_settings(state)?;
         }

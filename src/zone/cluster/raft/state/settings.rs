@@ -5,9 +5,12 @@
 
 use std::fmt;
 
-use nexus_kernel::model::keys;
+use nexus_kernel::command::ZONE_STORE_VERSION;
+use nexus_kernel::model::{self, keys};
 use nexus_kernel::{MetaRead, Result, Table};
 use serde::{Deserialize, Serialize};
+
+use crate::cluster::store::records::{SETTING, Setting};
 
 /// The `sys` key of the [`ZoneMode`].
 pub const MODE_KEY: &str = "zone/mode";
@@ -127,13 +130,17 @@ pub struct ZoneSettings {
     pub mode: ZoneMode,
     /// What user and group ids mean.
     pub ids: ZoneIds,
+    /// The writer id in the ids of the zone's objects, if it has a store.
+    pub(crate) store_writer: Option<u32>,
 }
 
 impl ZoneSettings {
     /// Reads the settings from a zone's state.
     pub fn read(state: &dyn MetaRead) -> Result<ZoneSettings> {
         let get = |key| state.get(Table::Sys, &keys::sys(key));
-        Ok(ZoneSettings::decode(get(MODE_KEY)?.as_deref(), get(IDS_KEY)?.as_deref()))
+        let named = ZoneSettings::decode(get(MODE_KEY)?.as_deref(), get(IDS_KEY)?.as_deref());
+        let store = get(SETTING.key)?.and_then(|bytes| model::decode::<Setting>(SETTING.key, &bytes).ok());
+        Ok(ZoneSettings { store_writer: store.map(|store| store.writer), ..named })
     }
 
     /// Whether a key of the `sys` table holds a setting, or the name of a stored id.
@@ -145,11 +152,14 @@ impl ZoneSettings {
     fn decode(mode: Option<&[u8]>, ids: Option<&[u8]>) -> ZoneSettings {
         let mode = mode.and_then(|name| ZoneMode::named(&String::from_utf8_lossy(name)));
         let ids = ids.map(|name| ZoneIds::named(&String::from_utf8_lossy(name)).unwrap_or(ZoneIds::Own));
-        ZoneSettings { mode: mode.unwrap_or_default(), ids: ids.unwrap_or_default() }
+        ZoneSettings { mode: mode.unwrap_or_default(), ids: ids.unwrap_or_default(), store_writer: None }
     }
 
     /// Describes a setting that a build with command version `version` cannot follow, if there is one.
     pub(crate) fn unsupported_by(self, version: u8) -> Option<String> {
+        if self.store_writer.is_some() && version < ZONE_STORE_VERSION {
+            return Some("a store for the zone".to_owned());
+        }
         let mode = (version < self.mode.required_version()).then(|| format!("mode {}", self.mode));
         mode.or_else(|| (version < self.ids.required_version()).then(|| format!("--ids {}", self.ids)))
     }
@@ -161,12 +171,15 @@ mod tests {
 
     #[test]
     fn a_zone_without_settings_is_strong_and_numeric() {
-        assert_eq!(ZoneSettings::decode(None, None), ZoneSettings { mode: ZoneMode::Strong, ids: ZoneIds::Numeric });
+        assert_eq!(
+            ZoneSettings::decode(None, None),
+            ZoneSettings { mode: ZoneMode::Strong, ids: ZoneIds::Numeric, store_writer: None }
+        );
     }
 
     #[test]
     fn unknown_values_neither_delegate_nor_trust_stored_ids() {
         let settings = ZoneSettings::decode(Some(b"later"), Some(b"\xff"));
-        assert_eq!(settings, ZoneSettings { mode: ZoneMode::Strong, ids: ZoneIds::Own });
+        assert_eq!(settings, ZoneSettings { mode: ZoneMode::Strong, ids: ZoneIds::Own, store_writer: None });
     }
 }

@@ -1,0 +1,190 @@
+//! [`Access`]: this node's connections to a zone's stores, and whether they work.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use nexus_drivers::object_store::Predecessor;
+use nexus_errors::CodedResult;
+use nexus_kernel::{ContentStore, Error, Result};
+use nexus_zone::cluster::store::records::{Generation, MEMBERS, MemberAccess, Setting};
+use parking_lot::Mutex;
+
+use super::approval;
+use super::bucket::{Bucket, Claim};
+use super::zone_store::ZoneStore;
+
+/// How often a store that works is checked.
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How often a store that fails is checked.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why this node cannot use a store that it has approved.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Problem {
+    /// A restored or recovered zone has taken it over.
+    Fenced,
+    Failed(Error),
+}
+
+impl Problem {
+    pub fn to_error(&self) -> Error {
+        match self {
+            Problem::Fenced => Error::Unavailable("a restored or recovered copy of the zone has taken it over".into()),
+            Problem::Failed(error) => error.clone(),
+        }
+    }
+}
+
+/// The connections of one zone.
+#[derive(Default)]
+pub struct Access {
+    /// `None` for a store that is not approved.
+    buckets: Mutex<BTreeMap<Generation, Result<Option<Arc<Bucket>>>>>,
+    problems: Mutex<BTreeMap<Generation, Problem>>,
+    /// Locked during a check.
+    last_check: Mutex<Option<Check>>,
+    is_check_wanted: AtomicBool,
+}
+
+struct Check {
+    ended: Instant,
+    setting: Setting,
+}
+
+impl Access {
+    pub fn problem(&self, generation: Generation) -> Option<Problem> {
+        self.problems.lock().get(&generation).cloned()
+    }
+
+    /// Takes note of a request's error. A store that is down is then avoided until a check passes.
+    pub fn note(&self, generation: Generation, error: &Error) {
+        if matches!(error, Error::Unavailable(_)) {
+            self.problems.lock().entry(generation).or_insert_with(|| Problem::Failed(error.clone()));
+        }
+    }
+
+    /// Drops the connections, after the approvals have changed.
+    pub fn reset(&self) {
+        let mut last_check = self.last_check.lock();
+        self.buckets.lock().clear();
+        self.problems.lock().clear();
+        *last_check = None;
+    }
+
+    pub fn request_check(&self) {
+        self.is_check_wanted.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the next check must not wait for [`CHECK_INTERVAL`].
+    pub fn is_check_urgent(&self) -> bool {
+        self.is_check_wanted.load(Ordering::Relaxed)
+            || self.problems.lock().values().any(|problem| *problem != Problem::Fenced)
+    }
+}
+
+/// Returns the connection to a store, if this node has approved it. Sends no request.
+pub fn connection(store: &ZoneStore, generation: Generation) -> Result<Option<Arc<Bucket>>> {
+    let connect = || -> CodedResult<Option<Arc<Bucket>>> {
+        let setting = store.setting()?;
+        let Some(address) = setting.addresses().find(|address| address.generation == generation) else {
+            return Ok(None);
+        };
+        let Some(location) = approval::Approvals::load(&store.resources, &store.joined)?.find(address) else {
+            return Ok(None);
+        };
+        let claim = Claim::of(&store.joined, &setting.token);
+        Ok(Some(Arc::new(Bucket::connect(&store.resources, &location, claim, None)?)))
+    };
+    let mut buckets = store.access.buckets.lock();
+    buckets
+        .entry(generation)
+        .or_insert_with(|| connect().map_err(|error| Error::Unavailable(error.to_string())))
+        .clone()
+}
+
+/// Sends requests to a store, and takes note if it is down.
+pub fn with_bucket<T>(
+    store: &ZoneStore,
+    generation: Generation,
+    requests: impl FnOnce(&Bucket) -> Result<T>,
+) -> Result<T> {
+    let bucket = connection(store, generation)?.ok_or_else(not_approved)?;
+    requests(&bucket).inspect_err(|error| store.access.note(generation, error))
+}
+
+pub fn not_approved() -> Error {
+    Error::Unavailable("this member has no access to the zone's store".into())
+}
+
+/// Whether this node can write to the current store, as far as it knows.
+pub fn is_usable(store: &ZoneStore) -> Result<bool> {
+    let current = store.setting()?.current.generation;
+    Ok(store.access.problem(current).is_none() && matches!(connection(store, current), Ok(Some(_))))
+}
+
+/// Checks the stores, and tells the other members which of them this node can use.
+pub fn check(store: &ZoneStore) -> Result<()> {
+    check_unless_within(store, Duration::ZERO)
+}
+
+/// Runs [`check`] if it is time, or the zone's setting has changed.
+pub fn check_if_due(store: &ZoneStore) -> Result<()> {
+    check_unless_within(store, if store.access.is_check_urgent() { RETRY_INTERVAL } else { CHECK_INTERVAL })
+}
+
+fn check_unless_within(store: &ZoneStore, interval: Duration) -> Result<()> {
+    let access = &store.access;
+    let mut last = access.last_check.lock();
+    let setting = store.setting()?;
+    if last.as_ref().is_some_and(|last| last.setting == setting && last.ended.elapsed() < interval) {
+        return Ok(());
+    }
+    access.is_check_wanted.store(false, Ordering::Relaxed);
+    if let Err(error) = approval::follow_move(store, &setting) {
+        tracing::debug!("zone {}: this member cannot use the new store: {error}", store.joined.name());
+    }
+    let claim = Claim::of(&store.joined, &setting.token);
+    let is_used = |generation: &Generation| setting.addresses().any(|address| address.generation == *generation);
+    access.buckets.lock().retain(|generation, bucket| {
+        is_used(generation) && matches!(bucket, Ok(Some(bucket)) if bucket.claim == claim)
+    });
+    let mut generations = Vec::new();
+    let mut problems = BTreeMap::new();
+    for address in setting.addresses() {
+        match check_one(store, &setting, address.generation) {
+            Ok(true) => generations.push(address.generation),
+            Ok(false) => {}
+            Err(problem) => drop(problems.insert(address.generation, problem)),
+        }
+    }
+    *access.problems.lock() = problems;
+    let member = store.joined.member().0;
+    let published = store.read(|state| MEMBERS.get(state, member))?;
+    // The size of some file systems changes with their use.
+    let disk_bytes = store.resources.content.space()?.total;
+    let earlier_size =
+        published.as_ref().map(|old| old.disk_bytes).filter(|old| old.abs_diff(disk_bytes) < disk_bytes / 8);
+    let record = MemberAccess { generations, disk_bytes: earlier_size.unwrap_or(disk_bytes) };
+    *last = None;
+    if published.as_ref() == Some(&record)
+        || store.try_commit(&MEMBERS.swap(member, published.as_ref(), Some(&record))?)?
+    {
+        *last = Some(Check { ended: Instant::now(), setting });
+    }
+    Ok(())
+}
+
+/// Returns whether the store is approved.
+fn check_one(store: &ZoneStore, setting: &Setting, generation: Generation) -> std::result::Result<bool, Problem> {
+    let Some(bucket) = connection(store, generation).map_err(Problem::Failed)? else { return Ok(false) };
+    if !bucket.ownership.take(Predecessor::Tokens(setting.revoked_tokens.clone())).map_err(Problem::Failed)? {
+        return Err(Problem::Fenced);
+    }
+    // A bucket that is full still serves its claim.
+    if generation == setting.current.generation && store.access.problem(generation).is_some() {
+        bucket.ownership.try_changes().map_err(Problem::Failed)?;
+    }
+    Ok(true)
+}

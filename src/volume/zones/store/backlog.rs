@@ -1,0 +1,85 @@
+//! [`Backlog`]: bounds the content that waits for a zone's store on the members' disks.
+
+use std::time::{Duration, Instant};
+
+use nexus_content::WhenFull;
+use nexus_kernel::util::interrupt::is_cancelled;
+use nexus_kernel::{ContentStore, Error, Result};
+use nexus_zone::cluster::store::records::{MAX_OBJECT_BYTES, MEMBERS};
+use parking_lot::Mutex;
+
+use super::upload;
+use super::zone_store::ZoneStore;
+
+/// The bound for each member, unless the mount sets one or a disk is small.
+const DEFAULT_LIMIT_BYTES: u64 = 1 << 30;
+/// A waiting write gives up once the backlog has not shrunk for this long, although the store seems to work.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// It gives up sooner while no member can use the store.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// This node's backlog in one zone.
+#[derive(Default)]
+pub struct Backlog {
+    /// The bytes that may be written before the backlog is measured again.
+    credit: Mutex<u64>,
+}
+
+/// The most that this node may have waiting. The backlogs of all members fit into half of the smallest disk, since any
+/// member may get the replicas.
+pub fn limit_bytes(store: &ZoneStore) -> Result<u64> {
+    let content = &store.resources.content;
+    let mut disks = Vec::new();
+    MEMBERS.for_each(store.zone(), |_, member| disks.push(member.disk_bytes))?;
+    let smallest = disks.iter().copied().fold(content.space()?.total, u64::min);
+    let share = smallest / 2 / disks.len().max(1) as u64;
+    Ok(content.disk_full_policy().backlog_bytes.unwrap_or(DEFAULT_LIMIT_BYTES).min(share))
+}
+
+/// What this node has written since the zone has had a store, and is not uploaded yet.
+pub fn own_bytes(store: &ZoneStore) -> Result<u64> {
+    let staging = store.resources.staging()?;
+    let own = store
+        .pending()?
+        .into_iter()
+        .filter(|(id, _)| store.is_own(*id) && staging.is_none_or(|staging| id.store() == staging));
+    Ok(own.map(|(_, bytes)| bytes).sum())
+}
+
+/// Waits until `len` more bytes fit. Fails with [`Error::NoSpace`] if uploads have stopped, unless writes are to wait.
+pub fn admit(store: &ZoneStore, len: u64) -> Result<()> {
+    let mut last_bytes = 0;
+    let mut progress = Instant::now();
+    loop {
+        let mut credit = store.backlog.credit.lock();
+        if *credit >= len {
+            *credit -= len;
+            return Ok(());
+        }
+        let bytes = own_bytes(store)?;
+        let room = limit_bytes(store)?.saturating_sub(bytes);
+        if bytes == 0 || room >= len || store.zone().switch().is_offline() {
+            *credit = room.saturating_sub(len).min(MAX_OBJECT_BYTES);
+            return Ok(());
+        }
+        drop(credit);
+        if bytes < upload::object_bytes() {
+            store.uploads.hurry();
+        }
+        if bytes != last_bytes {
+            last_bytes = bytes;
+            progress = Instant::now();
+        }
+        if is_cancelled() {
+            return Err(Error::Interrupted);
+        }
+        let has_stopped = store.members.obstacle().is_some();
+        let timeout = if has_stopped || store.uploaders()?.is_empty() { OUTAGE_TIMEOUT } else { STALL_TIMEOUT };
+        let must_wait = store.resources.content.disk_full_policy().when_full == WhenFull::Wait && !has_stopped;
+        if progress.elapsed() >= timeout && !must_wait {
+            return Err(Error::NoSpace);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}

@@ -1,0 +1,322 @@
+//! Backs a zone's metadata up to its store.
+//!
+//! A backup is one state of the zone, whole or as the changes since the backup before. That state usually has extents
+//! in members' blobs. Their bytes are uploaded first, and the backup's [`Manifest`] says where they went.
+//!
+//! A backup is recorded as begun *before* its state is taken. Every object that it needs is therefore retired with at
+//! least its number, and stays until the horizon has passed that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::BufReader;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use nexus_kernel::model::{self, Extent, keys};
+use nexus_kernel::query::scan::BlobExtent;
+use nexus_kernel::util::failpoint::reach;
+use nexus_kernel::{BlobId, Error, Ino, MetaRead, ReadSet, Result, Table, Zone, machine};
+use nexus_zone::backup::{Changes, Header};
+use nexus_zone::cluster::store::records::{
+    self, BACKUP_WANTED, BACKUPS, Backup, CHANGED, Forward, Forwards, Generation, HORIZON, OBJECTS, Object, RETIRED,
+    SETTING, Setting,
+};
+use nexus_zone::or_tiny;
+use serde::{Deserialize, Serialize};
+
+use super::zone_store::ZoneStore;
+use super::{access, collect, migration, upload};
+use crate::volume::backup::repository::{chain_of, is_damage, write_file};
+use crate::volume::zones::backup::image::Image;
+
+/// The entry of a backup's header that has its manifest.
+const MANIFEST_ENTRY: &str = "zone-store-1";
+/// The most backups that build on one full backup.
+const MAX_CHAIN: u32 = 1000;
+/// While more than this waits for upload, as after `share`, a backup would only repeat the uploads.
+const MAX_PENDING_BYTES: u64 = 4 << 30;
+/// A backup waits for a pause in the uploads, but no longer than this many intervals.
+const MAX_DELAY_INTERVALS: u64 = 5;
+
+/// The least time between two backups that nobody has asked for.
+pub fn interval() -> Duration {
+    or_tiny(Duration::from_secs(60), Duration::from_secs(1))
+}
+
+/// What a restore needs besides the zone's records.
+#[derive(Serialize, Deserialize)]
+pub struct Manifest {
+    pub name: String,
+    pub setting: Setting,
+    /// Earlier backups have expired, even if they still exist.
+    pub horizon: u64,
+    /// Where the bytes of members' blobs are.
+    pub forwards: BTreeMap<BlobId, Forwards>,
+    /// The objects that those lead to, which may be newer than the state.
+    pub objects: BTreeMap<BlobId, Object>,
+}
+
+impl Manifest {
+    pub fn of(header: &Header) -> Result<Manifest> {
+        let entry = header.files.iter().find(|(name, _)| name == MANIFEST_ENTRY);
+        let (_, bytes) = entry
+            .ok_or_else(|| Error::UnknownVersion("the backup is not in a format that this version knows".into()))?;
+        model::decode("manifest of a backup", bytes)
+    }
+}
+
+/// This node's latest backups, on which its next one can build.
+pub struct Chain {
+    last: u64,
+    generation: Generation,
+    length: u32,
+    /// How much larger the full backup is than all the others. After that, a new full one is cheaper to restore.
+    spare_bytes: u64,
+}
+
+/// The number of the newest backup in the current store.
+pub fn newest(store: &ZoneStore) -> Result<Option<u64>> {
+    let current = store.setting()?.current.generation;
+    store.read(|state| {
+        BACKUPS.last(
+            state,
+            u64::MAX,
+            |backup| matches!(backup, Backup::Stored { generation, .. } if *generation == current),
+        )
+    })
+}
+
+/// The bytes that a backup lacks.
+pub fn missing_bytes(store: &ZoneStore, number: u64) -> Result<u64> {
+    match store.read(|state| BACKUPS.get(state, number))? {
+        Some(Backup::Stored { missing_bytes, .. }) => Ok(missing_bytes),
+        _ => Ok(0),
+    }
+}
+
+/// Whether the newest backup has all of the zone as it is.
+pub fn is_current(store: &ZoneStore) -> Result<bool> {
+    store.read(|state| {
+        let last = BACKUPS.get(state, records::last_backup(state)?)?;
+        Ok(CHANGED.get(state)?.is_none() && matches!(last, Some(Backup::Stored { missing_bytes: 0, .. })))
+    })
+}
+
+/// Whether a member waits for a backup.
+pub fn is_wanted(store: &ZoneStore) -> Result<bool> {
+    let after = store.read(|state| BACKUP_WANTED.get(state))?;
+    Ok(after.is_some() && newest(store)? <= after)
+}
+
+/// Asks the maintainer for a backup. Returns a number that is lower than that of any backup which begins from now on.
+pub fn request(store: &ZoneStore) -> Result<u64> {
+    let last = store.read(records::last_backup)?;
+    store.update(&BACKUP_WANTED, |wanted| Ok(last.max(wanted.unwrap_or(0))))
+}
+
+/// Whether it is time for a routine backup.
+pub fn is_due(store: &ZoneStore) -> Result<bool> {
+    if is_current(store)? {
+        // Only a backup can say that earlier ones have expired.
+        let horizon = horizon_at(store, store.resources.now_s())?;
+        return Ok(
+            Some(horizon) > store.read(|state| HORIZON.get(state))? && !collect::unneeded(store, horizon)?.is_empty()
+        );
+    }
+    let pending_bytes: u64 = store.pending()?.values().sum();
+    let intervals = store.resources.now_s().abs_diff(newest(store)?.unwrap_or(0)) / interval().as_secs();
+    Ok(match intervals {
+        0 => false,
+        1..MAX_DELAY_INTERVALS => pending_bytes <= upload::object_bytes(),
+        _ => pending_bytes <= MAX_PENDING_BYTES,
+    })
+}
+
+/// The oldest backup that must be kept beside a new one with this number: the complete one that was the newest when the
+/// retention time began.
+fn horizon_at(store: &ZoneStore, number: u64) -> Result<u64> {
+    let keep_s = store.setting()?.keep_s;
+    if keep_s == 0 {
+        return Ok(number);
+    }
+    let end = store.resources.now_s().saturating_sub(keep_s);
+    let is_complete = |backup: &Backup| matches!(backup, Backup::Stored { missing_bytes: 0, .. });
+    Ok(store.read(|state| BACKUPS.last(state, end, is_complete))?.unwrap_or(0))
+}
+
+/// Makes a backup. Returns `false` if it has to be tried again, because of what other members did meanwhile.
+pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
+    let number = store.resources.now_s().max(store.read(records::last_backup)?.saturating_add(1));
+    if !store.try_commit(&BACKUPS.swap(number, None, Some(&Backup::Begun))?)? {
+        return Ok(false);
+    }
+    let setting = store.setting()?;
+    let generation = setting.current.generation;
+    if !migration::remaining(store)?.is_empty() {
+        return Ok(false);
+    }
+    let previous = store.read(|state| BACKUPS.last(state, number, |_| true))?;
+    let base = chain.take().filter(|chain| {
+        Some(chain.last) == previous
+            && chain.generation == generation
+            && chain.length < MAX_CHAIN
+            && chain.spare_bytes > 0
+    });
+    let old_horizon = store.read(|state| HORIZON.get(state))?;
+    let replica = store.zone().replica();
+    // Until the first backup, the changes belong to the volume's backups.
+    let (changes, state) =
+        if old_horizon.is_some() { replica.take_changes()? } else { (Changes::all(), replica.snapshot(true)?.1) };
+    if SETTING.get(&*state)?.as_ref() != Some(&setting) {
+        return Ok(false);
+    }
+    let taken = store.zone().now();
+    let mut manifest = Manifest {
+        name: store.joined.name().to_owned(),
+        setting,
+        horizon: old_horizon.unwrap_or(0),
+        forwards: BTreeMap::new(),
+        objects: BTreeMap::new(),
+    };
+    let Some(missing_bytes) = add_pending(store, number, &*state, &mut manifest)? else { return Ok(false) };
+    if missing_bytes == 0 {
+        manifest.horizon = manifest.horizon.max(horizon_at(store, number)?.min(number));
+    }
+    let header = Header {
+        volume: store.joined.id().0,
+        taken,
+        base: base.as_ref().map(|chain| chain.last),
+        inodes: state.usage()?.inodes,
+        files: vec![(MANIFEST_ENTRY.to_owned(), model::encode(&manifest)?.into())],
+    };
+    let image = Image { state, zone: store.joined.zone().clone(), checks_grants: false };
+    let mut file = write_file(&store.resources.scratch_file()?, &header, &changes, &image)?;
+    drop(image);
+    std::io::Seek::rewind(&mut file).map_err(|error| Error::from_io("read a backup", &error))?;
+    nexus_zone::backup::verify(&mut BufReader::new(&file))?;
+    let bytes = match access::with_bucket(store, generation, |bucket| bucket.backups.put(number, file)) {
+        Err(Error::Exists) => return Ok(false),
+        stored => stored?,
+    };
+    reach("zone-store.backed-up");
+    let stored = Backup::Stored { generation, is_full: base.is_none(), missing_bytes };
+    if !store.try_commit(&BACKUPS.swap(number, Some(&Backup::Begun), Some(&stored))?)? {
+        return Ok(false);
+    }
+    if old_horizon != Some(manifest.horizon) {
+        store.update(&HORIZON, |horizon| Ok(manifest.horizon.max(horizon.unwrap_or(0))))?;
+    }
+    *chain = match base {
+        _ if old_horizon.is_none() => None,
+        Some(base) => Some(Chain {
+            last: number,
+            generation,
+            length: base.length + 1,
+            spare_bytes: base.spare_bytes.saturating_sub(bytes),
+        }),
+        None => Some(Chain { last: number, generation, length: 0, spare_bytes: bytes }),
+    };
+    Ok(true)
+}
+
+/// Uploads what `state` has in members' blobs, and adds its places to the manifest of backup `number`. Returns the bytes
+/// that no member can supply, or `None` if some were overwritten and freed before they could be read.
+fn add_pending(store: &ZoneStore, number: u64, state: &dyn MetaRead, manifest: &mut Manifest) -> Result<Option<u64>> {
+    let pending = pending_extents(store, state)?;
+    let generation = manifest.setting.current.generation;
+    let forwards_of = |blob: BlobId| {
+        store.read(|state| {
+            Forwards::read(state, blob, &|id| {
+                let is_kept = RETIRED.get(state, id.0)?.is_none_or(|retired| retired.last_backup >= number);
+                Ok(is_kept && OBJECTS.get(state, id.0)?.is_some_and(|object| object.generation == generation))
+            })
+        })
+    };
+    // The writers upload their oldest blobs meanwhile, so this begins with the newest.
+    let mut left = pending.iter().rev().peekable();
+    while left.peek().is_some() {
+        let _exclusive = store.uploads.exclusive.lock();
+        let mut batches = Vec::new();
+        let mut bytes = 0;
+        while bytes < 2 * upload::object_bytes()
+            && let Some((blob, extents)) = left.next()
+        {
+            let extents = without_forward(extents, &forwards_of(*blob)?);
+            bytes += extents.iter().map(|extent| extent.len).sum::<u64>();
+            batches.push(upload::Batch { blob: *blob, extents });
+        }
+        upload::move_all(store, &batches)?;
+    }
+    let mut missing_bytes = 0;
+    for (blob, extents) in &pending {
+        let forwards = forwards_of(*blob)?;
+        let missing = without_forward(extents, &forwards);
+        if !missing.is_empty() && !store.is_live(*blob)? {
+            return Ok(None);
+        }
+        missing_bytes += missing.iter().map(|extent| extent.len).sum::<u64>();
+        for id in BTreeSet::from_iter(forwards.as_slice().iter().map(|forward| forward.to.blob)) {
+            manifest.objects.insert(id, store.object(id)?);
+        }
+        manifest.forwards.insert(*blob, forwards);
+    }
+    Ok(Some(missing_bytes))
+}
+
+/// The extents that named files have in members' blobs.
+fn pending_extents(store: &ZoneStore, state: &dyn MetaRead) -> Result<BTreeMap<BlobId, Vec<BlobExtent>>> {
+    let mut files = BTreeSet::new();
+    for blobs in [BlobId::NONE..store.ids.start, store.ids.end..BlobId::LOST] {
+        state.try_scan(Table::BlobRef, &keys::blob(blobs.start), &keys::blob(blobs.end), &mut |key, _| {
+            files.insert(Ino(keys::parse_pair(key)?.1));
+            Ok(ControlFlow::Continue(()))
+        })?;
+    }
+    let mut found: BTreeMap<BlobId, Vec<BlobExtent>> = BTreeMap::new();
+    for ino in files {
+        if state.inode(ino)?.is_none_or(|inode| inode.nlink == 0) {
+            continue;
+        }
+        for (offset, Extent { len, blob, blob_offset }) in machine::extents(state, ino, 0, u64::MAX, usize::MAX)? {
+            if blob.is_some() && !blob.is_zone_object() {
+                found.entry(blob).or_default().push(BlobExtent { ino, offset, blob_offset, len });
+            }
+        }
+    }
+    Ok(found)
+}
+
+fn without_forward(extents: &[BlobExtent], forwards: &Forwards) -> Vec<BlobExtent> {
+    let mut missing = Vec::new();
+    for extent in extents {
+        for Forward { from_offset, to } in forwards.follow(extent.blob_offset, extent.len) {
+            if !to.blob.is_some() {
+                let offset = extent.offset + (from_offset - extent.blob_offset);
+                missing.push(BlobExtent { ino: extent.ino, offset, blob_offset: from_offset, len: to.len });
+            }
+        }
+    }
+    missing
+}
+
+/// Reads the newest backup and those that it builds on. Returns whether they are intact, and else has a full one made.
+pub fn verify_newest(store: &ZoneStore) -> Result<bool> {
+    let Some(number) = newest(store)? else { return Ok(true) };
+    let verified = access::with_bucket(store, store.setting()?.current.generation, |bucket| {
+        for number in chain_of(&bucket.backups, number)?.0 {
+            bucket.backups.read(number, nexus_zone::backup::verify)?;
+        }
+        Ok(())
+    });
+    match verified {
+        Err(error) if is_damage(&error) => {}
+        verified => return verified.map(|()| true),
+    }
+    store.zone().be_current(ReadSet::Anything)?;
+    if store.read(|state| HORIZON.get(state))? > Some(number) {
+        return Ok(true);
+    }
+    tracing::error!("zone {}: its newest backup is missing or damaged; making a full one", store.joined.name());
+    // No backup builds on one that was abandoned.
+    while !store.try_commit(&BACKUPS.swap(store.read(records::last_backup)? + 1, None, Some(&Backup::Begun))?)? {}
+    request(store).map(|_| false)
+}

@@ -1,0 +1,88 @@
+//! Moves a zone from one store to the next.
+//!
+//! Objects keep their ids and checksums, so no extent changes. The earlier store is only read, and its backups stay usable.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use nexus_kernel::util::failpoint::reach;
+use nexus_kernel::{BlobId, Error, Result, block_on};
+use nexus_zone::cluster::store::records::{OBJECTS, Object, RETIRED, SETTING, Setting};
+
+use super::zone_store::ZoneStore;
+use super::{access, backup, bucket, reader, upload, verify};
+
+/// The number of objects that one step copies.
+const STEP_OBJECTS: usize = 64;
+
+/// The objects that are not retired and are in an earlier store, with their lengths.
+pub fn remaining(store: &ZoneStore) -> Result<BTreeMap<BlobId, u64>> {
+    let setting = store.setting()?;
+    let mut found = BTreeMap::new();
+    if !setting.earlier.is_empty() {
+        OBJECTS.for_each(store.zone(), |id, object| {
+            if object.generation != setting.current.generation {
+                found.insert(BlobId(id), object.len);
+            }
+        })?;
+        RETIRED.for_each(store.zone(), |id, _| {
+            found.remove(&BlobId(id));
+        })?;
+    }
+    Ok(found)
+}
+
+/// Copies objects until `deadline`. Returns whether all are in the current store.
+pub fn advance(store: &ZoneStore, deadline: Instant) -> Result<bool> {
+    let objects = Vec::from_iter(remaining(store)?.into_keys());
+    for step in objects.chunks(STEP_OBJECTS) {
+        store.resources.for_each_object(step, |id| copy(store, *id))?;
+        if Instant::now() >= deadline {
+            return Ok(false);
+        }
+    }
+    Ok(objects.is_empty() || remaining(store)?.is_empty())
+}
+
+/// Forgets the earlier stores once the current one has a backup, which is made only after all objects.
+pub fn finish(store: &ZoneStore) -> Result<()> {
+    let setting = store.setting()?;
+    if !setting.earlier.is_empty() && backup::newest(store)?.is_some() {
+        store.try_commit(&SETTING.swap(Some(&setting), &Setting { earlier: Vec::new(), ..setting.clone() })?)?;
+    }
+    Ok(())
+}
+
+fn copy(store: &ZoneStore, id: BlobId) -> Result<()> {
+    let generation = store.setting()?.current.generation;
+    let object = store.object(id)?;
+    if object.generation == generation {
+        return Ok(());
+    }
+    let source = read(store, id, &object)?;
+    let mut upload = bucket::ObjectSource::new(source.bytes.into(), None);
+    match access::with_bucket(store, generation, |bucket| block_on(bucket.objects.put(id, &mut upload))) {
+        // An earlier attempt, or another member, has copied it.
+        Err(Error::Exists) => {
+            if verify::download(store, generation, id, &object)?.damaged.len() > source.damaged.len() {
+                return upload::move_all(store, &upload::batches_of(store, vec![id])?);
+            }
+        }
+        stored => stored?,
+    }
+    reach("zone-store.copied");
+    store.try_commit(&OBJECTS.swap(id.0, Some(&object), Some(&Object { generation, ..object.clone() }))?)?;
+    if !source.damaged.is_empty() {
+        store.suspects.lock().insert(id);
+    }
+    Ok(())
+}
+
+fn read(store: &ZoneStore, id: BlobId, object: &Object) -> Result<verify::Stored> {
+    if access::connection(store, object.generation)?.is_some() {
+        return verify::download(store, object.generation, id, object);
+    }
+    let mut bytes = vec![0; object.len as usize];
+    reader::read(store, id, 0, &mut bytes)?;
+    Ok(verify::Stored { bytes, damaged: Vec::new() })
+}

@@ -1,0 +1,296 @@
+//! A zone's own store. docs/internals/zone-store.md explains the design.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `registry`, `resources`, `zone_store` | The state of the node and of each zone |
+//! | `approval`, `bucket`, `access` | Which stores this node may use, and its connections to them |
+//! | `backlog`, `upload`, `reader` | The write path and the read path |
+//! | `backup`, `restore`, `collect`, `verify`, `migration` | The maintainer's jobs |
+//! | `tasks`, `status` | When those run, and how they fare |
+
+mod access;
+mod approval;
+mod backlog;
+mod backup;
+mod bucket;
+mod collect;
+mod migration;
+mod reader;
+mod registry;
+mod resources;
+mod restore;
+mod status;
+mod tasks;
+mod upload;
+mod verify;
+mod zone_store;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nexus_drivers::object_store::Predecessor;
+use nexus_errors::{CodedError, CodedResult, error};
+use nexus_kernel::query::history;
+use nexus_kernel::util::text::printable;
+use nexus_kernel::{BlobId, FileId, ReadSet, Zone, block_on};
+use nexus_zone::cluster::node::JoinedZone;
+use nexus_zone::cluster::store::records::{Generation, HORIZON, SETTING, Setting};
+
+use self::bucket::{Bucket, Claim};
+use self::zone_store::ZoneStore;
+use crate::config::{StoreLocation, StoreUrl};
+use crate::error::{Error, Result};
+use crate::volume::stores::StoreList;
+use crate::volume::zones::{KEEP_TIME, RestoredZone, ZoneManager, refused};
+
+pub use self::approval::StoreApproval;
+pub(in crate::volume) use self::registry::Registry;
+pub(super) use self::resources::VolumeParts;
+pub use self::status::ZoneStoreStatus;
+
+/// A store that a zone is to get.
+#[derive(Clone, Debug)]
+pub struct NewZoneStore {
+    pub location: StoreLocation,
+    /// Whether it relies on conditional writes.
+    pub fencing: bool,
+}
+
+/// Whether a zone has a store with a backup in it.
+pub(super) fn backs_itself_up(joined: &JoinedZone) -> bool {
+    joined.store_writer().is_some()
+        && matches!(history::read(&**joined.zone(), |state| HORIZON.get(state)), Ok(Some(_)))
+}
+
+/// Operations on the stores of zones; see [`ZoneManager::stores`].
+pub struct ZoneStores<'a> {
+    pub(super) zones: &'a ZoneManager,
+}
+
+impl ZoneStores<'_> {
+    /// Fails unless a new zone could have this store.
+    pub fn check_new(&self, store: &NewZoneStore) -> Result<()> {
+        self.connect_new(store, Claim::default()).map(drop).map_err(in_store(&store.location))
+    }
+
+    /// Gives a zone a store, or begins its move to another.
+    pub fn set(&self, joined: &Arc<JoinedZone>, store: &NewZoneStore) -> Result<()> {
+        self.zones.engine.check_writable()?;
+        self.switch_to(joined, store).map_err(|error| refused(joined, error))
+    }
+
+    /// Sets how long a backup is kept after the next one was made.
+    pub fn set_keep_time(&self, joined: &Arc<JoinedZone>, time: Duration) -> Result<()> {
+        self.with_store(joined, |store| {
+            store.update(&SETTING, |old| {
+                Ok(Setting { keep_s: time.as_secs(), ..old.ok_or(nexus_kernel::Error::NoStore)? })
+            })?;
+            Ok(())
+        })
+    }
+
+    /// Lets this node use a zone's store with its own credentials.
+    pub fn approve(&self, joined: &Arc<JoinedZone>, approval: &StoreApproval) -> Result<()> {
+        self.with_store(joined, |store| {
+            approval::approve(store, approval, &self.volume_stores()?)?;
+            store.access.reset();
+            Ok(access::check(store)?)
+        })
+    }
+
+    /// Makes this node work through the other members.
+    pub fn revoke(&self, joined: &Arc<JoinedZone>) -> Result<()> {
+        self.with_store(joined, |store| {
+            approval::Approvals::load(&store.resources, joined)?.clear()?;
+            store.access.reset();
+            Ok(access::check(store)?)
+        })
+    }
+
+    /// Returns `None` if the zone has no store, or this node is a witness.
+    pub fn status(&self, joined: &Arc<JoinedZone>) -> Result<Option<ZoneStoreStatus>> {
+        if joined.store_writer().is_none() || joined.is_witness() {
+            return Ok(None);
+        }
+        let status = self.registry().of_zone(joined).and_then(|store| status::status(&store));
+        status.map(Some).map_err(|error| refused(joined, error.into()))
+    }
+
+    /// The Unix times of the backups in a zone's store, oldest first.
+    pub fn backups(&self, location: &StoreLocation) -> Result<Vec<i64>> {
+        let numbers = self.archive(location).and_then(|archive| archive.kept_backups()).map_err(in_store(location))?;
+        Ok(numbers.into_iter().filter_map(|number| number.try_into().ok()).collect())
+    }
+
+    /// Creates a new zone from the newest backup, or the newest up to the Unix time `at`, and mounts it at the empty
+    /// directory `dir`. This fences the old zone.
+    pub fn restore(&self, location: &StoreLocation, at: Option<i64>, dir: FileId) -> Result<RestoredZone> {
+        self.zones.engine.check_writable()?;
+        self.zones.snapshot_checks().check_live(dir)?;
+        // The new zone is unfinished for a while, and must not be taken for an interrupted share.
+        let _sharing = self.zones.share_lock.lock();
+        self.archive(location).and_then(|archive| archive.restore(self.zones, at, dir)).map_err(in_store(location))
+    }
+
+    /// Keeps the members that a recovered zone has left behind from changing its store.
+    pub(super) fn fence_lost_members(&self, joined: &Arc<JoinedZone>) -> Result<()> {
+        if joined.store_writer().is_none() {
+            return Ok(());
+        }
+        self.with_store(joined, |store| {
+            upload::fence(store, restore::UNKNOWN_IDS)?;
+            store.update(&SETTING, |old| {
+                let mut setting = old.ok_or(nexus_kernel::Error::NoStore)?;
+                setting.revoked_tokens.push(std::mem::replace(&mut setting.token, bucket::new_token()?));
+                Ok(setting)
+            })?;
+            Ok(access::check(store)?)
+        })
+    }
+
+    fn registry(&self) -> &Registry {
+        &self.zones.deps.stores
+    }
+
+    fn with_store(&self, joined: &Arc<JoinedZone>, work: impl FnOnce(&ZoneStore) -> CodedResult<()>) -> Result<()> {
+        let run = || {
+            check_has_files(joined)?;
+            joined.zone().catch_up(ReadSet::Anything)?;
+            if joined.store_writer().is_none() {
+                return Err(error!(InvalidState, "it has no store").hint("`nexus-fuse zone store ZONE URL` sets one"));
+            }
+            work(&*self.registry().of_zone(joined)?)
+        };
+        run().map_err(|error| refused(joined, error))
+    }
+
+    fn archive(&self, location: &StoreLocation) -> CodedResult<restore::Archive> {
+        restore::Archive::open(&self.registry().resources, self.complete(location)?)
+    }
+
+    /// Adds the key's fingerprint, and the endpoint that the daemon would use: other members have other defaults.
+    fn complete(&self, location: &StoreLocation) -> CodedResult<StoreLocation> {
+        let mut location = location.clone().with_key_fingerprint()?;
+        if location.endpoint.is_none() && location.credentials.is_none() {
+            location.endpoint = approval::configured_endpoint(&self.registry().resources, &location.url);
+        }
+        Ok(location)
+    }
+
+    fn volume_stores(&self) -> CodedResult<Vec<StoreLocation>> {
+        let engine = &self.zones.engine;
+        let added = StoreList::load(engine.path())?;
+        Ok(added.stores().iter().map(|store| store.place.clone()).chain(engine.dir.identity().cloud.clone()).collect())
+    }
+
+    /// Connects to a store that must be empty, and accept changes.
+    fn connect_new(&self, store: &NewZoneStore, claim: Claim) -> CodedResult<Bucket> {
+        let location = self.complete(&store.location)?;
+        if location.url.is_volatile() {
+            return Err(error!(InvalidInput, "a store in memory would lose the zone's files")
+                .hint("give a bucket or a directory"));
+        }
+        #[cfg(feature = "cloud")]
+        crate::volume::stores::cloud::prepare_directory(&location, self.zones.engine.path())?;
+        let bucket = Bucket::connect(&self.registry().resources, &location, claim, Some(store.fencing))?;
+        match bucket.ownership.owner()? {
+            None => {}
+            // An earlier attempt was interrupted.
+            Some(owner)
+                if owner == bucket.claim.owner() && block_on(bucket.objects.list(BlobId::NONE, 1))?.is_empty() => {}
+            Some(owner) if owner.starts_with(bucket::OWNER_PREFIX) => {
+                return Err(error!(AlreadyExists, "a zone has its content in {}", location.url)
+                    .hint("choose a separate prefix, or bring that zone back with `nexus-fuse zone restore URL DIR`"));
+            }
+            Some(_) => {
+                return Err(error!(AlreadyExists, "a volume has its content in {}", location.url)
+                    .hint("choose a separate prefix"));
+            }
+        }
+        bucket.ownership.try_changes()?;
+        Ok(bucket)
+    }
+
+    fn switch_to(&self, joined: &Arc<JoinedZone>, new: &NewZoneStore) -> CodedResult<()> {
+        check_has_files(joined)?;
+        let zone = joined.zone();
+        zone.be_current(ReadSet::Anything)?;
+        zone.settings().check_store_support()?;
+        let location = self.complete(&new.location)?;
+        let old = history::read(&**zone, |state| SETTING.get(state))?;
+        let setting = match &old {
+            Some(old) if old.current == approval::address_of(&location, old.current.generation) => return Ok(()),
+            Some(old) => next_setting(old, &location)?,
+            None => Setting {
+                writer: self.unused_writer(joined)?,
+                current: approval::address_of(&location, Generation(1)),
+                earlier: Vec::new(),
+                keep_s: KEEP_TIME.as_secs(),
+                token: bucket::new_token()?,
+                revoked_tokens: Vec::new(),
+            },
+        };
+        let bucket = self.connect_new(new, Claim::of(joined, &setting.token))?;
+        let interrupted = Predecessor::Owner(bucket.claim.owner().to_owned());
+        if !bucket.ownership.take(Predecessor::Nobody)? && !bucket.ownership.take(interrupted)? {
+            return Err(error!(Conflict, "{} was claimed by somebody else meanwhile", location.url));
+        }
+        approval::Approvals::load(&self.registry().resources, joined)?.add(setting.current.generation, location)?;
+        zone.propose(&SETTING.swap(old.as_ref(), &setting)?).map_err(|error| match error {
+            nexus_kernel::Error::Conflict => error!(Conflict, "another member has changed its store meanwhile"),
+            error => error.into(),
+        })?;
+        let store = self.registry().of_zone(joined)?;
+        access::check(&store)?;
+        // New writes go through the volume's own store until the first backup, so a small zone makes that at once.
+        if old.is_none() && store.pending()?.values().sum::<u64>() <= upload::object_bytes() {
+            tasks::maintain(&store);
+            self.registry().end_volume_backups(&store)?;
+        }
+        Ok(())
+    }
+
+    /// A random writer id that no member and no other store on this node has.
+    fn unused_writer(&self, joined: &JoinedZone) -> CodedResult<u32> {
+        let members = joined.zone().group().status().membership.members;
+        let mut used: BTreeSet<u32> = members.values().map(|member| member.writer).chain([0]).collect();
+        used.extend(self.zones.joined().iter().filter_map(|zone| zone.store_writer()));
+        loop {
+            let (writer, _) = BlobId(bucket::random()?).origin();
+            if !used.contains(&writer) {
+                return Ok(writer);
+            }
+        }
+    }
+}
+
+/// The setting of a zone that moves to `location`.
+fn next_setting(old: &Setting, location: &StoreLocation) -> CodedResult<Setting> {
+    // The user deletes the earlier store afterwards.
+    for address in old.addresses().filter(|address| address.endpoint == location.endpoint) {
+        if address.url.parse().is_ok_and(|url: StoreUrl| url.overlaps(&location.url)) {
+            return Err(error!(Conflict, "{} overlaps its store {}", location.url, printable(&address.url))
+                .hint("choose a separate prefix, also for another compression or key"));
+        }
+    }
+    let next = old.current.generation.0.checked_add(1);
+    let generation =
+        Generation(next.ok_or_else(|| error!(LimitExceeded, "it has had {} stores, which is the limit", u8::MAX))?);
+    Ok(Setting {
+        current: approval::address_of(location, generation),
+        earlier: old.addresses().cloned().collect(),
+        ..old.clone()
+    })
+}
+
+fn check_has_files(joined: &JoinedZone) -> CodedResult<()> {
+    if joined.is_witness() {
+        return Err(error!(InvalidState, "this node is only a witness").hint("run this on a member that has its files"));
+    }
+    Ok(())
+}
+
+fn in_store(location: &StoreLocation) -> impl FnOnce(CodedError) -> Error {
+    move |error| Error::refused(format!("store {}", location.url), error)
+}

@@ -1,0 +1,275 @@
+//! Decides when a zone's store is uploaded to, backed up and collected, in the background and on request.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use nexus_kernel::{BlobId, Error, ReadSet, Result, Zone};
+use nexus_zone::cluster::store::records::{DAMAGED, RETIRED};
+use nexus_zone::or_tiny;
+
+use super::zone_store::ZoneStore;
+use super::{access, backup, collect, migration, status, upload, verify};
+
+/// The time between two passes of the collector, and between two attempts to repair known damage.
+const COLLECT_INTERVAL: Duration = Duration::from_secs(10);
+const REPAIR_INTERVAL: Duration = Duration::from_secs(60);
+/// The time until the maintainer first compares the zone with a listing of its store, and between two such sweeps.
+const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(600);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// After a job, its next run waits for at least this multiple of its duration.
+const REST_FACTOR: u32 = 10;
+/// How long objects are copied to a new store before the other jobs get a turn.
+const MIGRATION_TIME: Duration = Duration::from_secs(30);
+/// How long `flush` waits without any progress.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The most passes and attempts of one `gc`, which must end although the zone is being written.
+const MAX_PASSES: usize = 100;
+
+/// Whether a task has to run again although the zone does not change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Outlook {
+    Idle,
+    Busy,
+}
+
+/// What has gone wrong in the background, for `status`.
+#[derive(Clone, Default)]
+pub struct Failures {
+    pub upload: Option<Error>,
+    pub backup: Option<Error>,
+    pub maintenance: Option<Error>,
+    /// Since when content has waited without any of it being uploaded.
+    pub stalled_since: Option<Instant>,
+    /// Since when changes have waited for a backup.
+    pub unsaved_since: Option<Instant>,
+    pending: BTreeMap<BlobId, u64>,
+    newest_backup: Option<u64>,
+}
+
+/// Limits how often a job runs.
+#[derive(Default)]
+struct Pace(Option<Instant>);
+
+impl Pace {
+    /// Runs the job unless it is too early.
+    fn run<T>(&mut self, interval: Duration, job: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
+        let began = Instant::now();
+        if self.0.is_some_and(|next| began < next) {
+            return Ok(None);
+        }
+        let result = job();
+        // A job that has failed has mostly waited for a timeout.
+        let rest =
+            if result.is_ok() { interval.max(began.elapsed() * REST_FACTOR) } else { interval.min(REPAIR_INTERVAL) };
+        self.0 = Some(Instant::now() + or_tiny(rest, Duration::from_secs(1)));
+        result.map(Some)
+    }
+}
+
+/// What the maintainer remembers between its runs.
+#[derive(Default)]
+pub struct Maintenance {
+    collector: collect::Collector,
+    /// The applied index at the last pass of the collector, if that left nothing to do.
+    collected_at: Option<u64>,
+    chain: Option<backup::Chain>,
+    collection: Pace,
+    backups: Pace,
+    repairs: Pace,
+    next_sweep: Option<Instant>,
+}
+
+/// Checks the store if that is due, and uploads what is.
+pub fn upload(store: &ZoneStore) -> Outlook {
+    let run = || {
+        loop {
+            access::check_if_due(store)?;
+            let is_pending = watch_progress(store)?;
+            if !is_pending || !access::is_usable(store)? || !upload::round(store)? {
+                return Ok(if is_pending { Outlook::Busy } else { Outlook::Idle });
+            }
+            store.failures.lock().upload = None;
+        }
+    };
+    let result = run();
+    note(store, "upload to", &result, |failures| &mut failures.upload);
+    result.unwrap_or(Outlook::Busy)
+}
+
+/// Returns whether any content waits for upload.
+fn watch_progress(store: &ZoneStore) -> Result<bool> {
+    let pending = store.pending()?;
+    let newest_backup = backup::newest(store)?;
+    let is_saved = backup::is_current(store)?;
+    let mut seen = store.failures.lock();
+    if seen.pending.is_empty() || seen.pending.iter().any(|(id, bytes)| pending.get(id) < Some(bytes)) {
+        seen.stalled_since = (!pending.is_empty()).then(Instant::now);
+    }
+    if is_saved || seen.newest_backup != newest_backup {
+        seen.backup = None;
+        seen.unsaved_since = None;
+    }
+    if !is_saved {
+        seen.unsaved_since.get_or_insert_with(Instant::now);
+    }
+    seen.newest_backup = newest_backup;
+    seen.pending = pending;
+    Ok(!seen.pending.is_empty())
+}
+
+/// Keeps the error of a task, and logs it if it is new. A lost quorum has a condition of its own.
+fn note<T>(store: &ZoneStore, action: &str, result: &Result<T>, slot: fn(&mut Failures) -> &mut Option<Error>) {
+    let error = match result {
+        Ok(_) | Err(Error::NoMajority(_) | Error::Remote) => None,
+        Err(_) if store.members.obstacle().is_some() || store.zone().is_paused() == Ok(true) => None,
+        Err(error) => Some(error),
+    };
+    let earlier = std::mem::replace(slot(&mut store.failures.lock()), error.cloned());
+    if let (None, Some(error)) = (earlier, error) {
+        tracing::warn!("cannot {action} the store of zone {}, and will try again: {error}", store.joined.name());
+    }
+}
+
+/// Repairs damaged objects and, on the maintainer, does all other work that is due.
+pub fn maintain(store: &ZoneStore) -> Outlook {
+    let result = store.maintenance.lock().run(store);
+    note(store, "maintain", &result, |failures| &mut failures.maintenance);
+    result.unwrap_or(Outlook::Busy)
+}
+
+impl Maintenance {
+    fn run(&mut self, store: &ZoneStore) -> Result<Outlook> {
+        if !access::is_usable(store)? {
+            store.suspects.lock().clear();
+            return Ok(Outlook::Idle);
+        }
+        verify::repair_suspects(store)?;
+        if !store.is_maintainer()? {
+            return Ok(if backup::is_current(store)? { Outlook::Idle } else { Outlook::Busy });
+        }
+        // Objects in a store that is gone can still be retired, which lets the move end.
+        let is_moved = migration::advance(store, Instant::now() + MIGRATION_TIME);
+        if is_moved == Ok(true) {
+            self.back_up(store)?;
+            migration::finish(store)?;
+        }
+        self.collect(store)?;
+        is_moved?;
+        self.repairs.run(REPAIR_INTERVAL, || {
+            DAMAGED.for_each(store.zone(), |id, _| store.suspects.lock().extend([BlobId(id)]))?;
+            verify::repair_suspects(store)
+        })?;
+        if Instant::now() >= *self.next_sweep.get_or_insert_with(|| Instant::now() + FIRST_SWEEP_DELAY) {
+            self.next_sweep = None;
+            collect::sweep(store, &verify::list(store)?.objects)?;
+            backup::verify_newest(store)?;
+            self.next_sweep = Some(Instant::now() + SWEEP_INTERVAL);
+        }
+        let is_done = self.collected_at == Some(store.zone().replica().applied()) && backup::is_current(store)?;
+        Ok(if is_done { Outlook::Idle } else { Outlook::Busy })
+    }
+
+    fn back_up(&mut self, store: &ZoneStore) -> Result<()> {
+        let is_wanted = backup::is_wanted(store)? || backup::newest(store)?.is_none() && backup::is_due(store)?;
+        if is_wanted && store.failures.lock().backup.is_none() {
+            self.backups = Pace::default();
+        } else if !is_wanted && !backup::is_due(store)? {
+            return Ok(());
+        }
+        let made = self.backups.run(COLLECT_INTERVAL, || backup::make(store, &mut self.chain));
+        if made != Ok(None) {
+            note(store, "back up to", &made, |failures| &mut failures.backup);
+        }
+        Ok(())
+    }
+
+    fn collect(&mut self, store: &ZoneStore) -> Result<()> {
+        let applied = store.zone().replica().applied();
+        if self.collected_at == Some(applied) {
+            return Ok(());
+        }
+        let has_more = self.collection.run(COLLECT_INTERVAL, || {
+            let has_deleted = collect::delete_expired(store)?.is_some();
+            Ok(self.collector.pass(store, collect::Urgency::Routine)? || has_deleted)
+        })?;
+        self.collected_at = (has_more == Some(false)).then_some(applied);
+        Ok(())
+    }
+}
+
+/// Collects all garbage that no kept backup needs, if this node has access. Returns the bytes freed in the store.
+pub fn collect_now(store: &ZoneStore) -> Result<u64> {
+    store.resources.evict_all(|id| {
+        store.ids.contains(&id) && store.read(|state| RETIRED.get(state, id.0)).is_ok_and(|retired| retired.is_some())
+    })?;
+    let generation = store.setting()?.current.generation;
+    if store.members.obstacle().is_some() || access::connection(store, generation)?.is_none() {
+        return Ok(0);
+    }
+    store.zone().be_current(ReadSet::Anything)?;
+    access::check(store)?;
+    if let Some(problem) = store.access.problem(generation) {
+        return Err(problem.to_error());
+    }
+    let mut maintenance = store.maintenance.lock();
+    collect::sweep(store, &verify::list(store)?.objects)?;
+    for _ in 0..MAX_PASSES {
+        let _no_uploads = store.uploads.exclusive.lock();
+        if !maintenance.collector.pass(store, collect::Urgency::Now)? {
+            break;
+        }
+        verify::repair_suspects(store)?;
+    }
+    for _ in 0..MAX_PASSES {
+        let is_needless = backup::is_current(store)? && !backup::is_due(store)?;
+        if is_needless || !migration::remaining(store)?.is_empty() || backup::make(store, &mut maintenance.chain)? {
+            break;
+        }
+    }
+    let mut freed = 0;
+    while let Some(bytes) = collect::delete_expired(store)? {
+        freed += bytes;
+    }
+    Ok(freed)
+}
+
+/// Waits until the store has a backup with all that the zone has now.
+pub fn flush(store: &ZoneStore) -> Result<()> {
+    if let Some(obstacle) = store.members.obstacle() {
+        return Err(Error::Unavailable(obstacle.into()));
+    }
+    store.zone().sync()?;
+    store.zone().be_current(ReadSet::Anything)?;
+    access::check(store)?;
+    let at_start = store.pending()?;
+    if at_start.is_empty() && backup::is_current(store)? {
+        return status::check_reachable(store);
+    }
+    let mut requested = None;
+    let mut last_bytes = 0;
+    let mut progress = Instant::now();
+    loop {
+        status::check_reachable(store)?;
+        let left = store.pending()?.into_iter().filter(|(id, _)| at_start.contains_key(id));
+        let bytes = left.map(|(_, bytes)| bytes).sum::<u64>();
+        let all_bytes = bytes + migration::remaining(store)?.values().sum::<u64>();
+        if all_bytes != last_bytes {
+            last_bytes = all_bytes;
+            progress = Instant::now();
+        }
+        match (requested, backup::newest(store)?) {
+            (Some(after), Some(newest)) if newest > after => return status::check_complete(store, newest),
+            // The backup uploads the rest.
+            (None, _) if bytes <= upload::object_bytes() => requested = Some(backup::request(store)?),
+            _ => {}
+        }
+        store.uploads.hurry();
+        if progress.elapsed() >= FLUSH_TIMEOUT || store.members.obstacle().is_some() {
+            return Err(Error::Unavailable(
+                "uploads or the backup make no progress: see `nexus-fuse status` on each member".into(),
+            ));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}

@@ -1,0 +1,335 @@
+//! Moves live content into new objects. That is how new writes, a zone's earlier content and sparse objects all get there.
+//!
+//! The live ranges of the sources are packed one after the other, so dead bytes and private files stay behind:
+//!
+//! ```text
+//! blobs     aaa..bb   .cccccc.d
+//! objects   aaabbccc  cccd
+//! ```
+//!
+//! Each object is uploaded and recorded, and then `Relocate` points the extents at it. The sources die, and their writers
+//! and replicas free them like any others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use nexus_kernel::command::Relocation;
+use nexus_kernel::model::{BlobSlice, Extent};
+use nexus_kernel::query::scan::{BlobExtent, blob_extents};
+use nexus_kernel::util::failpoint::reach;
+use nexus_kernel::{BlobId, Command, ContentStore, Error, Result, block_on};
+use nexus_zone::cluster::replication::Ranges;
+use nexus_zone::cluster::store::records::{
+    FRAME_BYTES, Forward, Forwards, MAX_OBJECT_BYTES, OBJECT_IDS, OBJECTS, Object, ObjectIds,
+};
+use nexus_zone::or_tiny;
+use parking_lot::Mutex;
+
+use super::zone_store::ZoneStore;
+use super::{access, bucket, reader};
+
+/// The number of objects that one round plans.
+const ROUND_OBJECTS: u64 = 16;
+/// The number of extents at which a round stops planning.
+const ROUND_EXTENTS: usize = 1 << 16;
+const MOVES_PER_COMMAND: usize = 1024;
+/// The number of object ids that a member takes at a time.
+const ID_BLOCK: u64 = 64;
+/// How long a blob that no member can supply is left alone.
+const UNREADABLE_DELAY: Duration = Duration::from_secs(20);
+
+/// The length of a full object.
+pub fn object_bytes() -> u64 {
+    or_tiny(MAX_OBJECT_BYTES, 256 << 10)
+}
+
+/// How long content waits for more to fill its object.
+fn fill_time() -> Duration {
+    or_tiny(Duration::from_secs(5), Duration::from_millis(500))
+}
+
+/// This node's uploads to one zone's store.
+#[derive(Default)]
+pub struct Uploads {
+    /// Held while members' blobs are uploaded, so that this node sends no byte twice.
+    pub exclusive: Mutex<()>,
+    ids: Mutex<Range<u64>>,
+    waiting_since: Mutex<Option<Instant>>,
+    is_hurried: AtomicBool,
+    /// When each blob was found to be unreadable.
+    unreadable: Mutex<BTreeMap<BlobId, Instant>>,
+}
+
+impl Uploads {
+    /// Makes the next round upload everything, even if that fills no object.
+    pub fn hurry(&self) {
+        self.is_hurried.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Extents to be moved out of a blob.
+pub struct Batch {
+    pub blob: BlobId,
+    pub extents: Vec<BlobExtent>,
+}
+
+/// The ranges of one batch that go into one object.
+struct Part<'a> {
+    batch: &'a Batch,
+    ranges: Ranges,
+}
+
+/// The plan of one object.
+#[derive(Default)]
+struct Pack<'a> {
+    parts: Vec<Part<'a>>,
+    bytes: u64,
+}
+
+/// Uploads some of what this node is responsible for: its own content and, on the maintainer, that of the members who
+/// cannot. Returns whether anything was due.
+pub fn round(store: &ZoneStore) -> Result<bool> {
+    let uploads = &store.uploads;
+    let _exclusive = uploads.exclusive.lock();
+    let is_maintainer = store.is_maintainer()?;
+    let uploaders: BTreeSet<u32> = store.uploaders()?.iter().map(|member| member.about.writer).collect();
+    let mut pending = store.pending()?;
+    uploads.unreadable.lock().retain(|_, since| since.elapsed() < UNREADABLE_DELAY);
+    pending.retain(|id, _| {
+        let is_duty = store.is_own(*id) || is_maintainer && !uploaders.contains(&id.origin().0);
+        is_duty && !uploads.unreadable.lock().contains_key(id)
+    });
+    let is_hurried = uploads.is_hurried.swap(false, Ordering::Relaxed);
+    if pending.is_empty() {
+        *uploads.waiting_since.lock() = None;
+        return Ok(false);
+    }
+    let is_late = is_hurried || uploads.waiting_since.lock().get_or_insert_with(Instant::now).elapsed() >= fill_time();
+    if !is_late && pending.values().sum::<u64>() < object_bytes() {
+        return Ok(false);
+    }
+    let batches = batches_of(store, in_turn(&pending))?;
+    let mut packs = plan(&batches);
+    let has_more = batches.len() < pending.len();
+    if !is_late && (packs.len() > 1 || !has_more) {
+        packs.pop_if(|last| last.bytes < object_bytes());
+    }
+    store.resources.for_each_object(&packs, |pack| upload(store, pack))?;
+    if is_late && !has_more {
+        *uploads.waiting_since.lock() = None;
+    }
+    Ok(!packs.is_empty())
+}
+
+/// Orders blobs so that each writer and each local store gets a turn. A large import then delays no new write.
+fn in_turn(pending: &BTreeMap<BlobId, u64>) -> Vec<BlobId> {
+    let mut counts = BTreeMap::new();
+    let mut ordered = BTreeSet::new();
+    for id in pending.keys() {
+        let count = counts.entry((id.origin().0, id.store())).or_insert(0u64);
+        ordered.insert((*count / (ROUND_OBJECTS / 4), *id));
+        *count += 1;
+    }
+    ordered.into_iter().map(|(_, id)| id).collect()
+}
+
+/// Lists the extents in as many of `blobs` as one round takes.
+pub fn batches_of(store: &ZoneStore, blobs: Vec<BlobId>) -> Result<Vec<Batch>> {
+    let mut batches = Vec::new();
+    let mut bytes = 0;
+    let mut count = 0;
+    for blob in blobs {
+        if bytes >= ROUND_OBJECTS * object_bytes() || count >= ROUND_EXTENTS {
+            break;
+        }
+        let (extents, _) = blob_extents(store.zone(), blob, ROUND_EXTENTS)?;
+        bytes += extents.iter().map(|extent| extent.len).sum::<u64>();
+        count += extents.len();
+        batches.push(Batch { blob, extents });
+    }
+    Ok(batches)
+}
+
+/// Moves the extents into new objects. Those that cannot be read stay where they are.
+pub fn move_all(store: &ZoneStore, batches: &[Batch]) -> Result<()> {
+    store.resources.for_each_object(&plan(batches), |pack| upload(store, pack))
+}
+
+fn plan(batches: &[Batch]) -> Vec<Pack<'_>> {
+    let mut packs = Vec::new();
+    let mut open = Pack::default();
+    for batch in batches {
+        let mut live = Ranges::default();
+        for extent in &batch.extents {
+            live.add(extent.blob_offset, extent.blob_offset.saturating_add(extent.len));
+        }
+        let mut ranges = Ranges::default();
+        for (mut start, end) in live.iter() {
+            while start < end {
+                let len = (end - start).min(object_bytes() - open.bytes);
+                ranges.add(start, start + len);
+                start += len;
+                open.bytes += len;
+                if open.bytes == object_bytes() {
+                    open.parts.push(Part { batch, ranges: std::mem::take(&mut ranges) });
+                    packs.push(std::mem::take(&mut open));
+                }
+            }
+        }
+        if !ranges.is_empty() {
+            open.parts.push(Part { batch, ranges });
+        }
+    }
+    if open.bytes > 0 {
+        packs.push(open);
+    }
+    packs
+}
+
+/// Makes one object. If a collector or a move to another store gets in between, the extents stay for the next round.
+fn upload(store: &ZoneStore, pack: &Pack<'_>) -> Result<()> {
+    if let Some(obstacle) = store.members.obstacle() {
+        return Err(Error::Unavailable(obstacle.into()));
+    }
+    let id = next_id(store)?;
+    let mut bytes = Vec::with_capacity(pack.bytes as usize);
+    let mut placed = Vec::new();
+    for part in &pack.parts {
+        placed.push(append(store, part, id, &mut bytes)?);
+    }
+    if bytes.is_empty() {
+        return Ok(());
+    }
+    let sources = pack.parts.iter().map(|part| part.batch.blob).filter(|blob| !blob.is_zone_object()).collect();
+    let object = Object::of(&bytes, store.setting()?.current.generation, sources);
+    put(store, id, bytes.into())?;
+    let stored = access::with_bucket(store, object.generation, |bucket| block_on(bucket.objects.head(id)))?;
+    if stored.len != object.len {
+        return Err(Error::Io(format!("the store has {} bytes of an upload of {}", stored.len, object.len)));
+    }
+    reach("zone-store.uploaded");
+    if !store.try_commit(&OBJECTS.swap(id.0, None, Some(&object))?)? {
+        return Ok(());
+    }
+    reach("zone-store.recorded");
+    for (part, forwards) in pack.parts.iter().zip(placed) {
+        for moves in relocations(&part.batch.extents, &forwards).chunks(or_tiny(MOVES_PER_COMMAND, 16)) {
+            store.try_commit(&Command::Relocate { from: part.batch.blob, store: id.store(), moves: moves.to_vec() })?;
+        }
+    }
+    Ok(())
+}
+
+/// Appends the readable bytes of a part to those of the object `id`. Returns where they are.
+fn append(store: &ZoneStore, part: &Part<'_>, id: BlobId, bytes: &mut Vec<u8>) -> Result<Forwards> {
+    let blob = part.batch.blob;
+    let before = bytes.len();
+    let mut forwards = Vec::new();
+    let mut add = |from_offset: u64, read: &[u8]| {
+        forwards.push(Forward {
+            from_offset,
+            to: Extent { len: read.len() as u64, blob: id, blob_offset: bytes.len() as u64 },
+        });
+        bytes.extend_from_slice(read);
+    };
+    if blob.is_zone_object() {
+        read_object(store, blob, &part.ranges, &mut add)?;
+    } else if let Err(error) = store.members.read(blob, &part.ranges, &mut add) {
+        tracing::debug!("zone {}: cannot upload blob {:016x} yet: {error}", store.joined.name(), blob.0);
+    }
+    if ((bytes.len() - before) as u64) < part.ranges.bytes() {
+        store.uploads.unreadable.lock().insert(blob, Instant::now());
+    }
+    Ok(Forwards::new(forwards))
+}
+
+/// Visits the intact parts of ranges of an object.
+fn read_object(store: &ZoneStore, id: BlobId, ranges: &Ranges, visit: &mut dyn FnMut(u64, &[u8])) -> Result<()> {
+    for (mut start, end) in ranges.iter() {
+        while start < end {
+            let mut bytes = vec![0; (end - start).min(FRAME_BYTES - start % FRAME_BYTES) as usize];
+            let is_pinned = store.members.read_pinned(id, start, &mut bytes);
+            match if is_pinned { Ok(()) } else { reader::read(store, id, start, &mut bytes) } {
+                Ok(()) => visit(start, &bytes),
+                Err(Error::Corrupt(_)) => {}
+                Err(Error::NotFound) => return Ok(()),
+                Err(error) => return Err(error),
+            }
+            start += bytes.len() as u64;
+        }
+    }
+    Ok(())
+}
+
+/// Uploads an object, and leaves it in the cache if there is room.
+fn put(store: &ZoneStore, id: BlobId, bytes: Bytes) -> Result<()> {
+    let resources = &store.resources;
+    let cache = resources.cache()?;
+    let len = bytes.len() as u64;
+    let path = resources.scratch_file()?;
+    let has_room = cache.cache_limit() >= Some(len) && resources.content.space()?.available > 4 * MAX_OBJECT_BYTES;
+    let is_cached = has_room && std::fs::write(&path, &bytes).is_ok();
+    let stored = block_on(cache.put(id, &mut bucket::ObjectSource::new(bytes, is_cached.then_some(path.as_path()))));
+    // The cache has taken it, unless something has failed.
+    let _ = std::fs::remove_file(&path);
+    stored
+}
+
+fn relocations(extents: &[BlobExtent], forwards: &Forwards) -> Vec<Relocation> {
+    let mut moves = Vec::new();
+    for extent in extents {
+        for Forward { from_offset, to } in forwards.follow(extent.blob_offset, extent.len) {
+            if to.blob.is_some() {
+                // The object's record has the checksums.
+                let to = BlobSlice { len: to.len, blob: to.blob, blob_offset: to.blob_offset, crc: 0 };
+                let offset = extent.offset + (from_offset - extent.blob_offset);
+                moves.push(Relocation { ino: extent.ino, offset, from_offset, to });
+            }
+        }
+    }
+    moves
+}
+
+fn next_id(store: &ZoneStore) -> Result<BlobId> {
+    let mut block = store.uploads.ids.lock();
+    let floor = store.read(|state| OBJECT_IDS.get(state))?.map_or(0, |ids| ids.floor.0);
+    if block.is_empty() || block.start < floor {
+        let taken = store.update(&OBJECT_IDS, |ids| {
+            let ids = ids.unwrap_or(ObjectIds { next: store.ids.start, floor: store.ids.start });
+            Ok(ObjectIds { next: BlobId(ids.next.0.saturating_add(ID_BLOCK)), ..ids })
+        })?;
+        *block = taken.next.0 - ID_BLOCK..taken.next.0;
+    }
+    let id = block.next().map(BlobId).filter(|id| store.ids.contains(id));
+    id.ok_or_else(|| Error::Io("the zone has used all of its object ids: copy its files to a new zone".into()))
+}
+
+/// Keeps all uploads that have begun from being recorded, and leaves `skipped` further ids unused.
+pub fn fence(store: &ZoneStore, skipped: u64) -> Result<()> {
+    let fenced = store.update(&OBJECT_IDS, |ids| {
+        let next = BlobId(ids.map_or(store.ids.start, |ids| ids.next).0.saturating_add(skipped));
+        Ok(ObjectIds { next, floor: next })
+    });
+    fenced.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_live_bytes_are_packed_and_shared_ones_once() {
+        let extent = |ino, blob_offset, len| BlobExtent { ino: nexus_kernel::Ino(ino), offset: 0, blob_offset, len };
+        let full = object_bytes();
+        let batches = [
+            Batch { blob: BlobId(1), extents: vec![extent(2, 100, 10), extent(3, 105, 10), extent(4, 500, 5)] },
+            Batch { blob: BlobId(2), extents: vec![extent(5, 0, full)] },
+        ];
+        let ranges = |pack: &Pack<'_>| pack.parts.iter().flat_map(|part| part.ranges.iter()).collect::<Vec<_>>();
+        let planned: Vec<_> = plan(&batches).iter().map(ranges).collect();
+        assert_eq!(planned, [vec![(100, 115), (500, 505), (0, full - 20)], vec![(full - 20, full)]]);
+    }
+}

@@ -1,0 +1,183 @@
+//! Finds, records and repairs damage to the objects in a zone's store.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use nexus_content::integrity::{Scrubbable, StoredBlob, Verification};
+use nexus_kernel::query::scan::{BlobExtent, blob_extents};
+use nexus_kernel::util::text::printable;
+use nexus_kernel::{BlobId, Error, ReadSet, Result};
+use nexus_zone::cluster::store::records::{DAMAGED, Generation, Object};
+
+use super::bucket::Bucket;
+use super::registry::Registry;
+use super::zone_store::ZoneStore;
+use super::{access, backup, upload};
+use crate::volume::backup::repository::salvage;
+use crate::volume::check::Checker;
+
+/// What a store has of an object.
+pub struct Stored {
+    /// Padded with zeros, which the object's checksums tell from the real bytes.
+    pub bytes: Vec<u8>,
+    pub damaged: Vec<Range<u64>>,
+}
+
+/// Downloads an object from the store of a generation.
+pub fn download(store: &ZoneStore, generation: Generation, id: BlobId, object: &Object) -> Result<Stored> {
+    let salvaged = access::with_bucket(store, generation, |bucket| salvage(&*bucket.objects, id))?;
+    let mut bytes = salvaged.bytes;
+    let mut damaged = object.damage(&(0..object.len), &bytes);
+    if !salvaged.is_whole && damaged.is_empty() {
+        // The unreadable frames held zeros, so they look right.
+        damaged.push(0..object.len);
+    }
+    bytes.resize(object.len as usize, 0);
+    Ok(Stored { bytes, damaged })
+}
+
+/// Verifies an object in the store, and tells all members the result. Returns whether live bytes are damaged.
+pub fn check(store: &ZoneStore, id: BlobId) -> Result<bool> {
+    if !store.is_live(id)? {
+        return Ok(false);
+    }
+    let object = store.object(id)?;
+    let damaged = download(store, object.generation, id, &object)?.damaged;
+    let recorded = store.read(|state| DAMAGED.get(state, id.0))?;
+    if damaged.is_empty() && recorded.is_none() {
+        return Ok(false);
+    }
+    // This node may not know yet that the object has been deleted, or has moved to another store.
+    nexus_kernel::Zone::be_current(store.zone(), ReadSet::Anything)?;
+    if store.object(id).ok() != Some(object) || !store.is_live(id)? {
+        return Ok(false);
+    }
+    let found = (!damaged.is_empty()).then_some(&damaged);
+    if found != recorded.as_ref() && store.try_commit(&DAMAGED.swap(id.0, recorded.as_ref(), found)?)? {
+        store.members.request_census();
+    }
+    let is_hit = |extent: &BlobExtent| {
+        damaged.iter().any(|range| range.start < extent.blob_offset + extent.len && extent.blob_offset < range.end)
+    };
+    Ok(blob_extents(store.zone(), id, usize::MAX)?.0.iter().any(is_hit))
+}
+
+/// Verifies the objects that reads or a listing have cast doubt on, and moves what any member still has out of them.
+pub fn repair_suspects(store: &ZoneStore) -> Result<()> {
+    let suspects = store.suspects.lock().clone();
+    for id in suspects {
+        let repaired = repair(store, id);
+        // The repair's own reads add it again.
+        store.suspects.lock().remove(&id);
+        repaired?;
+    }
+    Ok(())
+}
+
+fn repair(store: &ZoneStore, id: BlobId) -> Result<()> {
+    if check(store, id)? {
+        tracing::error!("zone {}: object {:016x} in its store is missing or damaged", store.joined.name(), id.0);
+        upload::move_all(store, &upload::batches_of(store, vec![id])?)?;
+        store.members.request_census();
+    }
+    Ok(())
+}
+
+/// Lists the current store, and makes suspects of the live objects that it lacks.
+pub fn list(store: &ZoneStore) -> Result<Listing> {
+    let generation = store.setting()?.current.generation;
+    // Before the listing, which may lack later uploads.
+    let live = live_objects(store)?;
+    let objects = access::with_bucket(store, generation, Bucket::list)?;
+    let mut missing = Vec::new();
+    for blob in live {
+        let is_listed = objects.get(&blob.id).is_some_and(|len| len.is_none_or(|len| len == blob.len));
+        if !is_listed && store.object(blob.id).is_ok_and(|object| object.generation == generation) {
+            missing.push(blob.id);
+        }
+    }
+    store.suspects.lock().extend(&missing);
+    Ok(Listing { objects, missing })
+}
+
+/// The result of [`list`].
+pub struct Listing {
+    pub objects: BTreeMap<BlobId, Option<u64>>,
+    pub missing: Vec<BlobId>,
+}
+
+fn live_objects(store: &ZoneStore) -> Result<Vec<StoredBlob>> {
+    let mut live = Vec::new();
+    store.for_each_object(|id, blob| {
+        if blob.live > 0 {
+            live.push(StoredBlob { id, len: blob.len, is_remote: true });
+        }
+    })?;
+    Ok(live)
+}
+
+/// Checks an object for a user, and has it repaired. Describes the damage.
+fn examine(store: &ZoneStore, id: BlobId) -> Result<Option<String>> {
+    if !check(store, id)? {
+        return Ok(None);
+    }
+    store.suspects.lock().insert(id);
+    let name = printable(store.joined.name());
+    Ok(Some(format!(
+        "zone {name}: object {:016x} in its store is missing or damaged. It is repaired from the members' caches if they \
+         have it; `nexus-fuse zone lost {name}` lists the files otherwise",
+        id.0
+    )))
+}
+
+/// Adds a zone's store to the findings of fsck.
+pub(super) fn fsck(store: &ZoneStore, checker: &mut Checker) -> Result<()> {
+    let name = printable(store.joined.name());
+    if access::connection(store, store.setting()?.current.generation)?.is_none() {
+        checker.add_checked(format!("zone {name}: its store was not checked, since this member has no access"));
+        return Ok(());
+    }
+    let mut wanted = BTreeSet::from_iter(list(store)?.missing);
+    DAMAGED.for_each(store.zone(), |id, _| wanted.extend([BlobId(id)]))?;
+    let live = live_objects(store)?;
+    if checker.deep {
+        wanted.extend(live.iter().map(|blob| blob.id));
+        if !backup::verify_newest(store)? {
+            checker
+                .add_damage(&format!("zone {name}: its newest backup is missing or damaged, and is being made again"));
+        }
+    }
+    for id in wanted {
+        if let Some(damage) = examine(store, id)? {
+            checker.add_damage(&damage);
+        }
+    }
+    let how = if checker.deep { "read" } else { "listed" };
+    checker.add_checked(format!("zone {name}: {} objects in its store {how}", live.len()));
+    Ok(())
+}
+
+impl Scrubbable for Registry {
+    fn blobs(&self) -> Result<Vec<StoredBlob>> {
+        let mut blobs = Vec::new();
+        for store in self.all() {
+            if access::connection(&store, store.setting()?.current.generation)?.is_some() {
+                blobs.extend(live_objects(&store)?);
+            }
+        }
+        Ok(blobs)
+    }
+
+    /// Verifies all of the object with its first range.
+    fn scrub(&self, blob: BlobId, range: Range<u64>) -> Result<Verification> {
+        let verify = || {
+            let store = self.of_object(blob)?;
+            let bytes = range.end.min(store.object(blob)?.len).saturating_sub(range.start);
+            Ok(Verification { bytes, damage: if range.start == 0 { examine(&store, blob)? } else { None } })
+        };
+        match verify() {
+            Err(Error::NotFound) => Ok(Verification::default()),
+            verified => verified,
+        }
+    }
+}
