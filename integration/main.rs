@@ -38,17 +38,17 @@ struct Arguments {
     /// The FUSE transport. By default the daemon chooses, and the crash suite alternates.
     #[arg(long)]
     transport: Option<Transport>,
-    /// Keep content in an S3 server, behind a tiny cache.
+    /// Keep content in an S3 server, behind a tiny cache. In a zone, that is the zone's store, and sizes are tiny.
     #[arg(long)]
     store: bool,
     /// Test in a zone of three daemons.
-    #[arg(long, conflicts_with_all = ["store", "no_mount"])]
+    #[arg(long, conflicts_with_all = ["no_mount"])]
     zone: bool,
     /// Test in a zone of three daemons with write delegation.
-    #[arg(long, conflicts_with_all = ["store", "no_mount", "zone"])]
+    #[arg(long, conflicts_with_all = ["no_mount", "zone"])]
     zone_async: bool,
     /// Test in a zone of three daemons, and send the model test's calls to each in turn.
-    #[arg(long, conflicts_with_all = ["store", "no_mount", "zone", "zone_async"])]
+    #[arg(long, conflicts_with_all = ["no_mount", "zone", "zone_async"])]
     zone_spread: bool,
     /// Mount the zone's members with `zone_commit=close`.
     #[arg(long, requires = "zone", conflicts_with = "eventual")]

@@ -14,6 +14,7 @@ use crate::hosts::Hosts;
 use crate::lab::Lab;
 use crate::mount::{Mount, signal};
 use crate::ports;
+use crate::s3::Server;
 use crate::scratch::{Image, ImageKind, Scratch};
 use crate::tool::{Tool, wait_until};
 
@@ -90,7 +91,7 @@ impl Cluster {
         let address = |number| Ok(format!("{}:{PORT}", Hosts::address(number)));
         let on_host = |mount: Mount, number| configure(mount).in_network(&hosts.namespace(number));
         let nodes = start(lab, count, address, on_host, |_| None)?;
-        Cluster::of(nodes, with_files, Some(hosts))
+        Cluster::of(nodes, with_files, Some(hosts), None)
     }
 
     /// Starts a zone of `count` members on loopback, mounted with `options`.
@@ -102,10 +103,16 @@ impl Cluster {
     /// image of that size.
     pub fn on_disks(lab: &Lab, count: usize, options: &str, disk: impl Fn(usize) -> Option<u64>) -> Check<Cluster> {
         let with = |mount: Mount, _| if options.is_empty() { mount } else { mount.with_options(options) };
-        Cluster::of(start(lab, count, |_| ports::address(), with, disk)?, count, None)
+        Cluster::of(start(lab, count, |_| ports::address(), with, disk)?, count, None, None)
     }
 
-    fn of(nodes: Vec<Node>, with_files: usize, hosts: Option<Hosts>) -> Check<Cluster> {
+    /// Starts a zone on loopback that has its store in `server`. `configure` adds the settings of its daemons.
+    pub fn with_store(lab: &Lab, count: usize, server: &Server, configure: impl Fn(Mount) -> Mount) -> Check<Cluster> {
+        let with = |mount: Mount, _| server.credentials(configure(mount));
+        Cluster::of(start(lab, count, |_| ports::address(), with, |_| None)?, count, None, Some(server))
+    }
+
+    fn of(nodes: Vec<Node>, with_files: usize, hosts: Option<Hosts>, store: Option<&Server>) -> Check<Cluster> {
         let cluster = Cluster { nodes, with_files, faults: Mutex::default(), hosts: Mutex::new(hosts) };
         let mut invite = String::new();
         for (number, node) in cluster.nodes.iter().enumerate() {
@@ -113,7 +120,19 @@ impl Cluster {
             if number == 0 {
                 fs::create_dir(&zone)?;
                 fs::write(zone.join(MARKER), "here")?;
-                invite = node.program().arg("share").arg(&zone).ok()?;
+                let mut share = node.program().arg("share").arg(&zone);
+                if let Some(server) = store {
+                    // Kept backups would keep every object, and so hide one that is given up too early.
+                    share = share.args([
+                        "--store",
+                        &server.url("zone"),
+                        "--endpoint",
+                        &server.endpoint(),
+                        "--keep-backups",
+                        "0",
+                    ]);
+                }
+                invite = share.ok()?;
                 continue;
             }
             let is_witness = number >= with_files;
@@ -121,7 +140,10 @@ impl Cluster {
                 let kind: &[&str] = if is_witness { &["--witness"] } else { &[] };
                 invite = cluster.zone_tool(0, &[&["invite", "zone"][..], kind].concat()).ok()?;
             }
-            let join = node.program().arg("join").arg(invite.trim());
+            let mut join = node.program().arg("join").arg(invite.trim());
+            if let Some(server) = store {
+                join = join.args(["--endpoint", &server.endpoint()]);
+            }
             let join = match is_witness {
                 true => join.args(["--witness", "--mount"]).arg(&node.point),
                 false => join.arg(&zone),

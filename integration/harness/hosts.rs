@@ -3,9 +3,13 @@
 //! They are named after this process's id and removed on drop.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::net::TcpListener;
 use std::path::PathBuf;
 
-use crate::failure::{Check, During};
+use nix::sched::{CloneFlags, setns};
+
+use crate::failure::{Check, During, fail};
 use crate::tool::Tool;
 
 /// The hosts, numbered from 0.
@@ -52,6 +56,18 @@ impl Hosts {
     /// The file of a host's network namespace.
     pub fn namespace(&self, host: usize) -> PathBuf {
         PathBuf::from(format!("/run/netns/{}n{host}", self.prefix))
+    }
+
+    /// Listens on `address` in a host's network namespace.
+    pub fn listen(&self, host: usize, address: &str) -> Check<TcpListener> {
+        let namespace = File::open(self.namespace(host))?;
+        // A socket stays in the namespace of the thread that has created it.
+        let bind = || -> Check<TcpListener> {
+            setns(&namespace, CloneFlags::CLONE_NEWNET)?;
+            Ok(TcpListener::bind(address)?)
+        };
+        let Ok(listener) = std::thread::scope(|scope| scope.spawn(bind).join()) else { fail!("a thread has panicked") };
+        listener.during(format!("listening on {address} of host {host}"))
     }
 
     /// Limits each host's outgoing bandwidth to `rate`, in the syntax of tc(8).

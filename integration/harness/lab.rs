@@ -51,7 +51,7 @@ pub struct Lab {
     pub host_dir: Option<PathBuf>,
     /// The FUSE transport. With `None` the daemon chooses.
     pub transport: Option<Transport>,
-    /// Whether targets keep their content in an S3 server, behind a tiny cache.
+    /// Whether targets keep their content in an S3 server, behind a tiny cache. In a zone, that is the zone's store.
     pub store: bool,
     /// Whether targets are in a zone of three daemons.
     pub zone: bool,
@@ -161,7 +161,14 @@ impl Lab {
                 (false, false) if self.zone_close => CLOSE,
                 (false, false) => "",
             };
-            let zone = Cluster::on_this_host(self, 3, options)?;
+            let server = if self.store { Some(Server::start(self, &scratch)?) } else { None };
+            let zone = match &server {
+                Some(server) => Cluster::with_store(self, 3, server, |mount| {
+                    let mount = mount.with_variable("NEXUS_TINY_SIZES", "1").with_options(options);
+                    mount.with_arguments(&["--store-cache", TINY_CACHE])
+                })?,
+                None => Cluster::on_this_host(self, 3, options)?,
+            };
             if self.zone_eventual {
                 zone.make_eventual()?;
             }
@@ -179,7 +186,7 @@ impl Lab {
                 mount: None,
                 zone: Some(zone),
                 remote: None,
-                _server: None,
+                _server: server,
                 scratch,
                 _stand_in: None,
             });

@@ -99,6 +99,11 @@ impl Mount {
         self
     }
 
+    /// Sets an environment variable in place, from the next start on.
+    pub fn set_variable(&mut self, name: &str, value: &str) {
+        self.environment.push((name.to_owned(), value.to_owned()));
+    }
+
     /// Removes an environment variable in place, from the next start on.
     pub fn remove_variable(&mut self, name: &str) {
         self.environment.retain(|(other, _)| other != name);
@@ -124,6 +129,13 @@ impl Mount {
     /// The program under test, with the daemon's environment.
     pub fn program(&self) -> Tool {
         let tool = Tool::new(&self.binary);
+        self.environment.iter().fold(tool, |tool, (name, value)| tool.env(name, value))
+    }
+
+    /// The program under test, with the daemon's environment and in its network namespace.
+    pub fn program_in_network(&self) -> Tool {
+        let Some(namespace) = &self.network else { return self.program() };
+        let tool = Tool::new("nsenter").arg(format!("--net={}", namespace.display())).arg(&self.binary);
         self.environment.iter().fold(tool, |tool, (name, value)| tool.env(name, value))
     }
 

@@ -43,6 +43,7 @@ pub type Observer = Box<dyn FnMut(&[u8]) + Send>;
 /// A proxy on a free loopback port. Dropping it closes all connections.
 pub struct Proxy {
     address: String,
+    listener: TcpListener,
     shared: Arc<Shared>,
 }
 
@@ -84,8 +85,13 @@ struct Piece {
 impl Proxy {
     /// Starts a proxy for the server at `HOST:PORT`.
     pub fn start(server: &str) -> Check<Proxy> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let proxy = Proxy { address: listener.local_addr()?.to_string(), shared: Arc::default() };
+        Proxy::on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?, server)
+    }
+
+    /// Starts a proxy that accepts the clients of `listener`, which may be in another network namespace.
+    pub fn on(listener: TcpListener, server: &str) -> Check<Proxy> {
+        let address = listener.local_addr()?.to_string();
+        let proxy = Proxy { address, listener: listener.try_clone()?, shared: Arc::default() };
         proxy.redirect(server);
         let shared = proxy.shared.clone();
         thread::spawn(move || {
@@ -149,7 +155,7 @@ impl Drop for Proxy {
         self.shared.lock().is_over = true;
         self.set(Link::Down);
         // Wakes the accepting thread.
-        let _ = TcpStream::connect(&self.address);
+        let _ = rustix::net::shutdown(&self.listener, rustix::net::Shutdown::Read);
     }
 }
 

@@ -58,6 +58,41 @@ pub struct Zone {
     pub members: Vec<Member>,
     /// The mode. The released build reports none.
     pub mode: Option<String>,
+    /// The zone's own store, if it has one.
+    pub store: Option<ZoneStore>,
+}
+
+/// One node's view of a zone's store.
+#[derive(Deserialize, Debug)]
+pub struct ZoneStore {
+    /// The store's URL.
+    pub url: String,
+    /// The compression algorithm.
+    pub compression: String,
+    /// Whether objects are encrypted.
+    pub encrypted: bool,
+    /// Whether this node has approved the store.
+    pub direct: bool,
+    /// The names of the members that have.
+    pub members_with_access: Vec<String>,
+    /// The number of objects with content.
+    pub objects: u64,
+    /// The size of those objects.
+    pub stored_bytes: u64,
+    /// The bytes that only backups need.
+    pub retained_bytes: u64,
+    /// The bytes of all members that await upload.
+    pub pending_bytes: u64,
+    /// The most bytes of this node that may await upload.
+    pub backlog_limit_bytes: u64,
+    /// The earlier stores that still have content.
+    pub moving_from: Vec<String>,
+    /// The time of the newest backup, in seconds since 1970.
+    pub last_backup: Option<i64>,
+    /// How long backups are kept.
+    pub keep_backups_seconds: u64,
+    /// What is wrong with it.
+    pub problem: Option<String>,
 }
 
 /// A member of a zone.

@@ -7,7 +7,7 @@ use nexus_harness::transport::Transport;
 use crate::Suite;
 use Variant::{
     Branch, Delegated, Disturbed, FurtherMount, Plain, Remote, Servers, Snapshots, Store, Via, View, Writeback, Zone,
-    ZoneAsync, ZoneClose, ZoneEventual, ZoneOffline, ZoneSpread,
+    ZoneAsync, ZoneClose, ZoneEventual, ZoneOffline, ZoneSpread, ZoneStore, ZoneStoreAsync,
 };
 
 /// A configuration of the file system under test.
@@ -31,6 +31,10 @@ enum Variant {
     ZoneOffline,
     /// A zone whose members receive the calls in turn.
     ZoneSpread,
+    /// A zone with a store, tiny sizes and tiny caches.
+    ZoneStore,
+    /// A zone with a store and write delegation.
+    ZoneStoreAsync,
     /// A further mount of a volume that has three.
     FurtherMount,
     /// A branch.
@@ -64,6 +68,8 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Fsx, &[(DEVICE, 6), (RING, 2), (FUSER, 1), (Store, 0), (Zone, 0), (ZoneAsync, 0)]),
     (Suite::Model, &[(DEVICE, 0), (RING, 0), (FUSER, 0), (Store, 0), (Zone, 0), (ZoneAsync, 0), (ZoneSpread, 0)]),
     (Suite::Model, &[(Plain, ALL)]),
+    (Suite::Fsx, &[(ZoneStore, 0), (ZoneStoreAsync, 0)]),
+    (Suite::Model, &[(ZoneStore, 0), (ZoneStoreAsync, 0)]),
     (Suite::Pjdfstest, &[(ZoneEventual, 0), (ZoneOffline, 0)]),
     (Suite::Fsx, &[(ZoneEventual, 0), (ZoneOffline, 1)]),
     (Suite::Pjdfstest, &[(ZoneClose, 0)]),
@@ -169,6 +175,10 @@ impl Variant {
                 ("::zone_offline".to_owned(), Lab { zone: true, zone_eventual: true, zone_offline: true, ..lab })
             }
             ZoneSpread => ("::zone_spread".to_owned(), Lab { zone: true, zone_spread: true, ..lab }),
+            ZoneStore => ("::zone_store".to_owned(), Lab { zone: true, store: true, ..lab }),
+            ZoneStoreAsync => {
+                ("::zone_store_async".to_owned(), Lab { zone: true, zone_async: true, store: true, ..lab })
+            }
             FurtherMount => ("::further_mount".to_owned(), Lab { further_mount: true, ..lab }),
             Branch => ("::branch".to_owned(), Lab { branch: true, seconds: brief, ..lab }),
             Remote => ("::remote".to_owned(), Lab { remote: true, seconds: brief, ..lab }),

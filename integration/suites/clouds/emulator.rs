@@ -223,6 +223,7 @@ fn minio(lab: &Lab, dir: &Path, port: u16) -> Command {
     let mut command = Command::new(installed.unwrap_or("minio".into()));
     command.args(["server", "--quiet", "--address", &format!("127.0.0.1:{port}")]).arg(dir.join("data"));
     command.envs([("MINIO_ROOT_USER", MINIO_USER), ("MINIO_ROOT_PASSWORD", MINIO_KEY), ("MINIO_BROWSER", "off")]);
+    command.env("MINIO_UPDATE", "off");
     command
 }
 

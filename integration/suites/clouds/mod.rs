@@ -2,7 +2,7 @@
 //! cache, adding stores to a mounted volume, and the errors for a wrong bucket or key.
 
 mod attached;
-mod emulator;
+pub mod emulator;
 
 use std::fs;
 use std::time::Duration;

@@ -32,6 +32,8 @@ pub enum Fault {
     DiskFull(usize),
     /// Every copy of some bytes of this file is damaged, so reading it may fail.
     Damaged(PathBuf),
+    /// The zone's store is down, so reads may fail, except of the file that has been written since.
+    BucketDown { written: PathBuf },
 }
 
 /// How members may differ from the oracle at present.
@@ -51,6 +53,7 @@ impl Fault {
             Fault::Absent(_) => false,
             Fault::CutOff(affected) | Fault::Behind(affected) | Fault::DiskFull(affected) => *affected == member,
             Fault::Damaged(damaged) => damaged == path,
+            Fault::BucketDown { written } => written != path,
         }
     }
 
@@ -62,6 +65,7 @@ impl Fault {
             Fault::Behind(_) => &["member_lagging"],
             Fault::DiskFull(_) => &["disk_full", "member_disk_full"],
             Fault::Damaged(_) => &["content_missing", "zone_content_lost"],
+            Fault::BucketDown { .. } => &["store_unreachable"],
         }
     }
 
@@ -143,7 +147,7 @@ pub fn await_health(members: &Members) -> Check {
             conditions.retain(|condition| match condition.kind.as_str() {
                 // A single member cannot have two copies.
                 "zone_under_replicated" => numbers.len() > 1,
-                "zone_not_backed_up" => numbers.contains(&members.setup.keeper),
+                "zone_not_backed_up" => members.setup.keeper().is_none_or(|keeper| numbers.contains(&keeper)),
                 _ => true,
             });
             if let Some(condition) = conditions.first() {

@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 
 use nexus_harness::close::close;
 use nexus_harness::failure::{Check, During, ensure, fail};
+use nexus_harness::proxy::Link;
 use nexus_harness::random::Random;
 use nexus_harness::tool::wait_until;
 use rustix::fs::{XattrFlags, removexattr, setxattr};
 use rustix::process::Signal;
 
+use super::bucket::Request;
 use super::checks::{self, Fault};
 use super::damage::{self, Place};
 use super::members::{COUNT, Mode};
@@ -42,6 +44,16 @@ const FLIPPED_BYTES: u64 = 40_000;
 const SEALED_BYTES: u64 = 24 << 20;
 /// How often such a file is written before its bytes must be in the wanted place.
 const FLIP_ATTEMPTS: u32 = 4;
+/// The files that fill several objects, and of which most are deleted to cause a collection.
+const COLLECTED_FILES: usize = 16;
+const COLLECTED_BYTES: u64 = 50_000;
+
+/// How a leader is kept from its work until it has been deposed.
+#[derive(Clone, Copy, Debug)]
+enum Absence {
+    Suspended,
+    Killed,
+}
 
 struct Player<'a> {
     zone: &'a mut Zone,
@@ -86,6 +98,9 @@ impl Player<'_> {
             }),
             Event::Backup => self.zone.back_up(),
             Event::Restore => self.zone.restore(),
+            Event::PauseCollector => self.depose_collectors(member, Absence::Suspended),
+            Event::KillCollector => self.depose_collectors(member, Absence::Killed),
+            Event::Outage => self.outage(),
         }
     }
 
@@ -263,10 +278,98 @@ impl Player<'_> {
         self.zone.step(format!("member {member} tries: {save:?}"), |zone| zone.try_to_save(member, &path, &save))
     }
 
+    fn depose_collectors(&mut self, writer: usize, absence: Absence) -> Check {
+        let requests: &[Request] = match (self.length, absence) {
+            (Length::Short, Absence::Suspended) => &[Request::Deletion],
+            (Length::Short, Absence::Killed) => &[Request::Upload],
+            (Length::Long, _) => &[Request::Upload, Request::Deletion],
+        };
+        for request in requests {
+            let collector = self.begin_collection(writer, *request)?;
+            self.depose(collector, absence)?;
+        }
+        Ok(())
+    }
+
+    /// Makes garbage, and returns the member that collects it, whose `request` is held back. That is the leader, unless
+    /// the leader has no access.
+    fn begin_collection(&mut self, writer: usize, request: Request) -> Check<usize> {
+        let directory = PathBuf::from(format!("collected-{:08x}", self.random.next_u64() as u32));
+        let path = |number: usize| directory.join(number.to_string());
+        self.zone.step(format!("member {writer} makes garbage, and the next {request:?} is held back"), |zone| {
+            zone.apply(writer, &Work::SmallFiles { directory: directory.clone(), count: 0, seed: 0 })?;
+            for number in 0..COLLECTED_FILES {
+                zone.apply(writer, &Work::Write(path(number), Data::new(&mut self.random, COLLECTED_BYTES)))?;
+            }
+            zone.members.run(writer, &["flush"])?;
+            zone.members.bucket()?.hold_next(request);
+            for number in (0..COLLECTED_FILES).filter(|number| number % 8 != 0) {
+                zone.apply(writer, &Work::Delete(path(number)))?;
+            }
+            zone.members.await_sync()?;
+            let bucket = zone.members.bucket()?;
+            wait_until("a member collects", zone.members.setup.timeout(), || Ok(bucket.held_member().is_some()))
+        })?;
+        let Some(collector) = self.zone.members.bucket()?.held_member() else { fail!("no request is held back") };
+        Ok(collector)
+    }
+
+    /// The others finish the collection, and only then does the old collector's request arrive.
+    fn depose(&mut self, collector: usize, absence: Absence) -> Check {
+        self.zone.step(format!("member {collector} is {absence:?} during its collection"), |zone| {
+            match absence {
+                Absence::Suspended => zone.members.at(collector)?.signal(Signal::STOP)?,
+                Absence::Killed => zone.members.at_mut(collector)?.mount.kill()?,
+            }
+            zone.begin(Fault::Absent(collector));
+            is_missed(zone, collector)
+        })?;
+        self.work(Some(collector))?;
+        // Only the last member can be without access.
+        let successor = self.zone.members.other_than(collector)?;
+        self.zone
+            .step(format!("member {successor} collects"), |zone| zone.members.run(successor, &["gc"]).map(drop))?;
+        self.zone.recover(format!("member {collector} returns, and its request arrives"), |zone| {
+            zone.members.bucket()?.release();
+            match absence {
+                Absence::Suspended => zone.members.at(collector)?.signal(Signal::CONT),
+                Absence::Killed => zone.members.start_again(collector),
+            }
+        })?;
+        self.zone.step("the store is checked, and the caches are emptied", |zone| {
+            zone.members.run(collector, &["flush"])?;
+            zone.members.run(successor, &["fsck", "--deep"])?;
+            on_all_files(zone, "evict")
+        })
+    }
+
+    fn outage(&mut self) -> Check {
+        // The name sorts first, because a comparison ends at the first excused error.
+        let written = PathBuf::from("0-outage");
+        self.zone.step("the bucket goes down, and each member writes", |zone| {
+            // Each read of uncached content would take a timeout.
+            zone.members.run(0, &["flush"])?;
+            zone.members.run(0, &["gc"])?;
+            on_all_files(zone, "warmup")?;
+            zone.members.bucket()?.set(Link::Down);
+            let fault = Fault::BucketDown { written: written.clone() };
+            zone.begin(fault.clone());
+            zone.apply(0, &Work::Save(written.clone(), Data::new(&mut self.random, 100)))?;
+            for number in (0..COUNT).rev() {
+                zone.apply(number, &Work::Edit(written.clone(), Data::new(&mut self.random, 200_000)))?;
+            }
+            fault.is_reported_by(zone.members.at(0)?)
+        })?;
+        self.zone.recover("the bucket is back", |zone| {
+            zone.members.bucket()?.set(Link::Up);
+            Ok(())
+        })
+    }
+
     /// One copy is damaged, so no read may fail, and the zone must get its two good copies back.
     fn flip(&mut self, place: Place) -> Check {
         // The keeper's segments are uploaded within a second.
-        let writer = self.member((place == Place::Segment).then_some(self.zone.members.setup.keeper));
+        let writer = self.member(if place == Place::Segment { self.zone.members.setup.keeper() } else { None });
         let mut file = Flipped::new(&mut self.random, writer);
         self.zone.step(format!("member {writer} writes {:?}, and a byte of a {place:?} flips", file.path), |zone| {
             file.write_and_flip(zone, place)
@@ -280,7 +383,7 @@ impl Player<'_> {
     }
 
     fn flip_all(&mut self) -> Check {
-        let writer = self.member(Some(self.zone.members.setup.keeper));
+        let writer = self.member(self.zone.members.setup.keeper());
         let file = Flipped::new(&mut self.random, writer);
         self.zone.step(format!("member {writer} writes {:?}, and a byte of every copy flips", file.path), |zone| {
             file.write(zone)?;
@@ -301,6 +404,14 @@ impl Player<'_> {
 /// Fails unless another member's `status` says that this one is missing (I23).
 fn is_missed(zone: &Zone, member: usize) -> Check {
     Fault::Absent(member).is_reported_by(zone.members.at(zone.members.other_than(member)?)?)
+}
+
+/// Runs a command on the zone's directory of each member.
+fn on_all_files(zone: &Zone, command: &str) -> Check {
+    for number in 0..COUNT {
+        zone.members.program(number)?.arg(command).arg(zone.members.at(number)?.dir()).ok()?;
+    }
+    Ok(())
 }
 
 fn pad(path: &Path, seed: u64) -> Check {

@@ -18,6 +18,8 @@ use rustix::fs::FallocateFlags;
 use rustix::process::Signal;
 use serde_json::Value;
 
+use super::bucket::Bucket;
+
 /// The number of machines.
 pub const COUNT: usize = 3;
 /// The name of the zone and of its directory.
@@ -35,12 +37,20 @@ pub enum Mode {
     Eventual,
 }
 
+/// Where the zone's content and backups are.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Storage {
+    /// With the members. The keeper's volume has a store, and backs the zone up.
+    Disks { keeper: usize },
+    /// In the zone's own store. One machine, but never the first, may have no access to it.
+    Bucket { without_access: Option<usize> },
+}
+
 /// How the machines are set up.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
     pub mode: Mode,
-    /// The machine that has a store, and backs the zone up.
-    pub keeper: usize,
+    pub storage: Storage,
     /// Whether daemons have tiny sizes, short timeouts and small disks of their own, instead of the defaults.
     pub is_tiny: bool,
 }
@@ -71,6 +81,8 @@ pub struct Members {
     machines: Vec<Member>,
     /// The keeper's store, which outlives the machines.
     store: Scratch,
+    /// The zone's own store, if it has one.
+    bucket: Option<Bucket>,
     // Dropped last: the daemons must exit before their namespaces are removed.
     pub hosts: Hosts,
 }
@@ -92,6 +104,19 @@ impl fmt::Display for Mode {
 }
 
 impl Setup {
+    /// The machine whose volume has a store.
+    pub fn keeper(self) -> Option<usize> {
+        match self.storage {
+            Storage::Disks { keeper } => Some(keeper),
+            Storage::Bucket { .. } => None,
+        }
+    }
+
+    /// Whether a machine has access to the zone's own store.
+    pub fn has_access(self, number: usize) -> bool {
+        matches!(self.storage, Storage::Bucket { without_access } if without_access != Some(number))
+    }
+
     /// How long a command may take, and how long the zone may take to become healthy.
     pub fn timeout(self) -> Duration {
         Duration::from_secs(if self.is_tiny { 90 } else { 3600 })
@@ -103,7 +128,12 @@ impl Members {
     pub fn start(lab: &Lab, setup: Setup) -> Check<Members> {
         lab.needs_mount()?;
         let store = Scratch::new(&lab.scratch, "store")?;
-        let mut members = Members { setup, lab: lab.clone(), machines: Vec::new(), store, hosts: Hosts::new(COUNT)? };
+        let hosts = Hosts::new(COUNT)?;
+        let bucket = match setup.storage {
+            Storage::Disks { .. } => None,
+            Storage::Bucket { .. } => Some(Bucket::start(lab, &hosts, COUNT)?),
+        };
+        let mut members = Members { setup, lab: lab.clone(), machines: Vec::new(), store, bucket, hosts };
         for number in 0..COUNT {
             let mut machine = members.new_machine(number)?;
             machine.mount.start()?;
@@ -127,7 +157,10 @@ impl Members {
             mount = mount.with_variable("NEXUS_TINY_SIZES", "1").with_arguments(&["--memory", "32M"]);
             mount = mount.with_options("zone_timeout=10");
         }
-        let store = (number == self.setup.keeper).then(|| self.store.path().to_owned());
+        if self.setup.has_access(number) {
+            mount = self.bucket()?.with_credentials(mount);
+        }
+        let store = (Some(number) == self.setup.keeper()).then(|| self.store.path().to_owned());
         if store.is_some() {
             let interval = if self.setup.is_tiny { "5s" } else { "1m" };
             mount = mount.with_arguments(&["--store", &self.store_url(), "--store-backup", interval]);
@@ -137,6 +170,11 @@ impl Members {
 
     fn store_url(&self) -> String {
         format!("file://{}", self.store.path().display())
+    }
+
+    pub fn bucket(&self) -> Check<&Bucket> {
+        let Some(bucket) = &self.bucket else { fail!("the zone has no store") };
+        Ok(bucket)
     }
 
     pub fn at(&self, number: usize) -> Check<&Member> {
@@ -162,7 +200,7 @@ impl Members {
 
     /// The program on a machine, with the time limit of a command.
     pub fn program(&self, number: usize) -> Check<Tool> {
-        Ok(self.at(number)?.mount.program().timeout_s(self.setup.timeout().as_secs()))
+        Ok(self.at(number)?.mount.program_in_network().timeout_s(self.setup.timeout().as_secs()))
     }
 
     /// Runs a command for the volume of a machine, which must succeed.
@@ -182,15 +220,23 @@ impl Members {
 
     /// Shares the first machine's directory.
     pub fn share(&self) -> Check {
-        let share = self.program(0)?.arg("share").arg(self.at(0)?.dir());
+        let mut share = self.program(0)?.arg("share").arg(self.at(0)?.dir());
+        if let Some(bucket) = &self.bucket {
+            // Kept backups would keep every object, and so hide one that is given up too early.
+            share = share.args(["--store", &bucket.url(), "--endpoint", &bucket.endpoint(), "--keep-backups", "0"]);
+        }
         share.args(["--mode", &self.setup.mode.to_string()]).ok().map(drop)
     }
 
     pub fn join(&mut self, number: usize) -> Check {
         let invitation = self.run(self.other_than(number)?, &["zone", "invite"])?;
-        self.program(number)?.args(["join", invitation.trim()]).arg(self.at(number)?.dir()).ok()?;
+        let mut join = self.program(number)?.args(["join", invitation.trim()]).arg(self.at(number)?.dir());
+        if self.setup.has_access(number) {
+            join = join.args(["--endpoint", &self.bucket()?.endpoint()]);
+        }
+        join.ok()?;
         self.at_mut(number)?.has_files = true;
-        if number == self.setup.keeper {
+        if Some(number) == self.setup.keeper() {
             self.run(number, &["zone", "backup"])?;
         }
         Ok(())
@@ -221,19 +267,39 @@ impl Members {
     /// Replaces a machine with an empty one. The keeper's successor gets an empty store.
     fn renew(&mut self, number: usize) -> Check {
         self.at_mut(number)?.mount.kill()?;
-        if number == self.setup.keeper {
+        if Some(number) == self.setup.keeper() {
             self.store = Scratch::new(&self.lab.scratch, "store")?;
         }
         *self.at_mut(number)? = self.new_machine(number)?;
         self.at_mut(number)?.mount.start()
     }
 
-    /// Loses all machines at once, and restores the keeper's volume from the store.
+    /// Loses all machines at once, and restores the keeper's volume or the zone from its store.
     pub fn restore(&mut self) -> Check {
         for machine in &mut self.machines {
             machine.mount.kill()?;
         }
-        let keeper = self.setup.keeper;
+        match self.setup.storage {
+            Storage::Disks { keeper } => self.restore_volume(keeper),
+            Storage::Bucket { .. } => self.restore_zone(),
+        }
+    }
+
+    fn restore_zone(&mut self) -> Check {
+        (0..COUNT).try_for_each(|number| self.renew(number))?;
+        let dir = self.at(0)?.dir();
+        fs::create_dir(&dir)?;
+        let bucket = self.bucket()?;
+        self.program(0)?
+            .args(["zone", "restore", &bucket.url()])
+            .arg(dir)
+            .args(["--endpoint", &bucket.endpoint()])
+            .ok()?;
+        self.at_mut(0)?.has_files = true;
+        Ok(())
+    }
+
+    fn restore_volume(&mut self, keeper: usize) -> Check {
         for number in (0..COUNT).filter(|number| *number != keeper) {
             self.renew(number)?;
         }

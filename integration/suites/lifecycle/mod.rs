@@ -13,9 +13,11 @@
 //! | `checks.rs` | What a member may show under each fault |
 //! | `oracle.rs` | The plain directory, and the comparison with it |
 //! | `members.rs` | The daemons, their disks and their network |
+//! | `bucket.rs` | The zone's own store on MinIO, and the faults of its network |
 //! | `damage.rs` | Finds content in a member's files, and flips a byte |
 //! | `real_tree.rs` | The same life with 100,000 real files and the default sizes |
 
+mod bucket;
 mod checks;
 mod damage;
 mod events;
@@ -33,28 +35,36 @@ use nexus_harness::failure::{Check, During};
 use nexus_harness::lab::Lab;
 
 use crate::Amount;
+use crate::clouds::emulator::Cloud;
 use members::Mode;
-use plan::{Length, Plan};
+use plan::{Kind, Length, Plan};
 use zone::Zone;
 
 /// Three consecutive short runs have every mode and every event.
 const SHORT_RUNS: u64 = 3;
-/// The number of long runs with `--full`.
+/// The number of long runs of each kind with `--full`.
 const LONG_RUNS: u64 = 6;
 
 /// The cases of this suite.
 pub fn cases(lab: &Lab) -> Vec<Case> {
-    let short = (lab.seed..).take(SHORT_RUNS as usize).map(|seed| seeded(seed, Length::Short));
-    let long = (lab.seed..).take(LONG_RUNS as usize).map(|seed| seeded(seed, Length::Long).long());
+    let mut cases = Vec::new();
+    cases.extend((lab.seed..).take(SHORT_RUNS as usize).map(|seed| seeded(seed, Length::Short, Kind::WithoutStore)));
+    cases.push(seeded(lab.seed, Length::Short, Kind::WithStore));
+    for kind in [Kind::WithoutStore, Kind::WithStore] {
+        cases.extend((lab.seed..).take(LONG_RUNS as usize).map(|seed| seeded(seed, Length::Long, kind).long()));
+    }
     let real_tree = Case::new("a real tree is shared, loses a member, and is restored", real_tree::run).long().alone();
-    short.chain(long).chain([real_tree]).collect()
+    cases.push(real_tree);
+    cases
 }
 
-/// Runs the cases that `filter` selects. With an `amount`, it makes long runs with consecutive seeds instead.
+/// Runs the cases that `filter` selects. With an `amount`, it makes long runs with consecutive seeds instead, in
+/// zones that have a store if `--store` is given.
 pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
     if amount.seeds.is_none() && amount.minutes.is_none() {
         return case::run(lab, &cases(lab), filter);
     }
+    let kind = if lab.store { Kind::WithStore } else { Kind::WithoutStore };
     let start = Instant::now();
     let duration = amount.minutes.map_or(Duration::MAX, |minutes| Duration::from_secs(60 * minutes));
     let mut tally = Tally::default();
@@ -62,7 +72,7 @@ pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
         if start.elapsed() >= duration || tally.skipped > 0 {
             break;
         }
-        let result = case::run(lab, &[seeded(seed, Length::Long)], &[]);
+        let result = case::run(lab, &[seeded(seed, Length::Long, kind)], &[]);
         tally.passed += result.passed;
         tally.failed += result.failed;
         tally.skipped += result.skipped;
@@ -70,10 +80,15 @@ pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
     tally
 }
 
-fn seeded(seed: u64, length: Length) -> Case {
-    let name = format!("{length} seed={seed} in a zone that is {}", Mode::of_seed(seed));
-    let repeat = format!("nexus-suite lifecycle --seed {seed} '{length} seed={seed} '");
-    Case::new(name, move |lab| live(lab, &Plan::new(seed, length)?).during(&repeat))
+fn seeded(seed: u64, length: Length, kind: Kind) -> Case {
+    let title = match kind {
+        Kind::WithoutStore => format!("{length} seed={seed}"),
+        Kind::WithStore => format!("{length} on MinIO seed={seed}"),
+    };
+    let name = format!("{title} in a zone that is {}", Mode::of_seed(seed));
+    let repeat = format!("nexus-suite lifecycle --seed {seed} '{title} '");
+    let case = Case::new(name, move |lab| live(lab, &Plan::new(seed, length, kind)?).during(&repeat));
+    if kind == Kind::WithStore { case.requires(|lab| Cloud::Minio.needs_server(lab)) } else { case }
 }
 
 fn live(lab: &Lab, plan: &Plan) -> Check {

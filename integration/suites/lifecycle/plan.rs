@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use nexus_harness::failure::{Check, fail};
 use nexus_harness::random::Random;
 
-use super::members::{COUNT, Mode, Setup};
+use super::members::{COUNT, Mode, Setup, Storage};
 
 /// A comma-separated list of events. If it is set, runs leave out all others, which narrows a failure down.
 const ONLY_VARIABLE: &str = "NEXUS_TEST_EVENTS";
@@ -44,9 +44,20 @@ pub enum Event {
     Backup,
     /// All machines are lost, and the zone is restored from the store.
     Restore,
+    /// The leader is suspended while it collects garbage in the zone's store, and continues after it is deposed.
+    PauseCollector,
+    /// The leader is killed while it collects garbage in the zone's store.
+    KillCollector,
+    /// The zone's store is down.
+    Outage,
 }
 
-/// The events of the short runs. Together they are all, and nine consecutive seeds have each in each mode.
+/// The events that need a zone with a store.
+const STORE_EVENTS: [Event; 3] = [Event::PauseCollector, Event::KillCollector, Event::Outage];
+/// The events that need a zone without one, since a store leaves content on the members' disks for only a moment.
+const DISK_EVENTS: [Event; 4] = [Event::FlipSegment, Event::FlipBlob, Event::FlipReplica, Event::FlipAll];
+
+/// The events of the short runs without a store. Together they are all, and nine consecutive seeds have each in each mode.
 const THIRDS: [&[Event]; 3] = [
     &[Event::Pause, Event::FlipReplica, Event::FullDisk, Event::Leave, Event::Gc],
     &[Event::SlowReturn, Event::FlipBlob, Event::FlipAll, Event::Replace, Event::Crash],
@@ -56,13 +67,20 @@ const THIRDS: [&[Event]; 3] = [
 /// How much happens in a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Length {
-    /// A third of the events.
+    /// A third of the events, or those that need a store.
     Short,
     /// All events, with more work between them.
     Long,
 }
 
-/// One run. It depends on nothing but the seed and the length.
+/// Whether the zone has a store of its own.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kind {
+    WithoutStore,
+    WithStore,
+}
+
+/// One run. It depends on nothing but the seed, the length and the kind.
 #[derive(Debug)]
 pub struct Plan {
     pub seed: u64,
@@ -72,16 +90,26 @@ pub struct Plan {
 }
 
 impl Plan {
-    pub fn new(seed: u64, length: Length) -> Check<Plan> {
+    pub fn new(seed: u64, length: Length, kind: Kind) -> Check<Plan> {
         let mut random = Random::new(seed);
-        let setup = Setup { mode: Mode::of_seed(seed), keeper: random.below(COUNT as u64) as usize, is_tiny: true };
-        let mut left = match length {
-            Length::Short => third_of(seed).to_vec(),
-            Length::Long => Event::value_variants().to_vec(),
+        let storage = match kind {
+            Kind::WithoutStore => Storage::Disks { keeper: random.below(COUNT as u64) as usize },
+            Kind::WithStore => Storage::Bucket { without_access: seed.is_multiple_of(2).then_some(COUNT - 1) },
+        };
+        let setup = Setup { mode: Mode::of_seed(seed), storage, is_tiny: true };
+        let mut left = match (length, kind) {
+            (Length::Short, Kind::WithoutStore) => third_of(seed).to_vec(),
+            (Length::Short, Kind::WithStore) => STORE_EVENTS.to_vec(),
+            (Length::Long, Kind::WithoutStore) => all_except(&STORE_EVENTS),
+            (Length::Long, Kind::WithStore) => all_except(&DISK_EVENTS),
         };
         let mut events = Vec::new();
         while !left.is_empty() {
             events.push(left.swap_remove(random.below(left.len() as u64) as usize));
+        }
+        if kind == Kind::WithStore {
+            // Only a restore shows what the other events have done to the backups.
+            events.push(Event::Restore);
         }
         if let Ok(list) = std::env::var(ONLY_VARIABLE) {
             let wanted = list.split_terminator(',').map(parse).collect::<Check<Vec<_>>>()?;
@@ -89,6 +117,10 @@ impl Plan {
         }
         Ok(Plan { seed, length, setup, events })
     }
+}
+
+fn all_except(excluded: &[Event]) -> Vec<Event> {
+    Event::value_variants().iter().copied().filter(|event| !excluded.contains(event)).collect()
 }
 
 /// The seed also chooses the mode by its remainder, so the thirds shift by one after seeds 3, 6 and so on.
@@ -116,7 +148,7 @@ mod tests {
 
     #[test]
     fn short_runs_have_every_event_in_three_seeds_and_in_every_mode_in_nine() {
-        for event in Event::value_variants() {
+        for event in &all_except(&STORE_EVENTS) {
             assert!((1..=3).any(|seed| third_of(seed).contains(event)), "{event:?}");
             for mode in [Mode::Strong, Mode::Fast, Mode::Eventual] {
                 let has_both = |seed| Mode::of_seed(seed) == mode && third_of(seed).contains(event);

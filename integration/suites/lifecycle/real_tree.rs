@@ -14,7 +14,7 @@ use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::Tool;
 
-use super::members::{COUNT, Mode, Setup};
+use super::members::{COUNT, Mode, Setup, Storage};
 use super::oracle::list;
 use super::work::Work;
 use super::zone::Zone;
@@ -25,7 +25,7 @@ const DEFAULT_MAX_FILE_BYTES: u64 = 1 << 20;
 
 pub fn run(lab: &Lab) -> Check {
     // The member that is replaced has written the tree, and another backs it up, so all content has to move.
-    Zone::live(lab, Setup { mode: Mode::Strong, keeper: 1, is_tiny: false }, |zone| {
+    Zone::live(lab, Setup { mode: Mode::Strong, storage: Storage::Disks { keeper: 1 }, is_tiny: false }, |zone| {
         gather(zone.oracle.root())?;
         zone.step("the tree is copied to member 0", |zone| {
             let copy = Tool::new("cp").arg("-aT").arg(zone.oracle.root()).arg(zone.members.at(0)?.dir());

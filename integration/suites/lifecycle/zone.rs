@@ -147,8 +147,9 @@ impl Zone {
     }
 
     pub fn back_up(&mut self) -> Check {
-        let keeper = self.members.setup.keeper;
-        self.step(format!("member {keeper} backs up"), |zone| zone.members.run(keeper, &["flush"]).map(drop))
+        // In a zone with a store, any member will do.
+        let member = self.members.setup.keeper().unwrap_or(COUNT - 1);
+        self.step(format!("member {member} backs up"), |zone| zone.members.run(member, &["flush"]).map(drop))
     }
 
     pub fn restore(&mut self) -> Check {

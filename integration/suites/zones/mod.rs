@@ -11,6 +11,7 @@ mod eventual;
 mod membership;
 mod nodes;
 mod snapshots;
+mod store;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -138,6 +139,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(content::repair::cases());
     cases.extend(eventual::cases());
     cases.extend(snapshots::cases());
+    cases.extend(store::cases());
     cases.extend(stress::cases());
     cases
 }

@@ -51,6 +51,23 @@ impl Node {
         self.mount.program().arg("zone").args(arguments).arg("--mount").arg(self.mount.point())
     }
 
+    /// A command whose words are separated by spaces, run in the volume's root, so that `zone` names the zone.
+    pub fn command(&self, line: &str) -> Tool {
+        self.mount.program().args(line.split_whitespace()).within(self.mount.point())
+    }
+
+    /// Runs a command, and returns its output.
+    pub fn ok(&self, line: &str) -> Check<String> {
+        self.command(line).ok().during(line)
+    }
+
+    /// Checks that a command fails, and that its error contains `message`.
+    pub fn refuses(&self, line: &str, message: &str) -> Check {
+        let ended = self.command(line).run()?;
+        ensure!(ended.code == 1 && ended.err.contains(message), "{line}: expected {message:?}, got {ended:?}");
+        Ok(())
+    }
+
     pub fn path(&self, name: &str) -> PathBuf {
         self.zone.join(name)
     }

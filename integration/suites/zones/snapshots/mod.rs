@@ -9,8 +9,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use nexus_harness::case::Case;
-use nexus_harness::failure::{Check, During, ensure};
-use nexus_harness::tool::Tool;
+use nexus_harness::failure::{Check, During};
 
 use crate::zones::Node;
 
@@ -33,25 +32,8 @@ pub fn cases() -> Vec<Case> {
 }
 
 impl Node {
-    /// A command whose words are separated by spaces, run in the volume's root, so that `zone` names the zone.
-    fn command(&self, line: &str) -> Tool {
-        self.mount.program().args(line.split(' ')).within(self.mount.point())
-    }
-
-    /// Runs a command, and returns its output.
-    fn ok(&self, line: &str) -> Check<String> {
-        self.command(line).ok().during(line)
-    }
-
-    /// Checks that a command fails, and that its error contains `message`.
-    fn refuses(&self, line: &str, message: &str) -> Check {
-        let ended = self.command(line).run()?;
-        ensure!(ended.code == 1 && ended.err.contains(message), "{line}: expected {message:?}, got {ended:?}");
-        Ok(())
-    }
-
     /// Creates a branch of `dir`, and returns its mount point, which is outside the volume.
-    fn branch(&self, dir: &str, name: &str) -> Check<Branch> {
+    pub fn branch(&self, dir: &str, name: &str) -> Check<Branch> {
         let point = self.mount.point().with_file_name(name);
         self.command(&format!("branch create {dir} {name} --at")).arg(&point).ok()?;
         Ok(Branch(point))
@@ -69,10 +51,10 @@ impl Node {
 }
 
 /// The mount point of a branch.
-struct Branch(PathBuf);
+pub struct Branch(PathBuf);
 
 impl Branch {
-    fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 }

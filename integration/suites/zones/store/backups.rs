@@ -1,0 +1,160 @@
+//! The backups in a zone's store, their restore, and the fencing of the zone that a restore or recovery replaces.
+
+use std::fs;
+use std::time::UNIX_EPOCH;
+
+use nexus_harness::failure::{Check, During, ensure, fail};
+use nexus_harness::lab::Lab;
+use nexus_harness::tool::{Tool, wait_until};
+use nexus_harness::tree;
+
+use super::files::{FILE_BYTES, TestFile, verify_all, while_writing, write};
+use super::fixture::{Bucket, await_condition, await_health, await_store, flush, join, start_again, store_status};
+use crate::zones::{Node, Nodes, TIMEOUT};
+
+/// Waits until the current second is over, and returns it. Backups are chosen by whole seconds.
+fn end_of_second() -> Check<i64> {
+    let now = || Check::Ok(UNIX_EPOCH.elapsed()?.as_secs().cast_signed());
+    let second = now()?;
+    wait_until("the second is over", TIMEOUT, || Ok(now()? > second))?;
+    Ok(second)
+}
+
+/// Deletes all files on a member of a fenced zone, which must then neither back up nor delete an object.
+fn empty_fenced_zone(bucket: &Bucket, node: &Node) -> Check {
+    Tool::shell("rm -r ./*").within(&node.zone).ok()?;
+    node.command("gc .").run()?;
+    await_condition(node, "store_fenced")?;
+    ensure!(node.command("flush --mount .").run()?.code != 0, "a fenced zone reports a backup");
+    ensure!(!bucket.objects()?.is_empty(), "a fenced zone has deleted the objects");
+    Ok(())
+}
+
+/// The backup is made without a command, after the member that created the zone is gone.
+pub fn newest(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let mut old = bucket.zone(3, "--keep-backups 0")?;
+    let mut files = vec![write(old.at(0)?, "of-alice")?];
+    flush(old.at(0)?)?;
+    old.at_mut(0)?.mount.kill()?;
+    let bob = old.at(1)?;
+    files.push(write(bob, "of-bob")?);
+    await_store(bob, "all is uploaded", |store| store.pending_bytes == 0)?;
+    let script =
+        "mkdir -m 750 dir; ln of-bob dir/link; ln -s of-bob symlink; truncate -s 1M hole; setfattr -n user.a -v b dir";
+    Tool::shell(script).within(&bob.zone).ok()?;
+    let expected = tree::read(&bob.zone)?;
+    let changed = end_of_second()?;
+    // Only a change causes a further backup.
+    bob.ok("snapshot create zone last")?;
+    await_store(bob, "the new leader has backed up", |store| store.last_backup > Some(changed))?;
+
+    let mut nodes = Nodes(vec![bucket.restore("")?]);
+    empty_fenced_zone(&bucket, bob)?;
+    let differences = tree::differences(&expected, &tree::read(&nodes.at(0)?.zone)?, |a, b| a.mtime == b.mtime);
+    ensure!(differences.is_empty(), "the restored zone differs: {}", differences.join("; "));
+
+    nodes.0.push(bucket.node("dave")?);
+    join(nodes.at(0)?, nodes.at(1)?, &bucket.endpoint_flag())?;
+    files.push(write(nodes.at(1)?, "of-dave")?);
+    flush(nodes.at(1)?)?;
+    nodes.at(0)?.ok("gc .")?;
+    await_health(&nodes)?;
+    nodes.finish()?;
+    verify_all(&bucket.restore("")?, &files).during("after a second restore")
+}
+
+pub fn earlier(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let nodes = bucket.zone(2, "")?;
+    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    let deleted = write(alice, "deleted")?;
+    let mut time = 0;
+    let series = while_writing(&bob.zone, "series", || {
+        flush(alice)?;
+        time = end_of_second()?;
+        Ok(())
+    })?;
+    Tool::shell("rm ./*").within(&alice.zone).ok()?;
+    let later = write(alice, "later")?;
+    flush(alice)?;
+    alice.ok("gc .")?;
+    await_store(alice, "deleted content is kept for backups", |store| store.retained_bytes > 0)?;
+    let times = bucket.backup_times(alice)?;
+    ensure!(times.iter().any(|at| *at <= time) && times.iter().any(|at| *at > time), "{times:?} around {time}");
+
+    let restored = bucket.node("restored")?;
+    fs::create_dir(&restored.zone)?;
+    restored.refuses(&bucket.restore_command("--at @1000"), "backup")?;
+    write(bob, "not-fenced")?;
+    flush(bob).during("after a refused restore")?;
+    drop(nodes);
+    restored.ok(&bucket.restore_command(&format!("--at @{time}")))?;
+    restored.ok("gc .")?;
+    deleted.verify(&restored.zone)?;
+    ensure!(!restored.path(&later.name).exists(), "the earlier backup has a later file");
+    // A backup is one moment of the zone: the series has no gap, and only its last file can be unfinished.
+    let count = fs::read_dir(&restored.zone)?.count() - 1;
+    ensure!(count >= 3, "the backup lacks files that were written before the flush");
+    let Some((last, whole)) = series.get(..count).and_then(<[TestFile]>::split_last) else { fail!("{count} files") };
+    verify_all(&restored, whole)?;
+    ensure!(last.bytes().starts_with(&fs::read(restored.path(&last.name))?), "{} has wrong bytes", last.name);
+    Nodes(vec![restored]).finish()?;
+
+    // The choice of too early a time can be corrected.
+    let newest = times.iter().max().copied().unwrap_or_default();
+    later.verify(&bucket.restore(&format!("--at @{newest}"))?.zone)
+}
+
+pub fn expiry(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let nodes = bucket.zone(2, "")?;
+    let alice = nodes.at(0)?;
+    ensure!(store_status(alice)?.keep_backups_seconds == 7 * 86_400, "backups are not kept for a week");
+    let deleted = write(alice, "deleted")?;
+    flush(alice)?;
+    let time = end_of_second()?;
+    deleted.remove(&alice.zone)?;
+    let kept = write(alice, "kept")?;
+    flush(alice)?;
+    alice.ok("gc .")?;
+    let both = 2 * FILE_BYTES as u64;
+    ensure!(bucket.content_bytes()? >= both, "objects of a kept backup are deleted");
+
+    nodes.at(1)?.ok("zone store zone --keep-backups 3s")?;
+    wait_until("the objects of the expired backups are deleted", TIMEOUT, || Ok(bucket.content_bytes()? < both))?;
+    let times = bucket.backup_times(alice)?;
+    ensure!(times.iter().all(|at| *at > time), "a backup without its objects is listed: {times:?}");
+    // The newest backup outlasts that time, and the zone too.
+    alice.ok("zone destroy zone --yes")?;
+    nodes.finish()?;
+    kept.verify(&bucket.restore("")?.zone)
+}
+
+/// The two members that were given up return, and have a quorum of the old zone.
+pub fn recovered(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let mut old = bucket.zone(3, "--keep-backups 0")?;
+    let mut files = vec![write(old.at(1)?, "of-bob")?];
+    flush(old.at(1)?)?;
+    old.agree()?;
+    let mut alice = old.0.remove(0);
+    old.0.iter_mut().try_for_each(|node| node.mount.kill())?;
+    wait_until("the quorum is lost", TIMEOUT, || Ok(!alice.status()?.has_quorum))?;
+    let output = alice.ok("zone recover zone --yes")?;
+    ensure!(output.contains("no content was lost"), "{output}");
+    // The command itself must have fenced them, and they must not learn of it from this member.
+    alice.mount.kill()?;
+
+    old.0.iter_mut().try_for_each(|node| node.mount.start())?;
+    let bob = old.at(0)?;
+    wait_until("the old zone has a quorum", TIMEOUT, || Ok(bob.path("of-bob").exists() && bob.status()?.has_quorum))?;
+    empty_fenced_zone(&bucket, bob)?;
+    drop(old);
+
+    start_again(&mut alice)?;
+    files.push(write(&alice, "recovered")?);
+    flush(&alice)?;
+    Nodes(vec![alice]).finish()?;
+    verify_all(&bucket.restore("")?, &files)
+}

@@ -1,0 +1,139 @@
+//! Crashes at each failpoint of a zone's store lose nothing, and leak no object.
+
+use std::fs;
+
+use nexus_harness::case::Case;
+use nexus_harness::failure::{Check, During};
+use nexus_harness::lab::Lab;
+use nexus_harness::tool::{Tool, wait_until};
+
+use super::files::{TestFile, verify_all, write};
+use super::fixture::{Bucket, await_health, await_store, flush, join, start_again};
+use crate::zones::{Node, Nodes, TIMEOUT};
+
+const VARIABLE: &str = "NEXUS_FAILPOINT";
+/// The failpoints of uploads, backups and collection.
+const STEPS: [&str; 6] = ["uploaded", "recorded", "retired", "backed-up", "deleting", "deleted"];
+
+/// The cases of this module.
+pub fn cases() -> Vec<Case> {
+    let mut cases = vec![
+        Case::new("store: a member crashes at each step of uploads, backups and collection", every_step),
+        Case::new("store: a move and a restore are completed after a crash", move_and_restore),
+    ];
+    for step in STEPS {
+        let name = format!("store: the bucket can be restored after a crash at {step}");
+        cases.push(Case::new(name, move |lab| restored_after(lab, step)).long());
+    }
+    cases
+}
+
+/// Starts a stopped daemon, which aborts when it reaches `step`. That may be before it has mounted.
+fn launch_armed(node: &mut Node, step: &str) -> Check {
+    node.mount.set_variable(VARIABLE, &format!("zone-store.{step}"));
+    let launched = node.mount.launch();
+    node.mount.remove_variable(VARIABLE);
+    launched
+}
+
+fn has_crashed(node: &mut Node, step: &str) -> Check<bool> {
+    Ok(!node.mount.is_running()? && node.mount.log()?.contains(&format!("failpoint zone-store.{step}")))
+}
+
+/// Starts a zone in which only the first member has access, so that it takes every step. The others keep the quorum.
+fn zone_with_one_maintainer(bucket: &Bucket) -> Check<Nodes> {
+    let mut nodes = bucket.zone(1, "--keep-backups 0")?;
+    for name in ["bob", "carol"] {
+        let node = bucket.node(name)?;
+        join(nodes.at(0)?, &node, "--no-store")?;
+        nodes.0.push(node);
+    }
+    Ok(nodes)
+}
+
+/// Starts the first member, and lets the second write and overwrite until the first has crashed. Returns a new file.
+fn crash_at(nodes: &mut Nodes, step: &str) -> Check<TestFile> {
+    let kept = write(nodes.at(1)?, step)?;
+    launch_armed(nodes.at_mut(0)?, step)?;
+    wait_until(&format!("the member has crashed at {step}"), TIMEOUT, || {
+        let writer = nodes.at(1)?;
+        if writer.status()?.store.is_some_and(|store| store.pending_bytes == 0) {
+            write(writer, "overwritten")?;
+        }
+        has_crashed(nodes.at_mut(0)?, step)
+    })?;
+    nodes.at_mut(0)?.mount.kill()?;
+    Ok(kept)
+}
+
+/// Checks that the bucket has the files, and that it is empty once they are deleted.
+fn verify_and_empty(bucket: &Bucket, node: &Node, files: &[TestFile]) -> Check {
+    flush(node)?;
+    for command in ["gc .", "evict zone", "fsck --deep ."] {
+        node.ok(command)?;
+    }
+    verify_all(node, files)?;
+    Tool::shell("rm ./*").within(&node.zone).ok()?;
+    bucket.collect_down_to(node, 0)
+}
+
+fn every_step(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let mut nodes = zone_with_one_maintainer(&bucket)?;
+    nodes.at_mut(0)?.stop()?;
+    let mut files = Vec::new();
+    for step in STEPS {
+        files.push(crash_at(&mut nodes, step)?);
+    }
+    start_again(nodes.at_mut(0)?)?;
+    verify_and_empty(&bucket, nodes.at(0)?, &files)?;
+    await_health(&nodes)?;
+    nodes.agree()?;
+    nodes.finish()
+}
+
+/// All machines are lost at the moment of the crash.
+fn restored_after(lab: &Lab, step: &str) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let mut nodes = zone_with_one_maintainer(&bucket)?;
+    let flushed = write(nodes.at(0)?, "flushed")?;
+    write(nodes.at(0)?, "overwritten")?;
+    flush(nodes.at(0)?)?;
+    nodes.at_mut(0)?.stop()?;
+    crash_at(&mut nodes, step)?;
+    drop(nodes);
+    let restored = bucket.restore("")?;
+    Tool::shell("cat ./* >/dev/null").within(&restored.zone).ok()?;
+    verify_and_empty(&bucket, &restored, &[flushed])?;
+    Nodes(vec![restored]).finish()
+}
+
+/// Lets a daemon crash at a step of `command`, and starts it again.
+fn crash_during(node: &mut Node, command: &str, step: &str) -> Check {
+    let ended = node.command(command).run()?;
+    wait_until(&format!("the node has crashed at {step}"), TIMEOUT, || has_crashed(node, step)).during(ended.tail())?;
+    node.mount.kill()?;
+    node.mount.remove_variable(VARIABLE);
+    node.mount.start()
+}
+
+fn move_and_restore(lab: &Lab) -> Check {
+    let mut first = Bucket::start(lab)?;
+    let second = Bucket::start(lab)?;
+    let armed = |name, step| second.customised_node(name, |mount| mount.with_variable(VARIABLE, step));
+    let mut nodes = first.share(vec![armed("alice", "zone-store.copied")?], "--keep-backups 0")?;
+    let alice = nodes.at_mut(0)?;
+    let files = [write(alice, "first")?, write(alice, "second")?];
+    flush(alice)?;
+    crash_during(alice, &format!("zone store zone {} --keep-backups 0", second.location()), "copied")?;
+    await_store(alice, "the move has ended", |store| store.moving_from.is_empty() && store.last_backup.is_some())?;
+    first.server.stop()?;
+    nodes.finish()?;
+
+    let mut restored = armed("restored", "zone-store.fenced")?;
+    fs::create_dir(&restored.zone)?;
+    crash_during(&mut restored, &second.restore_command(""), "fenced")?;
+    restored.ok(&second.restore_command(""))?;
+    verify_and_empty(&second, &restored, &files)?;
+    Nodes(vec![restored]).finish()
+}

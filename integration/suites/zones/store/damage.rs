@@ -1,0 +1,94 @@
+//! Objects that are damaged in the bucket, or missing from it (I22 and I23).
+
+use std::fs;
+
+use nexus_harness::failure::{Check, ensure, fail};
+use nexus_harness::lab::Lab;
+use nexus_harness::tool::wait_until;
+
+use super::files::{TestFile, await_freed, find, verify_all, write};
+use super::fixture::{Bucket, await_condition, await_health, flush};
+use crate::zones::{Nodes, TIMEOUT, errno};
+
+/// Writes files that share no object, and waits until only the bucket has them.
+fn upload(nodes: &Nodes) -> Check<[TestFile; 3]> {
+    let writer = nodes.at(0)?;
+    let upload = |name| -> Check<TestFile> {
+        let file = write(writer, name)?;
+        flush(writer)?;
+        Ok(file)
+    };
+    let files = [upload("flipped")?, upload("deleted")?, upload("intact")?];
+    writer.ok("gc .")?;
+    for node in &nodes.0 {
+        files.iter().try_for_each(|file| await_freed(node, file))?;
+        node.ok("evict zone")?;
+    }
+    Ok(files)
+}
+
+fn flip_byte(bucket: &Bucket, file: &TestFile) -> Check {
+    for object in find(bucket.server.dir(), &file.sample())? {
+        let mut bytes = fs::read(&object)?;
+        let offset = memchr::memmem::find(&bytes, &file.sample());
+        let Some(byte) = offset.and_then(|offset| bytes.get_mut(offset)) else { fail!("the object has changed") };
+        *byte ^= 1;
+        fs::write(object, bytes)?;
+    }
+    Ok(())
+}
+
+fn delete_object(bucket: &Bucket, file: &TestFile) -> Check {
+    Ok(find(bucket.server.dir(), &file.sample())?.iter().try_for_each(fs::remove_file)?)
+}
+
+/// One member finds the damage, and only the other has the content in its cache.
+pub fn repaired(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let nodes = bucket.zone(2, "--keep-backups 0")?;
+    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    let files = upload(&nodes)?;
+    let [flipped, deleted, _] = &files;
+    bob.ok("warmup zone")?;
+    alice.ok("evict zone")?;
+    flip_byte(&bucket, flipped)?;
+    delete_object(&bucket, deleted)?;
+    alice.command("fsck --deep .").run()?;
+    for file in &files {
+        let what = format!("the bucket has {} again", file.name);
+        wait_until(&what, TIMEOUT, || Ok(!find(bucket.server.dir(), &file.sample())?.is_empty()))?;
+    }
+    verify_all(alice, &files)?;
+    await_health(&nodes)?;
+    flush(alice)?;
+    nodes.finish()?;
+    verify_all(&bucket.restore("")?, &files)
+}
+
+pub fn reported(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let nodes = bucket.zone(2, "--keep-backups 0")?;
+    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    let [flipped, deleted, intact] = upload(&nodes)?;
+    for (file, command) in [(&flipped, "fsck --deep ."), (&deleted, "fsck .")] {
+        alice.ok(command)?;
+        if file.name == flipped.name {
+            flip_byte(&bucket, file)?;
+        } else {
+            delete_object(&bucket, file)?;
+        }
+        let checked = alice.command(command).run()?;
+        ensure!(checked.code == 1, "`{command}` overlooks the {} object: {checked:?}", file.name);
+        let read = errno(fs::read(bob.path(&file.name)).map(drop));
+        ensure!(read == Some(libc::EIO), "reading the {} object gave {read:?}, not EIO", file.name);
+        intact.verify(&bob.zone)?;
+        for node in &nodes.0 {
+            await_condition(node, "zone_content_lost")?;
+            let lost = node.command("zone lost zone").run()?;
+            ensure!(lost.code == 1 && lost.out.contains(&file.name) && !lost.out.contains(&intact.name), "{lost:?}");
+        }
+        file.remove(&bob.zone)?;
+        await_health(&nodes)?;
+    }
+    nodes.finish()
+}

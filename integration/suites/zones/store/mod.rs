@@ -1,0 +1,42 @@
+//! Zones that keep their content and their backups in a store of their own.
+
+mod access;
+mod backups;
+mod capacity;
+mod collection;
+mod crashes;
+mod damage;
+mod files;
+mod fixture;
+mod moves;
+mod outages;
+mod privacy;
+
+use nexus_harness::case::Case;
+
+/// The cases of this module.
+pub fn cases() -> Vec<Case> {
+    let mut cases = vec![
+        Case::new("store: a zone outgrows its members' disks, and is stored once", capacity::outgrows_disks),
+        Case::new("store: reads need no writer, and a replacement moves nothing", capacity::replacement),
+        Case::new("store: private bytes from before the share stay out of the bucket", privacy::from_before_share),
+        Case::new("store: content and backups are compressed and encrypted", privacy::encrypted),
+        Case::new("store: a member without credentials works, also as the leader", access::without_credentials),
+        Case::new("store: an endpoint gets no request until it is approved", access::unapproved_endpoint),
+        Case::new("store: a member that is too old and an unusable store are refused", access::refusals),
+        Case::new("store: the newest backup is restored, and fences the old zone", backups::newest),
+        Case::new("store: an earlier backup is restored, which was taken under writes", backups::earlier),
+        Case::new("store: backups expire, and their objects are deleted", backups::expiry).long(),
+        Case::new("store: zone recover fences the members that were given up", backups::recovered),
+        Case::new("store: snapshots, branches and open files keep objects, and the rest goes", collection::holders),
+        Case::new("store: sparse objects are compacted without a command", collection::in_background).long(),
+        Case::new("store: a zone moves to a store and to another under writes", moves::under_writes),
+        Case::new("store: replicas carry writes up to a bound while the bucket is down", outages::bound),
+        Case::new("store: the others upload what an absent member wrote", outages::absent_writer).long(),
+        Case::new("store: offline work and pins need no bucket", outages::offline),
+        Case::new("store: damaged and missing objects are repaired from a cache", damage::repaired),
+        Case::new("store: damaged and missing objects without a copy are reported", damage::reported),
+    ];
+    cases.extend(crashes::cases());
+    cases
+}

@@ -1,0 +1,139 @@
+//! Work while the bucket is out of reach.
+
+use std::fs;
+use std::io::ErrorKind;
+
+use nexus_harness::failure::{Check, During, ensure, fail};
+use nexus_harness::lab::Lab;
+use nexus_harness::tool::{Tool, wait_until};
+
+use super::files::{FILE_BYTES, TestFile, find, local_copies, verify_all, write};
+use super::fixture::{Bucket, await_condition, await_health, await_store, flush, start_again, store_status};
+use crate::zones::{TIMEOUT, expect};
+
+const BACKLOG_BYTES: usize = 4 << 20;
+
+pub fn bound(lab: &Lab) -> Check {
+    let mut bucket = Bucket::start(lab)?;
+    let node = |name| bucket.customised_node(name, |mount| mount.with_options(&format!("backlog={BACKLOG_BYTES}")));
+    let nodes = bucket.share(vec![node("alice")?, node("bob")?], "")?;
+    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    bucket.server.stop()?;
+    let mut files = Vec::new();
+    loop {
+        let file = TestFile::new(&format!("file-{}", files.len()));
+        match file.write(&bob.zone) {
+            Ok(()) => files.push(file),
+            Err(error) if error.kind() == ErrorKind::StorageFull => break,
+            Err(error) => fail!("writing {}: {error}", file.name),
+        }
+        ensure!(files.len() * FILE_BYTES <= 2 * BACKLOG_BYTES, "the backlog has no bound: {:?}", store_status(bob));
+    }
+    let written = files.len() * FILE_BYTES;
+    ensure!(written >= BACKLOG_BYTES / 2, "writes fail after {written} bytes");
+    await_condition(bob, "store_unreachable")?;
+    await_store(bob, "the backlog, its bound and its cause are reported", |store| {
+        let is_counted = store.pending_bytes >= written as u64;
+        is_counted && store.backlog_limit_bytes == BACKLOG_BYTES as u64 && store.problem.is_some()
+    })?;
+    for file in &files {
+        ensure!(!local_copies(alice, file)?.is_empty(), "{} has no replica", file.name);
+    }
+    verify_all(alice, &files)?;
+    TestFile::new("private").write(bob.mount.point()).during("writing outside the zone")?;
+
+    bucket.server.resume()?;
+    await_store(bob, "the backlog is uploaded", |store| store.pending_bytes == 0)?;
+    // While uploads make progress, a write waits at the bound.
+    let large = TestFile::sized("large", 2 * BACKLOG_BYTES);
+    large.write(&bob.zone).during("writing more than the bound")?;
+    files.push(large);
+    flush(bob)?;
+    await_health(&nodes)?;
+    nodes.finish()?;
+    verify_all(&bucket.restore("")?, &files)
+}
+
+pub fn absent_writer(lab: &Lab) -> Check {
+    let mut bucket = Bucket::start(lab)?;
+    let mut nodes = bucket.zone(3, "")?;
+    bucket.server.stop()?;
+    let file = write(nodes.at(2)?, "file")?;
+    nodes.at_mut(2)?.mount.kill()?;
+    ensure!(nodes.at(0)?.command("flush --mount .").run()?.code != 0, "flush succeeds without the bucket");
+    // A member also starts without the bucket.
+    nodes.at_mut(1)?.stop()?;
+    start_again(nodes.at_mut(1)?)?;
+    file.verify(&nodes.at(1)?.zone)?;
+    bucket.server.resume()?;
+    await_store(nodes.at(0)?, "all is uploaded", |store| store.pending_bytes == 0)?;
+    start_again(nodes.at_mut(2)?)?;
+    flush(nodes.at(2)?)?;
+    let stored = bucket.content_bytes()?;
+    ensure!(stored < 2 * FILE_BYTES as u64, "the writer has uploaded the file again: {stored} bytes");
+    await_health(&nodes)?;
+    nodes.finish()?;
+    file.verify(&bucket.restore("")?.zone)
+}
+
+pub fn offline(lab: &Lab) -> Check {
+    let mut bucket = Bucket::start(lab)?;
+    let mut nodes = bucket.zone(3, "--mode eventual --keep-backups 0")?;
+    let [alice, bob, _] = nodes.0.as_slice() else { fail!("three nodes") };
+    let sync = "zone sync --wait --timeout 120s";
+    fs::create_dir(alice.path("pinned"))?;
+    let mut files = vec![write(alice, "pinned/old")?];
+    let in_base = write(alice, "in-base")?;
+    alice.ok(sync)?;
+    flush(alice)?;
+    bob.ok(sync)?;
+    bob.ok("zone pin zone/pinned")?;
+    // A pin must follow content from its writer's segments into the objects.
+    files.push(write(alice, "pinned/new")?);
+    files.push(write(bob, "pinned/own")?);
+    alice.ok(sync)?;
+    flush(bob)?;
+    bob.ok(sync)?;
+    for file in &files {
+        let replicas = bob.mount.data().join("mirror");
+        let what = format!("{} is kept for the pin", file.name);
+        wait_until(&what, TIMEOUT, || Ok(!find(&replicas, &file.sample())?.is_empty()))?;
+    }
+    bob.ok("evict zone")?;
+    // What a member has just written needs no pin, whether it has been uploaded or not.
+    files.push(write(bob, "uploaded")?);
+    flush(bob)?;
+    files.push(write(bob, "pinned/last")?);
+    files.push(write(bob, "last")?);
+    bob.ok(sync)?;
+    bob.ok("zone offline")?;
+
+    in_base.remove(&alice.zone)?;
+    alice.ok(sync)?;
+    flush(alice)?;
+    alice.ok("gc .")?;
+    ensure!(!find(bucket.server.dir(), &in_base.sample())?.is_empty(), "content of an offline base is deleted");
+
+    // The restart empties the caches in memory.
+    nodes.0.iter_mut().try_for_each(|node| node.stop())?;
+    bucket.server.stop()?;
+    start_again(nodes.at_mut(1)?)?;
+    let bob = nodes.at(1)?;
+    verify_all(bob, &files).during("offline")?;
+    let mut edited = files.remove(0).bytes();
+    edited.extend(b"more");
+    Tool::shell("printf more >>pinned/old").within(&bob.zone).ok()?;
+    files.push(write(bob, "offline")?);
+
+    bucket.server.resume()?;
+    start_again(nodes.at_mut(0)?)?;
+    start_again(nodes.at_mut(2)?)?;
+    let bob = nodes.at(1)?;
+    bob.ok("zone online")?;
+    bob.ok(sync)?;
+    flush(bob)?;
+    nodes.finish()?;
+    let restored = bucket.restore("")?;
+    expect(&restored.path("pinned/old"), &edited)?;
+    verify_all(&restored, &files)
+}

@@ -1,0 +1,99 @@
+//! What the bucket and the other members must not learn.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+
+use nexus_harness::failure::{Check, ensure};
+use nexus_harness::lab::Lab;
+
+use super::files::{FILE_BYTES, TestFile, find, verify_all, write};
+use super::fixture::{Bucket, flush, join, store_status};
+use crate::zones::expect;
+
+/// Private and shared files alternate in the same blobs (I6).
+pub fn from_before_share(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let alice = bucket.node("alice")?;
+    fs::create_dir(&alice.zone)?;
+    let series = |name| (0..30).map(|number| TestFile::sized(&format!("{name}-{number}"), 7001)).collect::<Vec<_>>();
+    let private = series("private");
+    let shared = series("shared");
+    for (private, shared) in private.iter().zip(&shared) {
+        private.write(alice.mount.point())?;
+        shared.write(&alice.zone)?;
+    }
+    let nodes = bucket.share(vec![alice], "")?;
+    let alice = nodes.at(0)?;
+    flush(alice)?;
+    alice.ok("gc .")?;
+    for file in &private {
+        let bytes = file.bytes();
+        // A range that is rounded outwards would include the ends of its neighbours.
+        for sample in bytes.chunks(8).take(1).chain(bytes.rchunks(8).take(1)).chain([file.name.as_bytes()]) {
+            let found = find(bucket.server.dir(), sample)?;
+            ensure!(found.is_empty(), "bytes of {} are in {found:?}", file.name);
+        }
+        file.verify(alice.mount.point())?;
+    }
+    for file in shared.iter().take(1) {
+        ensure!(!find(bucket.server.dir(), &file.sample())?.is_empty(), "the search does not find shared bytes either");
+    }
+    nodes.finish()?;
+    verify_all(&bucket.restore("")?, &shared)
+}
+
+/// Writes a key file, and returns the flag that names it.
+fn key_flag(bucket: &Bucket, name: &str, hex: &str) -> Check<String> {
+    let path = bucket.scratch.path().join(name);
+    writeln!(File::options().write(true).create_new(true).mode(0o600).open(&path)?, "k:{hex}")?;
+    Ok(format!("--store-key file:{}", path.display()))
+}
+
+pub fn encrypted(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let secret = TestFile::sized("key", 32).bytes();
+    let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
+    let key = key_flag(&bucket, "right.key", &hex)?;
+    let wrong_key = key_flag(&bucket, "wrong.key", &"0f".repeat(32))?;
+    let mut nodes = bucket.zone(1, &format!("--store-compression lz4 {key}"))?;
+    let text = "a line that compresses well\n".repeat(70_000);
+    fs::write(nodes.at(0)?.path("text"), &text)?;
+    let mut files = vec![write(nodes.at(0)?, "a-confidential-name")?];
+    flush(nodes.at(0)?)?;
+
+    nodes.0.push(bucket.node("bob")?);
+    let bob = nodes.at(1)?;
+    join(nodes.at(0)?, bob, "--no-store")?;
+    let approve = format!("zone store zone --approve {}", bucket.endpoint_flag());
+    for flag in ["", &wrong_key] {
+        bob.refuses(&format!("{approve} {flag}"), "key")?;
+    }
+    verify_all(bob, &files)?;
+    for sample in [&secret[..], hex.as_bytes(), b"right.key"] {
+        let found = find(bob.mount.data(), sample)?;
+        ensure!(found.is_empty(), "a member without the key has it, or its source, in {found:?}");
+    }
+    bob.ok(&format!("{approve} {key}"))?;
+    files.push(write(bob, "of-bob")?);
+    flush(bob)?;
+    let store = store_status(bob)?;
+    ensure!(store.direct && store.encrypted && store.compression == "lz4", "{store:?}");
+
+    let stored = bucket.content_bytes()?;
+    ensure!(stored < (2 * FILE_BYTES + text.len() / 2) as u64, "the bucket has {stored} bytes");
+    for sample in files.iter().map(TestFile::sample).chain([b"confidential".to_vec(), secret, hex.into_bytes()]) {
+        let found = find(bucket.server.dir(), &sample)?;
+        ensure!(found.is_empty(), "{} is readable in {found:?}", sample.escape_ascii());
+    }
+    nodes.finish()?;
+
+    let restored = bucket.node("restored")?;
+    fs::create_dir(&restored.zone)?;
+    for flag in ["", &wrong_key] {
+        restored.refuses(&bucket.restore_command(flag), "key")?;
+    }
+    restored.ok(&bucket.restore_command(&key))?;
+    expect(&restored.path("text"), text.as_bytes())?;
+    verify_all(&restored, &files)
+}
