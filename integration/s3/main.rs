@@ -3,6 +3,7 @@
 //! The access key and the secret key are both `nexus-test`; [`rules`] lists the errors that it simulates. It exits when
 //! its standard input closes, so it never outlives a test. DELAY_MS delays each request, to simulate latency.
 
+mod files;
 mod rules;
 
 use std::error::Error;
@@ -30,8 +31,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 async fn serve(port: u16, dir: &str, delay: Duration) -> Result<(), Box<dyn Error>> {
-    let files = FileSystem::new(dir).map_err(|error| format!("{dir}: {error:?}"))?;
-    let mut builder = S3ServiceBuilder::new(files);
+    let inner = FileSystem::new(dir).map_err(|error| format!("{dir}: {error:?}"))?;
+    let mut builder = S3ServiceBuilder::new(files::Files { inner, dir: dir.into() });
     builder.set_auth(rules::Keys);
     builder.set_access(rules::Rules { dir: dir.into(), delay });
     let service = builder.build();
