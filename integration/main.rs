@@ -101,6 +101,9 @@ struct Arguments {
     /// Use the sizes and durations of a soak test.
     #[arg(long)]
     soak: bool,
+    /// Use the rounds and sizes of `scripts/test` without `--full`.
+    #[arg(long, conflicts_with = "soak")]
+    brief: bool,
 }
 
 fn main() -> ExitCode {
@@ -149,7 +152,7 @@ fn run(arguments: Arguments) -> Check<bool> {
         writeback: arguments.writeback,
         servers: arguments.servers,
         soak: arguments.soak,
-        brief: false,
+        brief: arguments.brief,
         seed: arguments.seed,
         seconds: arguments.seconds,
     };

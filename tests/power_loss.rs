@@ -4,7 +4,8 @@
 //! must survive, and the rest must be a prefix of the history (invariants I2 and I3). Killing the node between
 //! operations must lose nothing that was acknowledged (I1).
 //!
-//! `NEXUS_TEST_SEED` selects one seed, and `NEXUS_TEST_OPERATIONS` the length of the run. `NEXUS_TEST_FULL` adds a seed.
+//! `NEXUS_TEST_SEED` selects one seed, and `NEXUS_TEST_OPERATIONS` the length of the run.
+//! `NEXUS_TEST_FULL` adds a seed, and makes the runs longer.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -262,8 +263,9 @@ fn synced_changes_survive_any_power_cut_and_the_rest_is_a_prefix() {
     match number("NEXUS_TEST_SEED") {
         Some(seed) => run(seed, number("NEXUS_TEST_OPERATIONS").unwrap_or(1500), 1, 2),
         None => {
-            for seed in 1..=if std::env::var_os("NEXUS_TEST_FULL").is_some() { 2 } else { 1 } {
-                run(seed, number("NEXUS_TEST_OPERATIONS").unwrap_or(500), 1, 2);
+            let is_full = std::env::var_os("NEXUS_TEST_FULL").is_some();
+            for seed in 1..=if is_full { 2 } else { 1 } {
+                run(seed, number("NEXUS_TEST_OPERATIONS").unwrap_or(if is_full { 500 } else { 200 }), 1, 2);
             }
         }
     }

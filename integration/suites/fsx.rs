@@ -86,7 +86,7 @@ fn run(lab: &Lab, profile: Profile, seed: u64) -> Check {
     let file = target.root().join("file");
     // In a zone every change waits for a quorum, and on a remote mount many wait for the server.
     let share = if lab.zone || lab.remote { profile.share / 8.0 } else { profile.share };
-    let usual = if lab.zone || lab.remote { 8_000.0 } else { lab.shorten(2_500.0, 8_000.0) };
+    let usual = lab.shorten(if lab.zone || lab.remote { 4_000.0 } else { 1_200.0 }, 8_000.0);
     let operations = (lab.scale(usual, 60_000.0) * share) as u64;
     Tool::new(lab.tools.join("fsx"))
         .timeout_s(lab.scale(300, 3600))

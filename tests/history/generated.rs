@@ -47,7 +47,7 @@ pub fn scramble_in(
 fn merging_into_an_unchanged_directory_makes_it_equal_to_the_branch() {
     everywhere(|kind| {
         let fixture = Site::new(kind);
-        for seed in seeds(40) {
+        for seed in few_seeds(8) {
             let (mut rng, name) = (fastrand::Rng::with_seed(seed), format!("seed{seed}"));
             let dir = fixture.dir(&name, "");
             let mut history = scramble_in(kind, &dir, &mut rng, 25);
@@ -68,7 +68,7 @@ fn merging_into_an_unchanged_directory_makes_it_equal_to_the_branch() {
 fn a_preferred_side_resolves_every_conflict() {
     everywhere(|kind| {
         let fixture = Site::new(kind);
-        for seed in seeds(60) {
+        for seed in few_seeds(12) {
             let (mut rng, name) = (fastrand::Rng::with_seed(seed), format!("seed{seed}"));
             let dir = fixture.dir(&name, "");
             let mut history = scramble_in(kind, &dir, &mut rng, 25);

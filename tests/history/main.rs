@@ -133,6 +133,11 @@ fn seeds(quick: u64) -> std::ops::Range<u64> {
     0..if std::env::var_os("NEXUS_TEST_FULL").is_some() { quick * 25 } else { quick }
 }
 
+/// The seeds of a generated test that is slow, and asserts nothing about the totals of its seeds.
+fn few_seeds(quick: u64) -> std::ops::Range<u64> {
+    0..if std::env::var_os("NEXUS_TEST_FULL").is_some() { quick * 125 } else { quick }
+}
+
 fn lossy(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

@@ -12,7 +12,7 @@ use super::*;
 fn undoing_a_lone_agent_gives_the_original_and_can_be_taken_back() {
     everywhere(|kind| {
         let fixture = Site::new(kind);
-        for seed in seeds(40) {
+        for seed in few_seeds(8) {
             let mut rng = fastrand::Rng::with_seed(seed);
             let dir = fixture.dir(&format!("seed{seed}"), "");
             let base = scramble_in(kind, &dir, &mut rng, 25);
@@ -35,7 +35,7 @@ fn undoing_a_lone_agent_gives_the_original_and_can_be_taken_back() {
 fn an_undo_never_takes_a_word_that_the_owner_has_written() {
     everywhere(|kind| {
         let fixture = Site::new(kind);
-        for seed in seeds(30) {
+        for seed in few_seeds(6) {
             let mut rng = fastrand::Rng::with_seed(seed);
             let dir = fixture.dir(&format!("seed{seed}"), "");
             let mut history = format!("seed {seed}: {}", scramble_in(kind, &dir, &mut rng, 30));

@@ -168,7 +168,7 @@ fn random_changes_never_mix_two_versions_of_a_unit() {
     everywhere(|kind| {
         const PATHS: [&str; 8] =
             ["a.db", "a.db-wal", "a.db-journal", "r/x", "r/x/y", "r/refs/a", "r/refs/b", "r/objects/o"];
-        for seed in seeds(40) {
+        for seed in few_seeds(8) {
             let mut random = fastrand::Rng::with_seed(seed);
             let fixture = Site::new(kind);
             let (dir, branch) = fixture.fork(&format!("{BARE}; a.db=0; r/x/y=0"), "", "");

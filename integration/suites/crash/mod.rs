@@ -35,11 +35,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// One case for each kind of crash and seed. The transports alternate.
 pub fn cases(lab: &Lab) -> Vec<Case> {
     let mut cases = Vec::new();
-    let rounds = lab.scale(lab.shorten(6, 14), 60);
+    let rounds = lab.scale(lab.shorten(4, 14), 60);
     for options in ["", ASYNC, CLOSE] {
         for crash in [Crash::Kill, Crash::Power, Crash::AllPower] {
             let name = format!("{} seed={} {options}", crash.name(), lab.seed).trim_end().to_owned();
-            let case = Case::new(name, move |lab| member(lab, options, crash, lab.seed, rounds / 3));
+            let case = Case::new(name, move |lab| member(lab, options, crash, lab.seed, (rounds / 3).max(2)));
             let is_default = matches!((options, crash), ("", Crash::Power) | (ASYNC, Crash::Kill));
             cases.push(if is_default { case } else { case.long() });
         }

@@ -22,7 +22,7 @@ const IMAGE_MIB: u64 = 512;
 pub fn run(lab: &Lab) -> Check {
     lab.needs_mount()?;
     let scratch = Scratch::new(&lab.scratch, "disk-full")?;
-    let image = Image::new(&scratch, ImageKind::Ext4, IMAGE_MIB)?;
+    let image = Image::new(&scratch, ImageKind::Ext4, lab.shorten(IMAGE_MIB / 2, IMAGE_MIB))?;
     let mut mount = lab.mount_on(&image.path().join("data"), &scratch)?;
     mount.start()?;
     let mut random = Random::new(lab.seed);

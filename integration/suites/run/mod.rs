@@ -221,6 +221,7 @@ fn run(lab: &Lab, name: &str, uid: u32) -> Check {
         .env("MODEL", include_str!("model.py"))
         .env("SEED", lab.seed.to_string())
         .env("ROUNDS", lab.scale(lab.shorten(1, 2), 40).to_string())
+        .env("FSX_OPERATIONS", lab.shorten("400", "1500"))
         .timeout_s(lab.scale(240, 1800))
         .run()?
         .check()

@@ -345,7 +345,7 @@ tracked_directories_pass_pjdfstest_and_fsx() {
     before=$(fingerprint)
     for flags in '--branch try' '--project .'; do
         # shellcheck disable=SC2086 # Two words.
-        inside $flags <<'END'
+        inside $flags --env operations="$FSX_OPERATIONS" <<'END'
 put /tmp/p.toml '[features]
 posix_fallocate = {}
 utime_now = {}
@@ -365,7 +365,7 @@ punch_hole = 2
 copy_file_range = 2
 posix_fallocate = 1
 close_open = 1'
-fsx -q -N 1500 -S 1 -f /tmp/fsx.toml -P /tmp file
+fsx -q -N "$operations" -S 1 -f /tmp/fsx.toml -P /tmp file
 END
     done
     nexus-fuse undo

@@ -51,7 +51,7 @@ def test_random_calls_agree_with_a_local_file(tree, tmp_path, access, kind, buff
     rng = random.Random(mode)
     with tree.open("file", mode, buffering, **options) as ours, open(local, mode, buffering, **options) as theirs:
         assert type(ours) is type(theirs) or buffering == 0
-        for step in range(300):
+        for step in range(300 if "NEXUS_TEST_FULL" in os.environ else 60):
             method, *arguments = random_call(rng, kind == "b")
             expected = outcome(getattr(theirs, method), *arguments)
             assert outcome(getattr(ours, method), *arguments) == expected, (step, method, arguments)

@@ -65,12 +65,13 @@ pub fn within(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
     let (large_a, large_b) = (bytes(1, 3_000_000), bytes(2, 4_000_000));
+    let small_files = lab.shorten(30, 200);
     let inner = a.path("inner");
     fs::create_dir_all(inner.join("sub/deep"))?;
     fs::create_dir(a.path("beside"))?;
     fs::write(inner.join("of a"), &large_a)?;
     fs::write(b.path("inner").join("sub").join("of b"), &large_b)?;
-    for number in 0..200 {
+    for number in 0..small_files {
         fs::write(c.path("inner").join("sub").join(format!("small {number}")), format!("of c {number}"))?;
     }
     std::os::unix::fs::symlink("sub/of b", inner.join("link"))?;
@@ -110,7 +111,7 @@ pub fn within(lab: &Lab) -> Check {
         expect(&inner.join("of a"), &large_a)?;
         expect(&inner.join("link"), &large_b)?;
         expect(&inner.join("sub/again"), &large_a)?;
-        for number in 0..200 {
+        for number in 0..small_files {
             expect(&inner.join("sub").join(format!("small {number}")), format!("of c {number}").as_bytes())?;
         }
         let output = Tool::shell("getfattr -n user.x sub && stat -c %a sub").within(&inner).ok()?;

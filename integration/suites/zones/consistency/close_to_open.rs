@@ -11,7 +11,6 @@ use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
 
-const FILES: usize = 600;
 const BLOCK: usize = 128 << 10;
 const BLOCKS: usize = 24;
 
@@ -19,10 +18,11 @@ const BLOCKS: usize = 24;
 pub fn closed(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     let content = vec![b'n'; 5000];
-    for number in 0..FILES {
+    let files = lab.shorten(300, 600);
+    for number in 0..files {
         let name = format!("file {number}");
         // Each node writes long enough to become the leader.
-        let writer = number * nodes.0.len() / FILES;
+        let writer = number * nodes.0.len() / files;
         for (index, node) in nodes.0.iter().enumerate().cycle().skip(writer).take(nodes.0.len()) {
             let path = node.zone.join(&name);
             if index == writer {
@@ -44,7 +44,7 @@ pub fn while_attributes_change(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let [writer, reader] = nodes.0.as_slice() else { fail!("there are not two nodes") };
     let content = vec![b'n'; 5000];
-    for number in 0..FILES / 3 {
+    for number in 0..lab.shorten(100, 200) {
         let name = format!("file {number}");
         let (written, elsewhere) = (writer.zone.join(&name), reader.zone.join(&name));
         let mut file = File::create(&written).during("create")?;

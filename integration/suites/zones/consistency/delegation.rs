@@ -80,7 +80,7 @@ pub fn seen(lab: &Lab) -> Check {
 /// The holder's daemon is killed under load and restarted. Every acknowledged change survives.
 pub fn killed(lab: &Lab) -> Check {
     let mut nodes = nodes(lab, 3)?;
-    for round in 0..4u64 {
+    for round in 0..lab.shorten(2, 4u64) {
         let index = (1 + round % 2) as usize;
         warm_up(&nodes, index)?;
         let dir = nodes.at(index)?.path(&format!("round {round}"));

@@ -134,7 +134,7 @@ pub fn in_order(lab: &Lab) -> Check {
         });
         let work = || -> Check {
             let mut file = OpenOptions::new().append(true).open(&written)?;
-            for turn in 1..=TURNS {
+            for turn in 1..=lab.shorten(TURNS / 5, TURNS) {
                 let size = turn as u64 * 100;
                 if turn.is_multiple_of(2) {
                     fs::write(&written, vec![turn as u8; size as usize])?;

@@ -41,7 +41,7 @@ pub fn everywhere(lab: &Lab) -> Check {
 pub fn sqlite(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let zones: Vec<&Path> = nodes.0.iter().map(|node| node.zone.as_path()).collect();
-    program("sqlite").arg(lab.scale("15", "200")).args(&zones).ok()?;
+    program("sqlite").arg(lab.scale(lab.shorten("6", "15"), "200")).args(&zones).ok()?;
     nodes.agree()?;
     nodes.finish()
 }

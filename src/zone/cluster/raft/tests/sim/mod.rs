@@ -380,7 +380,7 @@ fn setting(name: &str, default: u64) -> u64 {
 }
 
 fn run_seeds(count: u64, has_witness: bool) {
-    let count = if std::env::var_os("NEXUS_TEST_FULL").is_some() { count } else { count / 10 };
+    let count = if std::env::var_os("NEXUS_TEST_FULL").is_some() { count } else { count / 25 };
     let (first, count) = (setting("NEXUS_SIM_SEED", 1), setting("NEXUS_SIM_COUNT", count));
     let (began, mut events, mut leased) = (std::time::Instant::now(), 0, 0);
     let failed: Vec<u64> = (first..first + count)
