@@ -39,6 +39,11 @@ impl Case {
         self
     }
 
+    /// Leaves the case to `--full` if `is_long` is set.
+    pub fn long_if(self, is_long: bool) -> Case {
+        if is_long { self.long() } else { self }
+    }
+
     /// Skips the case if `requirement` returns an error. It is called when tests are listed, so it must be quick and
     /// have no side effects.
     pub fn requires(mut self, requirement: impl Fn(&Lab) -> Check + Send + 'static) -> Case {

@@ -87,9 +87,9 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Pjdfstest, &[(Remote, ALL)]),
     (Suite::Fsx, &[(Remote, 1)]),
     (Suite::Model, &[(Remote, ALL)]),
-    (Suite::Pjdfstest, &[(Delegated, 0), (Disturbed, ALL)]),
+    (Suite::Pjdfstest, &[(Delegated, 0), (Disturbed, 0)]),
     (Suite::Fsx, &[(Delegated, 0), (Disturbed, 1)]),
-    (Suite::Model, &[(Delegated, ALL), (Disturbed, ALL)]),
+    (Suite::Model, &[(Delegated, 0), (Disturbed, ALL)]),
     (
         Suite::Pjdfstest,
         &[(Writeback(Transport::Device), 0), (Writeback(Transport::Ring), 0), (Writeback(Transport::Fuser), 0)],

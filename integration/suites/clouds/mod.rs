@@ -31,7 +31,8 @@ pub fn cases() -> Vec<Case> {
             Case::new(name("the driver passes the conformance suite"), move |lab| conforms(lab, cloud)),
             Case::new(name("a volume is read back from its bucket"), move |lab| read_back(lab, cloud)).long(),
             Case::new(name("a wrong bucket or key is reported"), move |lab| refusals(lab, cloud)),
-            Case::new(name("an emptied bucket deletes nothing locally"), move |lab| emptied(lab, cloud)),
+            Case::new(name("an emptied bucket deletes nothing locally"), move |lab| emptied(lab, cloud))
+                .long_if(matches!(cloud, Cloud::Minio)),
             Case::new(name("an attached bucket behaves like a directory"), move |lab| {
                 attached::behaves_like_a_directory(lab, cloud)
             })

@@ -7,15 +7,16 @@ use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/everyday/compare.py");
-/// The files in `tasks/` that also run in a volume.
+/// The files in `tasks/` that also run in a volume. Without `--full`, each runs in one place.
 const GIT_GROUPS: [&str; 3] = ["commits", "repositories", "settings"];
 
 /// The cases of this suite.
 pub fn cases() -> Vec<Case> {
     let mut cases = vec![Case::new("tools in a tracked directory", |lab| run(lab, "tools", "tracked"))];
     for group in GIT_GROUPS {
-        cases.push(Case::new(format!("{group} in a tracked directory"), move |lab| run(lab, group, "tracked")));
-        cases.push(Case::new(format!("{group} in a volume"), move |lab| run(lab, group, "volume")));
+        let tracked = Case::new(format!("{group} in a tracked directory"), move |lab| run(lab, group, "tracked"));
+        let volume = Case::new(format!("{group} in a volume"), move |lab| run(lab, group, "volume"));
+        cases.extend([tracked.long_if(group == "commits"), volume.long_if(group != "commits")]);
     }
     cases
 }

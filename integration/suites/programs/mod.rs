@@ -21,9 +21,9 @@ pub fn cases() -> Vec<Case> {
         Case::new("cargo-in-branches", branches::run),
         Case::new("postgres", postgres::run).long(),
         Case::new("postgres-daemon-killed", postgres::run_with_daemon_killed),
-        Case::new("rsync", |lab| copies::run(lab, copies::RSYNC)),
+        Case::new("rsync", |lab| copies::run(lab, copies::RSYNC)).long(),
         Case::new("tar", |lab| copies::run(lab, copies::TAR)),
-        Case::new("cp", |lab| copies::run(lab, copies::CP)),
+        Case::new("cp", |lab| copies::run(lab, copies::CP)).long(),
         Case::new("mmap", scripts::mmap),
         Case::new("mapped-copy", scripts::mapped_copy),
         Case::new("chattr", chattr::plain),
@@ -35,7 +35,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("inotify", watch::run),
     ];
     for journal in ["wal", "delete", "truncate"] {
-        cases.push(Case::new(format!("sqlite-{journal}"), move |lab| sqlite::run(lab, journal)));
+        let case = Case::new(format!("sqlite-{journal}"), move |lab| sqlite::run(lab, journal));
+        cases.push(case.long_if(journal == "truncate"));
     }
     cases
 }

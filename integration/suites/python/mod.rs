@@ -9,6 +9,8 @@ use nexus_harness::tool::Tool;
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/python/run");
 /// The plugins of the agent frameworks take seconds to import.
 const NO_PLUGINS: &str = "--disable-plugin-autoload";
+/// Leaves out the tests of the long cases.
+const NOT_LONG: &str = "not test_pip_compiles and not (glob_edge_cases and remote)";
 
 /// The cases of this suite. Together they run every test.
 pub fn cases() -> Vec<Case> {
@@ -18,7 +20,8 @@ pub fn cases() -> Vec<Case> {
             .requires(needs_module)
     };
     vec![
-        case("files, fsspec and installers", 900, &["--ignore=sandbox", "-k", "not test_pip_compiles", NO_PLUGINS]),
+        case("files, fsspec and installers", 900, &["--ignore=sandbox", "-k", NOT_LONG, NO_PLUGINS]),
+        case("fsspec's patterns on a server", 900, &["files", "-k", "glob_edge_cases and remote", NO_PLUGINS]).long(),
         case("sandboxes and agent frameworks", 900, &["sandbox"]),
         case("pip compiles it from a git URL", 7200, &["packaging", "-k", "test_pip_compiles", NO_PLUGINS]).long(),
     ]

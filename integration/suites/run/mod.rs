@@ -132,6 +132,12 @@ const HELD_CASES: &[&str] = &[
     "secrets have substitutes and are never replaced",
     "explicit flags refuse and single files are lifted",
 ];
+/// Those of [`HELD_CASES`] that run in a volume without `--full` too.
+const HELD_IN_A_VOLUME: &[&str] = &[
+    "held changes leave nothing for the owners git to run",
+    "held changes are shown accepted and undone",
+    "held changes follow checkpoints and survive a crash",
+];
 const STORY: &str = "tracked changes are live shown and undone";
 /// Those of `network.sh` and `limits.sh`, which run as an ordinary user in the namespaces of `internet.sh`.
 const NETWORK_CASES: &[&str] = &[
@@ -179,7 +185,9 @@ pub fn cases() -> Vec<Case> {
         .map(|name| case(name, NOBODY));
     let as_user = as_user.chain(GRANT_CASES.iter().map(|name| case(name, NOBODY)));
     let as_user = as_user.chain(HOST_CASES.iter().chain(COST_CASES).map(|(name, uid)| case(name, *uid)));
-    let held = HELD_CASES.iter().flat_map(|name| [case(name, NOBODY), case(format!("tracked {name}").leak(), NOBODY)]);
+    let held = HELD_CASES.iter().flat_map(|name| {
+        [case(name, NOBODY).long_if(!HELD_IN_A_VOLUME.contains(name)), case(format!("tracked {name}").leak(), NOBODY)]
+    });
     let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
         .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));
     as_root.chain(as_user).chain(held).chain([posix, case(LIMITS, ROOT).requires(|_| needs_cgroups())]).collect()

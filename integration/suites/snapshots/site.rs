@@ -13,11 +13,13 @@ use nexus_harness::tool::Tool;
 use super::fixture::{Fixture, write_files};
 
 /// Returns a case in each kind of directory for each function of `script`. `names` have spaces for underscores.
+/// Without `--full`, the two kinds take turns.
 pub fn in_both(script: &'static str, names: &[&'static str]) -> Vec<Case> {
     let mut cases = Vec::new();
-    for &name in names {
-        cases.push(in_volume(script, name));
-        cases.push(Case::new(format!("{name}, in a tracked directory"), move |lab| run_tracked(lab, script, name)));
+    for (index, &name) in names.iter().enumerate() {
+        cases.push(in_volume(script, name).long_if(index.is_multiple_of(2)));
+        let tracked = Case::new(format!("{name}, in a tracked directory"), move |lab| run_tracked(lab, script, name));
+        cases.push(tracked.long_if(!index.is_multiple_of(2)));
     }
     cases
 }

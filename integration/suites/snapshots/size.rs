@@ -28,7 +28,8 @@ pub fn cases() -> Vec<Case> {
         }),
         Case::new("a crash between the batches of a merge into a branch is finished too", |lab| {
             crash(lab, &Crash { failpoint: "patch.applied:2", is_into_branch: true, is_committed: true })
-        }),
+        })
+        .long(),
     ]
 }
 

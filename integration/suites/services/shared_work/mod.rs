@@ -47,15 +47,16 @@ const MERGE_CASES: &[&str] = &[
     "refuses a repository that it would damage",
 ];
 
-/// The cases of this module.
+/// The cases of this module. Without `--full`, the two kinds of directory take turns.
 pub fn cases() -> Vec<Case> {
     let mut cases =
         vec![Case::new("undo merges in a zone", |lab| run(lab, "volume", "cases.py", &["merges_in_a_zone".into()]))];
     for (site, place) in [("volume", "in a volume"), ("tracked", "in a tracked directory")] {
         for (subject, names) in [("undo", UNDO_CASES), ("a merge", MERGE_CASES)] {
-            for name in names {
+            for (index, name) in names.iter().enumerate() {
                 let check = move |lab: &Lab| run(lab, site, "cases.py", &[name.replace(' ', "_")]);
-                cases.push(Case::new(format!("{subject} {name}, {place}"), check));
+                let default_site = if index.is_multiple_of(2) { "tracked" } else { "volume" };
+                cases.push(Case::new(format!("{subject} {name}, {place}"), check).long_if(site != default_site));
             }
         }
         let session = |seeds: u64, steps: u64| {
@@ -64,8 +65,8 @@ pub fn cases() -> Vec<Case> {
                     .try_for_each(|seed| run(lab, site, "session.py", &[seed.to_string(), steps.to_string()]))
             }
         };
-        cases
-            .push(Case::new(format!("random sessions with merges and undos damage nothing, {place}"), session(1, 100)));
+        let name = format!("random sessions with merges and undos damage nothing, {place}");
+        cases.push(Case::new(name, session(1, 100)).long_if(site == "volume"));
         cases.push(Case::new(format!("many long random sessions damage nothing, {place}"), session(10, 300)).long());
     }
     cases

@@ -23,7 +23,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("absences: reads are current as soon as a partition ends", links::healed),
         Case::new("absences: a leader that nobody can reach is replaced", links::incoming_blocked),
         Case::new("absences: a leader that can reach nobody is not told to recover", links::outgoing_blocked),
-        Case::new("absences: a save survives sleep in an eventual zone", |lab| sleep::save(lab, "eventual")),
+        Case::new("absences: a save survives sleep in an eventual zone", |lab| sleep::save(lab, "eventual")).long(),
         Case::new("absences: a save survives sleep in a fast zone", |lab| sleep::save(lab, "fast")),
         Case::new("absences: a conflict after sleep loses nothing in an eventual zone", sleep::eventual_conflict)
             .long(),
@@ -32,7 +32,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("absences: a save that conflicts after sleep is kept and reported", sleep::conflict),
         Case::new("absences: a restored laptop says that it is outdated", |lab| {
             restored::laptop(lab, restored::Leader::Known)
-        }),
+        })
+        .long(),
         Case::new("absences: a restored laptop is found out under a leader that it does not know", |lab| {
             restored::laptop(lab, restored::Leader::JoinedSince)
         }),
