@@ -105,14 +105,16 @@ pub fn reports_changes(lab: &Lab) -> Check {
     let change: Value = status::parse(&again.next()?)?;
     let field = |name| change.get(name).and_then(Value::as_str);
     ensure!(field("path") == Some("of a/file") && field("change") == Some("made"), "{change}");
-    // Changes that have left the feed are reported as missed.
-    for number in 0..4500 {
-        fs::create_dir(a.path(&format!("many {number}")))?;
+    // Changes that have left the feed are reported as missed. Filling it takes long, and a unit test has a small one.
+    if !lab.brief {
+        for number in 0..4500 {
+            fs::create_dir(a.path(&format!("many {number}")))?;
+        }
+        let late = Watcher::begin(lab, &[&place, "--from", &from, "--json", "--count", "1"])?;
+        let line = late.next()?;
+        ensure!(line.contains("missed"), "{line}");
     }
-    let late = Watcher::begin(lab, &[&place, "--from", &from, "--json", "--count", "1"])?;
-    let line = late.next()?;
-    ensure!(line.contains("missed"), "{line}");
-    drop((here, there, again, late));
+    drop((here, there, again));
     let none = b.mount.program().args(["zone", "watch"]).arg(b.mount.point()).run()?;
     ensure!(none.code != 0 && none.err.contains("in no zone"), "{none:?}");
     nodes.agree()?;
