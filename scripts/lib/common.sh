@@ -33,6 +33,9 @@ RELEASED_COMMITS=(de83ad5 cdc5c94e 4ab2dbd9)
 # Compiles the workspace's crates and lints them in the same pass. `cargo clippy` would check every dependency again.
 # shellcheck disable=SC2034
 COMPILER=clippy-driver
+# As MALLOC_CONF, lets the compiler's jemalloc use huge pages, which saves most of its page faults.
+# shellcheck disable=SC2034
+HUGE_PAGES=thp:always,metadata_thp:always
 
 section() { printf '\n== %s\n' "$*"; }
 
@@ -70,16 +73,17 @@ need_rust() {
 # pjdfstest and fsx, built once into target/tools.
 need_tools() {
     need_tool pjdfstest "$PJDFSTEST_VERSION" 0
-    need_tool fsx "$FSX_VERSION" 1
+    need_tool fsx "$FSX_VERSION" 2
 }
 
 # Builds a crate's program: its name, its version, and the lowest optimisation level at which it is fast enough.
+# Its dependencies, which mostly parse its arguments, are not optimised.
 need_tool() {
     grep -qs "\"$1 $2 " target/tools/.crates2.json && [ -x "target/tools/bin/$1" ] && return 0
     echo "building $1@$2"
     mkdir -p target/tools
-    CARGO_PROFILE_RELEASE_OPT_LEVEL=$3 CARGO_TARGET_DIR=$PWD/target/tools-build \
-        cargo install --locked --force --root target/tools "$1@$2" \
+    CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_TARGET_DIR=$PWD/target/tools-build \
+        cargo install --locked --force --root target/tools --config "profile.release.package.$1.opt-level=$3" "$1@$2" \
         >"$LOGS/tools.log" 2>&1 || { tail -20 "$LOGS/tools.log" >&2; die "cannot build $1@$2"; }
     rm -rf target/tools-build
 }
