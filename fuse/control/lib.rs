@@ -61,3 +61,5 @@ pub use zones::{
     FailedZoneStatus, LostFileStatus, LostFiles, NestedMembership, OfflineWork, RepairReport, SharedZoneStatus,
     UnjoinedZone, ZoneChange, ZoneConflictStatus, ZoneMember, ZoneRequest,
 };
+#[doc(hidden)]
+pub use zones::{NewShare, StoreAccess, ZoneStoreMap, ZoneStoreSetup};

@@ -19,6 +19,8 @@ const DESCRIBED_ARGUMENTS: &[&str] = &[
     "hosts",
     "inode",
     "keep",
+    "keep_backups_sec",
+    "keep_sec",
     "limit_bytes",
     "limit_inodes",
     "member",
@@ -83,7 +85,16 @@ impl Request {
             FindDirectory { .. } | MakeDirectory { .. } => false,
             Trace | Top { .. } | FindMount { .. } | Export { .. } | Import { .. } => true,
             Ui { .. } | UiListen { .. } | UiStop => true,
-            Zone { ask } => matches!(ask, ZoneRequest::Unmount { .. }),
+            Zone { ask } => matches!(
+                ask,
+                ZoneRequest::Unmount { .. }
+                    | ZoneRequest::ShareWithStore { .. }
+                    | ZoneRequest::CreateWithStore { .. }
+                    | ZoneRequest::SetStore { .. }
+                    | ZoneRequest::ApproveStore { .. }
+                    | ZoneRequest::StoreBackups { .. }
+                    | ZoneRequest::RestoreFromStore { .. }
+            ),
             Quota { .. } => false,
             Runs { ask: RunRequest::Start { run } } => run.project.is_some(),
             Runs { ask } => matches!(ask, RunRequest::Limit { .. } | RunRequest::DropVersions { .. }),
@@ -121,6 +132,7 @@ impl Request {
                 ZoneRequest::List
                     | ZoneRequest::Probe
                     | ZoneRequest::Audit
+                    | ZoneRequest::Stores
                     | ZoneRequest::KeptBackups
                     | ZoneRequest::Changes { .. }
                     | ZoneRequest::Digest { .. }
@@ -189,7 +201,9 @@ fn zone_level(request: &ZoneRequest) -> Level {
         Backup { .. } | Lost { .. } | Repair { .. } | ForceLeave { .. } => Level::Admin,
         KeptBackups | RestoreBackup { .. } | ForgetBackup { .. } => Level::Admin,
         SetMode { .. } | SetRetention { .. } | Audit | Changes { .. } | Digest { .. } => Level::Admin,
-        Sync { .. } | Conflicts { .. } | Pins { .. } => Level::Operator,
+        ShareWithStore { .. } | CreateWithStore { .. } | SetStore { .. } | KeepBackups { .. } => Level::Admin,
+        ApproveStore { .. } | RevokeStore { .. } | StoreBackups { .. } | RestoreFromStore { .. } => Level::Admin,
+        Stores | Sync { .. } | Conflicts { .. } | Pins { .. } => Level::Operator,
         Offline { .. } | Online { .. } | Resolve { .. } | Pin { .. } | Unpin { .. } => Level::Admin,
     }
 }

@@ -53,7 +53,19 @@ pub enum Reply {
         /// The backups, oldest first.
         backups: Vec<nexus::zones::KeptBackup>,
     },
-    /// Reply to [`super::ZoneRequest::RestoreBackup`].
+    /// Reply to [`super::ZoneRequest::Stores`].
+    #[doc(hidden)]
+    ZoneStores {
+        /// The stores.
+        stores: super::ZoneStoreMap,
+    },
+    /// Reply to [`super::ZoneRequest::StoreBackups`].
+    #[doc(hidden)]
+    StoreBackups {
+        /// When each was taken, in Unix seconds.
+        times: Vec<i64>,
+    },
+    /// Reply to [`super::ZoneRequest::RestoreBackup`] and [`super::ZoneRequest::RestoreFromStore`].
     #[doc(hidden)]
     RestoredZone {
         /// The new zone's name.

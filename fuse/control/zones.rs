@@ -1,10 +1,12 @@
 //! The control protocol's messages about zones.
 
+use std::collections::BTreeMap;
+
 use nexus::state::Condition;
-use nexus::zones::{KeptVersion, ZoneIds, ZoneMode};
+use nexus::zones::{KeptVersion, ZoneIds, ZoneMode, ZoneStoreStatus};
 use serde::{Deserialize, Serialize};
 
-use super::RawPath;
+use super::{RawPath, StorePlace};
 
 /// A request about zones. Unless stated otherwise, `name` is a zone's name or a prefix of its id.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -306,7 +308,129 @@ pub enum ZoneRequest {
         /// The caller's uid, for the audit log.
         user: u32,
     },
+    /// Turn a directory into a zone with a store, which is checked first. Returns an invitation.
+    #[doc(hidden)]
+    ShareWithStore {
+        /// The directory and the settings of the zone.
+        share: NewShare,
+        /// The store.
+        setup: Box<ZoneStoreSetup>,
+    },
+    /// Create an empty, unmounted zone with a store, which is checked first.
+    #[doc(hidden)]
+    CreateWithStore {
+        /// The new zone's name.
+        name: String,
+        /// The uid and gid of its root directory.
+        owner: (u32, u32),
+        /// The store.
+        setup: Box<ZoneStoreSetup>,
+    },
+    /// Report the stores of all zones.
+    #[doc(hidden)]
+    Stores,
+    /// Set a zone's store, or move it to another.
+    #[doc(hidden)]
+    SetStore {
+        /// The zone.
+        name: String,
+        /// The store.
+        setup: Box<ZoneStoreSetup>,
+    },
+    /// Set how long a zone's store keeps earlier backups.
+    #[doc(hidden)]
+    KeepBackups {
+        /// The zone.
+        name: String,
+        /// The time in seconds.
+        keep_sec: u64,
+    },
+    /// Let this member use the zone's store directly.
+    #[doc(hidden)]
+    ApproveStore {
+        /// The zone.
+        name: String,
+        /// How it reaches the store.
+        access: StoreAccess,
+    },
+    /// Stop this member from using the zone's store directly.
+    #[doc(hidden)]
+    RevokeStore {
+        /// The zone.
+        name: String,
+    },
+    /// List the backups in a zone's store.
+    #[doc(hidden)]
+    StoreBackups {
+        /// The store.
+        place: StorePlace,
+    },
+    /// Create a zone from a backup in a zone's store, and mount it.
+    #[doc(hidden)]
+    RestoreFromStore {
+        /// The store.
+        place: StorePlace,
+        /// The latest time of the backup, in Unix seconds.
+        at: Option<i64>,
+        /// The inode number of an empty directory.
+        inode: u64,
+    },
 }
+
+/// A directory to share, and the settings of its zone.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewShare {
+    /// The directory's inode number.
+    pub inode: u64,
+    /// The new zone's name.
+    pub name: String,
+    /// The invitation's lifetime in seconds.
+    pub ttl_sec: u64,
+    /// The replication factor, or `None` for the default.
+    pub replicas: Option<u32>,
+    /// Whether members of the parent zone may join without an invitation.
+    pub open: bool,
+    /// The zone's mode.
+    pub mode: ZoneMode,
+    /// What its user and group ids mean, or `None` for the default.
+    pub ids: Option<ZoneIds>,
+}
+
+/// A new store for a zone.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ZoneStoreSetup {
+    /// Its location and encoding.
+    pub place: StorePlace,
+    /// How long it keeps earlier backups. `None` leaves that unchanged.
+    pub keep_backups_sec: Option<u64>,
+}
+
+/// What a member's operator approves of a zone's store. Keys and credentials are referred to, never sent.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StoreAccess {
+    /// Bucket and prefix.
+    pub url: Option<String>,
+    /// The service's URL.
+    pub endpoint: Option<String>,
+    /// Its region.
+    pub region: Option<String>,
+    /// The source of the encryption key.
+    pub key: Option<String>,
+    /// A credentials file, which the daemon reads.
+    pub credentials: Option<std::path::PathBuf>,
+    /// The profile in that file.
+    pub profile: Option<String>,
+}
+
+/// The stores of zones, by the zone's id.
+#[doc(hidden)]
+pub type ZoneStoreMap = BTreeMap<String, ZoneStoreStatus>;
 
 /// A page of the files with content that no member serves.
 #[doc(hidden)]

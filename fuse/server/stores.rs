@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use nexus::Volume;
 use nexus::config::{
-    Codec, CredentialsFile, KeyUse, LimitsChange, StoreLimits, StoreLocation, parse_compression, parse_fsync,
+    Codec, CredentialsFile, KeyUse, LimitsChange, StoreLimits, StoreLocation, StoreUrl, parse_compression, parse_fsync,
 };
 use nexus_control::{Reply, StoreLimitsText, StorePlace};
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
@@ -19,15 +19,28 @@ pub fn add(
     fsync: &str,
     limits: &StoreLimitsText,
 ) -> CodedResult<Reply> {
+    let fencing = !place.no_fencing;
+    let location = location(place)?;
+    let limits = limits_change(limits)?.apply_to(StoreLimits::default());
+    let fsync = parse_fsync(fsync).or_code(ErrorCode::InvalidInput)?;
+    volume.store_manager().add(name, location, fsync, limits, fencing)?;
+    Ok(Reply::Done)
+}
+
+/// Parses and checks the store that a request names.
+pub fn location(place: StorePlace) -> CodedResult<StoreLocation> {
     let compression = parse(place.compression.as_deref(), parse_compression)?.unwrap_or_default();
     let key = parse(place.key.as_deref(), str::parse)?.map(|source| KeyUse { source, mark: String::new() });
     let coding = Codec { compression, key };
-    let fencing = !place.no_fencing;
     let credentials = place.credentials.map(|file| CredentialsFile { file, profile: place.profile });
     let url = place.url.parse().or_code(ErrorCode::InvalidInput)?;
-    let place = StoreLocation { coding, url, endpoint: place.endpoint, region: place.region, credentials };
-    let limits = limits_change(limits)?.apply_to(StoreLimits::default());
-    if let Some(folder) = place.url.folder() {
+    check_outside_mounts(&url)?;
+    Ok(StoreLocation { coding, url, endpoint: place.endpoint, region: place.region, credentials })
+}
+
+/// Refuses a directory in a Nexus mount, where the daemon could wait for itself.
+pub fn check_outside_mounts(url: &StoreUrl) -> CodedResult<()> {
+    if let Some(folder) = url.folder() {
         let real = nexus::stores::resolve_symlinks(folder)?;
         if let Some(mount) = mountinfo::mount_around(&real, None) {
             let error =
@@ -35,9 +48,7 @@ pub fn add(
             return Err(error.hint("choose a directory outside all Nexus mounts"));
         }
     }
-    let fsync = parse_fsync(fsync).or_code(ErrorCode::InvalidInput)?;
-    volume.store_manager().add(name, place, fsync, limits, fencing)?;
-    Ok(Reply::Done)
+    Ok(())
 }
 
 pub fn place(volume: &Volume, files: &[FileId], store: Option<&str>, fsync: Option<&str>) -> CodedResult<Reply> {
@@ -55,6 +66,6 @@ pub fn limits_change(text: &StoreLimitsText) -> CodedResult<LimitsChange> {
 }
 
 /// Parses a setting, if it is given.
-fn parse<T, E: Display>(text: Option<&str>, parser: fn(&str) -> Result<T, E>) -> CodedResult<Option<T>> {
+pub fn parse<T, E: Display>(text: Option<&str>, parser: fn(&str) -> Result<T, E>) -> CodedResult<Option<T>> {
     text.map(parser).transpose().or_code(ErrorCode::InvalidInput)
 }

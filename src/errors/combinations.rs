@@ -160,8 +160,8 @@ pub const REFUSALS: &[Refusal] = {
             operations: &[Migrate],
             situations: &[InZone, InEventualZone, Offline],
             code: Unsupported,
-            message: "each member writes to its own default store",
-            hint: "copy the files out of the zone",
+            message: "single files cannot choose their store",
+            hint: "`nexus-fuse zone store` sets the store of a whole zone",
             why: "Other members do not have this volume's stores.",
         },
         Refusal {

@@ -109,6 +109,7 @@ fn restore_into(
     let Some(owner) = store.owner().map_err(|error| cloud::failed_at(&config.data, &location, error))? else {
         return Err(store_error(error!(NotFound, "no volume has its content there")));
     };
+    cloud::check_not_of_zone(&location, Some(&owner))?;
     create_dir(work)?;
     let layout = Layout::of(work);
     let repository = open_repository(Arc::new(store), &location, &layout.cache).map_err(store_error)?;

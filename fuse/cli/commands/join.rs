@@ -10,6 +10,7 @@ use nexus_control::{Request, SharedZoneStatus, ZoneRequest, calls};
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::{Clock, SystemClock};
 
+use super::zone::store::JoinStoreFlags;
 use super::zone::{Outcome, check_on_mount, on_empty_directory, volume_of};
 use crate::exit::CommandResult;
 use crate::output::{Format, warn};
@@ -37,6 +38,11 @@ and mounts the zone. Repeat the command, with the same invitation, to wait for t
 nexus://HOST:PORT/PATH needs no invitation if this node and that one are members of the same zone.
 PATH starts at that zone's root and leads through open zones (`zone open`), all of which are joined.
 
+If the zone has a store, the daemon uses it with its own credentials, provided that its endpoint is
+the provider's default, one that the daemon already uses, or given with --endpoint. Otherwise this
+member reads and writes through the others. If store options are given and fail, the node stays a
+member, and the exit status is 1.
+
 A witness lets two other members keep a quorum while one of them is down. It stores the zone's log,
 but no files, and is not mounted.";
 
@@ -56,6 +62,8 @@ pub struct JoinArgs {
     mount: Option<PathBuf>,
     #[command(flatten)]
     format: Format,
+    #[command(flatten)]
+    store: JoinStoreFlags,
 }
 
 impl JoinArgs {
@@ -70,6 +78,11 @@ pub fn run(args: &JoinArgs) -> CommandResult {
     // The shell splits an unquoted invitation where it was wrapped.
     let joined = |words: &[PathBuf]| words.iter().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
     if args.witness {
+        if args.store.are_given() {
+            return Err(
+                error!(InvalidInput, "a witness does not use the zone's store").hint("leave out the store options")
+            );
+        }
         if args
             .places
             .last()
@@ -99,7 +112,7 @@ pub fn run(args: &JoinArgs) -> CommandResult {
     check_on_mount(directory)?;
     let text = joined(words);
     if let Some(outcome) = finished_join(&text, directory) {
-        return outcome.print(args.format);
+        return args.store.apply(directory, outcome)?.print(args.format);
     }
     let source = match invitation(&text) {
         _ if words.is_empty() => Source::Invitation(None),
@@ -108,7 +121,8 @@ pub fn run(args: &JoinArgs) -> CommandResult {
             .map(|(address, names)| Source::Node { address, names })
             .ok_or(error)?,
     };
-    on_empty_directory(directory, |volume, path, inode| {
+    let outcome = on_empty_directory(directory, |volume, path, inode| {
+        args.store.check(volume)?;
         let call = match source {
             Source::Invitation(invite) => calls::join(invite, inode),
             Source::Node { address, names } => calls::join_by_path(address, names, inode),
@@ -121,8 +135,8 @@ pub fn run(args: &JoinArgs) -> CommandResult {
         }
         warn_of_schedules_above(volume, path);
         Ok(Outcome::mounted(&name, path))
-    })?
-    .print(args.format)
+    })?;
+    args.store.apply(directory, outcome)?.print(args.format)
 }
 
 /// The result of an earlier join, if the invitation's zone is mounted at `directory` already.

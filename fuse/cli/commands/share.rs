@@ -10,7 +10,7 @@ use nexus::config::input;
 use nexus::state::ConditionKind;
 use nexus::zones::{Invite, ZoneIds, ZoneMode};
 use nexus_client::{find, lookup, rooted};
-use nexus_control::{MountStatus, SharedZoneStatus, calls};
+use nexus_control::{MountStatus, NewShare, SharedZoneStatus, calls};
 use nexus_errors::combinations::{self, Operation, Situation};
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::Timestamp;
@@ -19,7 +19,8 @@ use nexus_mount::daemon::logger::rfc3339;
 use nexus_mount::mounting::MountOptions;
 use serde_json::json;
 
-use super::zone::{describe_ids, describe_mode, parse_mode, parse_replicas, parse_ttl};
+use super::zone::store::{NewStoreFlags, show};
+use super::zone::{Target, describe_ids, describe_mode, parse_mode, parse_replicas, parse_ttl};
 use crate::exit::CommandResult;
 use crate::output::{Format, duration, warn};
 use crate::progress::Progress;
@@ -33,6 +34,7 @@ Examples:
   nexus-fuse share /mnt/nexus/project --mode fast --ids names
   nexus-fuse share /mnt/nexus/project --mode eventual    # members can work offline
   nexus-fuse share /mnt/nexus/work/plans --open
+  nexus-fuse share /mnt/nexus/data --store s3://team/data    # can outgrow its members' disks
 
 The directory looks the same on this machine, and appears on other nodes once they join. No file
 in it may be open while it is being shared.
@@ -81,6 +83,8 @@ pub struct ShareArgs {
     ids: Option<ZoneIds>,
     #[command(flatten)]
     format: Format,
+    #[command(flatten)]
+    store: NewStoreFlags,
 }
 
 /// Runs the command.
@@ -91,6 +95,8 @@ pub fn run(args: &ShareArgs) -> CommandResult {
     let name = args.name.clone().or(dir_name).ok_or_else(|| {
         error!(InvalidInput, "the root of a volume can't be shared").hint("share a directory below it")
     })?;
+    let setup = args.store.to_setup()?;
+    let outer = Target::at(&args.path, None).ok().map(|target| target.zone);
     let progress = Progress::spinner("looking for open files");
     let inode = match rooted::locate(&args.path) {
         Some(_) => rooted::find_directory(&volume, &path)?,
@@ -98,10 +104,17 @@ pub fn run(args: &ShareArgs) -> CommandResult {
     };
     let ttl_sec = args.ttl.as_secs();
     let mode = args.mode.unwrap_or_default();
-    let call = match args.ids {
+    let call = match (setup, args.ids) {
+        (Some(setup), ids) => {
+            let share =
+                NewShare { inode, name: name.clone(), ttl_sec, replicas: args.replicas, open: args.open, mode, ids };
+            calls::share_with_store(share, setup)
+        }
         // Daemons of 0.1.0 (de83ad5) know only this request.
-        None if mode == ZoneMode::default() => calls::share(inode, name.clone(), ttl_sec, args.replicas, args.open),
-        ids => calls::share_with(inode, name.clone(), ttl_sec, args.replicas, args.open, mode, ids),
+        (None, None) if mode == ZoneMode::default() => {
+            calls::share(inode, name.clone(), ttl_sec, args.replicas, args.open)
+        }
+        (None, ids) => calls::share_with(inode, name.clone(), ttl_sec, args.replicas, args.open, mode, ids),
     };
     let snapshots = volume.call(calls::list_snapshots(None, false)).unwrap_or_default();
     let has_snapshots = snapshots.iter().any(|snapshot| snapshot.of.directory.0.starts_with(&path));
@@ -116,6 +129,18 @@ pub fn run(args: &ShareArgs) -> CommandResult {
         if condition.kind == ConditionKind::ZoneNotBackedUp {
             warn(&condition.message);
         }
+    }
+    let stores = show::stores_of(&volume).unwrap_or_default();
+    let store = zone.as_ref().and_then(|zone| stores.get(&zone.id));
+    if store.is_none()
+        && let Some(outer) = outer
+        && stores.contains_key(&outer.id)
+    {
+        warn(&format!(
+            "the store of zone {} is not inherited: the content of zone {name} is on its members' disks, and leaves \
+             that store's backups. `nexus-fuse zone store` gives it a store of its own",
+            outer.name
+        ));
     }
     let ids = zone.map(|zone| zone.ids);
     if has_snapshots {
@@ -132,6 +157,10 @@ pub fn run(args: &ShareArgs) -> CommandResult {
         if let Some(ids) = &ids {
             eprintln!("The ids are {}.", printable(&describe_ids(ids)));
         }
+        if let Some(store) = store {
+            let kept = show::kept_backups(store.keep_backups_seconds);
+            eprintln!("Its content and backups go to {}; {kept}.", printable(&show::address(store)));
+        }
         let at = expires.map(|sec| format!(", at {}", rfc3339(Timestamp { sec, nsec: 0 }))).unwrap_or_default();
         eprintln!("The invitation expires in {}{at}.", duration(ttl_sec));
         eprintln!("On another machine, run `nexus-fuse join INVITATION DIRECTORY` with this single-use invitation:");
@@ -143,6 +172,7 @@ pub fn run(args: &ShareArgs) -> CommandResult {
         "expires": expires,
         "mode": mode.name(),
         "ids": ids,
+        "store": store,
     });
     args.format.print(&[invite], &json)
 }

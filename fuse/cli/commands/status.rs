@@ -7,13 +7,16 @@ use clap::Args;
 use nexus::state::{Condition, ConditionKind};
 use nexus::stores::DEFAULT_STORE;
 use nexus_client::{connect, find};
-use nexus_control::{AttachmentStatus, ControlError, Health, PrivateFolder, ServerStatus, Status, Token, calls};
+use nexus_control::{
+    AttachmentStatus, ControlError, Health, PrivateFolder, ServerStatus, Status, Token, ZoneStoreMap, calls,
+};
 use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
 use nexus_mount::remote::{Info, RemoteMount};
 use serde::Serialize;
 
 use super::store::{describe_limits, store_table};
+use super::zone::store::show;
 use super::zone::{describe_offline, zone_table};
 use crate::args::{VolumeSelector, all_mounts_by_default};
 use crate::exit::CommandResult;
@@ -58,7 +61,7 @@ pub fn run(args: &StatusArgs) -> CommandResult {
     }
     args.format.print(&lines, &volumes)?;
     Ok(check_status(volumes.iter().all(|state| match state {
-        VolumeState::Running(status) => status.health.ok,
+        VolumeState::Running { status, .. } => status.health.ok,
         VolumeState::NotMounted { .. } | VolumeState::Foreign { .. } => true,
         VolumeState::Remote { client, .. } => client.problem.is_none() && lost_changes(client).is_none(),
         VolumeState::Unresponsive { .. } => false,
@@ -70,7 +73,12 @@ pub fn run(args: &StatusArgs) -> CommandResult {
 #[serde(rename_all = "snake_case")]
 pub(super) enum VolumeState {
     /// The daemon replied.
-    Running(Box<Status>),
+    Running {
+        #[serde(flatten)]
+        status: Box<Status>,
+        #[serde(skip_serializing_if = "ZoneStoreMap::is_empty")]
+        zone_stores: ZoneStoreMap,
+    },
     /// A remote mount, as its own daemon reports it.
     Remote { name: String, client: Info },
     /// The volume is not mounted.
@@ -80,6 +88,12 @@ pub(super) enum VolumeState {
     /// The volume is mounted, but its daemon is dead or hung.
     #[serde(rename = "silent")]
     Unresponsive { name: String, data: Option<PathBuf>, problem: String, health: Health },
+}
+
+impl VolumeState {
+    fn running(status: Box<Status>) -> VolumeState {
+        VolumeState::Running { status, zone_stores: ZoneStoreMap::new() }
+    }
 }
 
 /// Queries the volume that `target` names or is inside, or else the server, or else all mounted and served volumes.
@@ -109,16 +123,22 @@ fn query_each(target: Option<&Path>, complete: fn(&find::Volume, &mut Status)) -
         && target.is_some()
         && matches!(states.first(), Some(VolumeState::Remote { client: Info { problem: None, .. }, .. }))
     {
-        states.extend(volume.status(TIMEOUT).ok().map(VolumeState::Running));
+        states.extend(volume.status(TIMEOUT).ok().map(VolumeState::running));
     }
     let mut seen = std::collections::HashSet::new();
     let mut distinct = Vec::new();
     for (mut state, volume) in states.into_iter().zip(volumes.iter().cycle()) {
-        if let VolumeState::Running(status) = &mut state {
+        if let VolumeState::Running { status, zone_stores } = &mut state {
             if !seen.insert(status.data.clone()) {
                 continue;
             }
             complete(volume, status);
+            if !status.shared_zones.is_empty() {
+                match show::stores_of(volume) {
+                    Ok(stores) => *zone_stores = stores,
+                    Err(problem) => warn(&format!("cannot query the zones' stores of {}: {problem}", volume.name())),
+                }
+            }
         }
         distinct.push(state);
     }
@@ -157,7 +177,7 @@ fn snapshot_lines(status: &Status) -> Vec<String> {
 /// Fails only if the daemon refuses the caller, or a server or the shared socket cannot be reached.
 fn query(volume: &find::Volume) -> CodedResult<VolumeState> {
     if volume.is_on_server() {
-        return volume.status(TIMEOUT).map(VolumeState::Running);
+        return volume.status(TIMEOUT).map(VolumeState::running);
     }
     if volume.client().is_err() {
         return Ok(VolumeState::Foreign { name: volume.name() });
@@ -170,7 +190,7 @@ fn query(volume: &find::Volume) -> CodedResult<VolumeState> {
         Ok(status) if is_left_over(volume, &status) => {
             "a daemon that died left this mount behind; mount it again, or unmount it".to_owned()
         }
-        Ok(status) => return Ok(VolumeState::Running(status)),
+        Ok(status) => return Ok(VolumeState::running(status)),
 
         Err(error) if error.is_denial() && Token::find().is_ok() => return Err(error.into()),
         Err(ControlError::NotOurs(_)) => return Ok(VolumeState::Foreign { name: volume.name() }),
@@ -203,8 +223,10 @@ fn is_left_over(volume: &find::Volume, status: &Status) -> bool {
 
 fn describe(state: &VolumeState, verbose: bool) -> Vec<String> {
     match state {
-        VolumeState::Running(status) if verbose => [summary(status), internals(status)].concat(),
-        VolumeState::Running(status) => summary(status),
+        VolumeState::Running { status, zone_stores } if verbose => {
+            [summary(status, zone_stores), internals(status)].concat()
+        }
+        VolumeState::Running { status, zone_stores } => summary(status, zone_stores),
         VolumeState::Remote { name, client } => {
             let state = match (&client.problem, lost_changes(client)) {
                 (Some(_), _) => "DISCONNECTED",
@@ -242,7 +264,7 @@ fn lost_changes(client: &Info) -> Option<&str> {
 }
 
 /// What a user cares about: health, space, pending uploads, stores, buckets and zones.
-fn summary(status: &Status) -> Vec<String> {
+fn summary(status: &Status, zone_stores: &ZoneStoreMap) -> Vec<String> {
     let Health { ok, problems, conditions } = &status.health;
     let health = if *ok { "healthy" } else { "UNHEALTHY" };
     let mut lines = Vec::new();
@@ -281,6 +303,11 @@ fn summary(status: &Status) -> Vec<String> {
             names => format!("; without zone {} (see `nexus-fuse zone backup`)", printable(&names)),
         };
         lines.push(field("Backup", age + &late + &left_out));
+    }
+    for zone in &status.shared_zones {
+        if let Some(store) = zone_stores.get(&zone.id) {
+            lines.push(field("Zone store", format!("{}: {}", zone.name, show::summary(store))));
+        }
     }
     lines.push(field("Data", status.data.display()));
     lines.extend(status.server.iter().flat_map(server_lines));

@@ -134,6 +134,8 @@ fn every_query_accepts_json() {
         "store test memory://",
         "zone ls",
         "zone status",
+        "zone store",
+        "zone restore s3://bucket/prefix --list",
         "zone audit",
         "zone digest",
         "zone watch",

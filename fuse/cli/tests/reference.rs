@@ -7,6 +7,7 @@ use clap::{Arg, Command};
 use nexus::Settings;
 use nexus::state::ConditionKind;
 use nexus_dashboard::metrics::catalog::{METRICS, Source};
+use nexus_dashboard::metrics::zone_stores::ZONE_STORE_METRICS;
 use nexus_errors::ErrorCode;
 use nexus_errors::combinations::{Operation, REFUSALS, Refusal, Situation};
 
@@ -262,7 +263,7 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
             "Requests to a store or an attached bucket fail. Ends when a transfer succeeds, or a minute after the \
              last failure."
         }
-        ConditionKind::StoreFenced => "Another copy of the volume has claimed the store.",
+        ConditionKind::StoreFenced => "Another copy of the volume or zone has claimed the store.",
         ConditionKind::StoreBehind => "Content has awaited upload for a minute (warning) or a day (error).",
         ConditionKind::BackupFailing => "Metadata backups fail.",
         ConditionKind::AttachmentNotMounted => "An attached bucket is not mounted.",
@@ -350,6 +351,9 @@ fn the_metrics_page_is_current() {
         let labels = subject.map(code_list).unwrap_or_default();
         [format!("`{}`", metric.name), metric.kind().as_str().to_owned(), labels, metric.help.to_owned()]
     });
+    let metrics = metrics.chain(ZONE_STORE_METRICS.iter().map(|metric| {
+        [format!("`{}`", metric.name), "gauge".to_owned(), code_list("zone, zone_id"), metric.help.to_owned()]
+    }));
     let conditions =
         ConditionKind::ALL.iter().map(|kind| [format!("`{}`", kind.as_str()), condition_meaning(*kind).to_owned()]);
     let page = format!(

@@ -308,9 +308,8 @@ pub fn not_on_a_mount(path: &Path, typed: &Path) -> CodedError {
 pub fn nested_error(path: &Path, top: &Path, is_zone: bool) -> CodedError {
     let (path, target) = (path.display(), top.display());
     match is_zone {
-        true => {
-            error!(InvalidState, "{path} is in the zone at {target}, where each member writes to its own default store")
-        }
+        true => error!(InvalidState, "{path} is in the zone at {target}, where single files cannot choose their store")
+            .hint("`nexus-fuse zone store` sets the store of a whole zone"),
         false => {
             error!(
                 InvalidState,
@@ -455,7 +454,11 @@ fn existing(data: PathBuf) -> CodedResult<Volume> {
             error!(InvalidInput, "{} is in the mount {}", data.display(), entry.target.display())
                 .hint("give the mount point instead")
         }
-        Ok(Some(entry)) if entry.is_ours() => nested_error(&data, &entry.target, entry.is_zone()),
+        Ok(Some(entry)) if entry.is_zone() => {
+            error!(InvalidState, "{} is in the zone at {}", data.display(), entry.target.display())
+                .hint("give the volume's mount point instead")
+        }
+        Ok(Some(entry)) if entry.is_ours() => nested_error(&data, &entry.target, false),
         _ => error!(NotFound, "{} is neither a Nexus mount point nor a volume", data.display()),
     };
     match DataDir::inspect(&data) {

@@ -7,10 +7,10 @@ use nexus::zones::{KeptBackup, KeptVersion, ZoneIds, ZoneMode};
 
 use super::call::{Answer, Call, calls, reader, records, unexpected};
 use crate::reply::Reply;
-use crate::request::Request;
+use crate::request::{Request, StorePlace};
 use crate::zones::{
-    FailedZoneStatus, LostFiles, NestedMembership, RepairReport, SharedZoneStatus, UnjoinedZone, ZoneChange,
-    ZoneConflictStatus, ZoneRequest,
+    FailedZoneStatus, LostFiles, NestedMembership, NewShare, RepairReport, SharedZoneStatus, UnjoinedZone, ZoneChange,
+    ZoneConflictStatus, ZoneRequest, ZoneStoreMap, ZoneStoreSetup,
 };
 
 impl From<ZoneRequest> for Request {
@@ -58,6 +58,18 @@ calls! { ZoneRequest -> Reply:
     kept_backups = KeptBackups -> Vec<KeptBackup>, Reply::KeptBackups { backups } => backups;
     #[doc(hidden)]
     restore_zone_backup = RestoreBackup { name: String, inode: u64 } -> RestoredZone;
+    #[doc(hidden)]
+    share_with_store = ShareWithStore { share: NewShare, setup: Box<ZoneStoreSetup> }
+        -> String, Reply::Text { text } => text;
+    #[doc(hidden)]
+    create_zone_with_store = CreateWithStore { name: String, owner: (u32, u32), setup: Box<ZoneStoreSetup> }
+        -> String, Reply::Text { text } => text;
+    #[doc(hidden)]
+    zone_stores = Stores -> ZoneStoreMap, Reply::ZoneStores { stores } => stores;
+    #[doc(hidden)]
+    store_backups = StoreBackups { place: StorePlace } -> Vec<i64>, Reply::StoreBackups { times } => times;
+    #[doc(hidden)]
+    restore_from_store = RestoreFromStore { place: StorePlace, at: Option<i64>, inode: u64 } -> RestoredZone;
     zone_audit = Audit -> String, Reply::Text { text } => text;
     zone_digest = Digest { name: String } -> String, Reply::Text { text } => text;
     zone_changes = Changes { name: String, from: Option<u64>, member: Option<String>, wait_ms: u64 } -> Changes;

@@ -18,7 +18,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use nexus::config::input;
 use nexus::state::{Condition, ConditionKind};
-use nexus_control::Status;
+use nexus_control::{Status, ZoneStoreMap};
 use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -64,7 +64,13 @@ pub struct Snapshot {
 impl Snapshot {
     /// Takes the metrics and the readiness from a status.
     pub fn of(status: &Status) -> Snapshot {
-        let metrics = Report::of(&[Subject::running(status)]).into_text();
+        Snapshot::with_zone_stores(status, &ZoneStoreMap::new())
+    }
+
+    /// Takes the metrics and the readiness from a status, and from the stores of its zones.
+    #[doc(hidden)]
+    pub fn with_zone_stores(status: &Status, stores: &ZoneStoreMap) -> Snapshot {
+        let metrics = Report::of(&[Subject::running(status).with_zone_stores(stores)]).into_text();
         Snapshot { metrics, obstacles: obstacles(&status.health.conditions) }
     }
 }

@@ -1,13 +1,15 @@
 //! Turns the status of daemons into metrics, in the Prometheus text format or as JSON.
 
 pub mod catalog;
+#[doc(hidden)]
+pub mod zone_stores;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use nexus::state::Condition;
-use nexus_control::{Health, Status};
+use nexus_control::{Health, Status, ZoneStoreMap};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use prometheus_client::collector::Collector;
@@ -17,23 +19,31 @@ use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 
 use catalog::{METRICS, Metric, Number, Sample, Source, flag, one, optional};
+use zone_stores::{ZONE_STORE_METRICS, ZoneStoreMetric};
 
 /// A volume to report on.
 pub struct Subject<'a> {
     mount: Cow<'a, str>,
     health: &'a Health,
     status: Option<&'a Status>,
+    zone_stores: Option<&'a ZoneStoreMap>,
 }
 
 impl<'a> Subject<'a> {
     pub fn running(status: &'a Status) -> Subject<'a> {
         let mount = status.mounts.first().map(|mount| mount.target.to_string_lossy()).unwrap_or_default();
-        Subject { mount, health: &status.health, status: Some(status) }
+        Subject { mount, health: &status.health, status: Some(status), zone_stores: None }
+    }
+
+    /// Adds the stores of the volume's zones.
+    #[doc(hidden)]
+    pub fn with_zone_stores(self, stores: &'a ZoneStoreMap) -> Subject<'a> {
+        Subject { zone_stores: Some(stores), ..self }
     }
 
     /// A mount whose daemon does not respond.
     pub fn unresponsive(mount: &'a str, health: &'a Health) -> Subject<'a> {
-        Subject { mount: mount.into(), health, status: None }
+        Subject { mount: mount.into(), health, status: None, zone_stores: None }
     }
 }
 
@@ -60,7 +70,13 @@ impl Report {
             kind: metric.kind(),
             series: volumes.iter().flat_map(|volume| series(metric, volume)).collect(),
         });
-        Report(families.filter(|family| !family.series.is_empty()).collect())
+        let of_zone_stores = ZONE_STORE_METRICS.iter().map(|metric| Family {
+            name: metric.name,
+            help: metric.help,
+            kind: MetricType::Gauge,
+            series: volumes.iter().flat_map(|volume| zone_store_series(metric, volume)).collect(),
+        });
+        Report(families.chain(of_zone_stores).filter(|family| !family.series.is_empty()).collect())
     }
 
     /// Encodes the Prometheus text format. OpenMetrics would name counters without `_total` in `# TYPE` lines and end
@@ -174,6 +190,24 @@ fn series(metric: &Metric, volume: &Subject<'_>) -> Vec<(Labels, Number)> {
                     read(member),
                 );
             }
+        }
+    }
+    series
+}
+
+/// The values of a metric for the stores of one volume's zones.
+fn zone_store_series(metric: &ZoneStoreMetric, volume: &Subject<'_>) -> Vec<(Labels, Number)> {
+    let (Some(status), Some(stores)) = (volume.status, volume.zone_stores) else { return Vec::new() };
+    let mut series = Vec::new();
+    for zone in &status.shared_zones {
+        if let Some(value) = stores.get(&zone.id).and_then(metric.read) {
+            let labels = vec![
+                ("volume", status.volume.clone()),
+                ("mount", volume.mount.to_string()),
+                ("zone", zone.name.clone()),
+                ("zone_id", zone.id.clone()),
+            ];
+            series.push((labels, Number::Whole(value)));
         }
     }
     series

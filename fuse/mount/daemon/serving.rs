@@ -92,7 +92,10 @@ pub(super) fn serve_opened(
         Ok(address) => {
             if let Some(http) = &http {
                 let server = Arc::downgrade(&running.server);
-                http.set_ready(move || Some(Snapshot::of(&server.upgrade()?.status())));
+                http.set_ready(move || {
+                    let server = server.upgrade()?;
+                    Some(Snapshot::with_zone_stores(&server.status(), &server.zone_stores()))
+                });
             }
             if let Some(takeover) = takeover {
                 takeover.finish(&running, start_tasks);

@@ -107,7 +107,7 @@ impl<'a> Access<'a> {
         match request {
             // These name no file. Their replies go through `filter`.
             Request::Status | Request::Sync | Request::Flush { .. } => Ok(()),
-            Request::Zone { ask: ZoneRequest::List | ZoneRequest::Probe } => Ok(()),
+            Request::Zone { ask: ZoneRequest::List | ZoneRequest::Probe | ZoneRequest::Stores } => Ok(()),
             Request::Services { ask: api::Request::AddAgent { name, .. }, .. } => {
                 own::check_name_is_free(self.volume, name)
             }
@@ -188,6 +188,7 @@ impl<'a> Access<'a> {
                 branches.iter_mut().for_each(|branch| branch.mount_point = None);
             }
             Reply::Snapshots { answer: SnapshotReply::Branch(branch) } => branch.mount_point = None,
+            Reply::ZoneStores { stores } => stores.retain(|id, _| self.may_read_zone(id)),
             Reply::Zones { zones, closed, elsewhere } => {
                 self.filter_zones(zones);
                 closed.clear();
@@ -231,12 +232,14 @@ impl<'a> Access<'a> {
         here.peek().is_some() && here.all(is_shown)
     }
 
-    fn filter_zones(&self, zones: &mut Vec<SharedZoneStatus>) {
+    fn may_read_zone(&self, id: &str) -> bool {
         let open = self.volume.fs().router().zones();
-        zones.retain(|zone| {
-            let found = open.iter().find(|(_, other)| ZoneId(other.info().id).to_string() == zone.id);
-            found.is_some_and(|(index, _)| self.may_read(FileId::new(*index, Ino::ROOT)))
-        });
+        let found = open.iter().find(|(_, other)| ZoneId(other.info().id).to_string() == id);
+        found.is_some_and(|(index, _)| self.may_read(FileId::new(*index, Ino::ROOT)))
+    }
+
+    fn filter_zones(&self, zones: &mut Vec<SharedZoneStatus>) {
+        zones.retain(|zone| self.may_read_zone(&zone.id));
         zones.iter_mut().flat_map(|zone| &mut zone.conditions).filter(|found| names_paths(found)).for_each(redact);
     }
 }

@@ -16,7 +16,7 @@ use crate::admission::naming;
 use crate::served::Served;
 use crate::snapshots::Requester;
 use crate::stores::{self, limits_change};
-use crate::{quotas, runs, snapshots};
+use crate::{quotas, runs, snapshots, zones};
 
 /// The error of a share. `Services::carrying_over` reports its own failures, those of the record store, as text.
 struct ShareError(CodedError);
@@ -207,6 +207,10 @@ impl VolumeServer {
                 }
                 let share = || self.served.zones.handle(ask, |inode| naming.node(inode)).map_err(ShareError);
                 self.volume().service_manager().carrying_over(naming.node(inode), share).map_err(|error| error.0)
+            }
+            // The grants must follow the directory into its zone even if setting the store then fails.
+            Request::Zone { ask: ZoneRequest::ShareWithStore { share, setup } } => {
+                zones::store::share(self.volume(), share, &setup, |ask| self.execute(sender, ask.into(), None, parts))
             }
             Request::Snapshots { ask } => {
                 let access = Access::new(self.volume(), caller);

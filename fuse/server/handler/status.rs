@@ -6,6 +6,7 @@ use nexus::state::ConditionKind;
 use nexus::stores::{DEFAULT_STORE, StoreState};
 use nexus_control::{
     Activity, AttachmentStatus, BackupStatus, ContentStatus, Health, SpaceStatus, Status, StoreStatus, ZoneStatus,
+    ZoneStoreMap,
 };
 use nexus_kernel::ports::object_store::StoreStats;
 use nexus_kernel::util::text::printable;
@@ -94,6 +95,12 @@ impl VolumeServer {
         }
     }
 
+    /// The stores of the volume's zones.
+    #[doc(hidden)]
+    pub fn zone_stores(&self) -> ZoneStoreMap {
+        crate::zones::store::statuses(self.volume())
+    }
+
     /// A sentence for each zone and attached bucket that could not be mounted.
     pub fn unmounted(&self) -> Vec<String> {
         let buckets = attachment_conditions(&self.served.attachments.list());
@@ -121,6 +128,8 @@ impl VolumeServer {
         let manager = self.volume().zone_manager();
         let mut zones = manager.running_node().map(|node| node.zones()).unwrap_or_default();
         zones.retain(|joined| !joined.is_witness() && !manager.lifecycle().is_backed_up(joined));
+        // A zone with a store backs itself up.
+        zones.retain(|joined| !matches!(manager.stores().status(joined), Ok(Some(_))));
         Some(BackupStatus {
             age_sec: newest.map(age),
             late_store: self.volume().store_manager().lagging_store(),

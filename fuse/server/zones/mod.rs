@@ -13,6 +13,7 @@ mod offline;
 mod repair;
 mod requests;
 mod status;
+pub(crate) mod store;
 mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};

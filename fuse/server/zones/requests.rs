@@ -15,7 +15,7 @@ use nexus_kernel::{Clock, FileId, SystemClock, ZoneIndex};
 use super::changes::next_changes;
 use super::offline::conflict_reply;
 use super::repair::{Repair, lost_files};
-use super::{Zones, audit, kept, nested_members};
+use super::{Zones, audit, kept, nested_members, store};
 use crate::front_end::Unmount;
 use crate::mountinfo;
 
@@ -37,6 +37,7 @@ impl Zones {
                 | ZoneRequest::Join { .. }
                 | ZoneRequest::JoinByPath { .. }
                 | ZoneRequest::RestoreBackup { .. }
+                | ZoneRequest::RestoreFromStore { .. }
                 | ZoneRequest::Mount { .. }
         ) {
             self.check_mountable().map_err(|why| why.reword(|why| format!("{why}. Nothing was changed")))?;
@@ -61,6 +62,8 @@ impl Zones {
             | ZoneRequest::TransferLeader { name, .. }
             | ZoneRequest::SetReplicas { name, .. }
             | ZoneRequest::SetMode { name, .. }
+            | ZoneRequest::SetStore { name, .. }
+            | ZoneRequest::KeepBackups { name, .. }
             | ZoneRequest::SetRetention { name, .. }
             | ZoneRequest::Open { name, .. }
             | ZoneRequest::Destroy { name, here: false, .. }
@@ -208,6 +211,28 @@ impl Zones {
                 let lifecycle = self.volume.zone_manager().lifecycle();
                 done(lifecycle.forget_kept_backup(&lifecycle.find_kept_backup(&name)?))
             }
+            ZoneRequest::ShareWithStore { share, setup } => {
+                store::share(&self.volume, share, &setup, |ask| self.execute(ask, node))
+            }
+            ZoneRequest::Stores => Ok(Reply::ZoneStores { stores: store::statuses(&self.volume) }),
+            ZoneRequest::SetStore { name, setup } => {
+                store::set(&self.volume, &self.writable_zone(&name)?, &setup).map(|()| Reply::Done)
+            }
+            ZoneRequest::KeepBackups { name, keep_sec } => {
+                let joined = self.writable_zone(&name)?;
+                done(self.volume.zone_manager().stores().set_keep_time(&joined, Duration::from_secs(keep_sec)))
+            }
+            ZoneRequest::ApproveStore { name, access } => {
+                store::approve(&self.volume, &self.writable_zone(&name)?, access).map(|()| Reply::Done)
+            }
+            ZoneRequest::RevokeStore { name } => done(self.volume.zone_manager().stores().revoke(&self.named(&name)?)),
+            ZoneRequest::StoreBackups { place } => store::backups(&self.volume, place),
+            ZoneRequest::RestoreFromStore { place, at, inode } => {
+                self.ensure_listening()?;
+                let restored = store::restore(&self.volume, place, at, node(inode));
+                self.refresh();
+                restored
+            }
             ZoneRequest::SetMode { name, mode } => {
                 self.writable_zone(&name)?.zone().settings().set_mode(mode)?;
                 Ok(Reply::Done)
@@ -240,9 +265,12 @@ impl Zones {
                 Ok(Reply::Done)
             }
             ZoneRequest::Create { name, owner } => {
-                self.ensure_listening()?;
-                let joined = self.volume.zone_manager().lifecycle().create(&name, owner)?;
-                joined.zone().settings().init_ids(default_ids())?;
+                Ok(Reply::Text { text: self.create(&name, owner)?.id().to_string() })
+            }
+            ZoneRequest::CreateWithStore { name, owner, setup } => {
+                store::check(&self.volume, &setup)?;
+                let joined = self.create(&name, owner)?;
+                store::set_first(&self.volume, &joined, &setup)?;
                 Ok(Reply::Text { text: joined.id().to_string() })
             }
             ZoneRequest::Mount { name, inode } => {
@@ -285,6 +313,13 @@ impl Zones {
                 Ok(Reply::Text { text: format!("{digest:032x} at {index}") })
             }
         }
+    }
+
+    fn create(&self, name: &str, owner: (u32, u32)) -> CodedResult<Arc<JoinedZone>> {
+        self.ensure_listening()?;
+        let joined = self.volume.zone_manager().lifecycle().create(name, owner)?;
+        joined.zone().settings().init_ids(default_ids())?;
+        Ok(joined)
     }
 
     fn leave(&self, name: &str, last_copies: LastCopies) -> CodedResult<Reply> {

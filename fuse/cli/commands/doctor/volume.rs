@@ -26,7 +26,7 @@ pub fn check(target: Option<&Path>) -> CodedResult<Vec<Finding>> {
     let mut findings = if connect::has_server() { Vec::new() } else { mounts(target)? };
     for state in states {
         let (name, found) = match state {
-            VolumeState::Running(status) => {
+            VolumeState::Running { status, .. } => {
                 let name = status.mounts.first().map_or(&status.data, |mount| &mount.target);
                 (name.to_string_lossy().into_owned(), running(&status))
             }

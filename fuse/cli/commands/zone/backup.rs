@@ -8,6 +8,7 @@ use nexus_kernel::Timestamp;
 use nexus_mount::daemon::logger::rfc3339;
 
 use super::common::{Outcome, ZoneSelector, volume_of};
+use super::store::show::stores_of;
 use crate::exit::CommandResult;
 use crate::output::table;
 
@@ -19,7 +20,8 @@ Examples:
   nexus-fuse zone backup project --forget    # delete one of those now
 
 A volume with a store backs up the zones that it has shared or created. That includes a copy of
-the content that other members wrote. The choice applies to this node alone.
+the content that other members wrote. The choice applies to this node alone. A zone with a store of
+its own backs itself up there instead (see `zone store`).
 
 When the last member stops backing a zone up, or leaves it, all members warn. --no on a member that
 does not back it up ends that warning.
@@ -53,6 +55,15 @@ pub fn run(args: &BackupArgs) -> CommandResult {
         return forget(args);
     }
     args.selector.run("updating the zone", |target, zone| {
+        if let Some(store) = stores_of(&target.volume)?.remove(&target.zone.id) {
+            let message = format!("zone {zone} backs itself up to its store {}", store.url);
+            if args.no {
+                return Err(error!(InvalidState, "{message}, which cannot be turned off")
+                    .hint("`nexus-fuse zone store --keep-backups 0` keeps only the newest backup"));
+            }
+            let message = format!("{message}, so nothing was changed; `nexus-fuse flush` waits for a backup");
+            return Ok(Outcome::message(zone, message).with("backed_up", true));
+        }
         target.send(|name| ZoneRequest::Backup { name, enabled: !args.no })?;
         let message = match args.no {
             true => format!("zone {zone} is left out of the next backups"),

@@ -9,6 +9,7 @@ use nexus_errors::error;
 
 use super::backup::time;
 use super::common::{CommonArgs, Outcome};
+use super::store::show::{address, stores_of};
 use crate::exit::CommandResult;
 use crate::output::shell_word;
 
@@ -18,7 +19,7 @@ Examples:
   nexus-fuse zone destroy notes --here --yes    # only this node's copy
 
 This deletes all files in the zone. Only a backup can bring them back: each member that backs the zone
-up keeps its last backup for 7 days (see `zone backup`).
+up keeps its last backup for 7 days (see `zone backup`). A zone's own store remains, with its backups.
 
 --here also works for a zone that cannot be opened or has lost its quorum. The other members then keep
 their copies, and see this node as unreachable. `zone audit` shows who destroyed what, and when.";
@@ -61,6 +62,7 @@ pub fn run(args: &DestroyArgs) -> CommandResult {
             ));
         }
         let user = rustix::process::getuid().as_raw();
+        let store = stores_of(&target.volume)?.remove(&target.zone.id);
         let result = target.call(|name| calls::destroy_zone(name, here, user))?;
         let mut message = format!("zone {zone}: {result}");
         // A daemon of release 0.2.0 keeps none, and refuses the request.
@@ -75,7 +77,19 @@ pub fn run(args: &DestroyArgs) -> CommandResult {
                 shell_word(zone)
             ));
         }
-        let outcome = Outcome::message(zone, message);
+        if let Some(store) = &store {
+            message.push_str(&format!(". Its store {} remains", address(store)));
+            if !here {
+                message.push_str(match store.last_backup {
+                    Some(_) => ": `nexus-fuse zone restore URL PATH` restores its last backup, until you delete it",
+                    None => ", without a backup: delete it to free the space",
+                });
+            }
+        }
+        let mut outcome = Outcome::message(zone, message);
+        if let Some(store) = store {
+            outcome = outcome.with("store", serde_json::json!(store));
+        }
         Ok(match expires {
             Some(expires) => outcome.with("backup_expires", expires),
             None => outcome,

@@ -19,6 +19,7 @@ mod recover;
 mod remove_member;
 mod replicas;
 mod status;
+pub(super) mod store;
 mod transfer_leader;
 mod unmount;
 mod watch;
@@ -32,7 +33,7 @@ use crate::help;
 use damage::{lost, repair};
 use eventual::{conflicts, offline, pin, sync};
 
-pub(super) use common::{Outcome, parse_ttl, volume_of};
+pub(super) use common::{Outcome, Target, parse_ttl, volume_of};
 pub(super) use ls::zone_table;
 pub(super) use mode::{describe_ids, describe_mode, parse_mode};
 pub(super) use mount::{check_on_mount, on_empty_directory};
@@ -48,6 +49,7 @@ Examples:
   nexus-fuse zone replicas project 3           # keep content on three nodes
   nexus-fuse zone mode project fast            # return from changes before they commit
   nexus-fuse zone mode project eventual        # keep working without a quorum
+  nexus-fuse zone store project s3://team/p    # keep its content and backups in a bucket
   nexus-fuse zone leave project
 
 A zone is given by its name, a prefix of its id, or a path inside it. The default is the zone of
@@ -78,6 +80,7 @@ pub fn run(args: &ZoneArgs) -> CommandResult {
         ZoneCommand::Locate(args) => locate::run(args),
         ZoneCommand::Replicas(args) => replicas::run(args),
         ZoneCommand::Mode(args) => mode::run(args),
+        ZoneCommand::Store(args) => store::run(args),
         ZoneCommand::Backup(args) => backup::run(args),
         ZoneCommand::Offline(args) => offline::go_offline(args),
         ZoneCommand::Online(args) => offline::go_online(args),
@@ -89,7 +92,7 @@ pub fn run(args: &ZoneArgs) -> CommandResult {
         ZoneCommand::Create(args) => create::run(args),
         ZoneCommand::Mount(args) => mount::run(args),
         ZoneCommand::Unmount(args) => unmount::run(args),
-        ZoneCommand::Restore(args) => mount::restore(args),
+        ZoneCommand::Restore(args) => mount::restore::run(args),
         ZoneCommand::Destroy(args) => destroy::run(args),
         ZoneCommand::Recover(args) => recover::run(args),
         ZoneCommand::Repair(args) => repair::run(args),
@@ -100,7 +103,7 @@ pub fn run(args: &ZoneArgs) -> CommandResult {
 pub const GROUPS: help::Groups = &[
     ("Inspection", &["ls", "status", "watch", "digest", "lost", "audit"]),
     ("Membership", &["invite", "open", "remove-member", "leave", "transfer-leader", "locate"]),
-    ("Settings", &["replicas", "mode", "backup"]),
+    ("Settings", &["replicas", "mode", "store", "backup"]),
     ("Offline work", &["offline", "online", "sync", "conflicts", "resolve", "pin", "unpin"]),
     ("Lifecycle", &["create", "mount", "unmount", "restore", "destroy", "recover", "repair"]),
 ];
@@ -121,6 +124,7 @@ enum ZoneCommand {
     Locate(locate::LocateArgs),
     Replicas(replicas::ReplicasArgs),
     Mode(mode::ModeArgs),
+    Store(store::StoreArgs),
     Backup(backup::BackupArgs),
     Offline(offline::OfflineArgs),
     Online(offline::OnlineArgs),
@@ -132,7 +136,7 @@ enum ZoneCommand {
     Create(create::CreateArgs),
     Mount(mount::MountArgs),
     Unmount(unmount::UnmountArgs),
-    Restore(mount::RestoreArgs),
+    Restore(mount::restore::RestoreArgs),
     Destroy(destroy::DestroyArgs),
     Recover(recover::RecoverArgs),
     Repair(repair::RepairArgs),
@@ -143,7 +147,7 @@ impl ZoneArgs {
     pub fn mount_point(&self) -> Option<&PathBuf> {
         match &self.command {
             ZoneCommand::Mount(args) => Some(args.placement.directory()),
-            ZoneCommand::Restore(args) => Some(args.placement.directory()),
+            ZoneCommand::Restore(args) => args.directory(),
             _ => None,
         }
     }

@@ -1,15 +1,18 @@
 //! `nexus-fuse zone status`: shows a zone's health and members.
 
 use clap::Args;
+use nexus::zones::ZoneStoreStatus;
 use nexus_control::{OfflineWork, SharedZoneStatus, ZoneMember};
 use nexus_errors::{CodedError, ErrorCode, error};
 use nexus_kernel::Timestamp;
 use nexus_kernel::command::ZONE_CONTENT_VERSION;
 use nexus_mount::daemon::logger::rfc3339;
+use serde::Serialize;
 
 use super::common::{Target, ZoneSelector, probe, volume_of};
 use super::ls::{open_error, state};
 use super::mode::{describe_ids, describe_mode};
+use super::store::show::{self, stores_of};
 use crate::exit::CommandResult;
 use crate::output::{condition_line, count, duration, field, section, size, table};
 
@@ -35,11 +38,12 @@ pub struct StatusArgs {
 /// Runs the command.
 pub fn run(args: &StatusArgs) -> CommandResult {
     let (word, mount) = (args.selector.zone.as_deref(), args.selector.common.mount.as_deref());
-    let (listed, wanted, error) = match Target::find(word, mount) {
-        Ok(target) => (probe(&target.volume)?, Some(target.key), None),
+    let (listed, volume, wanted, error) = match Target::find(word, mount) {
+        Ok(target) => (probe(&target.volume)?, target.volume, Some(target.key), None),
         Err(error) => {
-            let listed = volume_of(mount).and_then(|volume| probe(&volume)).map_err(|_| error.clone())?;
-            (listed, word.map(|word| word.to_string_lossy().into_owned()), Some(error))
+            let volume = volume_of(mount).map_err(|_| error.clone())?;
+            let listed = probe(&volume).map_err(|_| error.clone())?;
+            (listed, volume, word.map(|word| word.to_string_lossy().into_owned()), Some(error))
         }
     };
     let matches = |name: &str, id: &str| wanted.as_ref().is_none_or(|wanted| name == wanted || id.starts_with(wanted));
@@ -57,11 +61,21 @@ pub fn run(args: &StatusArgs) -> CommandResult {
             .or(error)
             .unwrap_or_else(|| error!(NotFound, "the zone no longer exists").hint("see `nexus-fuse zone ls`")));
     }
+    let stores = stores_of(&volume)?;
+    let zones: Vec<_> = zones.into_iter().map(|zone| ShownZone { zone, store: stores.get(&zone.id) }).collect();
     lines.extend(zones.iter().map(|zone| describe(zone, args.verbose)).collect::<Vec<_>>().join(&String::new()));
     args.selector.common.format.print(&lines, &zones)
 }
 
-fn describe(zone: &SharedZoneStatus, verbose: bool) -> Vec<String> {
+/// A zone with its store, as `--json` prints it.
+#[derive(Serialize)]
+struct ShownZone<'a> {
+    #[serde(flatten)]
+    zone: &'a SharedZoneStatus,
+    store: Option<&'a ZoneStoreStatus>,
+}
+
+fn describe(&ShownZone { zone, store }: &ShownZone<'_>, verbose: bool) -> Vec<String> {
     let advice = match zone {
         SharedZoneStatus { offline: Some(_), .. } => "",
         SharedZoneStatus { removed: true, .. } => {
@@ -86,6 +100,7 @@ fn describe(zone: &SharedZoneStatus, verbose: bool) -> Vec<String> {
     }
     lines.push(field("Owners", describe_ids(&zone.ids)));
     lines.push(field("Replicas", replicas(zone)));
+    lines.extend(store.into_iter().flat_map(show::fields));
     if zone.commands < ZONE_CONTENT_VERSION && !zone.removed {
         let text =
             "not verified everywhere: a member before 0.3.0 can serve and spread damaged bytes. Upgrade all members";

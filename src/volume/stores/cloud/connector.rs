@@ -51,7 +51,9 @@ impl Connector {
                 .map_err(refused)?;
         }
         let created = dir_store::prepare(&store.place, dir.path())?;
-        match super::owner(dir.path(), &store.place)? {
+        let owner = super::owner(dir.path(), &store.place)?;
+        super::check_not_of_zone(&store.place, owner.as_deref())?;
+        match owner {
             Some(owner) if owner != id_text(&dir.identity().id) => {
                 return Err(refused(
                     error!(AlreadyExists, "volume {owner} has its content in {url}").hint("choose a separate prefix"),

@@ -240,7 +240,9 @@ pub fn check_new(config: &Config) -> Result<()> {
     }
     let Some(location) = &config.cloud else { return check_local(config) };
     let created = dir_store::prepare(location, &config.data)?;
-    match owner(&config.data, location)? {
+    let owner = owner(&config.data, location)?;
+    check_not_of_zone(location, owner.as_deref())?;
+    match owner {
         None => {
             try_changes_with(&config.data, location, chosen_fencing(config).unwrap_or(true))?;
             created.keep();
@@ -258,6 +260,15 @@ pub fn check_new(config: &Config) -> Result<()> {
             ),
         )),
     }
+}
+
+/// Refuses a store whose `owner` is a zone, which a volume can neither use nor restore.
+pub(crate) fn check_not_of_zone(location: &StoreLocation, owner: Option<&str>) -> Result<()> {
+    let Some(zone) = owner.and_then(|owner| owner.strip_prefix("zone-")) else { return Ok(()) };
+    let url = &location.url;
+    let problem = error!(AlreadyExists, "it belongs to zone {}", nexus_kernel::util::text::printable(zone));
+    let hint = format!("`nexus-fuse zone restore {url} PATH` restores that zone; a volume needs a separate prefix");
+    Err(Error::refused(format!("store {url}"), problem.hint(hint)))
 }
 
 /// The id of the volume that owns the store at `location`, if any. The store must be reachable.

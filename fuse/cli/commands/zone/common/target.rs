@@ -112,7 +112,7 @@ impl Target {
     }
 
     /// The innermost zone that contains `path`. With `mount`, that mount's membership in the same zone.
-    pub(super) fn at(path: &Path, mount: Option<&Path>) -> CodedResult<Target> {
+    pub fn at(path: &Path, mount: Option<&Path>) -> CodedResult<Target> {
         let (volume, path) = lookup::of_path(path)?;
         let listed = volume.call(calls::list_zones())?;
         let path = PathBuf::from(&*path.to_string_lossy());

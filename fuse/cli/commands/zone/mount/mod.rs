@@ -1,4 +1,6 @@
-//! `nexus-fuse zone mount` and `zone restore`: mount a zone on an empty directory.
+//! `nexus-fuse zone mount`: mounts a zone on an empty directory.
+
+pub mod restore;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -6,13 +8,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use nexus_client::{find, lookup, rooted};
 use nexus_control::ZoneRequest;
-use nexus_control::calls::{self, RestoredZone};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 
-use super::backup::time;
 use super::common::{Outcome, Target};
 use crate::exit::CommandResult;
-use crate::output::{Format, warn};
+use crate::output::Format;
 use crate::progress::Progress;
 use crate::snapshots::zones::warn_of_schedules_above;
 
@@ -34,45 +34,6 @@ pub struct MountArgs {
 /// Runs `zone mount`.
 pub fn run(args: &MountArgs) -> CommandResult {
     args.placement.mount(false)
-}
-
-const RESTORE_EXAMPLES: &str = "\
-Examples:
-  nexus-fuse zone ls --trash
-  nexus-fuse zone restore notes /mnt/nexus/notes
-  nexus-fuse zone backup --kept
-  nexus-fuse zone restore notes /mnt/nexus/notes --from-backup    # after `zone destroy`";
-
-/// Mount a zone from the trash on an empty directory
-#[derive(Args, Debug, Clone)]
-#[command(after_help = RESTORE_EXAMPLES, override_usage = "nexus-fuse zone restore [OPTIONS] [ZONE] <PATH>")]
-pub struct RestoreArgs {
-    #[command(flatten)]
-    pub placement: ZoneAndPath,
-    /// Make a new zone, with this node as its only member, from the kept backup of ZONE
-    #[arg(long, requires = "second")]
-    from_backup: bool,
-}
-
-/// Runs `zone restore`.
-pub fn restore(args: &RestoreArgs) -> CommandResult {
-    if !args.from_backup {
-        return args.placement.mount(true);
-    }
-    let name = args.placement.first.to_string_lossy().into_owned();
-    let outcome = on_empty_directory(args.placement.directory(), |volume, path, inode| {
-        let call = calls::restore_zone_backup(name, inode);
-        let RestoredZone { name, id, taken, notes } = Progress::during("restoring the zone", || volume.call(call))?;
-        for note in &notes {
-            warn(note);
-        }
-        warn_of_schedules_above(volume, path);
-        let as_of = taken.map(|taken| format!(" as of {}", time(taken))).unwrap_or_default();
-        let outcome =
-            Outcome::message(&name, format!("zone {name} is restored{as_of}, and mounted at {}", path.display()));
-        Ok(outcome.with("path", path.to_string_lossy()).with("id", id).with("taken", taken).with("notes", notes))
-    })?;
-    outcome.print(args.placement.format)
 }
 
 /// The arguments of `zone mount` and `zone restore`.

@@ -1,0 +1,209 @@
+//! `nexus-fuse zone store`: shows, sets or moves a zone's store, and gives this member access to it.
+
+mod flags;
+mod joining;
+pub mod show;
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use nexus::config::{StoreUrl, input};
+use nexus::zones::ZoneStoreStatus;
+use nexus_control::{ZoneRequest, ZoneStoreSetup, calls};
+use nexus_errors::{CodedResult, Context, error};
+use serde_json::json;
+
+use super::common::{CommonArgs, Outcome, Target};
+use crate::commands::flush::flush_all;
+use crate::exit::CommandResult;
+use crate::output::{field, size, warn};
+use crate::progress::Progress;
+
+pub use flags::{NewStoreFlags, StoreFlags, url_in};
+pub use joining::JoinStoreFlags;
+
+/// How often `--wait` asks how far a move is.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long `--wait` waits for a move that does not advance.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse zone store data                          # show it
+  nexus-fuse zone store data s3://team/data --wait    # set it, or move to another
+  nexus-fuse zone store data --keep-backups 30d
+  nexus-fuse zone store data --approve --endpoint https://minio.example:9000
+  nexus-fuse zone store data --revoke
+
+The store holds the content of all members and the zone's backups, so the zone can be larger than
+its members' disks. `nexus-fuse zone restore URL PATH` needs only the store and its key.
+
+Credentials and keys never reach other members. Each one approves the store for itself, or else reads
+and writes through those that have. A member's daemon uses the credentials that it was started with,
+or those of --credentials-file.
+
+The zone stays in use during a move, but is not backed up. The old store is left for you to delete.
+The new store takes none of the old one's options: repeat --store-key to keep the content encrypted.";
+
+/// Show, set or move the store that holds a zone's content and backups
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct StoreArgs {
+    /// The zone: its name, an id prefix, or a path inside it. Optional if there is only one zone
+    zone: Option<PathBuf>,
+    /// The new store: s3://BUCKET/PREFIX, gs://..., az://... or file:///PATH. With --approve, the store to approve
+    #[arg(value_parser = input::store_url)]
+    url: Option<StoreUrl>,
+    /// How long the store keeps earlier backups and their content, such as 12h or 30d; 0 keeps only the newest
+    /// [default: unchanged, at first 7d]
+    #[arg(long, value_name = "TIME", value_parser = flags::parse_keep_time)]
+    keep_backups: Option<u64>,
+    /// Wait until all content is in the store, and the zone is backed up there
+    #[arg(long)]
+    wait: bool,
+    /// Let this member use the store directly, with its own credentials
+    #[arg(long, conflicts_with_all = ["keep_backups", "store_compression", "no_fencing"])]
+    approve: bool,
+    /// Stop this member from using the store directly
+    #[arg(long, conflicts_with_all = ["approve", "keep_backups", "wait"])]
+    revoke: bool,
+    #[command(flatten)]
+    common: CommonArgs,
+    #[command(flatten)]
+    flags: StoreFlags,
+}
+
+/// Runs the command.
+pub fn run(args: &StoreArgs) -> CommandResult {
+    let mut zone = args.zone.as_deref();
+    let mut url = args.url.clone();
+    if url.is_none()
+        && let Some(word) = zone
+        && let Some(only_argument) = url_in(word)?
+    {
+        zone = None;
+        url = Some(only_argument);
+    }
+    let target = Target::find(zone, args.common.mount.as_deref())?;
+    let name = &target.zone.name;
+    let Some(change) = args.change(target.key.clone(), url.as_ref())? else {
+        if args.wait {
+            wait(&target)?;
+        }
+        return print_status(&target, args);
+    };
+    let before = status(&target)?;
+    Progress::during("updating the zone's store", || target.volume.send(change))?;
+    if args.wait {
+        wait(&target).context("the change is made, but waiting for the store failed")?;
+    }
+    let store = required_status(&target)?;
+    let address = show::address(&store);
+    let message = if args.approve {
+        format!("this member of zone {name} uses the store {address} directly")
+    } else if args.revoke {
+        if store.members_with_access.is_empty() {
+            warn("no member has access to the store: its content is unreadable until one runs `zone store --approve`");
+        }
+        format!("this member of zone {name} no longer uses the store {address} directly")
+    } else if url.is_some() {
+        if !store.encrypted && before.as_ref().is_some_and(|old| old.encrypted) {
+            warn("the old store is encrypted, but the new one is not, because --store-key was not given");
+        }
+        describe_new_store(name, before.as_ref(), &store, args.wait)
+    } else {
+        format!("zone {name}: {}", show::kept_backups(store.keep_backups_seconds))
+    };
+    let outcome = Outcome::message(name, message).with("id", target.zone.id.as_str());
+    outcome.with("store", json!(store)).print(args.common.format)
+}
+
+impl StoreArgs {
+    /// The request for the change that the arguments ask of the zone `name`, if any.
+    fn change(&self, name: String, url: Option<&StoreUrl>) -> CodedResult<Option<ZoneRequest>> {
+        if self.approve {
+            return Ok(Some(ZoneRequest::ApproveStore { name, access: self.flags.access.to_access(url)? }));
+        }
+        if let Some(url) = url {
+            if self.revoke {
+                return Err(error!(InvalidInput, "--revoke takes no URL"));
+            }
+            let setup = ZoneStoreSetup { place: self.flags.to_place(url)?, keep_backups_sec: self.keep_backups };
+            return Ok(Some(ZoneRequest::SetStore { name, setup: Box::new(setup) }));
+        }
+        self.flags.check_unused("give the URL of a new store, or --approve for the present one")?;
+        if self.revoke {
+            return Ok(Some(ZoneRequest::RevokeStore { name }));
+        }
+        Ok(self.keep_backups.map(|keep_sec| ZoneRequest::KeepBackups { name, keep_sec }))
+    }
+}
+
+fn describe_new_store(zone: &str, old: Option<&ZoneStoreStatus>, new: &ZoneStoreStatus, is_complete: bool) -> String {
+    let address = show::address(new);
+    let mut text = if is_complete {
+        format!("zone {zone} has its content and a backup in {address}")
+    } else {
+        format!("zone {zone} is moving its content to {address}; `nexus-fuse zone store --wait` waits for that")
+    };
+    if let Some(old) = old.map(show::address).filter(|old| *old != address) {
+        let when = if is_complete { "" } else { " after the move," };
+        text += &format!(". The old store {old} remains: delete it{when} once you no longer need its backups");
+    }
+    text + ". Other members get direct access with `nexus-fuse zone store --approve`"
+}
+
+fn print_status(target: &Target, args: &StoreArgs) -> CommandResult {
+    let name = &target.zone.name;
+    let store = status(target)?;
+    let mut lines = Vec::new();
+    if let Some(store) = &store {
+        lines.push(format!("{name} ({})", target.zone.id));
+        lines.extend(store.problem.iter().map(|problem| field("Problem", problem)));
+        lines.extend(show::fields(store));
+    } else {
+        lines.push(format!("zone {name} has no store; `nexus-fuse zone store ZONE URL` sets one"));
+    }
+    args.common.format.print(&lines, &store)
+}
+
+fn status(target: &Target) -> CodedResult<Option<ZoneStoreStatus>> {
+    // A zone that failed to open must not look like one without a store.
+    let store = target.volume.call(calls::zone_stores())?.remove(&target.zone.id);
+    if store.is_none() && target.volume.call(calls::list_zones())?.zones.iter().all(|zone| zone.id != target.zone.id) {
+        return Err(error!(Unavailable, "zone {} is not open", target.zone.name).hint("see `nexus-fuse zone status`"));
+    }
+    Ok(store)
+}
+
+fn required_status(target: &Target) -> CodedResult<ZoneStoreStatus> {
+    status(target)?.ok_or_else(|| {
+        error!(InvalidState, "zone {} has no store", target.zone.name).hint("`nexus-fuse zone store ZONE URL` sets one")
+    })
+}
+
+/// Waits until the content that the zone has is in its current store, with a backup.
+fn wait(target: &Target) -> CodedResult<()> {
+    let progress = Progress::spinner("copying from the old store");
+    let mut store = required_status(target)?;
+    let total_bytes = store.moving_bytes;
+    let mut advanced = Instant::now();
+    while !store.moving_from.is_empty() {
+        let left_bytes = store.moving_bytes;
+        if advanced.elapsed() > STALL_TIMEOUT {
+            let why = store.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
+            return Err(error!(Unavailable, "the move has stalled with {} left{why}", size(left_bytes))
+                .hint("the zone keeps trying; see `nexus-fuse zone status`"));
+        }
+        progress.set_bytes(total_bytes.saturating_sub(left_bytes), total_bytes);
+        std::thread::sleep(POLL_INTERVAL);
+        store = required_status(target)?;
+        if store.moving_bytes < left_bytes {
+            advanced = Instant::now();
+        }
+    }
+    drop(progress);
+    // Unlike a wait for no pending bytes, a flush ends even though programs keep writing.
+    flush_all(&target.volume)
+}
