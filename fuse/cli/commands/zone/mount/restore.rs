@@ -109,10 +109,7 @@ fn restore(args: &RestoreArgs, call: impl FnOnce(u64) -> Call<RestoredZone>) -> 
 fn list(args: &RestoreArgs, place: StorePlace) -> CommandResult {
     let volume = volume_of(args.mount.as_deref())?;
     let backups = Progress::during("listing the backups", || volume.call(calls::store_backups(place)))?;
-    let mut lines: Vec<String> = backups.iter().copied().map(time).collect();
-    if lines.is_empty() {
-        lines.push("the store has no backups; if it is encrypted, check --store-key".to_owned());
-    }
+    let lines: Vec<String> = backups.iter().copied().map(time).collect();
     args.placement.format.print(&lines, &json!({ "backups": backups }))
 }
 

@@ -144,6 +144,8 @@ fn describe_new_store(zone: &str, old: Option<&ZoneStoreStatus>, new: &ZoneStore
     let address = show::address(new);
     let mut text = if is_complete {
         format!("zone {zone} has its content and a backup in {address}")
+    } else if new.moving_from.is_empty() && new.last_backup.is_some() {
+        format!("zone {zone} has the store {address}")
     } else {
         format!("zone {zone} is moving its content to {address}; `nexus-fuse zone store --wait` waits for that")
     };
@@ -151,7 +153,7 @@ fn describe_new_store(zone: &str, old: Option<&ZoneStoreStatus>, new: &ZoneStore
         let when = if is_complete { "" } else { " after the move," };
         text += &format!(". The old store {old} remains: delete it{when} once you no longer need its backups");
     }
-    text + ". Other members get direct access with `nexus-fuse zone store --approve`"
+    text + ". Members without direct access get it with `nexus-fuse zone store --approve`"
 }
 
 fn print_status(target: &Target, args: &StoreArgs) -> CommandResult {
@@ -169,12 +171,17 @@ fn print_status(target: &Target, args: &StoreArgs) -> CommandResult {
 }
 
 fn status(target: &Target) -> CodedResult<Option<ZoneStoreStatus>> {
-    // A zone that failed to open must not look like one without a store.
-    let store = target.volume.call(calls::zone_stores())?.remove(&target.zone.id);
-    if store.is_none() && target.volume.call(calls::list_zones())?.zones.iter().all(|zone| zone.id != target.zone.id) {
-        return Err(error!(Unavailable, "zone {} is not open", target.zone.name).hint("see `nexus-fuse zone status`"));
+    if let Some(store) = target.volume.call(calls::zone_stores())?.remove(&target.zone.id) {
+        return Ok(Some(store));
     }
-    Ok(store)
+    // A node that cannot know must not report that there is no store.
+    let name = &target.zone.name;
+    match target.volume.call(calls::list_zones())?.zones.iter().find(|zone| zone.id == target.zone.id) {
+        None => Err(error!(Unavailable, "zone {name} is not open").hint("see `nexus-fuse zone status`")),
+        Some(zone) if zone.witness => Err(error!(InvalidState, "this node is only a witness of zone {name}")
+            .hint("run this on a member that has its files")),
+        Some(_) => Ok(None),
+    }
 }
 
 fn required_status(target: &Target) -> CodedResult<ZoneStoreStatus> {
