@@ -54,8 +54,10 @@ pub(super) fn list(volume: &Volume, config: &Config, extras: &Extras, attachment
     }
     paths.extend(config.store_key.as_ref().and_then(key_file));
     paths.extend(volume.store_manager().directories());
+    let of_zones = volume.zone_manager().stores().approved();
+    paths.extend(of_zones.iter().filter_map(|place| place.url.folder()).map(Path::to_owned));
     let added = volume.store_manager().added();
-    for place in added.iter().map(|state| &state.store.place).chain(&volume.identity().cloud) {
+    for place in added.iter().map(|state| &state.store.place).chain(&volume.identity().cloud).chain(&of_zones) {
         paths.extend(place.coding.key.as_ref().and_then(|key| key_file(&key.source)));
         paths.extend(place.credentials.as_ref().map(|credentials| credentials.file.clone()));
     }

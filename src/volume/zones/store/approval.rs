@@ -45,6 +45,10 @@ impl Approvals {
         Ok(Approvals(StoreList::load(&resources.dir.join("zones").join(joined.index().to_string()))?))
     }
 
+    pub fn locations(&self) -> impl Iterator<Item = &StoreLocation> {
+        self.0.stores().iter().map(|store| &store.place)
+    }
+
     pub fn find(&self, address: &Address) -> Option<StoreLocation> {
         let store = self.0.stores().iter().find(|store| store.id.0 == u16::from(address.generation.0))?;
         (store.place.url.to_string() == address.url).then(|| store.place.clone())

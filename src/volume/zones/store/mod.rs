@@ -117,6 +117,18 @@ impl ZoneStores<'_> {
         status.map(Some).map_err(|error| refused(joined, error.into()))
     }
 
+    /// The stores that this node has approved for its open zones.
+    pub fn approved(&self) -> Vec<StoreLocation> {
+        let mut locations = Vec::new();
+        for joined in self.zones.joined() {
+            match approval::Approvals::load(&self.registry().resources, &joined) {
+                Ok(approvals) => locations.extend(approvals.locations().cloned()),
+                Err(error) => tracing::warn!("cannot read the approved stores of zone {}: {error}", joined.name()),
+            }
+        }
+        locations
+    }
+
     /// The Unix times of the backups in a zone's store, oldest first.
     pub fn backups(&self, location: &StoreLocation) -> Result<Vec<i64>> {
         let numbers = self.archive(location).and_then(|archive| archive.kept_backups()).map_err(in_store(location))?;
