@@ -126,7 +126,7 @@ pub fn start_zone(bench: &Bench<'_>, setup: &ZoneSetup<'_>) -> Check<[Member; 3]
     let third = Member::start(bench, setup, "third")?;
     let url = format!("s3://{BUCKET}/zone-{}", fastrand::u32(..));
     let store = match setup.store {
-        Some(minio) => vec!["--store", &url, "--store-endpoint", &minio.endpoint],
+        Some(minio) => vec!["--store", &url, "--endpoint", &minio.endpoint],
         None => Vec::new(),
     };
     fs::create_dir(first.zone())?;
