@@ -100,7 +100,7 @@ pub struct VolumeArgs {
     /// configuration file [default: sqlite]
     #[arg(long, value_name = "STORE", value_parser = Confidential::<RecordStoreLocation>(str::parse), help_heading = SERVICE_OPTIONS)]
     pub record_store: Option<RecordStoreLocation>,
-    /// What carries the services' notifications between nodes; it caches nothing: none, memory, or a Valkey or Redis
+    /// Where nodes share notifications, and encrypted copies of rights and logins: none, memory, or a Valkey or Redis
     /// server (redis://HOST, rediss://HOST for TLS, or unix:///PATH) [default: none]
     #[arg(long, value_name = "STORE", value_parser = Confidential::<CacheStoreLocation>(str::parse), help_heading = SERVICE_OPTIONS)]
     pub cache_store: Option<CacheStoreLocation>,

@@ -36,6 +36,11 @@ pub trait Host: Send + Sync {
     fn has_records(&self) -> bool;
     /// The cache store.
     fn cache(&self) -> Arc<dyn CacheStore>;
+    /// Whether the record store and the cache store are both servers, so that nodes can share cached records.
+    #[doc(hidden)]
+    fn shares_cache(&self) -> bool {
+        false
+    }
     /// Durably notes the services to load at the next start.
     fn remember(&self, services: &[String]) -> Result<()>;
     /// Starts the journal of a zone or branch, after building the name index if necessary.

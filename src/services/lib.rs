@@ -58,6 +58,8 @@ mod scheduler;
 #[cfg(feature = "builtin")]
 mod search;
 #[cfg(feature = "builtin")]
+mod shared_cache;
+#[cfg(feature = "builtin")]
 mod skills;
 #[cfg(feature = "builtin")]
 mod tasks;

@@ -475,6 +475,21 @@ pub const METRICS: &[Metric] = &[
         source: Source::Service,
     },
     Metric {
+        name: "nexus_cache_store_hits_total",
+        help: "Lookups of rights and logins that the cache store answered",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_cache_store_misses_total",
+        help: "Lookups of rights and logins that found no valid entry in the cache store",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_cache_store_rejected_total",
+        help: "Entries of the cache store that were ignored because they had been altered",
+        source: Source::Service,
+    },
+    Metric {
         name: "nexus_server_clients",
         help: "Sessions of the server's clients, including those that wait for a reconnect",
         source: Source::Volume(|status| optional(status.server.as_ref().map(|server| server.clients.len() as u64))),

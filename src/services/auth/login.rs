@@ -95,10 +95,10 @@ impl Login {
         };
         match &self.acts_as {
             Some(other) if *other != caller.identity()? => match caller.is_admin() {
-                true => match self.auth.caller(other, None) {
+                true => match self.auth.admit(other, None) {
                     // It has been removed.
                     Err(Error::Refused(problem)) => Err(Error::Denied(problem.to_string())),
-                    found => Ok((found?, expires)),
+                    found => Ok((found?.caller(), expires)),
                 },
                 false => Err(Error::Denied("only an admin may act as another principal".into())),
             },

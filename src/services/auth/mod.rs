@@ -15,6 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::agents::store as agents;
 use crate::api::Level;
 use crate::db::{Db, Revision};
@@ -22,6 +24,7 @@ use crate::error::{Error, Result};
 use crate::event_log::{AuditLog, EventLog};
 use crate::principal::{Caller, Principal};
 use crate::registry::{Context, Metric, Service};
+use crate::shared_cache::{Key, SharedCache, Slot};
 
 pub use groups::require_group;
 pub use login::Login;
@@ -46,10 +49,26 @@ impl fmt::Debug for Credential<'_> {
     }
 }
 
+/// A principal that may log in.
+#[derive(Serialize, Deserialize)]
+struct Admission {
+    principal: String,
+    level: Level,
+    /// When its token, or an agent of its chain, is the first to expire.
+    expires_sec: Option<i64>,
+}
+
+impl Admission {
+    fn caller(&self) -> Caller {
+        Caller { principal: Some(self.principal.clone()), level: self.level }
+    }
+}
+
 /// Keeps identities, and authenticates callers.
 pub struct Auth {
     db: Arc<Db>,
     revision: Arc<Revision>,
+    cache: Arc<SharedCache>,
     log: Arc<dyn EventLog>,
     limiter: limiter::Limiter,
     keys: oidc_keys::KeyCache,
@@ -59,8 +78,16 @@ pub struct Auth {
 impl Auth {
     pub const NAME: &str = "auth";
 
-    pub fn new(db: Arc<Db>, revision: Arc<Revision>, log: Arc<dyn EventLog>) -> Auth {
-        Auth { db, revision, log, limiter: Default::default(), keys: Default::default(), failures: AtomicU64::new(0) }
+    pub fn new(db: Arc<Db>, revision: Arc<Revision>, cache: Arc<SharedCache>, log: Arc<dyn EventLog>) -> Auth {
+        Auth {
+            db,
+            revision,
+            cache,
+            log,
+            limiter: Default::default(),
+            keys: Default::default(),
+            failures: AtomicU64::new(0),
+        }
     }
 
     pub fn provider_groups(&self) -> oidc_groups::ProviderGroups<'_> {
@@ -96,22 +123,35 @@ impl Auth {
     /// Returns whom a credential stands for, and when it expires if it is an API token.
     fn identify(&self, credential: Credential<'_>) -> Result<(Caller, Option<i64>)> {
         let mut sql = self.db.read()?;
-        let (principal, generation, expires) = match credential {
-            Credential::Token(token) if token.starts_with(tokens::PREFIX) => {
-                let (principal, generation, expires) = tokens::verify(&mut sql, token)?;
-                (principal, Some(generation), Some(expires))
-            }
-            Credential::Token(token) => (Principal::User(self.verify_bearer(token)?), None, None),
+        let admission = match credential {
+            Credential::Token(token) if token.starts_with(tokens::PREFIX) => self.admit_token(token)?,
+            Credential::Token(token) => self.admit(&Principal::User(self.verify_bearer(token)?), None)?,
             Credential::Uid(uid) => {
                 let unknown = || Error::Denied(format!("no user has uid {uid}: set NEXUS_TOKEN, or ask an admin"));
-                (Principal::User(users::with_uid(&mut sql, uid)?.ok_or_else(unknown)?.info.name), None, None)
+                self.admit(&Principal::User(users::with_uid(&mut sql, uid)?.ok_or_else(unknown)?.info.name), None)?
             }
         };
-        Ok((self.caller(&principal, generation)?, expires))
+        Ok((admission.caller(), admission.expires_sec))
+    }
+
+    /// Verifies an API token. No other credential is cached, and no refusal.
+    fn admit_token(&self, token: &str) -> Result<Admission> {
+        let slot = self.cache.slot(&Key::Login { token });
+        if let Some(admission) = slot.as_ref().and_then(Slot::get) {
+            return Ok(admission);
+        }
+        let (principal, generation, expires_sec) = tokens::verify(&mut self.db.read()?, token)?;
+        let mut admission = self.admit(&principal, Some(generation))?;
+        admission.expires_sec = Some(admission.expires_sec.unwrap_or(i64::MAX).min(expires_sec));
+        if let Some(slot) = slot {
+            slot.put(&admission, admission.expires_sec);
+        }
+        Ok(admission)
     }
 
     /// Looks up a principal's level. An agent must be active, and of `generation` if that is given.
-    fn caller(&self, principal: &Principal, generation: Option<u64>) -> Result<Caller> {
+    fn admit(&self, principal: &Principal, generation: Option<u64>) -> Result<Admission> {
+        let mut expires_sec = None;
         let mut sql = self.db.read()?;
         let level = match principal {
             Principal::User(name) => users::require(&mut sql, name)?.info.level,
@@ -123,11 +163,12 @@ impl Auth {
                 if generation.is_some_and(|generation| agents::generations(&chain) != generation) {
                     return Err(Error::Denied(format!("the token is of an earlier generation of {principal}")));
                 }
+                expires_sec = chain.iter().filter_map(|agent| agent.record.expires).min();
                 Level::Agent
             }
             Principal::Owner => return Err(Error::Denied("the volume's owner has no tokens".into())),
         };
-        Ok(Caller { principal: Some(principal.to_string()), level })
+        Ok(Admission { principal: principal.to_string(), level, expires_sec })
     }
 }
 
@@ -152,6 +193,8 @@ impl Service for Auth {
 
     fn metrics(&self) -> Vec<Metric> {
         let (name, help) = ("nexus_login_failures_total", "Attempts to authenticate that were refused.");
-        vec![Metric { name, help, is_counter: true, value: self.failures.load(Ordering::Relaxed) }]
+        let mut metrics = vec![Metric { name, help, is_counter: true, value: self.failures.load(Ordering::Relaxed) }];
+        metrics.extend(self.cache.metrics());
+        metrics
     }
 }

@@ -15,6 +15,7 @@ use crate::api::TokenInfo;
 use crate::db::{Fields, Sql, column, select};
 use crate::error::{Error, Result, invalid, refused};
 use crate::principal::Principal;
+use crate::shared_cache::epoch;
 use crate::util::hex;
 
 pub(super) const PREFIX: &str = "nxs_";
@@ -124,6 +125,8 @@ impl Auth {
             }
             let texts = [&*info.id, &info.principal, label].map(sea_query::Value::from);
             let rest = [created.into(), expires.into(), generation.into(), hash(&secret).into()];
+            // Otherwise a cached login would still fit a database that was rolled back to before its token.
+            epoch::end(sql)?;
             sql.insert("tokens", &COLUMNS, vec![texts.into_iter().chain(rest).collect()])
         })?;
         Ok((secret, info))

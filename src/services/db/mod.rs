@@ -15,7 +15,7 @@ use crate::clock::WallClock;
 use crate::error::{Error, Result, refused};
 use crate::host::Host;
 
-pub use revision::Revision;
+pub use revision::{Revision, Stamp};
 pub use sql::{Fields, Sql, column, from_json, select, to_json};
 
 /// How often a transaction is tried while it conflicts with those of other nodes.

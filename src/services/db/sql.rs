@@ -56,6 +56,10 @@ impl<'a> Sql<'a> {
         self.clock
     }
 
+    pub fn dialect(&self) -> Dialect {
+        self.dialect
+    }
+
     /// Runs a query, and parses each row.
     pub fn rows<T>(&mut self, query: &SelectStatement, parse: impl Fn(&mut Fields) -> Result<T>) -> Result<Vec<T>> {
         let (text, values) = self.render(query)?;

@@ -35,6 +35,7 @@ use crate::rebac::Rebac;
 use crate::registry::{Metric, Service, ServiceRegistry, Trouble, TroubleKind};
 use crate::scheduler::Scheduler;
 use crate::search::Search;
+use crate::shared_cache::SharedCache;
 use crate::skills::Skills;
 use crate::tasks::Tasks;
 use crate::tree::Tree;
@@ -72,8 +73,9 @@ impl Services {
         let bus = Arc::new(EventBus::new(host.clone()));
         let revision = Arc::new(Revision::new(db.clone(), bus.clone()));
         let log = AuditLog::new(host.clone(), db.clone(), bus.clone());
-        let auth = Arc::new(Auth::new(db.clone(), revision.clone(), log.clone()));
-        let rebac = Arc::new(Rebac::new(db.clone(), revision.clone(), tree.clone()));
+        let cache = Arc::new(SharedCache::new(&*host, db.clone()));
+        let auth = Arc::new(Auth::new(db.clone(), revision.clone(), cache.clone(), log.clone()));
+        let rebac = Arc::new(Rebac::new(db.clone(), revision.clone(), cache, tree.clone()));
         let agents = Arc::new(Agents::new(host.clone(), db.clone(), revision.clone(), log.clone()));
         let namespaces =
             Namespaces::new(host.clone(), db.clone(), revision.clone(), log.clone(), rebac.clone(), agents.clone());

@@ -7,7 +7,6 @@ use super::rules::{RuleState, Rules};
 use crate::agents::Anchor;
 use crate::agents::store::{self, Agent};
 use crate::api::Containment;
-use crate::auth::users;
 use crate::db::Sql;
 use crate::error::Result;
 use crate::principal::Principal;
@@ -70,8 +69,8 @@ impl Policy {
         }
         let of_task = || task.into_iter().flat_map(|task| task.limits.iter().chain(&task.run));
         let limits = || agents.iter().flat_map(Agent::limits).chain(of_task());
-        let user = match agents.last().map_or(principal, |top| &top.owner) {
-            Principal::User(name) => Some(users::require(sql, name)?),
+        let relations = match agents.last().map_or(principal, |top| &top.owner) {
+            Principal::User(name) => Some(rebac.relations(name)?),
             _ => None,
         };
         let by_dir = |anchors: &[Anchor]| {
@@ -85,8 +84,12 @@ impl Policy {
         Ok(Policy {
             principal: principal.clone(),
             fold_reads: std::time::Duration::from_secs(sql.counter(crate::event_log::FOLD_READS)?.unwrap_or(0)),
-            id: agents.first().map(|agent| agent.record.id).or(user.as_ref().map(|user| user.id)).unwrap_or(0),
-            relations: user.map(|user| rebac.relations(sql, &user.info.name)).transpose()?,
+            id: agents
+                .first()
+                .map(|agent| agent.record.id)
+                .or(relations.as_ref().map(|user| user.user_id))
+                .unwrap_or(0),
+            relations,
             rules,
             containment: limits().flat_map(|limits| &limits.containment).cloned().collect(),
             is_confined: task.is_some_and(|task| task.branch.is_some()) || branch_of(&agents).is_some(),

@@ -1,5 +1,6 @@
 //! [`Rebac`]: the authorization model and its tuples. The engine is the crate `nexus-rebac`.
 
+mod cached;
 mod queries;
 mod relations;
 mod replaced;
@@ -20,8 +21,10 @@ use crate::clock::WallClock;
 use crate::db::{Db, Fields, Revision, Sql, column, select};
 use crate::error::{Result, invalid, refused};
 use crate::registry::{Context, Service};
+use crate::shared_cache::{Key, SharedCache, Slot};
 use crate::tree::{FileKey, Tree};
 
+use cached::CachedRelations;
 pub use relations::{Lineage, Relations, Rights};
 use tuples::{FILE, file_key};
 
@@ -72,6 +75,7 @@ pub fn parse_grantee(text: &str) -> Result<User> {
 pub struct Rebac {
     db: Arc<Db>,
     revision: Arc<Revision>,
+    cache: Arc<SharedCache>,
     tree: Tree,
     /// The last model that was parsed, with its text.
     parsed: Mutex<Option<(String, Arc<Model>)>>,
@@ -80,8 +84,8 @@ pub struct Rebac {
 impl Rebac {
     pub const NAME: &str = "rebac";
 
-    pub fn new(db: Arc<Db>, revision: Arc<Revision>, tree: Tree) -> Rebac {
-        Rebac { db, revision, tree, parsed: Mutex::default() }
+    pub fn new(db: Arc<Db>, revision: Arc<Revision>, cache: Arc<SharedCache>, tree: Tree) -> Rebac {
+        Rebac { db, revision, cache, tree, parsed: Mutex::default() }
     }
 
     pub fn model_text(&self, sql: &mut Sql<'_>) -> Result<String> {
@@ -90,12 +94,16 @@ impl Rebac {
     }
 
     fn model(&self, sql: &mut Sql<'_>) -> Result<Arc<Model>> {
-        let (text, mut parsed) = (self.model_text(sql)?, self.parsed.lock());
-        if let Some((_, model)) = parsed.as_ref().filter(|(known, _)| *known == text) {
+        self.parse_model(&self.model_text(sql)?)
+    }
+
+    fn parse_model(&self, text: &str) -> Result<Arc<Model>> {
+        let mut parsed = self.parsed.lock();
+        if let Some((_, model)) = parsed.as_ref().filter(|(known, _)| known == text) {
             return Ok(model.clone());
         }
-        let model = Arc::new(Model::parse(&text)?);
-        *parsed = Some((text, model.clone()));
+        let model = Arc::new(Model::parse(text)?);
+        *parsed = Some((text.to_owned(), model.clone()));
         Ok(model)
     }
 
@@ -115,10 +123,24 @@ impl Rebac {
         self.revision.change(|sql| sql.put("models", &["name", "source"], 1, vec![vec![FILE.into(), text.into()]]))
     }
 
-    /// Loads what concerns a user.
-    pub fn relations(&self, sql: &mut Sql<'_>, user: &str) -> Result<Relations> {
-        let model = self.model(sql)?;
-        Relations::load(sql, model, user)
+    /// Loads what concerns a user, who must exist.
+    pub fn relations(&self, user: &str) -> Result<Relations> {
+        let mut sql = self.db.read()?;
+        let slot = self.cache.slot(&Key::Relations { user });
+        if let Some(found) = slot.as_ref().and_then(Slot::get::<CachedRelations>) {
+            let model = self.parse_model(&found.model)?;
+            return Ok(Relations::new(model, &found.name, found.id, found.tuples.parse()?, sql.clock()));
+        }
+        let user = users::require(&mut sql, user)?;
+        let model = self.model_text(&mut sql)?;
+        let parsed = self.parse_model(&model)?;
+        let closure = relations::closure(&mut sql, &user.info.name)?;
+        if let Some(slot) = slot
+            && let Some(tuples) = cached::PlainTuples::of(&closure)
+        {
+            slot.put(&CachedRelations { name: user.info.name.clone(), id: user.id, model, tuples }, None);
+        }
+        Ok(Relations::new(parsed, &user.info.name, user.id, closure, sql.clock()))
     }
 
     /// Adds and removes tuples, all or nothing. Removing one that does not exist is an error.

@@ -1,24 +1,36 @@
 //! The queries of an admin, on objects of any type. Unlike the checks of views, they read tuples from the store.
 
 use std::borrow::Cow;
+use std::cell::RefCell;
 use std::ffi::OsStr;
 use std::path::Path;
 
 use nexus_kernel::util::text::printable;
 use nexus_rebac::{Engine, Object, Tuple, TupleSource, User};
 
+use super::cached::ReadRecords;
 use super::relations::{is_parent, parent_tuple};
-use super::tuples::{self, FILE, MAX_TUPLES, file_key, file_object};
+use super::tuples::{FILE, file_key, file_object};
 use super::{MAX_DEPTH, Rebac, base_context, parse_context};
 use crate::api::Verdict;
-use crate::error::{Error, Result, invalid, refused};
+use crate::db::Db;
+use crate::error::{Error, Result, invalid};
 use crate::host::MountMap;
+use crate::shared_cache::{Key, Slot};
+use crate::tree::Tree;
 
-impl TupleSource for Rebac {
+/// The stored tuples, and the `parent` tuples of the tree as it is now.
+struct QueryTuples<'a> {
+    db: &'a Db,
+    tree: &'a Tree,
+    records: RefCell<ReadRecords>,
+}
+
+impl TupleSource for QueryTuples<'_> {
     fn read(&self, object: &Object, relation: &str) -> nexus_rebac::Result<Cow<'_, [Tuple]>> {
         let read = || -> Result<Vec<Tuple>> {
             if !is_parent(object, relation) {
-                let found = tuples::on(&mut self.db.read()?, object)?;
+                let found = self.records.borrow_mut().tuples_on(&mut self.db.read()?, object)?;
                 return Ok(found.into_iter().filter(|tuple| tuple.relation == relation).collect());
             }
             let Some(file) = file_key(object).and_then(|key| self.tree.candidates(&key).pop()) else {
@@ -31,17 +43,8 @@ impl TupleSource for Rebac {
     }
 
     fn objects(&self, kind: &str) -> nexus_rebac::Result<Vec<Object>> {
-        let mut found = Vec::new();
-        tuples::each_object(&mut self.db.read().map_err(store_error)?, |_, object| {
-            found.extend((object.kind == kind).then_some(object));
-            if found.len() > MAX_TUPLES {
-                Err(refused!(LimitExceeded, "there are more than {MAX_TUPLES} objects of that type"))
-            } else {
-                Ok(())
-            }
-        })
-        .map_err(store_error)?;
-        Ok(found)
+        let mut sql = self.db.read().map_err(store_error)?;
+        self.records.borrow_mut().objects(&mut sql, kind).map_err(store_error)
     }
 }
 
@@ -84,7 +87,8 @@ impl Rebac {
         context: Option<&str>,
         mounts: &MountMap,
     ) -> Result<Verdict> {
-        let proof = self.with_engine(context, |engine| engine.explain(user, relation, object))?;
+        let slot = self.cache.slot(&Key::Check { user: user.to_string(), relation, object: object.to_string() });
+        let proof = self.with_engine(slot, context, |engine| engine.explain(user, relation, object))?;
         let reasons = proof.iter().flatten().rev().map(|tuple| self.show_tuple(tuple, mounts)).collect();
         Ok(Verdict { allowed: proof.is_some(), reasons })
     }
@@ -97,7 +101,8 @@ impl Rebac {
         context: Option<&str>,
         mounts: &MountMap,
     ) -> Result<Vec<String>> {
-        let found = self.with_engine(context, |engine| engine.list_objects(user, relation, kind))?;
+        let slot = self.cache.slot(&Key::Objects { user: user.to_string(), relation, kind });
+        let found = self.with_engine(slot, context, |engine| engine.list_objects(user, relation, kind))?;
         let prefix = if kind == FILE { "file:" } else { "" };
         Ok(found.iter().filter_map(|object| Some(format!("{prefix}{}", self.show_object(object, mounts)?))).collect())
     }
@@ -110,13 +115,30 @@ impl Rebac {
         context: Option<&str>,
     ) -> Result<Vec<String>> {
         let filters = [filter.parse()?];
-        let found = self.with_engine(context, |engine| engine.list_users(object, relation, &filters))?;
+        let found = self.with_engine(None, context, |engine| engine.list_users(object, relation, &filters))?;
         Ok(found.iter().map(User::to_string).collect())
     }
 
-    fn with_engine<T>(&self, given: Option<&str>, ask: impl FnOnce(Engine<'_>) -> nexus_rebac::Result<T>) -> Result<T> {
-        let (model, mut context) = (self.model(&mut self.db.read()?)?, base_context(self.db.clock()));
+    fn with_engine<T>(
+        &self,
+        slot: Option<Slot<'_>>,
+        given: Option<&str>,
+        ask: impl FnOnce(Engine<'_>) -> nexus_rebac::Result<T>,
+    ) -> Result<T> {
+        let cached: Option<ReadRecords> = slot.as_ref().and_then(Slot::get);
+        let is_miss = cached.is_none();
+        let records = match cached {
+            Some(records) => records,
+            None => ReadRecords::new(self.model_text(&mut self.db.read()?)?),
+        };
+        let model = self.parse_model(&records.model)?;
+        let mut context = base_context(self.db.clock());
         context.extend(given.map(parse_context).transpose()?.unwrap_or_default());
-        Ok(ask(Engine::new(&model, self).with_context(&context).with_max_depth(MAX_DEPTH))?)
+        let tuples = QueryTuples { db: &self.db, tree: &self.tree, records: RefCell::new(records) };
+        let answer = ask(Engine::new(&model, &tuples).with_context(&context).with_max_depth(MAX_DEPTH))?;
+        if is_miss && let Some(slot) = slot {
+            slot.put(&tuples.records.into_inner(), None);
+        }
+        Ok(answer)
     }
 }

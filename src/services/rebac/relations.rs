@@ -13,6 +13,7 @@ use quick_cache::sync::Cache;
 use super::tuples::{self, FILE, MAX_TUPLES, file_key, file_object};
 use super::{MAX_DEPTH, PARENT, base_context, relation_of};
 use crate::api::Action;
+use crate::clock::WallClock;
 use crate::db::Sql;
 use crate::error::{Result, refused};
 use crate::tree::FileKey;
@@ -64,6 +65,8 @@ pub struct Lineage(Arc<[Option<FileKey>]>);
 pub struct Relations {
     model: Arc<Model>,
     user: User,
+    /// Tells the user from an earlier one of the same name.
+    pub user_id: i64,
     tuples: MemoryTuples,
     /// The files that those tuples are on.
     pub files: HashSet<FileKey>,
@@ -73,41 +76,55 @@ pub struct Relations {
     answers: Cache<Lineage, Rights>,
 }
 
+/// Returns the tuples from which a chain of tuples leads to a user.
+pub(super) fn closure(sql: &mut Sql<'_>, name: &str) -> Result<Vec<Tuple>> {
+    let mut frontier = vec![Object::new("user", name).to_string(), "user:*".to_owned()];
+    let mut seen = HashSet::new();
+    let mut found = Vec::new();
+    for _ in 0..MAX_HOPS {
+        for tuple in tuples::naming(sql, &std::mem::take(&mut frontier))? {
+            if file_key(&tuple.object).is_none() && seen.insert(tuple.object.clone()) {
+                frontier.push(tuple.object.to_string());
+            }
+            found.push(tuple);
+        }
+        if found.len() > MAX_TUPLES {
+            return Err(refused!(
+                LimitExceeded,
+                "more than {MAX_TUPLES} tuples lead to user {name:?}, which is the limit"
+            ));
+        }
+        if frontier.is_empty() {
+            return Ok(found);
+        }
+    }
+    Err(refused!(LimitExceeded, "a chain of more than {MAX_HOPS} tuples leads to user {name:?}, which is the limit"))
+}
+
 impl Relations {
-    pub(super) fn load(sql: &mut Sql<'_>, model: Arc<Model>, name: &str) -> Result<Relations> {
+    pub(super) fn new(
+        model: Arc<Model>,
+        name: &str,
+        user_id: i64,
+        closure: Vec<Tuple>,
+        clock: WallClock<'_>,
+    ) -> Relations {
         let mut relations = Relations {
             model,
             user: User::Object(Object::new("user", name)),
+            user_id,
             tuples: MemoryTuples::default(),
             files: HashSet::new(),
             has_conditions: false,
-            context: base_context(sql.clock()),
+            context: base_context(clock),
             answers: Cache::new(CACHED_LINEAGES),
         };
-        let (mut frontier, mut seen) = (vec![relations.user.to_string(), "user:*".to_owned()], HashSet::new());
-        for _ in 0..MAX_HOPS {
-            for tuple in tuples::naming(sql, &std::mem::take(&mut frontier))? {
-                match file_key(&tuple.object) {
-                    Some(key) => drop(relations.files.insert(key)),
-                    None => frontier.extend(seen.insert(tuple.object.clone()).then(|| tuple.object.to_string())),
-                }
-                relations.has_conditions |= tuple.condition.is_some();
-                relations.tuples.insert(tuple);
-            }
-            if relations.tuples.len() > MAX_TUPLES {
-                return Err(refused!(
-                    LimitExceeded,
-                    "more than {MAX_TUPLES} tuples lead to user {name:?}, which is the limit"
-                ));
-            }
-            if frontier.is_empty() {
-                return Ok(relations);
-            }
+        for tuple in closure {
+            relations.files.extend(file_key(&tuple.object));
+            relations.has_conditions |= tuple.condition.is_some();
+            relations.tuples.insert(tuple);
         }
-        Err(refused!(
-            LimitExceeded,
-            "a chain of more than {MAX_HOPS} tuples leads to user {name:?}, which is the limit"
-        ))
+        relations
     }
 
     /// Returns the lineage of a file in the directory `parent`.

@@ -98,6 +98,10 @@ impl Host for VolumeHost {
         self.stores.cache()
     }
 
+    fn shares_cache(&self) -> bool {
+        self.stores.has_server() && self.stores.has_cache_server
+    }
+
     fn remember(&self, services: &[String]) -> Result<()> {
         self.has_records.store(true, Ordering::SeqCst);
         let Some(dir) = self.stores.state_dir() else { return Ok(()) };

@@ -28,6 +28,8 @@ pub(crate) struct ServiceStores {
     server: Option<Arc<dyn RecordStore>>,
     embedded: Mutex<Option<Arc<SqliteRecordStore>>>,
     cache: Arc<dyn CacheStore>,
+    /// Whether the cache store is a server, which other nodes may share.
+    pub(super) has_cache_server: bool,
 }
 
 impl ServiceStores {
@@ -46,7 +48,8 @@ impl ServiceStores {
         let is_ephemeral =
             identity.drivers.are_ephemeral() || identity.cloud.as_ref().is_some_and(|store| store.url.is_volatile());
         let layout = (!is_ephemeral).then(|| Layout::of(dir.path()));
-        Ok(ServiceStores { layout, server, embedded: Mutex::default(), cache })
+        let has_cache_server = matches!(config.cache_store, CacheStoreLocation::Redis(_));
+        Ok(ServiceStores { layout, server, embedded: Mutex::default(), cache, has_cache_server })
     }
 
     /// Whether the record store is a server, which other nodes may share.
