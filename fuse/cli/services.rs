@@ -6,14 +6,16 @@ use clap::Args;
 use nexus_client::find::{self, Volume, private};
 use nexus_client::lookup::{self, absolute};
 use nexus_client::rooted;
-use nexus_control::calls::Call;
+use nexus_control::calls::{self, Call};
 use nexus_errors::{CodedResult, Context, ErrorCode, OrCode};
 use nexus_kernel::ports::clock::Timestamp;
 use nexus_mount::daemon::logger::rfc3339;
-use nexus_services::api::{RawPath, Request, Verdict};
+pub use nexus_services::api::Occasion;
+use nexus_services::api::{MemberQuery, RawPath, Request, Verdict};
+use serde::de::DeserializeOwned;
 
 use crate::exit::CommandResult;
-use crate::output::{Format, check_status, print_line};
+use crate::output::{Format, check_status, print_line, warn};
 
 /// The `--mount` flag of a command and its subcommands.
 #[derive(Args, Debug, Clone)]
@@ -67,6 +69,29 @@ impl ConditionArgs {
 pub fn change(volume: &Volume, request: Request, done: &str) -> CommandResult {
     volume.send(request)?;
     print_line(done)
+}
+
+/// Asks about the members of zones. Returns `None` if the daemon is of a release that cannot tell.
+pub fn ask_about_members<T: DeserializeOwned>(volume: &Volume, query: &MemberQuery) -> CodedResult<Option<T>> {
+    let query = serde_json::to_string(query).or_code(ErrorCode::InvalidInput)?;
+    match volume.call(calls::call_service(MemberQuery::SERVICE.to_owned(), query)) {
+        Ok(json) => serde_json::from_str(&json).or_code(ErrorCode::Protocol),
+        Err(error) => match error.code() {
+            // How those releases refuse it depends on their age and on the caller's level.
+            ErrorCode::InvalidState | ErrorCode::PermissionDenied | ErrorCode::UnknownRequest | ErrorCode::Unknown => {
+                Ok(None)
+            }
+            _ => Err(error),
+        },
+    }
+}
+
+/// Warns if users and grants do not reach the other members of the zone at `path`, where that matters.
+pub fn warn_of_unshared_rights(volume: &Volume, occasion: Occasion, path: &Path) {
+    match ask_about_members::<Vec<String>>(volume, &MemberQuery::Notices { occasion, path: RawPath(path.to_owned()) }) {
+        Ok(notices) => notices.iter().flatten().for_each(|notice| warn(notice)),
+        Err(error) => warn(&format!("cannot tell whether other members share this node's users and grants: {error}")),
+    }
 }
 
 /// Sends a check, and prints its verdict with the reasons. The exit status is 1 if it is denied.

@@ -12,7 +12,7 @@ use nexus_kernel::ports::cache_store::CacheStore;
 use nexus_kernel::ports::record_store::RecordStore;
 use nexus_kernel::query::journal::Touched;
 use nexus_kernel::util::text::printable;
-use nexus_kernel::{Clock, FileId, Ino, NexusFs, SystemClock, ZoneIndex};
+use nexus_kernel::{Clock, FileId, Ino, MetaRead, NexusFs, SystemClock, ZoneIndex};
 
 use crate::api::RawPath;
 use crate::error::{Result, invalid, refused};
@@ -67,6 +67,16 @@ pub trait Host: Send + Sync {
     /// Those of a zone's files that another member has open. Members that do not respond have none.
     fn open_elsewhere(&self, _zone: ZoneIndex, _files: &[nexus_kernel::Ino]) -> BTreeSet<nexus_kernel::Ino> {
         BTreeSet::new()
+    }
+    /// The members of a replicated zone, without its witnesses.
+    #[doc(hidden)]
+    fn zone_members(&self, _zone: ZoneIndex) -> Vec<ZoneMember> {
+        Vec::new()
+    }
+    /// The name of the member that has made an entry of a replicated zone's journal, if it is known.
+    #[doc(hidden)]
+    fn journal_member(&self, _state: &dyn MetaRead, _entry: u64) -> nexus_kernel::Result<Option<String>> {
+        Ok(None)
     }
     /// The paths in the content of a git index, or `None` if it does not tell them all.
     fn tracked_paths(&self, _index: &[u8]) -> Option<Vec<Vec<u8>>> {
@@ -142,6 +152,16 @@ pub trait Host: Send + Sync {
     fn set_attempt(&self, zone: ZoneIndex, attempt: Attempt) -> nexus_kernel::Result<()>;
     /// Deletes the marks of jobs.
     fn forget_jobs(&self, zone: ZoneIndex, jobs: Vec<u64>) -> nexus_kernel::Result<()>;
+}
+
+/// A member of a replicated zone.
+#[doc(hidden)]
+pub struct ZoneMember {
+    pub name: String,
+    /// Whether it is this node.
+    pub is_here: bool,
+    /// The `sys` key at which it announces its record store.
+    pub record_store_key: String,
 }
 
 /// The result of [`Host::merge_job`].

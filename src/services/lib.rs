@@ -58,8 +58,6 @@ mod scheduler;
 #[cfg(feature = "builtin")]
 mod search;
 #[cfg(feature = "builtin")]
-mod shared_cache;
-#[cfg(feature = "builtin")]
 mod skills;
 #[cfg(feature = "builtin")]
 mod tasks;
@@ -88,6 +86,9 @@ pub mod fuzz {
     pub use crate::agents::named_paths;
 }
 
+#[cfg(feature = "builtin")]
+#[doc(hidden)]
+pub use host::ZoneMember;
 #[cfg(feature = "builtin")]
 pub use {
     agents::{undo_summary, user_git_paths},

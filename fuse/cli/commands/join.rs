@@ -15,6 +15,7 @@ use super::zone::{Outcome, check_on_mount, on_empty_directory, volume_of};
 use crate::exit::CommandResult;
 use crate::output::{Format, warn};
 use crate::progress::Progress;
+use crate::services::{Occasion, warn_of_unshared_rights};
 use crate::snapshots::zones::warn_of_schedules_above;
 
 /// How long `join` waits for a member of an eventual zone to be ready to go offline.
@@ -134,6 +135,7 @@ pub fn run(args: &JoinArgs) -> CommandResult {
             ));
         }
         warn_of_schedules_above(volume, path);
+        warn_of_unshared_rights(volume, Occasion::Join, path);
         Ok(Outcome::mounted(&name, path))
     })?;
     args.store.apply(directory, outcome)?.print(args.format)

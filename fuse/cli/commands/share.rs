@@ -24,6 +24,7 @@ use super::zone::{Target, describe_ids, describe_mode, parse_mode, parse_replica
 use crate::exit::CommandResult;
 use crate::output::{Format, duration, warn};
 use crate::progress::Progress;
+use crate::services::{Occasion, warn_of_unshared_rights};
 use crate::snapshots::zones::warn_of_schedules_above;
 
 const EXAMPLES: &str = "\
@@ -150,6 +151,7 @@ pub fn run(args: &ShareArgs) -> CommandResult {
         );
     }
     warn_of_schedules_above(&volume, &path);
+    warn_of_unshared_rights(&volume, Occasion::Share, &path);
     if !args.format.json {
         eprintln!("{} is now zone {}.", printable(&path), printable(&name));
         let availability = if mode == ZoneMode::Eventual { EVENTUAL_AVAILABILITY } else { AVAILABILITY };

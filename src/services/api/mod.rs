@@ -15,7 +15,7 @@ pub mod triggers;
 mod types;
 
 #[doc(hidden)]
-pub use crate::encoding::DecodedScope;
+pub use crate::encoding::{DecodedScope, MemberQuery, Occasion};
 pub use containment::{Connection, Containment, NetworkRules};
 pub use facts::{Cause, EventFacts};
 #[doc(hidden)]

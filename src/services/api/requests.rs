@@ -145,6 +145,7 @@ impl Request {
             Grant { .. } | Revoke { .. } | ListGrants { .. } | Why { .. } | ReadLog { .. } | LogEnd => Level::Agent,
             AddAgent { .. } | ListAgents { .. } | SetSuspended { .. } | RemoveAgent { .. } => Level::Agent,
             Heartbeat { .. } | CheckRules { .. } | CreateBranchToken { .. } => Level::Agent,
+            Call { .. } if super::MemberQuery::is_in(self) => Level::Agent,
             Hooks { ask } => ask.level(),
             Jobs { ask } => ask.level(),
             Triggers { ask } => ask.level(),

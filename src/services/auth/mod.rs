@@ -19,12 +19,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::agents::store as agents;
 use crate::api::Level;
+use crate::db::shared_cache::{Key, SharedCache, Slot};
 use crate::db::{Db, Revision};
 use crate::error::{Error, Result};
 use crate::event_log::{AuditLog, EventLog};
 use crate::principal::{Caller, Principal};
 use crate::registry::{Context, Metric, Service};
-use crate::shared_cache::{Key, SharedCache, Slot};
 
 pub use groups::require_group;
 pub use login::Login;

@@ -12,10 +12,10 @@ use sea_query::ExprTrait;
 use super::{Auth, users};
 use crate::agents::store as agents;
 use crate::api::TokenInfo;
+use crate::db::shared_cache::epoch;
 use crate::db::{Fields, Sql, column, select};
 use crate::error::{Error, Result, invalid, refused};
 use crate::principal::Principal;
-use crate::shared_cache::epoch;
 use crate::util::hex;
 
 pub(super) const PREFIX: &str = "nxs_";

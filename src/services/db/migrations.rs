@@ -35,7 +35,8 @@ pub(super) fn run(sql: &mut Sql<'_>) -> Result<()> {
         sql.set_counter(VERSION, known)?;
     }
     // Release 0.1.0 refuses a higher number, and can do without these tables.
-    crate::shared_cache::epoch::create_tables(sql)?;
+    crate::db::shared_cache::epoch::create_tables(sql)?;
+    crate::event_log::members::create_tables(sql)?;
     crate::auth::oidc_groups::create_tables(sql)
 }
 

@@ -2,6 +2,8 @@
 
 pub mod migrations;
 mod revision;
+pub mod shared_cache;
+pub mod sharing;
 mod sql;
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -6,6 +6,7 @@ use ring::digest;
 use sea_query::{ExprTrait, Order, SelectStatement};
 use serde::Serialize;
 
+use super::members::{self, Attribution};
 use crate::api::{ChainHead, Verification};
 use crate::db::{Db, Fields, Sql, column, select};
 use crate::error::{Result, invalid, refused};
@@ -58,6 +59,9 @@ pub struct Stored {
     pub detail: String,
     #[serde(skip)]
     pub hash: Vec<u8>,
+    /// For an event that is to be appended, the member of the zone that has made the change.
+    #[serde(skip)]
+    pub member: Option<String>,
 }
 
 impl Stored {
@@ -83,6 +87,7 @@ impl Stored {
             target: row.bytes()?,
             detail: row.text()?,
             hash: row.bytes()?,
+            member: None,
         })
     }
 
@@ -145,12 +150,17 @@ pub fn append(sql: &mut Sql<'_>, node: &str, events: Vec<Stored>) -> Result<()> 
     // First, so that of two nodes that append at once, one gets a conflict and not a duplicate key.
     sql.set_counter(LAST, last + events.len() as u64)?;
     let (mut chain, mut rows) = (chains(sql)?.remove(node).unwrap_or_default(), Vec::new());
+    let mut attributions = BTreeMap::new();
     for (seq, event) in (last + 1..).zip(events) {
         let event = Stored { seq, node: node.to_owned(), ..event };
         chain.head = event.hash_after(&chain.head)?;
+        if let Some(member) = &event.member {
+            attributions.insert(seq, Attribution::new(member, &chain.head));
+        }
         rows.push(Stored { hash: chain.head.clone(), ..event }.into_row());
     }
     sql.insert("events", &COLUMNS, rows)?;
+    members::put(sql, attributions)?;
     put_chains(sql, [(node.to_owned(), chain)])
 }
 
@@ -164,12 +174,15 @@ pub fn verify(db: &Db) -> Result<Verification> {
             report.problems.push(format!("events {} to {last} are missing", at + 1));
             break;
         }
+        let attributions = members::of(&mut sql, &Vec::from_iter(page.iter().map(|event| event.seq)))?;
         for event in page {
             let chain = chains.entry(event.node.clone()).or_default();
             if event.seq != at + 1 {
                 report.problems.push(format!("events {} to {} are missing", at + 1, event.seq - 1));
             } else if event.hash_after(&chain.base)? != event.hash {
                 report.problems.push(format!("event {} does not match its hash", event.seq));
+            } else if attributions.get(&event.seq).is_some_and(|member| !member.matches(&event.hash)) {
+                report.problems.push(format!("the member of event {} does not match its hash", event.seq));
             }
             (at, chain.base, report.events) = (event.seq, event.hash, report.events + 1);
         }
@@ -211,6 +224,7 @@ pub fn remove_old(sql: &mut Sql<'_>, before_ns: i64) -> Result<bool> {
         chains.entry(event.node).or_default().base = event.hash;
     }
     sql.delete("events", column("seq").lte(through))?;
+    members::remove_through(sql, through)?;
     put_chains(sql, chains)?;
     sql.set_counter(REMOVED, through).map(|()| true)
 }

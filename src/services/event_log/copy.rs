@@ -17,9 +17,10 @@ use nexus_kernel::{MetaRead, Zone, ZoneIndex};
 use super::AuditLog;
 use super::chain::{self, PAGE, Stored};
 use crate::clock::WallClock;
+use crate::db::sharing::Announcer;
 use crate::error::{Error, Result};
 use crate::event_bus::Topic;
-use crate::host::join;
+use crate::host::{Host, join};
 use crate::principal::Principal;
 use crate::util::{Stop, hex, nanoseconds};
 
@@ -131,7 +132,7 @@ impl AuditLog {
             let copy_page = |adapt: fn(Stored) -> Stored| {
                 self.db.transact(|sql| {
                     let stored = sql.counter(&source.key)?;
-                    let (cursor, events) = page(source, &state, stored, branch.as_ref(), sql.clock())?;
+                    let (cursor, events) = page(&*self.host, source, &state, stored, branch.as_ref(), sql.clock())?;
                     let count = events.len() as u64;
                     if count > 0 {
                         sql.set_counter(&source.key, cursor)?;
@@ -175,6 +176,7 @@ impl AuditLog {
     pub(super) fn run(&self, stop: &Stop) {
         let clock = self.db.clock();
         let mut retry_at = HashMap::<String, Instant>::new();
+        let mut announcer = Announcer::default();
         let mut applied_ms = i64::MIN;
         loop {
             retry_at.retain(|_, time| *time > Instant::now());
@@ -192,6 +194,9 @@ impl AuditLog {
             if result.is_ok() && clock.is_due(applied_ms, SETTINGS_INTERVAL) && !self.host.fs().is_read_only() {
                 applied_ms = clock.now_ms();
                 result = self.apply_settings(&|| !stop.is_due());
+            }
+            if result.is_ok() {
+                announcer.run_if_due(&*self.host, &self.db, stop);
             }
             if !stop.is_due() {
                 self.note_round(result);
@@ -216,6 +221,7 @@ impl AuditLog {
 
 /// Returns the next events of a journal after the stored cursor, and the new cursor.
 fn page(
+    host: &dyn Host,
     source: &Source,
     state: &JournalState,
     stored: Option<u64>,
@@ -240,7 +246,12 @@ fn page(
     for (number, entry) in entries {
         events.extend((number > cursor).then(|| gap(number, lost)));
         cursor = number + 1;
-        events.push(stored_event(entry, cursor, base, &blank));
+        let mut event = stored_event(entry, cursor, base, &blank);
+        // A note, such as a close, may have been added on behalf of another member.
+        if event.entry != 0 && source.zone.is_replicated() {
+            event.member = source.committed(|state| host.journal_member(state, number))?;
+        }
+        events.push(event);
     }
     if is_last && cursor < state.next {
         cursor = state.next;
@@ -292,6 +303,7 @@ fn in_ascii(event: Stored) -> Stored {
         op: escape(&event.op),
         branch: escape(&event.branch),
         detail: escape(&event.detail),
+        member: event.member.as_deref().map(escape),
         ..event
     }
 }

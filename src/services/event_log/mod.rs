@@ -7,6 +7,7 @@ pub mod closes;
 mod copy;
 mod feed;
 mod health;
+pub mod members;
 mod read;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

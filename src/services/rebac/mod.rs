@@ -18,10 +18,10 @@ use sea_query::ExprTrait;
 use crate::api::Action;
 use crate::auth::{Auth, require_group, users};
 use crate::clock::WallClock;
+use crate::db::shared_cache::{Key, SharedCache, Slot};
 use crate::db::{Db, Fields, Revision, Sql, column, select};
 use crate::error::{Result, invalid, refused};
 use crate::registry::{Context, Service};
-use crate::shared_cache::{Key, SharedCache, Slot};
 use crate::tree::{FileKey, Tree};
 
 use cached::CachedRelations;

@@ -14,9 +14,9 @@ use super::tuples::{FILE, file_key, file_object};
 use super::{MAX_DEPTH, Rebac, base_context, parse_context};
 use crate::api::Verdict;
 use crate::db::Db;
+use crate::db::shared_cache::{Key, Slot};
 use crate::error::{Error, Result, invalid};
 use crate::host::MountMap;
-use crate::shared_cache::{Key, Slot};
 use crate::tree::Tree;
 
 /// The stored tuples, and the `parent` tuples of the tree as it is now.

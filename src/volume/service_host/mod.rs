@@ -115,6 +115,16 @@ impl Host for VolumeHost {
         self.zones.upgrade().map(|zones| zones.open_elsewhere(zone, files)).unwrap_or_default()
     }
 
+    #[cfg(feature = "cluster")]
+    fn zone_members(&self, zone: ZoneIndex) -> Vec<nexus_services::ZoneMember> {
+        self.zones.upgrade().map(|zones| zones.full_members(zone)).unwrap_or_default()
+    }
+
+    #[cfg(feature = "cluster")]
+    fn journal_member(&self, state: &dyn nexus_kernel::MetaRead, entry: u64) -> nexus_kernel::Result<Option<String>> {
+        nexus_zone::cluster::raft::journal_proposer(state, entry)
+    }
+
     fn start_journal(&self, zone: ZoneIndex, capacity: u64) -> Result<()> {
         self.snapshots.start_journal(zone, capacity).map_err(refused)
     }

@@ -303,6 +303,20 @@ impl ZoneManager {
         holders.unwrap_or_default().into_keys().collect()
     }
 
+    /// A zone's members, without its witnesses.
+    #[cfg(feature = "services")]
+    pub(super) fn full_members(&self, zone: ZoneIndex) -> Vec<nexus_services::ZoneMember> {
+        let Some(joined) = self.joined().into_iter().find(|joined| joined.index() == zone) else { return Vec::new() };
+        let status = joined.zone().group().status();
+        let full = status.membership.members.iter().filter(|(_, member)| !member.witness);
+        full.map(|(id, member)| nexus_services::ZoneMember {
+            name: member.name.clone(),
+            is_here: *id == joined.member(),
+            record_store_key: nexus_zone::cluster::record_store_key(*id),
+        })
+        .collect()
+    }
+
     /// The blobs that hold a zone's pinned content.
     pub(super) fn pinned_blobs(&self, zone: ZoneIndex) -> KernelResult<BTreeSet<BlobId>> {
         let joined = self.joined().into_iter().find(|joined| joined.index() == zone);

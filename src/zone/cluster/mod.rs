@@ -22,3 +22,6 @@ pub mod replication;
 pub mod rpc;
 #[doc(hidden)]
 pub mod store;
+
+#[doc(hidden)]
+pub use membership::records::record_store_key;

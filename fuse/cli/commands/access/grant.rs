@@ -7,7 +7,7 @@ use nexus_kernel::util::text::printable;
 use nexus_services::api::Request;
 
 use crate::exit::CommandResult;
-use crate::services::{ConditionArgs, MountFlag, change};
+use crate::services::{ConditionArgs, MountFlag, Occasion, change, warn_of_unshared_rights};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,5 +40,8 @@ pub fn run(args: &GrantArgs) -> CommandResult {
     let (volume, path) = args.mount.locate(&args.path)?;
     let (user, relation) = (args.who.clone(), args.relation.clone());
     let done = format!("granted {relation} on {} to {user}", printable(&path.0));
-    change(&volume, Request::Grant { user, relation, path, condition: args.condition.get() }, &done)
+    let status =
+        change(&volume, Request::Grant { user, relation, path: path.clone(), condition: args.condition.get() }, &done)?;
+    warn_of_unshared_rights(&volume, Occasion::Grant, &path.0);
+    Ok(status)
 }

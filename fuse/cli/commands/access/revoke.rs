@@ -7,7 +7,7 @@ use nexus_kernel::util::text::printable;
 use nexus_services::api::Request;
 
 use crate::exit::CommandResult;
-use crate::services::{MountFlag, change};
+use crate::services::{MountFlag, Occasion, change, warn_of_unshared_rights};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,7 +37,9 @@ pub fn run(args: &RevokeArgs) -> CommandResult {
     let (volume, path) = args.mount.locate(&args.path)?;
     let (user, relation) = (args.who.clone(), args.relation.clone());
     let done = format!("revoked {} on {} from {user}", relation.as_deref().unwrap_or("all grants"), printable(&path.0));
-    change(&volume, Request::Revoke { user, relation, path }, &done)
+    let status = change(&volume, Request::Revoke { user, relation, path: path.clone() }, &done)?;
+    warn_of_unshared_rights(&volume, Occasion::Revoke, &path.0);
+    Ok(status)
 }
 
 #[cfg(test)]

@@ -10,11 +10,11 @@ use nexus_mount::daemon::logger::rfc3339;
 
 const SECOND_NS: i64 = 1_000_000_000;
 
-/// The line of an event.
-pub fn event(event: &Event, format: Format) -> String {
+/// The line of an event, with the member of a zone that has made its change.
+pub fn event(event: &Event, member: Option<&str>, format: Format) -> String {
     let (sec, nsec) = (event.time_ns.div_euclid(SECOND_NS), event.time_ns.rem_euclid(SECOND_NS) as u32);
     let time = rfc3339(Timestamp { sec, nsec });
-    if format.json { escape_json(&cloud_event(event, &time).to_string()) } else { text(event, &time) }
+    if format.json { escape_json(&cloud_event(event, member, &time).to_string()) } else { text(event, member, &time) }
 }
 
 /// The line that stands for `events` that retention has removed after the cursor `after`.
@@ -33,19 +33,20 @@ pub fn missed(after: u64, events: u64, format: Format) -> String {
     notice.to_string()
 }
 
-fn text(event: &Event, time: &str) -> String {
+fn text(event: &Event, member: Option<&str>, time: &str) -> String {
     let parts = [
         event.path.as_ref().map(|path| printable(&path.0).to_string()),
         event.target.as_ref().map(|target| format!("-> {}", printable(&target.0))),
         event.branch.as_ref().map(|branch| format!("[branch {branch}]")),
         (!event.detail.is_empty()).then(|| format!("({})", event.detail)),
+        member.map(|member| format!("[member {member}]")),
     ];
     let rest = parts.into_iter().flatten().collect::<Vec<_>>().join(" ");
     let line = format!("{}  {time}  {}  {}  {rest}", event.seq, event.principal, event.op);
     printable(line.trim_end_matches(' ')).to_string()
 }
 
-fn cloud_event(event: &Event, time: &str) -> Value {
+fn cloud_event(event: &Event, member: Option<&str>, time: &str) -> Value {
     let mut object = json!({
         "specversion": "1.0",
         "id": event.seq.to_string(),
@@ -67,6 +68,9 @@ fn cloud_event(event: &Event, time: &str) -> Value {
     });
     if let (Some(Value::Object(data)), Value::Object(facts)) = (object.get_mut("data"), json!(event.facts())) {
         data.extend(facts);
+        if let Some(member) = member {
+            data.insert("member".to_owned(), member.into());
+        }
         if let Value::Object(connection) = json!(event.connection()) {
             data.extend(connection);
         }

@@ -129,7 +129,7 @@ pub fn run(args: &LogArgs) -> CommandResult {
     if args.settings || args.retention.or(args.spool).or(args.fold_reads).is_some() {
         return configure(&volume, args);
     }
-    let mut reader = Reader { volume, filter, after: args.after, generation: None };
+    let mut reader = Reader { volume, filter, after: args.after, generation: None, knows_members: true };
     if let Some(run) = run {
         reader.filter.principal = Some(format!("agent:{}", run.agent));
         reader.after = args.after.or(run.points.first().map(|start| start.after_event));

@@ -1,18 +1,20 @@
 //! Reads the log page by page, to print or summarise it.
 
+use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 
 use nexus_client::find::Volume;
 use nexus_control::calls::{self, Call};
 use nexus_errors::{CodedError, CodedResult};
-use nexus_services::api::{Event, EventPage, LogFilter};
+use nexus_services::api::{Event, EventPage, LogFilter, MemberQuery};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::line;
 use super::summary::Tally;
 use crate::exit::CommandResult;
 use crate::output::{Format, warn};
+use crate::services::ask_about_members;
 
 /// How long one request waits for an event, and so how long a closed pipe can go unnoticed.
 const WAIT_MS: u64 = 2000;
@@ -25,6 +27,8 @@ pub struct Reader {
     pub after: Option<u64>,
     /// The only generation of the filter's agent that is wanted, if any.
     pub generation: Option<u64>,
+    /// Cleared once the daemon turns out not to know which member has made a change.
+    pub knows_members: bool,
 }
 
 impl Reader {
@@ -40,12 +44,15 @@ impl Reader {
         let mut out = std::io::stdout().lock();
         loop {
             let after = self.after;
-            let page = self.next(if follow { WAIT_MS } else { 0 }).map_err(|problem| match after {
+            let with_cursor = |problem: CodedError| match after {
                 Some(after) if follow => problem.reword(|error| format!("{error}; resume with --after {after}")),
                 _ => problem,
-            })?;
+            };
+            let page = self.next(if follow { WAIT_MS } else { 0 }).map_err(with_cursor)?;
+            let members = self.members(&page, after).map_err(with_cursor)?;
+            let line_of = |event: &Event| line::event(event, members.get(&event.seq).map(String::as_str), format);
             let missed = (page.missed > 0).then(|| line::missed(after.unwrap_or(0), page.missed, format));
-            let lines = missed.into_iter().chain(page.events.iter().map(|event| line::event(event, format)));
+            let lines = missed.into_iter().chain(page.events.iter().map(line_of));
             let text: String = lines.map(|line| line + "\n").collect();
             match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(ExitCode::SUCCESS),
@@ -67,6 +74,18 @@ impl Reader {
                 return format.print(&summary.lines(), &summary);
             }
         }
+    }
+
+    /// The members that have made the changes in the page that follows `after`, by event.
+    fn members(&mut self, page: &EventPage, after: Option<u64>) -> CodedResult<BTreeMap<u64, String>> {
+        if page.events.is_empty() || !self.knows_members {
+            return Ok(BTreeMap::new());
+        }
+        let events = page.events.iter().map(|event| event.seq).collect();
+        let found =
+            ask_about_members(&self.volume, &MemberQuery::Events { events, filter: self.filter.clone(), after })?;
+        self.knows_members = found.is_some();
+        Ok(found.unwrap_or_default())
     }
 
     fn next(&mut self, wait_ms: u64) -> CodedResult<EventPage> {

@@ -113,9 +113,9 @@ fn an_event_is_a_cloud_event() {
         },
     });
     let parse = |line: String| serde_json::from_str::<Value>(&line).unwrap();
-    assert_eq!(parse(line::event(&event("rename /a /b"), JSON)), expected);
-    assert_eq!(parse(line::event(&event("rename /a /b replaced"), JSON))["data"]["replaced"], true);
-    assert_eq!(parse(line::event(&event("admin"), JSON)).get("subject"), None);
+    assert_eq!(parse(line::event(&event("rename /a /b"), None, JSON)), expected);
+    assert_eq!(parse(line::event(&event("rename /a /b replaced"), None, JSON))["data"]["replaced"], true);
+    assert_eq!(parse(line::event(&event("admin"), None, JSON)).get("subject"), None);
     assert_eq!(parse(line::missed(7, 2, JSON))["data"], json!({ "after": 7, "events": 2 }));
 }
 
@@ -124,8 +124,8 @@ fn names_cannot_forge_lines() {
     let path = Some(RawPath(OsString::from_vec(b"/a\n\xff".to_vec()).into()));
     let event = Event { path, ..event("symlink \x1b[2J\u{9b}") };
     let expected = r"42  2023-11-14T22:13:20.123Z  agent:fixer  symlink  /a\n\xff (\x1b[2J\u{9b})";
-    assert_eq!(line::event(&event, TEXT), expected);
-    let line = line::event(&event, JSON);
+    assert_eq!(line::event(&event, None, TEXT), expected);
+    let line = line::event(&event, None, JSON);
     assert!(!line.contains(char::is_control), "{line}");
     let object: Value = serde_json::from_str(&line).unwrap();
     assert_eq!((&object["subject"], &object["data"]["path"]), (&json!(r"/a\n\xff"), &json!(b"/a\n\xff")));

@@ -42,6 +42,12 @@ pub fn pin_key(id: MemberId) -> String {
     format!("pin/{id}")
 }
 
+/// Key at which a member's services announce their record store.
+#[doc(hidden)]
+pub fn record_store_key(id: MemberId) -> String {
+    format!("record-store/{id}")
+}
+
 /// Key of a member's latest incarnation id (`u64`).
 pub fn incarnation_key(id: MemberId) -> String {
     format!("opening/{id}")
@@ -103,6 +109,7 @@ pub fn revoke_member(id: MemberId) -> Result<Vec<Command>> {
         holder_key(id),
         recall_key(id),
         MEMBERS.key(id.0),
+        record_store_key(id),
     ];
     let marks = [JOINING, LEAVING].map(|mark| format!("{mark}{id}"));
     all.extend(records.into_iter().chain(marks).map(|key| Command::SetSys { key, value: None }));

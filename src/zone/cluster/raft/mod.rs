@@ -57,6 +57,8 @@ pub use settings::Settings;
 pub(crate) use state::check::CHECK_KEY;
 pub(crate) use state::listener::RejectedChanges;
 pub use state::listener::{Change, Listener, NoopListener};
+#[doc(hidden)]
+pub use state::proposers::journal_proposer;
 pub use state::replica::{AppliedState, Metastores, Replica, ReplicaConfig};
 pub use state::settings::{ZoneIds, ZoneMode, ZoneSettings};
 pub use state::snapshot::{Incoming, Outgoing};

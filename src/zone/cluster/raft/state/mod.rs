@@ -3,6 +3,7 @@
 pub mod check;
 mod dropped_blobs;
 pub mod listener;
+pub mod proposers;
 pub mod replica;
 pub mod settings;
 pub mod snapshot;

@@ -20,6 +20,7 @@ use smallvec::SmallVec;
 use super::check::{CHECK_KEY, CheckedState};
 use super::dropped_blobs::DroppedBlobs;
 use super::listener::{Change, Listener, RejectedChanges};
+use super::proposers;
 use super::settings::{IDS_KEY, MODE_KEY, ZoneSettings};
 use super::snapshot::Incoming;
 use super::versions::{VERSION_PREFIX, agreed_version};
@@ -398,7 +399,14 @@ impl Replica {
                 if is_refused && respects_delegations(&command) {
                     return Err(Error::Paused);
                 }
-                let result = self.apply_command(&state, at, &command, (batch.member, ours), is_delegated);
+                let result = self.apply_command(
+                    &state,
+                    at,
+                    &command,
+                    (batch.member, ours),
+                    &applying.mark.membership,
+                    is_delegated,
+                );
                 // If a delegation's condition fails, the rest of the batch came from a member that no longer holds it.
                 is_refused |= result.is_err() && is_delegation_guard(&command);
                 is_delegated |= is_delegation_guard(&command);
@@ -432,6 +440,7 @@ impl Replica {
         at: Position,
         command: &Command,
         (by, ours): (MemberId, bool),
+        membership: &Membership,
         is_delegated: bool,
     ) -> Result<Outcome> {
         if self.is_witness && !witness::takes(command) {
@@ -444,7 +453,7 @@ impl Replica {
         // since changed.
         let held = (self.command_version() >= delegation::DELEGATION_VERSION).then_some(&self.held);
         held.map_or(Ok(()), |held| held.admit(by, command, &[]))?;
-        let applied = {
+        let mut applied = {
             let view = state.view.read_recursive();
             // Another member may have used up a quota since the holder of the delegation replied.
             let is_acknowledged = is_delegated && delegation::can_speculate(command);
@@ -459,6 +468,7 @@ impl Replica {
             applied
         };
         held.map_or(Ok(()), |held| held.admit(by, command, &applied.inodes))?;
+        proposers::note(&mut applied, by, membership);
         let outcome = applied.outcome.clone();
         let inodes: SmallVec<[Ino; 4]> = applied.inodes.iter().map(|(ino, _)| *ino).collect();
         if !ours {

@@ -1,0 +1,112 @@
+//! Answers a [`MemberQuery`]: which member has made a change, and which members a grant does not reach.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use nexus_kernel::ZoneIndex;
+use nexus_kernel::util::text::printable;
+
+use super::Services;
+use crate::api::{Action, MemberQuery, Occasion, RawPath};
+use crate::db::sharing::Announcement;
+use crate::db::to_json;
+use crate::error::{Error, Result, invalid};
+use crate::event_log::{AuditLog, members};
+use crate::host::MountMap;
+use crate::principal::Caller;
+
+const ADVICE: &str = "To share users and grants, give all members the same PostgreSQL database with --record-store";
+
+pub(super) fn answer(services: &Services, caller: &Caller, query: &str, mounts: &MountMap) -> Result<String> {
+    match serde_json::from_str(query).map_err(|error| invalid!("invalid query: {error}"))? {
+        MemberQuery::Notices { occasion, path } => to_json(&notices(services, caller, occasion, &path, mounts)?),
+        MemberQuery::Events { events, filter, after } => {
+            services.load_for(caller, AuditLog::NAME)?;
+            let mut found = members::of(&mut services.db.read()?, &events)?;
+            if !found.is_empty() && !caller.is_admin() {
+                let page = services.read_log(caller, &filter, after, Duration::ZERO, mounts)?;
+                let visible: BTreeSet<u64> = page.events.iter().map(|event| event.seq).collect();
+                found.retain(|seq, _| visible.contains(seq));
+            }
+            to_json(&BTreeMap::from_iter(found.into_iter().map(|(seq, one)| (seq, one.member))))
+        }
+    }
+}
+
+fn notices(
+    services: &Services,
+    caller: &Caller,
+    occasion: Occasion,
+    path: &RawPath,
+    mounts: &MountMap,
+) -> Result<Vec<String>> {
+    if !caller.is_admin() {
+        match services.file(caller, path, Action::Share, mounts) {
+            Ok(_) => {}
+            Err(error @ Error::Store(_)) => return Err(error),
+            // No refusal, since callers may just have revoked their own right.
+            Err(_) => return Ok(Vec::new()),
+        }
+    }
+    let path = mounts.to_volume(&path.0)?;
+    let index = services.tree.resolve(&path)?.node.zone();
+    let mut notices = Vec::from_iter(about_record_stores(services, occasion, index)?);
+    // Whatever the record store, each member has its own directories above a zone.
+    if occasion == Occasion::Grant && index == ZoneIndex(0) {
+        let mut sites = services.tree.zone_sites()?.into_iter();
+        let shared =
+            sites.find(|(index, site)| site.path.starts_with(&path) && services.host.zone_members(*index).len() > 1);
+        if let Some((_, site)) = shared {
+            notices.push(format!(
+                "this grant holds only on this node, because {} is in no zone. For the other members, grant on a zone \
+                 itself, such as {}",
+                mounts.text(&path),
+                mounts.text(&site.path)
+            ));
+        }
+    }
+    Ok(notices)
+}
+
+fn about_record_stores(services: &Services, occasion: Occasion, index: ZoneIndex) -> Result<Option<String>> {
+    let members = services.host.zone_members(index);
+    if members.is_empty() {
+        return Ok(None);
+    }
+    let own = Announcement::own(&*services.host, &services.db)?;
+    if let Err(error) = own.publish(&*services.host, index) {
+        tracing::debug!("the record store will be announced later: {error}");
+    }
+    let zone = services.tree.zone(index)?;
+    let mut has_users = own.has_users;
+    let mut apart = Vec::new();
+    for member in members.iter().filter(|member| !member.is_here) {
+        let theirs = Announcement::of(member, &*zone)?;
+        if !own.is_shared_with(&theirs) {
+            has_users |= theirs.has_users;
+            apart.push(printable(&member.name).to_string());
+        }
+    }
+    apart.sort();
+    let names = apart.join(", ");
+    // A member of an earlier release may use the same database without announcing it.
+    let reason = if own.database.is_some() {
+        "They have not announced this node's record store as theirs"
+    } else {
+        "This node keeps its records in SQLite"
+    };
+    let does = if own.database.is_some() { "may" } else { "does" };
+    let problem = match occasion {
+        Occasion::Share if has_users && own.database.is_none() => {
+            "users and grants do not follow the zone to other members".to_owned()
+        }
+        _ if apart.is_empty() => return Ok(None),
+        Occasion::Join if has_users => {
+            format!("this node {does} not share users and grants with these members: {names}")
+        }
+        Occasion::Grant => format!("this grant {does} not hold on these members: {names}"),
+        Occasion::Revoke => format!("this revocation {does} not hold on these members: {names}"),
+        Occasion::Share | Occasion::Join => return Ok(None),
+    };
+    Ok(Some(format!("{problem}. {reason}. {ADVICE}")))
+}
