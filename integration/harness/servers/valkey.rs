@@ -1,5 +1,7 @@
 //! A Valkey server with a password, or a Redis server where Valkey is not installed.
 
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -7,7 +9,7 @@ use rustix::process::Signal;
 
 use super::Authority;
 use super::process::Process;
-use crate::failure::{Check, Stop};
+use crate::failure::{Check, Stop, ensure};
 use crate::janitor::Janitor;
 
 /// A cache server. It saves nothing, so it is empty after a restart.
@@ -64,6 +66,17 @@ impl Valkey {
     /// The authority that issued the server's certificate, if it has one.
     pub fn authority(&self) -> Option<&Authority> {
         self.authority.as_ref()
+    }
+
+    /// Runs a Lua script that returns nothing.
+    pub fn eval(&self, script: &str) -> Check {
+        let mut stream = UnixStream::connect(self.dir.path().join("socket"))?;
+        let eval = format!("*3\r\n$4\r\nEVAL\r\n${}\r\n{script}\r\n$1\r\n0", script.len());
+        stream.write_all(format!("AUTH {}\r\n{eval}\r\nQUIT\r\n", Valkey::PASSWORD).as_bytes())?;
+        let mut replies = String::new();
+        stream.read_to_string(&mut replies)?;
+        ensure!(replies == "+OK\r\n$-1\r\n+OK\r\n", "{script}: {replies:?}");
+        Ok(())
     }
 
     /// Shuts the server down.

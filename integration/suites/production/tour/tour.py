@@ -1,4 +1,4 @@
-"""Runs the `console` blocks of README.md and tutorial.md, and compares the output with what they show.
+"""Runs the `console` blocks of README.md and tutorial.md, or of three-servers.md, and compares the output with what they show.
 
 A prompt such as `hub$` names a machine, which has its own /mnt, /var/lib and /run. A bare `$` is the page's own machine.
 In the output shown, `...` matches any text within a line or, alone on a line, any number of lines.
@@ -22,6 +22,8 @@ ENVIRONMENT = {
 }
 # The commands that must fail. All others must succeed.
 REFUSED = {"touch /mnt/bob/project/new", "nexus-fuse merge tidy"}
+# The record store that three-servers.md has its reader configure. With it, that page is run.
+DATABASE = os.environ.get("THREE_SERVERS_DATABASE")
 # What must be true after the command of the tutorial that contains each key. It runs in that command's directory.
 CHECKS = {
     "--transport device": "diff -r --no-dereference /usr/share/doc /mnt/nexus/doc",
@@ -50,9 +52,9 @@ def enter(name):
     if name not in machines:
         prepare = f"""mkdir -p {name}/mnt {name}/lib; mount --bind {name}/mnt /mnt; mount --bind {name}/lib /var/lib
             mount -t tmpfs none /run; echo ready; exec sleep infinity"""
-        machines[name] = subprocess.Popen(["unshare", "--mount", "bash", "-ec", prepare], stdout=subprocess.PIPE)
+        machines[name] = subprocess.Popen(["unshare", "--mount", "--uts", "bash", "-ec", prepare], stdout=subprocess.PIPE)
         assert machines[name].stdout.readline()
-    return ["nsenter", "--mount", f"--target={machines[name].pid}", f"--wd={TOP}", "bash", "-c"]
+    return ["nsenter", "--mount", "--uts", f"--target={machines[name].pid}", f"--wd={TOP}", "bash", "-c"]
 
 
 def run(name, script, succeeds=True):
@@ -99,7 +101,7 @@ def follow(page, checks):
         if command.endswith("&"):
             output = start(machine, command[:-1])
         else:
-            output = run(machine, command.replace("nexus://...", f"'{invitation}'"), succeeds=command not in REFUSED)
+            output = run(machine, command.replace("nexus://...", f"'{invitation}'"), succeeds=command not in REFUSED and not command.endswith("# fails"))
         if not matches(shown, output):
             differences.append(f"{page}.md: {command}\nshows:\n{shown}but the output is:\n{output}")
         if changed := re.search(r"\bcd (\S+)$", command):
@@ -121,7 +123,13 @@ shell(r"""awk '$3 ~ /^fuse\.nexus/ { print $2 }' /proc/mounts | tac | xargs -r u
 store = subprocess.Popen([BINARY.with_name("nexus-s3-server"), str(S3_PORT), "s3"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 assert store.stdout.readline()
 
-# The README's reader has run scripts/mount.
-run("README", "nexus-fuse mount /mnt/nexus")
-reports = follow("README", {}) + follow("tutorial", CHECKS)
+if DATABASE:
+    ENVIRONMENT["NEXUS_RECORD_STORE"] = DATABASE
+    for number, host in enumerate("abc", 1):
+        run(host, f"hostname {host} && ip addr add 10.0.0.{number}/32 dev lo && echo 10.0.0.{number} {host} >>hosts")
+    reports = follow("three-servers", {})
+else:
+    # The README's reader has run scripts/mount.
+    run("README", "nexus-fuse mount /mnt/nexus")
+    reports = follow("README", {}) + follow("tutorial", CHECKS)
 assert not reports, "\n".join(reports)

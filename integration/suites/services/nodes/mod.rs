@@ -1,4 +1,7 @@
-//! Two daemons in a zone, with stores in common or of their own.
+//! Daemons in a zone, with stores in common or of their own.
+
+mod cache_store;
+mod notices;
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -7,35 +10,55 @@ use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::{ASYNC, Lab};
 use nexus_harness::mount::Mount;
-use nexus_harness::ports;
 use nexus_harness::servers::{Postgres, Valkey};
 use nexus_harness::tool::wait_until;
+use nexus_harness::{ports, status};
 use rustix::io::Errno;
 
 use super::TIMEOUT;
 use super::background::Background;
 use super::dir::Dir;
+use super::events::text;
 use super::fixture::{CACHE_STORE, RECORD_STORE, Volume};
 
 /// How long a revocation may take to reach another node.
 const REVOCATION_BOUND: Duration = Duration::from_secs(1);
 
 pub fn cases() -> Vec<Case> {
-    vec![
+    let mut cases = vec![
         Case::new("nodes with one PostgreSQL and one Valkey share users, grants and the log", shared),
         Case::new("without a cache store, a revocation reaches another node within a second", polled),
         Case::new("members with a database each both log the zone's changes", |lab| separate(lab, "")),
         Case::new("a view's changes are logged with zone_commit=async", |lab| separate(lab, ASYNC)),
-    ]
+    ];
+    cases.extend(notices::cases());
+    cases.extend(cache_store::cases());
+    cases
+}
+
+/// Starts a daemon that can be a member.
+fn node(lab: &Lab, configure: impl FnOnce(Mount) -> Mount) -> Check<Volume> {
+    let address = ports::address()?;
+    Volume::with(lab, |mount| configure(mount).with_arguments(&["--listen", &address]))
+}
+
+/// A daemon's name as a member of `zone`.
+fn member_name(volume: &Volume) -> Check<String> {
+    Ok(status::zone(&volume.mount, "zone")?.own_member()?.name.clone())
+}
+
+/// Checks which members the output of `log --json` names.
+fn made_by(log: &str, expected: &[&Volume]) -> Check {
+    let expected: Vec<_> = expected.iter().copied().map(member_name).collect::<Check<_>>()?;
+    let events: Vec<serde_json::Value> = log.lines().map(status::parse).collect::<Check<_>>()?;
+    let found: Vec<_> = events.iter().map(|event| text(event, "/data/member")).collect();
+    ensure!(found == expected, "expected the members {expected:?}, got {found:?}");
+    Ok(())
 }
 
 /// Starts two daemons. The directory `zone` of each is the same zone, and has `team/file` and `secret`.
 fn pair(lab: &Lab, configure: impl Fn(Mount) -> Mount) -> Check<(Volume, Volume)> {
-    let start = || {
-        let address = ports::address()?;
-        Volume::with(lab, |mount| configure(mount).with_arguments(&["--listen", &address]))
-    };
-    let (one, other) = (start()?, start()?);
+    let (one, other) = (node(lab, &configure)?, node(lab, &configure)?);
     one.root.create(&["zone/team/file", "zone/secret"])?;
     let invitation = one.ok("share zone")?;
     other.command(["join", invitation.trim()]).arg(other.root.path("zone")).ok()?;
@@ -91,6 +114,9 @@ fn shared(lab: &Lab) -> Check {
     ];
     await_mkdirs(&other, &expected)?;
     await_mkdirs(&one, &expected)?;
+    for log in [one.ok("log --json --op mkdir")?, other.with_token(&one.token("bob")?, "log --json --op mkdir").ok()?] {
+        made_by(&log, &[&one, &other, &one, &other])?;
+    }
 
     revoke(&one, &far)?;
     other.finish()?;
@@ -129,7 +155,18 @@ fn separate(lab: &Lab, options: &str) -> Check {
     for volume in [&one, &other] {
         await_mkdirs(volume, &expected.iter().map(String::as_str).collect::<Vec<_>>())?;
         volume.logged("--op write", &["user:bob write zone/team/new"])?;
+        made_by(&volume.ok("log --json --op write,rename")?, &[&other, &other])?;
+        volume.prints("log --user owner --op mkdir", &[&format!("by-owner [member {}]", member_name(&one)?)])?;
     }
+    let last = one.events("--op rename")?.pop().map_or(0, |event| event.seq);
+    let query = format!(r#"service call {{members {{"events":{{"events":[{last}],"filter":{{}}}}}}"#);
+    one.prints(&query, &[&member_name(&other)?])?;
+    one.ok("user add eve")?;
+    let told = one.with_token(&one.token("eve")?, &query).ok()?;
+    ensure!(told.trim() == "{}", "eve learns the member of a hidden event: {told}");
+    one.sql("UPDATE event_members SET member = 'x' || member")?;
+    one.refuses("log --verify", "the member of event")?;
+    one.sql("UPDATE event_members SET member = substr(member, 2)")?;
     other.finish()?;
     one.finish()
 }
