@@ -94,6 +94,16 @@ impl WorkerPool {
         self.normal_limit
     }
 
+    /// Whether any thread has a slot.
+    pub fn has_threads(&self) -> bool {
+        self.threads.load(Ordering::Acquire) > 0
+    }
+
+    /// Whether any thread is handling a request.
+    pub fn is_busy(&self) -> bool {
+        self.busy.load(Ordering::Acquire) > 0
+    }
+
     /// Reserves a slot for another thread. Returns the previous number of threads, or `None` at the limit.
     pub fn join(&self) -> Option<usize> {
         let more = |threads| (threads < self.limit.load(Ordering::Acquire)).then_some(threads + 1);
@@ -250,8 +260,7 @@ impl ThreadGroup {
         name: String,
         work: impl FnOnce() -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
-        self.state.lock().threads += 1;
-        let guard = ThreadGuard(Arc::clone(self));
+        let guard = self.hold();
         let body = move || {
             let guard = guard;
             if let Err(error) = request_short_time_slice() {
@@ -263,6 +272,12 @@ impl ThreadGroup {
             }
         };
         std::thread::Builder::new().name(name).spawn(body).map(drop)
+    }
+
+    /// Counts one more thread until the result is dropped.
+    pub fn hold(self: &Arc<Self>) -> ThreadGuard {
+        self.state.lock().threads += 1;
+        ThreadGuard(Arc::clone(self))
     }
 
     /// Whether any thread is still running.
@@ -281,7 +296,7 @@ impl ThreadGroup {
 }
 
 /// Counts one thread until it is dropped, which also happens if the thread fails to start.
-struct ThreadGuard(Arc<ThreadGroup>);
+pub struct ThreadGuard(Arc<ThreadGroup>);
 
 impl Drop for ThreadGuard {
     fn drop(&mut self) {

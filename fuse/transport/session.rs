@@ -156,7 +156,8 @@ impl Session {
     /// `handler`.
     ///
     /// Without io_uring, the session starts with `threads` workers, and grows to `max_threads` while all of them are
-    /// blocked.
+    /// blocked. With 0, [`Transport::Device`] keeps no worker while it is idle, and replaces the process's handler of
+    /// SIGURG.
     pub fn start(
         device: OwnedFd,
         handler: Arc<dyn Handler>,
@@ -167,7 +168,8 @@ impl Session {
     ) -> Result<Session, SessionError> {
         let thread_group = Arc::default();
         let (negotiated, transport, why_not_ring) = if choice == Choice::Only(Transport::Fuser) {
-            let negotiated = crate::fuser::start(&device, &handler, settings, &thread_group, threads, max_threads)?;
+            let negotiated =
+                crate::fuser::start(&device, &handler, settings, &thread_group, threads.max(1), max_threads)?;
             (negotiated, Transport::Fuser, Some("the fuser transport was requested".to_owned()))
         } else {
             let (negotiated, why_not_ring) = handshake(&device, settings, choice)?;

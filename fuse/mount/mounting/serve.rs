@@ -24,7 +24,7 @@ use super::helper::{Helper, Target};
 use super::options::MountOptions;
 use super::point::{MountPoint, detach_if_dead, reserve};
 use super::table::{Entry, mount_at};
-use super::{BRANCH_TYPE, Unmount, attach};
+use super::{BRANCH_TYPE, Unmount, ZONE_TYPE, attach};
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::adapter::{
     BlockingInvalidator, Coherence, FuseHandler, HandlerOptions, MAX_LOCK_WAITS, Observed, Ownership, SavedHandler,
@@ -292,7 +292,7 @@ fn revive(
 ) -> Result<(Mounted, Arc<FuseHandler>), MountError> {
     let failed = |error| MountError::Session { target: spec.target.clone(), error };
     let device = clone_device(&held.descriptor).ok_or_else(|| failed(io::Error::other("its connection has ended")))?;
-    let (threads, max_threads) = pool_size(view, spec.fs_type == BRANCH_TYPE);
+    let (threads, max_threads) = pool_size(view, spec.fs_type);
     disown_old_nodes(&handler);
     let session = Session::adopt(device, observed, held.session, threads, max_threads).map_err(failed)?;
     let (mounted, handler) = connect(Mounted::taken_over(spec, held.device, view, session), handler);
@@ -314,8 +314,7 @@ pub(crate) fn adopt(
     let (handler, view) = new_handler(&spec, tree, (root, first_mount_root), false, Some(&saved.handler));
     let observed = Observed::new(handler.clone(), view, (&spec.target, spec.options.principal.clone()), false);
     let device = saved.device;
-    let session =
-        adopt_session(&handler, observed, saved, pool_size(view, spec.fs_type == BRANCH_TYPE)).map_err(failed)?;
+    let session = adopt_session(&handler, observed, saved, pool_size(view, spec.fs_type)).map_err(failed)?;
     let numbering = View { root: first_mount_root.unwrap_or(root), ..view };
     Ok(connect(Mounted::taken_over(spec, device, numbering, session), handler))
 }
@@ -445,7 +444,7 @@ pub(crate) fn serve_bucket(
         None => serve_attached(source, target, options, observed, &handler.settings())?,
         Some(saved) => {
             let device = saved.device;
-            let session = adopt_session(&handler, observed, saved, pool_size(view, false));
+            let session = adopt_session(&handler, observed, saved, pool_size(view, super::ATTACHED_TYPE));
             let session = session.map_err(|error| MountError::Session { target: target.to_owned(), error })?;
             Mounted::taken_over(MountSpec::new(source, target), device, View { root: FileId::ROOT, ..view }, session)
         }
@@ -485,7 +484,7 @@ pub(crate) fn adopt_remote(
     let spec = MountSpec { fs_type: super::REMOTE_TYPE, ..MountSpec::new(source, saved.target.0.clone()) };
     let (handler, view) = remote_handler(options, fs, Some(&saved.handler));
     let device = saved.device;
-    let session = adopt_session(&handler, handler.clone(), saved, pool_size(view, false));
+    let session = adopt_session(&handler, handler.clone(), saved, pool_size(view, spec.fs_type));
     let session = session.map_err(|error| MountError::Session { target: spec.target.clone(), error })?;
     let mut mounted = Mounted::taken_over(spec, device, view, session);
     mounted.handler = Arc::downgrade(&handler);
@@ -540,7 +539,7 @@ fn start(
         settings.wanted &= !(init::DO_READDIRPLUS | init::READDIRPLUS_AUTO);
     }
     let is_branch = fs_type == BRANCH_TYPE;
-    let (threads, max_threads) = pool_size(view, is_branch);
+    let (threads, max_threads) = pool_size(view, fs_type);
     let started = Session::start(device, handler, &settings, choice, threads, max_threads);
     let session = started.map_err(|error| {
         // In the place of a dead mount, it stays as one.
@@ -572,11 +571,17 @@ fn start(
 }
 
 /// The initial and the largest number of a mount's threads.
-fn pool_size(view: View, is_branch: bool) -> (usize, usize) {
+fn pool_size(view: View, fs_type: &str) -> (usize, usize) {
     // Extra threads keep blocked lock requests from starving the others.
     let max_threads = if view.coherence == Coherence::Shared { MAX_THREADS + MAX_LOCK_WAITS } else { MAX_THREADS };
-    // There can be hundreds of branch mounts, and only a pool's first threads keep their buffers.
-    (if is_branch { 1 } else { default_threads() }, max_threads)
+    let threads = match fs_type {
+        // There can be a thousand zones, most of them idle.
+        ZONE_TYPE => 0,
+        // There can be hundreds of branch mounts, and only a pool's first threads keep their buffers.
+        BRANCH_TYPE => 1,
+        _ => default_threads(),
+    };
+    (threads, max_threads)
 }
 
 /// Converts a session error to an I/O error, unwrapping it if it is one.

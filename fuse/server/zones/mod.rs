@@ -194,7 +194,10 @@ impl Zones {
         *logged = elsewhere;
         drop(logged);
         // If another member has renamed a parent directory, a lookup makes Linux move the mount.
-        wanted.iter().for_each(|(path, _)| drop(path.symlink_metadata()));
+        for (path, _) in &wanted {
+            // Unlike stat(2), this sends no request to the zone's own mount, which would wake it.
+            let _ = path.read_link();
+        }
         let mut mounted = self.nested_mounts();
         let keep: BTreeSet<_> = wanted.iter().cloned().collect();
         let gone: Vec<PathBuf> = mounted

@@ -1,5 +1,6 @@
 //! The classic transport: worker threads read requests from `/dev/fuse` and write replies to it.
 
+mod idle;
 pub mod pause;
 
 use std::io::{self, IoSlice};
@@ -11,6 +12,7 @@ use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno as Os;
 
+use self::idle::Idleness;
 use self::pause::Phase;
 use crate::abi::{IN_HEADER, OUT_HEADER, init, opcode};
 use crate::dispatch::{Pending, begin, finish};
@@ -37,6 +39,7 @@ pub struct DeviceQueue {
     shared: Arc<Shared>,
     pool: WorkerPool,
     beside_rings: bool,
+    idleness: Idleness,
 }
 
 /// The result of one `read` on the device.
@@ -60,7 +63,7 @@ impl Queue for DeviceQueue {
 }
 
 impl DeviceQueue {
-    /// Starts `threads` workers in a pool that grows to `max_threads`.
+    /// Starts `threads` workers in a pool that grows to `max_threads`. With 0, it has workers only while it is in use.
     pub fn start(shared: &Arc<Shared>, threads: usize, max_threads: usize) -> io::Result<()> {
         DeviceQueue::launch(shared, threads, max_threads, false)
     }
@@ -72,9 +75,13 @@ impl DeviceQueue {
 
     fn launch(shared: &Arc<Shared>, threads: usize, max_threads: usize, beside_rings: bool) -> io::Result<()> {
         let pool = WorkerPool::new(max_threads.max(threads), 1);
-        let queue = Arc::new(DeviceQueue { shared: Arc::clone(shared), pool, beside_rings });
+        let queue =
+            Arc::new(DeviceQueue { shared: Arc::clone(shared), pool, beside_rings, idleness: Idleness::default() });
         for _ in 0..threads.max(1) {
             queue.spawn_worker(false)?;
+        }
+        if threads == 0 {
+            idle::watch(&queue)?;
         }
         Ok(())
     }
@@ -87,7 +94,7 @@ impl DeviceQueue {
         let (queue, phase) = (Arc::clone(self), self.shared.pause.add_worker());
         let started = self.shared.thread_group.spawn("fuse-device".to_owned(), move || {
             let served = queue.serve(temporary, &phase);
-            if served.is_err() || !temporary {
+            if served.is_err() {
                 queue.pool.leave();
             }
             served
@@ -98,13 +105,17 @@ impl DeviceQueue {
         started
     }
 
-    /// Serves requests until the connection ends. A temporary worker that returns `Ok` has released its pool slot.
+    /// Serves requests until the connection ends or is parked. A worker that returns `Ok` has released its pool slot.
     fn serve(self: &Arc<Self>, temporary: bool, phase: &Mutex<Phase>) -> io::Result<()> {
         let cloned = if self.shared.answers_early { None } else { clone_device(&self.shared.device) };
         let device: &OwnedFd = cloned.as_ref().unwrap_or(&self.shared.device);
         // Holds the request and then its reply. Only the pages that are touched use memory.
         let mut buffer = Pages::new(self.shared.negotiated.payload() + HEADER_BYTES)?;
         loop {
+            // epoll(7) does not know of postponed requests.
+            if !self.shared.pause.has_postponed() && self.idleness.leave_if_parked(&self.pool) {
+                return Ok(());
+            }
             let next = || match self.shared.pause.take_postponed(buffer.bytes_mut()) {
                 Some(len) => Ok(Message::Request(len)),
                 None => read_message(device, buffer.bytes_mut()),
@@ -114,12 +125,11 @@ impl DeviceQueue {
                 Message::Again => continue,
                 Message::Gone => {
                     self.shared.handler.ended();
-                    if temporary {
-                        self.pool.leave();
-                    }
+                    self.pool.leave();
                     return Ok(());
                 }
             };
+            self.idleness.note_request();
             let work = self.begin(len);
             let handled = self.handle(device, len, &mut buffer);
             self.pool.end(work);

@@ -17,6 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_micros(500);
 pub enum Phase {
     Busy,
     Reading(Pid),
+    /// Reading, and a signal has been sent.
+    Signalled(Pid),
     Stopped,
 }
 
@@ -51,8 +53,8 @@ impl Pause {
         }
         *phase.lock() = Phase::Reading(THREAD.with(|thread| *thread));
         let result = read();
-        *phase.lock() = Phase::Busy;
-        if self.is_paused() {
+        let ended = std::mem::replace(&mut *phase.lock(), Phase::Busy);
+        if matches!(ended, Phase::Signalled(_)) {
             // A system call delivers a signal that came after the read, before it can interrupt the handler.
             std::thread::yield_now();
         }
@@ -72,19 +74,30 @@ impl Pause {
     /// Waits until all workers have stopped. Returns `false` at the deadline.
     pub fn drain(&self, deadline: Instant) -> bool {
         loop {
-            let mut is_drained = true;
-            for worker in self.workers.lock().iter().filter_map(Weak::upgrade) {
-                let phase = worker.lock();
-                if let Phase::Reading(thread) = *phase {
-                    crate::sys::interrupt_thread(thread);
-                }
-                is_drained &= matches!(*phase, Phase::Stopped);
-            }
+            let is_drained = self.interrupt_readers();
             if is_drained || Instant::now() >= deadline {
                 return is_drained;
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+    }
+
+    /// Ends the reads that workers are blocked in. Returns whether all workers have stopped.
+    pub fn interrupt_readers(&self) -> bool {
+        let mut have_stopped = true;
+        for worker in self.workers.lock().iter().filter_map(Weak::upgrade) {
+            let mut phase = worker.lock();
+            if let Phase::Reading(thread) | Phase::Signalled(thread) = *phase {
+                *phase = Phase::Signalled(thread);
+                crate::sys::interrupt_thread(thread);
+            }
+            have_stopped &= matches!(*phase, Phase::Stopped);
+        }
+        have_stopped
+    }
+
+    pub fn has_postponed(&self) -> bool {
+        self.has_postponed.load(Ordering::SeqCst)
     }
 
     pub fn postpone(&self, message: Vec<u8>) {
@@ -99,7 +112,7 @@ impl Pause {
 
     /// Moves a postponed request into `buffer`, and returns its length.
     pub fn take_postponed(&self, buffer: &mut [u8]) -> Option<usize> {
-        let mut postponed = self.has_postponed.load(Ordering::SeqCst).then(|| self.postponed.lock())?;
+        let mut postponed = self.has_postponed().then(|| self.postponed.lock())?;
         let message = postponed.pop()?;
         self.has_postponed.store(!postponed.is_empty(), Ordering::SeqCst);
         buffer.get_mut(..message.len())?.copy_from_slice(&message);

@@ -1,8 +1,8 @@
 //! Invalidates the attributes and names that Linux has cached, after other nodes change them.
 //!
 //! Invalidating attributes takes no lock that a waiting caller may hold, so pending invalidations are sent before every
-//! reply. A program that has observed a later event therefore never sees older attributes. A background thread, started
-//! by the first change, sends them between replies. It also prunes dentries, after which Linux keeps only the stale
+//! reply. A program that has observed a later event therefore never sees older attributes. A background thread, which
+//! runs while there are changes, sends them between replies. It also prunes dentries, after which Linux keeps only the stale
 //! names of files that are in use.
 //!
 //! Linux does not update attributes atomically: it marks them valid before it has stored all of them, including the
@@ -37,6 +37,8 @@ const STORE_DELAY: Duration = Duration::from_millis(10);
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// What remains of a grace period after that reply.
 const GRACE_AFTER_REPLY: Duration = Duration::from_millis(500);
+/// How long the background thread waits for work before it exits.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of slots that record changes. Inodes share slots.
 const SLOTS: usize = 4096;
 
@@ -44,7 +46,6 @@ const SLOTS: usize = 4096;
 pub struct Invalidator {
     shared: Arc<Shared>,
     notifier: OnceLock<Notifier>,
-    thread: OnceLock<bool>,
 }
 
 struct Shared {
@@ -129,6 +130,7 @@ struct State {
     /// Invalidations to repeat, ordered by due time.
     repeats: VecDeque<(Instant, u64)>,
     everything: bool,
+    has_thread: bool,
     stopped: bool,
 }
 
@@ -147,7 +149,7 @@ impl Invalidator {
             sending: Mutex::default(),
             wake_up: Condvar::new(),
         };
-        Invalidator { shared: Arc::new(shared), notifier: OnceLock::new(), thread: OnceLock::new() }
+        Invalidator { shared: Arc::new(shared), notifier: OnceLock::new() }
     }
 
     /// Sets the notifier that sends the invalidations.
@@ -216,7 +218,7 @@ impl Invalidator {
         if state.changed.len() > MAX_QUEUED || state.renamed.len() > MAX_QUEUED {
             state.all();
         }
-        self.wake(notifier);
+        self.wake(&mut state, notifier);
     }
 
     /// Invalidates a dentry and everything cached below it. This waits for the directory's lock, so use it only on a
@@ -234,21 +236,22 @@ impl Invalidator {
         let Some(notifier) = self.notifier.get() else { return };
         let mut state = self.shared.state.lock();
         state.all();
-        self.wake(notifier);
+        self.wake(&mut state, notifier);
     }
 
-    /// Wakes the background thread, starting it if needed. Call with `state` locked, so that the wake-up is not lost.
-    fn wake(&self, notifier: &Notifier) {
+    /// Wakes the background thread, starting it if needed.
+    fn wake(&self, state: &mut State, notifier: &Notifier) {
         self.shared.has_pending.store(true, Ordering::SeqCst);
-        self.thread.get_or_init(|| {
+        if !state.has_thread {
             let (shared, notifier) = (self.shared.clone(), notifier.clone());
             let spawned = std::thread::Builder::new().name("zone-notices".into()).spawn(move || shared.run(&notifier));
-            spawned
-                .map_err(|error| {
+            match spawned {
+                Ok(_) => state.has_thread = true,
+                Err(error) => {
                     tracing::warn!("cannot start the invalidation thread, so remote changes will appear late: {error}")
-                })
-                .is_ok()
-        });
+                }
+            }
+        }
         self.shared.wake_up.notify_one();
     }
 
@@ -292,8 +295,7 @@ impl Invalidator {
             shared.send(node, notifier);
         }
         drop(turn);
-        let _state = shared.state.lock();
-        self.wake(notifier);
+        self.wake(&mut shared.state.lock(), notifier);
     }
 }
 
@@ -427,7 +429,9 @@ impl Shared {
 
     fn run(&self, notifier: &Notifier) {
         let mut state = self.state.lock();
+        let mut has_timed_out = false;
         while !state.stopped {
+            let is_idle = std::mem::take(&mut has_timed_out);
             let now = Instant::now();
             if self.has_pending.load(Ordering::SeqCst) {
                 parking_lot::MutexGuard::unlocked(&mut state, || self.deliver(notifier));
@@ -454,9 +458,12 @@ impl Shared {
             }
             match state.repeats.front().map(|(at, _)| *at).into_iter().chain(grace_end).min() {
                 Some(at) => drop(self.wake_up.wait_until(&mut state, at)),
-                None => self.wake_up.wait(&mut state),
+                // Whoever is sending may still schedule a repeat.
+                None if is_idle && !self.sending.is_locked() => break,
+                None => has_timed_out = self.wake_up.wait_for(&mut state, IDLE_TIMEOUT).timed_out(),
             }
         }
+        state.has_thread = false;
     }
 
     fn prune_names(&self, notifier: &Notifier, nodes: &[u64]) {
