@@ -11,6 +11,8 @@ use crate::space::gc_signal::{FutilePass, GcSignal, WakeReason};
 
 /// How long writers stop waiting for GC after it found nothing to free.
 const FUTILE_MS: u64 = 1_000;
+/// A pass looks at every zone, so routine passes are one more interval apart for every this many zones.
+const ZONES_PER_INTERVAL: u64 = 64;
 /// Maximum sleep between two busy passes.
 const MAX_REST_MS: u64 = 1_000;
 
@@ -33,7 +35,8 @@ impl Reclaimer {
         let signal = Arc::clone(&self.store.signal);
         let mut last_error = None;
         loop {
-            let timeout = self.until_due(self.config.interval_ms);
+            let intervals = 1 + self.zones.all().len() as u64 / ZONES_PER_INTERVAL;
+            let timeout = self.until_due(self.config.interval_ms.saturating_mul(intervals));
             let urgency = match signal.next(Duration::from_millis(timeout)) {
                 WakeReason::Stop => break,
                 WakeReason::LowSpace => Urgency::LowSpace,

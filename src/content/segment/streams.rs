@@ -25,6 +25,8 @@ const ALIGN_COPIES_FROM: u64 = 256 << 10;
 const BLOCK: u64 = 4096;
 /// A sequential run starts on a checksum frame boundary, so that its writes fill whole frames.
 const RUN_ALIGN: u64 = crate::checksum::format::MAX_FRAME_BYTES;
+/// The preallocation step that a zone starts with.
+const FIRST_ZONE_STEP: u64 = 64 << 10;
 /// A file's stream may be reassigned once it has been idle for this many writes to any file.
 const STREAM_IDLE_WRITES: u64 = 64;
 
@@ -80,6 +82,8 @@ struct DomainStreams {
     streams: Vec<FileStream>,
     runs: Runs,
     writes: u64,
+    /// The bytes written to a zone, which bound its preallocation.
+    written_bytes: u64,
 }
 
 struct FileStream {
@@ -120,8 +124,14 @@ impl WriteStreams {
         if self.shut_down {
             return Err(Error::NoStore);
         }
-        let step = if preallocate { self.sizes.step } else { 0 };
-        self.domain(origin.domain()).reserve(origin, (len, step), now_ms, make)
+        let mut step = if preallocate { self.sizes.step } else { 0 };
+        let streams = self.domain(origin.domain());
+        // Each zone has segments of its own, and most of a thousand zones get few writes.
+        if origin.domain() != SecurityDomain::Private {
+            streams.written_bytes = streams.written_bytes.saturating_add(len);
+            step = step.min(streams.written_bytes.max(FIRST_ZONE_STEP));
+        }
+        streams.reserve(origin, (len, step), now_ms, make)
     }
 
     /// Closes all segments and rejects further writes.
@@ -150,6 +160,7 @@ impl WriteStreams {
             streams: Vec::new(),
             runs: Runs::default(),
             writes: 0,
+            written_bytes: 0,
         };
         self.domains.entry(domain).or_insert_with(new)
     }

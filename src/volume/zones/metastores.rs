@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use nexus_drivers::disk::RealDisk;
-use nexus_drivers::metastore::{MemoryMetastore, RedbMetastore, RedbOptions};
+use nexus_drivers::metastore::{MemoryMetastore, RedbMetastore, RedbOptions, SharedReserve};
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::ports::metastore::Table;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
@@ -15,6 +15,9 @@ use nexus_kernel::{Ino, Metastore, Result as KernelResult, Zone, ZoneIndex};
 use nexus_zone::cluster::node::ZoneMetastores;
 use nexus_zone::cluster::raft::Metastores;
 use parking_lot::Mutex;
+
+/// The page cache of a zone that is opened after many others. Linux caches the rest of its file.
+const MIN_CACHE_BYTES: usize = 128 << 10;
 
 /// The metastores that are in use, by zone and generation. A zone that is reopened while readers still use its
 /// metastore gets the same instance.
@@ -27,18 +30,26 @@ pub struct RedbZones {
     dir: PathBuf,
     cache_bytes: usize,
     open: Arc<Mutex<OpenMetastores>>,
+    reserve: Arc<OnceLock<SharedReserve>>,
 }
 
 impl RedbZones {
-    /// Keeps the metastores in `dir`, each with a cache of `cache_bytes`.
+    /// Keeps the metastores in `dir`, the first with a page cache of `cache_bytes`.
     pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, cache_bytes: u64) -> RedbZones {
         let cache_bytes = usize::try_from(cache_bytes).unwrap_or(usize::MAX);
-        RedbZones { disk, dir, cache_bytes, open: Arc::default() }
+        RedbZones { disk, dir, cache_bytes, open: Arc::default(), reserve: Arc::default() }
     }
 
     fn slot(&self, index: ZoneIndex) -> Slot {
-        let RedbZones { disk, dir, cache_bytes, open } = self;
-        Slot { disk: disk.clone(), dir: dir.clone(), cache_bytes: *cache_bytes, open: open.clone(), index }
+        let RedbZones { disk, dir, cache_bytes, open, reserve } = self;
+        Slot {
+            disk: disk.clone(),
+            dir: dir.clone(),
+            cache_bytes: *cache_bytes,
+            open: open.clone(),
+            reserve: reserve.clone(),
+            index,
+        }
     }
 }
 
@@ -48,6 +59,7 @@ struct Slot {
     dir: PathBuf,
     cache_bytes: usize,
     open: Arc<Mutex<OpenMetastores>>,
+    reserve: Arc<OnceLock<SharedReserve>>,
     index: ZoneIndex,
 }
 
@@ -93,12 +105,28 @@ impl Slot {
             return Ok(metastore);
         }
         self.disk.create_dir_all(&self.dir)?;
-        let options = RedbOptions { cache_bytes: self.cache_bytes, ..RedbOptions::default() };
-        let metastore = RedbMetastore::open_or_create(self.disk.clone(), &self.path(generation), options)?;
-        let metastore: Arc<dyn Metastore> = Arc::new(metastore);
         open.retain(|_, other| other.strong_count() > 0);
+        let earlier = open.keys().filter(|(index, _)| *index < self.index).count();
+        let cache_bytes = page_cache_bytes(self.cache_bytes, earlier);
+        let options = RedbOptions { cache_bytes, reserve_bytes: 0, ..RedbOptions::default() };
+        let reserve = self.reserve.get_or_init(|| self.open_reserve()).clone();
+        let metastore = RedbMetastore::open_or_create(self.disk.clone(), &self.path(generation), options)?;
+        let metastore: Arc<dyn Metastore> = Arc::new(metastore.with_reserve(reserve));
         open.insert((self.index, generation), Arc::downgrade(&metastore));
         Ok(metastore)
+    }
+
+    /// Opens the reserve of all zones. Releases up to 0.2.0 made one for each generation of each zone, and removed none.
+    fn open_reserve(&self) -> SharedReserve {
+        for (name, _) in self.disk.list(&self.dir).unwrap_or_default() {
+            if name.starts_with("zone-")
+                && name.ends_with(".redb.reserve")
+                && let Err(error) = self.disk.remove(&self.dir.join(&name))
+            {
+                tracing::warn!("cannot remove the unused file {name} from {}: {error}", self.dir.display());
+            }
+        }
+        SharedReserve::open(self.disk.clone(), &self.dir.join("shared"), RedbOptions::default().reserve_bytes)
     }
 
     fn remove(&self, open: &mut OpenMetastores, generation: u64) -> KernelResult<()> {
@@ -108,6 +136,12 @@ impl Slot {
             other => other,
         }
     }
+}
+
+/// The page cache of a zone that follows `earlier` others. redb can neither share nor resize a cache, so each zone gets
+/// three quarters of the one before, and all together four times the first.
+fn page_cache_bytes(first_bytes: usize, earlier: usize) -> usize {
+    (0..earlier).fold(first_bytes, |bytes, _| bytes / 4 * 3).max(MIN_CACHE_BYTES)
 }
 
 impl Metastores for Slot {

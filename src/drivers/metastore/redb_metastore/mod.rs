@@ -24,7 +24,7 @@ use parking_lot::{Mutex, RwLock};
 
 use backend::damaged;
 use database::{Order, RedbDatabase, Tables, Verify};
-use reserve::Reserve;
+pub use reserve::SharedReserve;
 
 /// The limit on retained batches. Beyond it, a buffered commit is made durable.
 const RETAINED_BYTES: usize = 32 << 20;
@@ -76,7 +76,7 @@ struct Writer {
     /// Why commits are rejected, if they are.
     refused: Option<Error>,
     /// `None` if the metastore is read-only.
-    reserve: Option<Reserve>,
+    reserve: Option<SharedReserve>,
 }
 
 /// The state after one commit.
@@ -93,7 +93,7 @@ impl RedbMetastore {
     pub fn open(disk: Arc<dyn Disk>, path: &Path, options: RedbOptions) -> Result<RedbMetastore> {
         let verify = Verify::UpTo(options.verify_up_to_bytes);
         let (database, newest) = RedbDatabase::open(&*disk, path, &options, verify)?;
-        let reserve = Reserve::open(disk.clone(), path, options.reserve_bytes);
+        let reserve = SharedReserve::open(disk.clone(), path, options.reserve_bytes);
         RedbMetastore::start(disk, path, options, database, newest, Some(reserve))
     }
 
@@ -111,7 +111,7 @@ impl RedbMetastore {
         options: RedbOptions,
         database: RedbDatabase,
         newest: u64,
-        reserve: Option<Reserve>,
+        reserve: Option<SharedReserve>,
     ) -> Result<RedbMetastore> {
         let tables = database.tables()?;
         let writer = Writer {
@@ -158,6 +158,13 @@ impl RedbMetastore {
         }
     }
 
+    /// Uses `reserve` on a full disk. For a metastore that was opened without a reserve of its own.
+    #[doc(hidden)]
+    pub fn with_reserve(self, reserve: SharedReserve) -> RedbMetastore {
+        self.inner.writer.lock().reserve = Some(reserve);
+        self
+    }
+
     /// Reads the whole file at `path` and verifies every page's checksum, for fsck. The
     /// metastore must not be open. The file is not changed.
     pub fn check_integrity(disk: &dyn Disk, path: &Path) -> Result<()> {
@@ -194,7 +201,7 @@ impl Inner {
         let mut writer = self.writer.lock();
         let done = match self.commit_once(&mut writer, batch, durability) {
             Err(Error::NoSpace | Error::QuotaExceeded)
-                if writer.reserve.as_mut().is_some_and(|reserve| reserve.release_for(batch)) =>
+                if writer.reserve.as_ref().is_some_and(|reserve| reserve.0.lock().release_for(batch)) =>
             {
                 self.commit_once(&mut writer, batch, durability)
             }
@@ -202,9 +209,9 @@ impl Inner {
         };
         if done.is_ok()
             && durability == Durability::Durable
-            && let Some(reserve) = &mut writer.reserve
+            && let Some(reserve) = &writer.reserve
         {
-            reserve.make();
+            reserve.0.lock().make();
         }
         done
     }

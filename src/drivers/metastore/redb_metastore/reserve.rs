@@ -10,12 +10,25 @@ use nexus_kernel::error::Error;
 use nexus_kernel::model::history_keys::{OVERLAY, PIN, SAVED, SNAPSHOT, STAGED};
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::ports::metastore::{Table, WriteBatch};
+use parking_lot::Mutex;
 
 /// The reserve is created only if this multiple of its size is available.
 const FREE_SPACE_FACTOR: u64 = 8;
 
 /// The reserve is at most the disk's size divided by this.
 const MAX_PART_OF_DISK: u64 = 64;
+
+/// A reserve that several metastores on one disk can use.
+#[doc(hidden)]
+#[derive(Clone)]
+pub struct SharedReserve(pub(super) Arc<Mutex<Reserve>>);
+
+impl SharedReserve {
+    /// Opens or creates the file whose name is `stem` followed by `.reserve`.
+    pub fn open(disk: Arc<dyn Disk>, stem: &Path, bytes: u64) -> SharedReserve {
+        SharedReserve(Arc::new(Mutex::new(Reserve::open(disk, stem, bytes))))
+    }
+}
 
 /// A placeholder file next to the metastore's.
 pub struct Reserve {
