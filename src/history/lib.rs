@@ -34,6 +34,8 @@ pub use branch_notes::{BranchNotes, Notes};
 pub use branches::OpenBranch;
 #[doc(hidden)]
 pub use changes::plain;
+#[doc(hidden)]
+pub use changes::release_free_memory;
 pub use changes::{
     BranchCommits, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile,
     MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, MergeRights, Omission, PathChange, PathFilter,

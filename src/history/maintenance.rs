@@ -23,6 +23,8 @@ use crate::error::Result;
 use crate::zone_quotas;
 
 const TICK: Duration = Duration::from_secs(1);
+/// With many zones, the tick is this long for each.
+const TICK_PER_ZONE: Duration = Duration::from_millis(15);
 /// How long a zone or branch is left alone after an error. Waiting for a quorum would delay the others.
 const ERROR_BACKOFF: Duration = Duration::from_secs(30);
 /// The minimum time between two searches for unneeded history, if no snapshot has been removed.
@@ -72,7 +74,7 @@ struct Progress {
 pub(super) fn run(catalog: &Catalog, stop: &Stop, remove_expired_branches: &dyn Fn()) {
     let mut progress = HashMap::<BranchParent, Progress>::new();
     let started = catalog.host().zone.now();
-    while stop.sleep(TICK) {
+    while stop.sleep(TICK.max(TICK_PER_ZONE * catalog.engine.fs.router().zones().len() as u32)) {
         if catalog.engine.fs.is_read_only() {
             continue;
         }

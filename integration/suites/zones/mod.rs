@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use admin::{failed, lifecycle, nested, options, reports};
-use conditions::{bandwidth, large, latency, quiescence, stress};
+use conditions::{bandwidth, large, latency, many, quiescence, stress};
 use consistency::{close_to_open, contention, delegation, invalidation, locks, unlinked, watch, write_behind};
 use content::{buckets, damage, fsck, isolation, missing, replication};
 pub use membership::released;
@@ -61,6 +61,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("a slow join shows its progress, and can be repeated", large::join_is_repeated),
         Case::new("programs work across nodes", programs).long(),
         Case::new("the leader is killed or unmounted under load", leader_gone).alone(),
+        Case::new("many idle zones need no threads, and little disk and memory", many::idle_cost),
+        Case::new("dormant zones close their connections, wake and fail over", many::dormant).long(),
         Case::new("a quiescent zone uses no CPU, and wakes", quiescence::quiescent).long().alone(),
         Case::new("without a quorum changes fail and nothing hangs", no_quorum).long(),
         Case::new("the quorum timeout and errno are mount options", options::without_quorum),

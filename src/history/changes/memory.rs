@@ -116,9 +116,10 @@ impl Trimmer {
     }
 }
 
+/// Returns the allocator's free memory to the operating system.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[expect(unsafe_code, reason = "malloc_trim(3) has no safe wrapper")]
-fn release_free_memory() {
+pub fn release_free_memory() {
     // SAFETY: this is glibc's signature. The function takes no pointers, and is thread-safe.
     unsafe extern "C" {
         safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
@@ -126,5 +127,6 @@ fn release_free_memory() {
     malloc_trim(0);
 }
 
+/// Does nothing, because only glibc needs it.
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
-fn release_free_memory() {}
+pub fn release_free_memory() {}

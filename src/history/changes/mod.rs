@@ -26,6 +26,7 @@ mod view;
 
 pub use commits::{BranchCommits, CommitsReport};
 pub use diff::Diff;
+pub use memory::release_free_memory;
 pub use operations::MergeRights;
 #[cfg(feature = "cluster")]
 pub use reconcile::{ContentSource, Reconciliation, WHOLE_ZONE, is_program};

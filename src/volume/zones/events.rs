@@ -127,6 +127,10 @@ impl Listener for ZoneListener {
 pub struct ZoneListeners(pub Arc<ZoneEvents>);
 
 impl Listeners for ZoneListeners {
+    fn release_free_memory(&self) {
+        nexus_history::release_free_memory();
+    }
+
     fn listener(&self, index: ZoneIndex) -> Arc<dyn Listener> {
         Arc::new(ZoneListener { events: Arc::downgrade(&self.0), index })
     }

@@ -30,7 +30,7 @@ use crate::volume::tuning;
 
 /// How long the members of a zone that this node joins may take to connect back to it.
 const CONNECT_BACK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Each zone may use the memory limit divided by this.
+/// One zone may use the memory limit divided by this, and all zones together four times as much.
 const ZONE_MEMORY_DIVISOR: u64 = 16;
 
 /// What is needed to start the node, at any time.

@@ -15,7 +15,7 @@ use nexus_kernel::{Command, Error, Result, Zone};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::cluster::node::JoinedZone;
+use crate::cluster::node::{JoinedZone, heartbeat};
 use crate::cluster::raft::{Consensus, MemberId, Refusal, Replica, Role};
 use crate::cluster::rpc;
 use crate::cluster::rpc::CallError;
@@ -374,7 +374,12 @@ impl LockSessions for LockSessionManager {
 /// Renews and expires lock sessions until the zone is closed.
 pub async fn run(zone: Weak<JoinedZone>) {
     let (mut seen, mut sessions) = (None, BTreeSet::new());
+    let mut is_unused = false;
     loop {
+        // A new session or lock wakes the group.
+        if std::mem::take(&mut is_unused) {
+            heartbeat::wait_while_quiescent(&zone).await;
+        }
         tokio::time::sleep(TICK).await;
         let Some(joined) = zone.upgrade() else { return };
         // The previous process's session would be ended as that of a killed daemon.
@@ -401,6 +406,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
                 tokio::spawn(async move { zone.failover().replace_unreachable(leader).await });
             }
         }
+        is_unused = seen == Some(count) && sessions.is_empty() && lock_manager.own.lock().until.is_none();
         let expired = lock_manager.expired(&sessions).await;
         if !expired.is_empty() && !lock_manager.ending.swap(true, Ordering::AcqRel) {
             tokio::task::spawn_blocking(move || end_sessions(&joined, &expired));

@@ -26,9 +26,9 @@ pub struct State {
 
 impl State {
     /// Opens the state in a metastore, with empty memtables.
-    pub fn over(metastore: Arc<dyn Metastore>, cache_bytes: u64) -> Result<State> {
+    pub fn over(metastore: Arc<dyn Metastore>, caches: Caches) -> Result<State> {
         let view = View::new(Base::newest(metastore.clone())?)?;
-        Ok(State::new(metastore, Caches::new(cache_bytes), view))
+        Ok(State::new(metastore, caches, view))
     }
 
     /// Creates a state from an existing `view`.

@@ -3,5 +3,6 @@
 pub mod bandwidth;
 pub mod large;
 pub mod latency;
+pub mod many;
 pub mod quiescence;
 pub mod stress;

@@ -1,6 +1,7 @@
 //! [`Driver`]: takes this node's member of one zone offline and back.
 //!
 //! One thread watches the quorum. Another does what may wait for it: renewing the base, merging, and following pins.
+//! Both exit while the zone is quiescent and has nothing due, and [`Drivers`](super::Drivers) starts them again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +17,7 @@ use nexus_history::offline::{Member, base};
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::scan;
 use nexus_kernel::util::text::printable;
-use nexus_kernel::util::worker::{Stop, Worker};
+use nexus_kernel::util::worker::Stop;
 use nexus_kernel::{FileId, Ino, Result, Timestamp, Zone};
 use nexus_zone::cluster::node::JoinedZone;
 use nexus_zone::cluster::raft::{LocalBranch, ZoneMode, check_no_nested_zones};
@@ -28,7 +29,7 @@ use super::pins::PinFollower;
 use super::renewal::Renewal;
 use crate::volume::engine::Engine;
 
-const TICK: Duration = Duration::from_millis(150);
+pub const TICK: Duration = Duration::from_millis(150);
 /// How long a quorum has to respond. With two ticks and creating the branch, it makes up the promised two seconds.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1300);
 /// How long a quorum has to commit the withdrawal of the changes in flight. Unlike a probe, that needs its disks.
@@ -58,6 +59,17 @@ pub struct Driver {
     problem: Mutex<Option<String>>,
     /// Whether the threads have nothing left to do.
     pub is_idle: AtomicBool,
+    /// What the working thread has left for the next one.
+    progress: Mutex<Option<Progress>>,
+    /// When the working thread must run although the zone is quiescent.
+    work_due: Mutex<Instant>,
+}
+
+/// What the working thread remembers.
+struct Progress {
+    pins: PinFollower,
+    renewal: Renewal,
+    state: Return,
 }
 
 /// What the working thread remembers between two merges.
@@ -91,18 +103,28 @@ impl Driver {
             working,
             problem,
             is_idle,
+            progress: Mutex::default(),
+            work_due: Mutex::new(Instant::now()),
         };
         driver.hold_recent_blobs();
         Ok(driver)
     }
 
-    pub fn start(self: &Arc<Driver>) -> Result<[Worker; 2]> {
-        let (watcher, worker) = (self.clone(), self.clone());
-        self.is_idle.store(false, Ordering::Relaxed);
-        Ok([
-            Worker::spawn_detachable("nexus-quorum", move |stop| watcher.watch(stop))?,
-            Worker::spawn_detachable("nexus-offline", move |stop| worker.work(stop))?,
-        ])
+    /// Whether the member is offline, or may have to go offline. A quiescent group wakes when it loses its quorum.
+    pub fn needs_watching(&self) -> bool {
+        let zone = self.joined.zone();
+        let (started, returned) = zone.switch().activity();
+        returned < started || !zone.group().rest().is_quiescent() || zone.switch().is_offline()
+    }
+
+    /// Whether the working thread must run although the zone needs no watching.
+    pub fn is_work_due(&self, now: Instant) -> bool {
+        now >= *self.work_due.lock()
+    }
+
+    /// Makes the working thread run once more.
+    pub fn request_work(&self) {
+        *self.work_due.lock() = Instant::now();
     }
 
     pub fn is_eventual(&self) -> bool {
@@ -198,10 +220,13 @@ impl Driver {
     }
 
     /// Goes offline when the quorum is lost, and reconnects when it is back.
-    fn watch(&self, stop: &Stop) {
+    pub fn watch(&self, stop: &Stop) {
         let switch = self.joined.zone().switch();
         let (mut started, mut outage, mut probed) = (0, None::<Instant>, None::<Instant>);
-        while stop.sleep(TICK) {
+        // A call may have waited for a tick before this thread was started.
+        let mut pause = Duration::ZERO;
+        while stop.sleep(pause) && self.needs_watching() {
+            pause = TICK;
             if self.joined.is_outdated() {
                 continue;
             }
@@ -251,26 +276,34 @@ impl Driver {
         Ok(())
     }
 
-    fn work(&self, stop: &Stop) {
-        let mut pins = PinFollower::new(self.engine.clone(), self.content.clone(), self.joined.clone());
-        let (mut renewal, mut state) = (Renewal::new(), Return::default());
+    /// Does what may wait for a quorum, until the zone is quiescent and nothing is due.
+    pub fn work(&self, stop: &Stop) {
+        let mut progress = self.progress.lock();
+        let Progress { pins, renewal, state } = progress.get_or_insert_with(|| Progress {
+            pins: PinFollower::new(self.engine.clone(), self.content.clone(), self.joined.clone()),
+            renewal: Renewal::new(),
+            state: Return::default(),
+        });
         while stop.sleep(TICK) {
+            // Set before the work, so that a request during it is not lost.
+            let interval = Renewal::settled_interval(&self.member);
+            *self.work_due.lock() = Instant::now() + interval;
             if self.engine.fs.is_read_only() {
-                continue;
+                if self.needs_watching() { continue } else { return }
             }
             let working = self.working.lock();
             let is_online = self.branch().is_none();
             let result = match self.branch() {
                 Some(branch) => {
-                    renewal = Renewal::new();
-                    self.offline_tick(&branch, &mut state).map_err(|error| {
+                    *renewal = Renewal::new();
+                    self.offline_tick(&branch, state).map_err(|error| {
                         state.upload = None;
                         format!("cannot merge its offline changes: {error}")
                     })
                 }
                 None => {
                     state.upload = None;
-                    self.online_tick(&mut renewal, &mut state)
+                    self.online_tick(renewal, state)
                         .map_err(|error| format!("cannot prepare for offline work: {error}"))
                 }
             };
@@ -283,7 +316,12 @@ impl Driver {
                 Err(problem) => {
                     self.report(Some(problem));
                     stop.sleep(RETRY_DELAY);
+                    continue;
                 }
+            }
+            let has_work = state.relock_until.is_some() || pins.has_work() || self.needs_watching();
+            if !has_work && renewal.is_settled(self.joined.zone().replica().applied()) {
+                return;
             }
         }
     }

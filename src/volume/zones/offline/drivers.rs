@@ -1,28 +1,67 @@
 //! [`Drivers`]: serves a volume's zones, and runs the threads of those that need them.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use nexus_history::offline::{Member, base};
 use nexus_kernel::query::history::read;
-use nexus_kernel::util::worker::Worker;
+use nexus_kernel::util::worker::{Stop, Worker};
 use nexus_kernel::{Error, Result, ZoneIndex};
 use nexus_zone::BranchCache;
 use nexus_zone::cluster::node::JoinedZone;
 use nexus_zone::cluster::replication::SharedContent;
 use parking_lot::Mutex;
 
-use super::driver::Driver;
+use super::driver::{Driver, TICK};
 use crate::volume::engine::Engine;
 
 /// How often the zones' modes are checked.
 const INTERVAL: Duration = Duration::from_millis(500);
 
+/// A thread of a driver, which ends by itself when it has nothing to do.
+#[derive(Default)]
+struct Thread {
+    worker: Option<Worker>,
+    /// The thread holds the only strong reference.
+    running: Weak<()>,
+}
+
+impl Thread {
+    /// Joins the thread if it has ended, and starts one if it is needed.
+    fn adjust(&mut self, is_needed: bool, name: &str, driver: &Arc<Driver>, work: fn(&Driver, &Stop)) {
+        if self.running.strong_count() > 0 {
+            return;
+        }
+        self.worker = None;
+        if !is_needed {
+            return;
+        }
+        let running = Arc::new(());
+        self.running = Arc::downgrade(&running);
+        let owned = driver.clone();
+        let spawned = Worker::spawn_detachable(name, move |stop| {
+            work(&owned, stop);
+            drop(running);
+        });
+        match spawned {
+            Ok(worker) => self.worker = Some(worker),
+            Err(error) => tracing::warn!("zone {} cannot go offline: {error}", driver.joined.name()),
+        }
+    }
+}
+
+#[derive(Default)]
+struct Threads {
+    watching: Thread,
+    working: Thread,
+}
+
 struct Slot {
     driver: Arc<Driver>,
-    threads: Option<[Worker; 2]>,
+    /// `None` unless the zone is eventual, or has a branch or bases left.
+    threads: Option<Threads>,
     /// Whether the zone had bases when it was attached, which must expire whatever its mode.
     has_bases: bool,
 }
@@ -101,8 +140,19 @@ impl Drivers {
         {
             let slots = self.slots.clone();
             let worker = Worker::spawn_detachable("nexus-modes", move |stop| {
-                while stop.sleep(INTERVAL) {
-                    slots.lock().values_mut().for_each(Slot::adjust);
+                let mut modes_checked = Instant::now();
+                let mut pause = INTERVAL;
+                while stop.sleep(pause) {
+                    let mut slots = slots.lock();
+                    let now = Instant::now();
+                    if now >= modes_checked + INTERVAL {
+                        modes_checked = now;
+                        slots.values_mut().for_each(Slot::follow_mode);
+                    }
+                    for slot in slots.values_mut() {
+                        slot.adjust_threads(now);
+                    }
+                    pause = if slots.values().any(|slot| slot.threads.is_some()) { TICK } else { INTERVAL };
                 }
             });
             *supervisor = Some(worker?);
@@ -119,15 +169,22 @@ impl Drivers {
 }
 
 impl Slot {
-    /// Starts or ends the zone's threads.
-    fn adjust(&mut self) {
+    fn adjust_threads(&mut self, now: Instant) {
+        let Some(threads) = &mut self.threads else { return };
+        let driver = &self.driver;
+        let needs_watching = driver.needs_watching();
+        threads.watching.adjust(needs_watching, "nexus-quorum", driver, Driver::watch);
+        threads.working.adjust(needs_watching || driver.is_work_due(now), "nexus-offline", driver, Driver::work);
+    }
+
+    /// Decides whether the zone may need threads at all.
+    fn follow_mode(&mut self) {
         let is_needed =
             self.driver.is_eventual() || self.driver.branch().is_some() || std::mem::take(&mut self.has_bases);
         if is_needed && self.threads.is_none() {
-            match self.driver.start() {
-                Ok(threads) => self.threads = Some(threads),
-                Err(error) => tracing::warn!("zone {} cannot go offline: {error}", self.driver.joined.name()),
-            }
+            self.driver.is_idle.store(false, Ordering::Relaxed);
+            self.driver.request_work();
+            self.threads = Some(Threads::default());
         } else if !is_needed && self.driver.is_idle.load(Ordering::Relaxed) {
             self.threads = None;
         }

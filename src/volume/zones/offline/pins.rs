@@ -61,6 +61,7 @@ impl Offline<'_> {
         self.change_pins(joined, |pins| pins.insert(as_bytes(path)))?;
         let mut pass = Pass::new(&*zone, &Pins::from([as_bytes(path)])).map_err(failed)?;
         while pass.step(self.engine, &self.zones.deps.shared, joined) {}
+        self.driver(joined)?.request_work();
         pass.failure.map_or(Ok(pass.bytes), |error| {
             Err(refused(
                 joined,
@@ -258,6 +259,11 @@ pub(super) struct PinFollower {
 impl PinFollower {
     pub fn new(engine: Arc<Engine>, shared: Arc<SharedContent>, joined: Arc<JoinedZone>) -> PinFollower {
         PinFollower { engine, shared, joined, pass: None, covered: None, failed_at: None }
+    }
+
+    /// Whether a pass is in progress, or has to be repeated.
+    pub fn has_work(&self) -> bool {
+        self.pass.is_some() || self.failed_at.is_some()
     }
 
     /// Does a bounded amount of work, and none unless the zone or the pins have changed.

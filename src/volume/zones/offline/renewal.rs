@@ -16,6 +16,7 @@ const MAX_AGE: Duration = Duration::from_secs(20);
 /// How often the bases are examined while the zone changes, and while it does not.
 const BUSY_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_SETTLED_INTERVAL: Duration = Duration::from_secs(600);
 /// How long a member must have been online to remove another's base. Others may have been away just as long.
 const EXPIRY_GRACE: Duration = Duration::from_secs(3600);
 
@@ -41,6 +42,19 @@ impl Renewal {
             member.take_base()?;
         }
         member.prepare()
+    }
+
+    /// Whether the last change of the zone is so long ago that only time can make a new base due.
+    pub fn is_settled(&self, applied: u64) -> bool {
+        let (seen, changed_at) = self.applied;
+        let since = self.held.map_or(changed_at, |(_, held_since)| held_since.max(changed_at));
+        applied == seen && self.examined.is_some_and(|at| at >= since + MIN_AGE + BUSY_INTERVAL)
+    }
+
+    /// How long the bases of a settled zone can go unexamined.
+    pub fn settled_interval(member: &Member) -> Duration {
+        let Ok(retention) = base::retention(&*member.shared) else { return IDLE_INTERVAL };
+        (base::max_age(retention) / 10).clamp(IDLE_INTERVAL, MAX_SETTLED_INTERVAL)
     }
 
     /// Does what is due. Returns whether it has examined the bases.

@@ -57,6 +57,11 @@ impl Presence {
         self.0.lock().changes
     }
 
+    /// Whether a member is unreachable, but does not count as gone yet.
+    pub fn has_silent(&self) -> bool {
+        self.0.lock().members.values().any(|seen| matches!(seen, Seen::Silent { .. }))
+    }
+
     /// Whether a member has been unreachable for so long that its copies are to be replaced.
     pub fn is_gone(&self, id: MemberId) -> bool {
         self.0.lock().members.get(&id) == Some(&Seen::Gone)

@@ -57,9 +57,14 @@ pub const LEAVING: &str = "leaving/";
 pub async fn run(zone: Weak<JoinedZone>) {
     let (mut seen, mut last_compaction, mut offered) = (None, Instant::now(), None);
     let (mut mark, mut leadership) = (PauseWatch::default(), Leadership::default());
+    let mut is_unfinished = false;
     loop {
         tokio::time::sleep(TICK).await;
-        heartbeat::wait_while_quiescent(&zone).await;
+        if std::mem::take(&mut is_unfinished) {
+            heartbeat::wait_until_awake(&zone, heartbeat::QUIESCENT_INTERVAL).await;
+        } else {
+            heartbeat::wait_while_quiescent(&zone).await;
+        }
         let Some(joined) = zone.upgrade() else { return };
         if last_compaction.elapsed() >= COMPACTION_INTERVAL {
             last_compaction = Instant::now();
@@ -117,6 +122,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
                 tokio::time::sleep(TICK * 5).await;
             }
         }
+        is_unfinished = seen != Some(applied);
     }
 }
 

@@ -28,6 +28,8 @@ use crate::cluster::rpc::{BoxStream, NamedChange, Query, QueryAnswer, WatchEvent
 
 /// Approximate capacity of the ring.
 const RING_BYTES: usize = 512 << 10;
+/// How much of the ring a dormant zone keeps.
+const DORMANT_RING_BYTES: usize = 16 << 10;
 /// Maximum number of inodes, and of names, in one event. A larger entry is reported as missed changes.
 const MAX_CHANGES: usize = 4096;
 /// Maximum number of concurrent watchers of a zone.
@@ -89,7 +91,11 @@ impl Ring {
         }
         self.bytes += bytes(&built);
         self.events.push_back(WatchEvent { next, ..built });
-        while self.bytes > RING_BYTES
+        self.evict_to(RING_BYTES);
+    }
+
+    fn evict_to(&mut self, limit_bytes: usize) {
+        while self.bytes > limit_bytes
             && let Some(oldest) = self.events.pop_front()
         {
             self.bytes -= bytes(&oldest);
@@ -170,6 +176,15 @@ impl ChangeFeed {
             event.names.iter().filter(|named| named.removed).map(move |named| (next, named.clone()))
         });
         names.collect()
+    }
+
+    /// Forgets all but the newest changes, unless somebody is watching.
+    pub fn shrink(&self) {
+        if self.watchers.load(Ordering::Acquire) == 0 {
+            let mut ring = self.ring.lock();
+            ring.evict_to(DORMANT_RING_BYTES);
+            ring.events.shrink_to_fit();
+        }
     }
 
     /// Ends all watch streams.

@@ -50,6 +50,10 @@ pub struct PathChange {
 pub(crate) struct NameCache(Mutex<[HashMap<Ino, Link>; 2]>);
 
 impl NameCache {
+    pub(super) fn clear(&self) {
+        *self.0.lock() = Default::default();
+    }
+
     fn get(&self, ino: Ino) -> Option<Link> {
         self.0.lock().iter().find_map(|generation| generation.get(&ino).cloned())
     }

@@ -7,12 +7,14 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 
 use super::ZoneNode;
+use super::dormancy::{self, FEW_ZONES};
 use super::joined::JoinedZone;
 use crate::cluster::pki::ZoneId;
 use crate::cluster::raft::{MemberId, ProcessId, QuiesceOffer, Vote};
-use crate::cluster::rpc::{Alive, CallError, MAX_QUIESCENT_ZONES};
+use crate::cluster::rpc::{Alive, CallError, MAX_QUIESCENT_ZONES, PeerClient};
 
 /// Interval of the check for idle groups.
 const TICK: Duration = Duration::from_millis(100);
@@ -28,40 +30,82 @@ const MAX_ATTEMPTS: usize = 3;
 const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of groups that start to quiesce in one tick.
 const MAX_OFFERS: usize = 16;
-/// How often a zone's background tasks run while it is quiescent.
-const QUIESCENT_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of groups that wake in one tick for lack of heartbeats. If a late heartbeat woke hundreds, their
+/// elections would delay the next one too.
+const MAX_WAKES: usize = FEW_ZONES;
+/// How long a follower must miss heartbeats until its groups wake once, so that all their members notice.
+const ABSENT_AFTER: Duration = Duration::from_secs(10);
+/// How often a zone's background tasks run while it is quiescent, but not dormant.
+pub const QUIESCENT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One follower of a quiescent group led by this node: the zone, the follower and this node's vote.
 type Follower = (Arc<JoinedZone>, MemberId, Vote);
 
+/// The connection that has carried the last heartbeat to a peer. Those of other zones may be closed.
+type Carrier = Arc<Mutex<Option<PeerClient>>>;
+
 /// Runs until the node is dropped.
 pub async fn run(node: Weak<ZoneNode>) {
     let (mut last_sent, mut pause) = (Instant::now(), EMPTY_TICK);
+    let mut carriers: HashMap<ProcessId, Carrier> = HashMap::new();
     loop {
         tokio::time::sleep(pause).await;
         let Some(node) = node.upgrade() else { return };
         let (zones, now) = (node.zones(), Instant::now());
-        pause = if zones.is_empty() { EMPTY_TICK } else { TICK };
-        zones.iter().for_each(|joined| joined.zone().group().rest().check(now));
-        let due = |joined: &&Arc<JoinedZone>| joined.zone().group().rest().is_due(now);
-        let may = |joined: &&Arc<JoinedZone>| joined.zone().group().may_rest().is_some();
-        for joined in zones.iter().filter(due).filter(may).take(MAX_OFFERS) {
-            tokio::spawn(quiesce(joined.clone(), node.process));
-        }
+        let has_changed = check_groups(&zones, node.process, now);
+        pause = match zones.len() {
+            0 => EMPTY_TICK,
+            count if count <= FEW_ZONES || has_changed => TICK,
+            _ => HEARTBEAT_INTERVAL,
+        };
         if now.saturating_duration_since(last_sent) >= HEARTBEAT_INTERVAL {
             last_sent = now;
-            for (peer, led) in by_process(&zones) {
-                tokio::spawn(send_heartbeats(node.process, peer, led));
+            let peers = by_process(&zones);
+            carriers.retain(|peer, _| peers.contains_key(peer));
+            for (peer, led) in peers {
+                tokio::spawn(send_heartbeats(node.process, carriers.entry(peer).or_default().clone(), led));
             }
+        } else {
+            pause = pause.min(HEARTBEAT_INTERVAL.saturating_sub(last_sent.elapsed()));
         }
     }
 }
 
-/// Waits while a zone is quiescent, for at most [`QUIESCENT_INTERVAL`].
+/// Wakes the groups that lack heartbeats, and starts to quiesce the idle ones. Returns whether there were any.
+fn check_groups(zones: &[Arc<JoinedZone>], process: ProcessId, now: Instant) -> bool {
+    let mut wakes = 0;
+    let mut offers = 0;
+    for joined in zones {
+        let group = joined.zone().group();
+        let rest = group.rest();
+        if rest.is_quiescent() {
+            if wakes < MAX_WAKES {
+                rest.check(now);
+                if rest.has_absent_follower(now, ABSENT_AFTER) {
+                    rest.note_activity(now);
+                }
+                wakes += usize::from(!rest.is_quiescent());
+            }
+        } else if offers < MAX_OFFERS && rest.is_due(now) && group.may_rest().is_some() {
+            offers += 1;
+            tokio::spawn(quiesce(joined.clone(), process));
+        }
+    }
+    wakes + offers > 0
+}
+
+/// Waits while a zone is quiescent: for at most [`QUIESCENT_INTERVAL`], or for its next turn if it is dormant. That can
+/// take many minutes, so a task with work left uses [`wait_until_awake`].
 pub async fn wait_while_quiescent(zone: &Weak<JoinedZone>) {
+    let turn = zone.upgrade().and_then(|joined| dormancy::until_turn(&joined));
+    wait_until_awake(zone, turn.unwrap_or(QUIESCENT_INTERVAL)).await;
+}
+
+/// Waits while a zone is quiescent, for at most `timeout`.
+pub async fn wait_until_awake(zone: &Weak<JoinedZone>, timeout: Duration) {
     let Some(rest) = zone.upgrade().map(|joined| joined.zone().group().rest().clone()) else { return };
     // A timeout is a normal outcome.
-    let _ = tokio::time::timeout(QUIESCENT_INTERVAL, rest.awake()).await;
+    let _ = tokio::time::timeout(timeout, rest.awake()).await;
 }
 
 /// Quiesces a group if all its reachable members agree.
@@ -109,11 +153,11 @@ fn by_process(zones: &[Arc<JoinedZone>]) -> HashMap<ProcessId, Vec<Follower>> {
 }
 
 /// Sends the coalesced heartbeat to one peer.
-async fn send_heartbeats(process: ProcessId, peer: ProcessId, led: Vec<Follower>) {
+async fn send_heartbeats(process: ProcessId, carrier: Carrier, led: Vec<Follower>) {
     for batch in led.chunks(MAX_QUIESCENT_ZONES) {
         let zones = batch.iter().map(|(joined, _, vote)| (joined.id(), vote.term)).collect();
-        let Some(awake) = send_heartbeat(&Alive { process, zones }, batch).await else {
-            tracing::debug!("cannot send a heartbeat to node {peer:?}");
+        let Some(awake) = send_heartbeat(&Alive { process, zones }, &carrier, batch).await else {
+            tracing::debug!("cannot send a heartbeat for {} zones", led.len());
             return;
         };
         let now = Instant::now();
@@ -128,13 +172,20 @@ async fn send_heartbeats(process: ProcessId, peer: ProcessId, led: Vec<Follower>
 }
 
 /// Sends one heartbeat over the connection of any of the zones.
-async fn send_heartbeat(alive: &Alive, led: &[Follower]) -> Option<Vec<ZoneId>> {
+async fn send_heartbeat(alive: &Alive, carrier: &Carrier, led: &[Follower]) -> Option<Vec<ZoneId>> {
+    let last = carrier.lock().clone();
+    if let Some(client) = last
+        && let Ok(awake) = client.alive(alive, HEARTBEAT_TIMEOUT).await
+    {
+        return Some(awake);
+    }
     for (joined, member, _) in led.iter().take(MAX_ATTEMPTS) {
         let membership = joined.zone().group().status().membership;
         let client = membership.members.get(member).map(|about| joined.links().client(*member, about));
         if let Some(Ok(client)) = client
             && let Ok(awake) = client.alive(alive, HEARTBEAT_TIMEOUT).await
         {
+            *carrier.lock() = Some(client);
             return Some(awake);
         }
     }

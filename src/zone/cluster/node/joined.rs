@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 
 use super::change_feed::{ChangeFeed, FeedListener};
 use super::change_paths::NameCache;
+use super::dormancy::Dormancy;
 use super::probe::{Probe, Probes};
 use super::rejected::ZoneRejections;
 use super::zone_dirs::ZoneFiles;
@@ -56,6 +57,9 @@ pub struct JoinedZone {
     writer: u32,
     pub(crate) integrity: Integrity,
     pub(crate) probes: Probes,
+    pub(crate) dormancy: Dormancy,
+    /// The [`Replica::record_changes`] at which the zone was last found not to be destroyed.
+    pub(crate) not_ended_at: AtomicU64,
     pub(crate) names: NameCache,
     /// Set once this node learns that another member has removed it.
     pub(crate) removed: AtomicBool,
@@ -154,7 +158,15 @@ impl JoinedZone {
         let session = node.session()?;
         let feed = ChangeFeed::new();
         let listener = Arc::new(FeedListener { listener: parts.listeners.listener(index), feed: feed.clone() });
-        let replica = Replica::open(record.member, session, metastore, metastores, listener, parts.replica.clone())?;
+        let replica = Replica::open_in(
+            node.memory.clone(),
+            record.member,
+            session,
+            metastore,
+            metastores,
+            listener,
+            parts.replica.clone(),
+        )?;
         let is_witness = record.about.witness;
         let replica = Arc::new(if is_witness { replica.of_witness() } else { replica });
         feed.begin(replica.applied());
@@ -186,6 +198,8 @@ impl JoinedZone {
         let _ = replica.rejected.set(rejections.clone());
         let grants = Arc::new(BlobGrants::open(&node.zone_dirs.of(index), parts.writer, parts.content.blobs_made())?);
         let integrity = Integrity::open(node.zone_dirs.of(index), replica.clone())?;
+        // openraft allocates 1.7 MiB of queues and touches little of them. They must not get pages that are resident.
+        parts.listeners.release_free_memory();
         let group = Group::start(
             replica.clone(),
             LogStore::new(log.clone(), replica.room.clone()),
@@ -250,6 +264,8 @@ impl JoinedZone {
             listeners: parts.listeners.clone(),
             writer: parts.writer,
             probes: Probes::default(),
+            dormancy: Dormancy::new(),
+            not_ended_at: AtomicU64::new(u64::MAX),
             names: NameCache::default(),
             removed: AtomicBool::new(false),
             peer_checks,

@@ -1,6 +1,7 @@
 //! The end of a zone's life: moving it to the trash, deleting it locally, and destroying it on all members.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use nexus_kernel::model::keys;
@@ -103,7 +104,17 @@ impl ZoneNode {
 impl JoinedZone {
     /// Returns whether a member has destroyed the zone.
     pub fn is_ended(&self) -> bool {
-        self.has(ENDED_KEY)
+        // This is polled for every zone.
+        let replica = self.zone().replica();
+        let changes = replica.record_changes();
+        if self.not_ended_at.load(Ordering::Relaxed) == changes {
+            return false;
+        }
+        let Ok(record) = replica.state().fetch(Table::Sys, &keys::sys(ENDED_KEY)) else { return false };
+        if record.is_none() {
+            self.not_ended_at.store(changes, Ordering::Relaxed);
+        }
+        record.is_some()
     }
 
     fn has(&self, key: &str) -> bool {

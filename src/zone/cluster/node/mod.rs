@@ -6,6 +6,7 @@
 mod catch_up;
 mod change_feed;
 mod change_paths;
+mod dormancy;
 mod failed;
 pub(crate) mod handlers;
 pub(crate) mod heartbeat;
@@ -22,7 +23,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use catch_up::{NotCaughtUp, STALL_TIMEOUT};
 use nexus_kernel::command::known_version;
@@ -41,7 +42,7 @@ use crate::cluster::membership::{incarnation, reconciler, removal_checks};
 use crate::cluster::pki::{Fingerprint, Invite, NodeKey, Token, ZoneCa, ZoneId, check_name};
 use crate::cluster::raft::{
     Flusher, GroupConfig, GroupLog, Listener, Member, MemberId, Metastores, ProcessId, RaftZoneConfig, ReplicaConfig,
-    Role, WITNESS_VERSION, version_key,
+    Role, SharedMemory, WITNESS_VERSION, version_key,
 };
 use crate::cluster::replication::ReplicaStore;
 use crate::cluster::rpc::{CallError, JoinClient, Limits, ServedZones, Server, ServerParts, Timing};
@@ -60,6 +61,14 @@ pub use zone_dirs::ZoneFiles;
 /// Bounds on the runtime's worker threads, of which there is one per two CPUs. Tasks are short and mostly sequential,
 /// so extra threads would only add wake-ups. Slow work leaves the workers through `block_in_place`.
 const WORKER_THREADS: std::ops::RangeInclusive<usize> = 1..=4;
+/// The most threads for blocking work. A zone without a quorum can block a few, which must not stall the other zones.
+const MAX_BLOCKING_THREADS: usize = 8192;
+/// How long such a thread waits for more work.
+const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// The most connections from other members. A zone that is not dormant has one from each.
+const MAX_CONNECTIONS: usize = 16_384;
+/// All zones together get this multiple of [`NodeParts::replica`].
+const MEMORY_SHARES: u64 = 4;
 /// A leaving node that has had no contact with a quorum for this long first checks whether it was already removed.
 const NO_QUORUM_THRESHOLD: Duration = Duration::from_secs(3);
 /// Maximum number of inodes in one `Held` request.
@@ -111,6 +120,10 @@ pub trait Listeners: Send + Sync {
     fn is_resuming(&self) -> bool {
         false
     }
+
+    /// Returns the allocator's free memory to the operating system.
+    #[doc(hidden)]
+    fn release_free_memory(&self) {}
 }
 
 /// The dependencies and settings of a [`ZoneNode`].
@@ -135,7 +148,7 @@ pub struct NodeParts {
     pub listeners: Arc<dyn Listeners>,
     /// The clock.
     pub clock: Arc<dyn Clock>,
-    /// Memory limits of each zone.
+    /// Memory limits of one zone. All zones together use about four times as much at most.
     pub replica: ReplicaConfig,
     /// Timeouts and other settings of each zone.
     pub zone: RaftZoneConfig,
@@ -169,6 +182,7 @@ pub struct ZoneNode {
     pub(crate) zone_dirs: ZoneDirs,
     rejected: Arc<RejectedDir>,
     flusher: Arc<Flusher>,
+    memory: Arc<SharedMemory>,
     pub(crate) replica_store: Arc<ReplicaStore>,
     zones: RwLock<BTreeMap<ZoneIndex, Arc<JoinedZone>>>,
     failed: RwLock<Vec<FailedZone>>,
@@ -193,6 +207,8 @@ impl ZoneNode {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads((processors / 2).clamp(*WORKER_THREADS.start(), *WORKER_THREADS.end()))
+            .max_blocking_threads(MAX_BLOCKING_THREADS)
+            .thread_keep_alive(THREAD_KEEP_ALIVE)
             .thread_name("nexus-zones")
             .enable_all()
             .build()
@@ -209,6 +225,10 @@ impl ZoneNode {
             zone_dirs,
             rejected: Arc::new(rejected),
             flusher,
+            memory: SharedMemory::new(
+                parts.replica.cache_bytes.saturating_mul(MEMORY_SHARES),
+                parts.replica.memtable_bytes.saturating_mul(MEMORY_SHARES),
+            ),
             replica_store,
             parts,
             zones: RwLock::default(),
@@ -223,6 +243,7 @@ impl ZoneNode {
             handle,
         });
         node.handle.spawn(heartbeat::run(Arc::downgrade(&node)));
+        node.handle.spawn(dormancy::run(Arc::downgrade(&node)));
         Ok(node)
     }
 
@@ -237,8 +258,16 @@ impl ZoneNode {
         {
             tracing::warn!("cannot clean up zones that this node has left: {error}");
         }
+        let indexes: Vec<ZoneIndex> = listed.iter().map(|(index, _)| *index).collect();
+        // A zone whose log is missing here reads it alone, and reports its own error.
+        let replayed = self.parts.log.activate().and_then(|()| GroupLog::open_all(&self.flusher, &indexes));
+        let mut logs = replayed.unwrap_or_default();
         for (index, files) in listed {
-            if let Err(error) = files.and_then(|files| self.start(index, &files)) {
+            let started = files.and_then(|files| match logs.remove(&index) {
+                Some(log) => self.start_with(index, &files, Arc::new(log)),
+                None => self.start(index, &files),
+            });
+            if let Err(error) = started {
                 let failed = FailedZone::new(&self.zone_dirs, index, &error);
                 tracing::error!("cannot open zone {}: {}", failed.title(), failed.why);
                 self.failed.write().push(failed);
@@ -284,7 +313,7 @@ impl ZoneNode {
             zones: self.served.clone(),
             clock: self.parts.clock.clone(),
             // The zones close first, so only replies remain to be sent. Peers would keep their idle streams open.
-            limits: Limits { shutdown: Duration::from_millis(100), ..Limits::default() },
+            limits: Limits { shutdown: Duration::from_millis(100), connections: MAX_CONNECTIONS, ..Limits::default() },
         };
         let started = Server::start(listener, &self.handle, parts)
             .map_err(|error| Error::Io(format!("cannot serve other nodes at {address}: {error}")))?;
@@ -302,6 +331,10 @@ impl ZoneNode {
     /// Sets the addresses advertised to other nodes.
     pub fn advertise(&self, addresses: Vec<String>) {
         *self.addresses.write() = addresses;
+        // A dormant zone would announce them late.
+        for joined in self.zones() {
+            joined.zone().group().rest().note_activity(Instant::now());
+        }
     }
 
     /// Returns the addresses advertised to other nodes.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use nexus_kernel::Result;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use super::ZoneNode;
 use super::joined::JoinedZone;
@@ -22,6 +23,10 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_BACK_TIMEOUT: Duration = Duration::from_millis(1250);
 /// The polling interval while waiting for a heartbeat.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How many zones are probed at a time. Dormant ones have to connect first, and hundreds of handshakes would time out.
+const MAX_ZONES: usize = 8;
+/// A zone stops counting against that limit after this time, so that the timeouts for a silent member overlap.
+const SLOT_TIME: Duration = Duration::from_millis(200);
 /// How long a result is included in reports.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
@@ -55,12 +60,17 @@ impl Probes {
 }
 
 impl ZoneNode {
-    /// Probes the members of all zones in parallel, for at most two seconds. [`JoinedZone::report`] includes the
-    /// results for the next five. Idle zones stay idle. Blocks, so it must not be called from a task.
+    /// Probes the members of all zones, each for at most two seconds. [`JoinedZone::report`] includes the results for
+    /// the next five. Idle zones stay idle. Blocks, so it must not be called from a task.
     pub fn probe_members(&self) {
         let zones = self.zones();
-        if !zones.is_empty() {
-            self.handle.block_on(join_all(zones.iter().map(|joined| probe_zone(joined))));
+        if zones.is_empty() {
+            return;
+        }
+        let slots = Semaphore::new(MAX_ZONES);
+        let rounds = self.handle.block_on(join_all(zones.iter().map(|joined| probe_in_turn(joined, &slots))));
+        for (joined, round) in zones.iter().zip(rounds) {
+            *joined.probes.0.lock() = Some((Instant::now(), round));
         }
     }
 
@@ -118,12 +128,22 @@ async fn await_heartbeat(joined: &JoinedZone, results: &BTreeMap<MemberId, Probe
     }
 }
 
-async fn probe_zone(joined: &JoinedZone) {
+async fn probe_in_turn(joined: &JoinedZone, slots: &Semaphore) -> Round {
+    let slot = slots.acquire().await;
+    let mut probing = Box::pin(probe_zone(joined));
+    if let Ok(round) = tokio::time::timeout(SLOT_TIME, &mut probing).await {
+        return round;
+    }
+    drop(slot);
+    probing.await
+}
+
+async fn probe_zone(joined: &JoinedZone) -> Round {
     let began = Instant::now();
     let applied = joined.zone().replica().applied();
     let members = probe_others(joined).await;
     await_heartbeat(joined, &members, began).await;
-    *joined.probes.0.lock() = Some((Instant::now(), Round { applied, members }));
+    Round { applied, members }
 }
 
 /// Probes the other members of a zone, and lets its integrity checks know the results.

@@ -144,6 +144,9 @@ impl ZoneDirs {
 
     /// Allocates an index that this node has never used.
     pub fn next_index(&self) -> Result<ZoneIndex> {
+        // Concurrent joins must not get the same index.
+        static ALLOCATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+        let _allocating = ALLOCATING.lock();
         fs::create_dir_all(&self.0).map_err(failed("create", &self.0))?;
         let path = self.0.join(LAST_INDEX);
         let last = match fs::read_to_string(&path) {

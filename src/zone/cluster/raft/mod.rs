@@ -54,6 +54,7 @@ pub use proposal::batch::{Batch, DedupResult, Session};
 pub use quiescence::{ProcessId, QuiesceOffer, Quiescence, QuiescenceConfig, Timers};
 pub(crate) use read::outage::is_in_contact;
 pub use settings::Settings;
+pub(crate) use state::budget::SharedMemory;
 pub(crate) use state::check::CHECK_KEY;
 pub(crate) use state::listener::RejectedChanges;
 pub use state::listener::{Change, Listener, NoopListener};

@@ -94,6 +94,8 @@ struct State {
     phase: Phase,
     /// The time of the last activity.
     active: Instant,
+    /// When the phase began.
+    entered: Instant,
 }
 
 /// One member's quiescence state for one group.
@@ -112,7 +114,7 @@ pub struct Quiescence {
 impl Quiescence {
     /// Starts awake, with the timers running.
     pub fn new(config: QuiescenceConfig, timers: Box<dyn Timers>, now: Instant) -> Quiescence {
-        let state = Mutex::new(State { phase: Phase::Awake, active: now });
+        let state = Mutex::new(State { phase: Phase::Awake, active: now, entered: now });
         Quiescence {
             config,
             timers,
@@ -127,6 +129,7 @@ impl Quiescence {
     fn enter(&self, state: &mut State, phase: Phase) {
         let quiescent = !matches!(phase, Phase::Awake);
         state.phase = phase;
+        state.entered = Instant::now();
         self.quiescent.store(quiescent, Ordering::Release);
         self.awake.send_if_modified(|awake| std::mem::replace(awake, !quiescent) == quiescent);
     }
@@ -134,6 +137,12 @@ impl Quiescence {
     /// Whether the group's timers are stopped.
     pub fn is_quiescent(&self) -> bool {
         self.quiescent.load(Ordering::Acquire)
+    }
+
+    /// How long the group has been quiescent without a break.
+    pub(crate) fn quiescent_for(&self) -> Duration {
+        let state = self.state.lock();
+        if self.is_quiescent() { state.entered.elapsed() } else { Duration::ZERO }
     }
 
     /// Resolves once the group is awake.
@@ -254,6 +263,13 @@ impl Quiescence {
         }
     }
 
+    /// On a quiescent leader: whether a follower has acknowledged no heartbeat for `time`.
+    pub(crate) fn has_absent_follower(&self, now: Instant, time: Duration) -> bool {
+        let state = self.state.lock();
+        let Phase::Leading { followers, .. } = &state.phase else { return false };
+        followers.iter().any(|follower| now > follower.acked + time)
+    }
+
     /// On a quiescent leader: the time since a quorum last responded.
     pub fn majority_silent(&self, now: Instant) -> Option<Duration> {
         match &self.state.lock().phase {
@@ -290,6 +306,8 @@ impl Quiescence {
         let lost = match &state.phase {
             Phase::Awake => false,
             Phase::Agreeing { since } => now.saturating_duration_since(*since) > AGREEMENT_TIMEOUT,
+            // The followers were a quorum when they agreed.
+            Phase::Leading { followers, .. } if followers.iter().all(|it| now <= it.acked + self.config.lost) => false,
             Phase::Leading { me, membership, followers, .. } => {
                 majority_silent(*me, membership, followers, now).is_none_or(|silent| silent > self.config.lost)
             }

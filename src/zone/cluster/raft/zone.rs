@@ -18,7 +18,6 @@ use nexus_kernel::ports::lock_sessions::LockSessions;
 use nexus_kernel::ports::owners::Owners;
 use nexus_kernel::ports::write_behind::WriteBehind;
 use nexus_kernel::ports::zone::ZoneStats;
-use nexus_kernel::util::worker::{Stop, Worker};
 use nexus_kernel::{
     BlobId, Clock, Command, Error, Ino, Lsn, MetaRead, Name, Outcome, ReadSet, Result, Timestamp, Zone,
 };
@@ -37,6 +36,7 @@ use super::proposal::queue::{ProposalQueue, outcome_unknown};
 use super::read::barrier::{Lag, ReadBarrier};
 use super::read::outage::Outage;
 use super::settings::{NameMap, Settings};
+use super::state::checkpointer::Checkpointer;
 use super::state::replica::Replica;
 use super::state::settings::{ZoneIds, ZoneMode};
 use super::timeout::QuorumTimeout;
@@ -44,10 +44,6 @@ use super::write_behind::{DELAY, SHUTDOWN_TIMEOUT, WriteBehindBuffer};
 
 /// How many inode numbers a member reserves at a time.
 pub(super) const INO_BLOCK: u64 = 4096;
-/// How often the flush thread runs: it retries a failed flush and checks whether the zone is idle.
-const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the flush thread wakes when the zone is unchanged and fully flushed.
-const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Settings of a replicated zone.
 #[derive(Clone, Debug)]
@@ -118,7 +114,7 @@ pub struct RaftZone {
     inos: Arc<Mutex<Range<u64>>>,
     config: RaftZoneConfig,
     locks: OnceLock<Arc<dyn LockSessions>>,
-    flush_thread: Mutex<Option<Worker>>,
+    checkpointer: Checkpointer,
 }
 
 struct Shared {
@@ -128,7 +124,7 @@ struct Shared {
 }
 
 impl RaftZone {
-    /// Assembles a zone and starts its threads.
+    /// Assembles a zone and starts its tasks.
     pub fn new(parts: RaftParts, config: RaftZoneConfig) -> Result<RaftZone> {
         let RaftParts { replica, group, links, content, copies, clock, runtime, folder } = parts;
         let proposer = Proposer::start(replica.clone(), group.clone(), links, runtime);
@@ -146,10 +142,8 @@ impl RaftZone {
             inos.clone(),
         )?);
         let route = Arc::new(Route::new(delegate.clone()));
-        let behind = Arc::new(WriteBehindBuffer::start(route.clone(), DELAY)?);
-        let flushed = shared.clone();
-        let idle = config.checkpoint_idle;
-        let thread = Worker::spawn("nexus-drain", move |stop| flushed.run_flush(idle, stop))?;
+        let behind = Arc::new(WriteBehindBuffer::new(route.clone(), DELAY));
+        let checkpointer = Checkpointer::start(&shared.replica, config.checkpoint_idle, proposals.proposer().runtime());
         Ok(RaftZone {
             names: Arc::new(NameMap::new(shared.replica.clone(), proposals.clone())),
             user: (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw()),
@@ -166,7 +160,7 @@ impl RaftZone {
             inos,
             config,
             locks: OnceLock::new(),
-            flush_thread: Mutex::new(Some(thread)),
+            checkpointer,
         })
     }
 
@@ -255,7 +249,7 @@ impl RaftZone {
         self.replica().room.close();
         self.proposals.proposer().runtime().block_on(self.shared.group.shut_down());
         self.replica().close();
-        *self.flush_thread.lock() = None;
+        self.checkpointer.stop();
         self.replica().pending.fail_all(&Error::Unavailable("the zone is closed".into()));
         self.replica().checkpoint()
     }
@@ -268,7 +262,7 @@ impl Drop for RaftZone {
         self.replica().pending.fail_all(&Error::Unavailable("the zone is closed".into()));
         self.replica().room.close();
         self.replica().close();
-        *self.flush_thread.lock() = None;
+        self.checkpointer.stop();
     }
 }
 
@@ -294,29 +288,6 @@ impl RaftZone {
     /// Waits until every change acknowledged under a write delegation is committed.
     pub fn flush(&self) -> Result<()> {
         self.delegate.flush()
-    }
-}
-
-impl Shared {
-    fn run_flush(&self, idle: Duration, stop: &Stop) {
-        let mut seen = (self.replica.applied(), Instant::now());
-        loop {
-            if self.replica.is_flushed() {
-                self.replica.wait_change(self.replica.applied(), IDLE_INTERVAL);
-            }
-            if !stop.sleep(FLUSH_INTERVAL) {
-                return;
-            }
-            let applied = self.replica.applied();
-            if applied != seen.0 {
-                seen = (applied, Instant::now());
-            }
-            let is_idle = seen.1.elapsed() >= idle && self.replica.flushed_state() != self.replica.applied_state();
-            let flushed = if is_idle { self.replica.checkpoint() } else { self.replica.flush() };
-            if let Err(error) = flushed {
-                tracing::warn!("cannot flush a zone's changes to its metastore; they stay in memory: {error}");
-            }
-        }
     }
 }
 

@@ -3,11 +3,11 @@
 //! The TLS server name selects the zone. HTTP/2 then runs over the connection, and each request is bound to the
 //! connection's certificate.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -80,6 +80,10 @@ impl Default for Limits {
     }
 }
 
+/// The most connections that are in their handshake, and so are not authenticated yet.
+const MAX_HANDSHAKES: usize = 1024;
+/// A dormant zone's connection is closed after this time without a request. Monitoring usually asks more often.
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(18);
 /// The fraction of a certificate's remaining lifetime for which its connection stays open.
 const LIFETIME_FRACTION: f64 = 5.0 / 6.0;
 /// Bounds on the lifetime of a member's connection.
@@ -91,6 +95,7 @@ pub struct ServedZones {
     served: RwLock<HashMap<ZoneId, ZoneTls>>,
     /// One element for each live [`Opening`].
     opening: Mutex<Vec<ZoneId>>,
+    dormant: Mutex<HashSet<ZoneId>>,
 }
 
 /// Marks a zone as about to be served, until it is dropped.
@@ -124,6 +129,11 @@ impl ServedZones {
     /// Stops serving a zone. New connections, and requests on existing ones, are refused.
     pub fn remove(&self, zone: ZoneId) {
         self.served.write().remove(&zone);
+    }
+
+    /// Sets the zones whose unused connections are closed.
+    pub(crate) fn set_dormant(&self, zones: HashSet<ZoneId>) {
+        *self.dormant.lock() = zones;
     }
 
     pub(super) fn contains(&self, zone: ZoneId) -> bool {
@@ -170,6 +180,7 @@ pub(super) struct Shared {
     pub(super) parts: ServerParts,
     pub(super) refusals: Arc<Refusals>,
     pub(super) requests: Semaphore,
+    handshakes: Semaphore,
 }
 
 /// A connection after its handshake.
@@ -179,6 +190,7 @@ pub(super) struct Connection {
     pub(super) zone: ZoneId,
     /// The caller and its certificate's expiry time. `None` on an anonymous connection.
     pub(super) caller: Option<(Caller, i64)>,
+    last_request: Mutex<Instant>,
 }
 
 /// A running server. Dropping it stops it without waiting.
@@ -201,7 +213,12 @@ impl Server {
         let (stop, stopped) = watch::channel(false);
         let refusals = Arc::<Refusals>::default();
         let requests = Semaphore::new(parts.limits.requests);
-        let shared = Arc::new(Shared { parts, refusals: Arc::clone(&refusals), requests });
+        let shared = Arc::new(Shared {
+            parts,
+            refusals: Arc::clone(&refusals),
+            requests,
+            handshakes: Semaphore::new(MAX_HANDSHAKES),
+        });
         let task = Some(handle.spawn(accept(listener, shared, stopped)));
         Ok(Server { address, refusals, stop, task })
     }
@@ -279,6 +296,7 @@ async fn run(
         member_connection_lifetime(not_after_s.saturating_sub(shared.parts.clock.now().sec))
     });
     let connection = Arc::new(connection);
+    let unused = until_unused(Arc::clone(&connection));
     let service = service_fn(move |request| answer(Arc::clone(&connection), request));
     let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())
@@ -296,10 +314,23 @@ async fn run(
     tokio::select! {
         _ended = serving.as_mut() => return,
         () = tokio::time::sleep(lifetime) => if is_anonymous { return },
+        () = unused, if !is_anonymous => {}
         _ = stopped.changed() => {}
     }
     serving.as_mut().graceful_shutdown();
     let _ended = serving.await;
+}
+
+/// Resolves once a connection's zone is dormant, and it has had no request for [`UNUSED_TIMEOUT`].
+async fn until_unused(connection: Arc<Connection>) {
+    loop {
+        tokio::time::sleep(UNUSED_TIMEOUT / 3).await;
+        if connection.last_request.lock().elapsed() >= UNUSED_TIMEOUT
+            && connection.shared.parts.zones.dormant.lock().contains(&connection.zone)
+        {
+            return;
+        }
+    }
 }
 
 /// Returns the lifetime of a connection whose certificate expires in `left_s` seconds. The member has renewed the
@@ -316,6 +347,9 @@ async fn handshake(
     remote: SocketAddr,
     shared: &Arc<Shared>,
 ) -> std::result::Result<(TlsStream<TcpStream>, Connection), (Reason, String)> {
+    let Ok(_slot) = shared.handshakes.try_acquire() else {
+        return Err((Reason::TooManyConnections, "too many are in their handshake".into()));
+    };
     let failed = |error: std::io::Error| (classify(&error), error.to_string());
     super::idle_timeout::tune(&tcp).map_err(failed)?;
     let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await.map_err(failed)?;
@@ -340,7 +374,10 @@ async fn handshake(
             Some((caller, certificate.not_after_s))
         }
     };
-    Ok((stream, Connection { shared: Arc::clone(shared), remote, zone, caller }))
+    Ok((
+        stream,
+        Connection { shared: Arc::clone(shared), remote, zone, caller, last_request: Mutex::new(Instant::now()) },
+    ))
 }
 
 fn classify(error: &std::io::Error) -> Reason {
@@ -358,6 +395,7 @@ async fn answer(
     connection: Arc<Connection>,
     request: Request<Incoming>,
 ) -> std::result::Result<Response<Body>, Infallible> {
+    *connection.last_request.lock() = Instant::now();
     let Ok(_permit) = connection.shared.requests.try_acquire() else {
         return Ok(connection.refuse(Reason::Busy, "the limit is reached").into_http());
     };

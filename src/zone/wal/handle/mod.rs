@@ -77,6 +77,9 @@ pub struct WalStats {
     pub syncs: u64,
 }
 
+/// Takes a record's zone, number and payload.
+type RecordVisitor<'a> = dyn FnMut(ZoneIndex, Lsn, &[u8]) -> Result<()> + 'a;
+
 impl Wal {
     /// Opens the WAL in `dir`. A missing or empty directory is a new WAL. Recovery drops unsynced records from the
     /// first one whose content fails verification by `content`.
@@ -368,7 +371,9 @@ impl Wal {
                 "the WAL in {dir} starts at record {first}, but the metastore is only at record {after}: WAL segments are missing; {ADVICE}"
             )));
         }
-        self.visit(zone, RecordKind::Command, after, &mut |lsn, payload| visit(lsn, Command::decode(payload)?))
+        self.visit(RecordKind::Command, after, &mut |of, lsn, payload| {
+            if of == zone { visit(lsn, Command::decode(payload)?) } else { Ok(()) }
+        })
     }
 
     fn segments(&self) -> Result<(Vec<Scanned>, Lsn)> {
@@ -379,22 +384,16 @@ impl Wal {
         }
     }
 
-    /// Visits a zone's records of one kind after `after`.
-    fn visit(
-        &self,
-        zone: ZoneIndex,
-        kind: RecordKind,
-        after: Lsn,
-        visit: &mut dyn FnMut(Lsn, &[u8]) -> Result<()>,
-    ) -> Result<()> {
+    /// Visits the records of one kind after `after`.
+    fn visit(&self, kind: RecordKind, after: Lsn, visit: &mut RecordVisitor<'_>) -> Result<()> {
         let _full = self.full.lock();
         for Scanned { header, end } in self.segments()?.0.iter().filter(|segment| segment.end.0 > after.0 + 1) {
             let path = segment_path(&self.dir, header.number);
             let bytes = read_file(&*self.disk, &path, header.segment_bytes)?;
             let mut records = Records::new(&bytes, header, *end);
             for (record, payload) in records.by_ref() {
-                if record.lsn > after && record.zone == zone && record.kind == kind {
-                    visit(record.lsn, payload)?;
+                if record.lsn > after && record.kind == kind {
+                    visit(record.zone, record.lsn, payload)?;
                 }
             }
             if records.next_lsn() != *end {
@@ -410,7 +409,12 @@ impl Wal {
 
     /// Calls `visit` for each retained record of a replicated zone's Raft log, in order.
     pub fn replay_group(&self, zone: ZoneIndex, visit: &mut dyn FnMut(Lsn, &[u8]) -> Result<()>) -> Result<()> {
-        self.visit(zone, RecordKind::Group, Lsn(0), visit)
+        self.replay_groups(&mut |of, lsn, payload| if of == zone { visit(lsn, payload) } else { Ok(()) })
+    }
+
+    /// Calls `visit` for each retained record of all Raft logs, in order.
+    pub(crate) fn replay_groups(&self, visit: &mut RecordVisitor<'_>) -> Result<()> {
+        self.visit(RecordKind::Group, Lsn(0), visit)
     }
 
     /// Syncs everything, records a clean shutdown, and rejects further writes.

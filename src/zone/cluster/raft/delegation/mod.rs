@@ -159,7 +159,10 @@ struct State {
     keeps_journal: bool,
     times: worker::Times,
     stopping: bool,
-    stopped: bool,
+    /// Whether the worker thread is running. It exits while the zone is idle.
+    has_worker: bool,
+    /// The last request for a delegation may still commit, and the worker must then release it.
+    is_request_in_doubt: bool,
 }
 
 impl State {
@@ -368,13 +371,15 @@ impl Delegate {
         }
     }
 
-    /// Wakes the worker thread. The first call starts it, with the journal rounds to replay.
+    /// Wakes the worker thread, or starts it with the journal rounds to replay.
     fn wake(&self, left: Vec<JournalRound>) {
         let mut thread = self.thread.lock();
-        if thread.is_none() && !self.shared.state.lock().stopping {
+        let mut state = self.shared.state.lock();
+        if !state.has_worker && !state.stopping {
             let shared = self.shared.clone();
             let spawned = std::thread::Builder::new().name("nexus-delegate".into()).spawn(move || shared.run(&left));
             *thread = spawned.map_err(|error| tracing::warn!("cannot start the write delegation thread: {error}")).ok();
+            state.has_worker = thread.is_some();
         }
         self.shared.signal.notify();
     }
@@ -432,7 +437,7 @@ impl Delegate {
         state.stopping = true;
         self.shared.signal.notify();
         let Some(thread) = thread.take() else { return };
-        while !state.stopped {
+        while state.has_worker {
             if self.shared.changed.wait_until(&mut state, until).timed_out() {
                 // The thread exits once its current proposal fails.
                 return;

@@ -145,6 +145,7 @@ enum Action {
     Release { recalled: bool },
     Renew,
     Wait(Duration),
+    Idle,
     End,
 }
 
@@ -166,10 +167,20 @@ impl Shared {
                     }
                 }
                 Action::Wait(at_most) => self.signal.wait(seen, at_most),
+                Action::Idle => {
+                    self.signal.wait(seen, IDLE_TIMEOUT);
+                    let mut state = self.state.lock();
+                    // `Delegate::wake` notifies under this lock.
+                    if self.signal.count() == seen {
+                        state.journal = None;
+                        state.has_worker = false;
+                        return;
+                    }
+                }
                 Action::End => break,
             }
         }
-        self.state.lock().stopped = true;
+        self.state.lock().has_worker = false;
         self.changed.notify_all();
     }
 
@@ -217,7 +228,8 @@ impl Shared {
             // A request whose outcome was unknown has succeeded after all.
             Mode::Replicated if is_ours => Action::Release { recalled: false },
             Mode::Replicated if is_allowed && state.wants_more => Action::Acquire,
-            Mode::Replicated => Action::Wait(IDLE_SLEEP),
+            Mode::Replicated if state.is_request_in_doubt => Action::Wait(IDLE_SLEEP),
+            Mode::Replicated => Action::Idle,
         }
     }
 
@@ -402,6 +414,7 @@ impl Shared {
             Ok::<_, Error>(recall)
         });
         let now = Some(Instant::now());
+        state.is_request_in_doubt = taken.as_ref().is_err_and(Error::is_indeterminate);
         match taken {
             Ok(recall) => {
                 (state.times.used, state.times.renewed) = (now, now);

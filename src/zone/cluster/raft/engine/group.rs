@@ -100,6 +100,8 @@ impl Group {
             replication_lag_threshold: config.keep_entries.max(1),
             install_snapshot_timeout: 10 * 60 * 1000,
             purge_batch_size: 256,
+            // Statistics that nothing reads, which would take 144 KiB for each zone.
+            log_stage_capacity: Some(1),
             enable_pre_vote: Some(true),
             removed_leader_step_down: StepDownPolicy::After(millis(config.heartbeat)),
             // After a power cut, a former leader may lack entries that others have. Resuming its term could put

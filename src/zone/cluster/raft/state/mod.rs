@@ -1,6 +1,8 @@
 //! The replicated state machine: applying committed entries, and transferring the result as a Raft snapshot.
 
+pub mod budget;
 pub mod check;
+pub mod checkpointer;
 mod dropped_blobs;
 pub mod listener;
 pub mod proposers;

@@ -16,7 +16,9 @@ use nexus_kernel::{Command, Error, Ino, Lsn, MetaRead, Metastore, Outcome, Resul
 use parking_lot::{Condvar, Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
+use tokio::sync::Notify;
 
+use super::budget::SharedMemory;
 use super::check::{CHECK_KEY, CheckedState};
 use super::dropped_blobs::DroppedBlobs;
 use super::listener::{Change, Listener, RejectedChanges};
@@ -90,6 +92,9 @@ pub struct Replica {
     is_witness: bool,
     session: u64,
     config: ReplicaConfig,
+    pub(super) memory: Arc<SharedMemory>,
+    /// Notified when an entry has been applied.
+    pub(super) unflushed: Arc<Notify>,
     metastores: Arc<dyn Metastores>,
     listener: Arc<dyn Listener>,
     /// This node's proposals that await their results.
@@ -162,8 +167,22 @@ impl Replica {
         listener: Arc<dyn Listener>,
         config: ReplicaConfig,
     ) -> Result<Replica> {
+        let memory = SharedMemory::new(config.cache_bytes, u64::MAX);
+        Replica::open_in(memory, me, session, metastore, metastores, listener, config)
+    }
+
+    /// Opens a replica that shares `memory` with others.
+    pub(crate) fn open_in(
+        memory: Arc<SharedMemory>,
+        me: MemberId,
+        session: u64,
+        metastore: Arc<dyn Metastore>,
+        metastores: Arc<dyn Metastores>,
+        listener: Arc<dyn Listener>,
+        config: ReplicaConfig,
+    ) -> Result<Replica> {
         let mark = read_applied_state(&*metastore.snapshot()?)?;
-        let state = State::over(metastore, config.cache_bytes)?;
+        let state = State::over(metastore, memory.caches())?;
         let applied = AtomicU64::new(mark.applied.map_or(0, |at| at.index + 1));
         let paused = AtomicBool::new(pause_mark(&state)?.is_some());
         let commands = AtomicU8::new(agreed_version(&state, &mark.membership)?);
@@ -176,6 +195,8 @@ impl Replica {
             is_witness: false,
             session,
             config,
+            memory,
+            unflushed: Arc::default(),
             metastores,
             listener,
             pending: Pending::default(),
@@ -348,6 +369,7 @@ impl Replica {
         self.applied.store(entry.position.index + 1, Ordering::Release);
         self.listener.reached(entry.position.index + 1);
         drop(applying);
+        self.unflushed.notify_one();
         self.notify_waiters();
         Ok(())
     }
@@ -680,7 +702,7 @@ impl Replica {
         }
         let expect = mark.applied;
         self.metastores.promote(staged)?;
-        let state = Arc::new(State::over(staged.clone(), self.config.cache_bytes)?);
+        let state = Arc::new(State::over(staged.clone(), self.memory.caches())?);
         self.listener.publishes(None);
         // Before the files, which must never be seen without their mapping of owners.
         *self.settings.write() = read_settings(&state)?;

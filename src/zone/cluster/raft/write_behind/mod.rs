@@ -17,7 +17,7 @@ mod tests;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -33,6 +33,8 @@ use readers::Readers;
 
 /// How long a write waits for others to be proposed with.
 pub const DELAY: Duration = Duration::from_millis(20);
+/// How long the thread waits for another write before it exits.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The bytes and writes at which a layer is proposed without further delay.
 const FLUSH_BYTES: u64 = 4 << 20;
 const FLUSH_WRITES: usize = 256;
@@ -77,10 +79,10 @@ type Reader<'a> = dyn FnMut(&dyn MetaRead) -> Result<()> + 'a;
 /// The buffered writes of a zone, and the thread that proposes them when they are due.
 pub struct WriteBehindBuffer {
     shared: Arc<Shared>,
-    thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 struct Shared {
+    this: Weak<Shared>,
     sink: Arc<dyn Sink>,
     delay: Duration,
     state: Mutex<State>,
@@ -108,6 +110,8 @@ struct State {
     writes: usize,
     /// Whether the thread is busy proposing and so cannot take another layer.
     running: bool,
+    /// `None` while the zone is idle.
+    thread: Option<JoinHandle<()>>,
     stopping: bool,
     stopped: bool,
 }
@@ -183,9 +187,10 @@ impl State {
 }
 
 impl WriteBehindBuffer {
-    /// Creates an empty buffer and starts its thread.
-    pub fn start(sink: Arc<dyn Sink>, delay: Duration) -> Result<WriteBehindBuffer> {
-        let shared = Arc::new(Shared {
+    /// Creates an empty buffer.
+    pub fn new(sink: Arc<dyn Sink>, delay: Duration) -> WriteBehindBuffer {
+        let shared = Arc::new_cyclic(|this| Shared {
+            this: this.clone(),
             sink,
             delay,
             state: Mutex::default(),
@@ -194,10 +199,7 @@ impl WriteBehindBuffer {
             due: Condvar::new(),
             progress: Condvar::new(),
         });
-        let worker = shared.clone();
-        let thread = std::thread::Builder::new().name("nexus-behind".into()).spawn(move || worker.run_due());
-        let thread = thread.map_err(|error| Error::from_io("start the write-behind thread", &error))?;
-        Ok(WriteBehindBuffer { shared, thread: Mutex::new(Some(thread)) })
+        WriteBehindBuffer { shared }
     }
 
     /// Returns an inode with its buffered writes applied. `below` reads it without them.
@@ -244,7 +246,7 @@ impl WriteBehindBuffer {
         let dirty: Vec<Ino> = state.files.keys().copied().collect();
         for ino in dirty {
             if state.schedule(ino, Instant::now()) {
-                self.shared.due.notify_one();
+                self.shared.wake(&mut state);
             }
         }
         while !state.files.is_empty() {
@@ -261,13 +263,17 @@ impl WriteBehindBuffer {
         let mut state = self.shared.state.lock();
         state.stopping = true;
         self.shared.due.notify_one();
+        if state.thread.is_none() && !state.stopped {
+            self.shared.reject_buffered(&mut state);
+        }
         while !state.stopped {
             if self.shared.progress.wait_until(&mut state, until).timed_out() {
                 return;
             }
         }
+        let thread = state.thread.take();
         drop(state);
-        if let Some(thread) = self.thread.lock().take()
+        if let Some(thread) = thread
             && thread.join().is_err()
         {
             tracing::error!("the write-behind thread has panicked");
@@ -326,6 +332,19 @@ impl WriteBehind for WriteBehindBuffer {
 }
 
 impl Shared {
+    /// Wakes the thread, starting it if needed.
+    fn wake(&self, state: &mut State) {
+        if state.thread.is_some() || state.stopping {
+            self.due.notify_one();
+            return;
+        }
+        let Some(this) = self.this.upgrade() else { return };
+        match std::thread::Builder::new().name("nexus-behind".into()).spawn(move || this.run_due()) {
+            Ok(thread) => state.thread = Some(thread),
+            Err(error) => tracing::warn!("cannot start a thread, so writes commit only at close or fsync: {error}"),
+        }
+    }
+
     fn is_clean(&self) -> bool {
         self.files.load(Ordering::SeqCst) == 0
     }
@@ -373,7 +392,7 @@ impl Shared {
     /// Waits for a file's full open layer to go in flight, so that a new layer can accept writes.
     fn wait_for_open_layer(&self, ino: Ino, mut state: MutexGuard<'_, State>) {
         let is_going = state.files.get(&ino).is_some_and(|file| file.in_flight.is_some());
-        if is_going || !(state.running || state.stopping) {
+        if is_going || !(state.running || state.stopping || state.thread.is_none()) {
             // Either the in-flight layer is retired, or the thread takes the open layer, which is due.
             self.progress.wait(&mut state);
         } else {
@@ -394,7 +413,7 @@ impl Shared {
         let inode = file.layers().iter().fold(below, |inode, layer| layer.over(inode));
         self.files.store(state.files.len(), Ordering::SeqCst);
         if is_first && state.schedule(ino, due) {
-            self.due.notify_one();
+            self.wake(&mut state);
         }
         Ok(Some(inode))
     }
@@ -425,7 +444,7 @@ impl Shared {
             (false, false) => false,
         };
         if wakes {
-            self.due.notify_one();
+            self.wake(state);
         }
         inode
     }
@@ -548,7 +567,7 @@ impl Shared {
             } else {
                 let due = file.due;
                 if state.schedule(ino, due) {
-                    self.due.notify_one();
+                    self.wake(state);
                 }
             }
         }
@@ -597,13 +616,24 @@ impl Shared {
             state.next_wake = state.due.first().map(|(at, _)| *at);
             match state.next_wake {
                 Some(at) => drop(self.due.wait_until(&mut state, at)),
-                None => self.due.wait(&mut state),
+                None => {
+                    let has_timed_out = self.due.wait_for(&mut state, IDLE_TIMEOUT).timed_out();
+                    if has_timed_out && state.due.is_empty() && !state.stopping {
+                        state.thread = None;
+                        return;
+                    }
+                }
             }
         }
+        self.reject_buffered(&mut state);
+    }
+
+    /// Fails the writes that are left when the zone closes.
+    fn reject_buffered(&self, state: &mut MutexGuard<'_, State>) {
         let dirty: Vec<Ino> = state.files.keys().copied().collect();
         let rounds: Vec<Round> = dirty.into_iter().filter_map(|ino| state.take(ino)).collect();
         let results = vec![Err(Error::Unavailable("the zone is closed".into())); rounds.len()];
-        MutexGuard::unlocked(&mut state, || self.end_all(rounds, results));
+        MutexGuard::unlocked(state, || self.end_all(rounds, results));
         state.stopped = true;
         self.progress.notify_all();
     }

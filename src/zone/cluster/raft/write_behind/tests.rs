@@ -167,7 +167,7 @@ impl Sink for TestSink {
 fn begin(delay: Duration) -> (Arc<TestSink>, WriteBehindBuffer, Ino) {
     let sink = TestSink::new();
     let ino = file(&sink.zone, "file");
-    let behind = WriteBehindBuffer::start(sink.clone(), delay).unwrap();
+    let behind = WriteBehindBuffer::new(sink.clone(), delay);
     (sink, behind, ino)
 }
 

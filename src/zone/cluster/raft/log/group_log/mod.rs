@@ -6,7 +6,7 @@
 //!
 //! All unpurged entries are held in memory, so the group must purge regularly.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -137,6 +137,28 @@ impl GroupLog {
             replay.take(decode("Raft log record", payload)?, lsn, payload.len());
             Ok(())
         })?;
+        GroupLog::from_replay(flusher, zone, replay)
+    }
+
+    /// Replays the Raft logs of several zones in one pass over the WAL. Leaves out those that are damaged.
+    pub(crate) fn open_all(flusher: &Arc<Flusher>, zones: &[ZoneIndex]) -> Result<BTreeMap<ZoneIndex, GroupLog>> {
+        let mut replays: BTreeMap<ZoneIndex, Replay> = zones.iter().map(|zone| (*zone, Replay::default())).collect();
+        flusher.log().replay_groups(&mut |zone, lsn, payload| {
+            if let Some(replay) = replays.get_mut(&zone) {
+                replay.take(decode("Raft log record", payload)?, lsn, payload.len());
+            }
+            Ok(())
+        })?;
+        let mut logs = BTreeMap::new();
+        for (zone, replay) in replays {
+            if let Ok(log) = GroupLog::from_replay(flusher.clone(), zone, replay) {
+                logs.insert(zone, log);
+            }
+        }
+        Ok(logs)
+    }
+
+    fn from_replay(flusher: Arc<Flusher>, zone: ZoneIndex, replay: Replay) -> Result<GroupLog> {
         match replay.error {
             Some(error) => Err(error),
             None => Ok(GroupLog { flusher, zone, content: Mutex::new(replay.content) }),
@@ -152,6 +174,17 @@ impl GroupLog {
     /// The total size of the retained entries, in bytes.
     pub fn bytes(&self) -> usize {
         self.content.lock().bytes
+    }
+
+    /// The approximate memory of the retained entries.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let content = self.content.lock();
+        content.bytes + content.entries.len() * size_of::<StoredEntry>()
+    }
+
+    /// Whether the group pins so many WAL segments that [`GroupLog::release_wal`] is due.
+    pub(crate) fn pins_wal(&self) -> bool {
+        self.flusher.log().held_back_by(self.zone) > MAX_PINNED_SEGMENTS
     }
 
     /// The index to purge up to so that about `bytes` of entries remain. `None` if the log is already that small.
@@ -243,7 +276,7 @@ impl GroupLog {
         let log = self.flusher.log();
         log.sync_to(content.purged_by)?;
         self.release_records(&content)?;
-        if log.held_back_by(self.zone) <= MAX_PINNED_SEGMENTS {
+        if !self.pins_wal() {
             return Ok(());
         }
         let mut records: Vec<Record> = content.vote.map(Record::Vote).into_iter().collect();
@@ -327,6 +360,7 @@ impl Content {
                 while self.entries.front().is_some_and(|stored| stored.entry.position.index <= upto.index) {
                     self.bytes -= self.entries.pop_front().map_or(0, |stored| stored.bytes);
                 }
+                self.entries.shrink_to(4 * self.entries.len());
                 self.purged = self.purged.max(Some(upto));
                 self.marked(lsn);
             }

@@ -1,0 +1,140 @@
+//! Many zones on the same members: what an idle one costs, and that it still works.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::zones::{Node, Nodes, expect};
+use nexus_harness::failure::{Check, During, ensure, fail};
+use nexus_harness::lab::Lab;
+use nexus_harness::tool::{Tool, wait_until};
+
+/// More than a node needs for its idle zones to become dormant.
+const ZONES: u64 = 12;
+const MODES: [&str; 3] = ["strong", "fast", "eventual"];
+/// Enough files for a write delegation.
+const FILES: u64 = 12;
+/// The most that a further idle zone may cost.
+const ZONE_DISK_KIB: u64 = 1024;
+const ZONE_MEMORY_KIB: u64 = 2048;
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// What a daemon uses.
+#[derive(Debug, Default)]
+struct Cost {
+    threads: u64,
+    sockets: u64,
+    memory_kib: u64,
+    disk_kib: u64,
+}
+
+impl Cost {
+    fn of(node: &Node) -> Check<Cost> {
+        let pid = node.mount.pid()?;
+        let mut sockets = 0;
+        for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
+            let target = fs::read_link(entry?.path()).unwrap_or_default();
+            sockets += u64::from(target.to_string_lossy().starts_with("socket:"));
+        }
+        // All zones share the WAL. `du` fails if a file vanishes, but still prints the total.
+        let used = Tool::new("du").args(["-sk", "--exclude=log"]).arg(node.mount.data()).run()?.out;
+        let Some(Ok(disk_kib)) = used.split_whitespace().next().map(str::parse) else { fail!("du printed {used}") };
+        let threads = fs::read_dir(format!("/proc/{pid}/task"))?.count() as u64;
+        Ok(Cost { threads, sockets, memory_kib: node.mount.memory_kib()?, disk_kib })
+    }
+}
+
+fn await_cost(node: &Node, is_low: impl Fn(&Cost) -> bool) -> Check {
+    let mut cost = Cost::default();
+    let waited = wait_until("idle zones cost little", TIMEOUT, || {
+        cost = Cost::of(node)?;
+        Ok(is_low(&cost))
+    });
+    println!("    with {ZONES} more zones: {cost:?}");
+    waited.during(format!("{cost:?}"))
+}
+
+fn directory(node: &Node, number: u64) -> PathBuf {
+    node.mount.point().join(format!("z{number}"))
+}
+
+fn add_zone(nodes: &Nodes, number: u64, mode: &str) -> Check {
+    let first = nodes.at(0)?;
+    let shared = directory(first, number);
+    fs::create_dir(&shared)?;
+    first.mount.program().arg("share").arg(&shared).args(["--mode", mode]).ok()?;
+    for node in nodes.0.iter().skip(1) {
+        let invitation = first.zone(&["invite", &format!("z{number}")]).ok()?;
+        node.mount.program().arg("join").arg(invitation.trim()).arg(directory(node, number)).ok()?;
+    }
+    for file in 0..FILES {
+        fs::write(shared.join(file.to_string()), number.to_string())?;
+    }
+    Ok(())
+}
+
+/// Shares and joins zones of all modes at the same time.
+fn add_zones(nodes: &Nodes) -> Check {
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for (number, mode) in (0..ZONES).zip(MODES.into_iter().cycle()) {
+            threads.push(scope.spawn(move || add_zone(nodes, number, mode)));
+        }
+        for thread in threads {
+            let Ok(added) = thread.join() else { fail!("a thread has panicked") };
+            added?;
+        }
+        Ok(())
+    })
+}
+
+/// Changes each zone on one member, and reads that and an old file on another.
+fn use_all(writer: &Node, reader: &Node, name: &str) -> Check {
+    for number in 0..ZONES {
+        fs::write(directory(writer, number).join(name), name)?;
+        expect(&directory(reader, number).join(name), name.as_bytes())?;
+        expect(&directory(reader, number).join("0"), number.to_string().as_bytes())?;
+    }
+    Ok(())
+}
+
+pub fn idle_cost(lab: &Lab) -> Check {
+    let nodes = Nodes::new(lab, 2)?;
+    let with_one: Vec<Cost> = nodes.0.iter().map(Cost::of).collect::<Check<_>>()?;
+    add_zones(&nodes)?;
+    for (node, one) in nodes.0.iter().zip(with_one) {
+        println!("    with one zone: {one:?}");
+        await_cost(node, |cost| {
+            cost.threads <= one.threads + 2
+                && cost.disk_kib <= one.disk_kib + ZONES * ZONE_DISK_KIB
+                && cost.memory_kib <= one.memory_kib + ZONES * ZONE_MEMORY_KIB
+        })?;
+    }
+    use_all(nodes.at(1)?, nodes.at(0)?, "awake")?;
+    nodes.finish()
+}
+
+/// Waits until the zones have closed their connections.
+fn await_dormancy(nodes: &Nodes) -> Check {
+    // Each zone has four while it is awake, and some have just had their turn.
+    nodes.0.iter().try_for_each(|node| await_cost(node, |cost| cost.sockets <= 2 * ZONES))
+}
+
+pub fn dormant(lab: &Lab) -> Check {
+    let mut nodes = Nodes::new(lab, 3)?;
+    add_zones(&nodes)?;
+    await_dormancy(&nodes)?;
+    use_all(nodes.at(2)?, nodes.at(1)?, "awake")?;
+    await_dormancy(&nodes)?;
+    nodes.at_mut(0)?.mount.kill()?;
+    let survivor = nodes.at(1)?;
+    for number in 0..ZONES {
+        fs::write(directory(survivor, number).join("later"), "later")?;
+    }
+    nodes.at_mut(0)?.mount.start()?;
+    for number in 0..ZONES {
+        let path = directory(nodes.at(0)?, number).join("later");
+        wait_until("the old leader has caught up", TIMEOUT, || Ok(fs::read(&path).is_ok_and(|read| read == b"later")))?;
+    }
+    nodes.finish()
+}
