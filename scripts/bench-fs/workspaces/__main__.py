@@ -3,15 +3,12 @@
 import argparse
 import os
 import resource
-import signal
-import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 
 from . import crowd, fork, programs, scale
-from .lab import Lab, Options, run
+from .lab import SCRATCH_VARIABLE, Lab, Options, isolate, run
 
 GROUPS = {"programs": programs.measure, "fork": fork.measure, "crowd": crowd.measure, "scale": scale.measure}
 # Each size's option, its help, its default, and its default with --quick.
@@ -25,7 +22,6 @@ SIZES = [
     ("busy", "crowd: clients that work", 20, 2),
     ("busy-s", "crowd: seconds for which they work", 30, 2),
 ]
-SCRATCH_VARIABLE = "NEXUS_BENCH_SCRATCH"
 
 
 def parse() -> tuple[list[str], Options]:
@@ -64,32 +60,11 @@ def parse() -> tuple[list[str], Options]:
     return flags.groups or list(GROUPS), options
 
 
-def isolate(options: Options) -> int:
-    """Runs this program again. Nothing else can reach its servers, and its mounts and daemons end with it."""
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)
-    with tempfile.TemporaryDirectory(prefix="nexus-bench-", dir=options.temporary) as scratch:
-        namespaces = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
-        # The shell stays as process 1, to reap the daemons.
-        command = [*namespaces, "bash", "-c", '"$@"; exit', "bash", *sys.orig_argv]
-        # The pipe closes when the namespace ends, which is later than the death of unshare.
-        ended, held = os.pipe()
-        child = subprocess.Popen(command, env={**os.environ, SCRATCH_VARIABLE: scratch}, pass_fds=[held], start_new_session=True)
-        os.close(held)
-        try:
-            return child.wait()
-        except KeyboardInterrupt:
-            child.kill()
-            child.wait()
-            os.read(ended, 1)
-            return 130
-
-
 def main() -> int:
     groups, options = parse()
     scratch = os.environ.get(SCRATCH_VARIABLE)
     if scratch is None:
-        return isolate(options)
+        return isolate(options.temporary)
 
     for name in list(os.environ):
         if name.startswith(("NEXUS_", "AWS_", "GIT_")) or name.lower().endswith("_proxy"):

@@ -1,6 +1,7 @@
 """What all groups share: the options, temporary directories, child processes and the list of failures."""
 
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -14,6 +15,8 @@ Word = str | Path
 ROUND_TRIP_MS = 10
 # A command or a start that takes longer has failed.
 TIMEOUT_S = 900
+# Names the temporary directory, inside the namespaces of `isolate`.
+SCRATCH_VARIABLE = "NEXUS_BENCH_SCRATCH"
 
 
 class Failure(Exception):
@@ -88,6 +91,27 @@ def daemon(log: Path, ready: str | Callable[[], bool], *words: Word) -> Iterator
                 process.wait(TIMEOUT_S)
             finally:
                 process.kill()
+
+
+def isolate(temporary: Path) -> int:
+    """Runs this program again. Nothing else can reach its servers, and its mounts and daemons end with it."""
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    with tempfile.TemporaryDirectory(prefix="nexus-bench-", dir=temporary) as scratch:
+        namespaces = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
+        # The shell stays as process 1, to reap the daemons.
+        command = [*namespaces, "bash", "-c", '"$@"; exit', "bash", *sys.orig_argv]
+        # The pipe closes when the namespace ends, which is later than the death of unshare.
+        ended, held = os.pipe()
+        child = subprocess.Popen(command, env={**os.environ, SCRATCH_VARIABLE: scratch}, pass_fds=[held], start_new_session=True)
+        os.close(held)
+        try:
+            return child.wait()
+        except KeyboardInterrupt:
+            child.kill()
+            child.wait()
+            os.read(ended, 1)
+            return 130
 
 
 def sync_file_system(path: Path) -> None:
