@@ -36,6 +36,7 @@ pub(crate) struct Dormancy {
     opened: Instant,
     /// The interval between its turns, or 0 if the node has few zones.
     interval_ms: AtomicU64,
+    /// 0 before the first pass.
     inventory_version: AtomicU64,
 }
 
@@ -86,7 +87,7 @@ fn pass(node: &ZoneNode, were_dormant: &HashSet<ZoneId>) -> HashSet<ZoneId> {
         joined.dormancy.interval_ms.store(interval_ms, Ordering::Relaxed);
         let inventory_version = joined.integrity.inventory_version(joined);
         let previous = joined.dormancy.inventory_version.swap(inventory_version, Ordering::Relaxed);
-        if previous != inventory_version && interval_ms > 0 {
+        if previous != inventory_version && previous != 0 {
             // All members must take a census, and the zone may be dormant on any of them.
             joined.zone().group().rest().note_activity(Instant::now());
         }

@@ -161,18 +161,26 @@ impl Quiescence {
 
     /// Records a Raft message from the leader, and wakes this member if it is quiescent.
     pub fn note_leader_contact(&self, now: Instant) {
-        let since = now.saturating_duration_since(self.created).as_millis();
-        self.heard_ms.store(u64::try_from(since).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.set_heard(now);
         if self.is_quiescent() {
             self.note_activity(now);
         }
+    }
+
+    fn set_heard(&self, at: Instant) {
+        let since = at.saturating_duration_since(self.created).as_millis();
+        self.heard_ms.fetch_max(u64::try_from(since).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     fn wake(&self, state: &mut State) {
         match state.phase {
             Phase::Awake => return,
             Phase::Agreeing { .. } | Phase::Leading { .. } => self.timers.lead(),
-            Phase::Following { .. } => self.timers.listen(),
+            Phase::Following { heard, .. } => {
+                // Otherwise the leader would seem to have been silent since the group became quiescent.
+                self.set_heard(heard);
+                self.timers.listen();
+            }
         }
         self.enter(state, Phase::Awake);
     }
