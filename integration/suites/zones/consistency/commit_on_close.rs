@@ -25,12 +25,12 @@ const TEXT: &[u8] = b"the saved text\n";
 
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("close: an extracted or rewritten file takes one log entry", one_entry),
+        Case::new("close: an extracted or rewritten file takes one log entry, and so does each other call", one_entry),
         Case::new("close: a closed file survives the loss of its machine", |lab| machine_lost(lab, "strong")),
         Case::new("close: a closed file survives in a fast zone too", |lab| machine_lost(lab, "fast")).long(),
         Case::new("close: after a revocation close and fsync fail, and the changes are kept", revoked),
         Case::new("close: a recall, a lock and the size bound commit early", early),
-        Case::new("close: rename, unlink, mkdir and chmod are synchronous", synchronous),
+        Case::new("close: rename, unlink, mkdir and chmod survive the suspension of their node", synchronous).long(),
         Case::new("close: without a quorum close and mkdir fail", without_quorum).long(),
         Case::new("close: a file that stays open commits after a while", left_open).long(),
     ]
@@ -105,7 +105,7 @@ fn one_entry(lab: &Lab) -> Check {
         let before = entries(alice)?;
         Tool::shell(script).within(&alice.zone).ok()?;
         let used = entries(alice)? - before;
-        println!("    {script}: {FILES} files in {used} entries");
+        println!("    {script}: {used} entries");
         Ok(used)
     };
     // The first few files earn the delegation.
@@ -120,9 +120,13 @@ fn one_entry(lab: &Lab) -> Check {
         let metadata = fs::metadata(&path)?;
         ensure!(metadata.uid() == 7 && metadata.mode() & 0o777 == 0o644, "{metadata:?}");
     }
+    // A call that returned early would share an entry with the next. The new files keep the delegation in use.
+    let used =
+        count("touch $(seq 20) && for n in $(seq 10); do : > a && chmod 600 a && mkdir d$n && mv a b && rm b; done")?;
+    ensure!(used >= 20 * 2 + 10 * 5, "only {used} entries for calls that are synchronous");
     remount(alice, "zone_commit=sync")?;
-    let used = count("mkdir sync && tar -C sync -xf ../files.tar")?;
-    ensure!(used >= 4 * FILES, "only {used} entries with zone_commit=sync");
+    let used = count("mkdir sync && tar -C sync -xf ../files.tar $(seq -f source/%g 20)")?;
+    ensure!(used >= 4 * 20, "only {used} entries with zone_commit=sync");
     remount(alice, CLOSE)?;
     close(defer(alice)?.file)?;
     nodes.agree()?;

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use nexus_bench::{Context, Failure, Report, Role, Unit};
@@ -107,5 +108,23 @@ fn rows(
     let started = Instant::now();
     small::read_files(&site.reader.join("small"), bench.sizes.tree_files, seed)?;
     record("small files: first read on another node", files, started.elapsed());
+
+    // Restoring an owner other than root is one more call per file.
+    let foreign = archive.with_file_name("foreign.tar");
+    time_program(
+        bench.interrupt,
+        Command::new("tar")
+            .args(["--owner=7", "--transform=s/small/foreign/", "-cf"])
+            .arg(&foreign)
+            .arg("-C")
+            .arg(&site.writer)
+            .arg("small"),
+    )?;
+    Cache::AsIs.prepare()?;
+    record(
+        "small files: untar with another owner",
+        files,
+        time_program(bench.interrupt, &mut small::unpack(&foreign, &site.writer))?.0,
+    );
     Ok(())
 }
