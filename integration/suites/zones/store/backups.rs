@@ -1,7 +1,6 @@
 //! The backups in a zone's store, their restore, and the fencing of the zone that a restore or recovery replaces.
 
 use std::fs;
-use std::time::UNIX_EPOCH;
 
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -12,12 +11,11 @@ use super::files::{FILE_BYTES, TestFile, verify_all, while_writing, write};
 use super::fixture::{Bucket, await_condition, await_health, await_store, flush, join, start_again, store_status};
 use crate::zones::{Node, Nodes, TIMEOUT};
 
-/// Waits until the current second is over, and returns it. Backups are chosen by whole seconds.
-fn end_of_second() -> Check<i64> {
-    let now = || Check::Ok(UNIX_EPOCH.elapsed()?.as_secs().cast_signed());
-    let second = now()?;
-    wait_until("the second is over", TIMEOUT, || Ok(now()? > second))?;
-    Ok(second)
+/// Backs the zone up, and returns the time of that backup.
+fn back_up(node: &Node) -> Check<i64> {
+    flush(node)?;
+    let Some(time) = store_status(node)?.last_backup else { fail!("there is no backup after a flush") };
+    Ok(time)
 }
 
 /// Deletes all files on a member of a fenced zone, which must then neither back up nor delete an object.
@@ -44,10 +42,12 @@ pub fn newest(lab: &Lab) -> Check {
         "mkdir -m 750 dir; ln of-bob dir/link; ln -s of-bob symlink; truncate -s 1M hole; setfattr -n user.a -v b dir";
     Tool::shell(script).within(&bob.zone).ok()?;
     let expected = tree::read(&bob.zone)?;
-    let changed = end_of_second()?;
-    // Only a change causes a further backup.
-    bob.ok("snapshot create zone last")?;
-    await_store(bob, "the new leader has backed up", |store| store.last_backup > Some(changed))?;
+    // The next backup may have begun before those changes, and only a change causes a further one.
+    for _ in 0..2 {
+        let last = store_status(bob)?.last_backup;
+        Tool::shell("chmod 750 dir").within(&bob.zone).ok()?;
+        await_store(bob, "the new leader has backed up", |store| store.last_backup > last)?;
+    }
 
     let mut nodes = Nodes(vec![bucket.restore("")?]);
     empty_fenced_zone(&bucket, bob)?;
@@ -71,8 +71,7 @@ pub fn earlier(lab: &Lab) -> Check {
     let deleted = write(alice, "deleted")?;
     let mut time = 0;
     let series = while_writing(&bob.zone, "series", || {
-        flush(alice)?;
-        time = end_of_second()?;
+        time = back_up(alice)?;
         Ok(())
     })?;
     Tool::shell("rm ./*").within(&alice.zone).ok()?;
@@ -112,8 +111,7 @@ pub fn expiry(lab: &Lab) -> Check {
     let alice = nodes.at(0)?;
     ensure!(store_status(alice)?.keep_backups_seconds == 7 * 86_400, "backups are not kept for a week");
     let deleted = write(alice, "deleted")?;
-    flush(alice)?;
-    let time = end_of_second()?;
+    let time = back_up(alice)?;
     deleted.remove(&alice.zone)?;
     let kept = write(alice, "kept")?;
     flush(alice)?;

@@ -39,9 +39,8 @@ pub fn under_writes(lab: &Lab) -> Check {
     }
     files.extend(old);
     verify_all(bob, &files)?;
+    saved.verify(&bob.path(".snapshots/first"))?;
     await_health(&nodes)?;
     nodes.finish()?;
-    let restored = second.restore("")?;
-    saved.verify(&restored.path(".snapshots/first"))?;
-    verify_all(&restored, &files)
+    verify_all(&second.restore("")?, &files)
 }

@@ -36,8 +36,8 @@ pub fn from_before_share(lab: &Lab) -> Check {
         }
         file.verify(alice.mount.point())?;
     }
-    for file in shared.iter().take(1) {
-        ensure!(!find(bucket.server.dir(), &file.sample())?.is_empty(), "the search does not find shared bytes either");
+    for file in &shared {
+        ensure!(!find(bucket.server.dir(), &file.sample())?.is_empty(), "the search does not find {}", file.name);
     }
     nodes.finish()?;
     verify_all(&bucket.restore("")?, &shared)
