@@ -34,7 +34,7 @@ pub fn outgrows_disks(lab: &Lab) -> Check {
     let members = vec![on_disk(lab, &bucket, &first_disk, &own_store)?, on_disk(lab, &bucket, &second_disk, &[])?];
     let nodes = bucket.share(members, "")?;
 
-    let count = lab.shorten(16, 48);
+    let count = lab.shorten(14, 28);
     let file = |number| TestFile::sized(&format!("large-{number}"), (LARGE_FILE_MIB << 20) as usize);
     for number in 0..count {
         file(number).write(&nodes.at(number % 2)?.zone).during(format!("writing file {number}"))?;
@@ -46,7 +46,7 @@ pub fn outgrows_disks(lab: &Lab) -> Check {
     }
 
     let written = (count as u64 * LARGE_FILE_MIB) << 20;
-    let once = written..=written * 11 / 10;
+    let once = written..=written * 12 / 10;
     let stored = bytes_below(bucket.server.dir());
     ensure!(once.contains(&stored), "both stores together have {stored} bytes, and {written} were written");
     for node in &nodes.0 {

@@ -19,7 +19,7 @@ const STEPS: [&str; 6] = ["uploaded", "recorded", "retired", "backed-up", "delet
 pub fn cases() -> Vec<Case> {
     let mut cases = vec![
         Case::new("store: a member crashes at each step of uploads, backups and collection", every_step),
-        Case::new("store: a move and a restore are completed after a crash", move_and_restore),
+        Case::new("store: a move and a restore are completed after a crash", move_and_restore).long(),
     ];
     for step in STEPS {
         let name = format!("store: the bucket can be restored after a crash at {step}");

@@ -6,8 +6,9 @@ use std::io::ErrorKind;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
+use rustix::process::Signal;
 
-use super::files::{FILE_BYTES, TestFile, find, local_copies, verify_all, write};
+use super::files::{FILE_BYTES, SMALL_BYTES, TestFile, find, local_copies, verify_all, write};
 use super::fixture::{Bucket, await_condition, await_health, await_store, flush, start_again, store_status};
 use crate::zones::{TIMEOUT, expect};
 
@@ -101,12 +102,23 @@ pub fn offline(lab: &Lab) -> Check {
     }
     bob.ok("evict zone")?;
     // What a member has just written needs no pin, whether it has been uploaded or not.
-    files.push(write(bob, "uploaded")?);
+    // Without access, it is certain that another member does the upload.
+    bob.ok("zone store zone --revoke")?;
+    let uploaded = write(bob, "uploaded")?;
     flush(bob)?;
+    let cache = bob.mount.data().join("zone-cache");
+    for piece in uploaded.bytes().chunks(SMALL_BYTES) {
+        let sample = piece.get(..8).unwrap_or_default();
+        wait_until("the writer has cached its file", TIMEOUT, || Ok(!find(&cache, sample)?.is_empty()))?;
+    }
+    files.push(uploaded);
+    // These two are uploaded only after their writer has gone offline.
+    bucket.server.signal(Signal::STOP)?;
     files.push(write(bob, "pinned/last")?);
     files.push(write(bob, "last")?);
     bob.ok(sync)?;
     bob.ok("zone offline")?;
+    bucket.server.signal(Signal::CONT)?;
 
     in_base.remove(&alice.zone)?;
     alice.ok(sync)?;

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `registry`, `resources`, `zone_store` | The state of the node and of each zone |
 //! | `approval`, `bucket`, `access` | Which stores this node may use, and its connections to them |
-//! | `backlog`, `upload`, `reader` | The write path and the read path |
+//! | `backlog`, `upload`, `own_content`, `reader` | The write path and the read path |
 //! | `backup`, `restore`, `collect`, `verify`, `migration` | The maintainer's jobs |
 //! | `tasks`, `status` | When those run, and how they fare |
 
@@ -15,6 +15,7 @@ mod backup;
 mod bucket;
 mod collect;
 mod migration;
+mod own_content;
 mod reader;
 mod registry;
 mod resources;

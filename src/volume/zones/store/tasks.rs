@@ -7,6 +7,7 @@ use nexus_kernel::{BlobId, Error, ReadSet, Result, Zone};
 use nexus_zone::cluster::store::records::{DAMAGED, RETIRED};
 use nexus_zone::or_tiny;
 
+use super::own_content::OwnContent;
 use super::zone_store::ZoneStore;
 use super::{access, backup, collect, migration, status, upload, verify};
 
@@ -78,6 +79,7 @@ pub struct Maintenance {
     backups: Pace,
     repairs: Pace,
     next_sweep: Option<Instant>,
+    own_content: OwnContent,
 }
 
 /// Checks the store if that is due, and uploads what is.
@@ -140,6 +142,9 @@ pub fn maintain(store: &ZoneStore) -> Outlook {
 
 impl Maintenance {
     fn run(&mut self, store: &ZoneStore) -> Result<Outlook> {
+        if let Err(error) = self.own_content.follow_uploads(store) {
+            tracing::debug!("zone {}: cannot cache what this member has written: {error}", store.joined.name());
+        }
         if !access::is_usable(store)? {
             store.suspects.lock().clear();
             return Ok(Outlook::Idle);
