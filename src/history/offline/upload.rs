@@ -9,6 +9,7 @@ use nexus_kernel::model::Extent;
 use nexus_kernel::query::history::{follow_pins, read};
 use nexus_kernel::query::scan::find_blob;
 use nexus_kernel::{BlobId, Command, Error, FileId, Ino, NexusFs, Result, ZoneIndex};
+use nexus_zone::cluster::store::records::Forwards;
 
 use super::branch::OfflineBranch;
 use super::{COPY_BYTES, Member};
@@ -121,6 +122,11 @@ impl Upload {
             if part.blob.is_some() && find_blob(&*self.member.shared, part.blob)?.is_none() {
                 return Ok(false);
             }
+            // After an upload, a blob's record can outlast its replicas.
+            let forwards = read(&*self.member.shared, |state| Forwards::read(state, part.blob, &|_| Ok(true)))?;
+            if forwards.follow(part.blob_offset, part.len).iter().all(|forward| forward.to.blob.is_some()) {
+                return Ok(false);
+            }
         }
         Ok(true)
     }
@@ -143,7 +149,7 @@ impl ContentSource for Upload {
         if self.is_kept(extent)? {
             return Ok(vec![Piece::Extent(extent)]);
         }
-        // Others have replaced this content, and this member never wrote to it. A replica may be left.
+        // Others have replaced or uploaded this content, and this member never wrote to it. A replica may be left.
         let mut pieces = Vec::new();
         for skip in (0..extent.len).step_by(COPY_BYTES as usize) {
             let part = extent.part(skip, COPY_BYTES.min(extent.len - skip));

@@ -20,6 +20,7 @@ use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Command, FileId, Ino, MetaRead, Result as KernelResult, Zone};
 use nexus_zone::cluster::node::{JoinedZone, NewRoot, ZoneNode};
 use nexus_zone::cluster::raft::{Pause, ZoneIds, ZoneMode, ZoneSettings};
+use nexus_zone::cluster::replication::SharedContent;
 use nexus_zone::{ExportError, FrozenSubtree, export, numbering};
 
 use super::ZoneManager;
@@ -73,6 +74,7 @@ struct Conversion<'a> {
     engine: &'a Engine,
     drivers: &'a super::offline::Drivers,
     backups: &'a super::backup::ZoneBackups,
+    content: &'a SharedContent,
     node: Arc<ZoneNode>,
     dir: FileId,
     joined: Arc<JoinedZone>,
@@ -159,6 +161,7 @@ impl Sharing<'_> {
             engine: self.engine,
             drivers: &self.zones.drivers,
             backups: &self.zones.backups,
+            content: &self.zones.deps.shared,
             node: node.clone(),
             dir,
             joined: joined.clone(),
@@ -321,9 +324,13 @@ impl Conversion<'_> {
         // Copy most of the content before pausing, to keep the pause short.
         let (_, state) = outer.zone().replica().snapshot(true)?;
         let mut foreign = blobs_below(&*state, self.dir.ino())?;
-        // A copy of an object would be uploaded again at once.
-        foreign.retain(|blob| self.is_foreign(*blob) && !blob.is_zone_object());
         drop(state);
+        // Content that left an object would be uploaded again at once, so objects are only fetched.
+        for object in foreign.iter().filter(|blob| outer.has_object(**blob)) {
+            let len = find_blob(&**enclosing, *object)?.map_or(0, |blob| blob.len);
+            self.content.copy(outer.index(), vec![(*object, 0..len)])?;
+        }
+        foreign.retain(|blob| self.is_foreign(*blob) && !blob.is_zone_object());
         self.engine.rewriter().take_over(enclosing, &foreign.into_iter().collect::<Vec<_>>())?;
         let pause = Pause::begin(outer.zone(), self.joined.id().0).map_err(|error| match error {
             nexus_kernel::Error::Busy => {

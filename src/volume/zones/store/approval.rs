@@ -51,7 +51,13 @@ impl Approvals {
 
     pub fn find(&self, address: &Address) -> Option<StoreLocation> {
         let store = self.0.stores().iter().find(|store| store.id.0 == u16::from(address.generation.0))?;
-        (store.place.url.to_string() == address.url).then(|| store.place.clone())
+        // Members may reach one service at different addresses.
+        let own = Address {
+            endpoint: address.endpoint.clone(),
+            region: address.region.clone(),
+            ..address_of(&store.place, address.generation)
+        };
+        (own == *address).then(|| store.place.clone())
     }
 
     pub fn add(&mut self, generation: Generation, place: StoreLocation) -> CodedResult<()> {

@@ -24,7 +24,7 @@ use nexus_zone::or_tiny;
 use serde::{Deserialize, Serialize};
 
 use super::zone_store::ZoneStore;
-use super::{access, collect, migration, upload};
+use super::{access, collect, migration, upload, verify};
 use crate::volume::backup::repository::{chain_of, is_damage, write_file};
 use crate::volume::zones::backup::image::Image;
 
@@ -115,7 +115,11 @@ pub fn request(store: &ZoneStore) -> Result<u64> {
 
 /// Whether it is time for a routine backup.
 pub fn is_due(store: &ZoneStore) -> Result<bool> {
-    if is_current(store)? {
+    let last = store.read(records::last_backup)?;
+    if store.read(|state| CHANGED.get(state))?.is_none() && newest(store)? == Some(last) {
+        if missing_bytes(store, last)? > 0 || verify::has_lost_content(store)? {
+            return Ok(false);
+        }
         // Only a backup can say that earlier ones have expired.
         let horizon = horizon_at(store, store.resources.now_s())?;
         return Ok(
@@ -178,7 +182,8 @@ pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
         objects: BTreeMap::new(),
     };
     let Some(missing_bytes) = add_pending(store, number, &*state, &mut manifest)? else { return Ok(false) };
-    if missing_bytes == 0 {
+    // Earlier backups may have what has been lost since.
+    if missing_bytes == 0 && !verify::has_lost_content(store)? {
         manifest.horizon = manifest.horizon.max(horizon_at(store, number)?.min(number));
     }
     let header = Header {
@@ -202,7 +207,8 @@ pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
     if !store.try_commit(&BACKUPS.swap(number, Some(&Backup::Begun), Some(&stored))?)? {
         return Ok(false);
     }
-    if old_horizon != Some(manifest.horizon) {
+    // The first horizon ends the volume's backups of the zone, which may have what this one lacks.
+    if missing_bytes == 0 && old_horizon != Some(manifest.horizon) {
         store.update(&HORIZON, |horizon| Ok(manifest.horizon.max(horizon.unwrap_or(0))))?;
     }
     *chain = match base {

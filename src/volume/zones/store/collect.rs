@@ -67,8 +67,9 @@ impl Collector {
     }
 }
 
-/// Lists retired objects that no backup from `horizon` on needs.
+/// Lists retired objects that no backup from `horizon` on needs, nor any offline branch.
 pub fn unneeded(store: &ZoneStore, horizon: u64) -> Result<BTreeMap<BlobId, Retired>> {
+    let horizon = horizon.min(store.read(offline_horizon)?);
     let mut found = BTreeMap::new();
     RETIRED.for_each(store.zone(), |id, retired| {
         if retired.last_backup < horizon && store.ids.contains(&BlobId(id)) && found.len() < BATCH_OBJECTS {
@@ -76,6 +77,14 @@ pub fn unneeded(store: &ZoneStore, horizon: u64) -> Result<BTreeMap<BlobId, Reti
         }
     })?;
     Ok(found)
+}
+
+/// The last backup from before the base of a member that may be offline. Its branch can refer to objects that are newer
+/// than that base, and so are not pinned. Members that are online move on to the newest base.
+fn offline_horizon(state: &dyn MetaRead) -> Result<u64> {
+    let bases = nexus_history::offline::base::all(state)?;
+    let [oldest, _, ..] = bases.as_slice() else { return Ok(u64::MAX) };
+    Ok(BACKUPS.last(state, oldest.created.sec.try_into().unwrap_or(0), |_| true)?.unwrap_or(0))
 }
 
 /// The number below which no backup is needed: that of the full one on which the oldest kept one builds.

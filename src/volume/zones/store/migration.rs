@@ -8,6 +8,7 @@ use std::time::Instant;
 use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Error, Result, block_on};
 use nexus_zone::cluster::store::records::{OBJECTS, Object, RETIRED, SETTING, Setting};
+use parking_lot::Mutex;
 
 use super::zone_store::ZoneStore;
 use super::{access, backup, bucket, reader, upload, verify};
@@ -36,7 +37,15 @@ pub fn remaining(store: &ZoneStore) -> Result<BTreeMap<BlobId, u64>> {
 pub fn advance(store: &ZoneStore, deadline: Instant) -> Result<bool> {
     let objects = Vec::from_iter(remaining(store)?.into_keys());
     for step in objects.chunks(STEP_OBJECTS) {
-        store.resources.for_each_object(step, |id| copy(store, *id))?;
+        let taken = Mutex::new(Vec::new());
+        store.resources.for_each_object(step, |id| match copy(store, *id) {
+            Err(Error::Exists) => {
+                taken.lock().push(*id);
+                Ok(())
+            }
+            copied => copied,
+        })?;
+        upload::move_all(store, &upload::batches_of(store, taken.into_inner())?)?;
         if Instant::now() >= deadline {
             return Ok(false);
         }
@@ -53,19 +62,20 @@ pub fn finish(store: &ZoneStore) -> Result<()> {
     Ok(())
 }
 
+/// Fails with [`Error::Exists`] if a damaged copy is in the way, so that the content needs another id.
 fn copy(store: &ZoneStore, id: BlobId) -> Result<()> {
     let generation = store.setting()?.current.generation;
     let object = store.object(id)?;
     if object.generation == generation {
         return Ok(());
     }
-    let source = read(store, id, &object)?;
+    let Some(source) = read(store, id, &object)? else { return Ok(()) };
     let mut upload = bucket::ObjectSource::new(source.bytes.into(), None);
     match access::with_bucket(store, generation, |bucket| block_on(bucket.objects.put(id, &mut upload))) {
         // An earlier attempt, or another member, has copied it.
         Err(Error::Exists) => {
             if verify::download(store, generation, id, &object)?.damaged.len() > source.damaged.len() {
-                return upload::move_all(store, &upload::batches_of(store, vec![id])?);
+                return Err(Error::Exists);
             }
         }
         stored => stored?,
@@ -78,11 +88,17 @@ fn copy(store: &ZoneStore, id: BlobId) -> Result<()> {
     Ok(())
 }
 
-fn read(store: &ZoneStore, id: BlobId, object: &Object) -> Result<verify::Stored> {
+/// Returns `None` if the object's store is down and no member has all of it. That store may never return, so the others
+/// must not wait for it.
+fn read(store: &ZoneStore, id: BlobId, object: &Object) -> Result<Option<verify::Stored>> {
+    let intact = |bytes| verify::Stored { bytes, damaged: Vec::new() };
+    if store.access.problem(object.generation).is_some() {
+        return Ok(reader::from_caches(store, id, object).map(intact));
+    }
     if access::connection(store, object.generation)?.is_some() {
-        return verify::download(store, object.generation, id, object);
+        return verify::download(store, object.generation, id, object).map(Some);
     }
     let mut bytes = vec![0; object.len as usize];
     reader::read(store, id, 0, &mut bytes)?;
-    Ok(verify::Stored { bytes, damaged: Vec::new() })
+    Ok(Some(intact(bytes)))
 }

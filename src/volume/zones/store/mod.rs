@@ -32,9 +32,10 @@ use std::time::Duration;
 
 use nexus_drivers::object_store::Predecessor;
 use nexus_errors::{CodedError, CodedResult, error};
+use nexus_kernel::model::FileKind;
 use nexus_kernel::query::history;
 use nexus_kernel::util::text::printable;
-use nexus_kernel::{BlobId, FileId, ReadSet, Zone, block_on};
+use nexus_kernel::{BlobId, FileId, Ino, ReadSet, Zone, block_on};
 use nexus_zone::cluster::node::JoinedZone;
 use nexus_zone::cluster::store::records::{Generation, HORIZON, SETTING, Setting};
 
@@ -49,6 +50,9 @@ pub use self::approval::StoreApproval;
 pub(in crate::volume) use self::registry::Registry;
 pub(super) use self::resources::VolumeParts;
 pub use self::status::ZoneStoreStatus;
+
+/// The claim also names the zone, so this can be the same for all. Two attempts to set one store then agree.
+const FIRST_TOKEN: &str = "first";
 
 /// A store that a zone is to get.
 #[derive(Clone, Debug)]
@@ -141,6 +145,18 @@ impl ZoneStores<'_> {
     pub fn restore(&self, location: &StoreLocation, at: Option<i64>, dir: FileId) -> Result<RestoredZone> {
         self.zones.engine.check_writable()?;
         self.zones.snapshot_checks().check_live(dir)?;
+        // The mount comes after the fence, which cannot be taken back.
+        let failed = |error| self.zones.engine.error("restore a zone of", error);
+        let inode = self.zones.engine.fs.getattr(dir).map_err(failed)?.inode;
+        if inode.kind != FileKind::Directory || inode.size > 0 || dir.ino() == Ino::ROOT {
+            return Err(Error::refused("zone restore", error!(InvalidInput, "the zone needs an empty directory")));
+        }
+        if self.zones.engine.fs.router().zone(dir.zone()).map_err(failed)?.may_go_offline() {
+            return Err(Error::refused(
+                "zone restore",
+                error!(InvalidInput, "an eventual zone cannot contain other zones"),
+            ));
+        }
         // The new zone is unfinished for a while, and must not be taken for an interrupted share.
         let _sharing = self.zones.share_lock.lock();
         self.archive(location).and_then(|archive| archive.restore(self.zones, at, dir)).map_err(in_store(location))
@@ -240,13 +256,13 @@ impl ZoneStores<'_> {
                 current: approval::address_of(&location, Generation(1)),
                 earlier: Vec::new(),
                 keep_s: KEEP_TIME.as_secs(),
-                token: bucket::new_token()?,
+                token: FIRST_TOKEN.to_owned(),
                 revoked_tokens: Vec::new(),
             },
         };
         let bucket = self.connect_new(new, Claim::of(joined, &setting.token))?;
-        let interrupted = Predecessor::Owner(bucket.claim.owner().to_owned());
-        if !bucket.ownership.take(Predecessor::Nobody)? && !bucket.ownership.take(interrupted)? {
+
+        if !bucket.ownership.take(Predecessor::Nobody)? {
             return Err(error!(Conflict, "{} was claimed by somebody else meanwhile", location.url));
         }
         approval::Approvals::load(&self.registry().resources, joined)?.add(setting.current.generation, location)?;

@@ -38,6 +38,10 @@ fn read_frames(store: &ZoneStore, id: BlobId, object: &Object, offset: u64, out:
         Ok(()) => cache.distrust(id, frames.clone()),
         // The cache fetches more than was asked for, so the damage may be elsewhere.
         Err(error) if is_object_damage(&error) => {}
+        // Another member may have deleted it already.
+        Err(Error::Unavailable(_)) if !store.zone().switch().is_offline() && is_obsolete(store, id)? => {
+            return Err(Error::NotFound);
+        }
         Err(error) => return Err(error),
     }
     let mut good = intact(object, &frames, wait(fetch(store, id, frames.clone(), Priority::Demand)))?;
@@ -85,6 +89,13 @@ pub fn serve(store: &ZoneStore, range: BlobRange) -> Result<Bytes> {
         }
     }
     Ok(good.ok_or(Error::NotFound)?.slice(indexes(&wanted, frames.start)))
+}
+
+/// Reads a whole object from this node's cache or another member's, without a request to the store.
+pub fn from_caches(store: &ZoneStore, id: BlobId, object: &Object) -> Option<Vec<u8>> {
+    let here = serve(store, BlobRange { blob: id, offset: 0, len: object.len, at_hand: true });
+    let reply = here.or_else(|_| wait(store.members.fetch_object(id, 0..object.len, true)));
+    intact(object, &(0..object.len), reply).ok()?.map(Vec::from)
 }
 
 /// Returns the bytes of a reply if they are right, and `None` if the source has them wrong or not at all.

@@ -123,7 +123,7 @@ fn watch_progress(store: &ZoneStore) -> Result<bool> {
 /// Keeps the error of a task, and logs it if it is new. A lost quorum has a condition of its own.
 fn note<T>(store: &ZoneStore, action: &str, result: &Result<T>, slot: fn(&mut Failures) -> &mut Option<Error>) {
     let error = match result {
-        Ok(_) | Err(Error::NoMajority(_) | Error::Remote) => None,
+        Ok(_) | Err(Error::NoMajority(_) | Error::Remote | Error::Paused) => None,
         Err(_) if store.members.obstacle().is_some() || store.zone().is_paused() == Ok(true) => None,
         Err(error) => Some(error),
     };
@@ -241,6 +241,16 @@ pub fn collect_now(store: &ZoneStore) -> Result<u64> {
 
 /// Waits until the store has a backup with all that the zone has now.
 pub fn flush(store: &ZoneStore) -> Result<()> {
+    await_backup(store)?;
+    if verify::has_lost_content(store)? {
+        return Err(Error::Unavailable(
+            "it has all new content, but has lost some earlier: see `nexus-fuse zone lost`".into(),
+        ));
+    }
+    Ok(())
+}
+
+fn await_backup(store: &ZoneStore) -> Result<()> {
     if let Some(obstacle) = store.members.obstacle() {
         return Err(Error::Unavailable(obstacle.into()));
     }

@@ -20,7 +20,7 @@ use nexus_kernel::command::Relocation;
 use nexus_kernel::model::{BlobSlice, Extent};
 use nexus_kernel::query::scan::{BlobExtent, blob_extents};
 use nexus_kernel::util::failpoint::reach;
-use nexus_kernel::{BlobId, Command, ContentStore, Error, Result, block_on};
+use nexus_kernel::{BlobId, Command, ContentStore, Error, Result, Zone, block_on};
 use nexus_zone::cluster::replication::Ranges;
 use nexus_zone::cluster::store::records::{
     FRAME_BYTES, Forward, Forwards, MAX_OBJECT_BYTES, OBJECT_IDS, OBJECTS, Object, ObjectIds,
@@ -193,6 +193,10 @@ fn plan(batches: &[Batch]) -> Vec<Pack<'_>> {
 fn upload(store: &ZoneStore, pack: &Pack<'_>) -> Result<()> {
     if let Some(obstacle) = store.members.obstacle() {
         return Err(Error::Unavailable(obstacle.into()));
+    }
+    // A paused zone would take the record, but not the extents.
+    if store.zone().is_paused()? {
+        return Err(Error::Paused);
     }
     let id = next_id(store)?;
     let mut bytes = Vec::with_capacity(pack.bytes as usize);

@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use nexus_content::integrity::{Scrubbable, StoredBlob, Verification};
-use nexus_kernel::query::scan::{BlobExtent, blob_extents};
+use nexus_content::integrity::{Scrubbable, StoredBlob, Verification, extents_within};
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{BlobId, Error, ReadSet, Result};
 use nexus_zone::cluster::store::records::{DAMAGED, Generation, Object};
@@ -56,10 +55,23 @@ pub fn check(store: &ZoneStore, id: BlobId) -> Result<bool> {
     if found != recorded.as_ref() && store.try_commit(&DAMAGED.swap(id.0, recorded.as_ref(), found)?)? {
         store.members.request_census();
     }
-    let is_hit = |extent: &BlobExtent| {
-        damaged.iter().any(|range| range.start < extent.blob_offset + extent.len && extent.blob_offset < range.end)
-    };
-    Ok(blob_extents(store.zone(), id, usize::MAX)?.0.iter().any(is_hit))
+    is_any_live(store, id, &damaged)
+}
+
+fn is_any_live(store: &ZoneStore, id: BlobId, ranges: &[Range<u64>]) -> Result<bool> {
+    Ok(!extents_within(store.zone(), id, &ranges.iter().cloned().collect())?.is_empty())
+}
+
+/// Whether the store is known to have lost bytes that the zone refers to.
+pub fn has_lost_content(store: &ZoneStore) -> Result<bool> {
+    let mut damaged = BTreeMap::new();
+    DAMAGED.for_each(store.zone(), |id, ranges| damaged.extend([(BlobId(id), ranges)]))?;
+    for (id, ranges) in damaged {
+        if is_any_live(store, id, &ranges)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Verifies the objects that reads or a listing have cast doubt on, and moves what any member still has out of them.

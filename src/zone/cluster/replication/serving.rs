@@ -48,12 +48,12 @@ pub fn stream(
 ) -> std::result::Result<BoxStream<std::result::Result<Padded, RpcError>>, RpcError> {
     let blob = range.blob;
     let end = range.offset.saturating_add(range.len);
-    if find_blob(&**joined.zone(), blob).map_err(|error| refused(&error))?.is_none() {
-        return Err(RpcError::NotFound("the zone has no such blob".into()));
-    }
     if joined.has_object(blob) {
         let read = tokio::task::block_in_place(|| read_object(&joined, range)).map_err(|error| refused(&error))?;
         return Ok(Box::pin(stream::iter(pieces(read)).map(Ok)));
+    }
+    if blob.is_zone_object() || find_blob(&**joined.zone(), blob).map_err(|error| refused(&error))?.is_none() {
+        return Err(RpcError::NotFound("the zone has no such blob".into()));
     }
     let is_own = blob.origin().0 == joined.writer();
     if is_own && range.at_hand && !joined.content().is_at_hand(blob, range.offset..end) {

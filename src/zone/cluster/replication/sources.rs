@@ -79,8 +79,12 @@ impl Sources {
         };
         let mut offline = false;
         for joined in zones {
-            let Some(known) = find_blob(&**joined.zone(), blob)? else { continue };
-            all.len = all.len.max(known.len);
+            match find_blob(&**joined.zone(), blob)? {
+                Some(known) => all.len = all.len.max(known.len),
+                // An offline branch may still need a retired object.
+                None if joined.has_object(blob) => {}
+                None => continue,
+            }
             all.replicas.push((joined.replica_store().clone(), joined.index()));
             if joined.zone().switch().is_disconnected() {
                 offline = true;
@@ -149,9 +153,6 @@ impl Sources {
 
     /// Fetches a range of an object in the zone's store from the first member that serves it.
     pub async fn object(&self, range: BlobRange) -> Result<Bytes> {
-        if self.len == 0 {
-            return Err(Error::NotFound);
-        }
         let mut others: Vec<&Peer> = self.others.iter().collect();
         others.sort_by_key(|peer| !self.is_usable(peer.holder));
         let timeout = if range.at_hand { FETCH_TIMEOUT } else { LAST_RESORT_TIMEOUT };
