@@ -55,6 +55,26 @@ const TRACKED_STEPS: [&str; 3] = [
     "tracked.rewritten",
 ];
 
+/// The names of the failpoints of a zone's store.
+const ZONE_STORE_STEPS: [&str; 8] = [
+    // An object has been stored, but the zone has no record of it.
+    "zone-store.uploaded",
+    // The zone has its record, but no extent refers to it.
+    "zone-store.recorded",
+    // An object that no file needs has been retired.
+    "zone-store.retired",
+    // A backup has been stored, but the zone does not count it as complete.
+    "zone-store.backed-up",
+    // Expired objects are about to be deleted.
+    "zone-store.deleting",
+    // They have been deleted, but their records have not.
+    "zone-store.deleted",
+    // An object has been copied to the new store, but its record names the old one.
+    "zone-store.copied",
+    // A restore has taken the store over, but the new zone is not mounted.
+    "zone-store.fenced",
+];
+
 struct Armed {
     name: String,
     left: AtomicU64,
@@ -67,7 +87,10 @@ pub fn reach(name: &str) {
     if !cfg!(debug_assertions) {
         return;
     }
-    debug_assert!([&STEPS[..], &PATCH_STEPS, &TRACKED_STEPS].concat().contains(&name), "unknown failpoint {name}");
+    debug_assert!(
+        [&STEPS[..], &PATCH_STEPS, &TRACKED_STEPS, &ZONE_STORE_STEPS].concat().contains(&name),
+        "unknown failpoint {name}"
+    );
     let armed = ARMED.get_or_init(|| parse(&std::env::var("NEXUS_FAILPOINT").ok()?));
     if let Some(armed) = armed
         && armed.name == name
