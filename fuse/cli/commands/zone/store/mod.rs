@@ -190,14 +190,19 @@ fn required_status(target: &Target) -> CodedResult<ZoneStoreStatus> {
     })
 }
 
+/// What is left of a move: from the earlier stores, or else from the members' disks to a store without a backup yet.
+fn bytes_to_move(store: &ZoneStoreStatus) -> u64 {
+    if store.moving_from.is_empty() && store.last_backup.is_none() { store.pending_bytes } else { store.moving_bytes }
+}
+
 /// Waits until the content that the zone has is in its current store, with a backup.
 fn wait(target: &Target) -> CodedResult<()> {
-    let progress = Progress::spinner("copying from the old store");
+    let progress = Progress::spinner("moving the content");
     let mut store = required_status(target)?;
-    let total_bytes = store.moving_bytes;
+    let total_bytes = bytes_to_move(&store);
     let mut advanced = Instant::now();
-    while !store.moving_from.is_empty() {
-        let left_bytes = store.moving_bytes;
+    while !store.moving_from.is_empty() || bytes_to_move(&store) > 0 {
+        let left_bytes = bytes_to_move(&store);
         if advanced.elapsed() > STALL_TIMEOUT {
             let why = store.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
             return Err(error!(Unavailable, "the move has stalled with {} left{why}", size(left_bytes))
@@ -206,7 +211,7 @@ fn wait(target: &Target) -> CodedResult<()> {
         progress.set_bytes(total_bytes.saturating_sub(left_bytes), total_bytes);
         std::thread::sleep(POLL_INTERVAL);
         store = required_status(target)?;
-        if store.moving_bytes < left_bytes {
+        if bytes_to_move(&store) < left_bytes {
             advanced = Instant::now();
         }
     }
