@@ -63,7 +63,14 @@ pub(super) fn set_first(volume: &Volume, joined: &Arc<JoinedZone>, setup: &ZoneS
 /// Sets the zone's store, or starts a move to another.
 pub(super) fn set(volume: &Volume, joined: &Arc<JoinedZone>, setup: &ZoneStoreSetup) -> CodedResult<()> {
     let stores = volume.zone_manager().stores();
-    stores.set(joined, &new_store(&setup.place)?)?;
+    let new = new_store(&setup.place)?;
+    let has_url = stores.status(joined)?.is_some_and(|old| old.url == new.location.url.to_string());
+    stores.set(joined, &new)?;
+    if has_url {
+        // Setting the present store changes nothing, but this member's credentials and key must take effect.
+        let StorePlace { url, endpoint, region, key, credentials, profile, .. } = setup.place.clone();
+        approve(volume, joined, StoreAccess { url: Some(url), endpoint, region, key, credentials, profile })?;
+    }
     if let Some(sec) = setup.keep_backups_sec {
         stores.set_keep_time(joined, Duration::from_secs(sec))?;
     }
