@@ -237,6 +237,13 @@ impl ZoneStores<'_> {
                     .hint("choose a separate prefix"));
             }
         }
+        // Users delete a store that they no longer need, with all that is below it.
+        for other in self.approved() {
+            if other.endpoint == location.endpoint && other.url != location.url && other.url.overlaps(&location.url) {
+                return Err(error!(Conflict, "it and the store {} must not contain each other", other.url)
+                    .hint("choose a separate prefix"));
+            }
+        }
         bucket.ownership.try_changes()?;
         Ok(bucket)
     }
