@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::zones::{Node, Nodes, expect};
-use nexus_harness::failure::{Check, During, ensure, fail};
+use nexus_harness::failure::{Check, During, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
 
