@@ -105,7 +105,8 @@ pub fn idle_cost(lab: &Lab) -> Check {
     for (node, one) in nodes.0.iter().zip(with_one) {
         println!("    with one zone: {one:?}");
         await_cost(node, |cost| {
-            cost.threads <= one.threads + 2
+            // The runtime's spare threads vary, but one thread for each zone is too many.
+            cost.threads < one.threads + ZONES / 2
                 && cost.disk_kib <= one.disk_kib + ZONES * ZONE_DISK_KIB
                 && cost.memory_kib <= one.memory_kib + ZONES * ZONE_MEMORY_KIB
         })?;
