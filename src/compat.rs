@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::volume::Volume;
 use crate::volume::cache::Flushed;
 use crate::volume::data_dir::{DataDir, Identity};
-use crate::volume::stores::StoreState;
+use crate::volume::store_manager::StoreState;
 
 /// Declares deprecated methods. `fn old(args) -> T => a.b;` forwards to `self.a().b(args)`.
 macro_rules! forward {

@@ -165,7 +165,8 @@ pub mod state {
 /// A volume's object stores.
 pub mod stores {
     pub use crate::compat::in_stores::*;
-    pub use crate::volume::stores::{DEFAULT_STORE, NamedStore, StoreList, StoreManager, StoreState, resolve_symlinks};
+    pub use crate::volume::store_manager::{StoreManager, StoreState};
+    pub use crate::volume::stores::{DEFAULT_STORE, NamedStore, StoreList, resolve_symlinks};
 }
 
 /// Replicated zones. [`ZoneManager`](zones::ZoneManager) is the entry point.

@@ -7,7 +7,7 @@ use nexus_kernel::{FileId, Ino, Zone, ZoneIndex};
 
 use super::backup::BackupManager;
 use super::engine::Engine;
-use super::stores::StoreManager;
+use super::store_manager::StoreManager;
 use super::zones::ZoneManager;
 use crate::error::Result;
 

@@ -55,18 +55,19 @@ impl GarbageCollector {
 
     /// Frees all unreferenced content now, without a grace period. Returns the bytes of disk space freed.
     pub fn reclaim(&self) -> Result<u64> {
+        // This disk comes first, since a zone's store may be down.
+        let own = self.reclaim_own()?;
+        let in_zone_stores =
+            self.zones.collect_stores().map_err(|error| self.engine.error("collect garbage of", error))?;
+        Ok(own.saturating_add(in_zone_stores))
+    }
+
+    /// Frees what is on this disk and in the volume's own stores.
+    pub(super) fn reclaim_own(&self) -> Result<u64> {
         let engine = &self.engine;
         engine.fs.reap_now().map_err(|error| engine.error("free the unlinked files of", error))?;
         maintenance::collect(&self.catalog)?;
         engine.checkpoint()?;
-        // A zone's store that is down must not keep this disk from being freed.
-        let in_zone_stores = self.zones.collect_stores().map_err(|error| engine.error("collect garbage of", error));
-        Ok(self.reclaim_own()?.saturating_add(in_zone_stores?))
-    }
-
-    /// Frees what is on this disk and in the volume's own stores.
-    fn reclaim_own(&self) -> Result<u64> {
-        let engine = &self.engine;
         let reclaimer = engine.reclaimer(ReclaimConfig { drop_grace_ms: 0, idle_seal_ms: 0, ..self.config() });
         let replicas = self.zones.free_dead_replicas().map_err(|error| engine.error("free the replicas of", error))?;
         let freed = replicas.saturating_add(self.run_passes(&reclaimer)?);

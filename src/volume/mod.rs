@@ -37,6 +37,7 @@ pub(crate) mod service_stores;
 pub(crate) mod simulation;
 mod stalls;
 pub(crate) mod state;
+pub(crate) mod store_manager;
 pub(crate) mod stores;
 pub(crate) mod tuning;
 #[cfg_attr(not(feature = "cluster"), path = "zones/disabled.rs")]
@@ -58,7 +59,7 @@ use self::engine::Engine;
 use self::gc::GarbageCollector;
 use self::placement::PlacementManager;
 use self::state::VolumeState;
-use self::stores::StoreManager;
+use self::store_manager::StoreManager;
 use self::zones::ZoneManager;
 use crate::error::Result;
 

@@ -11,7 +11,6 @@ use nexus_kernel::query::history::{head, read};
 use nexus_kernel::{NexusFs, Zone, ZoneIndex};
 use nexus_services::{Context, ServiceRegistry, UsageLog};
 
-use super::Volume;
 use super::backup::BackupManager;
 use super::backup::local::LocalBackups;
 use super::cache::CacheManager;
@@ -22,9 +21,9 @@ use super::placement::PlacementManager;
 use super::recovery::{Purpose, Storage, failed, recover};
 use super::service_stores::ServiceStores;
 use super::simulation::Simulation;
-use super::stores::StoreManager;
-use super::tuning;
+use super::store_manager::StoreManager;
 use super::zones::ZoneStartup;
+use super::{Volume, tuning};
 use crate::config::{Config, ServiceStoreConfig};
 use crate::error::Result;
 

@@ -10,7 +10,7 @@ use nexus_kernel::{FileId, Ino, Zone, ZoneIndex};
 
 use super::engine::Engine;
 use super::gc::GarbageCollector;
-use super::stores::StoreManager;
+use super::store_manager::StoreManager;
 use super::tuning;
 use crate::config::fsync_name;
 use crate::error::{Error, Result};
@@ -100,7 +100,7 @@ impl PlacementManager {
         let inos: Vec<Ino> = files.iter().map(|file| file.ino()).collect();
         let mut migrated = reclaimer.migrate(&zone, &inos, target, MIGRATE_STEP_BYTES);
         // Deleting the old copies of what was already moved frees space on a full disk.
-        if migrated == Err(nexus_kernel::Error::NoSpace) && self.gc.reclaim()? > 0 {
+        if migrated == Err(nexus_kernel::Error::NoSpace) && self.gc.reclaim_own()? > 0 {
             migrated = reclaimer.migrate(&zone, &inos, target, MIGRATE_STEP_BYTES);
         }
         migrated.map_err(failed)

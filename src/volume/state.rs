@@ -16,7 +16,8 @@ use super::backup::remote::Backups;
 use super::backup::{BackupManager, lost_files};
 use super::engine::Engine;
 use super::health::{Condition, ConditionKind, problems};
-use super::stores::{DEFAULT_STORE, StoreManager};
+use super::store_manager::StoreManager;
+use super::stores::DEFAULT_STORE;
 use super::zones::{ZoneManager, ZoneReport};
 use super::{scrub, stalls};
 

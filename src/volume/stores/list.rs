@@ -208,7 +208,7 @@ impl StoreList {
     }
 
     /// Does what [`StoreList::propose`] does, and keeps the code of the error.
-    pub(super) fn new_store(
+    pub(crate) fn new_store(
         &self,
         name: &str,
         place: StoreLocation,

@@ -3,15 +3,12 @@
 #[cfg_attr(not(feature = "cloud"), path = "cloud/disabled.rs")]
 pub(crate) mod cloud;
 mod list;
-mod manager;
 pub(crate) mod opened;
 mod opener;
 mod path;
 pub(crate) mod staging;
-mod usage;
 
 pub use list::{DEFAULT_STORE, NamedStore, StoreList};
-pub use manager::{StoreManager, StoreState};
 pub(super) use opener::StoreOpener;
 pub use path::resolve_symlinks;
 

@@ -18,11 +18,11 @@ use crate::volume::tuning;
 
 /// The stores of a volume that is being opened. They pass to the store manager once the file system is up.
 pub(in crate::volume) struct StoreOpener {
-    pub(super) list: StoreList,
-    pub(super) connector: Connector,
+    pub list: StoreList,
+    pub connector: Connector,
     pub memory: Arc<TransferMemory>,
     /// One message for each store that did not respond.
-    pub(super) warnings: Vec<String>,
+    pub warnings: Vec<String>,
     is_writable: bool,
 }
 

@@ -16,7 +16,7 @@ use crate::volume::stores::list::{DEFAULT_STORE, NamedStore, StoreList, check_no
 use crate::volume::stores::opened::{Access, OpenedStore};
 
 /// Everything that the store manager needs from the `cloud` feature.
-pub(in crate::volume::stores) struct Connector {
+pub(in crate::volume) struct Connector {
     config: Config,
     memory: Arc<TransferMemory>,
     limiters: Mutex<BTreeMap<StoreId, Arc<Limiter>>>,

@@ -24,7 +24,7 @@ pub(crate) fn prepare_new_volume(config: &Config) -> Result<Option<StoreLocation
 }
 
 /// A connector that has no stores.
-pub(super) struct Connector;
+pub(in crate::volume) struct Connector;
 
 impl Connector {
     pub fn new(_: &Config, _: Arc<TransferMemory>) -> Connector {

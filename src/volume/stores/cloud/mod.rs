@@ -16,7 +16,7 @@ use nexus_drivers::object_store::{
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::{ObjectStore, StoreId};
 
-pub(super) use self::connector::Connector;
+pub(in crate::volume) use self::connector::Connector;
 use super::opened::{Access, OpenedStore, check_local};
 use crate::config::{
     BackupTimes, Codec, Compression, Config, FENCING, KeySource, NO_FENCING, StoreLimits, StoreLocation,

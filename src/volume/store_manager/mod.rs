@@ -1,5 +1,7 @@
 //! [`StoreManager`]: lists, adds, removes and limits the stores of an open volume.
 
+mod usage;
+
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,11 +15,9 @@ use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::ports::object_store::StoreStats;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::cloud::Connector;
-use super::list::{NamedStore, StoreList};
-use super::opener::StoreOpener;
-use super::path::resolve_symlinks;
-use super::usage::{self, StoreUsage};
+use self::usage::StoreUsage;
+use super::stores::cloud::Connector;
+use super::stores::{NamedStore, StoreList, StoreOpener, resolve_symlinks};
 use crate::config::{ByteSize, LimitsChange, StoreLimits, StoreLocation};
 use crate::error::{Error, Result};
 use crate::volume::backup::BackupManager;
@@ -193,7 +193,7 @@ impl StoreManager {
         }
         usage::evacuate_zones(engine, id).map_err(|error| engine.error("move content of the zones of", error))?;
         // Garbage must not count as content.
-        self.gc.reclaim()?;
+        self.gc.reclaim_own()?;
         if self.usage(id)?.placed_inodes == 0 {
             if let Some((branch, path)) = usage::placed_in_branch(&self.catalog, engine, id)? {
                 let problem = error!(Busy, "branch {branch:?} has files that are placed there, such as {path:?}")
@@ -203,7 +203,7 @@ impl StoreManager {
             if usage::evacuate_history(engine, id)
                 .map_err(|error| engine.error("move content of the snapshots of", error))?
             {
-                self.gc.reclaim()?;
+                self.gc.reclaim_own()?;
             }
         }
         let mut list = self.list();
