@@ -17,7 +17,7 @@ const OF_BOB: [&str; 2] = ["whoami", "search team"];
 /// What the owner asks about him.
 const OF_OWNER: [&str; 3] = [
     "why user:bob read zone/team/file",
-    "rebac check user:bob can_read file:zone/team/file",
+    "rebac check user:bob can_read file:./zone/team/file",
     "rebac list-objects user:bob can_read file",
 ];
 
@@ -255,7 +255,7 @@ fn time_and_tree(lab: &Lab) -> Check {
     let Site { plain, cached, .. } = &site;
     site.warm(true)?;
     cached.root.rename("zone/team/file", "zone/secret/file")?;
-    cached.refuses("rebac check user:bob can_read file:zone/secret/file", "denied")?;
+    cached.refuses("rebac check user:bob can_read file:./zone/secret/file", "denied")?;
     cached.refuses("why user:bob read zone/secret/file", "denied")?;
     cached.root.rename("zone/secret", "zone/team/secret")?;
     cached.prints("rebac list-objects user:bob can_read file", &["zone/team/secret"])?;
@@ -263,7 +263,7 @@ fn time_and_tree(lab: &Lab) -> Check {
     let model = plain.ok("rebac model")?.replace("define viewer: [user,", "define viewer: [user, user with when,");
     plain.root.write("model", &format!("{model}\ncondition when(open: bool) {{\n  open\n}}\n"))?;
     plain.all(&["rebac model --set model", "grant eve viewer zone/team --condition when"])?;
-    let check = |open: bool| format!(r#"rebac check user:eve can_read file:zone/team --context {{"open":{open}}}"#);
+    let check = |open: bool| format!(r#"rebac check user:eve can_read file:./zone/team --context {{"open":{open}}}"#);
     until_cached(cached, 1, || cached.prints(&check(true), &["allowed"]))?;
     cached.refuses(&check(false), "denied")?;
     let hits = counter(cached, "hits")?;
