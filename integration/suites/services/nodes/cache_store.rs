@@ -23,7 +23,7 @@ const OF_OWNER: [&str; 3] = [
 
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("the cache store saves a second server queries", savings),
+        Case::new("the cache store saves a second server queries", savings).long(),
         Case::new("the cache store changes no answer when it is altered, replays entries or is down", untrusted),
         Case::new("the cache store changes no answer beside a restored database", restored),
         Case::new("the cache store outlasts no token, agent, condition or rename", time_and_tree),
