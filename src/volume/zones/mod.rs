@@ -309,8 +309,8 @@ impl ZoneManager {
         let Some(joined) = self.joined().into_iter().find(|joined| joined.index() == zone) else { return Vec::new() };
         let status = joined.zone().group().status();
         let full = status.membership.members.iter().filter(|(_, member)| !member.witness);
-        full.map(|(id, member)| nexus_services::ZoneMember {
-            name: member.name.clone(),
+        full.map(|(id, _)| nexus_services::ZoneMember {
+            name: status.membership.distinct_name(*id),
             is_here: *id == joined.member(),
             record_store_key: nexus_zone::cluster::record_store_key(*id),
         })

@@ -42,9 +42,11 @@ fn node(lab: &Lab, configure: impl FnOnce(Mount) -> Mount) -> Check<Volume> {
     Volume::with(lab, |mount| configure(mount).with_arguments(&["--listen", &address]))
 }
 
-/// A daemon's name as a member of `zone`.
+/// A daemon's name as a member of `zone`. All have the same host name, so it includes the id.
 fn member_name(volume: &Volume) -> Check<String> {
-    Ok(status::zone(&volume.mount, "zone")?.own_member()?.name.clone())
+    let zone = status::zone(&volume.mount, "zone")?;
+    let member = zone.own_member()?;
+    Ok(format!("{} ({})", member.name, member.id))
 }
 
 /// Checks which members the output of `log --json` names.

@@ -71,6 +71,14 @@ pub struct Membership {
 }
 
 impl Membership {
+    /// A member's name, with its id if another has the same name, as two daemons on one host do.
+    #[doc(hidden)]
+    pub fn distinct_name(&self, id: MemberId) -> String {
+        let Some(Member { name, .. }) = self.members.get(&id) else { return id.to_string() };
+        let is_ambiguous = self.members.iter().any(|(other, member)| *other != id && member.name == *name);
+        if is_ambiguous { format!("{name} ({id})") } else { name.clone() }
+    }
+
     /// The voters that are not witnesses.
     pub fn data_voters(&self) -> impl Iterator<Item = MemberId> {
         let has_data = |id: &&MemberId| self.members.get(id).is_some_and(|member| !member.witness);

@@ -30,7 +30,6 @@ pub fn journal_proposer(state: &dyn MetaRead, entry: u64) -> Result<Option<Strin
 
 /// Adds a note for each entry that a command adds, and deletes those of the entries that it deletes.
 pub fn note(applied: &mut Applied, by: MemberId, membership: &Membership) {
-    let name = || membership.members.get(&by).map_or_else(|| by.to_string(), |member| member.name.clone());
     let mut notes = Vec::new();
     for (table, written, value) in &applied.writes {
         if *table == Table::Sys
@@ -38,7 +37,7 @@ pub fn note(applied: &mut Applied, by: MemberId, membership: &Membership) {
             && let Some(entry) = written.last_chunk().copied().map(u64::from_be_bytes)
             && *written == JournalState::entry_key(entry)
         {
-            notes.push((Table::Sys, key(entry), value.is_some().then(|| Bytes::from(name()))));
+            notes.push((Table::Sys, key(entry), value.is_some().then(|| Bytes::from(membership.distinct_name(by)))));
         }
     }
     applied.writes.append(&mut notes);
