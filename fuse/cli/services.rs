@@ -73,8 +73,7 @@ pub fn change(volume: &Volume, request: Request, done: &str) -> CommandResult {
 
 /// Asks about the members of zones. Returns `None` if the daemon is of a release that cannot tell.
 pub fn ask_about_members<T: DeserializeOwned>(volume: &Volume, query: &MemberQuery) -> CodedResult<Option<T>> {
-    let query = serde_json::to_string(query).or_code(ErrorCode::InvalidInput)?;
-    match volume.call(calls::call_service(MemberQuery::SERVICE.to_owned(), query)) {
+    match volume.call(calls::zone_members(Box::new(query.clone()))) {
         Ok(json) => serde_json::from_str(&json).or_code(ErrorCode::Protocol),
         Err(error) => match error.code() {
             // How those releases refuse it depends on their age and on the caller's level.

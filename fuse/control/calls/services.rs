@@ -13,8 +13,8 @@ use nexus_services::api::skills::{SkillContent, SkillInfo, SkillRequest, SkillRe
 use nexus_services::api::triggers::{TriggerInfo, TriggerOptions, TriggerRequest, TriggerResponse, When};
 use nexus_services::api::{
     Action, AgentInfo, Blob, Bundle, EventPage, Exit, GrantInfo, GroupInfo, GroupMapping, Launch, Level, LogFilter,
-    LogSettings, OidcProvider, RawPath, Request as ServiceRequest, Response, RightsSpec, RunInfo, Scope, ServiceInfo,
-    TokenInfo, UndoInfo, UserInfo, Verdict, Verification,
+    LogSettings, MemberQuery, OidcProvider, RawPath, Request as ServiceRequest, Response, RightsSpec, RunInfo, Scope,
+    ServiceInfo, TokenInfo, UndoInfo, UserInfo, Verdict, Verification,
 };
 
 use super::call::{Answer, Call, calls, reader, records, unexpected};
@@ -81,6 +81,8 @@ calls! { ServiceRequest -> Response:
     load_service = Load { name: String } -> Vec<String>, Response::Names(it) => it;
     unload_service = Unload { name: String } -> Vec<String>, Response::Names(it) => it;
     call_service = Call { name: String, command: String } -> String, Response::Text(it) => it;
+    #[doc(hidden)]
+    zone_members = ZoneMembers { query: Box<MemberQuery> } -> String, Response::Text(it) => it;
     who_am_i = WhoAmI -> Identity;
     list_users = ListUsers -> Vec<UserInfo>, Response::Users(it) => it;
     list_groups = ListGroups -> Vec<GroupInfo>, Response::Groups(it) => it;

@@ -6,6 +6,7 @@ mod facts;
 mod holding;
 pub mod hooks;
 pub mod jobs;
+mod members;
 mod replies;
 mod requests;
 pub mod search;
@@ -15,11 +16,13 @@ pub mod triggers;
 mod types;
 
 #[doc(hidden)]
-pub use crate::encoding::{DecodedScope, MemberQuery, Occasion};
+pub use crate::encoding::DecodedScope;
 pub use containment::{Connection, Containment, NetworkRules};
 pub use facts::{Cause, EventFacts};
 #[doc(hidden)]
 pub use holding::{Holding, RuleRole};
+#[doc(hidden)]
+pub use members::{MemberQuery, Occasion};
 pub use replies::{
     AgentInfo, ChainHead, Event, EventPage, GrantInfo, GroupInfo, LogSettings, Response, RunInfo, ServiceInfo,
     TokenInfo, UndoInfo, UndoLine, UserInfo, Verdict, Verification,

@@ -134,6 +134,9 @@ pub enum Request {
     Search { ask: Box<super::search::SearchRequest> },
     /// Returns [`Response::Skills`].
     Skills { ask: Box<super::skills::SkillRequest> },
+    /// Returns JSON in a [`Response::Text`].
+    #[doc(hidden)]
+    ZoneMembers { query: Box<super::MemberQuery> },
 }
 
 impl Request {
@@ -145,7 +148,7 @@ impl Request {
             Grant { .. } | Revoke { .. } | ListGrants { .. } | Why { .. } | ReadLog { .. } | LogEnd => Level::Agent,
             AddAgent { .. } | ListAgents { .. } | SetSuspended { .. } | RemoveAgent { .. } => Level::Agent,
             Heartbeat { .. } | CheckRules { .. } | CreateBranchToken { .. } => Level::Agent,
-            Call { .. } if super::MemberQuery::is_in(self) => Level::Agent,
+            ZoneMembers { .. } => Level::Agent,
             Hooks { ask } => ask.level(),
             Jobs { ask } => ask.level(),
             Triggers { ask } => ask.level(),

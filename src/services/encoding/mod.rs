@@ -5,11 +5,9 @@
 //! where it goes out.
 
 mod connection;
-mod member_query;
 mod rules;
 #[cfg(test)]
 mod tests;
 
 pub use connection::is_denied_connection;
-pub use member_query::{MemberQuery, Occasion};
 pub use rules::{DecodedScope, StoredLimits, UnknownRule};

@@ -7,7 +7,7 @@ use nexus_rebac::Tuple;
 
 use super::{RunStart, Services, context, hooks, jobs, members, search, skills, triggers};
 use crate::agents::{AgentRegistry, Agents, UndoOptions, store};
-use crate::api::{Action, EventPage, LogFilter, MemberQuery, Request, Response, TupleText, UserInfo};
+use crate::api::{Action, EventPage, LogFilter, Request, Response, TupleText, UserInfo};
 use crate::auth::{Auth, users};
 use crate::error::{Error, Result, invalid, refused};
 use crate::event_log::FOLD_READS;
@@ -22,8 +22,7 @@ use crate::tree::FileKey;
 fn classify(request: &Request) -> (Option<&'static str>, bool) {
     use Request::*;
     match request {
-        ListServices | WhoAmI => (None, false),
-        Call { .. } if MemberQuery::is_in(request) => (None, false),
+        ListServices | WhoAmI | ZoneMembers { .. } => (None, false),
         Load { .. } | Unload { .. } | Call { .. } => (None, true),
         ListUsers | ListGroups | ListTokens { .. } | ListProviders => (Some(Auth::NAME), false),
         MapGroups { new, .. } => (Some(Auth::NAME), new.is_some()),
@@ -108,9 +107,7 @@ impl Services {
             Request::ListServices => Ok(Response::Services(self.list())),
             Request::Load { name } => self.load(name).map(Response::Names),
             Request::Unload { name } => self.unload(name).map(Response::Names),
-            Request::Call { command, .. } if MemberQuery::is_in(request) => {
-                members::answer(self, caller, command, mounts).map(Response::Text)
-            }
+            Request::ZoneMembers { query } => members::answer(self, caller, query, mounts).map(Response::Text),
             Request::Call { name, command } => {
                 let service = self
                     .registry

@@ -10,15 +10,15 @@ use super::Services;
 use crate::api::{Action, MemberQuery, Occasion, RawPath};
 use crate::db::sharing::Announcement;
 use crate::db::to_json;
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result};
 use crate::event_log::{AuditLog, members};
 use crate::host::MountMap;
 use crate::principal::Caller;
 
 const ADVICE: &str = "To share users and grants, give all members the same PostgreSQL database with --record-store";
 
-pub(super) fn answer(services: &Services, caller: &Caller, query: &str, mounts: &MountMap) -> Result<String> {
-    match serde_json::from_str(query).map_err(|error| invalid!("invalid query: {error}"))? {
+pub(super) fn answer(services: &Services, caller: &Caller, query: &MemberQuery, mounts: &MountMap) -> Result<String> {
+    match query.clone() {
         MemberQuery::Notices { occasion, path } => to_json(&notices(services, caller, occasion, &path, mounts)?),
         MemberQuery::Events { events, filter, after } => {
             services.load_for(caller, AuditLog::NAME)?;

@@ -4,6 +4,8 @@ mod cache_store;
 mod notices;
 
 use std::fs;
+use std::io::Write;
+use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use nexus_harness::case::Case;
@@ -14,6 +16,7 @@ use nexus_harness::servers::{Postgres, Valkey};
 use nexus_harness::tool::wait_until;
 use nexus_harness::{ports, status};
 use rustix::io::Errno;
+use serde_json::json;
 
 use super::TIMEOUT;
 use super::background::Background;
@@ -161,14 +164,22 @@ fn separate(lab: &Lab, options: &str) -> Check {
         volume.prints("log --user owner --op mkdir", &[&format!("by-owner [member {}]", member_name(&one)?)])?;
     }
     let last = one.events("--op rename")?.pop().map_or(0, |event| event.seq);
-    let query = format!(r#"service call {{members {{"events":{{"events":[{last}],"filter":{{}}}}}}"#);
-    one.prints(&query, &[&member_name(&other)?])?;
+    let told = member_of_event(&one, last, None)?;
+    ensure!(told.contains(&member_name(&other)?), "the owner is not told the member: {told}");
     one.ok("user add eve")?;
-    let told = one.with_token(&one.token("eve")?, &query).ok()?;
-    ensure!(told.trim() == "{}", "eve learns the member of a hidden event: {told}");
+    let told = member_of_event(&one, last, Some(one.token("eve")?.trim()))?;
+    ensure!(told.contains(r#""{}""#), "eve learns the member of a hidden event: {told}");
     one.sql("UPDATE event_members SET member = 'x' || member")?;
     one.refuses("log --verify", "the member of event")?;
     one.sql("UPDATE event_members SET member = substr(member, 2)")?;
     other.finish()?;
     one.finish()
+}
+
+/// Returns the daemon's reply to a query for an event's member. `log` itself asks only about events that it was shown.
+fn member_of_event(volume: &Volume, event: u64, token: Option<&str>) -> Check<String> {
+    let ask = json!({ "op": "zone_members", "query": { "events": { "events": [event], "filter": {} } } });
+    let mut stream = UnixStream::connect(volume.mount.data().join("control.sock"))?;
+    writeln!(stream, "{}", json!({ "version": 1, "request": { "do": "services", "ask": ask }, "token": token }))?;
+    Ok(std::io::read_to_string(stream)?)
 }

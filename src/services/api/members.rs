@@ -1,11 +1,11 @@
-//! [`MemberQuery`]: questions about the members of zones, which travel as a [`Request::Call`] to a reserved name.
+//! [`MemberQuery`]: questions about the members of zones.
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::{LogFilter, RawPath, Request};
+use super::{LogFilter, RawPath};
 
 /// A query that any caller may send, and that changes no rights. The reply is JSON in a `Response::Text`.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 #[doc(hidden)]
@@ -17,7 +17,7 @@ pub enum MemberQuery {
 }
 
 /// What has just been done with a path.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 #[doc(hidden)]
@@ -26,14 +26,4 @@ pub enum Occasion {
     Join,
     Grant,
     Revoke,
-}
-
-impl MemberQuery {
-    /// The name of the service to call, with the query in JSON as the command.
-    pub const SERVICE: &str = "{members";
-
-    /// Whether a request is such a query, however malformed. It then never reaches a service.
-    pub(crate) fn is_in(request: &Request) -> bool {
-        matches!(request, Request::Call { name, .. } if name == MemberQuery::SERVICE)
-    }
 }
