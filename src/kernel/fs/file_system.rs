@@ -190,7 +190,7 @@ impl FileSystem for NexusFs {
 
     fn setattr(&self, ctx: &RequestContext, file: FileId, handle: Option<Handle>, set: &SetAttr) -> Result<Attr> {
         if let (Some(handle), Some(_)) = (handle, set.size) {
-            self.check_locks(file, number(handle))?;
+            self.check_writer(file, number(handle))?;
         }
         let owners = self.owners(file)?;
         let set = &self.stored_change(owners.as_ref(), file, set)?;
@@ -389,7 +389,7 @@ impl FileSystem for NexusFs {
         (offset, len): (u64, u64),
     ) -> Result<()> {
         self.await_patch(file, Access::File)?;
-        self.check_locks(file, number(handle))?;
+        self.check_writer(file, number(handle))?;
         self.record_write(file, number(handle))?;
         self.drop_privileges(ctx, file)?;
         self.fallocate(file, op, offset, len)?;
@@ -409,7 +409,7 @@ impl FileSystem for NexusFs {
         len: u64,
     ) -> Result<u64> {
         self.await_patch(from, Access::File)?;
-        self.check_locks(to, number(to_handle))?;
+        self.check_writer(to, number(to_handle))?;
         self.record_write(to, number(to_handle))?;
         self.drop_privileges(ctx, to)?;
         let copied = self.copy_file_range(from, from_offset, to, to_offset, len)?;

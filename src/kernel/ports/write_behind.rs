@@ -43,6 +43,12 @@ pub trait WriteBehind: Send + Sync {
     #[doc(hidden)]
     fn opened(&self, _ino: Ino, _handle: u64) {}
 
+    /// Fails if earlier changes through a handle were rejected, so that further ones would land in another version.
+    #[doc(hidden)]
+    fn check(&self, _ino: Ino, _handle: u64) -> Result<()> {
+        Ok(())
+    }
+
     /// Buffers a write and returns the updated inode. An error reports the loss of earlier writes through the same
     /// handle; this write is then not buffered.
     fn write(&self, write: FileWrite) -> Result<Inode>;

@@ -114,7 +114,7 @@ impl NexusFs {
     /// Replicated zones use write-behind, so an error may belong to an earlier write through the same handle.
     pub fn write(&self, file: FileId, handle: u64, offset: u64, data: &[u8], kill_privileges: bool) -> Result<usize> {
         self.writable()?;
-        self.check_locks(file, handle)?;
+        self.check_writer(file, handle)?;
         let (zone, ino) = self.router.resolve(file)?;
         let mut inode = regular_inode(&*zone, ino)?;
         if zone.is_read_only() {
@@ -168,7 +168,7 @@ impl NexusFs {
     /// number of bytes written. Appends of up to 8 MiB are atomic.
     pub fn append(&self, file: FileId, handle: u64, data: &[u8], kill_privileges: bool) -> Result<usize> {
         self.writable()?;
-        self.check_locks(file, handle)?;
+        self.check_writer(file, handle)?;
         let (zone, ino) = self.router.resolve(file)?;
         let inode = regular_inode(&*zone, ino)?;
         let store = inode.flags.placement().store;
@@ -216,6 +216,13 @@ impl NexusFs {
 }
 
 impl NexusFs {
+    /// Fails if a handle may not change its file's content any more, because it has lost a lock or earlier changes.
+    pub(in crate::fs) fn check_writer(&self, file: FileId, handle: u64) -> Result<()> {
+        self.check_locks(file, handle)?;
+        let (zone, ino) = self.router.resolve(file)?;
+        zone.behind().map_or(Ok(()), |behind| behind.check(ino, handle))
+    }
+
     /// Writes one chunk through the write-behind buffer and returns the new file size.
     fn write_buffered(
         &self,

@@ -40,6 +40,10 @@ impl WriteBehind for CommitOnClose {
         self.writers().open(ino, handle);
     }
 
+    fn check(&self, ino: Ino, handle: u64) -> Result<()> {
+        self.writers().check(ino, handle)
+    }
+
     fn write(&self, write: FileWrite) -> Result<Inode> {
         self.writers().check(write.ino, write.handle)?;
         self.buffer.write(write)
