@@ -19,6 +19,8 @@ use crate::util::{Stop, random};
 const DATABASE_ID: &str = "database_id";
 /// How often a node checks that its announcements are current.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(30);
+/// A run takes on no further zone after this time. One without a quorum takes seconds, for which the log waits.
+const MAX_RUN_TIME: Duration = Duration::from_secs(2);
 
 /// What a member says of its record store. The default stands for one that says nothing.
 #[derive(PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -78,6 +80,8 @@ fn database_id(db: &Db) -> Result<u64> {
 #[derive(Default)]
 pub struct Announcer {
     last_run: Option<Instant>,
+    /// Where the next run begins in the list of zones.
+    next_zone: usize,
 }
 
 impl Announcer {
@@ -92,10 +96,14 @@ impl Announcer {
         }
         // The log's own work reports a record store that fails.
         if let Ok(own) = Announcement::own(host, db) {
+            let began = Instant::now();
+            self.next_zone %= zones.len();
+            zones.rotate_left(self.next_zone);
             for (index, _) in zones {
-                if stop.is_due() {
-                    return;
+                if stop.is_due() || began.elapsed() >= MAX_RUN_TIME {
+                    break;
                 }
+                self.next_zone += 1;
                 if let Err(error) = own.publish(host, index) {
                     tracing::debug!("cannot announce the record store in a zone yet: {error}");
                 }

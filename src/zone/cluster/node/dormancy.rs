@@ -83,13 +83,19 @@ fn pass(node: &ZoneNode, were_dormant: &HashSet<ZoneId>) -> HashSet<ZoneId> {
     let zones = node.zones();
     let interval_ms = if zones.len() > FEW_ZONES { MIN_INTERVAL_MS.max(TURN_MS * zones.len() as u64) } else { 0 };
     let mut dormant = HashSet::new();
+    let mut woken = 0;
     for joined in &zones {
         joined.dormancy.interval_ms.store(interval_ms, Ordering::Relaxed);
         let inventory_version = joined.integrity.inventory_version(joined);
-        let previous = joined.dormancy.inventory_version.swap(inventory_version, Ordering::Relaxed);
-        if previous != inventory_version && previous != 0 {
-            // All members must take a census, and the zone may be dormant on any of them.
-            joined.zone().group().rest().note_activity(Instant::now());
+        let previous = joined.dormancy.inventory_version.load(Ordering::Relaxed);
+        // Damage counts for all zones of the node, so they wake a few at a time.
+        if previous != inventory_version && woken < FEW_ZONES {
+            joined.dormancy.inventory_version.store(inventory_version, Ordering::Relaxed);
+            if previous != 0 {
+                // All members must take a census, and the zone may be dormant on any of them.
+                joined.zone().group().rest().note_activity(Instant::now());
+                woken += 1;
+            }
         }
         if until_turn(joined).is_some() {
             dormant.insert(joined.id());

@@ -27,6 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_ZONES: usize = 8;
 /// A zone stops counting against that limit after this time, so that the timeouts for a silent member overlap.
 const SLOT_TIME: Duration = Duration::from_millis(200);
+/// All probes start within this time, since `status` and the metrics have timeouts of their own.
+const START_TIME: Duration = Duration::from_secs(4);
 /// How long a result is included in reports.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
@@ -68,7 +70,9 @@ impl ZoneNode {
             return;
         }
         let slots = Semaphore::new(MAX_ZONES);
-        let rounds = self.handle.block_on(join_all(zones.iter().map(|joined| probe_in_turn(joined, &slots))));
+        let slot_time = SLOT_TIME.min(START_TIME.mul_f64(MAX_ZONES as f64 / zones.len() as f64));
+        let rounds =
+            self.handle.block_on(join_all(zones.iter().map(|joined| probe_in_turn(joined, &slots, slot_time))));
         for (joined, round) in zones.iter().zip(rounds) {
             *joined.probes.0.lock() = Some((Instant::now(), round));
         }
@@ -128,10 +132,10 @@ async fn await_heartbeat(joined: &JoinedZone, results: &BTreeMap<MemberId, Probe
     }
 }
 
-async fn probe_in_turn(joined: &JoinedZone, slots: &Semaphore) -> Round {
+async fn probe_in_turn(joined: &JoinedZone, slots: &Semaphore, slot_time: Duration) -> Round {
     let slot = slots.acquire().await;
     let mut probing = Box::pin(probe_zone(joined));
-    if let Ok(round) = tokio::time::timeout(SLOT_TIME, &mut probing).await {
+    if let Ok(round) = tokio::time::timeout(slot_time, &mut probing).await {
         return round;
     }
     drop(slot);

@@ -78,8 +78,9 @@ pub async fn run(zone: Weak<JoinedZone>) {
         let pause = async {
             tokio::time::sleep(TICK).await;
             // A pending pass does not wait for an idle zone to wake.
-            if due > Instant::now() + RETRY {
-                heartbeat::wait_while_quiescent(&zone).await;
+            let left = due.saturating_duration_since(Instant::now());
+            if left > RETRY {
+                let _ = tokio::time::timeout(left, heartbeat::wait_while_quiescent(&zone)).await;
             }
         };
         tokio::select! {
