@@ -169,6 +169,7 @@ fn revoked(lab: &Lab) -> Check {
         ensure!(errno(close(created)) == Some(libc::EIO), "both exclusive creates have succeeded");
         ensure!(errno(rewritten.sync_all()) == Some(libc::EIO), "fsync has not failed");
         ensure!(errno(rewritten.write_all(b"more")) == Some(libc::EIO), "a write went into the old version");
+        let inherited = rewritten.try_clone()?;
         ensure!(errno(close(rewritten)) == Some(libc::EIO), "close has not failed");
         expect(&await_rejected(alice, &old)?, b"new")?;
         expect(&await_rejected(alice, &new)?, TEXT)?;
@@ -180,6 +181,8 @@ fn revoked(lab: &Lab) -> Check {
         again.write_all(b"again")?;
         again.sync_all()?;
         close(again)?;
+        ensure!(errno(inherited.set_len(1)) == Some(libc::EIO), "the rejected handle has cut the new version");
+        drop(inherited);
         expect(&bob.path(&old), b"again")?;
         nodes.agree()?;
         return nodes.finish();
