@@ -73,8 +73,11 @@ impl Run {
         let mut tables = Vec::new();
         for (title, report) in reports {
             tables.push((Some(title.as_str()), report.main()));
-            let shows_peers =
-                self.remote.is_some() || self.services.is_some() || self.tracked.is_some() || self.eventual;
+            let shows_peers = self.remote.is_some()
+                || self.services.is_some()
+                || self.tracked.is_some()
+                || self.eventual
+                || self.zone_store.is_some();
             tables.extend(report.peers().filter(|_| shows_peers).map(|peers| (Some("Against peers"), peers)));
         }
         self.write(facts, &tables, &nexus_bench::json_of_tables(reports, facts))

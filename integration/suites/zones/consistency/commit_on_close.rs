@@ -121,9 +121,8 @@ fn one_entry(lab: &Lab) -> Check {
         ensure!(metadata.uid() == 7 && metadata.mode() & 0o777 == 0o644, "{metadata:?}");
     }
     // A call that returned early would share an entry with the next. The new files keep the delegation in use.
-    let used =
-        count("touch $(seq 20) && for n in $(seq 10); do : > a && chmod 600 a && mkdir d$n && mv a b && rm b; done")?;
-    ensure!(used >= 20 * 2 + 10 * 5, "only {used} entries for calls that are synchronous");
+    let used = count("for n in $(seq 30); do : > a && chmod 600 a && mkdir d$n && mv a b && rm b; done")?;
+    ensure!(used >= 30 * 5, "only {used} entries for calls that are synchronous");
     remount(alice, "zone_commit=sync")?;
     let used = count("mkdir sync && tar -C sync -xf ../files.tar $(seq -f source/%g 20)")?;
     ensure!(used >= 4 * 20, "only {used} entries with zone_commit=sync");
