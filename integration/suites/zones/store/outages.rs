@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use super::files::{FILE_BYTES, SMALL_BYTES, TestFile, find, local_copies, verify_all, write};
 use super::fixture::{Bucket, await_condition, await_health, await_store, flush, start_again, store_status};
-use crate::zones::{TIMEOUT, expect};
+use crate::zones::{Node, TIMEOUT, expect};
 
 const BACKLOG_BYTES: usize = 4 << 20;
 
@@ -77,6 +77,16 @@ pub fn absent_writer(lab: &Lab) -> Check {
     file.verify(&bucket.restore("")?.zone)
 }
 
+/// Waits until a node's cache has all of a file, without reading the file.
+fn await_cached(node: &Node, file: &TestFile) -> Check {
+    let cache = node.mount.data().join("zone-cache");
+    let bytes = file.bytes();
+    for sample in bytes.chunks(8).step_by(SMALL_BYTES / 8).chain(bytes.rchunks(8).take(1)) {
+        wait_until(&format!("{} is cached", file.name), TIMEOUT, || Ok(!find(&cache, sample)?.is_empty()))?;
+    }
+    Ok(())
+}
+
 pub fn offline(lab: &Lab) -> Check {
     let mut bucket = Bucket::start(lab)?;
     let mut nodes = bucket.zone(3, "--mode eventual --keep-backups 0")?;
@@ -106,11 +116,7 @@ pub fn offline(lab: &Lab) -> Check {
     bob.ok("zone store zone --revoke")?;
     let uploaded = write(bob, "uploaded")?;
     flush(bob)?;
-    let cache = bob.mount.data().join("zone-cache");
-    for piece in uploaded.bytes().chunks(SMALL_BYTES) {
-        let sample = piece.get(..8).unwrap_or_default();
-        wait_until("the writer has cached its file", TIMEOUT, || Ok(!find(&cache, sample)?.is_empty()))?;
-    }
+    await_cached(bob, &uploaded)?;
     files.push(uploaded);
     // These two are uploaded only after their writer has gone offline.
     bucket.server.signal(Signal::STOP)?;
@@ -125,6 +131,8 @@ pub fn offline(lab: &Lab) -> Check {
     flush(alice)?;
     alice.ok("gc .")?;
     ensure!(!find(bucket.server.dir(), &in_base.sample())?.is_empty(), "content of an offline base is deleted");
+    await_cached(bob, &TestFile::new("pinned/last"))?;
+    await_cached(bob, &TestFile::new("last"))?;
 
     // The restart empties the caches in memory.
     nodes.0.iter_mut().try_for_each(|node| node.stop())?;

@@ -308,8 +308,10 @@ impl Driver {
                 }
             };
             drop(working);
+            let content_moves =
+                self.joined.store_writer().is_some() && self.joined.zone().switch().follows_log_offline();
             match result {
-                Ok(()) if is_online && self.is_eventual() => pins.tick(),
+                Ok(()) if (is_online || content_moves) && self.is_eventual() => pins.tick(),
                 Ok(()) => {}
                 // Losing the quorum is no fault.
                 Err(_) if self.joined.zone().switch().is_disconnected() => {}

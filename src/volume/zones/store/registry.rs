@@ -310,7 +310,7 @@ impl Task {
                 return false;
             }
         }
-        if store.members.obstacle().is_some() {
+        if store.members.obstacle().is_some() && !store.zone().switch().follows_log_offline() {
             return false;
         }
         *self.outlook.lock() = None;

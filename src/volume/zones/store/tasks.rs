@@ -84,6 +84,9 @@ pub struct Maintenance {
 
 /// Checks the store if that is due, and uploads what is.
 pub fn upload(store: &ZoneStore) -> Outlook {
+    if store.members.obstacle().is_some() {
+        return Outlook::Busy;
+    }
     let run = || {
         loop {
             access::check_if_due(store)?;
@@ -144,6 +147,9 @@ impl Maintenance {
     fn run(&mut self, store: &ZoneStore) -> Result<Outlook> {
         if let Err(error) = self.own_content.follow_uploads(store) {
             tracing::debug!("zone {}: cannot cache what this member has written: {error}", store.joined.name());
+        }
+        if store.members.obstacle().is_some() {
+            return Ok(Outlook::Busy);
         }
         if !access::is_usable(store)? {
             store.suspects.lock().clear();

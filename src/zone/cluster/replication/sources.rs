@@ -86,7 +86,8 @@ impl Sources {
                 None => continue,
             }
             all.replicas.push((joined.replica_store().clone(), joined.index()));
-            if joined.zone().switch().is_disconnected() {
+            let switch = joined.zone().switch();
+            if switch.is_disconnected() && !(blob.is_zone_object() && switch.follows_log_offline()) {
                 offline = true;
                 continue;
             }

@@ -72,6 +72,13 @@ impl<'a> Switch<'a> {
         is_in_contact(&self.group.status())
     }
 
+    /// Whether this member is offline but still applies the log, as after `zone offline`. Uploads and compactions then
+    /// go on moving the content that its branch needs.
+    #[doc(hidden)]
+    pub fn follows_log_offline(&self) -> bool {
+        self.is_offline() && self.is_in_contact()
+    }
+
     /// How many calls that may wait for other members have started, and how many have returned. A change that a write
     /// delegation has acknowledged counts as waiting until it commits: it must be in the branch before another member can
     /// revoke the delegation.
