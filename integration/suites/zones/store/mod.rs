@@ -27,14 +27,14 @@ pub fn cases() -> Vec<Case> {
         Case::new("store: the newest backup is restored, and fences the old zone", backups::newest),
         Case::new("store: an earlier backup is restored, which was taken under writes", backups::earlier),
         Case::new("store: backups expire, and their objects are deleted", backups::expiry).long(),
-        Case::new("store: zone recover fences the members that were given up", backups::recovered),
+        Case::new("store: zone recover fences the members that were given up", backups::recovered).long(),
         Case::new("store: snapshots, branches and open files keep objects, and the rest goes", collection::holders),
         Case::new("store: sparse objects are compacted without a command", collection::in_background).long(),
         Case::new("store: a zone moves to a store and to another under writes", moves::under_writes),
         Case::new("store: replicas carry writes up to a bound while the bucket is down", outages::bound),
         Case::new("store: the others upload what an absent member wrote", outages::absent_writer).long(),
         Case::new("store: offline work and pins need no bucket", outages::offline),
-        Case::new("store: damaged and missing objects are repaired from a cache", damage::repaired),
+        Case::new("store: damaged and missing objects are repaired from a cache", damage::repaired).long(),
         Case::new("store: damaged and missing objects without a copy are reported", damage::reported),
     ];
     cases.extend(crashes::cases());
