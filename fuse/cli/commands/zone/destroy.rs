@@ -80,10 +80,7 @@ pub fn run(args: &DestroyArgs) -> CommandResult {
         if let Some(store) = &store {
             message.push_str(&format!(". Its store {} remains", address(store)));
             if !here {
-                message.push_str(match store.last_backup {
-                    Some(_) => ": `nexus-fuse zone restore URL PATH` restores its last backup, until you delete it",
-                    None => ", without a backup: delete it to free the space",
-                });
+                message.push_str(" until you delete it: `nexus-fuse zone restore URL --list` shows its backups");
             }
         }
         let mut outcome = Outcome::message(zone, message);

@@ -7,7 +7,7 @@ use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
 
 use super::files::{TestFile, await_freed, find, verify_all, write};
-use super::fixture::{Bucket, await_condition, await_health, flush};
+use super::fixture::{Bucket, await_condition, await_health, await_store, flush};
 use crate::zones::{Nodes, TIMEOUT, errno};
 
 /// Writes files that share no object, and waits until only the bucket has them.
@@ -91,4 +91,28 @@ pub fn reported(lab: &Lab) -> Check {
         await_health(&nodes)?;
     }
     nodes.finish()
+}
+
+/// A move pads what is lost with zeros, so the listing of the new store looks complete.
+pub fn after_move(lab: &Lab) -> Check {
+    let first = Bucket::start(lab)?;
+    let second = Bucket::start(lab)?;
+    let nodes = first.zone(1, "")?;
+    let alice = nodes.at(0)?;
+    let [_, deleted, intact] = upload(&nodes)?;
+    delete_object(&first, &deleted)?;
+    alice.command(&format!("zone store zone {} --wait", second.location())).run()?;
+    await_store(alice, "the move ends", |store| store.moving_from.is_empty())?;
+    drop(nodes);
+
+    let restored = second.node("restored")?;
+    fs::create_dir(&restored.zone)?;
+    let ended = restored.command(&second.restore_command("")).run()?;
+    let printed = ended.out + &ended.err;
+    ensure!(printed.contains("zone lost"), "the restore does not mention the loss: {printed}");
+    await_condition(&restored, "zone_content_lost")?;
+    intact.verify(&restored.zone)?;
+    let advice = restored.ok("zone destroy zone --yes")?;
+    ensure!(advice.contains("shows its backups"), "{advice}");
+    Ok(())
 }

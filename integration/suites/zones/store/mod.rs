@@ -36,6 +36,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("store: offline work and pins need no bucket", outages::offline),
         Case::new("store: damaged and missing objects are repaired from a cache", damage::repaired).long(),
         Case::new("store: damaged and missing objects without a copy are reported", damage::reported),
+        Case::new("store: a loss is still reported after a move and a restore", damage::after_move),
+        Case::new("store: a member without the newest key reads through others, and says so", privacy::rotated_key),
     ];
     cases.extend(crashes::cases());
     cases

@@ -8,7 +8,7 @@ use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 
 use super::files::{FILE_BYTES, TestFile, find, verify_all, write};
-use super::fixture::{Bucket, flush, join, store_status};
+use super::fixture::{Bucket, await_condition, await_health, flush, join, store_status};
 use crate::zones::expect;
 
 /// Private and shared files alternate in the same blobs (I6).
@@ -96,4 +96,31 @@ pub fn encrypted(lab: &Lab) -> Check {
     restored.ok(&bucket.restore_command(&key))?;
     expect(&restored.path("text"), text.as_bytes())?;
     verify_all(&restored, &files)
+}
+
+pub fn rotated_key(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let ring = |name: &str, keys: &str| -> Check<String> {
+        let flag = key_flag(&bucket, name, "")?;
+        fs::write(flag.trim_start_matches("--store-key file:"), keys)?;
+        Ok(flag)
+    };
+    let old_key = format!("old:{}\n", "0a".repeat(32));
+    let old = ring("old.key", &old_key)?;
+    let both = ring("both.key", &format!("new:{}\n{old_key}", "0b".repeat(32)))?;
+    let mut nodes = bucket.zone(1, &old)?;
+    nodes.0.push(bucket.node("bob")?);
+    let alice = nodes.at(0)?;
+    let bob = nodes.at(1)?;
+    join(alice, bob, &format!("{} {old}", bucket.endpoint_flag()))?;
+    let rotate = format!("zone store zone --approve {} {both}", bucket.endpoint_flag());
+    alice.ok(&rotate)?;
+    let file = write(alice, "new")?;
+    flush(alice)?;
+    bob.ok("evict zone")?;
+    file.verify(&bob.zone)?;
+    await_condition(bob, "store_unreachable")?;
+    bob.ok(&rotate)?;
+    await_health(&nodes)?;
+    nodes.finish()
 }

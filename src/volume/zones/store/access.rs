@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use nexus_drivers::object_store::Predecessor;
+use nexus_drivers::object_store::{Predecessor, TransformStore};
 use nexus_errors::CodedResult;
 use nexus_kernel::{ContentStore, Error, Result};
 use nexus_zone::cluster::store::records::{Generation, MEMBERS, MemberAccess, Setting};
@@ -43,6 +43,8 @@ pub struct Access {
     /// `None` for a store that is not approved.
     buckets: Mutex<BTreeMap<Generation, Result<Option<Arc<Bucket>>>>>,
     problems: Mutex<BTreeMap<Generation, Problem>>,
+    /// The error of a read that needed a key which only other members have.
+    missing_key: Mutex<Option<Error>>,
     /// Locked during a check.
     last_check: Mutex<Option<Check>>,
     is_check_wanted: AtomicBool,
@@ -58,10 +60,16 @@ impl Access {
         self.problems.lock().get(&generation).cloned()
     }
 
+    pub fn missing_key(&self) -> Option<Error> {
+        self.missing_key.lock().clone()
+    }
+
     /// Takes note of a request's error. A store that is down is then avoided until a check passes.
     pub fn note(&self, generation: Generation, error: &Error) {
         if matches!(error, Error::Unavailable(_)) {
             self.problems.lock().entry(generation).or_insert_with(|| Problem::Failed(error.clone()));
+        } else if TransformStore::is_missing_key(error) {
+            *self.missing_key.lock() = Some(error.clone());
         }
     }
 
@@ -70,6 +78,7 @@ impl Access {
         let mut last_check = self.last_check.lock();
         self.buckets.lock().clear();
         self.problems.lock().clear();
+        *self.missing_key.lock() = None;
         *last_check = None;
     }
 

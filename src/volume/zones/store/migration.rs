@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Error, Result, block_on};
-use nexus_zone::cluster::store::records::{OBJECTS, Object, RETIRED, SETTING, Setting};
+use nexus_zone::cluster::store::records::{DAMAGED, OBJECTS, Object, RETIRED, SETTING, Setting};
 use parking_lot::Mutex;
 
 use super::zone_store::ZoneStore;
@@ -81,6 +81,10 @@ fn copy(store: &ZoneStore, id: BlobId) -> Result<()> {
         stored => stored?,
     }
     reach("zone-store.copied");
+    // A listing cannot tell that the copy is damaged, so the new store's first backup must say it.
+    if !source.damaged.is_empty() && store.try_commit(&DAMAGED.swap(id.0, None, Some(&source.damaged))?)? {
+        store.members.request_census();
+    }
     store.try_commit(&OBJECTS.swap(id.0, Some(&object), Some(&Object { generation, ..object.clone() }))?)?;
     if !source.damaged.is_empty() {
         store.suspects.lock().insert(id);

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use nexus_drivers::object_store::TransformStore;
 use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
 use nexus_kernel::util::interrupt::unless_cancelled;
 use nexus_kernel::util::verified_read::indexes;
@@ -142,7 +143,10 @@ async fn fetch(store: &ZoneStore, id: BlobId, range: Range<u64>, priority: Prior
             Priority::Demand => bucket.objects.get(id, range.clone()).await,
             Priority::Prefetch => bucket.objects.get_ahead(id, range.clone()).await,
         };
-        let Err(error @ Error::Unavailable(_)) = reply else { return reply };
+        let error = match reply {
+            Err(error) if matches!(error, Error::Unavailable(_)) || TransformStore::is_missing_key(&error) => error,
+            reply => return reply,
+        };
         store.access.note(generation, &error);
         failure = Some(error);
     }

@@ -13,7 +13,7 @@ use nexus_kernel::util::text::printable;
 use nexus_kernel::{BlobId, Command, Error, FileId, Ino, MetaRead, Metastore, Result, Table, WriteBatch, Zone};
 use nexus_zone::backup::read_header;
 use nexus_zone::cluster::node::JoinedZone;
-use nexus_zone::cluster::store::records::{BACKUPS, Backup, Forwards, HORIZON, OBJECTS, SETTING, Setting};
+use nexus_zone::cluster::store::records::{BACKUPS, Backup, DAMAGED, Forwards, HORIZON, OBJECTS, SETTING, Setting};
 
 use super::backup::Manifest;
 use super::bucket::{self, Bucket, Claim};
@@ -122,10 +122,14 @@ impl Archive {
         notes.extend(restore::lost_files_note(&zones.engine, &joined)?);
         let store = zones.deps.stores.of_zone(&joined)?;
         access::check(&store)?;
-        if !verify::list(&store)?.missing.is_empty() {
-            verify::repair_suspects(&store)?;
+        // The operator may have put an object back since the backup.
+        DAMAGED.for_each(store.zone(), |id, _| store.suspects.lock().extend([BlobId(id)]))?;
+        let is_any_missing = !verify::list(&store)?.missing.is_empty();
+        verify::repair_suspects(&store)?;
+        if is_any_missing || verify::has_lost_content(&store)? {
             notes.push(
-                "the store lacks some objects: `nexus-fuse zone lost` lists the files that cannot be read".to_owned(),
+                "some objects are missing or damaged: `nexus-fuse zone lost` lists the files that cannot be read"
+                    .to_owned(),
             );
         }
         Ok(RestoredZone { zone: joined, notes })
@@ -156,6 +160,10 @@ impl Archive {
                     .get(Table::Sys, &key)?
                     .ok_or_else(|| error!(Damaged, "the backup lacks object {:016x}", id.0))?;
                 pairs.push((Table::Sys as u8, key, record.to_vec()));
+                let key = DAMAGED.key(id.0).into_bytes();
+                if let Some(ranges) = state.get(Table::Sys, &key)? {
+                    pairs.push((Table::Sys as u8, key, ranges.to_vec()));
+                }
             }
             joined.zone().propose(&Command::Import { pairs, done: false })?;
         }

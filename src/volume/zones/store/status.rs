@@ -137,6 +137,13 @@ pub fn conditions(store: &ZoneStore) -> Result<Vec<Condition>> {
             ));
         }
     }
+    if let Some(error) = store.access.missing_key() {
+        let what = format!(
+            "has content that this member cannot decrypt: {error}. Add that key, and approve the store again with \
+             `nexus-fuse zone store ZONE --approve`"
+        );
+        found.push(current(ConditionKind::StoreUnreachable, what));
+    }
     let failures = store.failures.lock().clone();
     let is_stalled = failures.stalled_since.is_some_and(|since| since.elapsed() >= UPLOAD_WARNING);
     match failures.upload {
