@@ -11,7 +11,7 @@ use nexus_kernel::{BlobId, Ino, MetaRead, Result, Table, Zone};
 use nexus_zone::backup::Changes;
 use nexus_zone::cluster::raft::{RaftZone, ZoneSettings};
 use nexus_zone::cluster::replication::Ranges;
-use nexus_zone::cluster::store::records::OBJECTS;
+use nexus_zone::cluster::store::records::{DAMAGED, OBJECTS};
 
 use crate::volume::backup::lost_files::paths_of;
 
@@ -110,6 +110,7 @@ fn is_kept_setting(key: &[u8]) -> bool {
         || [ZoneInfo::KEY, Usage::KEY].into_iter().any(|name| key == keys::sys(name).as_slice())
         || ZoneSettings::is_stored_at(key)
         || key.starts_with(OBJECTS.prefix.as_bytes())
+        || key.starts_with(DAMAGED.prefix.as_bytes())
 }
 
 impl MetaRead for Image {
