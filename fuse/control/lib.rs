@@ -44,6 +44,8 @@ pub use progress::with_progress;
 pub use quotas::{QuotaRequest, QuotaStatus};
 pub use reply::{MountedTree, Parts, Reply};
 pub use request::{Request, StoreLimitsText, StorePlace};
+#[doc(hidden)]
+pub use runs::{AddedStep, StepCause, UndoRecord};
 pub use runs::{
     ChangeCounts, Confinement, DirectoryIdentity, NewRun, PrivateFolder, RunKind, RunPointStatus, RunReply, RunRequest,
     RunSelector, RunState, RunStatus, SavedSpace, VersionStatus,

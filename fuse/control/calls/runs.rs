@@ -50,6 +50,11 @@ calls! {
     accept = Accept { by: crate::HeldBy, paths: Vec<crate::RawPath>, decision: crate::Decision, dry_run: bool }
         -> Vec<crate::HeldOutcome>, RunReply::Held(it) => it;
     add_checkpoint = Checkpoint { number: u64 } -> u32, RunReply::Checkpoint(it) => it;
+    #[doc(hidden)]
+    add_step = AddStep { number: u64, cause: crate::StepCause, label: String }
+        -> crate::AddedStep, RunReply::Step(it) => it;
+    #[doc(hidden)]
+    list_undos = ListUndos { number: u64, skip: usize } -> Vec<crate::UndoRecord>, RunReply::Undos(it) => it;
     report_connections = Report { number: u64, connections: Vec<Connection>, applied: usize }
         -> Vec<String>, RunReply::Allowed(it) => it;
     #[doc(hidden)]

@@ -3,6 +3,7 @@
 mod grants;
 mod held;
 mod private_folder;
+mod steps;
 
 use nexus_services::api::{Connection, Containment, Scope, UndoInfo};
 use serde::{Deserialize, Serialize};
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 pub use self::grants::{Granted, PortGrant, PortOutcome};
 pub use self::held::{Decision, HeldBy, HeldOutcome};
 pub use self::private_folder::PrivateFolder;
+pub use self::steps::{AddedStep, StepCause, UndoRecord};
 use crate::{DiffDetail, PathArgument, PathSelection, RawPath};
 
 /// A request about runs. Below admin, a sender knows only the runs that it or its agents have started.
@@ -78,6 +80,12 @@ pub enum RunRequest {
     /// Returns [`RunReply::Done`]. A daemon that knows this request takes [`NewRun::repository`].
     #[doc(hidden)]
     CanLinkRepository,
+    /// Begins a step of an active run. Returns [`RunReply::Step`].
+    #[doc(hidden)]
+    AddStep { number: u64, cause: StepCause, label: String },
+    /// Returns [`RunReply::Undos`]: the undos of a run, oldest first and without the first `skip`.
+    #[doc(hidden)]
+    ListUndos { number: u64, skip: usize },
 }
 
 /// What a client of a server asks of the session in which it runs a command.
@@ -176,6 +184,10 @@ pub enum RunReply {
     Notices(Vec<String>),
     #[doc(hidden)]
     Held(Vec<HeldOutcome>),
+    #[doc(hidden)]
+    Step(AddedStep),
+    #[doc(hidden)]
+    Undos(Vec<UndoRecord>),
 }
 
 /// A version of a file from the time of a run.

@@ -1,0 +1,45 @@
+//! The arguments and results of the requests about a run's steps.
+
+use serde::{Deserialize, Serialize};
+
+use crate::RawPath;
+
+/// What has begun a step.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StepCause {
+    /// The start of the run.
+    #[default]
+    Start,
+    /// `nexus-fuse checkpoint`. Only such a step has the number of a checkpoint.
+    Checkpoint,
+    /// A prompt to the run's agent. From the first one on, pauses begin no steps.
+    Prompt,
+    /// A pause in the run's changes.
+    Pause,
+}
+
+/// A step that has just begun.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AddedStep {
+    /// Its number in the timeline, from 1.
+    pub step: u32,
+    /// For [`StepCause::Checkpoint`], the number that `--since` and `--to` take.
+    pub checkpoint: Option<u32>,
+}
+
+/// An undo that has changed files of a run.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UndoRecord {
+    /// In seconds since 1970.
+    pub time: i64,
+    /// The step, if it was the undo of one.
+    pub step: Option<u32>,
+    /// The label of that step. It is untrusted text.
+    pub label: String,
+    /// The first of the absolute paths that it has changed.
+    pub paths: Vec<RawPath>,
+    /// The number of all those paths.
+    pub path_count: u64,
+}
