@@ -28,6 +28,7 @@ use crate::policy::Options;
 use crate::rules::Rules;
 use crate::rules::toml_file::TomlFile;
 use crate::start::{self, Audience};
+use crate::steps::hook;
 
 /// The `argv[0]` that makes the program supervise a run.
 const PROCESS_NAME: &str = "nexus-supervisor";
@@ -52,6 +53,7 @@ pub fn run_if_helper(args: &[OsString]) -> Option<ExitCode> {
         private::PROCESS_NAME => return Some(private::main(&argument)),
         confine::PROCESS_NAME => return Some(confine::child::run_in(baseline::sandbox())),
         mounting::helper::PROCESS_NAME => mounting::helper::run(),
+        hook::PATH => hook::main(),
         PROCESS_NAME => supervise(&argument),
         _ => return None,
     };

@@ -17,6 +17,7 @@ mod policy;
 mod prepare;
 mod site;
 mod status;
+mod steps;
 
 pub use nexus_errors::{CodedError as Error, ErrorCode};
 pub use nexus_services::api::UndoInfo;
@@ -48,9 +49,11 @@ pub use crate::{
     api::run_if_helper,
     baseline::sandbox as baseline_sandbox,
     located::Located,
-    plan::Plan,
+    plan::{Plan, PromptSource},
     policy::Options,
     prepare::{Explanation, explain},
     site::Site,
-    status::SANDBOX_VARIABLE,
+    status::{SANDBOX_VARIABLE, is_inside},
+    steps::label as step_label,
+    steps::socket::{AddedCheckpoint, add_own_checkpoint},
 };

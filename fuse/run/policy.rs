@@ -20,6 +20,8 @@ pub struct Options {
     pub rules: Rules,
     pub preset: Option<String>,
     pub profile: Option<PathBuf>,
+    /// Whether to filter the Agent Client Protocol. By default the preset decides.
+    pub acp: Option<bool>,
     /// The name of a sandbox that outlives its commands.
     pub detach: Option<String>,
     /// The volume to work in.
@@ -41,6 +43,7 @@ pub struct Policy {
     /// The agent's name, by default that of the preset.
     pub agent: String,
     pub detach: Option<String>,
+    pub acp: Option<bool>,
     /// What the preset has besides rules.
     pub preset: Option<Settings>,
     /// The patterns that the user has not asked for, and that come from the preset alone.
@@ -112,6 +115,7 @@ impl Policy {
             rules,
             saved: Grants::default(),
             own_rules,
+            acp: options.acp,
             detach: options.detach.clone(),
             preset: preset.map(|preset| preset.settings),
             preset_patterns,

@@ -127,6 +127,9 @@ pub fn explain(options: &Options) -> CodedResult<Explanation> {
     for copy in sandbox.copies.extract_if(.., |copy| is_missing(&copy.path)) {
         paths.insert(copy.path, Shown::Copy);
     }
+    for file in plan.extras.added_files.drain(..) {
+        paths.insert(file.path, Shown::Copy);
+    }
     if let Some(status) = sandbox.status.take() {
         paths.insert(status.path, Shown::ReadOnly);
     }

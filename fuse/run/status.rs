@@ -9,6 +9,9 @@ use serde::Serialize;
 
 /// Names the file.
 pub const SANDBOX_VARIABLE: &str = "NEXUS_SANDBOX";
+const FILE: &str = "/run/nexus-sandbox/status.json";
+/// Its place if the command has the host's /run.
+const FILE_IN_DEV: &str = "/dev/nexus-sandbox/status.json";
 const ABOUT: &str = "This command runs in a sandbox of `nexus-fuse run`, and cannot change its rules. If it needs \
     something that is listed with a `grant`, ask the user to run that command in another terminal, in the project. \
     With --save added, later runs get it too.";
@@ -58,18 +61,43 @@ pub struct Server {
 
 /// The latest denial of each target, newest first.
 #[derive(Serialize, Clone, Default, PartialEq)]
-pub struct Latest(Vec<Denial>);
+#[serde(transparent)]
+pub struct Latest {
+    denials: Vec<Denial>,
+    /// How many of the first have been added since [`Latest::take_new`].
+    #[serde(skip)]
+    new_count: usize,
+}
 
 impl Latest {
     pub fn add(&mut self, denial: Denial) {
         self.remove(&denial.target);
-        self.0.insert(0, denial);
-        self.0.truncate(MAX_LATEST);
+        self.denials.insert(0, denial);
+        self.denials.truncate(MAX_LATEST);
+        self.new_count = self.denials.len().min(self.new_count + 1);
     }
 
     pub fn remove(&mut self, target: &str) {
-        self.0.retain(|denial| denial.target != target);
+        let Some(index) = self.denials.iter().position(|denial| denial.target == target) else { return };
+        self.denials.remove(index);
+        if index < self.new_count {
+            self.new_count -= 1;
+        }
     }
+
+    pub fn take_new(&mut self) -> Vec<Denial> {
+        self.denials.iter().take(std::mem::take(&mut self.new_count)).cloned().collect()
+    }
+}
+
+/// The file of the run that this process is in. The variable would not do, because agents filter their children's.
+pub fn own_file() -> Option<&'static Path> {
+    [FILE_IN_DEV, FILE].into_iter().map(Path::new).find(|path| path.exists())
+}
+
+/// Whether this process is in the sandbox of a run.
+pub fn is_inside() -> bool {
+    own_file().is_some()
 }
 
 impl Status {
@@ -96,7 +124,7 @@ impl Status {
         // The file needs a mount point, which only a directory of the sandbox's own can get.
         let mut given = sandbox.read.iter().chain(&sandbox.write);
         let has_real_run = given.any(|path| path.canonicalize().is_ok_and(|path| path == Path::new("/run")));
-        let path = Path::new(if has_real_run { "/dev" } else { "/run" }).join("nexus-sandbox/status.json");
+        let path = PathBuf::from(if has_real_run { FILE_IN_DEV } else { FILE });
         sandbox.env.insert(SANDBOX_VARIABLE.into(), path.clone().into());
         sandbox.status = Some(FileCopy { path, content: self.encode() });
     }

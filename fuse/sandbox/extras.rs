@@ -1,12 +1,14 @@
-//! [`Extras`]: what presets ask of a sandbox's file system besides the fields of [`Sandbox`].
+//! [`Extras`]: what runs ask of a sandbox besides the fields of [`Sandbox`].
 
+use std::cell::RefCell;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use crate::error::Error;
 use crate::mount_table::MountTable;
 use crate::plan::{Plan, Step};
 use crate::resolve::resolve_existing;
-use crate::{Sandbox, resolve};
+use crate::{Bind, FileCopy, Sandbox, resolve};
 
 const SYSTEM_TREES: [&str; 14] = [
     "/bin",
@@ -52,6 +54,13 @@ pub struct Extras {
     /// An empty directory of the host that holds the first home directory, which is in memory otherwise. It gets the mount
     /// points and copies before the FUSE mount is served.
     pub home_source: Option<PathBuf>,
+    /// Executables of the host to show read-only at further paths, even if they are hidden.
+    pub programs: Vec<Bind>,
+    /// Read-only files to show among the host's, which need not have them or their directories.
+    pub added_files: Vec<FileCopy>,
+    /// The command's standard input and output, instead of the caller's. The start takes them, so that they close with
+    /// the sandbox.
+    pub streams: RefCell<Option<[OwnedFd; 2]>>,
 }
 
 impl Extras {

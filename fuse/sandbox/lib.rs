@@ -41,7 +41,7 @@ mod user;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -123,7 +123,7 @@ pub struct Sandbox {
     pub timeout: Option<Duration>,
     /// Makes the sandbox run the commands of its clients instead of `command`.
     pub detached: Option<Detached>,
-    /// A read-only file, alone in its directory, that [`Monitor::write_status`] replaces while the command runs.
+    /// A read-only file, in a directory of its own, that [`Monitor::write_status`] replaces while the command runs.
     #[doc(hidden)]
     pub status: Option<FileCopy>,
 }
@@ -201,17 +201,20 @@ impl Sandbox {
         serve: impl FnOnce(OwnedFd) -> Result<(), String>,
         watch: &mut (dyn FnMut(&Monitor) + Send),
     ) -> Result<u8, Error> {
-        self.run_with(&Extras::default(), serve, watch)
+        self.run_with(&Extras::default(), serve, watch, &mut |_, _| ())
     }
 
+    /// Like [`Sandbox::run_watched`]. A further thread calls `answer` once, when the command starts. That must return when
+    /// its descriptor becomes readable, at the end of the sandbox.
     #[doc(hidden)]
     pub fn run_with(
         &self,
         extras: &Extras,
         serve: impl FnOnce(OwnedFd) -> Result<(), String>,
         watch: &mut (dyn FnMut(&Monitor) + Send),
+        answer: &mut (dyn FnMut(&Monitor, BorrowedFd<'_>) + Send),
     ) -> Result<u8, Error> {
-        supervisor::run(self, extras, serve, watch)
+        supervisor::run(self, extras, serve, watch, answer)
     }
 
     /// What the command would find at each path, and beneath it unless a deeper path says otherwise.

@@ -3,7 +3,8 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -31,8 +32,17 @@ pub struct Monitor {
 
 /// The file of [`Sandbox::status`](crate::Sandbox::status), through a mount that the command does not have.
 pub(crate) struct StatusFile {
-    pub name: OsString,
-    pub dir: OwnedFd,
+    name: OsString,
+    dir: OwnedFd,
+    listener: UnixListener,
+}
+
+impl StatusFile {
+    /// Also creates the socket beside it.
+    pub fn new(name: OsString, dir: OwnedFd) -> io::Result<StatusFile> {
+        let listener = UnixListener::bind(format!("/proc/self/fd/{}/{}", dir.as_raw_fd(), Monitor::SOCKET))?;
+        Ok(StatusFile { name, dir, listener })
+    }
 }
 
 /// The sandbox's private home directory. The descriptor keeps it after the sandbox has ended.
@@ -42,6 +52,16 @@ pub(crate) struct Home {
 }
 
 impl Monitor {
+    /// The name of the socket beside the status file.
+    #[doc(hidden)]
+    pub const SOCKET: &str = "socket";
+
+    /// Where the command's connections to [`Monitor::SOCKET`] arrive.
+    #[doc(hidden)]
+    pub fn listener(&self) -> Option<&UnixListener> {
+        Some(&self.status.as_ref()?.listener)
+    }
+
     /// The relay, if the sandbox has network rules.
     pub fn relay(&self) -> Option<&Relay> {
         self.relay.as_ref()
@@ -50,7 +70,7 @@ impl Monitor {
     /// Replaces the status file in one step, if the sandbox has one.
     #[doc(hidden)]
     pub fn write_status(&self, content: &[u8]) -> io::Result<()> {
-        let Some(StatusFile { name, dir }) = &self.status else { return Ok(()) };
+        let Some(StatusFile { name, dir, .. }) = &self.status else { return Ok(()) };
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         File::from(rustix::fs::openat(dir, ".next", flags, Mode::from_raw_mode(0o644))?).write_all(content)?;
         Ok(rustix::fs::renameat(dir, ".next", dir, name)?)

@@ -114,8 +114,8 @@ pub struct Plan {
     pub working_dirs: Vec<PathBuf>,
     /// What is mounted on top of the FUSE mount.
     pub on_fuse: Vec<Bind>,
-    /// The host's executable that is mounted at [`transfer::PATH`].
-    pub transfer_program: Option<PathBuf>,
+    /// The host's executables that are mounted at further paths.
+    pub programs: Vec<Bind>,
     /// The layers of the directories that are shown copy-on-write.
     pub layers: BTreeMap<PathBuf, PathBuf>,
     /// The `Private` directory that is not in memory.
@@ -168,9 +168,17 @@ impl Plan {
             plan.split(Path::new("/"));
             plan.released.clear();
         }
-        plan.transfer_program = sandbox.detached.as_ref().and_then(|detached| detached.transfer_program.clone());
-        if plan.transfer_program.is_some() {
-            plan.add_own_mount(Path::new(transfer::PATH), Step::EmptyFile, sandbox.user.as_ref())?;
+        let transfer = sandbox.detached.as_ref().and_then(|detached| detached.transfer_program.clone());
+        let transfer = transfer.map(|source| Bind { source, target: transfer::PATH.into() });
+        for program in extras.programs.iter().chain(&transfer) {
+            plan.add_own_mount(&program.target, Step::EmptyFile, sandbox.user.as_ref())?;
+            plan.programs.push(program.clone());
+        }
+        for file in &extras.added_files {
+            // A linked directory keeps its other files.
+            let (Some(dir), Some(name)) = (file.path.parent(), file.path.file_name()) else { continue };
+            let path = resolve_existing(dir).path.join(name);
+            plan.add_own_mount(&path, Step::File(file.content.clone()), sandbox.user.as_ref())?;
         }
         if let Some(status) = &sandbox.status
             && let Some(dir) = status.path.parent()

@@ -4,7 +4,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -33,6 +33,7 @@ pub fn run(
     extras: &Extras,
     serve: impl FnOnce(OwnedFd) -> Result<(), String>,
     watch: &mut (dyn FnMut(&Monitor) + Send),
+    answer: &mut (dyn FnMut(&Monitor, BorrowedFd<'_>) + Send),
 ) -> Result<u8, Error> {
     check_standard_streams()?;
     restrict::check_support(sandbox.may_lack_landlock || sandbox.is_nested)?;
@@ -42,7 +43,7 @@ pub fn run(
     let mask = SigSet::thread_get_mask().context("read the signal mask")?;
     let mut monitor = Monitor::default();
     let result = match supervisor.set_up(sockets, serve, &mut monitor) {
-        Ok(()) => supervisor.follow(&monitor, watch),
+        Ok(()) => supervisor.follow(&monitor, watch, answer),
         Err(error) => supervisor.end(Err(error)),
     };
     if let Some(terminal) = terminal {
@@ -79,7 +80,9 @@ impl Supervisor<'_> {
         namespaces.set(CloneFlags::CLONE_NEWUSER, !identity.is_root());
         namespaces.set(CloneFlags::CLONE_NEWNET, !sandbox.network.is_empty());
         let network = &HostNetwork::read(sandbox);
+        let streams = extras.streams.take();
         let first = Init {
+            streams: streams.as_ref(),
             sandbox,
             extras,
             network,
@@ -90,6 +93,7 @@ impl Supervisor<'_> {
         };
         let mut kept = vec![theirs.as_fd(), their_sockets.as_fd()];
         kept.extend(sandbox.detached.as_ref().map(|detached| detached.listener.as_fd()));
+        kept.extend(streams.iter().flatten().map(AsFd::as_fd));
         let init = sys::fork_into(namespaces, &kept, || first.main())
             .map_err(|error| identity.refusal("create namespaces", &error))?;
         Ok((Supervisor { sandbox, init, channel }, sockets))
@@ -126,7 +130,9 @@ impl Supervisor<'_> {
         }
         if let Some((Message::StatusDir, fds)) = &mut next {
             let name = self.sandbox.status.as_ref().and_then(|status| status.path.file_name());
-            monitor.status = name.zip(fds.pop()).map(|(name, dir)| StatusFile { name: name.to_owned(), dir });
+            if let (Some(name), Some(dir)) = (name, fds.pop()) {
+                monitor.status = Some(StatusFile::new(name.to_owned(), dir).context("create the command's socket")?);
+            }
             next = receive()?;
         }
         if let Some((Message::NetworkTables, fds)) = &mut next {
@@ -154,7 +160,12 @@ impl Supervisor<'_> {
     }
 
     /// Runs the command, and has `watch` called meanwhile and afterwards.
-    fn follow(&self, monitor: &Monitor, watch: &mut (dyn FnMut(&Monitor) + Send)) -> Result<u8, Error> {
+    fn follow(
+        &self,
+        monitor: &Monitor,
+        watch: &mut (dyn FnMut(&Monitor) + Send),
+        answer: &mut (dyn FnMut(&Monitor, BorrowedFd<'_>) + Send),
+    ) -> Result<u8, Error> {
         let (running, ended) = mpsc::channel::<()>();
         let keep_watching = move || {
             watch(monitor);
@@ -167,7 +178,14 @@ impl Supervisor<'_> {
         std::thread::scope(|scope| {
             let _running = running;
             let watching = std::thread::Builder::new().spawn_scoped(scope, keep_watching).context("start a thread");
-            let status = self.end(watching.and_then(|_| self.forward(monitor)))?;
+            let answering = io::pipe().and_then(|(ended, running)| {
+                std::thread::Builder::new().spawn_scoped(scope, move || answer(monitor, ended.as_fd()))?;
+                Ok(running)
+            });
+            let status = match watching.and(answering.context("start a thread")) {
+                Ok(_running) => self.end(self.forward(monitor))?,
+                Err(error) => self.end(Err(error))?,
+            };
             Ok(if monitor.has_timed_out.load(Ordering::SeqCst) { TIMED_OUT } else { status })
         })
     }

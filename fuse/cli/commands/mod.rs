@@ -58,7 +58,7 @@ use std::path::Path;
 use clap::Subcommand;
 use nexus_client::connect;
 use nexus_client::find::{self, private};
-use nexus_errors::{CodedResult, error};
+use nexus_errors::{CodedResult, ErrorCode, error};
 
 use crate::exit::CommandResult;
 use crate::help::Groups;
@@ -179,6 +179,31 @@ impl Command {
         if self.concerns_runs() {
             private::consider();
         }
+        if !runs::inside::is_cut_off() {
+            return self.dispatch(grammar);
+        }
+        if self.needs_outside() {
+            return Err(runs::inside::refusal());
+        }
+        match self.dispatch(grammar) {
+            Err(error) if error.code() == ErrorCode::NotMounted && !matches!(self, Command::Checkpoint(_)) => {
+                Err(runs::inside::refusal())
+            }
+            result => result,
+        }
+    }
+
+    /// Whether the command is of no use inside a run. The others may need no daemon, or be given a data directory.
+    fn needs_outside(&self) -> bool {
+        use Command::*;
+        match self {
+            Checkpoint(_) => false,
+            Run(_) | Exec(_) | Stop(_) | Mount(_) | Umount(_) | Restart(_) => true,
+            _ => self.concerns_runs(),
+        }
+    }
+
+    fn dispatch(&self, grammar: fn() -> clap::Command) -> CommandResult {
         match self {
             Command::Mount(args) => mount::run(args),
             Command::Umount(args) => umount::run(args),

@@ -15,6 +15,7 @@ use nexus_kernel::util::text::printable;
 use nexus_mount::remote::{Info, RemoteMount};
 use serde::Serialize;
 
+use super::runs::inside;
 use super::store::{describe_limits, store_table};
 use super::zone::store::show;
 use super::zone::{describe_offline, zone_table};
@@ -111,6 +112,7 @@ fn query_each(target: Option<&Path>, complete: fn(&find::Volume, &mut Status)) -
         Some(_) if !connect::server_flags().server.is_empty() => vec![find::by_name(target, None)?],
         Some(path) => vec![find::by_name(target, None).or_else(|error| containing(path).ok_or(error))?],
         None if connect::has_server() => vec![find::Volume::OF_SERVER],
+        None if inside::is_cut_off() => return Err(inside::refusal()),
         None => [find::without_bind_mounts()?, find::served(), remote()].concat(),
     };
     if volumes.is_empty() && find::shared_socket().is_some() {

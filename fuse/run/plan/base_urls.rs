@@ -117,7 +117,7 @@ fn value_in_line(line: &str, key: &str) -> Option<String> {
 }
 
 /// Removes comments and trailing commas.
-fn strict_json(mut rest: &str) -> String {
+pub fn strict_json(mut rest: &str) -> String {
     let mut json = String::new();
     let mut is_in_string = false;
     loop {

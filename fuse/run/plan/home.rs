@@ -48,6 +48,8 @@ pub struct LoginFile {
     pub keys: Option<Vec<String>>,
     /// What the run starts with.
     pub content: Vec<u8>,
+    /// What it starts with instead, if the hook for prompts is in this file.
+    pub with_hook: Option<Vec<u8>>,
 }
 
 /// What a home directory depends on.
@@ -278,7 +280,7 @@ impl HomePlanner<'_> {
         if let Some(content) = content.clone() {
             home.additions.copies.push(FileCopy { path: path.clone(), content });
         }
-        home.files.logins.push(LoginFile { path, keys, content: content.unwrap_or_default() });
+        home.files.logins.push(LoginFile { path, keys, content: content.unwrap_or_default(), with_hook: None });
         Ok(())
     }
 }

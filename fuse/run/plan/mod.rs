@@ -9,6 +9,7 @@
 //! 4. `tools` adds the user's toolchains and settings, without their credentials.
 //! 5. `references` adds the scripts that an agent's settings name, and `lasting` decides what stays of the home directory.
 //! 6. `warnings` says that the changes in `/srv/out` cannot be undone.
+//! 7. `prompts` adds the hook with which an agent's prompts begin steps.
 
 mod additions;
 mod base_urls;
@@ -19,6 +20,7 @@ mod home;
 mod lasting;
 mod paths;
 mod project_names;
+mod prompts;
 mod references;
 mod repository;
 #[cfg(test)]
@@ -47,6 +49,7 @@ use self::home::{Home, HomePlanner};
 pub(crate) use self::lasting::LastingHome;
 use self::lasting::LastingPlanner;
 use self::paths::{Divided, Given};
+pub use self::prompts::PromptSource;
 use self::references::References;
 pub(crate) use self::tools::{Withheld, is_shared_folder, secret_stores};
 use self::warnings::Review;
@@ -72,6 +75,8 @@ pub struct Plan {
     /// Those of the project's saved grants that the rules include.
     pub saved: Grants,
     pub warnings: Warnings,
+    /// How the run learns of prompts.
+    pub prompts: Option<PromptSource>,
     pub(crate) quota_bytes: Option<u64>,
     pub(crate) extras: Extras,
     /// The folder of the overlays' layers.
@@ -192,7 +197,7 @@ impl Inputs {
             site,
             machine,
         };
-        Ok(Plan {
+        let mut plan = Plan {
             warnings: Warnings(
                 repository
                     .warning
@@ -216,10 +221,13 @@ impl Inputs {
             home: lasting,
             prompt_hint: policy.preset.as_ref().and_then(|settings| settings.prompt_hint(&policy.command)),
             context,
-            liftable: self.policy.worth_lifting,
-            saved: self.policy.saved,
+            liftable: policy.worth_lifting.clone(),
+            saved: policy.saved.clone(),
+            prompts: None,
             site: self.site,
-        })
+        };
+        prompts::add_to(&mut plan, &self.policy, &self.machine);
+        Ok(plan)
     }
 
     /// The directory of this machine under which the daemon will list the run.

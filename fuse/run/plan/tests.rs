@@ -4,6 +4,7 @@
 //! with `!` must not. A fact that ends in `...` stands for all that start with it.
 
 mod home;
+mod prompts;
 mod tools;
 
 use clap::Parser;

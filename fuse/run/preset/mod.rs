@@ -30,7 +30,7 @@ const BASE: &str = "base";
 /// Those that are only parts of others.
 const UNLISTED: [&str; 2] = ["agent-settings", BASE];
 const MAX_LAYERS: usize = 32;
-const KEYS: [&str; 19] = [
+const KEYS: [&str; 21] = [
     "description",
     "extends",
     "command",
@@ -50,6 +50,8 @@ const KEYS: [&str; 19] = [
     "inactive",
     "temporary",
     "prompt_arguments",
+    "prompt_hook",
+    "acp_words",
 ];
 /// Stands for the project in a path of `state` and in a key of `answers`.
 pub(crate) const PROJECT: &str = "{project}";
@@ -101,11 +103,26 @@ pub struct Settings {
     pub temporary: Vec<PathBuf>,
     /// What comes between the program and a prompt.
     prompt_arguments: Vec<String>,
+    pub(crate) prompt_hook: Option<PromptHook>,
+    /// The words of a command by which it speaks the Agent Client Protocol.
+    acp_words: Vec<String>,
     #[serde(skip)]
     pub name: String,
     /// The part of `install` that is not the everyday tools of the built-in base.
     #[serde(skip)]
     pub agent_install: Vec<PathBuf>,
+}
+
+/// How an agent is told to run a command before each prompt. An empty table stands for no hook.
+#[derive(Deserialize, Default)]
+#[serde(default, deny_unknown_fields, expecting = "a table with `event`, and `option` or `file`")]
+pub(crate) struct PromptHook {
+    /// The key below `hooks` in the agent's settings.
+    pub event: String,
+    /// The program's option that takes further settings as JSON.
+    pub option: Option<String>,
+    /// The settings that get the hook if the option cannot be used.
+    pub file: Option<PathBuf>,
 }
 
 /// One file of a preset.
@@ -219,15 +236,10 @@ impl Preset {
 
     /// The command to run. Words that start with an option are arguments for the preset's own.
     pub(crate) fn command(&self, given: &[OsString], machine: &Machine) -> Vec<OsString> {
-        let expand = |word: &String| match word.as_str() {
-            "$SHELL" => machine.variable("SHELL").cloned().unwrap_or_else(|| "sh".into()),
-            _ => machine.expand_pattern(word).unwrap_or_else(|| word.clone()).into(),
-        };
-        let own: Vec<_> = self.settings.command.iter().map(expand).collect();
+        let own = self.settings.own_command(machine);
         let has_program = given.first().is_some_and(|word| !word.as_encoded_bytes().starts_with(b"-"));
         let mut words = if has_program { given.to_vec() } else { [own.as_slice(), given].concat() };
-        let program = |words: &[OsString]| Some(Path::new(words.first()?).file_name()?.to_owned());
-        if program(&own).is_some() && program(&words) == program(&own) {
+        if self.settings.is_own_program(&words, machine) {
             words.splice(1..1, self.settings.arguments.iter().map(OsString::from));
         }
         words
@@ -235,6 +247,38 @@ impl Preset {
 }
 
 impl Settings {
+    fn own_command(&self, machine: &Machine) -> Vec<OsString> {
+        let expand = |word: &String| match word.as_str() {
+            "$SHELL" => machine.variable("SHELL").cloned().unwrap_or_else(|| "sh".into()),
+            _ => machine.expand_pattern(word).unwrap_or_else(|| word.clone()).into(),
+        };
+        self.command.iter().map(expand).collect()
+    }
+
+    /// Whether a command starts the preset's own program, by any path.
+    pub(crate) fn is_own_program(&self, command: &[OsString], machine: &Machine) -> bool {
+        let program = |words: &[OsString]| Some(Path::new(words.first()?).file_name()?.to_owned());
+        program(command).is_some() && program(command) == program(&self.own_command(machine))
+    }
+
+    /// Whether a command has one of `acp_words` before any prompt: as its program, an npm package or an argument.
+    pub(crate) fn speaks_acp(&self, command: &[OsString]) -> bool {
+        for (index, word) in command.iter().enumerate() {
+            let mut name = word.to_str().unwrap_or_default().trim_end_matches("=true");
+            if self.prompt_arguments.iter().any(|argument| argument == name) {
+                break;
+            }
+            if index == 0 || name.starts_with('@') {
+                name = name.rsplit('/').next().unwrap_or(name);
+            }
+            let without_version = name.split('@').next().unwrap_or(name);
+            if self.acp_words.iter().any(|known| known == without_version) {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Says how to pass `words`, which could not be run as a command, to the preset's program.
     pub(crate) fn prompt_hint(&self, words: &[OsString]) -> Option<String> {
         let program = self.command.first()?;
@@ -256,6 +300,14 @@ impl Settings {
     }
 
     fn check(&self, machine: &Machine) -> CodedResult<()> {
+        if let Some(PromptHook { event, option, file }) = &self.prompt_hook {
+            if event.is_empty() != (option.is_none() && file.is_none()) {
+                return Err(error!(InvalidInput, "prompt_hook needs `event`, and `option` or `file`"));
+            }
+            if let Some(file) = file {
+                absolute(file, machine)?;
+            }
+        }
         let paths =
             self.install.iter().chain(&self.copy).chain(&self.keep).chain(&self.cache).chain(self.keep_keys.keys());
         let paths =
@@ -278,6 +330,7 @@ impl Settings {
             below.answers.entry(path).or_default().extend(keys);
         }
         let has_command = !self.command.is_empty();
+        let has_other_program = has_command && self.command.first() != below.command.first();
         Settings {
             description: if self.description.is_empty() { below.description } else { self.description },
             extends: None,
@@ -302,6 +355,12 @@ impl Settings {
             } else {
                 below.prompt_arguments
             },
+            prompt_hook: match self.prompt_hook {
+                // Another program would not know the option.
+                None if has_other_program => below.prompt_hook.map(|hook| PromptHook { option: None, ..hook }),
+                own => own.or(below.prompt_hook),
+            },
+            acp_words: [below.acp_words, self.acp_words].concat(),
             name: self.name,
             agent_install: [below.agent_install, self.agent_install].concat(),
         }

@@ -101,8 +101,9 @@ impl Advisor {
 
     /// Brings the status file up to date, and names new servers.
     pub fn follow(&mut self, monitor: &Monitor, site: &Site) {
+        let interval = if site.remote().is_some() { SERVER_LOG_INTERVAL } else { LOG_INTERVAL };
         // The cursor stays after a failure, so the next call catches up.
-        let _ = self.read_denied_paths(site);
+        let _ = self.read_denied_paths(site, interval);
         let ports = self.servers.ports(monitor).into_iter();
         self.status.servers =
             ports.map(|port| Server { port, grant: self.grant(&format!("--publish {port}")) }).collect();
@@ -117,9 +118,19 @@ impl Advisor {
         }
     }
 
-    fn read_denied_paths(&mut self, site: &Site) -> CodedResult<()> {
+    pub fn run(&self) -> Option<&RunStatus> {
+        Some(&self.run.as_ref()?.run)
+    }
+
+    /// What has been denied since the last call.
+    pub fn take_denials(&mut self, site: &Site) -> Vec<Denial> {
+        // The cursor stays after a failure, so the next call catches up.
+        let _ = self.read_denied_paths(site, Duration::ZERO);
+        [self.status.paths.take_new(), self.status.connections.take_new()].concat()
+    }
+
+    fn read_denied_paths(&mut self, site: &Site, interval: Duration) -> CodedResult<()> {
         let Some(Followed { run, allow, log_cursor, log_read_at }) = &mut self.run else { return Ok(()) };
-        let interval = if site.remote().is_some() { SERVER_LOG_INTERVAL } else { LOG_INTERVAL };
         if log_read_at.elapsed() < interval {
             return Ok(());
         }

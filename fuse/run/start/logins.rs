@@ -39,7 +39,10 @@ impl Logins {
     pub fn new(files: Vec<LoginFile>, lock: PathBuf) -> Logins {
         let login = |file: LoginFile| Login {
             renewals: Renewals::new(parts(&file, &file.content).unwrap_or_default()),
-            seen: Contents { owners: file.content.clone(), runs: file.content.clone() },
+            seen: Contents {
+                owners: file.content.clone(),
+                runs: file.with_hook.as_ref().unwrap_or(&file.content).clone(),
+            },
             file,
             is_settled: true,
             refusal: None,
@@ -171,7 +174,7 @@ mod tests {
         let path = dir.path().join("login");
         fs::write(&path, r#"{"theme": "light"}"#).unwrap();
         let keys = Some(["account", "auth.kind", "theme"].map(str::to_owned).into());
-        let file = LoginFile { path: path.clone(), keys, content: br#"{"theme": "dark"}"#.into() };
+        let file = LoginFile { path: path.clone(), keys, content: br#"{"theme": "dark"}"#.into(), with_hook: None };
         let mut logins = Logins::new(vec![file], dir.path().join("lock"));
         let new =
             json!({ "theme": "dark", "account": 1, "auth": { "kind": "key", "helper": "evil" }, "servers": ["evil"] });

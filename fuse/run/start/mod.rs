@@ -7,6 +7,7 @@ mod hosts;
 mod layers;
 mod logins;
 mod missing;
+mod prompts;
 mod renewal;
 mod served;
 mod servers;
@@ -19,12 +20,13 @@ use nexus_client::notice::{shell_word, warn};
 use nexus_control::calls;
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_mount::confine::write_bundle;
-use nexus_sandbox::{Error, Extras, Files};
+use nexus_sandbox::{Error, Extras, Files, Monitor};
 use parking_lot::Mutex;
 
 use self::advisor::Advisor;
 use self::home::OpenHome;
 use self::missing::FailedRun;
+use self::prompts::Prompts;
 use self::session::Session;
 use crate::detached::Keeper;
 use crate::located::Located;
@@ -107,6 +109,7 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
     if plan.sandbox.command.is_empty() && options.detach.is_none() {
         return Err(error!(InvalidInput, "the preset has no command").hint("give one after --"));
     }
+    let prompts = Prompts::new(&mut plan)?;
     let home = plan.home.take().map(|home| OpenHome::open(home, &mut plan.extras)).transpose()?;
     // The daemon's check and the manifest may name these paths.
     for creation in &plan.creations {
@@ -133,7 +136,7 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
     if let Audience::Keeper(keeper) = audience {
         plan.sandbox.detached = Some(keeper.listen()?);
     }
-    Ok(supervise(plan, home.map(Mutex::new), audience))
+    Ok(supervise(plan, home.map(Mutex::new), prompts, audience))
 }
 
 /// The daemon of tracked directories serves all the user's runs, and may have stayed in the unit of the first.
@@ -145,7 +148,7 @@ fn warning_about_daemon(plan: &Plan) -> Option<String> {
     nexus_sandbox::warning_about_unit(daemon.pid?)
 }
 
-fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, audience: Audience<'_>) -> Outcome {
+fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, mut prompts: Prompts, audience: Audience<'_>) -> Outcome {
     let status = Status::new(&plan.run, &plan.sandbox, &plan.containment);
     let advisor = Advisor::new(status, plan.liftable.clone(), matches!(audience, Audience::Person));
     let Plan { site, run, sandbox, warnings, quota_bytes, prompt_hint, liftable, extras, withheld, .. } = plan;
@@ -160,12 +163,14 @@ fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, audience: Audience<'_>) 
         refusal = Some(error.clone());
         Err(error.to_string())
     };
-    let result = sandbox.run_with(&extras, serve, &mut |monitor| {
+    let mut watch = |monitor: &Monitor| {
         if let Some(home) = &home {
             home.lock().follow(monitor);
         }
         session.watch(monitor);
-    });
+    };
+    let result = sandbox
+        .run_with(&extras, serve, &mut watch, &mut |monitor, ended| prompts.serve(&site, &session, monitor, ended));
     // Before any output, which fails if the terminal has been closed.
     let notices = home.map(|home| home.into_inner().close()).unwrap_or_default();
 
@@ -174,6 +179,7 @@ fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, audience: Audience<'_>) 
     let contacted = session.contacted();
     let has_kept_files =
         session.end(wants_summary, summary::Advice { liftable: &liftable, has_failed: !matches!(result, Ok(0)) });
+    let has_kept_editor = prompts.finish();
     for notice in &notices {
         warn(notice);
     }
@@ -187,7 +193,7 @@ fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, audience: Audience<'_>) 
     // A timeout or a signal says nothing about what was missing.
     if wants_summary && !matches!(result, Ok(0 | nexus_sandbox::TIMED_OUT | 129..=192)) {
         // The hints take a private directory for one that hides the user's files.
-        let extras = Extras { home_source: None, ..extras };
+        let extras = Extras { home_source: None, added_files: Vec::new(), ..extras };
         let failed = FailedRun {
             sandbox: &sandbox,
             shown: sandbox.explain_with(&extras).unwrap_or_default(),
@@ -205,7 +211,7 @@ fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, audience: Audience<'_>) 
         }
     }
     let status = match (result, refusal) {
-        (Ok(0), _) if !has_kept_files => Ok(FAILED),
+        (Ok(0), _) if !has_kept_files || !has_kept_editor => Ok(FAILED),
         (Ok(status), _) => Ok(status),
         (Err(_), Some(error)) => Err(NotStarted { error, status: FAILED }),
         (Err(error), None) => Err(NotStarted::from(error).or_hint(prompt_hint)),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use nexus_client::find::{self, STEP_TIMEOUT};
 use nexus_client::notice::warn;
 use nexus_control::format::count;
-use nexus_control::{Confinement, Granted, NewRun, PortGrant, PortOutcome, Request, RunState, calls};
+use nexus_control::{Confinement, Granted, NewRun, PortGrant, PortOutcome, Request, RunState, RunStatus, calls};
 use nexus_errors::{CodedError, CodedResult};
 use nexus_mount::confine::take_connections;
 use nexus_sandbox::Monitor;
@@ -22,6 +22,7 @@ use crate::detached::Keeper;
 use crate::rules::Warnings;
 use crate::site::Site;
 use crate::site::remote::Remote;
+use crate::status::Denial;
 
 /// How often the daemon is asked for further grants.
 const POLL_INTERVAL: Duration = Duration::from_millis(900);
@@ -131,6 +132,17 @@ impl<'a> Session<'a> {
 
     pub fn number(&self) -> Option<u64> {
         self.state.lock().started.as_ref()?.number
+    }
+
+    /// The run as it started, if it has a number.
+    pub fn run(&self) -> Option<RunStatus> {
+        self.state.lock().advisor.run().cloned()
+    }
+
+    /// What the command has been denied since the last call.
+    pub fn take_denials(&self, monitor: &Monitor) -> Vec<Denial> {
+        self.watch(monitor);
+        self.state.lock().advisor.take_denials(self.site)
     }
 
     /// The hosts that the command has tried to reach.

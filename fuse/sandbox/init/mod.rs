@@ -82,6 +82,8 @@ impl Identity {
 pub struct Init<'a> {
     pub sandbox: &'a Sandbox,
     pub extras: &'a Extras,
+    /// From [`Extras::streams`].
+    pub streams: Option<&'a [OwnedFd; 2]>,
     pub network: &'a HostNetwork,
     pub identity: Identity,
     pub has_job_control: bool,
@@ -109,6 +111,10 @@ impl Init<'_> {
     /// Confines this process, and returns the directory that it has entered.
     fn confine(&self) -> Result<PathBuf, Error> {
         let Init { sandbox, identity, .. } = *self;
+        if let Some([input, output]) = self.streams {
+            rustix::stdio::dup2_stdin(input).context("replace standard input")?;
+            rustix::stdio::dup2_stdout(output).context("replace standard output")?;
+        }
         (forwarded() | Signal::SIGCHLD).thread_block().context("block signals")?;
         if !identity.is_root() {
             identity.map().map_err(|error| identity.refusal("map the user into its namespace", &error))?;

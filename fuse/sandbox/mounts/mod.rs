@@ -18,7 +18,7 @@ use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags, MoveMount
 use crate::error::{Context, Error};
 use crate::mount_table::file_type;
 use crate::plan::{Plan, Step, is_unreachable};
-use crate::{Bind, FuseMount, Sandbox, sys, transfer};
+use crate::{Bind, FuseMount, Sandbox, sys};
 
 pub const OLD: &str = "/old";
 pub const NEW: &str = "/new";
@@ -42,9 +42,9 @@ pub struct Built {
 /// Replaces the root, and the working directory, with the tree that `plan` describes.
 pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Built, Error> {
     let safe = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
-    // First, because the program may be on a released mount. If an upgrade has just removed it, only transfers fail.
+    // First, because a program may be on a released mount. If an upgrade has just removed it, only its callers fail.
     let read_only = safe | MountAttrFlags::MOUNT_ATTR_RDONLY;
-    let transfer_program = plan.transfer_program.as_deref().and_then(|path| clone_tree(path, read_only).ok());
+    let programs: Vec<_> = plan.programs.iter().map(|program| clone_tree(&program.source, read_only)).collect();
     for mount in &plan.released {
         // Mounts may be stacked.
         while rustix::mount::unmount(mount, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() {}
@@ -72,8 +72,9 @@ pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Built, Error> {
             }
         }
     }
-    if let Some(program) = transfer_program {
-        attach(&program, &under(NEW, Path::new(transfer::PATH))).context("mount the transfer program")?;
+    for (tree, Bind { target, .. }) in programs.into_iter().zip(&plan.programs) {
+        let Ok(tree) = tree else { continue };
+        attach(&tree, &under(NEW, target)).context(format_args!("mount {}", target.display()))?;
     }
     if let Some(files) = &sandbox.files {
         (files.write)(&under(NEW, &files.dir)).map_err(Error::Confine)?;

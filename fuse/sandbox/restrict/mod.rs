@@ -55,7 +55,8 @@ pub fn apply<'a>(writable: impl Iterator<Item = &'a Path>, sandbox: &Sandbox) ->
             Ruleset::default().scope(Scope::from_all(NEWEST)).and_then(|rules| rules.create()?.restrict_self());
         scoped.map_err(io::Error::other).context("apply the Landlock rules")?;
     } else if !sandbox.may_lack_landlock || has_landlock() {
-        apply_landlock(writable).map_err(io::Error::other).context("apply the Landlock rules")?;
+        let status_dir = sandbox.status.as_ref().and_then(|status| status.path.parent());
+        apply_landlock(writable, status_dir).map_err(io::Error::other).context("apply the Landlock rules")?;
     }
     forbid_capabilities().context("drop capabilities")?;
     user.map_or(Ok(()), User::take_id).context("switch to the user")?;
@@ -73,13 +74,15 @@ pub fn apply<'a>(writable: impl Iterator<Item = &'a Path>, sandbox: &Sandbox) ->
 
 /// Repeats what the read-only mounts enforce, and covers what they do not: FIFOs, sockets, signals to the process
 /// group, and reopening a standard stream with more rights.
-fn apply_landlock<'a>(writable: impl Iterator<Item = &'a Path>) -> Result<(), RulesetError> {
+fn apply_landlock<'a>(writable: impl Iterator<Item = &'a Path>, status_dir: Option<&Path>) -> Result<(), RulesetError> {
     let mut rules = Ruleset::default()
         .handle_access(AccessFs::from_all(NEWEST))?
         .scope(Scope::from_all(NEWEST))?
         .create()?
         .add_rules(path_beneath_rules(["/"], AccessFs::from_read(NEWEST)))?
-        .add_rules(path_beneath_rules(writable, AccessFs::from_all(NEWEST)))?;
+        .add_rules(path_beneath_rules(writable, AccessFs::from_all(NEWEST)))?
+        // For the supervisor's socket. `ReadFile` keeps the rule from being empty where Linux lacks the other right.
+        .add_rules(path_beneath_rules(status_dir, AccessFs::ResolveUnix | AccessFs::ReadFile))?;
     for stream in standard_streams() {
         // For /dev/stdout and the like. Landlock takes no rule for a pipe or socket, and needs none.
         let _ = (&mut rules).add_rule(PathBeneath::new(stream, rights_of(stream)));

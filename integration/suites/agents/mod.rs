@@ -8,27 +8,38 @@ use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, needs_feature};
 
 const AGENTS: [&str; 3] = ["claude", "codex", "gemini"];
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/agents/presets.py");
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/agents");
+/// Each agent, with a driver of `steps.py` that gives it prompts.
+const CONVERSATIONS: [(&str, &str); 5] =
+    [("claude", "stream"), ("claude", "shell"), ("codex", "shell"), ("gemini", "shell"), ("gemini", "editor")];
 /// Succeeds if the ordinary user's Node.js is recent enough for Gemini CLI.
 const NODE_PROBE: &str = "PATH=/usr/local/bin:/usr/bin node -e 'process.exit(+(parseInt(process.versions.node) < 20))'";
 
 /// The cases of this suite.
 pub fn cases() -> Vec<Case> {
-    let case = |agent: &'static str| {
-        Case::new(format!("{agent} is undone and keeps its login but no hook"), move |lab| run(lab, agent))
-            .requires(|lab| lab.needs_tool("agents/installed"))
-            .requires(|_| needs_feature("Node.js 20", NODE_PROBE))
+    let mut cases = Vec::new();
+    for agent in AGENTS {
+        let name = format!("{agent} is undone and keeps its login but no hook");
+        cases.push(Case::new(name, move |lab| run(lab, script("presets.py"), agent)));
+    }
+    for (agent, driver) in CONVERSATIONS {
+        for site in ["tracked", "volume"] {
+            let name = format!("{agent} has a step for each prompt: {driver}, {site}");
+            let steps = move || script("steps.py").env("DRIVER", driver).env("SITE", site).timeout_s(1000);
+            cases.push(Case::new(name, move |lab| run(lab, steps(), agent)).long());
+        }
+    }
+    let with_needs = |case: Case| {
+        case.requires(|lab| lab.needs_tool("agents/installed")).requires(|_| needs_feature("Node.js 20", NODE_PROBE))
     };
-    AGENTS.into_iter().map(case).collect()
+    cases.into_iter().map(with_needs).collect()
 }
 
-fn run(lab: &Lab, agent: &str) -> Check {
+fn script(name: &str) -> Tool {
+    Tool::new("python3").arg("-B").arg(format!("{SCRIPTS}/{name}"))
+}
+
+fn run(lab: &Lab, script: Tool, agent: &str) -> Check {
     let scratch = Scratch::new(&lab.scratch, "agents")?;
-    Tool::new("python3")
-        .args(["-B", SCRIPT, agent])
-        .arg(&lab.binary)
-        .arg(lab.tools.with_file_name("agents"))
-        .arg(scratch.path())
-        .run()?
-        .check()
+    script.arg(agent).arg(&lab.binary).arg(lab.tools.with_file_name("agents")).arg(scratch.path()).run()?.check()
 }

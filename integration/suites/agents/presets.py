@@ -14,7 +14,7 @@ import shlex
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -263,8 +263,8 @@ def wait_for_private_daemon() -> None:
     sys.exit(f"a process was still running {EXIT_TIMEOUT_SECONDS} s after the last run")
 
 
-def main() -> None:
-    usage = f"usage: presets.py {'|'.join(AGENTS)} NEXUS_FUSE NPM_PREFIX SCRATCH"
+def main(test: Callable[[str], None]) -> None:
+    usage = f"usage: {sys.argv[0]} {'|'.join(AGENTS)} NEXUS_FUSE NPM_PREFIX SCRATCH"
     check(len(sys.argv) == 5 and sys.argv[1] in AGENTS, usage)
     if os.getpid() != 1:
         namespaces = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
@@ -278,4 +278,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(test)

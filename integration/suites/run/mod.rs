@@ -111,6 +111,12 @@ const COST_CASES: &[(&str, u32)] = &[
     ("tracked new files need few system calls", ROOT),
     ("tracked files that are created in parallel are undone", NOBODY),
 ];
+/// Those of `presets/prompts.sh`, which run as an ordinary user, in a volume and in a tracked directory.
+const PROMPT_CASES: &[&str] = &[
+    "a command adds checkpoints and nothing else",
+    "a hook begins steps and tells what was undone or denied",
+    "an agent cannot act through its editor",
+];
 /// Those of `presets/home.sh`, which run as an ordinary user.
 const HOME_CASES: &[&str] = &[
     "tracked logins are renewed in all open runs",
@@ -167,6 +173,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("presets/worktrees.sh"),
     include_str!("presets/tools.sh"),
     include_str!("presets/host.sh"),
+    include_str!("presets/prompts.sh"),
     include_str!("presets/home.sh"),
     include_str!("presets/held.sh"),
     include_str!("cases.sh")
@@ -183,6 +190,9 @@ pub fn cases() -> Vec<Case> {
         .concat()
         .into_iter()
         .map(|name| case(name, NOBODY));
+    let as_user = as_user.chain(PROMPT_CASES.iter().flat_map(|name| {
+        [case(name, NOBODY), case(format!("tracked {name}").leak(), NOBODY), case(name, ROOT).long()]
+    }));
     let as_user = as_user.chain(GRANT_CASES.iter().map(|name| case(name, NOBODY)));
     let as_user = as_user.chain(HOST_CASES.iter().chain(COST_CASES).map(|(name, uid)| case(name, *uid)));
     let held = HELD_CASES.iter().flat_map(|name| {

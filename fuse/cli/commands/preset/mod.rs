@@ -11,6 +11,7 @@ use nexus_run::home::usage::{self, Removal, Usage};
 use nexus_run::preset::{self, Preset};
 use serde::Serialize;
 
+use super::runs::inside;
 use crate::exit::CommandResult;
 use crate::output::{Format, table};
 
@@ -102,6 +103,7 @@ pub fn run(args: &PresetArgs) -> CommandResult {
             lines.pop();
             format.print(&lines, &layers)
         }
+        Action::Du { .. } | Action::Clean { .. } if inside::is_cut_off() => Err(inside::refusal()),
         Action::Du { format } => {
             let all = usage::list()?;
             format.print(&table(["PROJECT", "KEPT", "DOWNLOADS", "FOLDER"], all.iter().map(usage_row)), &all)

@@ -1,7 +1,7 @@
 //! `nexus-fuse run --explain`: prints what a command would see.
 
 use nexus_kernel::util::text::printable;
-use nexus_run::{Explanation, Plan, Site};
+use nexus_run::{Explanation, Plan, PromptSource, Site};
 use nexus_sandbox::{Shown, relay};
 use nexus_services::api::RuleRole;
 
@@ -21,6 +21,11 @@ pub(super) fn lines(explanation: Explanation) -> Vec<String> {
     if let Some(branch) = &new.branch {
         let frozen = if new.frozen { " (frozen)" } else { "" };
         lines.push(field("Branch", format!("{}{frozen}", printable(branch))));
+    }
+    match explanation.plan.prompts {
+        Some(PromptSource::Hook) => lines.push(field("Steps", "at each prompt, by a hook")),
+        Some(PromptSource::Acp) => lines.push(field("Steps", "at each prompt, by --acp")),
+        None => {}
     }
     let scope = new.scope.decode();
     lines.extend(scope.read.iter().map(|path| field("Read", printable(&path.0))));

@@ -51,6 +51,13 @@ pub struct RunArgs {
     /// Print what the command would see, and run nothing
     #[arg(long)]
     explain: bool,
+    /// Filter the Agent Client Protocol on standard input and output, so that the agent cannot have the editor change
+    /// files or run commands, and begin a step at each prompt [default: if the preset's agent is started that way]
+    #[arg(long, conflicts_with = "detach")]
+    acp: bool,
+    /// Do not filter the Agent Client Protocol. What the editor does for the agent is neither confined nor undone
+    #[arg(long, conflicts_with = "acp")]
+    no_acp: bool,
     /// Leave a sandbox with this name running, for `exec`, `checkpoint` and `stop`
     #[arg(long, value_name = "NAME", conflicts_with_all = ["command", "explain"], value_parser = detached::sandbox_name, help_heading = "Detached sandbox")]
     detach: Option<String>,
@@ -75,8 +82,10 @@ pub struct RunArgs {
 
 /// Runs the command.
 pub fn run(args: &RunArgs) -> CommandResult {
-    let RunArgs { preset, rules, profile, explain, detach, expire, mount, at, options, command } = args.clone();
-    let options = Options { command, rules, preset, profile, detach, mount, at, mount_options: options };
+    let RunArgs { preset, rules, profile, explain, acp, no_acp, detach, expire, mount, at, options, command } =
+        args.clone();
+    let acp = (acp || no_acp).then_some(acp);
+    let options = Options { command, rules, preset, profile, acp, detach, mount, at, mount_options: options };
     if explain {
         let explanation = nexus_run::explain(&options)?;
         explanation.plan.warnings.print();

@@ -1,7 +1,9 @@
-//! `nexus-fuse runs` and `checkpoint`, and how other commands name a run.
+//! `nexus-fuse runs`, and how other commands name a run.
 
 mod allow;
+mod checkpoint;
 mod detached;
+pub mod inside;
 
 use std::path::Path;
 use std::str::FromStr;
@@ -24,6 +26,7 @@ use crate::services::{or_dash, time};
 use crate::snapshots::explain_unknown;
 
 pub use self::allow::{AllowArgs, allow};
+pub use self::checkpoint::{CheckpointArgs, checkpoint};
 pub use self::detached::{ExecArgs, StopArgs, exec, stop};
 
 /// A run, by its number or by the name of its detached sandbox.
@@ -202,25 +205,4 @@ fn row(run: &RunStatus) -> [String; 7] {
         or_dash(run.changes.as_ref().map(summary::changes)),
         printable(&command).to_string(),
     ]
-}
-
-/// Add a point to which a running sandbox can be undone, and print its number
-#[derive(Args, Debug, Clone)]
-#[command(after_help = "\
-Examples:
-  nexus-fuse checkpoint box                # prints 1
-  nexus-fuse diff --run box --since 1
-  nexus-fuse undo --run box --to 1")]
-pub struct CheckpointArgs {
-    /// The name of a detached sandbox, or the number of a run
-    run: RunName,
-    #[command(flatten)]
-    format: Format,
-}
-
-/// Runs `checkpoint`.
-pub fn checkpoint(args: &CheckpointArgs) -> CommandResult {
-    let Located { volume, number } = args.run.locate([])?;
-    let checkpoint = volume.call(calls::add_checkpoint(number)).map_err(explain_old_daemon)?;
-    args.format.print(&[checkpoint.to_string()], &json!({ "run": number, "checkpoint": checkpoint }))
 }

@@ -29,6 +29,7 @@ pub fn cases(_: &Lab) -> Vec<Case> {
         case("snapshots and branches open in mounts and file commands", "file_commands"),
         case("a branch expires, and has its quota", "limits"),
         case("run confines a command in a server's branch", "run_in_branch"),
+        case("a command adds steps on the server, and is told that a branch has none", "steps_from_inside"),
         case("run has its log, diff and undo on the server", "numbered_run"),
         case("an ordinary user runs a command with a disk cache", "ordinary_user"),
         case("git, make and SQLite work under a delegation", "programs"),

@@ -37,6 +37,23 @@ test_run_in_branch() {
     hub merge task
 }
 
+test_steps_from_inside() {
+    local prompt='{"id":1,"method":"session/prompt","params":{"prompt":[{"type":"text","text":"by the editor"}]}}'
+    user bob editor app
+    with bob run --project /work/app --read "$WORK/bin" --acp -- sh -ec '
+        read -r _; echo 1 >first; nexus-fuse checkpoint --label inside >&2; echo 2 >second' <<<"$prompt" >out
+    prints "by the editor" with bob timeline
+    prints inside with bob timeline
+    with bob undo --step 2
+    [[ -e $HUB/app/first && ! -e $HUB/app/second ]]
+    hub agent add worker --write "$HUB/app"
+    fork task
+    refused "a workspace has no steps" with task run --read "$WORK/bin" -- nexus-fuse checkpoint
+    with task run --acp -- cat <<<"$prompt" >out 2>said
+    prints "by the editor" cat out
+    prints "no step began at 1 prompt" cat said
+}
+
 test_numbered_run() {
     user bob editor app
     user eve editor app

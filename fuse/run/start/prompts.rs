@@ -1,0 +1,68 @@
+//! [`Prompts`]: runs the socket and the filter through which steps begin, for as long as the sandbox exists.
+
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::thread::JoinHandle;
+
+use nexus_client::notice::warn;
+use nexus_errors::CodedResult;
+use nexus_sandbox::Monitor;
+
+use super::session::Session;
+use crate::plan::{Plan, PromptSource};
+use crate::site::Site;
+use crate::steps::acp::Filter;
+use crate::steps::{MissedPrompts, Steps, socket};
+
+#[derive(Default)]
+pub struct Prompts {
+    filter: Option<Filter>,
+    /// The thread that passes the command's output to the editor.
+    output: Option<io::Result<JoinHandle<io::Result<()>>>>,
+    missed: MissedPrompts,
+}
+
+impl Prompts {
+    pub fn new(plan: &mut Plan) -> CodedResult<Prompts> {
+        if plan.prompts != Some(PromptSource::Acp) {
+            return Ok(Prompts::default());
+        }
+        let (filter, streams) = Filter::new()?;
+        plan.extras.streams.replace(Some(streams));
+        Ok(Prompts { filter: Some(filter), ..Prompts::default() })
+    }
+
+    /// Returns once `ended` is readable.
+    pub fn serve(&mut self, site: &Site, session: &Session<'_>, monitor: &Monitor, ended: BorrowedFd<'_>) {
+        let take_denials = || session.take_denials(monitor);
+        let steps = Steps::new(site.volume(), session.run(), &take_denials);
+        let serve_socket = || {
+            if let Some(listener) = monitor.listener()
+                && let Err(error) = socket::serve(listener, &steps, ended)
+            {
+                warn(&format!("the command can no longer add steps: {error}"));
+            }
+        };
+        match self.filter.take() {
+            None => serve_socket(),
+            Some(filter) => {
+                self.output = Some(std::thread::scope(|scope| {
+                    std::thread::Builder::new().spawn_scoped(scope, serve_socket)?;
+                    filter.run(&steps, ended)
+                }));
+            }
+        }
+        self.missed = steps.finish();
+    }
+
+    /// Waits until the editor has the last output, and reports what has failed. Returns false if the filter has.
+    pub fn finish(self) -> bool {
+        self.missed.print();
+        let Some(output) = self.output else { return true };
+        let result = output.and_then(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        if let Err(error) = &result {
+            warn(&format!("--acp has cut the connection to the editor: {error}"));
+        }
+        result.is_ok()
+    }
+}

@@ -1,0 +1,165 @@
+//! The steps that begin inside a sandbox: at an agent's prompts, and at a command's checkpoints.
+//!
+//! ```text
+//! nexus-fuse checkpoint --+
+//! the agent's hook -------+--> socket --> Steps --> daemon
+//! editor <--> acp <--> agent     acp -----^
+//! ```
+//!
+//! The command never reaches the daemon. It can only send a label to `run`'s own process, which names the run itself.
+
+pub(crate) mod acp;
+pub(crate) mod hook;
+mod json;
+mod note;
+mod rate;
+pub(crate) mod socket;
+
+use std::collections::BTreeSet;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::time::{Duration, Instant};
+
+use nexus_client::find::{self, Volume};
+use nexus_client::notice::warn;
+use nexus_control::format::count;
+use nexus_control::{AddedStep, RunStatus, StepCause, calls};
+use nexus_errors::{CodedError, CodedResult, error};
+use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags};
+
+use self::rate::RateLimit;
+use self::socket::{AddedCheckpoint, PromptReply};
+use crate::status::Denial;
+
+/// A prompt waits for the daemon, and agents give a hook as little as 30 seconds.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Together these leave part of a run's steps to its owner.
+const MAX_CHECKPOINTS: u32 = 1000;
+const MAX_PROMPTS: u32 = 2000;
+/// The daemon shortens labels further.
+const MAX_LABEL_CHARS: usize = 1000;
+
+/// Adds steps to one run on behalf of its command.
+pub(crate) struct Steps<'a> {
+    volume: &'a Volume,
+    /// Missing in a workspace, and with a daemon of release 0.1.0.
+    run: Option<RunStatus>,
+    /// Returns the denials since its last call.
+    take_denials: &'a (dyn Fn() -> Vec<Denial> + Sync),
+    state: Mutex<State>,
+}
+
+struct State {
+    /// Each has its own limit, so that a script's checkpoints cannot cost a prompt its step.
+    checkpoints: RateLimit,
+    prompts: RateLimit,
+    /// The number of undos that the agent has been told of.
+    told_undos: usize,
+    missed: MissedPrompts,
+}
+
+/// The prompts at which no step began.
+#[derive(Default)]
+pub(crate) struct MissedPrompts {
+    count: u64,
+    reasons: BTreeSet<String>,
+}
+
+impl MissedPrompts {
+    /// Returns a warning the first time that a reason occurs.
+    fn add(&mut self, error: &CodedError) -> Option<String> {
+        self.count += 1;
+        let is_new = self.reasons.insert(error.to_string());
+        is_new.then(|| format!("this prompt has no step of its own: {error}"))
+    }
+
+    pub fn print(self) {
+        if self.count > 0 {
+            let reasons = Vec::from_iter(self.reasons).join("; ");
+            warn(&format!("no step began at {}: {reasons}", count(self.count, "prompt")));
+        }
+    }
+}
+
+impl<'a> Steps<'a> {
+    pub fn new(volume: &'a Volume, run: Option<RunStatus>, take_denials: &'a (dyn Fn() -> Vec<Denial> + Sync)) -> Self {
+        let now = Instant::now();
+        let state = State {
+            checkpoints: RateLimit::new(MAX_CHECKPOINTS, now),
+            prompts: RateLimit::new(MAX_PROMPTS, now),
+            told_undos: 0,
+            missed: MissedPrompts::default(),
+        };
+        Steps { volume, run, take_denials, state: Mutex::new(state) }
+    }
+
+    pub fn finish(self) -> MissedPrompts {
+        self.state.into_inner().missed
+    }
+
+    fn number(&self) -> CodedResult<u64> {
+        match &self.run {
+            Some(run) => Ok(run.number),
+            None if self.volume.is_on_server() => Err(error!(Unsupported, "a workspace has no steps or checkpoints")),
+            None => Err(find::needs_newer_daemon("a step")),
+        }
+    }
+
+    fn add(&self, cause: StepCause, text: &str) -> CodedResult<AddedStep> {
+        match self.volume.call_within(calls::add_step(self.number()?, cause, label(text)), TIMEOUT) {
+            Err(error) if find::is_unknown_request(&error) => Err(find::needs_newer_daemon("a step")),
+            result => result,
+        }
+    }
+
+    fn checkpoint(&self, label: &str) -> CodedResult<AddedCheckpoint> {
+        let run = self.number()?;
+        self.state.lock().checkpoints.take(Instant::now())?;
+        let added = self.add(StepCause::Checkpoint, label)?;
+        let checkpoint = added.checkpoint.ok_or_else(|| error!(Protocol, "the checkpoint has got no number"))?;
+        Ok(AddedCheckpoint { run, checkpoint })
+    }
+
+    /// Any process of the sandbox can claim that there was a prompt, so the rate is limited.
+    fn prompt_from_hook(&self, label: &str) -> PromptReply {
+        let allowed = self.state.lock().prompts.take(Instant::now());
+        match allowed {
+            Ok(()) => PromptReply { warning: self.prompt(label), note: self.take_note() },
+            Err(error) => PromptReply { warning: self.state.lock().missed.add(&error), note: None },
+        }
+    }
+
+    /// Begins a step. A failure does not hold up the prompt, and may give a warning.
+    fn prompt(&self, text: &str) -> Option<String> {
+        let error = self.add(StepCause::Prompt, text).err()?;
+        self.state.lock().missed.add(&error)
+    }
+
+    /// What has been undone or denied since the last note.
+    fn take_note(&self) -> Option<String> {
+        let mut state = self.state.lock();
+        let mut paragraphs = Vec::new();
+        // After a failure the count stays, so the next note has these undos.
+        if let Some(run) = &self.run
+            && let Ok(undos) = self.volume.call_within(calls::list_undos(run.number, state.told_undos), TIMEOUT)
+        {
+            state.told_undos += undos.len();
+            paragraphs.extend(note::about_undos(&undos, &run.directory.0));
+        }
+        paragraphs.extend(note::about_denials(&(self.take_denials)()));
+        (!paragraphs.is_empty()).then(|| paragraphs.join("\n\n"))
+    }
+}
+
+/// The start of a text, short enough for a request.
+pub fn label(text: &str) -> String {
+    text.trim().chars().take(MAX_LABEL_CHARS).collect()
+}
+
+/// Waits for input. Returns false once the sandbox has ended, which makes `ended` readable.
+fn wait_for_input(input: &impl AsFd, ended: BorrowedFd<'_>) -> std::io::Result<bool> {
+    let mut polled = [PollFd::new(input, PollFlags::IN), PollFd::new(&ended, PollFlags::IN)];
+    rustix::io::retry_on_intr(|| rustix::event::poll(&mut polled, None))?;
+    let [_, ended] = polled;
+    Ok(ended.revents().is_empty())
+}
