@@ -57,6 +57,18 @@ impl Connection {
     }
 }
 
+/// A request that was forwarded to a host with a secret. All its fields are printable ASCII.
+#[doc(hidden)]
+#[derive(Clone)]
+pub struct SentRequest {
+    pub method: String,
+    pub host: String,
+    /// Without the query.
+    pub path: String,
+    /// The names of those that it has used.
+    pub secrets: Vec<String>,
+}
+
 /// The bytes that an open connection has carried.
 #[derive(Default)]
 pub(crate) struct Traffic {
@@ -79,6 +91,7 @@ struct State {
     next_id: u64,
     queue: Vec<Connection>,
     queued_denials: usize,
+    requests: Vec<SentRequest>,
     dropped: u64,
     recent: HashMap<Connection, Instant>,
 }
@@ -129,6 +142,19 @@ impl Events {
 
     pub fn push(&self, event: Connection) {
         self.state.lock().push(event, Instant::now());
+    }
+
+    pub fn push_request(&self, request: SentRequest) {
+        let mut state = self.state.lock();
+        if state.requests.len() < MAX_EVENTS {
+            state.requests.push(request);
+        } else {
+            state.dropped += 1;
+        }
+    }
+
+    pub fn take_requests(&self) -> Vec<SentRequest> {
+        std::mem::take(&mut self.state.lock().requests)
     }
 
     /// Registers a connection, or reports a denial and returns `None` if too many are open.

@@ -3,9 +3,9 @@
 //! Every address is local in the command's namespace (`namespace`), so no packet leaves it. The [`Relay`] runs outside
 //! and owns a few sockets inside. It answers a DNS query for an allowed name with a stand-in address (`dns`,
 //! `stand_in`), accepts connections to that address (`gateway`, `server`), connects from outside by name (`outside`,
-//! `proxy`), and copies the bytes (`pump`). TLS is not intercepted, but the name that the client asks for is checked
-//! (`hello`). Linux refuses everything else at once, and the relay reads those refusals in order to report them
-//! (`monitor`).
+//! `proxy`), and copies the bytes (`pump`). TLS is intercepted only for hosts with `secrets`. For the others, the name
+//! that the client asks for is checked (`hello`). Linux refuses everything else at once, and the relay reads those
+//! refusals in order to report them (`monitor`).
 //!
 //! ```no_run
 //! # fn example(inside: nexus_relay::Inside) -> Result<(), Box<dyn std::error::Error>> {
@@ -37,15 +37,17 @@ mod outside;
 mod proxy;
 mod pump;
 mod rules;
+#[doc(hidden)]
+pub mod secrets;
 mod server;
 mod services;
 mod session;
 mod stand_in;
 
 pub use error::Error;
-#[doc(hidden)]
-pub use events::SANDBOX_ENDED;
 pub use events::{Connection, MAX_CONNECTIONS, MAX_EVENTS, NOT_ALLOWED, OVERFLOW_HOST, PUBLISHED_HOST};
+#[doc(hidden)]
+pub use events::{SANDBOX_ENDED, SentRequest};
 pub use gateway::Inside;
 pub use namespace::prepare_namespace;
 pub use proxy::PROXY_VARIABLES;

@@ -14,7 +14,7 @@ use crate::lookups::{Lookups, Resolved};
 use crate::proxy::{Endpoint, Proxies, Proxy, Tunnel};
 use crate::pump::wait;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after which the next address is tried as well, as in Happy Eyeballs (RFC 8305).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 

@@ -56,6 +56,13 @@ pub(crate) fn wait(polled: &mut [PollFd], deadline: Option<Instant>) -> io::Resu
     }
 }
 
+/// Makes `stream` send at once, and notice a peer that is gone.
+pub(crate) fn tune(stream: &TcpStream) {
+    // This fails only if the peer is gone already, which the first read reports.
+    let _ = stream.set_nodelay(true);
+    let _ = SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
+}
+
 /// Makes closing `stream` reset the connection, so that its peer sees an error and not a normal end.
 pub(crate) fn reset_on_close(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
@@ -183,11 +190,8 @@ pub(crate) struct Pump<'a> {
 impl Pump<'_> {
     /// Copies until both directions have ended. `outbound` may already hold the first bytes from inside.
     pub fn run(&self, mut outbound: Flow) -> Result<(), Refusal> {
-        for stream in [self.inside, self.outside] {
-            // This fails only if the peer is gone already, which the first read reports.
-            let _ = stream.set_nodelay(true);
-            let _ = SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
-        }
+        tune(self.inside);
+        tune(self.outside);
         let mut inbound = Flow::new(None);
         loop {
             let deadline = self.ending.deadline();

@@ -285,7 +285,7 @@ mod tests {
         assert_eq!(ports(&policy, "example.com"), [80, 443]);
         assert_eq!(ports(&policy, "db.test"), [5432]);
         assert_eq!(ports(&policy, "github.com"), [22, 80, 443]);
-        assert_eq!(ports(&policy, "www.example.com"), []);
+        assert!(ports(&policy, "www.example.com").is_empty());
     }
 
     #[test]
@@ -293,7 +293,7 @@ mod tests {
         let policy = policy(&[&["*.example.com:1"]]);
         assert_eq!(ports(&policy, "a.b.example.com"), [1]);
         for name in ["example.com", "badexample.com", ".example.com", "a\r\n.example.com", "a.example.com.test"] {
-            assert_eq!(ports(&policy, name), [], "{name}");
+            assert!(ports(&policy, name).is_empty(), "{name}");
         }
     }
 
@@ -313,7 +313,7 @@ mod tests {
         let both = policy(&[&["*.a.test", "b.test", "10.0.0.0/8"], &["*.x.a.test:80", "a.test", "10.1.0.0/16:80"]]);
         assert_eq!(ports(&both, "y.x.a.test"), [80]);
         for name in ["x.a.test", "a.test", "b.test"] {
-            assert_eq!(ports(&both, name), [], "{name}");
+            assert!(ports(&both, name).is_empty(), "{name}");
         }
         assert!(both.allows_address("10.1.0.1:80".parse().unwrap()));
         assert!(!both.allows_address("10.2.0.1:80".parse().unwrap()));

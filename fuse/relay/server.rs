@@ -16,13 +16,14 @@ use rustix::process::{Resource, Rlimit};
 
 use crate::dns;
 use crate::error::Error;
-use crate::events::{Connection, NOT_ALLOWED};
+use crate::events::{Connection, NOT_ALLOWED, SentRequest};
 use crate::gateway::{Gateway, Inside, Route, Source};
 use crate::monitor::Monitor;
 use crate::outside::Outside;
 use crate::proxy::Proxies;
 use crate::pump::{Ending, reset_on_close};
 use crate::rules::{self, Policy, Rules};
+use crate::secrets::Interceptor;
 use crate::services::listening_address;
 use crate::session::{self, Shared};
 
@@ -44,22 +45,41 @@ impl Relay {
     /// `monitor` is what [`prepare_namespace`](crate::prepare_namespace) returned. This reads the process's proxy
     /// variables, and raises its soft limit on open files to the hard limit.
     pub fn start(rules: &[Rules], inside: Inside, monitor: Option<OwnedFd>) -> Result<Relay, Error> {
+        Self::start_with(rules, inside, monitor, None)
+    }
+
+    /// Starts a relay that also puts secrets into the requests to their hosts.
+    #[doc(hidden)]
+    pub fn start_with(
+        rules: &[Rules],
+        inside: Inside,
+        monitor: Option<OwnedFd>,
+        interceptor: Option<Arc<Interceptor>>,
+    ) -> Result<Relay, Error> {
         let policy = Policy::new(rules)?;
+        if let Some(interceptor) = &interceptor {
+            interceptor.check_allowed(&policy)?;
+        }
         let limit = rustix::process::getrlimit(Resource::Nofile);
         let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
         let proxies = Proxies::new(|name| std::env::var(name).ok());
         let gateway = Gateway::open(policy, proxies.endpoints(), inside)?;
-        Self::serve(gateway, Outside::new(proxies), monitor).map_err(Error::Start)
+        Self::serve(gateway, Outside::new(proxies), monitor, interceptor).map_err(Error::Start)
     }
 
-    fn serve(gateway: Gateway, outside: Outside, monitor: Option<OwnedFd>) -> io::Result<Self> {
+    fn serve(
+        gateway: Gateway,
+        outside: Outside,
+        monitor: Option<OwnedFd>,
+        interceptor: Option<Arc<Interceptor>>,
+    ) -> io::Result<Self> {
         for monitor in monitor.map(Monitor::unpack).transpose()?.unwrap_or_default() {
             gateway.add(Source::Monitor(monitor))?;
         }
         let ending = Ending::new()?;
         // No source has this key. The signal only wakes the thread.
         epoll::add(&gateway.epoll, &ending.signal, epoll::EventData::new_u64(u64::MAX), epoll::EventFlags::IN)?;
-        let shared = Arc::new(Shared { gateway, outside, ending });
+        let shared = Arc::new(Shared { gateway, outside, ending, interceptor });
         let for_thread = shared.clone();
         let thread = thread::Builder::new().name("relay".into()).spawn(move || run(&for_thread))?;
         Ok(Self { shared, thread: Mutex::new(Some(thread)) })
@@ -102,6 +122,12 @@ impl Relay {
     /// Returns the connections that have ended and the denials since the last call.
     pub fn take_events(&self) -> Vec<Connection> {
         self.shared.gateway.events.take()
+    }
+
+    /// Returns the requests to hosts with a secret since the last call.
+    #[doc(hidden)]
+    pub fn take_requests(&self) -> Vec<SentRequest> {
+        self.shared.gateway.events.take_requests()
     }
 
     /// Closes everything after the sandbox has ended. Data that the command sent gets half a second to leave, and the

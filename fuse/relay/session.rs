@@ -15,6 +15,8 @@ use crate::outside::{Outside, Upstream, connect_any, connect_proxy};
 use crate::proxy::http::{Head, Request};
 use crate::proxy::{Endpoint, Proxy, socks};
 use crate::pump::{Ending, Flow, Pump, reset_on_close};
+use crate::secrets::Interceptor;
+use crate::secrets::exchange::Exchange;
 
 /// How long the relay waits for a ClientHello on the HTTPS port before it connects. A denied client then causes no
 /// packet outside. A later ClientHello is checked all the same.
@@ -32,6 +34,7 @@ pub(crate) struct Shared {
     pub gateway: Gateway,
     pub outside: Outside,
     pub ending: Ending,
+    pub interceptor: Option<Arc<Interceptor>>,
 }
 
 /// `request` is what the client has sent to the stand-in for the user's proxy, unless it has asked for a tunnel.
@@ -82,6 +85,11 @@ impl Session {
                 Ok(result?)
             }
             Route::Name { name, port } => {
+                if let Some(interceptor) = &self.shared.interceptor
+                    && interceptor.applies(&name, port)?
+                {
+                    return self.intercept(interceptor, &name, port);
+                }
                 let mut flow = Flow::new(Some(HelloCheck::new(&name, port)));
                 if port == HTTPS_PORT && self.request.is_none() {
                     flow.await_check(&self.client, Instant::now() + HELLO_WAIT)?;
@@ -102,6 +110,20 @@ impl Session {
                 self.pump(&server, &self.client, Flow::new(None))
             }
         }
+    }
+
+    fn intercept(&self, interceptor: &Interceptor, name: &str, port: u16) -> Result<(), Refusal> {
+        let Shared { gateway, outside, .. } = &*self.shared;
+        if self.request.is_some() {
+            return Err(Refusal::Denied("it has a secret, and takes no plain HTTP".to_owned()));
+        }
+        let connect = &|| match outside.connect_name(name, port, |address| gateway.allows_internal(address))? {
+            Upstream::Connected(server) => Ok(server),
+            Upstream::HttpOnly { status, .. } => Err(refused_by_proxy(status)),
+        };
+        let target = Endpoint::new(name, port);
+        let exchange = Exchange { interceptor, target, connect, events: &gateway.events, traffic: &self.traffic };
+        Ok(exchange.serve(self.client.try_clone()?)?)
     }
 
     fn pump(&self, inside: &TcpStream, outside: &TcpStream, outbound: Flow) -> Result<(), Refusal> {
