@@ -15,6 +15,7 @@ mod machine;
 mod plan;
 mod policy;
 mod prepare;
+mod secrets;
 mod site;
 mod status;
 mod steps;
@@ -52,6 +53,7 @@ pub use crate::{
     plan::{Plan, PromptSource},
     policy::Options,
     prepare::{Explanation, explain},
+    secrets::add_to_job as add_secrets_to_job,
     site::Site,
     status::{SANDBOX_VARIABLE, is_inside},
     steps::label as step_label,

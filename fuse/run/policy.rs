@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use nexus_client::values::agent_name;
 use nexus_errors::{CodedResult, error};
+use nexus_mount::confine::secrets::SecretSources;
+use nexus_services::api::SecretRules;
 
 use crate::machine::Machine;
 use crate::preset::{Preset, Settings};
@@ -56,6 +58,17 @@ pub struct Policy {
     pub worth_lifting: Vec<String>,
     /// The flags alone.
     pub flags: Rules,
+    /// Empty until the project has been read.
+    pub secrets: RunSecrets,
+}
+
+/// What follows from `--secret`, `--allow-push` and `--mask`.
+#[derive(Default)]
+pub struct RunSecrets {
+    pub rules: SecretRules,
+    pub(crate) sources: SecretSources,
+    /// The canonical paths of the files that the daemon masks.
+    pub masked: Vec<PathBuf>,
 }
 
 impl Policy {
@@ -123,6 +136,7 @@ impl Policy {
             liftable,
             worth_lifting,
             flags: options.rules.clone(),
+            secrets: RunSecrets::default(),
         })
     }
 }

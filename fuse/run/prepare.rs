@@ -34,7 +34,8 @@ pub(crate) fn prepare(options: &Options, purpose: Purpose) -> CodedResult<Plan> 
         Purpose::Explain => Answers::ask_if_exists(&site, &policy)?,
     };
     let mut inputs = Inputs { policy, site, answers, machine };
-    let warnings = add_saved_grants(&mut inputs, options)?;
+    let mut warnings = add_saved_grants(&mut inputs, options)?;
+    warnings.extend(crate::secrets::add_to_policy(&mut inputs)?);
     let folder = saved::folder().and_then(|folder| inputs.machine.resolve_parents(&folder));
     let mut plan = inputs.plan(baseline)?;
     plan.warnings.0.extend(warnings);

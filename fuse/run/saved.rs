@@ -54,7 +54,7 @@ impl Grants {
         if flags.protect_git {
             self.lift.retain(|rule| rule != crate::rules::GIT_RULE);
         }
-        if !rules.containment.takes_further_hosts() {
+        if !rules.containment.takes_further_hosts() && rules.secrets.secret.is_empty() {
             return Grants { lift: self.lift, ..Grants::default() };
         }
         self.allow_local.retain(|port| !rules.containment.publish.contains(port));

@@ -3,6 +3,9 @@
 use std::cell::RefCell;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use nexus_relay::secrets::Interceptor;
 
 use crate::error::Error;
 use crate::mount_table::MountTable;
@@ -45,6 +48,8 @@ impl Overlay {
 
 #[derive(Default)]
 pub struct Extras {
+    /// The secrets that the relay puts into the command's requests.
+    pub interceptor: Option<Arc<Interceptor>>,
     /// None of them is beneath another.
     pub overlays: Vec<Overlay>,
     /// Canonical paths that stay read-only if they are in an overlay.

@@ -57,6 +57,7 @@ pub fn run(
 
 struct Supervisor<'a> {
     sandbox: &'a Sandbox,
+    extras: &'a Extras,
     init: Pid,
     channel: Channel,
 }
@@ -65,7 +66,7 @@ impl Supervisor<'_> {
     /// Starts init. Also returns the channel on which that gives out sockets.
     fn start<'a>(
         sandbox: &'a Sandbox,
-        extras: &Extras,
+        extras: &'a Extras,
         has_job_control: bool,
     ) -> Result<(Supervisor<'a>, Channel), Error> {
         let identity = Identity::current();
@@ -96,7 +97,7 @@ impl Supervisor<'_> {
         kept.extend(streams.iter().flatten().map(AsFd::as_fd));
         let init = sys::fork_into(namespaces, &kept, || first.main())
             .map_err(|error| identity.refusal("create namespaces", &error))?;
-        Ok((Supervisor { sandbox, init, channel }, sockets))
+        Ok((Supervisor { sandbox, extras, init, channel }, sockets))
     }
 
     fn send(&self, message: &Message) -> Result<(), Error> {
@@ -123,7 +124,7 @@ impl Supervisor<'_> {
         if let Some((Message::Network, packets)) = &mut next {
             // The relay's threads must leave the signals to this one.
             let mask = init::forwarded().thread_swap_mask(SigmaskHow::SIG_BLOCK).context("block signals")?;
-            let relay = network::start_relay(self.sandbox, sockets, packets.pop());
+            let relay = network::start_relay(self.sandbox, self.extras, sockets, packets.pop());
             mask.thread_set_mask().context("unblock signals")?;
             monitor.relay = Some(relay?);
             next = self.send(&Message::Continue).and_then(|()| receive())?;

@@ -30,6 +30,9 @@ mod context;
 #[cfg(feature = "builtin")]
 mod db;
 #[cfg(feature = "builtin")]
+#[doc(hidden)]
+pub mod dotenv;
+#[cfg(feature = "builtin")]
 mod encoding;
 #[cfg(feature = "builtin")]
 mod error;

@@ -10,12 +10,12 @@ use std::process::ExitCode;
 
 use nexus_control::socket;
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
-use nexus_sandbox::{Files, FuseMount, Monitor, Sandbox, User};
+use nexus_sandbox::{Extras, Files, FuseMount, Monitor, Sandbox, User};
 use nexus_services::api::{HostUser, Launch};
 use rustix::fs::{MemfdFlags, Mode};
 use rustix::process::{Resource, Rlimit, Signal};
 
-use super::{Notice, Order, contain, effective_user, take_connections, write_bundle};
+use super::{Notice, Order, contain, effective_user, secrets, take_connections, write_bundle};
 use crate::mounting::FS_TYPE;
 
 /// The usual soft limit on open files. The daemon has raised its own, which would break select(2).
@@ -53,6 +53,11 @@ fn run(mut parent: &UnixStream, new_sandbox: impl FnOnce(Vec<OsString>) -> Coded
     let Order { launch, containment, hide } = detach().and_then(|()| receive(parent)).map_err(failed)?;
     let Launch { argv, env, mount_point, working_dirs, files, input, user, .. } = launch;
 
+    let secret_rules = containment.iter().find_map(|one| one.secrets.as_deref());
+    if secret_rules.is_some() && user != HostUser::Own {
+        return Err(error!(PermissionDenied, "only the jobs of an admin can use secrets"));
+    }
+
     let mut sandbox = new_sandbox(argv.into_iter().map(|word| word.0.into()).collect())?;
     if let Some(user) = other_user(user)? {
         // Otherwise the command could not open /dev/stdout and /dev/stderr.
@@ -73,6 +78,10 @@ fn run(mut parent: &UnixStream, new_sandbox: impl FnOnce(Vec<OsString>) -> Coded
         sandbox.files = Some(Files { dir: Launch::FILES.into(), write: Box::new(write) });
     }
     set_input(&input.0).map_err(failed)?;
+    let mut extras = Extras::default();
+    if let Some(rules) = secret_rules {
+        secrets::equip(&mut sandbox, &mut extras, rules, secrets::sources_of_job(rules)?)?;
+    }
 
     let to_parent = parent;
     let mut told = Vec::new();
@@ -91,7 +100,7 @@ fn run(mut parent: &UnixStream, new_sandbox: impl FnOnce(Vec<OsString>) -> Coded
         parent.read_exact(&mut [0])
     };
     sandbox
-        .run_watched(|device| serve(device).map_err(|error| failed(error).to_string()), &mut watch)
+        .run_with(&extras, |device| serve(device).map_err(|error| failed(error).to_string()), &mut watch)
         .or_code(ErrorCode::CommandFailed)
 }
 

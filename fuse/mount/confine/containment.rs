@@ -22,7 +22,7 @@ pub fn contain(sandbox: &mut Sandbox, all: &[Containment]) {
     sandbox.timeout = lowest(|one| one.timeout_sec).map(Duration::from_secs);
 }
 
-/// The connections that have ended or were denied since the last call.
+/// The connections that have ended or were denied since the last call, and the requests to hosts with a secret.
 pub fn take_connections(monitor: &Monitor) -> Vec<Connection> {
     let for_log = |relay::Connection { host, port, sent_bytes, received_bytes, denied, failed }| Connection {
         host,
@@ -32,7 +32,13 @@ pub fn take_connections(monitor: &Monitor) -> Vec<Connection> {
         denied,
         failed,
     };
-    monitor.relay().into_iter().flat_map(relay::Relay::take_events).map(for_log).collect()
+    let Some(relay) = monitor.relay() else { return Vec::new() };
+    let mut all = Vec::new();
+    for relay::SentRequest { method, host, path, secrets } in relay.take_requests() {
+        all.push(Connection::of_request(&method, &format!("https://{host}{path}"), &secrets));
+    }
+    all.extend(relay.take_events().into_iter().map(for_log));
+    all
 }
 
 #[cfg(test)]

@@ -8,6 +8,8 @@
 pub mod child;
 mod containment;
 mod process;
+#[doc(hidden)]
+pub mod secrets;
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;

@@ -9,12 +9,13 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
-use nexus_errors::CodedResult;
+use nexus_errors::{CodedResult, error};
+use nexus_sandbox::relay::secrets::canonical_host;
 use serde_json::Value;
 
 use crate::machine::Machine;
 use crate::policy::Policy;
-use crate::preset::absolute;
+use crate::preset::{Settings, absolute};
 use crate::rules::{ContainmentArgs, HostRule};
 
 /// The settings that name mirrors, for each set of hosts.
@@ -48,11 +49,7 @@ pub fn allow(
     if !rules.takes_further_hosts() {
         return Ok(());
     }
-    let mut writable = machine.all_canonical(&policy.rules.write);
-    writable.push(top.to_owned());
-    for typed in preset.state.iter().map(Path::new).chain(preset.keep.iter().map(PathBuf::as_path)) {
-        writable.extend(machine.canonical(&absolute(typed, machine)?));
-    }
+    let writable = writable_paths(&policy.rules.write, preset, top, machine)?;
     let mut settings: Vec<_> = preset.base_urls.iter().map(String::as_str).collect();
     for (set, of_set) in MIRRORS {
         if rules.allow_host.iter().any(|host| host.0 == set) {
@@ -82,6 +79,42 @@ pub fn allow(
         }
     }
     Ok(())
+}
+
+/// The host of the first of a key's `secret_hosts` that is set, so that a gateway's key does not go to the model's maker.
+pub fn host_of_secret(
+    name: &str,
+    policy: &Policy,
+    env: &BTreeMap<OsString, OsString>,
+    top: &Path,
+    machine: &Machine,
+) -> CodedResult<Option<String>> {
+    let Some(preset) = &policy.preset else { return Ok(None) };
+    let writable = writable_paths(&policy.rules.write, preset, top, machine)?;
+    for setting in preset.secret_hosts.get(name).into_iter().flatten() {
+        let url = match setting.rsplit_once('#') {
+            Some((file, key)) => {
+                read_key(&absolute(file.as_ref(), machine)?, key, &writable, machine).unwrap_or_default().pop()
+            }
+            None if setting.contains("://") => Some(setting.clone()),
+            None => env.get(OsStr::new(setting)).map(|value| value.to_string_lossy().into_owned()),
+        };
+        let Some(url) = url.filter(|url| !url.is_empty()) else { continue };
+        let authority = url.trim().strip_prefix("https://").and_then(|rest| rest.split(['/', '?', '#']).next());
+        return canonical_host(authority.unwrap_or_default()).map(Some).map_err(|_| {
+            error!(InvalidInput, "the secret {name} needs an HTTPS server with a name, and {setting} gives none")
+        });
+    }
+    Ok(None)
+}
+
+fn writable_paths(write: &[PathBuf], preset: &Settings, top: &Path, machine: &Machine) -> CodedResult<Vec<PathBuf>> {
+    let mut writable = machine.all_canonical(write);
+    writable.push(top.to_owned());
+    for typed in preset.state.iter().map(Path::new).chain(preset.keep.iter().map(PathBuf::as_path)) {
+        writable.extend(machine.canonical(&absolute(typed, machine)?));
+    }
+    Ok(writable)
 }
 
 /// A file that the run could change does not count, since it would choose the hosts of the next run.

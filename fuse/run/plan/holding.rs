@@ -65,6 +65,29 @@ impl Inputs {
         Ok(holding)
     }
 
+    /// Lets the overlay show substitutes for the files of `--mask`, which the rules hide.
+    pub(super) fn add_masks(&self, holding: &mut Holding) -> CodedResult<()> {
+        for path in &self.policy.secrets.masked {
+            let pattern = escape_pattern(path);
+            if holding.role(&format!("{pattern}/")) == RuleRole::Lifted {
+                return Err(error!(
+                    InvalidInput,
+                    "cannot mask {}: --read, --write or --lift shows it",
+                    shell_word(path)
+                ));
+            }
+            if self.policy.own_rules.hide.iter().any(|hidden| covers(hidden, path)) {
+                return Err(error!(InvalidInput, "cannot mask {}: --hide hides it", shell_word(path)));
+            }
+            holding.roles.extend(self.in_view(&pattern).map(|pattern| (pattern, RuleRole::Held)));
+            holding.masked.push(RawPath(path.clone()));
+        }
+        if !holding.masked.is_empty() {
+            holding.unmasked.clone_from(&self.policy.rules.secrets.unmask);
+        }
+        Ok(())
+    }
+
     /// A pattern as the scope has it, unless it is a path of the host.
     fn in_view(&self, pattern: &str) -> Option<String> {
         let Ok(Pattern::View(pattern)) = classify(pattern, self.site.top(), &self.machine) else { return None };

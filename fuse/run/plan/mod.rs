@@ -56,7 +56,7 @@ use self::warnings::Review;
 use crate::baseline::Baseline;
 use crate::creation::Creation;
 use crate::machine::Machine;
-use crate::policy::Policy;
+use crate::policy::{Policy, RunSecrets};
 use crate::rules::limit::SizeLimit;
 use crate::rules::{Variable, Warnings};
 use crate::saved::Grants;
@@ -74,6 +74,7 @@ pub struct Plan {
     pub containment: Vec<Containment>,
     /// Those of the project's saved grants that the rules include.
     pub saved: Grants,
+    pub secrets: RunSecrets,
     pub warnings: Warnings,
     /// How the run learns of prompts.
     pub prompts: Option<PromptSource>,
@@ -123,6 +124,7 @@ impl Inputs {
         let Divided { scope: typed_scope, host } = paths::divide(&given, rules, site, machine)?;
         let mut own_scope = paths::narrow(typed_scope.clone(), site, &policy.preset_patterns);
         own_scope.holding = self.holding(&given)?;
+        self.add_masks(&mut own_scope.holding)?;
         let plain = self.plain_paths()?;
 
         let mut env = self.variables(std::mem::take(&mut baseline.sandbox.env));
@@ -224,6 +226,7 @@ impl Inputs {
             liftable: policy.worth_lifting.clone(),
             saved: policy.saved.clone(),
             prompts: None,
+            secrets: std::mem::take(&mut self.policy.secrets),
             site: self.site,
         };
         prompts::add_to(&mut plan, &self.policy, &self.machine);
@@ -245,6 +248,11 @@ impl Inputs {
             }
             Site::Server(_) | Site::Workspace(_) => None,
         }
+    }
+
+    /// The host for which the preset knows a key to be.
+    pub fn host_of_secret(&self, name: &str) -> CodedResult<Option<String>> {
+        base_urls::host_of_secret(name, &self.policy, &self.variables(BTreeMap::new()), self.site.top(), &self.machine)
     }
 
     /// The canonical paths of `--plain`.

@@ -30,7 +30,7 @@ const BASE: &str = "base";
 /// Those that are only parts of others.
 const UNLISTED: [&str; 2] = ["agent-settings", BASE];
 const MAX_LAYERS: usize = 32;
-const KEYS: [&str; 21] = [
+const KEYS: [&str; 22] = [
     "description",
     "extends",
     "command",
@@ -43,6 +43,7 @@ const KEYS: [&str; 21] = [
     "keep_keys",
     "cache",
     "base_urls",
+    "secret_hosts",
     "downloads",
     "download_limit",
     "history",
@@ -76,6 +77,8 @@ pub struct Settings {
     arguments: Vec<String>,
     /// The variables, and the keys in the form `FILE#KEY`, whose URLs name further hosts.
     pub base_urls: Vec<String>,
+    /// For the name of each key, such settings and then a URL. The first that is set has the host of its `--secret`.
+    pub(crate) secret_hosts: BTreeMap<String, Vec<String>>,
     /// Shown read-only.
     pub install: Vec<PathBuf>,
     /// Shown copy-on-write, besides the installations that a run finds by itself.
@@ -337,6 +340,7 @@ impl Settings {
             command: if has_command { self.command } else { below.command },
             arguments: [below.arguments, self.arguments].concat(),
             base_urls: [below.base_urls, self.base_urls].concat(),
+            secret_hosts: below.secret_hosts.into_iter().chain(self.secret_hosts).collect(),
             install: [below.install, self.install].concat(),
             toolchains: [below.toolchains, self.toolchains].concat(),
             state: [below.state, self.state].concat(),

@@ -4,6 +4,7 @@ mod containment;
 pub(crate) mod held;
 pub mod limit;
 mod patterns;
+pub mod secrets;
 pub(crate) mod toml_file;
 mod variable;
 
@@ -84,6 +85,9 @@ pub struct Rules {
     #[arg(long, conflicts_with_all = ["allow_host", "allow_local", "publish", "no_network"], help_heading = "Network")]
     #[serde(alias = "open-network")]
     pub open_network: bool,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub secrets: secrets::SecretArgs,
     /// Let the command add at most this much to the project or volume, such as 500M or 10G
     #[arg(long, value_name = "SIZE", help_heading = "Resource limits")]
     pub quota: Option<SizeLimit>,
@@ -125,9 +129,9 @@ impl Rules {
         let flags = Rules::augment_args(clap::Command::new("run"));
         let is_flag = |key: &str| flags.get_arguments().any(|flag| flag.get_long() == Some(&key.replace('_', "-")));
         file.check_keys(|key| is_flag(key) || other_keys.contains(&key))?;
-        let mut rules = Rules { containment: file.parse()?, ..file.parse()? };
-        let single = rules.context.iter_mut().chain(&mut rules.project);
-        for typed in rules.read.iter_mut().chain(&mut rules.write).chain(&mut rules.plain).chain(single) {
+        let mut rules = Rules { containment: file.parse()?, secrets: file.parse()?, ..file.parse()? };
+        let others = rules.context.iter_mut().chain(&mut rules.project).chain(&mut rules.secrets.mask);
+        for typed in rules.read.iter_mut().chain(&mut rules.write).chain(&mut rules.plain).chain(others) {
             *typed =
                 input::path(typed).or_code(ErrorCode::InvalidInput).with_context(|| typed.display().to_string())?;
         }
@@ -160,6 +164,7 @@ impl Rules {
             nested: self.nested || profile.nested,
             open_network: self.open_network,
             containment: self.containment.over(profile.containment),
+            secrets: self.secrets.over(profile.secrets),
             timeout: self.timeout.or(profile.timeout),
             agent: self.agent.or(profile.agent),
             owner: self.owner.or(profile.owner),

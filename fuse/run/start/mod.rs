@@ -19,7 +19,7 @@ use std::path::Path;
 use nexus_client::notice::{shell_word, warn};
 use nexus_control::calls;
 use nexus_errors::{CodedError, CodedResult, error};
-use nexus_mount::confine::write_bundle;
+use nexus_mount::confine::{secrets, write_bundle};
 use nexus_sandbox::{Error, Extras, Files, Monitor};
 use parking_lot::Mutex;
 
@@ -128,6 +128,10 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
         let files = plan.site.volume().call(call)?;
         let write = move |dir: &Path| write_bundle(&files, dir).map_err(|error| error.to_string());
         plan.sandbox.files = Some(Files { dir, write: Box::new(write) });
+    }
+    let sources = std::mem::take(&mut plan.secrets.sources);
+    if !sources.is_empty() {
+        secrets::equip(&mut plan.sandbox, &mut plan.extras, &plan.secrets.rules, sources)?;
     }
     // Each request to a server has had threads, so this comes after the last one.
     if plan.site.remote().is_some() {

@@ -176,7 +176,7 @@ impl<'a> Session<'a> {
         for connection in take_connections(monitor) {
             state.unreached.add(&connection);
             state.advisor.add_connection(&connection);
-            if state.contacted.len() < MAX_KEPT {
+            if !connection.is_request() && state.contacted.len() < MAX_KEPT {
                 state.contacted.insert(connection.host.clone());
             }
             if state.unreported.len() < MAX_KEPT {

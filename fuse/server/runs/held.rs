@@ -41,6 +41,8 @@ impl Runs {
             repository: run.repository,
             branch: run.branch,
             untrusted: holding.untrusted,
+            masked: holding.masked,
+            unmasked: holding.unmasked,
         };
         Ok(view.with_holder(self.held.holder(origin)))
     }

@@ -43,7 +43,15 @@ class Rules(TypedDict, total=False):
     env: Mapping[str, str] | None
     """Variables to set. Other users of the machine can see these values in the list of processes."""
     pass_env: Texts | None
-    """Names of this program's variables to pass on, as secrets should be. A final `*` stands for any rest."""
+    """Names of this program's variables to pass on. Commands can read them. A final `*` stands for any rest."""
+    secrets: Texts | None
+    """Keys that commands can use at their hosts but not read, each as `NAME@HOST` or `NAME@HOST=SOURCE`."""
+    allow_push: Texts | None
+    """Branches, such as `agent/*`, that git may push to the project's remote with its secret."""
+    mask: Paths | None
+    """Dotenv files in the project that commands see with stand-ins for their values."""
+    unmask: Texts | None
+    """Variables that keep their real values in those files. A final `*` stands for any rest."""
     allow_hosts: Texts | None
     """Hosts that commands may reach. The rest of the network is denied, also if the list is empty."""
     allow_local: Iterable[int] | None
@@ -120,6 +128,10 @@ _FLAGS: dict[str, Callable[[Any], list[str]]] = {
     "lift": _values("--lift"),
     "env": env_flags,
     "pass_env": _values("--env"),
+    "secrets": _values("--secret"),
+    "allow_push": _values("--allow-push"),
+    "mask": _values("--mask", os.path.expanduser),
+    "unmask": _values("--unmask"),
     "allow_hosts": _values("--allow-host"),
     "allow_local": _values("--allow-local"),
     "publish": _values("--publish"),
@@ -144,6 +156,6 @@ def flags(rules: Rules) -> list[str]:
     given = {key: _FLAGS[key](value) for key, value in rules.items() if value is not None}
     # An empty list has no flag, and without any the network would be open.
     has_empty_list = "allow_hosts" in given or "allow_local" in given
-    if has_empty_list and not any(given.get(key) for key in ("allow_hosts", "allow_local", "publish", "network")):
+    if has_empty_list and not any(given.get(key) for key in ("allow_hosts", "allow_local", "publish", "network", "secrets")):
         given["network"] = ["--no-network"]
     return [flag for some in given.values() for flag in some]

@@ -45,6 +45,14 @@ def test_a_branch_cannot_be_named_like_a_flag(project):
         box.merge()
 
 
+def test_commands_and_reads_get_stand_ins_for_secrets(project):
+    (project / "app.env").write_text("PAY_KEY=dummy-real-key\nPORT=3000\n")
+    with Sandbox(project, secrets="PAY_KEY@api.example.test", mask="app.env", unmask="PORT", allow_hosts=[]) as box:
+        stand_in = box.exec("printenv PAY_KEY").stdout
+        assert stand_in.startswith("nexus-stand-in-")
+        assert box.read_text("app.env") == f"PAY_KEY={stand_in}PORT=3000\n"
+
+
 def test_a_doubtful_rule_is_a_warning(project):
     with pytest.warns(SandboxWarning, match="matches at every depth"), Sandbox(project, hide="./config.toml") as box:
         assert not box.exec("test -e config.toml").ok

@@ -26,6 +26,10 @@ pub struct Containment {
     /// The time after which it is killed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout_sec: Option<u64>,
+    /// Unlike the rest, this grants something. It therefore counts only in a job's own rules, and is never inherited.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secrets: Option<Box<super::SecretRules>>,
 }
 
 /// All that a command may reach.

@@ -16,6 +16,12 @@ pub struct Holding {
     pub git: bool,
     /// The paths outside the view at which a run may have prepared a repository.
     pub untrusted: Vec<RawPath>,
+    /// The hidden dotenv files that are shown with stand-ins, at the paths where the run sees them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub masked: Vec<RawPath>,
+    /// The values of `--unmask`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unmasked: Vec<String>,
 }
 
 /// What a pattern does to the paths that it matches.

@@ -10,6 +10,7 @@ mod members;
 mod replies;
 mod requests;
 pub mod search;
+mod secrets;
 pub mod skills;
 mod tasks;
 pub mod triggers;
@@ -28,5 +29,7 @@ pub use replies::{
     TokenInfo, UndoInfo, UndoLine, UserInfo, Verdict, Verification,
 };
 pub use requests::Request;
+#[doc(hidden)]
+pub use secrets::{AllowedPush, SecretRules};
 pub use tasks::{Blob, Bundle, BundleFile, CommandSpec, Exit, HostUser, Launch, RightsSpec, SkillRef};
 pub use types::{Action, GroupMapping, Level, LogFilter, OidcIdentity, OidcProvider, RawPath, Scope, TupleText};

@@ -251,9 +251,9 @@ impl Event {
         "gap",
     ];
 
-    /// [`Event::OPS`], and the operations of connections and of held changes.
+    /// [`Event::OPS`], and the operations of connections, held changes and requests.
     pub fn all_ops() -> Vec<&'static str> {
-        [&Event::OPS[..], &[super::Connection::OP, super::Holding::OP]].concat()
+        [&Event::OPS[..], &[super::Connection::OP, super::Holding::OP, super::Connection::REQUEST_OP]].concat()
     }
 }
 

@@ -33,6 +33,29 @@ impl Connection {
     /// Starts the detail of an attempt that was denied.
     pub const DENIED: &str = "denied ";
 
+    /// The operation of a request to a host with a secret.
+    #[doc(hidden)]
+    pub const REQUEST_OP: &str = "request";
+
+    /// A request to a host with a secret. Released reports carry only connections, so it travels as one whose `host` is
+    /// the event's detail. No real host has a space.
+    #[doc(hidden)]
+    pub fn of_request(method: &str, url: &str, secrets: &[String]) -> Connection {
+        let secrets = if secrets.is_empty() { "no secret".to_owned() } else { secrets.join(" and ") };
+        Connection { host: format!("{method} {url} with {secrets}"), ..Connection::default() }
+    }
+
+    #[doc(hidden)]
+    pub fn is_request(&self) -> bool {
+        self.host.contains(" https://")
+    }
+
+    /// The operation of its event.
+    #[doc(hidden)]
+    pub fn op(&self) -> &'static str {
+        if self.is_request() { Connection::REQUEST_OP } else { Connection::OP }
+    }
+
     /// Whether it was denied because no rule names its destination.
     #[doc(hidden)]
     pub fn lacks_rule(&self) -> bool {
@@ -69,6 +92,7 @@ impl fmt::Display for Connection {
         match (&self.denied, &self.failed) {
             (Some(why), _) => write!(out, "{}{}, {why}", Connection::DENIED, self.target()),
             (_, Some(why)) => write!(out, "failed {}, {why}", self.target()),
+            _ if self.is_request() => out.write_str(&self.host),
             _ => write!(out, "to {}, {} bytes sent, {} received", self.target(), self.sent_bytes, self.received_bytes),
         }
     }

@@ -10,4 +10,4 @@ mod rules;
 mod tests;
 
 pub use connection::is_denied_connection;
-pub use rules::{DecodedScope, StoredLimits, UnknownRule};
+pub use rules::{DecodedScope, StoredLimits, UnknownRule, is_containment};

@@ -50,6 +50,11 @@ impl Entry {
     }
 }
 
+/// Whether a [`Launch`] would take the name of a program for rules.
+pub fn is_containment(program: &RawPath) -> bool {
+    program.0.to_str().is_some_and(|text| text.starts_with(CONTAINMENT_PREFIX))
+}
+
 fn decode_containment(json: &str) -> Result<Containment> {
     if json.len() > MAX_CONTAINMENT_BYTES {
         return Err(invalid!("the network rules are longer than 64 KiB"));

@@ -168,7 +168,7 @@ impl Services {
     pub fn record_connections(&self, agent: &str, generation: u64, connections: &[Connection]) -> Result<()> {
         let author = Some(Author { principal: Principal::Agent(agent.to_owned()).to_string(), generation });
         connections.iter().try_for_each(|connection| {
-            let (op, detail) = (Connection::OP.to_owned(), connection.to_string());
+            let (op, detail) = (connection.op().to_owned(), connection.to_string());
             self.log.note(JournalEntry { author: author.clone(), op, detail, ..JournalEntry::default() })
         })
     }

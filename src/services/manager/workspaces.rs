@@ -274,7 +274,7 @@ impl Services {
         self.load_for(caller, Namespaces::NAME)?;
         let principal = caller.identity()?;
         let name = principal.to_string();
-        connections.iter().for_each(|one| self.parts.log.note_action(&name, Connection::OP, one.to_string()));
+        connections.iter().for_each(|one| self.parts.log.note_action(&name, one.op(), one.to_string()));
         Ok(self.namespaces.viewpoint(&principal)?.containment())
     }
 }

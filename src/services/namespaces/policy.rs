@@ -80,6 +80,7 @@ impl Policy {
         };
         let mut scopes: Vec<_> = limits().map(|limits| by_dir(&limits.anchors)).collect();
         scopes.extend(agents.iter().filter(|agent| agent.limits().next().is_none()).map(|_| HashMap::new()));
+        let without_secrets = |one: &Containment| Containment { secrets: None, ..one.clone() };
         let rules = Rules::of(&limits().collect::<Vec<_>>())?;
         Ok(Policy {
             principal: principal.clone(),
@@ -91,7 +92,7 @@ impl Policy {
                 .unwrap_or(0),
             relations,
             rules,
-            containment: limits().flat_map(|limits| &limits.containment).cloned().collect(),
+            containment: limits().flat_map(|limits| &limits.containment).map(without_secrets).collect(),
             is_confined: task.is_some_and(|task| task.branch.is_some()) || branch_of(&agents).is_some(),
             is_read_only: task.is_some_and(|task| task.is_read_only),
             scopes,

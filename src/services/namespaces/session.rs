@@ -236,7 +236,7 @@ impl ViewSession {
     }
 
     pub fn record_connection(&self, connection: &Connection) -> Result<()> {
-        self.service.log.note(self.entry(Connection::OP, None, &connection.to_string()))
+        self.service.log.note(self.entry(connection.op(), None, &connection.to_string()))
     }
 
     /// Records a denial, unless the spool is full.

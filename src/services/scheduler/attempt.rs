@@ -126,6 +126,10 @@ impl Scheduler {
         let mut launch =
             tasks.launch(&definition.program, script, rights, Duration::from_secs(definition.timeout_sec))?;
         launch.joins_output = true;
+        // The rules of its view, which are added below, have no secrets.
+        let mut with_secrets = rights.scope.containment();
+        with_secrets.retain(|one| one.secrets.is_some());
+        launch.contain(&with_secrets);
         let (inputs, context) = self.gather(attempt, &task)?;
         self.confirm(job, zone, &inputs, context.as_ref())?;
         add_inputs(&mut launch, job, &job.submitted.local_variables(&self.parts.tree)?, context);

@@ -158,7 +158,7 @@ impl Scheduler {
             state.command.as_ref().map(|(task, _)| task.identity.name.clone())
         };
         let Some(principal) = self.with_worker(ticket, report) else { return false };
-        connections.iter().for_each(|one| self.parts.log.note_action(&principal, Connection::OP, one.to_string()));
+        connections.iter().for_each(|one| self.parts.log.note_action(&principal, one.op(), one.to_string()));
         true
     }
 

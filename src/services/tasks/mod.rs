@@ -219,6 +219,10 @@ impl Tasks {
                 rights.added_by.name
             )));
         }
+        // Otherwise a manifest, which an agent may have written, could give its command secrets.
+        if program.argv.first().is_some_and(crate::encoding::is_containment) {
+            return Err(Error::Denied("a command cannot start with encoded rules".to_owned()));
+        }
         let (paths, mounts, mut argv) = (rights.paths(&self.tree)?, rights.mounts(&self.tree)?, program.argv.clone());
         if let Some((pinned, file)) = program.script.as_ref().zip(script.0.first())
             && let Some(argument) = argv.get_mut(pinned.position)

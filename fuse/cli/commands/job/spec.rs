@@ -5,8 +5,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus_client::values::{ttl, typed_path};
-use nexus_errors::CodedResult;
+use nexus_errors::{CodedResult, error};
 use nexus_run::manifest::read_manifest;
+use nexus_run::rules::secrets::SecretArgs;
 use nexus_services::api::jobs::{JobSpec, Priority};
 
 use crate::confined::{EnvArgs, RightsArgs};
@@ -17,6 +18,8 @@ pub struct SpecArgs {
     rights: RightsArgs,
     #[command(flatten)]
     env: EnvArgs,
+    #[command(flatten)]
+    secrets: SecretArgs,
     /// Resolve this manifest before each attempt, into the directory $NEXUS_CONTEXT
     #[arg(long, value_name = "FILE", value_parser = typed_path())]
     context: Option<PathBuf>,
@@ -40,14 +43,22 @@ pub struct SpecArgs {
 impl SpecArgs {
     /// Resolves the paths, and reads the script and the manifest.
     pub fn spec(&self) -> CodedResult<JobSpec> {
-        Ok(JobSpec {
+        let mut rights = self.rights.clone();
+        if rights.containment.no_network && !self.secrets.secret.is_empty() {
+            return Err(error!(InvalidInput, "--secret needs its host, which --no-network denies"));
+        }
+        // Otherwise the job could change the remote that later ones push to.
+        rights.protect_git |= !self.secrets.allow_push.is_empty();
+        let mut job = JobSpec {
             command: self.env.command(&self.command)?,
-            rights: self.rights.spec()?,
+            rights: rights.spec()?,
             context: self.context.as_deref().map(read_manifest).transpose()?,
             priority: self.priority,
             timeout_sec: self.timeout,
             retries: self.retries,
             backoff_sec: self.backoff,
-        })
+        };
+        nexus_run::add_secrets_to_job(&self.secrets, &mut job)?;
+        Ok(job)
     }
 }

@@ -55,6 +55,20 @@ pub(super) fn lines(explanation: Explanation) -> Vec<String> {
         |set: &&relay::HostSet| sandbox.network.iter().flat_map(|rules| &rules.allow_host).any(|host| host == set.name);
     lines.extend(relay::SETS.iter().filter(is_used).map(|set| field(set.name, set.hosts.join(", "))));
     lines.extend(explanation.plan.saved.flags().iter().map(|flag| field("Saved", flag)));
+    let secrets = &explanation.plan.secrets;
+    for (name, hosts) in &secrets.rules.hosts {
+        for host in hosts {
+            let limit = if secrets.rules.forges.contains(host) { ", for reads and new pull requests" } else { "" };
+            lines.push(field("Secret", format!("{name} at {host}{limit}")));
+        }
+    }
+    if let Some(push) = &secrets.rules.push {
+        lines.push(field(
+            "Push",
+            printable(&format!("{} to {}/{}", push.branches.join(", "), push.host, push.repository)),
+        ));
+    }
+    lines.extend(secrets.masked.iter().map(|path| field("Mask", printable(path))));
     // Values may be secret.
     let names = sandbox.env.keys().map(|name| printable(name).to_string());
     let passes = |name: &String| sandbox.network.is_empty() || !relay::PROXY_VARIABLES.contains(&name.as_str());

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | is only inspected, and has no secret or was written by a run | the file |
 //! | is tracked by git | the version in the index, which it could read anyway |
+//! | is masked | its variables, with stand-ins for their values |
 //! | has settings besides its credentials | those settings |
 //! | otherwise | nothing |
 
@@ -18,6 +19,7 @@ use nexus_kernel::fs::Attr;
 use nexus_kernel::model::{FileKind, Inode};
 use nexus_kernel::vfs::{Handle, OpenFlags};
 use nexus_kernel::{Error, FileId, Result};
+use nexus_services::dotenv;
 use nexus_services::holding::PathRules;
 use serde_json::Value;
 
@@ -121,6 +123,16 @@ fn read(project: &Project, file: FileId) -> Result<Vec<u8>> {
     Stream::open(&*project.real.fs, file, OpenFlags::READ)?.read_up_to(MAX_PARSED_BYTES)
 }
 
+/// The text of a file of `--mask`. It is hidden while its owner's edit leaves it unreadable.
+fn masked(project: &Project, path: &[u8], file: &Attr) -> Result<Option<String>> {
+    let origin = &project.origin;
+    if file.inode.kind != FileKind::Regular || !origin.masked.iter().any(|masked| masked.0 == origin.absolute(path)) {
+        return Ok(None);
+    }
+    let Ok(assignments) = dotenv::parse(&read(project, file.node)?) else { return Ok(None) };
+    Ok(Some(dotenv::write(&dotenv::mask(assignments, &origin.unmasked))))
+}
+
 fn stamp(project: &Project, file: &Inode, index: Option<&[u8]>) -> Result<u64> {
     let index = index.map(|path| project.real.inode(path)).transpose()?.flatten();
     let mut hasher = DefaultHasher::new();
@@ -173,7 +185,7 @@ impl Secrets {
     fn examine(&mut self, project: &Project, blobs: &Blobs, rules: &PathRules, file: &Attr) -> Result<Verdict> {
         let path = rules.path();
         let mut verdict = Verdict { shown: Shown::Real, index: None, stamp: stamp(project, &file.inode, None)? };
-        let mut finding = Finding::Secret;
+        let mut finding = masked(project, &path, file)?.map_or(Finding::Secret, Finding::Filtered);
         if !rules.is_secret() {
             if file.inode.kind != FileKind::Regular {
                 return Ok(verdict);

@@ -31,6 +31,12 @@ pub struct Origin {
     /// The paths outside its view at which a run may have prepared a repository.
     #[serde(skip)]
     pub untrusted: Vec<RawPath>,
+    /// The files of `--mask`.
+    #[serde(skip)]
+    pub masked: Vec<RawPath>,
+    /// The values of `--unmask`.
+    #[serde(skip)]
+    pub unmasked: Vec<String>,
 }
 
 impl Origin {
