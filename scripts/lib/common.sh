@@ -252,6 +252,17 @@ need_skills_ref() {
 # What the Python package's tests need, into target/tools/python.
 need_python_packages() { scripts/lib/python-packages; }
 
+# Python 3.13, which verifies certificates strictly, into target/tools/python313, where micromamba can install it.
+need_python313() {
+    [ ! -x target/tools/python313/bin/python3 ] || return 0
+    if command -v micromamba >/dev/null; then
+        echo "installing Python 3.13"
+        micromamba create -y -q -p "$PWD/target/tools/python313" -c conda-forge python=3.13 >"$LOGS/python313.log" 2>&1 && return 0
+        tail -5 "$LOGS/python313.log" >&2
+    fi
+    echo "SKIPPED: micromamba is missing or cannot install Python 3.13; its case does not run"
+}
+
 # MinIO, into target/tools/minio, where micromamba can install it.
 need_minio() {
     [ -x target/tools/minio/bin/minio ] || command -v minio >/dev/null && return 0

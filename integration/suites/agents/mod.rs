@@ -21,6 +21,8 @@ pub fn cases() -> Vec<Case> {
     for agent in AGENTS {
         let name = format!("{agent} is undone and keeps its login but no hook");
         cases.push(Case::new(name, move |lab| run(lab, script("presets.py"), agent)));
+        let name = format!("{agent} works with a key that it cannot read");
+        cases.push(Case::new(name, move |lab| run(lab, script("keys.py"), agent)).long());
     }
     for (agent, driver) in CONVERSATIONS {
         for site in ["tracked", "volume"] {

@@ -4,7 +4,7 @@
 #
 #   the machine, 203.0.113.2 and 2001:db8::2  <- veth ->  peers.py, which has every other address
 #
-# The peers' files are in ./peers, which machine.sh then shows as /mnt/peers.
+# The peers' files are in ./peers, which machine.sh then shows as /mnt/peers. With $KEYED_PEERS, that script serves.
 set -euo pipefail
 
 if [ $$ != 1 ] || [ -n "$(ip -oneline link show up)" ]; then
@@ -40,6 +40,7 @@ END
 mkdir -p peers/{etc,rust}
 cd peers
 printf %s "$PEERS" >peers.py
+printf %s "${KEYED_PEERS:-$PEERS}" >main.py
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout tls.key -out tls.pem -days 2 \
     -subj /CN=peers -addext 'subjectAltName=DNS:*.example.test' 2>/dev/null
 # An ordinary user cannot reach a toolchain in root's home directory.
@@ -52,7 +53,7 @@ replace /etc/nsswitch.conf <<<$'passwd: files\ngroup: files\nhosts: files dns'
 replace /etc/ssl/certs/ca-certificates.crt <tls.pem
 replace /etc/passwd <<<"$(cat /etc/passwd)"$'\n'"git:*:0:0::$PWD/www:/bin/sh"
 
-exec {output}< <(exec nsenter --net=/run/netns/peers /usr/bin/python3 peers.py internet)
+exec {output}< <(exec nsenter --net=/run/netns/peers /usr/bin/python3 main.py internet)
 servers=$!
 read -r -u "$output"
 exec {output}<&-

@@ -159,12 +159,24 @@ const NETWORK_CASES: &[&str] = &[
 /// Those of `presets/grants.sh`, which run as [`NETWORK_CASES`] do.
 const GRANT_CASES: &[&str] =
     &["tracked runs work behind company proxies", "tracked runs learn what to ask for and are granted it"];
+/// Those of `secrets.sh`, which run as [`NETWORK_CASES`] do, against `keyed_peers.py`.
+const SECRET_CASES: &[&str] = &[
+    "tracked secrets are used but never seen",
+    "tracked secrets work in python node and their installers",
+    "tracked secrets let git fetch and push only what is allowed",
+    "tracked secrets follow their sources and refuse exposed ones",
+    "tracked secrets in the project are masked or hidden",
+    "secrets in the project are masked or hidden",
+    "secrets work in jobs on workers and in remote runs",
+];
+const STRICT_PYTHON: &str = "tracked secrets work in python313";
 const DENIALS: &str = "what is denied fails at once and sends no packet";
 const LIMITS: &str = "a command that hits a limit suffers alone";
 /// `cases.sh` comes last, because it runs the case.
 const FUNCTIONS: &str = concat!(
     include_str!("network.sh"),
     include_str!("presets/grants.sh"),
+    include_str!("secrets.sh"),
     include_str!("limits.sh"),
     include_str!("tracked.sh"),
     include_str!("saved_versions.sh"),
@@ -193,7 +205,9 @@ pub fn cases() -> Vec<Case> {
     let as_user = as_user.chain(PROMPT_CASES.iter().flat_map(|name| {
         [case(name, NOBODY), case(format!("tracked {name}").leak(), NOBODY), case(name, ROOT).long()]
     }));
-    let as_user = as_user.chain(GRANT_CASES.iter().map(|name| case(name, NOBODY)));
+    let as_user = as_user.chain(GRANT_CASES.iter().chain(SECRET_CASES).map(|name| case(name, NOBODY)));
+    let as_user =
+        as_user.chain([case(STRICT_PYTHON, NOBODY).long().requires(|lab| lab.needs_tool("python313/bin/python3"))]);
     let as_user = as_user.chain(HOST_CASES.iter().chain(COST_CASES).map(|(name, uid)| case(name, *uid)));
     let held = HELD_CASES.iter().flat_map(|name| {
         [case(name, NOBODY).long_if(!HELD_IN_A_VOLUME.contains(name)), case(format!("tracked {name}").leak(), NOBODY)]
@@ -224,7 +238,11 @@ fn run(lab: &Lab, name: &str, uid: u32) -> Check {
     // They are too long for a variable.
     std::fs::write(scratch.path().join("functions.sh"), FUNCTIONS)?;
     let mut tool = Tool::new("unshare");
-    if NETWORK_CASES.contains(&name) || GRANT_CASES.contains(&name) || name == LIMITS {
+    let has_secrets = SECRET_CASES.contains(&name) || name == STRICT_PYTHON;
+    if has_secrets {
+        tool = tool.env("KEYED_PEERS", include_str!("keyed_peers.py"));
+    }
+    if has_secrets || NETWORK_CASES.contains(&name) || GRANT_CASES.contains(&name) || name == LIMITS {
         tool = tool.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
         tool = tool.args(["bash", "-c", include_str!("internet.sh"), "bash", "unshare"]);
     }

@@ -255,7 +255,7 @@ def publish_repository() -> None:
     subprocess.run(["sh", "-ec", script], check=True)
 
 
-def internet() -> None:
+def internet(https: Handler = https) -> None:
     publish_packages()
     publish_repository()
     handlers = {22: ssh, 80: http, 443: https, 1080: socks, 3128: proxy, 3129: proxy, 7000: repeat, 8080: http}

@@ -6,6 +6,7 @@ mod frozen;
 mod network;
 mod rename;
 pub mod save;
+mod secret;
 mod start;
 pub mod user;
 mod work;
@@ -24,6 +25,8 @@ pub enum Part {
     Work,
     /// What network rules add to `run -- true`, to a connection and to a download.
     Network,
+    /// What `--secret` adds to an HTTPS request.
+    Secret,
     /// One mv of a directory of 100,000 files, and its undo: time, and the daemon's CPU time and memory.
     Rename,
     /// The longest wait of small writes while the first write to a file of 2 GiB makes the daemon save it.
@@ -94,6 +97,7 @@ pub fn run(bench: &Bench<'_>, parts: &[Part]) -> Result<Outcome, Failure> {
             Part::Start => start::measure(bench, outcome),
             Part::Work => work::measure(bench, outcome),
             Part::Network => network::measure(bench, outcome),
+            Part::Secret => secret::measure(bench, outcome),
             Part::Rename => rename::measure(bench, outcome),
             Part::Save => save::measure(bench, outcome),
             Part::Frozen => frozen::measure(bench, outcome),

@@ -16,9 +16,9 @@ use crate::scenario::volume::MountPoint;
 use crate::scenario::{Outcome, in_turn};
 use crate::worker::group::time_program;
 
-const NAME: &str = "server.bench.test";
+pub(super) const NAME: &str = "server.bench.test";
 /// An address that is reserved for documentation.
-const ADDRESS: &str = "203.0.113.1";
+pub(super) const ADDRESS: &str = "203.0.113.1";
 const HOSTS: &str = "/etc/hosts";
 
 const START: &str = "network: run -- true";
@@ -90,7 +90,7 @@ pub fn measure(bench: &Bench<'_>, outcome: &mut Outcome) -> Result<(), Failure> 
 }
 
 /// Gives loopback the server's address, and covers the hosts file with one in `dir` that names it.
-fn name_server(bench: &Bench<'_>, dir: &Path) -> Result<MountPoint, Failure> {
+pub(super) fn name_server(bench: &Bench<'_>, dir: &Path) -> Result<MountPoint, Failure> {
     time_program(bench.interrupt, Command::new("ip").args(["address", "replace", ADDRESS, "dev", "lo"]))?;
     let hosts = dir.join("hosts");
     let content = format!("127.0.0.1 localhost\n{ADDRESS} {NAME}\n");
@@ -100,7 +100,7 @@ fn name_server(bench: &Bench<'_>, dir: &Path) -> Result<MountPoint, Failure> {
 }
 
 /// Returns a fact for each latency under rules: by how much its median exceeds that of the first column.
-fn added_times(report: &Report) -> Vec<(String, String)> {
+pub(super) fn added_times(report: &Report) -> Vec<(String, String)> {
     let mut facts = Vec::new();
     for row in report.rows.iter().filter(|row| row.unit == Unit::Latency) {
         let mut medians = row.samples.iter().map(|samples| samples.median_s());

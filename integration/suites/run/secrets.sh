@@ -1,0 +1,261 @@
+#!/usr/bin/env bash
+# shellcheck disable=SC2016,SC2154 # Quoted words are expanded later, and cases.sh sets the variables.
+# The cases about --secret, --mask and --allow-push. They run as those of network.sh do, against keyed_peers.py.
+
+api_secret=KEY@api.example.test
+git_secret=TOKEN@git.example.test
+
+dummy_key() { echo "dummy real key $1" | tr ' ' -; }
+has_no_key() { lacks / "$(grep -rlsa -D skip 'dummy-[r]eal-key' "$@")"; }
+call() { get --no-buffer --max-time 60 -H "Authorization: Bearer $KEY" "https://api.example.test$1" "${@:2}"; }
+answers() { has "$1" "$(call "${@:2}" 2>&1)"; }
+keyed_script() { online_script < <(declare -f has_no_key call answers && cat); }
+keyed() { said=$(nexus-fuse run "$@" -- bash -c "$(keyed_script)" 2>&1) || { echo "$said" >&2; return 1; }; }
+keyed_exec() { nexus-fuse exec box -- bash -c "$(keyed_script)"; }
+keyed_job() { online_job "$@" < <(declare -f has_no_key call answers && cat); }
+run_refuses() { fails "$1" nexus-fuse run --project . "${@:2}" -- true; }
+branches_at_forge() { (cd /mnt/peers/git/me && find . -path '*/refs/*' -type f ! -name main | sort | paste -sd ' '); }
+
+# Enters a repository, in the volume if there is one.
+enter_keyed_project() {
+    require_own_network
+    if [ -d "$app" ]; then cd "$app" || return; else mkdir ~/app && cd ~/app || return; fi
+    git init -q -b main
+    git config user.name A
+    git config user.email a@example.test
+    git remote add origin git@git.example.test:me/app.git
+}
+
+tracked_secrets_are_used_but_never_seen() {
+    enter_keyed_project
+    KEY=$(dummy_key 1) COPY="Bearer $(dummy_key 1)" keyed --preset shell --env KEY --env COPY \
+        --secret $api_secret,wrong.name.example.test --allow-host '*.example.test' <<'END'
+answers 'key 1' '/v1/a%2fb?query=private'
+has 'key 1' "$(get -H "x-api-key: $KEY" https://api.example.test)"
+has 'key 1key 1key 1' "$(get -u "me:$KEY" https://api.example.test/{close,a,b})"
+has 'no key' "$(get https://api.example.test)"
+has 'no key' "$(get -H "x-api-key: $KEY" https://other.example.test)"
+has 'CN=peers' "$(get -v https://other.example.test 2>&1)"
+
+call /echo -i --compressed -d "body=$KEY" -b session=other >echoed
+has 'X-Echo: Bearer ****' "$(cat echoed)"
+has "body=$KEY" "$(cat echoed)"
+lacks session "$(cat echoed)"
+has '********' "$(get -u "me:$KEY" https://api.example.test/echo)"
+call /stream | { read -r && call /acknowledge && cat; } >streamed
+has 'second ****' "$(cat streamed)"
+fails 'curl: (' call /cut
+answers 'cannot be redacted' /gzip
+
+answers 'not the stand-in' /refused -H 'x-api-key: somebody-elses'
+answers 'only in an authentication header' "/refused?k=$KEY"
+answers 'another host' /refused -H 'Host: other.example.test'
+answers 'method is not allowed' /refused -X TRACE
+answers 'no WebSocket' /refused -H 'Upgrade: websocket'
+fails 'curl: (' get http://api.example.test/refused
+has 'invalid peer certificate' "$(get -H "x-api-key: $KEY" https://wrong.name.example.test/refused)"
+
+[ "$COPY" = "Bearer $KEY" ]
+has_no_key /proc/[0-9]*/{environ,cmdline} /proc/1/{environ,mem} /mnt/{home,host} /tmp /run /dev/shm /etc/ssl
+fails '' cat /proc/1/maps
+END
+    lacks refused "$(cat /mnt/peers/requests)"
+    has 'denied api.example.test:443: TRACE /refused' "$said"
+    has 'only https://api.example.test is allowed' "$said"
+    has 'GET https://api.example.test/v1/a%2fb with KEY' "$(nexus-fuse log --op request)"
+    nexus-fuse log --json >/tmp/events
+    lacks query= "$(cat /tmp/events)"
+    echo "$said" >/tmp/said
+    has_no_key ~ /tmp
+
+    KEY=$(dummy_key 1) HTTPS_PROXY=http://203.0.113.1:3128 keyed --project . --secret $api_secret <<<'answers "key 1" /'
+    has 'CONNECT api.example.test:443' "$(cat /mnt/peers/tunnels)"
+}
+
+python_streams_with_a_secret() {
+    KEY=$(dummy_key 1) nexus-fuse run --project . --secret $api_secret -- "$1" - <<'END'
+import os, ssl, urllib.request as web
+context = ssl.create_default_context()
+context.verify_flags |= ssl.VERIFY_X509_STRICT
+def call(path):
+    return web.urlopen(web.Request("https://api.example.test" + path, headers={"X-Api-Key": os.environ["KEY"]}), context=context)
+events = call("/stream")
+assert events.readline() == b"first\n"
+call("/acknowledge")
+assert events.read().startswith(b"second ****")
+END
+}
+
+tracked_secrets_work_in_python313() {
+    enter_keyed_project
+    has 3.13 "$(/mnt/python313/bin/python3 --version)"
+    python_streams_with_a_secret /mnt/python313/bin/python3
+}
+
+tracked_secrets_work_in_python_node_and_their_installers() {
+    enter_keyed_project
+    python_streams_with_a_secret python3
+    echo '//registry.example.test/:_authToken=${KEY}' >.npmrc
+    KEY=$(dummy_key 1) keyed --preset shell --secret $api_secret,registry.example.test <<'END'
+has 'second ****' "$(node --input-type=module -e '
+    const call = (path) => fetch("https://api.example.test" + path, { headers: { "x-api-key": process.env.KEY } });
+    for await (const part of (await call("/stream")).body) {
+        process.stdout.write(part);
+        await call("/acknowledge");
+    }')"
+echo {} >package.json
+npm install --no-audit --no-update-notifier --registry https://registry.example.test/npm/ @scope/tiny
+has 'from npm' "$(cat node_modules/@scope/tiny/index.js)"
+python3 -m pip install --isolated --disable-pip-version-check --target lib -i "https://me:$KEY@registry.example.test/simple" tiny
+has 'from pip' "$(cat lib/tiny.py)"
+END
+}
+
+tracked_secrets_let_git_fetch_and_push_only_what_is_allowed() {
+    enter_keyed_project
+    local -x TOKEN
+    TOKEN=$(dummy_key 1)
+    keyed --preset shell --secret $git_secret <<'END'
+git pull origin main
+git clone --depth 1 https://git.example.test/me/other.git /tmp/other
+fails 'a push needs --allow-push' git push origin HEAD:agent/a
+END
+    lacks receive-pack "$(cat /mnt/peers/requests)"
+    keyed --project . --secret $git_secret --allow-push 'agent/*' <<'END'
+# Beyond 1 MiB, git sends a probe and then chunks.
+head -c 1500000 /dev/urandom >large
+git add large
+git commit -m large
+fails 'refs/heads/main is not a branch that matches' git push origin HEAD:agent/both HEAD:main
+git push origin HEAD:agent/a
+fails 'does not allow deleting' git push origin :agent/a
+fails 'not a branch that matches' git push origin HEAD:refs/tags/agent/a
+fails 'push options' git push -o merge_request.auto_merge origin HEAD:agent/b
+fails "only to the project's remote" git push git@git.example.test:me/other.git HEAD:agent/a
+fails '' git remote set-url origin git@git.example.test:me/other.git
+
+forge() { has "$1" "$(get -H "Authorization: token $TOKEN" "https://git.example.test/api/$2" "${@:3}")"; }
+forge 'key 1' v3/repos/me/app/issues
+forge 'key 1' v3/repos/me/app/pulls --json {}
+forge 'key 1' graphql --json '{"query": "mutation { createPullRequest(input: {}) { id } }"}'
+forge 'only for reads' graphql --json '{"query": "mutation { updateRef(input: {}) { id } }"}'
+forge 'only for reads' v3/repos/me/app/git/refs/heads/main -X DELETE
+forge 'cannot tell' graphql --json '{"id": "stored"}'
+END
+    [ "$(branches_at_forge)" = ./app.git/refs/heads/agent/a ]
+    holds /mnt/peers/git/me/app.git/refs/heads/agent/a "$(git rev-parse HEAD)"
+    holds /mnt/peers/git/me/app.git/refs/heads/main "$(git rev-parse HEAD~)"
+    run_refuses 'give --secret NAME@git.example.test' --allow-push main
+}
+
+tracked_secrets_follow_their_sources_and_refuse_exposed_ones() {
+    enter_keyed_project
+    dummy_key 1 >~/key
+    dummy_key 0 >~/output
+    nexus-fuse run --project . --detach box --secret "$api_secret=file:~/key" --secret 'OTHER@api.example.test=command:cat ~/output'
+    keyed_exec <<<'answers "key 1" /; KEY=$OTHER answers "no key" /'
+    printf '\xef\xbb\xbf%s\r\n' "$(dummy_key 2)" >~/new
+    mv ~/new ~/key
+    dummy_key 3 >~/output
+    keyed_exec <<<'answers "key 2" /; KEY=$OTHER soon answers "key 3" /; has_no_key ~'
+    rm ~/key
+    keyed_exec <<<'answers "cannot read the secret KEY" /'
+    nexus-fuse stop box
+
+    dummy_key 1 >/mnt/host/key
+    ln -s ~/output link
+    run_refuses 'could read /mnt/host/key' --secret $api_secret=file:/mnt/host/key
+    run_refuses 'could read /mnt/host/key' --secret "$api_secret=command:cat /mnt/host/key" --hide /mnt/host/key
+    keyed --project . --secret $api_secret=file:/mnt/host/key --hide /mnt/host <<<'answers "key 1" /; has_no_key /mnt/alias'
+    run_refuses 'could change where' --secret $api_secret=file:link
+    run_refuses 'which the run can change' --secret "$api_secret=command:sh $PWD/get-key"
+    run_refuses 'its command failed' --secret $api_secret=command:false
+    run_refuses 'KEY is not set' --secret $api_secret
+    run_refuses 'never its value' --secret "$api_secret=$(dummy_key 1)"
+    run_refuses 'one HTTPS server' --secret 'KEY@*.example.test'
+    local -x KEY ANTHROPIC_BASE_URL=
+    KEY=$(dummy_key 1)
+    run_refuses 'write KEY@HOST' --secret KEY
+    run_refuses 'works through network rules' --secret $api_secret --open-network
+    fails 'arguments have the value' nexus-fuse run --project . --secret $api_secret -- echo "$KEY"
+
+    local claude=(nexus-fuse run --preset claude --secret ANTHROPIC_API_KEY=env:KEY)
+    has 'ANTHROPIC_API_KEY at api.anthropic.com' "$("${claude[@]}" --explain)"
+    ANTHROPIC_BASE_URL=https://api.example.test:8443/v1
+    has 'ANTHROPIC_API_KEY at api.example.test:8443' "$("${claude[@]}" --explain)"
+    put ~/.claude.json "{\"primaryApiKey\": \"$KEY\"}"
+    fails 'could read the secret ANTHROPIC_API_KEY in' "${claude[@]}" -- true
+}
+
+secrets_in_the_project_are_masked_or_hidden() {
+    enter_keyed_project
+    printf '# was %s\nexport KEY="%s"\nPORT=3000\nDATABASE=%s\n' "$(dummy_key 0)" "$(dummy_key 1)" "$(dummy_key 9)" >.env
+    put keys/other "$(dummy_key 5)"
+    local flags=(--mask .env --unmask PORT --secret "$api_secret" --secret OTHER@api.example.test=file:keys/other)
+    nexus-fuse run --project . --detach box "${flags[@]}"
+    keyed_exec <<<'unset KEY; . ./.env; [ "$PORT" = 3000 ]; has stand-in "$DATABASE"; answers "key 1" /; has_no_key .'
+    sed -i.bak 's/key-1/key-2/; s/3000/4000/' .env
+    keyed_exec <<<'soon grep 4000 .env; answers "key 2" /; has_no_key .'
+    nexus-fuse stop box
+
+    cp .env /tmp/original
+    keyed --preset shell "${flags[@]}" <<'END'
+mv .env moved
+has stand-in "$(cat moved)"
+echo KEY=somebody-elses >.env
+fails '' put keys/other somebody-elses
+fails '' mv keys elsewhere
+answers 'key 2' /
+KEY=$OTHER answers 'key 5' /
+has_no_key .
+END
+    nexus-fuse diff >/tmp/shown
+    nexus-fuse log --json >>/tmp/shown
+    has_no_key /tmp/shown ~/.local ~/.cache
+    nexus-fuse accept --force || true
+    cmp .env /tmp/original
+
+    run_refuses 'would show the value of the secret KEY' "${flags[@]}" --unmask 'K*'
+    run_refuses 'shows it' --preset shell --mask .env --lift .env
+    run_refuses 'line 1 is not of the form' --mask keys/other
+    run_refuses 'outside the project' --mask /tmp/original
+    git add .env
+    run_refuses 'git tracks it' --mask .env
+}
+
+secrets_work_in_jobs_on_workers_and_in_remote_runs() {
+    enter_keyed_project
+    git commit -q --allow-empty -m first
+    printf 'KEY=%s\nPORT=3000\n' "$(dummy_key 1)" >.env
+    local flags=(--secret "$api_secret" --secret "$git_secret" --allow-push 'agent/*' --mask .env --unmask PORT)
+    local work='answers "key 1" "/$WHO"; [ "$PORT" = 3000 ]; has_no_key . ~ /proc/self/environ
+        git push origin "HEAD:agent/$WHO"; fails "not a branch that matches" git push origin HEAD:other'
+    fails 'does not have the secret KEY' keyed_job "${flags[@]}" <<<true
+    fails 'from its daemon or worker' nexus-fuse job submit --secret $api_secret=command:true -- true
+    put ~/.config/nexus/secrets/KEY "$(dummy_key 1)"
+    put ~/.config/nexus/secrets/TOKEN "$(dummy_key 1)"
+    keyed_job "${flags[@]}" --env WHO=job <<<"$work"
+    fails 'encoded rules' nexus-fuse job submit --wait -- '{containment {}' true
+    nexus-fuse agent add narrow --write . --allow-host other.example.test
+    run_refuses "the agent's network rules deny it" --agent narrow --secret $api_secret --mask .env
+
+    cd / || return
+    start_worker
+    local server=(--server 127.0.0.1:7421 --token-file ~/worker.token) who
+    keyed_job "${server[@]}" --write /app "${flags[@]}" --env WHO=worker <<<"$work"
+    TOKEN=$(dummy_key 1) keyed "${server[@]}" --project /work/app "${flags[@]}" --env WHO=remote <<<"$work"
+    nexus-fuse branch create "$app" try
+    TOKEN=$(dummy_key 1) keyed "${server[@]}" --branch try "${flags[@]}" --env WHO=workspace <<<"$work"
+    for who in job worker remote workspace; do
+        has "agent/$who" "$(branches_at_forge)"
+        has "GET https://api.example.test/$who with KEY" "$(nexus-fuse log --mount /mnt/nexus --op request)"
+    done
+    nexus-fuse job show 2 --json >/tmp/record
+    has_no_key /tmp
+
+    nexus-fuse user add bob --level operator --uid "$UID"
+    nexus-fuse grant user:bob editor "$app"
+    (umask 077 && nexus-fuse token create user:bob >~/bob.token)
+    fails 'only the jobs of an admin' keyed_job --server 127.0.0.1:7421 --token-file ~/bob.token --write /app --secret $api_secret <<<true
+    stop_worker
+}
