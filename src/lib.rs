@@ -143,14 +143,14 @@ pub mod snapshots {
     pub use nexus_services::{UndoAction, UndoChange, UndoNote};
 
     pub use crate::api::{Change, Changes, Saved};
-    #[doc(hidden)]
-    pub use nexus_history::ClientChanges;
     pub use nexus_history::{
         BranchCommits, BranchInfo, BranchNotes, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines,
         Diff, DiffRequest, ExcludesFile, FrontEnd, MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, MergeRights,
         Notes, Omission, OpenBranch, PathChange, PathFilter, Place, RestorePreview, RestoreReport, Schedule, Selector,
         Side, SnapshotInfo, SnapshotManager, SnapshotSpace, Touched, UndoReport, UndoRequest, UnmergedWork,
     };
+    #[doc(hidden)]
+    pub use nexus_history::{ClientChanges, ClientSession};
 }
 
 /// The usage and health of an open volume.

@@ -51,7 +51,7 @@ pub use runs::{
     RunSelector, RunState, RunStatus, SavedSpace, VersionStatus,
 };
 #[doc(hidden)]
-pub use runs::{Decision, Granted, HeldBy, HeldOutcome, PortGrant, PortOutcome};
+pub use runs::{Decision, Granted, HeldBy, HeldOutcome, PortGrant, PortOutcome, WorkspaceOrigin};
 pub use server::{ControlSocket, DENIED, Incoming, Peer, Responder, answer_line, denial};
 pub use socket::Listener;
 pub use status::{

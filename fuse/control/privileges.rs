@@ -151,6 +151,7 @@ impl Request {
                     | RunRequest::Allow { .. }
                     | RunRequest::AllowPort { .. }
                     | RunRequest::Lift { .. }
+                    | RunRequest::LimitBranch { .. }
                     | RunRequest::Accept { dry_run: false, .. }
                     | RunRequest::Limit { limit_bytes: Some(_) }
             ),

@@ -4,19 +4,19 @@
 //! The notes are small files in the data directory, in a folder for each branch. A release without them ignores them, and a
 //! volume that is restored from a backup has none, so that its branches stay until they are removed.
 
-use std::fs::{self, DirBuilder, File};
-use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
 
-use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
-use nexus_kernel::{BranchId, Error as KernelError};
+use nexus_kernel::BranchId;
 
 use crate::catalog::Catalog;
+use crate::clients::BranchClients;
+use crate::clients::note::write_note;
 use crate::error::Result;
 use crate::manager::SnapshotManager;
 
-const NOTES_DIR: &str = "branch-notes";
+pub(crate) const NOTES_DIR: &str = "branch-notes";
 /// Has the creator's lineage, a principal on each line.
 const CREATOR: &str = "creator";
 /// Has the time in seconds since 1970.
@@ -28,8 +28,11 @@ const EXPIRES: &str = "expires";
 pub struct BranchNotes {
     /// The user or agent that has created it, followed by those above that one. It is empty for the volume's owner.
     pub lineage: Vec<String>,
-    /// When it is removed, in seconds since 1970.
+    /// When it expires, in seconds since 1970.
     pub expires: Option<i64>,
+    /// If it has expired: when it will be removed, in seconds since 1970.
+    #[doc(hidden)]
+    pub kept_until: Option<i64>,
     /// Why it may lack changes that a client has reported as done. It cannot be merged then.
     pub incomplete: Option<String>,
     /// Whether a client did not send its changes for the last diff, merge or snapshot.
@@ -41,7 +44,13 @@ impl Catalog {
         self.engine.dir.path().join(NOTES_DIR).join(format!("{:016x}", branch.0))
     }
 
+    pub(crate) fn clients_of(&self, branch: BranchId) -> Arc<BranchClients> {
+        let load = || Arc::new(BranchClients::load(&self.notes_dir(branch)));
+        self.clients.lock().entry(branch).or_insert_with(load).clone()
+    }
+
     pub(crate) fn remove_notes(&self, branch: BranchId) {
+        self.clients.lock().remove(&branch);
         self.behind_clients.lock().remove(&branch);
         match fs::remove_dir_all(self.notes_dir(branch)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -52,20 +61,13 @@ impl Catalog {
     }
 }
 
-/// Replaces a note in one step. Returns its open file.
-pub(crate) fn write_note(path: &Path, text: &str, is_durable: bool) -> nexus_kernel::Result<File> {
-    let dir = path.parent().unwrap_or(path);
-    let write = || -> io::Result<File> {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        // The directory of the branch's notes, and that of all notes, may be new.
-        let sync = if is_durable { SyncScope::Ancestors(3) } else { SyncScope::Unsynced };
-        AtomicFile::new(path).write(text.as_bytes(), sync)
-    };
-    write().map_err(|error| KernelError::from_io(format!("write {}", path.display()), &error))
+/// Reads a note that has a time. The end of time counts as none.
+pub(crate) fn read_time(path: &Path) -> Option<i64> {
+    fs::read_to_string(path).ok()?.parse().ok().filter(|time| *time != i64::MAX)
 }
 
-fn expiry(dir: &Path) -> Option<i64> {
-    fs::read_to_string(dir.join(EXPIRES)).ok()?.parse().ok()
+pub(crate) fn expiry(dir: &Path) -> Option<i64> {
+    read_time(&dir.join(EXPIRES))
 }
 
 /// Reads and writes the notes of a volume's branches, from [`SnapshotManager::notes`].
@@ -78,6 +80,7 @@ impl Notes<'_> {
         BranchNotes {
             lineage: fs::read_to_string(dir.join(CREATOR)).unwrap_or_default().lines().map(str::to_owned).collect(),
             expires: expiry(&dir),
+            kept_until: self.kept_until(id),
             incomplete: self.0.catalog.incompleteness(BranchId(id)),
             is_behind_client: self.0.catalog.behind_clients.lock().contains(&BranchId(id)),
         }
@@ -93,9 +96,10 @@ impl Notes<'_> {
         self.set_note(name, CREATOR, &lineage.join("\n"))
     }
 
-    /// Has a branch removed at a time, in seconds since 1970, with all changes that have not been merged. That waits
-    /// while it is open, or another branch depends on it.
+    /// Has a branch expire at a time, in seconds since 1970, or with `i64::MAX` never. It is removed three days after that
+    /// and after its last use, with all changes that have not been merged. Until then, a later time brings it back.
     pub fn set_branch_expiry(&self, name: &str, expires: i64) -> Result<()> {
+        let _not_being_removed = self.0.catalog.expiring.lock();
         self.set_note(name, EXPIRES, &expires.to_string())
     }
 
@@ -103,20 +107,5 @@ impl Notes<'_> {
         self.0.catalog.engine.check_writable()?;
         let path = self.0.catalog.notes_dir(self.0.record_named(name)?.id).join(note);
         write_note(&path, text, true).map(drop).map_err(|error| self.0.catalog.error("describe the branch", error))
-    }
-
-    /// Removes the branches that have expired and are not in use.
-    pub(crate) fn remove_expired_branches(&self) {
-        let Ok(dirs) = fs::read_dir(self.0.catalog.engine.dir.path().join(NOTES_DIR)) else { return };
-        let now = self.0.catalog.engine.root.now().sec;
-        for dir in dirs.flatten().filter(|dir| expiry(&dir.path()).is_some_and(|expires| expires <= now)) {
-            let id = dir.file_name().to_str().and_then(|name| u64::from_str_radix(name, 16).ok());
-            let Some((id, all)) = id.zip(self.0.branch_ids().ok()) else { continue };
-            match all.into_iter().find(|(_, other)| *other == id).map(|(name, _)| (self.0.remove_branch(&name), name)) {
-                Some((Ok(()), name)) => tracing::info!("removed branch {name}, which has expired"),
-                Some((Err(error), _)) => tracing::debug!("an expired branch stays for now: {error}"),
-                None => self.0.catalog.remove_notes(BranchId(id)),
-            }
-        }
     }
 }

@@ -60,7 +60,13 @@ impl SnapshotManager {
     pub fn create_branch(&self, dir: Option<FileId>, name: &str, from: Option<&Selector>) -> Result<BranchInfo> {
         let catalog = &self.catalog;
         let live_dir = dir.filter(|_| from.is_none());
+        // The removal of an expired branch goes by its name, which must not pass to the new one meanwhile.
+        let expiring = catalog.branch_named(name)?.map(|_| catalog.expiring.lock());
         let _exclusive = live_dir.map_or_else(|| catalog.begin_change(), |dir| catalog.begin_snapshot(dir))?;
+        if expiring.is_some() {
+            self.find_start(dir, from)?;
+            self.notes().free_name(name)?;
+        }
         names::check_free(catalog, name)?;
         let failed = |error| catalog.error("create the branch", error);
         let (parent, snapshot) = self.find_start(dir, from)?;
@@ -274,14 +280,13 @@ impl SnapshotManager {
         catalog.timeline(BranchParent::Branch(id)).map_err(failed)
     }
 
-    /// Opens a branch, so that its files can be used.
-    pub fn open_branch(&self, name: &str) -> Result<OpenBranch> {
-        let branch = self.open_branch_unfenced(name)?;
-        self.notes().fence_clients(name, None).map(|()| branch)
+    /// The same as [`SnapshotManager::open_branch`].
+    pub fn open_branch_unfenced(&self, name: &str) -> Result<OpenBranch> {
+        self.open_branch(name)
     }
 
-    /// Opens a branch for a caller that changes no file before it has called [`Notes::fence_clients`].
-    pub fn open_branch_unfenced(&self, name: &str) -> Result<OpenBranch> {
+    /// Opens a branch, so that its files can be used. The first change of one fences the clients that are out of reach.
+    pub fn open_branch(&self, name: &str) -> Result<OpenBranch> {
         let id = self.record_named(name)?.id;
         let (branch, ..) = self.find_branch(name)?;
         let mut users = self.catalog.users.lock();

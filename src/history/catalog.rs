@@ -3,8 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use nexus_errors::error;
 use nexus_kernel::command::HistoryOp;
@@ -24,6 +23,8 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use super::claims::{Area, Claim, Claims};
 use super::types::NoFrontEnd;
 use super::{FrontEnd, Place, Selector};
+use crate::clients::BranchClients;
+use crate::clients::fence::Fence;
 use crate::engine_parts::EngineParts;
 use crate::error::{Error, Result};
 
@@ -99,8 +100,10 @@ pub struct Catalog {
     open: Mutex<HashMap<BranchId, Timeline>>,
     /// The number of [`OpenBranch`](super::OpenBranch)es of each branch.
     pub users: Mutex<HashMap<BranchId, usize>>,
-    /// The records of the clients that have a session, by their paths.
-    pub(super) client_records: Mutex<HashMap<PathBuf, Weak<Mutex<crate::client_record::State>>>>,
+    /// The clients of the working branches that have been opened.
+    pub(super) clients: Mutex<HashMap<BranchId, Arc<BranchClients>>>,
+    /// Held while an expired branch is removed, renamed or given more time. It is taken before the other locks.
+    pub(super) expiring: Mutex<()>,
     /// The branches with a client that did not send its changes when it was last asked to.
     pub(super) behind_clients: Mutex<HashSet<BranchId>>,
     pub cache: Arc<BranchCache>,
@@ -112,7 +115,7 @@ pub struct Catalog {
     pub memory_bytes: u64,
     /// The branches whose merge has released its claim to wait for its hooks. It changes only under `changing`.
     pub in_review: Mutex<HashSet<BranchParent>>,
-    pub(super) front_end: RwLock<Arc<dyn FrontEnd>>,
+    pub(super) front_end: Arc<RwLock<Arc<dyn FrontEnd>>>,
     pub engine: EngineParts,
 }
 
@@ -123,14 +126,15 @@ impl Catalog {
         Catalog {
             open: Mutex::default(),
             users: Mutex::default(),
-            client_records: Mutex::default(),
+            clients: Mutex::default(),
+            expiring: Mutex::default(),
             behind_clients: Mutex::default(),
             cache,
             changing: Mutex::default(),
             claims: Claims::default(),
             memory_bytes,
             in_review: Mutex::default(),
-            front_end: RwLock::new(Arc::new(NoFrontEnd)),
+            front_end: Arc::new(RwLock::new(Arc::new(NoFrontEnd))),
             engine,
         }
     }
@@ -304,6 +308,9 @@ impl Catalog {
         let zone = Arc::new(BranchZone::open(&record, host, (parent.zone, origin), self.cache.clone())?);
         finish_interrupted_patches(&*zone)?;
         let index = self.engine.fs.attach_branch(branch, zone.clone())?;
+        if record.role == BranchRole::Working {
+            zone.set_guard(Box::new(self.fence(branch, index)));
+        }
         let timeline = Timeline {
             id,
             origin,
@@ -313,6 +320,10 @@ impl Catalog {
             branch: Some((Arc::new(record), zone)),
         };
         Ok(Some(open.entry(branch).or_insert(timeline).clone()))
+    }
+
+    pub(super) fn fence(&self, branch: BranchId, index: ZoneIndex) -> Fence {
+        Fence { records: self.clients_of(branch).records.clone(), front_end: self.front_end.clone(), index }
     }
 
     /// Closes a branch if it is open.

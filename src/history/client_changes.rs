@@ -5,49 +5,36 @@
 //! - If the client never says so, or a change fails, the branch is *incomplete*, and cannot be merged by accident.
 //! - If the client's session is lost, as when the server is killed, the record tells which changes have to be sent again.
 //!
-//! Whoever else is about to change the branch *fences* a client that has left its record behind. The client's late changes
-//! then fail, instead of overwriting newer ones.
+//! [`ClientSession`] follows what any client has open, and under which ids it creates files.
 
-use std::fs::{self, File};
-use std::io;
+use std::collections::HashMap;
+use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use nexus_errors::error;
+use nexus_kernel::model::{BranchParent, BranchRole};
 use nexus_kernel::util::text::printable;
-use nexus_kernel::{BranchId, Error as KernelError, Ino, Result as KernelResult, Timestamp, Zone};
+use nexus_kernel::{BranchId, Error as KernelError, FileId, Ino, Result as KernelResult, Timestamp, Zone, ZoneIndex};
 use nexus_zone::Preassigned;
 use parking_lot::Mutex;
 
-use crate::branch_notes::{Notes, write_note};
+use crate::branch_notes::Notes;
 use crate::catalog::{Catalog, Timeline};
-use crate::client_record::{Failure, Record, State};
+use crate::changes::{PathChange, half_written};
+use crate::clients::BranchClients;
+use crate::clients::fence::{self, NO_ANSWER, Records, TRY_AGAIN};
+use crate::clients::ids::Owner;
+use crate::clients::note::write_note;
+use crate::clients::record::{Failure, Record, State};
 use crate::error::{Error, Result};
 use crate::names::subject;
 
-const EXTENSION: &str = "changes";
 /// How far the time of a change may lie before and after the moment at which it arrives, in seconds.
 const MAX_DELAY_SEC: i64 = 60;
 const MAX_LEAD_SEC: i64 = 1;
 /// The longest reason that is kept, since it may be a client's text.
 const MAX_REASON_BYTES: usize = 256;
-const NO_ANSWER: &str = "a client has changes to it in progress, and does not answer";
-const TRY_AGAIN: &str = "try again when it is back, or its lease has ended";
-
-impl Record {
-    fn lose(&mut self, path: &Path, reason: &str) -> KernelResult<()> {
-        let mut reason = printable(reason).to_string();
-        reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
-        self.fail(path, Failure::Lost(reason))
-    }
-
-    fn fail(&mut self, path: &Path, failure: Failure) -> KernelResult<()> {
-        tracing::warn!("changes of {} to a branch are lost: {}", self.principal, failure.reason());
-        self.failure = Some(failure);
-        write_note(path, &self.text(), true).map(drop)
-    }
-}
 
 /// The changes of one client to one branch, for as long as its session lasts.
 pub struct ClientChanges {
@@ -57,7 +44,8 @@ pub struct ClientChanges {
     /// When the branch's base was taken. No change may look older.
     forked: Timestamp,
     principal: String,
-    path: PathBuf,
+    client: u128,
+    records: Arc<Records>,
     state: Arc<Mutex<State>>,
 }
 
@@ -69,7 +57,7 @@ impl ClientChanges {
 
     /// Whether the client may have changes that it has not sent yet.
     pub fn is_changing(&self) -> bool {
-        self.state.lock().record.as_ref().is_some_and(|record| record.failure.is_none())
+        self.records.is_unfinished(self.client)
     }
 
     /// The sequence number of the last change that was made, if further ones can follow.
@@ -85,8 +73,9 @@ impl ClientChanges {
         inos.sort_unstable();
         let principal = self.principal.clone();
         let record = Record { begun: sequence, applied: sequence, principal, inos: inos.clone(), ..Record::default() };
-        let file = write_note(&self.path, &record.text(), false)?;
+        let file = write_note(&self.records.path(self.client), &record.text(), false)?;
         *state = State { record: Some(record), file: Some(file) };
+        self.records.begin(self.client);
         Ok(inos)
     }
 
@@ -114,7 +103,9 @@ impl ClientChanges {
             let now = self.zone.now();
             let earliest = self.forked.max(Timestamp { sec: now.sec - MAX_DELAY_SEC, ..now });
             let time = time.min(Timestamp { sec: now.sec + MAX_LEAD_SEC, ..now }).max(earliest);
-            match (Preassigned { ino: ino.map(Ino), time: Some(time) }).apply(self.branch, &mut *change) {
+            match (Preassigned { ino: ino.map(Ino), time: Some(time) })
+                .apply(self.branch, || fence::as_client(self.client, &mut *change))
+            {
                 // The client has checked the names, so these mean that the change was made.
                 Err(KernelError::Exists | KernelError::NotFound) if is_repeat => {}
                 made => made?,
@@ -123,15 +114,27 @@ impl ClientChanges {
             self.save_progress(record, file)
         };
         attempt().inspect_err(|error| {
-            if let Err(error) = record.lose(&self.path, &error.to_string()) {
+            if let Err(error) = self.record_loss(record, &error.to_string()) {
                 tracing::error!("cannot record that a client's change has failed: {error}");
             }
         })
     }
 
+    /// Makes a change that the client has not predicted, unless an earlier one has failed.
+    pub fn apply_awaited(&self, change: &mut dyn FnMut() -> KernelResult<()>) -> KernelResult<()> {
+        self.check()?;
+        fence::as_client(self.client, change)
+    }
+
+    fn record_loss(&self, record: &mut Record, reason: &str) -> KernelResult<()> {
+        let mut reason = printable(reason).to_string();
+        reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
+        self.records.fail(self.client, record, Failure::Lost(reason))
+    }
+
     fn save_progress(&self, record: &Record, file: &mut Option<File>) -> KernelResult<()> {
         let Some(open) = file else {
-            return write_note(&self.path, &record.text(), false).map(|open| *file = Some(open));
+            return write_note(&self.records.path(self.client), &record.text(), false).map(|open| *file = Some(open));
         };
         let written = open.write_all_at(record.progress_line().as_bytes(), 0);
         written.map_err(|error| KernelError::from_io("record a client's progress", &error))
@@ -147,7 +150,7 @@ impl ClientChanges {
         let mut state = self.state.lock();
         let record =
             state.record.get_or_insert_with(|| Record { principal: self.principal.clone(), ..Record::default() });
-        if record.failure.is_none() { record.lose(&self.path, reason) } else { Ok(()) }
+        if record.failure.is_none() { self.record_loss(record, reason) } else { Ok(()) }
     }
 
     /// Removes the record, because the client has sent all its changes.
@@ -155,7 +158,7 @@ impl ClientChanges {
         let mut state = self.state.lock();
         // A fenced client that gets here had nothing left to send.
         check(state.record.as_ref().filter(|record| record.failure != Some(Failure::Fenced)))?;
-        remove(&self.path).map(|()| *state = State::default())
+        self.records.remove(self.client).map(|()| *state = State::default())
     }
 }
 
@@ -166,57 +169,72 @@ fn check(record: Option<&Record>) -> KernelResult<()> {
     }
 }
 
-fn remove(path: &Path) -> KernelResult<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(KernelError::from_io(format!("remove {}", path.display()), &error))
+/// One session of a client in a branch. The files that it has open for writing when it is dropped count as half written.
+pub struct ClientSession {
+    clients: Arc<BranchClients>,
+    branch: BranchId,
+    index: ZoneIndex,
+    client: Option<u128>,
+    /// The slot of each handle that is open for writing.
+    slots: Mutex<HashMap<u64, usize>>,
+}
+
+impl ClientSession {
+    /// The id of the branch.
+    pub fn branch(&self) -> u64 {
+        self.branch.0
+    }
+
+    /// Calls `open`, which returns the file that it has opened for writing as `handle`.
+    pub fn open(&self, handle: u64, open: &mut dyn FnMut() -> Option<FileId>) {
+        let in_branch = || open().filter(|file| file.zone() == self.index).map(FileId::ino);
+        if let Some(slot) = self.clients.open_files.open(self.client, in_branch)
+            && let Some(replaced) = self.slots.lock().insert(handle, slot)
+        {
+            self.clients.open_files.close(replaced);
         }
-        _ => Ok(()),
+    }
+
+    /// Makes this session answer for a file that others have left half written.
+    pub fn take_over(&self, file: FileId) {
+        let own = self.slots.lock();
+        self.clients.open_files.supersede(|index, slot| {
+            FileId::new(self.index, slot.ino) == file && !own.values().any(|own| *own == index)
+        });
+    }
+
+    /// Records that a handle is closed.
+    pub fn close(&self, handle: u64) {
+        if let Some(slot) = self.slots.lock().remove(&handle) {
+            self.clients.open_files.close(slot);
+        }
+    }
+
+    /// Records that the client has created a file under the ids of another machine.
+    pub fn created_as(&self, uid: u32, gid: u32) {
+        if let Err(error) = self.clients.ids.add(Owner { uid, gid }) {
+            tracing::warn!("after a restart, a merge may give files to a client's user id: {error}");
+        }
+    }
+}
+
+impl Drop for ClientSession {
+    fn drop(&mut self) {
+        for slot in self.slots.get_mut().values() {
+            self.clients.open_files.abandon(*slot);
+        }
     }
 }
 
 impl Catalog {
-    fn record_path(&self, branch: BranchId, client: u128) -> PathBuf {
-        self.notes_dir(branch).join(format!("{client:032x}.{EXTENSION}"))
-    }
-
-    fn record_paths(&self, branch: BranchId) -> impl Iterator<Item = PathBuf> {
-        let paths = fs::read_dir(self.notes_dir(branch)).into_iter().flatten().flatten().map(|entry| entry.path());
-        paths.filter(|path| path.extension().is_some_and(|it| it == EXTENSION))
-    }
-
-    /// The records of the clients other than `except` whose further changes would still be made.
-    fn unfinished_records(&self, branch: BranchId, except: Option<u128>) -> Vec<PathBuf> {
-        let own = except.map(|client| self.record_path(branch, client));
-        let is_unfinished = |path: &Path| Record::load(path).is_some_and(|record| record.failure.is_none());
-        self.record_paths(branch).filter(|path| own.as_ref() != Some(path) && is_unfinished(path)).collect()
-    }
-
-    fn client_state(&self, path: &Path) -> Arc<Mutex<State>> {
-        let mut states = self.client_records.lock();
-        states.retain(|_, state| state.strong_count() > 0);
-        states.get(path).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let state = Arc::new(Mutex::new(State { record: Record::load(path), file: None }));
-            states.insert(path.to_owned(), Arc::downgrade(&state));
-            state
-        })
-    }
-
     /// See [`Notes::fence_clients`].
     pub(crate) fn fence_clients(&self, timeline: &Timeline, except: Option<u128>) -> KernelResult<()> {
-        let Some((branch, _)) = timeline.branch.as_ref().filter(|_| self.engine.check_writable().is_ok()) else {
-            return Ok(());
-        };
-        for path in self.unfinished_records(branch.id, except) {
-            if self.front_end().expects_changes(timeline.index) {
-                return Err(KernelError::Unavailable(format!("{NO_ANSWER}: {TRY_AGAIN}")));
+        match &timeline.branch {
+            Some((branch, _)) if branch.role == BranchRole::Working && self.engine.check_writable().is_ok() => {
+                self.fence(branch.id, timeline.index).exclude_others(except)
             }
-            let state = self.client_state(&path);
-            if let Some(record) = state.lock().record.as_mut().filter(|record| record.failure.is_none()) {
-                record.fail(&path, Failure::Fenced)?;
-            }
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     /// Has the clients of a branch send their changes. Returns and remembers whether all have.
@@ -232,20 +250,22 @@ impl Catalog {
         has_all
     }
 
-    /// The records of a branch whose changes have failed, or whose clients are gone.
-    fn abandoned_records(&self, branch: BranchId) -> Vec<(PathBuf, Record)> {
-        let load = |path: PathBuf| {
-            // First, because a client that leaves in order removes its record before its session ends.
-            let is_connected = self.client_records.lock().get(&path).is_some_and(|state| state.strong_count() > 0);
-            let record = Record::load(&path).filter(|record| record.failure.is_some() || !is_connected)?;
-            Some((path, record))
-        };
-        self.record_paths(branch).filter_map(load).collect()
+    /// Says why a branch may lack changes of a client, if it may.
+    pub(crate) fn incompleteness(&self, branch: BranchId) -> Option<String> {
+        let reasons = Vec::from_iter([self.lost_changes(branch), self.abandoned_files(branch)].into_iter().flatten());
+        (!reasons.is_empty()).then(|| reasons.join(", and "))
     }
 
-    /// Says why a branch may lack changes that a client has reported as done, if it may.
-    pub(crate) fn incompleteness(&self, branch: BranchId) -> Option<String> {
-        let (_, Record { principal, failure, .. }) = self.abandoned_records(branch).into_iter().next()?;
+    fn abandoned_files(&self, branch: BranchId) -> Option<String> {
+        let files = self.clients_of(branch).open_files.abandoned();
+        if files.is_empty() {
+            return None;
+        }
+        half_written::describe_abandoned(self, &self.timeline(BranchParent::Branch(branch)).ok()??, files)
+    }
+
+    fn lost_changes(&self, branch: BranchId) -> Option<String> {
+        let (_, Record { principal, failure, .. }) = self.clients_of(branch).records.abandoned().into_iter().next()?;
         Some(match failure {
             Some(Failure::Lost(reason)) => {
                 format!("changes of {principal} were lost after their calls had returned ({reason})")
@@ -275,20 +295,39 @@ impl Notes<'_> {
     pub fn client_changes(&self, name: &str, client: u128, principal: &str) -> Result<ClientChanges> {
         let branch = self.0.record_named(name)?.id;
         let (timeline, _, base) = self.0.find_branch(name)?;
-        let path = self.0.catalog.record_path(branch, client);
+        let records = self.0.catalog.clients_of(branch).records.clone();
         Ok(ClientChanges {
             catalog: Arc::downgrade(&self.0.catalog),
             branch,
             zone: timeline.zone,
             forked: base.created,
             principal: principal.to_owned(),
-            state: self.0.catalog.client_state(&path),
-            path,
+            state: records.state(client),
+            client,
+            records,
         })
     }
 
-    /// Lets the caller change a branch that it has open: the changes that clients other than `except` have not sent yet
-    /// will fail. If such a client is still connected, it may only be slow, and this fails instead.
+    /// Follows a session that shows the directory `root`, if that is in a branch.
+    #[doc(hidden)]
+    pub fn client_session(&self, root: FileId, client: Option<u128>) -> Option<ClientSession> {
+        let branch = self.0.catalog.timeline_of(root).ok()?.branch?.0.id;
+        let clients = self.0.catalog.clients_of(branch);
+        if client.is_some() {
+            // It opens again what it has not closed.
+            clients.open_files.supersede(|_, slot| slot.client == client);
+        }
+        Some(ClientSession { clients, branch, index: root.zone(), client, slots: Mutex::default() })
+    }
+
+    /// Names those of a branch's changes whose files a client has open for writing.
+    #[doc(hidden)]
+    pub fn open_files_warning(&self, name: &str, changes: &[PathChange]) -> Option<String> {
+        half_written::describe_open(&self.0.catalog, &self.0.find_branch(name).ok()?.0, changes)
+    }
+
+    /// Makes the changes fail that clients other than `except` have not sent yet. If such a client is still connected, it
+    /// may only be slow, and this fails instead. A branch does this by itself before somebody else changes a file.
     pub fn fence_clients(&self, name: &str, except: Option<u128>) -> Result<()> {
         let (timeline, ..) = self.0.find_branch(name)?;
         self.0.catalog.fence_clients(&timeline, except).map_err(|error| match error {
@@ -299,17 +338,20 @@ impl Notes<'_> {
 
     /// Whether [`Notes::fence_clients`] would find a client of the branch with this id.
     pub fn would_fence(&self, id: u64, except: Option<u128>) -> bool {
-        !self.0.catalog.unfinished_records(BranchId(id), except).is_empty()
+        !self.0.catalog.clients_of(BranchId(id)).records.unfinished_except(except).is_empty()
     }
 
     /// Lets a branch be merged although it may lack changes that a client has reported as done. Returns why it may have.
+    /// The next merge also takes the files that clients have open for writing.
     pub fn accept_incomplete(&self, name: &str) -> Result<Option<String>> {
         self.0.catalog.engine.check_writable()?;
         let branch = self.0.record_named(name)?.id;
         // The session of a client that has just died may end meanwhile.
         self.0.catalog.collect_changes(&self.0.find_branch(name)?.0);
         let why = self.0.catalog.incompleteness(branch);
-        let removed = self.0.catalog.abandoned_records(branch).iter().try_for_each(|(path, _)| remove(path));
+        let clients = self.0.catalog.clients_of(branch);
+        clients.open_files.accept();
+        let removed = clients.records.abandoned().iter().try_for_each(|(client, _)| clients.records.remove(*client));
         removed.map(|()| why).map_err(|error| self.0.catalog.error("accept the branch", error))
     }
 }

@@ -12,9 +12,10 @@ pub mod catalog;
 mod changes;
 pub mod claims;
 mod client_changes;
-mod client_record;
+mod clients;
 mod engine_parts;
 mod error;
+mod expiry;
 mod hidden_branch;
 pub mod maintenance;
 mod manager;
@@ -44,7 +45,7 @@ pub use changes::{
 #[cfg(feature = "cluster")]
 pub use changes::{WHOLE_ZONE, is_program};
 #[doc(hidden)]
-pub use client_changes::ClientChanges;
+pub use client_changes::{ClientChanges, ClientSession};
 pub use engine_parts::{DataDirectory, EngineParts};
 pub use manager::SnapshotManager;
 pub use quotas::{QuotaChange, QuotaInfo, QuotaManager};

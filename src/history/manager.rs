@@ -349,6 +349,7 @@ impl SnapshotManager {
         timeline.zone.confirm_quorum()?;
         self.catalog.admit(timeline, None)?;
         let _not_delegated = self.exclude_delegation(timeline);
+        // The branch would do this at the first batch, when it is too late to refuse the patch as a whole.
         self.catalog.fence_clients(timeline, None)?;
         let front_end = self.catalog.front_end();
         let mut patch = Some(patch);

@@ -13,12 +13,12 @@ pub use client::{
     CacheOptions, ClientState, ConnectError, ConnectErrorKind, ConnectOptions, DelegationStatus, Endpoint, RemoteFs,
     SavedClient, control,
 };
-#[doc(hidden)]
-pub use server::fuzz;
 pub use server::{
     Backend, ClientInfo, Delegator, Export, FileRights, Fork, Limits, Login, Refusal, SavedSession, Server,
     ServerStats, WorkspaceExport, WorkspaceRequest,
 };
+#[doc(hidden)]
+pub use server::{Observer, fuzz};
 pub use workspace::Workspace;
 
 /// The port on which a server listens unless it is given another.

@@ -120,7 +120,7 @@ pub trait Host: Send + Sync {
     fn remove_branch(&self, name: &str) -> Result<()>;
     /// Opens a branch.
     fn open_branch(&self, name: &str) -> Result<OpenedBranch>;
-    /// Makes the unsent changes of a branch's absent clients fail, because the caller has opened it to change it.
+    /// Makes the unsent changes of a branch's absent clients fail. The branch does that by itself at another's change.
     fn fence_clients(&self, branch: &str) -> Result<()> {
         let _ = branch;
         Ok(())

@@ -6,7 +6,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -58,6 +58,29 @@ impl Preassigned {
     }
 }
 
+/// Is asked before the files of a branch change, whoever changes them.
+#[doc(hidden)]
+pub trait ChangeGuard: Send + Sync {
+    /// Whether a change of this thread needs [`ChangeGuard::admit`]. It must be cheap.
+    fn applies(&self) -> bool;
+
+    /// Prepares for a change that is valid, or refuses it. It may wait for other changes of the branch.
+    fn admit(&self) -> Result<()>;
+}
+
+/// Whether a command changes what programs have stored. Readers cause commands too, such as those for access times.
+fn changes_files(command: &Command) -> bool {
+    use Command::*;
+    match command {
+        Authored { command, .. } | Fenced { command, .. } => changes_files(command),
+        History(op) => op.changes_files(),
+        SetAtime { .. } | Reap { .. } | CreateUnnamed { .. } | SetLock { .. } | EndLocks { .. } | Journal(_) => false,
+        SealBlob { .. } | DropBlob { .. } | Relocate { .. } | ReserveInos { .. } => false,
+        SetSys { .. } | CompareSys { .. } => false,
+        _ => true,
+    }
+}
+
 /// A branch, a table, and the one or two numbers of a key.
 type CacheKey = (BranchId, Table, u64, u64);
 
@@ -93,6 +116,7 @@ pub struct BranchZone {
     /// Serializes commands, and says whether the branch has been closed.
     is_closed: Mutex<bool>,
     subtree_locks: SubtreeLocks,
+    guard: OnceLock<Box<dyn ChangeGuard>>,
 }
 
 /// Returns the inodes that have a record in the overlay of a branch that `host` stores.
@@ -125,7 +149,14 @@ impl BranchZone {
             cache,
             is_closed: Mutex::new(false),
             subtree_locks: SubtreeLocks::default(),
+            guard: OnceLock::new(),
         })
+    }
+
+    /// Sets the guard of its changes, unless it has one.
+    #[doc(hidden)]
+    pub fn set_guard(&self, guard: Box<dyn ChangeGuard>) {
+        let _ = self.guard.set(guard);
     }
 
     /// The snapshot that the branch started from.
@@ -202,6 +233,14 @@ impl BranchZone {
 impl Zone for BranchZone {
     fn propose(&self, command: &Command) -> Result<Outcome> {
         let mut is_closed = self.is_closed.lock();
+        if let Some(guard) = self.guard.get()
+            && changes_files(command)
+            && guard.applies()
+            // A command that fails, such as mkdir of an existing name, is no change.
+            && !self.with_view(|view| machine::apply(view, command))?.writes.is_empty()
+        {
+            MutexGuard::unlocked(&mut is_closed, || guard.admit())?;
+        }
         let locks = &self.subtree_locks;
         while !locks.is_empty() && self.with_view(|view| locks.delays(&CachedView { branch: self, view }, command))? {
             MutexGuard::unlocked(&mut is_closed, || locks.wait())?;

@@ -28,6 +28,8 @@ mod testing;
 mod tiny_sizes;
 mod wal;
 
+#[doc(hidden)]
+pub use crate::branch::ChangeGuard;
 pub use crate::branch::{BranchCache, BranchZone, Preassigned, overlay_inodes};
 #[allow(deprecated, reason = "these are the deprecated names")]
 pub use crate::compat::*;

@@ -107,6 +107,10 @@ impl Delegator for AllRights {
         self.0.apply(sequence, time, ino, change)
     }
 
+    fn apply_awaited(&self, change: &mut dyn FnMut() -> Result<()>) -> Result<()> {
+        self.0.apply_awaited(change)
+    }
+
     fn check(&self) -> Result<()> {
         self.0.check()
     }

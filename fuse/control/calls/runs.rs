@@ -61,5 +61,8 @@ calls! {
     poll_grants = Poll { number: u64, connections: Vec<Connection>, applied: usize, ports: Vec<crate::PortOutcome> }
         -> crate::Granted, RunReply::Granted(it) => it;
     report_own_command = Own { connections: Vec<Connection> } -> Vec<Containment>, RunReply::Inherited(it) => it;
+    #[doc(hidden)]
+    find_workspace = FindWorkspace { branch: Option<String>, snapshot: Option<String> }
+        -> crate::WorkspaceOrigin, RunReply::Workspace(it) => it;
     limit_saved_versions = Limit { limit_bytes: Option<u64> } -> SavedSpace, RunReply::Space(it) => it;
 }

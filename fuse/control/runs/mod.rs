@@ -52,6 +52,12 @@ pub enum RunRequest {
     /// Records the connections of a command that the sender confines in a branch under its own name. Returns
     /// [`RunReply::Inherited`]: the limits of the sender.
     Own { connections: Vec<Connection> },
+    /// Returns [`RunReply::Workspace`] to the client of a server. A branch's token needs no name.
+    #[doc(hidden)]
+    FindWorkspace { branch: Option<String>, snapshot: Option<String> },
+    /// Sets how much a branch may grow. `u64::MAX` lifts the limit.
+    #[doc(hidden)]
+    LimitBranch { name: String, quota_bytes: u64 },
     /// Undoes some paths, and takes what the runs found where others have changed them too. Returns [`RunReply::Undone`].
     #[doc(hidden)]
     ForceUndo { runs: RunSelector, since: u32, paths: Vec<PathArgument>, dry_run: bool },
@@ -86,6 +92,15 @@ pub enum RunRequest {
     /// Returns [`RunReply::Undos`]: the undos of a run, oldest first and without the first `skip`.
     #[doc(hidden)]
     ListUndos { number: u64, skip: usize },
+}
+
+/// Tells which project a branch or snapshot of a server belongs to.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[doc(hidden)]
+pub struct WorkspaceOrigin {
+    pub name: String,
+    /// The directory that it was made of, from the volume's root.
+    pub directory: RawPath,
 }
 
 /// What a client of a server asks of the session in which it runs a command.
@@ -163,6 +178,8 @@ pub enum RunSelector {
 pub enum RunReply {
     Done,
     Inherited(Vec<Containment>),
+    #[doc(hidden)]
+    Workspace(WorkspaceOrigin),
     Started {
         run: Box<RunStatus>,
         warnings: Vec<String>,

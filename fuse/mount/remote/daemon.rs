@@ -164,6 +164,7 @@ impl<'a> Daemon<'a> {
         if let Some(refusal) = self.fs.delegation().filter(|status| !status.is_held).and_then(|status| status.refusal) {
             notes.push(format!("it has no delegation for now, and waits for the server: {refusal}"));
         }
+        notes.extend(self.fs.warning());
         let target = self.mounted.target().to_owned();
         tracing::info!("{view} is mounted on {}", printable(&target));
         let data = self.plan.log.clone().unwrap_or_default();

@@ -71,7 +71,7 @@ impl HomePlanner<'_> {
         let dir = absolute("~".as_ref(), self.machine)?;
         let mut home = Home::default();
         home.additions.read_if_present = self.all_absolute(&self.settings.install)?;
-        home.files.project = self.project();
+        home.files.project = self.site.project_identity();
         let store = Stores::of_user(self.machine)?.of_project(&home.files.project);
         self.add_caches_and_state(&dir, &store, &mut home)?;
         home.files.settings = self.copied_paths()?;
@@ -89,17 +89,6 @@ impl HomePlanner<'_> {
 
     fn all_absolute(&self, paths: &[PathBuf]) -> CodedResult<Vec<PathBuf>> {
         paths.iter().map(|path| absolute(path, self.machine)).collect()
-    }
-
-    /// The project. For that of a server it is a path that stands for it, and that this machine does not have.
-    fn project(&self) -> PathBuf {
-        let project = self.site.project_or_top();
-        match self.site.remote() {
-            Some(remote) => {
-                Path::new("/nonexistent").join(&remote.servers).iter().chain(project.iter().skip(1)).collect()
-            }
-            None => project.to_owned(),
-        }
     }
 
     /// Whether the user has made a path writable, and so wants the real one there.
@@ -253,8 +242,10 @@ impl HomePlanner<'_> {
     /// Shows a directory at `target` that only the runs of this project share.
     fn add_cache(&self, target: PathBuf, home: &Path, additions: &mut Additions) {
         let top = self.machine.path_variable("XDG_CACHE_HOME").unwrap_or_else(|| home.join(".cache"));
-        let source =
-            top.join("nexus/projects").join(PrivateFolder::key(&self.project())).join(PrivateFolder::key(&target));
+        let source = top
+            .join("nexus/projects")
+            .join(PrivateFolder::key(&self.site.project_identity()))
+            .join(PrivateFolder::key(&target));
         additions.creations.push(Creation::dir(source.clone()).private());
         additions.binds.push(Bind { source, target });
     }

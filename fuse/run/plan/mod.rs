@@ -181,7 +181,8 @@ impl Inputs {
             sandbox.read.extend(home.read);
             let references = References { settings, top: site.top(), extras: &tools.extras, flags: &flags, machine };
             home.warnings.extend(references.add_to(&mut sandbox, &home.files.settings)?);
-            let planner = LastingPlanner { settings, branch: rules.branch.as_ref(), flags: &flags, machine };
+            let branch = site.workspace_name().or(rules.branch.as_ref());
+            let planner = LastingPlanner { settings, branch, flags: &flags, machine };
             lasting = Some(planner.plan(home.files, &mut sandbox, &mut tools.extras)?);
         }
         if scope.holding.git {

@@ -63,6 +63,7 @@ fn site(kind: Kind) -> Site {
         options: ConnectOptions::default(),
         top: "/work".into(),
         project: Some(project("/work")),
+        origin: None,
     };
     match kind {
         Kind::Tracked => Site::Tracked { volume, project: project(HOME) },

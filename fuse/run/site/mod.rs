@@ -103,6 +103,17 @@ impl Site {
         self.project().map_or(self.top(), |project| &project.path)
     }
 
+    /// The path under which this machine keeps the project's caches, conversations and home directory.
+    pub(crate) fn project_identity(&self) -> PathBuf {
+        let project = self.project_or_top();
+        self.remote().map_or_else(|| project.to_owned(), |remote| remote.identity_of(project))
+    }
+
+    /// The name of a server's branch or snapshot, also if only the token says which.
+    pub(crate) fn workspace_name(&self) -> Option<&String> {
+        Some(&self.remote()?.origin.as_ref()?.name)
+    }
+
     /// The server, if the files are on one. The top and the project then exist only in the sandbox.
     pub fn remote(&self) -> Option<&Remote> {
         match self {

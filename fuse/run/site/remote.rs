@@ -3,8 +3,9 @@
 use std::path::{Component, Path, PathBuf};
 
 use nexus_client::connect::server_flags;
+use nexus_client::find::{self, Volume};
 use nexus_client::notice::shell_word;
-use nexus_control::RawPath;
+use nexus_control::{PrivateFolder, RawPath, WorkspaceOrigin, calls};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::mounting::MountOptions;
@@ -29,6 +30,39 @@ pub struct Remote {
     /// Where the command sees the files.
     pub top: PathBuf,
     pub project: Option<Project>,
+    /// Set for a branch or snapshot.
+    pub(crate) origin: Option<WorkspaceOrigin>,
+}
+
+impl Remote {
+    /// Returns a path that stands for a directory below `top` on this machine, which has no such path. It is the same
+    /// wherever the command sees that directory, and in all its branches.
+    pub(super) fn identity_of(&self, dir: &Path) -> PathBuf {
+        let origin = self.origin.as_ref().map_or(Path::new("/"), |origin| &origin.directory.0);
+        let mut identity = Path::new("/nonexistent").join(&self.servers);
+        for part in [Path::new(DEFAULT_TOP), origin, dir.strip_prefix(&self.top).unwrap_or(dir)] {
+            identity.extend(part.components().filter(|name| matches!(name, Component::Normal(_))));
+        }
+        identity
+    }
+}
+
+fn find_origin(endpoint: &Endpoint, workspace: Option<&Workspace>) -> CodedResult<WorkspaceOrigin> {
+    let call = match workspace {
+        Some(Workspace::Branch(name)) => calls::find_workspace(Some(name.clone()), None),
+        Some(Workspace::Snapshot(name)) => calls::find_workspace(None, Some(name.clone())),
+        None => calls::find_workspace(None, None),
+    };
+    match Volume::OF_SERVER.call(call) {
+        // A server of release 0.2.0 does not tell, so each workspace counts as a project.
+        Err(error) if find::is_unknown_request(&error) => {
+            let token = if let Endpoint::Servers { token, .. } = endpoint { token } else { "" };
+            let name = workspace.map(Workspace::to_string).unwrap_or_default();
+            let key = PrivateFolder::key(format!("{token} {name}").as_ref());
+            Ok(WorkspaceOrigin { name, directory: RawPath(key.into()) })
+        }
+        answer => answer,
+    }
 }
 
 pub(super) fn choose(rules: &Rules, options: &Options) -> CodedResult<Site> {
@@ -47,7 +81,8 @@ pub(super) fn choose(rules: &Rules, options: &Options) -> CodedResult<Site> {
         return Err(error!(InvalidInput, "only a branch can be delegated").hint("give --branch, or a branch's token"));
     }
     let project = project(rules, &top, is_workspace)?.map(|path| Project { typed: path.clone(), path });
-    let remote = Remote { servers: server_flags().server.join(","), endpoint, options, top, project };
+    let origin = is_workspace.then(|| find_origin(&endpoint, options.workspace.as_ref())).transpose()?;
+    let remote = Remote { servers: server_flags().server.join(","), endpoint, options, top, project, origin };
     Ok(if is_workspace { Site::Workspace(remote) } else { Site::Server(remote) })
 }
 

@@ -19,6 +19,8 @@ const THREAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct ServedFiles {
     fs: Arc<RemoteFs>,
+    /// The last warning of the server that was printed.
+    warning: Option<String>,
     _session: Box<nexus_fuse_transport::Session>,
 }
 
@@ -34,10 +36,11 @@ impl ServedFiles {
             // The user's id on this machine says nothing about who owns files on the server.
             let uid = Some(rustix::process::geteuid().as_raw());
             let owner = Ownership { uid, gid: Some(rustix::process::getegid().as_raw()) };
-            Ok(ServedFiles { _session: mounting::serve_remote_on(device, owner, fs.clone())?, fs })
+            Ok(ServedFiles { _session: mounting::serve_remote_on(device, owner, fs.clone())?, fs, warning: None })
         };
         let joined = std::thread::scope(|scope| scope.spawn(start).join());
-        let served = joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        let mut served = joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        served.pass_on_warning();
         if let Some(delegation) = served.fs.delegation()
             && !delegation.is_held
             && let Some(refusal) = delegation.refusal
@@ -47,15 +50,27 @@ impl ServedFiles {
         Ok(served)
     }
 
+    /// Prints the server's warning, if it is new.
+    pub fn pass_on_warning(&mut self) {
+        let current = self.fs.warning();
+        if let Some(text) = &current
+            && current != self.warning
+        {
+            warn(text);
+        }
+        self.warning = current;
+    }
+
     /// Ends the session. Fails unless the server has all the command's changes.
     pub fn finish(&self) -> CodedResult<()> {
         // Only a problem from before the end has affected the command.
         let problem = self.fs.state().problem;
-        self.fs.finish().context("some of the command's changes are lost")?;
-        match problem {
-            Some(problem) => Err(error!(Unavailable, "the command had lost its files: {problem}")),
-            None => Ok(()),
+        let finished = self.fs.finish().context("some of the command's changes are lost");
+        let Some(problem) = problem else { return finished };
+        if let Err(error) = finished {
+            warn(&error.to_string());
         }
+        Err(error!(Unavailable, "the command had lost its files: {problem}"))
     }
 
     /// The name of the branch, if the files are those of one. The protocol gives it as `branch NAME`.

@@ -155,6 +155,9 @@ impl<'a> Session<'a> {
         let number = self.number();
         let state = &mut *self.state.lock();
         state.limits_hit = monitor.limits_hit();
+        if let Some(served) = &mut state.served {
+            served.pass_on_warning();
+        }
         // A daemon of release 0.1.0 takes no reports.
         if number.is_none() && !matches!(self.site, Site::Workspace(_)) {
             return;
@@ -238,11 +241,12 @@ impl<'a> Session<'a> {
     /// Ends the run, and says how it went. The daemon notices the end by itself too, but perhaps only after the next
     /// command, such as `undo`. Returns whether the command has had its files until the end.
     pub fn end(self, wants_summary: bool, advice: summary::Advice<'_>) -> bool {
-        let state = self.state.into_inner();
+        let mut state = self.state.into_inner();
         let volume = self.site.volume();
         let mut has_kept_files = true;
         // The server must have all changes before the end of the run counts them.
-        if let Some(served) = &state.served {
+        if let Some(served) = &mut state.served {
+            served.pass_on_warning();
             let branch = served.branch();
             if let Err(problem) = served.finish() {
                 warn(&problem.to_string());

@@ -113,6 +113,11 @@ impl<'a> Access<'a> {
             }
             // The services check the rights on their files and agents.
             Request::Services { .. } | Request::Connect { .. } | Request::FindDirectory { .. } => Ok(()),
+            // Whoever may give a branch more time may give it more room.
+            Request::Runs { ask: RunRequest::LimitBranch { name, .. } } => {
+                let ask = SnapshotRequest::ExpireBranch { name: name.clone(), ttl_sec: 0 };
+                self.check_rights(&Request::Snapshots { ask }, naming, served)
+            }
             // They reach only the caller's own runs.
             Request::Runs { .. } => Ok(()),
             // The mounted directory is looked up in the caller's view.

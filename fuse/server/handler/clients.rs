@@ -8,20 +8,25 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Instant;
 
 use nexus::Volume;
-use nexus_control::{ClientStatus, Peer, Request, RunRequest, ServerStatus, answer_line, denial};
+use nexus_control::{
+    ClientStatus, Peer, RawPath, Reply, Request, RunReply, RunRequest, ServerStatus, WorkspaceOrigin, answer_line,
+    denial,
+};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_kernel::FileId;
-use nexus_remote::{Backend, Export, Login, Refusal, SavedSession, Server, WorkspaceExport, WorkspaceRequest, tls};
+use nexus_remote::{
+    Backend, Export, Login, Observer, Refusal, SavedSession, Server, WorkspaceExport, WorkspaceRequest, tls,
+};
 use nexus_services::api;
 use nexus_services::api::jobs::Assignment;
-use nexus_services::{Caller, Credential};
+use nexus_services::{Caller, Credential, WorkspaceSource};
 use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketType, sockopt};
 
 use super::VolumeServer;
 use super::session::{Origin, SavedLogin, Shown, export};
 use super::tickets::TicketLogin;
-use super::workspaces::Opening;
+use super::workspaces::{BranchObserver, Opening};
 use crate::gate;
 use crate::settings::ServerSettings;
 
@@ -318,6 +323,12 @@ impl Login for Client {
         Opening { server, caller, request, token_branch: self.branch(), saved: self.saved.as_ref() }.open()
     }
 
+    fn observer(&self, export: &Export, client: Option<u128>) -> Option<Box<dyn Observer>> {
+        let volume = self.handler.upgrade()?.served().volume.clone();
+        let session = volume.snapshots().notes().client_session(export.root, client)?;
+        Some(Box::new(BranchObserver { volume, session, is_remote: matches!(self.origin, Origin::Remote { .. }) }))
+    }
+
     fn branch(&self) -> Option<u64> {
         self.login.as_ref()?.branch()
     }
@@ -335,7 +346,8 @@ impl Login for Client {
             let (caller, _) = self.identify().map_err(explain)?;
             let is_about_itself = matches!(
                 request,
-                Request::Services { ask: api::Request::WhoAmI } | Request::Runs { ask: RunRequest::Own { .. } }
+                Request::Services { ask: api::Request::WhoAmI }
+                    | Request::Runs { ask: RunRequest::Own { .. } | RunRequest::FindWorkspace { .. } }
             );
             if self.branch().is_some() && !is_about_itself {
                 return Err(denial("a branch's token opens its files, and allows no command"));
@@ -345,6 +357,18 @@ impl Login for Client {
                 && server.volume().snapshots().branch_ids()?.iter().all(|(_, other)| *other != id)
             {
                 return Err(denial("the token's branch has been removed, or is on another server"));
+            }
+            // Only here is it known which branch the token stands for.
+            if let Request::Runs { ask: RunRequest::FindWorkspace { branch, snapshot } } = &request {
+                let source = match (self.branch(), branch, snapshot) {
+                    (Some(id), ..) => WorkspaceSource::TokenBranch(id),
+                    (None, Some(name), None) => WorkspaceSource::Branch(name),
+                    (None, None, Some(name)) => WorkspaceSource::Snapshot(name),
+                    _ => return Err(error!(InvalidInput, "name either a branch or a snapshot")),
+                };
+                let (name, directory) = server.volume().service_manager().find_workspace(&caller, source)?;
+                let origin = WorkspaceOrigin { name, directory: RawPath(directory) };
+                return Ok(Reply::Runs { answer: RunReply::Workspace(origin) });
             }
             server.serve_client(&caller, request, parts)
         })

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nexus::Volume;
-use nexus::snapshots::ClientChanges;
+use nexus::snapshots::{ClientChanges, ClientSession};
 use nexus_control::Confinement;
 use nexus_errors::{CodedError, ErrorCode};
-use nexus_kernel::{Clock, FileId, SystemClock, Timestamp};
-use nexus_remote::{Delegator, Export, FileRights, Fork, Refusal, Workspace, WorkspaceExport, WorkspaceRequest};
+use nexus_kernel::{FileId, Timestamp};
+use nexus_remote::{
+    Delegator, Export, FileRights, Fork, Observer, Refusal, Workspace, WorkspaceExport, WorkspaceRequest,
+};
 use nexus_services::api::Action;
 use nexus_services::{Caller, DelegatedRights, WorkspaceSource, WorkspaceView};
 use parking_lot::Mutex;
@@ -84,16 +86,6 @@ impl Opening<'_> {
         export(&*self.server.served().mounts, shown, &self.request.subdir, read_only, self.saved)
     }
 
-    /// Keeps the late changes of other clients from overwriting those of this one.
-    fn fence_others(&self, workspace: &Workspace, read_only: bool) -> Result<(), Refusal> {
-        match workspace {
-            Workspace::Branch(name) if !read_only && self.saved.is_none() => {
-                self.server.volume().snapshots().notes().fence_clients(name, self.request.client).map_err(explain)
-            }
-            _ => Ok(()),
-        }
-    }
-
     fn open_view(&self, source: WorkspaceSource<'_>, confinement: &Confinement) -> Result<WorkspaceExport, Refusal> {
         let volume = &self.server.served().volume;
         let services = volume.service_manager();
@@ -113,10 +105,11 @@ impl Opening<'_> {
         if self.request.workspace.as_ref().is_some_and(|asked| *asked != workspace) {
             return Err(Refusal::Denied(format!("the token opens only {workspace}")));
         }
-        // A mere reader must not cost an absent client its changes, nor overtake them after a later grant.
-        let yields = volume.snapshots().notes().would_fence(opened.branch_id, self.request.client)
-            && !opened.may_write().map_err(explain_service)?;
-        let read_only = self.request.read_only || yields || matches!(workspace, Workspace::Snapshot(_));
+        // An expired branch can still be reviewed. A writer that comes back is refused, and so keeps its unsent changes.
+        let is_new = self.request.previous_id.is_none() && self.saved.is_none() && self.request.confinement.is_empty();
+        let has_expired = volume.snapshots().notes().kept_until(opened.branch_id).is_some();
+        let is_review = has_expired && self.token_branch.is_none() && (is_new || self.request.read_only);
+        let read_only = self.request.read_only || is_review || matches!(workspace, Workspace::Snapshot(_));
         let export = self.export(Shown::View { view: &opened.view, top: &opened.path }, read_only)?;
         let delegator = self.request.client.map(|client| -> Result<Box<dyn Delegator>, Refusal> {
             let principal = self.caller.principal.as_deref().unwrap_or("owner");
@@ -132,11 +125,11 @@ impl Opening<'_> {
             volume: volume.clone(),
             caller: self.caller.clone(),
             branch: opened.branch_id,
+            is_review,
             readable: self.token_branch.is_none().then_some(opened.dir),
             last: Mutex::default(),
         };
         watch.check_expiry()?;
-        self.fence_others(&workspace, read_only)?;
         Ok(WorkspaceExport {
             fork: Some(Fork { id: id.to_be_bytes(), description: workspace.to_string(), forked: opened.forked }),
             delegator: delegator.transpose()?,
@@ -149,12 +142,11 @@ impl Opening<'_> {
     fn open_for_owner(&self, workspace: &Workspace) -> Result<WorkspaceExport, Refusal> {
         let manager = self.server.served().volume.snapshots();
         let (top, branch) = match workspace {
-            Workspace::Branch(name) => manager.open_branch_unfenced(name).map(|branch| (branch.root(), Some(branch))),
+            Workspace::Branch(name) => manager.open_branch(name).map(|branch| (branch.root(), Some(branch))),
             Workspace::Snapshot(name) => manager.open_snapshot(&name.as_str().into()).map(|top| (top, None)),
         }
         .map_err(explain)?;
         let export = self.export(Shown::Whole { top }, self.request.read_only || branch.is_none())?;
-        self.fence_others(workspace, self.request.read_only)?;
         let zone = export.volume.router().zone(top.zone()).map_err(explain)?;
         let fork = Fork { id: zone.info().id, description: workspace.to_string(), forked: Timestamp::default() };
         let export = holding(export, branch);
@@ -206,6 +198,8 @@ struct Watch {
     volume: Arc<Volume>,
     caller: Caller,
     branch: u64,
+    /// Whether the session only reads a branch that has expired.
+    is_review: bool,
     /// The directory that the caller must be able to read all of.
     readable: Option<FileId>,
     last: Mutex<Option<Checked>>,
@@ -232,10 +226,43 @@ impl Watch {
     }
 
     fn check_expiry(&self) -> Result<(), Refusal> {
-        match self.volume.snapshots().notes().branch_expiry(self.branch) {
-            Some(expires) if expires <= SystemClock.now().sec => Err(denied("the branch has expired")),
-            _ => Ok(()),
+        let notes = self.volume.snapshots().notes();
+        if self.is_review || notes.kept_until(self.branch).is_none() {
+            return Ok(());
         }
+        Err(denied(notes.expiry_warning(self.branch).as_deref().unwrap_or("the branch has expired")))
+    }
+}
+
+/// Passes what a session does on to the notes of its branch.
+pub(super) struct BranchObserver {
+    pub volume: Arc<Volume>,
+    pub session: ClientSession,
+    /// Whether the client's user ids are those of another machine.
+    pub is_remote: bool,
+}
+
+impl Observer for BranchObserver {
+    fn open(&self, handle: u64, open: &mut dyn FnMut() -> Option<FileId>) {
+        self.session.open(handle, open);
+    }
+
+    fn take_over(&self, file: FileId) {
+        self.session.take_over(file);
+    }
+
+    fn close(&self, handle: u64) {
+        self.session.close(handle);
+    }
+
+    fn created_as(&self, uid: u32, gid: u32) {
+        if self.is_remote {
+            self.session.created_as(uid, gid);
+        }
+    }
+
+    fn warning(&self) -> Option<String> {
+        self.volume.snapshots().notes().expiry_warning(self.session.branch())
     }
 }
 
@@ -270,6 +297,10 @@ impl Delegator for BranchDelegator {
         change: &mut dyn FnMut() -> nexus_kernel::Result<()>,
     ) -> nexus_kernel::Result<()> {
         self.changes.apply(sequence, time, ino, change)
+    }
+
+    fn apply_awaited(&self, change: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()> {
+        self.changes.apply_awaited(change)
     }
 
     fn check(&self) -> nexus_kernel::Result<()> {

@@ -112,6 +112,12 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
             limit_bytes.map(|bytes| runs.ledger.set_limit(bytes)).transpose()?;
             Ok(RunReply::Space(runs.ledger.space()))
         }
+        RunRequest::LimitBranch { .. } if runs.is_private() => {
+            Err(error!(Unsupported, "the branch of a tracked directory has no quota").hint("give `run` --quota"))
+        }
+        RunRequest::LimitBranch { name, quota_bytes } => {
+            crate::snapshots::limit_branch(context.served, &name, quota_bytes).map(|()| RunReply::Done)
+        }
         RunRequest::Own { connections } => {
             Ok(RunReply::Inherited(services.report_own_command(context.caller, &connections)?))
         }

@@ -108,6 +108,7 @@ pub fn diff(
     let name = from.name.clone();
     let mut diff = served.volume.snapshots().diff(&DiffRequest { from, to, filter })?;
     diff.notes.extend(missing_changes(served, &name));
+    diff.notes.extend(served.volume.snapshots().notes().open_files_warning(&name, &diff.changes));
     send_diff(&diff, detail, parts)
 }
 
@@ -180,7 +181,8 @@ pub fn merge(
     send(parts, merged.marked.into_iter().map(RawPath), |report| &mut report.marked)?;
     send(parts, merged.conflict_lines.into_iter().map(conflict_lines), |report| &mut report.conflict_lines)?;
     let refusal = options.dry_run.then(|| missing_changes(served, name)).flatten();
-    send(parts, merged.notes.into_iter().chain(refusal), |report| &mut report.notes)?;
+    let open_files = options.dry_run.then(|| manager.notes().open_files_warning(name, &merged.changes)).flatten();
+    send(parts, merged.notes.into_iter().chain(refusal).chain(open_files), |report| &mut report.notes)?;
     if merged.undo.is_some() {
         let report = ChangeReport { undo: merged.undo, ..ChangeReport::default() };
         parts(Reply::Snapshots { answer: SnapshotReply::Report(report) })?;

@@ -10,7 +10,7 @@ mod rights;
 
 pub(crate) use changes::check_guards;
 pub(crate) use places::{Places, directory, relative};
-pub(crate) use requests::{Requester, handle};
+pub(crate) use requests::{Requester, handle, limit_branch};
 pub(crate) use rights::{BranchRights, check_rights, guarding_dir};
 
 /// The hidden directory that holds a directory's snapshots.

@@ -63,14 +63,27 @@ pub fn claim_branch(volume: &Volume, caller: &Caller, name: &str, limit: Option<
     }
     let lineage = volume.service_manager().lineage(caller)?;
     manager.notes().set_branch_creator(name, &lineage)?;
+    check_branch_count(volume, caller, &lineage, limit, 0)
+}
+
+/// Fails if the user at the end of `lineage` would have too many branches with `further` ones. Expired ones do not count.
+pub fn check_branch_count(
+    volume: &Volume,
+    caller: &Caller,
+    lineage: &[String],
+    limit: Option<usize>,
+    further: usize,
+) -> CodedResult<()> {
     let default = (caller.level < Level::Operator).then_some(DEFAULT_MAX_BRANCHES);
-    let Some(limit) = limit.or(default).filter(|_| !caller.is_admin()) else { return Ok(()) };
-    let creators = manager.branch_ids()?.into_iter().map(|(_, id)| manager.notes().branch_notes(id).lineage);
-    match creators.filter(|creator| creator.last() == lineage.last()).count() <= limit {
-        true => Ok(()),
-        false => Err(error!(LimitExceeded, "a user and its agents may have {limit} branches")
-            .hint("remove one, or have an admin raise --max-branches")),
+    let (Some(limit), false) = (limit.or(default), caller.is_admin() || lineage.is_empty()) else { return Ok(()) };
+    let manager = volume.snapshots();
+    let all = manager.branch_ids()?.into_iter().map(|(_, id)| manager.notes().branch_notes(id));
+    let count = all.filter(|notes| notes.kept_until.is_none() && notes.lineage.last() == lineage.last()).count();
+    if count + further > limit {
+        return Err(error!(LimitExceeded, "a user and its agents may have {limit} branches")
+            .hint("remove one, or have an admin raise --max-branches"));
     }
+    Ok(())
 }
 
 /// Fails if a new agent would inherit the snapshots of a removed one, and with them files that its owner may not read.

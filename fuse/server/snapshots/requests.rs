@@ -80,7 +80,7 @@ pub fn handle(
         }
         SnapshotRequest::Space => Ok(SnapshotReply::Space(manager.space(SPACE_TIMEOUT)?)),
         SnapshotRequest::FindReferences { name, dirs } => {
-            let branch = manager.open_branch_unfenced(&name)?;
+            let branch = manager.open_branch(&name)?;
             Ok(SnapshotReply::References(references::find(served.volume.fs(), branch.root(), &dirs)))
         }
         SnapshotRequest::Schedules { dir } => {
@@ -109,10 +109,8 @@ pub fn handle(
                 Err(error) => problem.reword(|problem| format!("{problem}; branch {name} remains: {error}")),
             };
             own::claim_branch(&served.volume, caller, &name, max_branches).map_err(roll_back)?;
-            if quota_bytes.is_some() {
-                let change = QuotaChange { bytes: quota_bytes, inodes: None };
-                let set = manager.open_branch(&name).and_then(|open| served.volume.quotas().set(open.root(), change));
-                set.map_err(|error| roll_back(error.into()))?;
+            if let Some(bytes) = quota_bytes {
+                limit_branch(served, &name, bytes).map_err(roll_back)?;
             }
             if let Some(at) = at {
                 served.history.change_branches().mount(&name, &at.0, false).map_err(roll_back)?;
@@ -127,6 +125,10 @@ pub fn handle(
             Ok(SnapshotReply::Branches(branches.into_iter().map(|one| branch_status(&mut places, one)).collect()))
         }
         SnapshotRequest::ExpireBranch { name, ttl_sec } => {
+            let notes = Places::new(served).notes(&name);
+            if notes.kept_until.is_some() {
+                own::check_branch_count(&served.volume, caller, &notes.lineage, max_branches, 1)?;
+            }
             manager.notes().set_branch_expiry(&name, SystemClock.now().sec.saturating_add_unsigned(ttl_sec))?;
             describe_branch(served, &name).map(SnapshotReply::Branch)
         }
@@ -179,6 +181,16 @@ pub fn handle(
             Ok(SnapshotReply::Discarded { removed, unmerged })
         }
     }
+}
+
+/// Sets how much a branch may grow. Opening it recalls the delegation, whose holder has been told how much room there is.
+pub fn limit_branch(served: &Served, name: &str, bytes: u64) -> CodedResult<()> {
+    if is_temporary_branch(name) {
+        return Err(error!(InvalidInput, "the name {name} belongs to a job, hook or manifest"));
+    }
+    let open = served.volume.snapshots().open_branch(name)?;
+    served.volume.quotas().set(open.root(), QuotaChange { bytes: Some(bytes), inodes: None })?;
+    Ok(())
 }
 
 fn to_schedule(times: ScheduleTimes) -> Schedule {

@@ -70,7 +70,7 @@ pub enum SnapshotRequest {
     },
     /// Copy the git commits of a branch into its parent's repositories. Returns [`SnapshotReply::Commits`].
     MergeCommits { name: String, dry_run: bool },
-    /// Have a branch removed after this time. Returns [`SnapshotReply::Branch`].
+    /// Have a branch expire after this time, or with `u64::MAX` never. Returns [`SnapshotReply::Branch`].
     ExpireBranch { name: String, ttl_sec: u64 },
     /// Let a branch be merged although changes of a client are lost. Returns it as it was, as [`SnapshotReply::Branch`].
     AcceptIncomplete { name: String },
@@ -328,7 +328,7 @@ pub struct BranchStatus {
     /// The user or agent that has created it, unless the volume's owner has.
     #[serde(default)]
     pub creator: Option<String>,
-    /// When it will be removed, in seconds since the Unix epoch.
+    /// When it expires, in seconds since the Unix epoch.
     #[serde(default)]
     pub expires: Option<i64>,
     /// Why it may lack changes that a client has reported as done.

@@ -20,7 +20,7 @@ pub fn around(manager: &SnapshotManager, timeline: &Timeline, home: Ino, path: &
         tree.top = path::join(dir, &tree.top);
         tree.layers.iter_mut().for_each(|inner| inner.dir = path::join(dir, &inner.dir));
         let fs = manager.catalog.engine.fs.clone();
-        let files = Arc::new(View { fs, zone: timeline.zone.clone(), root: timeline.top, is_empty: false });
+        let files = Arc::new(View::new(fs, timeline.zone.clone(), timeline.top));
         tree.layers.push(Layer { dir: Vec::new(), files });
         if let Some((record, _)) = &timeline.branch
             && let Some((parent, base)) = manager.base_of(record)?

@@ -14,6 +14,7 @@ use nexus_kernel::util::progress;
 use nexus_kernel::{Error, Ino, NexusFs, Result, Zone};
 
 use super::compare::Version;
+use super::owners::ClientOwners;
 use super::path;
 pub use crate::rules::MAX_TEXT_BYTES;
 pub use crate::rules::attributes::Xattrs;
@@ -27,6 +28,8 @@ pub struct View {
     pub root: Ino,
     /// Hides everything below the root. It stands for a directory that has been deleted.
     pub is_empty: bool,
+    /// Set for a branch in which remote clients have created files.
+    pub owners: Option<Arc<ClientOwners>>,
 }
 
 /// A file of a [`View`].
@@ -37,10 +40,17 @@ pub struct FoundFile {
 }
 
 impl View {
+    pub fn new(fs: Arc<NexusFs>, zone: Arc<dyn Zone>, root: Ino) -> View {
+        View { fs, zone, root, is_empty: false, owners: None }
+    }
+
     /// Every step of a comparison or plan calls this or scans, so these two are where a cancelled operation ends.
     pub fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
         progress::check()?;
-        self.zone.inode(ino)
+        match (self.zone.inode(ino)?, &self.owners) {
+            (Some(inode), Some(owners)) => owners.translate(&*self.zone, ino, inode).map(Some),
+            (stored, _) => Ok(stored),
+        }
     }
 
     pub fn version<'a>(&'a self, file: &'a FoundFile) -> Version<'a> {

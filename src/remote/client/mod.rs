@@ -186,6 +186,12 @@ impl RemoteFs {
         self.link.state().workspace.as_ref().map(|opened| printable(&opened.description).to_string())
     }
 
+    /// What the server wants the user to know, such as that the branch is about to expire.
+    #[doc(hidden)]
+    pub fn warning(&self) -> Option<String> {
+        self.link.state().warning.clone()
+    }
+
     /// Returns the state of the delegation, if one was asked for.
     pub fn delegation(&self) -> Option<DelegationStatus> {
         self.link.state().delegation_status()

@@ -85,6 +85,8 @@ pub struct State {
     pub workspace: Option<pb::OpenedWorkspace>,
     /// The id of that, or an empty one for the live files. No later session may show anything else.
     pub workspace_id: Option<Bytes>,
+    /// What the server wants the user to know.
+    pub warning: Option<String>,
     pub server: String,
     pub principal: String,
     /// Since when, and why, there is no connection.
@@ -273,6 +275,13 @@ impl State {
         message.changed.iter().for_each(|file| self.handles.changed(FileId(*file)));
         if !self.delegation.is_ahead() {
             message.grants.iter().for_each(|grant| self.cache.grant(grant));
+        }
+        if let Some(text) = &message.warning {
+            let text = nexus_kernel::util::text::printable(text).to_string();
+            if !text.is_empty() && self.warning.as_ref() != Some(&text) {
+                tracing::warn!("{text}");
+            }
+            self.warning = (!text.is_empty()).then_some(text);
         }
         self.obey(&message);
         let Some((ticket, reply)) = message.reply.and_then(|reply| Some((reply.ticket?, reply))) else { return };

@@ -55,6 +55,12 @@ pub trait Login: Send + Sync {
         }
     }
 
+    /// Returns who follows the session of a branch. `client` is [`WorkspaceRequest::client`].
+    #[doc(hidden)]
+    fn observer(&self, _export: &Export, _client: Option<u128>) -> Option<Box<dyn Observer>> {
+        None
+    }
+
     /// The branch that the token is limited to, if any. A session goes on only with a token for the same one.
     fn branch(&self) -> Option<u64> {
         None
@@ -67,6 +73,25 @@ pub trait Login: Send + Sync {
 
     /// Runs one request line of the control protocol, and passes each line of its reply to `send`.
     fn control(&self, request: &[u8], send: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<()>;
+}
+
+/// Follows the session of a branch, and is dropped with it. Handles go by the client's numbers.
+#[doc(hidden)]
+pub trait Observer: Send + Sync {
+    /// Calls `open` once, which returns the file that it has opened for writing.
+    fn open(&self, handle: u64, open: &mut dyn FnMut() -> Option<FileId>);
+
+    /// The client has emptied a file, or goes on writing one that its last session had open.
+    fn take_over(&self, file: FileId);
+
+    /// The client has closed a handle, or has left in order.
+    fn close(&self, handle: u64);
+
+    /// The client has created a file under these ids.
+    fn created_as(&self, uid: u32, gid: u32);
+
+    /// What the client's user should know now.
+    fn warning(&self) -> Option<String>;
 }
 
 /// The files of one session.
@@ -150,6 +175,13 @@ pub trait Delegator: Send + Sync {
         ino: Option<u64>,
         change: &mut dyn FnMut() -> nexus_kernel::Result<()>,
     ) -> nexus_kernel::Result<()>;
+
+    /// Calls `change`, which the client has not predicted. It may have sent that before it heard of an earlier failure.
+    #[doc(hidden)]
+    fn apply_awaited(&self, change: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()> {
+        self.check()?;
+        change()
+    }
 
     /// Fails if a change has failed, so that no later one may be made.
     fn check(&self) -> nexus_kernel::Result<()>;

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use nexus_kernel::command::NewKind;
 use nexus_kernel::fs::{Attr, DirEntry, LockRequest, LockTicket, Seek, XattrFlags};
-use nexus_kernel::model::mode::{S_ISGID, S_ISUID};
+use nexus_kernel::model::mode::{S_ISGID, S_ISUID, S_ISVTX};
 use nexus_kernel::model::{FileKind, Inode, LAST_BYTE, MAX_FILE_BYTES, Protection, XATTR_ACL_ACCESS};
 use nexus_kernel::vfs::{Barrier, CachePolicy, Groups, Handle, OpenFlags, Opened, Position, Resolved, is_attached};
 use nexus_kernel::{Clock, Error, FileId, RequestContext, Result, SystemClock};
@@ -88,19 +88,54 @@ impl Execution<'_> {
                 let ino = Some(ino).filter(|ino| *ino != 0);
                 delegation()?
                     .host()
-                    .apply(sequence, wire::time_from_wire(time)?, ino, &mut || self.run(ctx, operation))?;
+                    .apply(sequence, wire::time_from_wire(time)?, ino, &mut || self.observe(ctx, operation))?;
             }
-            _ => {
-                // The client may have sent it before it heard that a predicted change has failed.
-                let ordered_after = files.delegation.as_ref().filter(|_| wire::is_change(operation));
-                ordered_after.map_or(Ok(()), |delegation| delegation.host().check())?;
-                self.run(ctx, operation)?;
-            }
+            _ => match &files.delegation {
+                Some(delegation) if wire::is_change(operation) => {
+                    delegation.host().apply_awaited(&mut || self.observe(ctx, operation))?;
+                }
+                _ => self.observe(ctx, operation)?,
+            },
         }
         Ok(())
     }
 
-    fn run(&mut self, ctx: RequestContext<'_>, operation: &Operation) -> Result<()> {
+    /// Runs an operation, and tells the session's observer.
+    fn observe(&mut self, ctx: RequestContext<'_>, operation: &Operation) -> Result<()> {
+        let files = self.files;
+        let Some(observer) = &files.observer else { return self.run(ctx, operation) };
+        let opens_for_writing = match operation {
+            Operation::Open(pb::Open { flags, .. }) | Operation::Create(pb::Create { flags, .. }) => {
+                wire::flags_from_wire(*flags)?.write
+            }
+            operation => matches!(operation, Operation::Tmpfile(_)),
+        };
+        if opens_for_writing {
+            let number = self.request.handle;
+            let mut opened = Err(Error::Invalid);
+            observer.open(number, &mut || {
+                opened = self.run(ctx, operation).and_then(|()| files.handle(number));
+                opened.as_ref().ok().map(|open| open.file)
+            });
+            opened?;
+        } else {
+            self.run(ctx, operation)?;
+        }
+        let has_emptied = match operation {
+            Operation::Open(open) => wire::flags_from_wire(open.flags)?.truncate,
+            Operation::Setattr(change) => wire::set_attr_from_wire(change)?.size == Some(0),
+            _ => false,
+        };
+        if has_emptied {
+            observer.take_over(files.zones.to_server(self.request.file)?);
+        }
+        if creates_file(operation) {
+            observer.created_as(ctx.uid, ctx.gid);
+        }
+        Ok(())
+    }
+
+    fn run(&mut self, mut ctx: RequestContext<'_>, operation: &Operation) -> Result<()> {
         use Operation as Op;
         match operation {
             Op::Release(_) => self.files.release(self.request.handle),
@@ -113,7 +148,16 @@ impl Execution<'_> {
                 if matches!(file, Err(Error::Stale)) && self.request.resolved_at.is_some() {
                     self.is_path_stale = true;
                 }
-                self.on_file(&ctx, file?, operation)
+                let file = file?;
+                if creates_file(operation)
+                    && self.files.is_of_live_run()
+                    && let Some(dir) = self.files.fs().cache().peek(file)
+                    && dir.mode & S_ISVTX == 0
+                {
+                    ctx.uid = dir.uid;
+                    ctx.gid = dir.gid;
+                }
+                self.on_file(&ctx, file, operation)
             }
         }
     }
@@ -480,13 +524,17 @@ impl Execution<'_> {
 
     /// A client can claim any user id, so a program that it writes must not run with that user's rights.
     fn allowed_mode(&self, mode: u32, is_dir: bool) -> u32 {
-        mode & 0o7777 & if self.is_admin || is_dir { !0 } else { !(S_ISUID | S_ISGID) }
+        mode & 0o7777 & if is_dir || self.is_admin && !self.files.is_of_live_run() { !0 } else { !(S_ISUID | S_ISGID) }
     }
 
     /// The context for a change of content.
     fn writing<'c>(&self, ctx: &RequestContext<'c>) -> RequestContext<'c> {
         ctx.with_drops_privileges(ctx.drops_privileges || !self.is_admin)
     }
+}
+
+fn creates_file(operation: &Operation) -> bool {
+    matches!(operation, Operation::Create(_) | Operation::Mknod(_) | Operation::Tmpfile(_))
 }
 
 fn is_privileged(xattr: &[u8]) -> bool {

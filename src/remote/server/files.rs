@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 
 use nexus_kernel::vfs::{Handle, OpenFlags, is_attached};
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::delegation::Delegation;
 use super::outbox::Outbox;
 use super::zones::{SavedZones, ZoneMap};
-use super::{Export, Fork, Login, Refusal, WorkspaceExport, WorkspaceRequest};
+use super::{Export, Fork, Login, Observer, Refusal, WorkspaceExport, WorkspaceRequest};
 use crate::Workspace;
 use crate::wire::{self, pb};
 
@@ -38,6 +39,11 @@ pub struct Files {
     scope: Scope,
     pub fork: Option<Fork>,
     pub delegation: Option<Delegation>,
+    pub observer: Option<Box<dyn Observer>>,
+    /// Whether the client has said goodbye.
+    has_left: AtomicBool,
+    /// The warning that the client has.
+    warning: Mutex<Option<String>>,
     pub check: Box<dyn Fn(u64) -> std::result::Result<(), Refusal> + Send + Sync>,
     pub export: Export,
     /// The last field, so its receiver is disconnected once everything else is released.
@@ -137,11 +143,54 @@ impl Files {
             scope: Scope::of(hello),
             fork,
             delegation: delegator.map(|delegator| Delegation::new(delegator, false)),
+            observer: None,
+            has_left: AtomicBool::new(false),
+            warning: Mutex::default(),
             check,
             export,
             release_signal: OnceLock::new(),
         };
         files.hold(files.export.root, 0).map(|_| files)
+    }
+
+    /// Gives the session of a branch its observer, once it has the handles of its predecessor.
+    pub fn observed(mut self, login: &dyn Login) -> Files {
+        if self.fork.is_some()
+            && let Some(observer) = login.observer(&self.export, self.scope.client.map(u128::from_be_bytes))
+        {
+            for (number, open) in self.handles.get_mut() {
+                if open.flags.is_some_and(|flags| flags.write) {
+                    observer.open(*number, &mut || Some(open.file));
+                    observer.take_over(open.file);
+                }
+            }
+            *self.warning.get_mut() = observer.warning();
+            self.observer = Some(observer);
+        }
+        self
+    }
+
+    pub fn warning(&self) -> String {
+        self.warning.lock().clone().unwrap_or_default()
+    }
+
+    /// Tells the client if its warning has changed.
+    pub fn update_warning(&self) {
+        let current = self.observer.as_ref().and_then(|observer| observer.warning());
+        let previous = std::mem::replace(&mut *self.warning.lock(), current.clone());
+        if previous != current {
+            self.outbox.lock().amend(|message| message.warning = Some(current.unwrap_or_default()));
+        }
+    }
+
+    /// Counts all files as finished. A client that leaves in order does not wait for its last releases.
+    pub fn note_goodbye(&self) {
+        self.has_left.store(true, Ordering::SeqCst);
+    }
+
+    /// Whether it shows the live files to a run. Such a client shows all files as its user's, whoever owns them.
+    pub fn is_of_live_run(&self) -> bool {
+        self.fork.is_none() && !self.scope.confinement.is_empty()
     }
 
     /// Tells the client to stop answering calls by itself, if it may be doing that.
@@ -190,6 +239,9 @@ impl Files {
             scope: saved.scope.clone(),
             fork,
             delegation: delegator.map(|delegator| Delegation::new(delegator, true)),
+            observer: None,
+            has_left: AtomicBool::new(false),
+            warning: Mutex::default(),
             check,
             export,
             release_signal: OnceLock::new(),
@@ -336,6 +388,9 @@ impl Files {
 
     pub fn release(&self, number: u64) -> Result<()> {
         let open = self.handles.lock().remove(&number);
+        if let Some(observer) = &self.observer {
+            observer.close(number);
+        }
         self.close(open.ok_or(Error::BadHandle)?)
     }
 
@@ -370,6 +425,13 @@ impl Files {
 
 impl Drop for Files {
     fn drop(&mut self) {
+        if let Some(observer) = &self.observer
+            && *self.has_left.get_mut()
+        {
+            for number in self.handles.get_mut().keys() {
+                observer.close(*number);
+            }
+        }
         std::mem::take(self.handles.get_mut()).into_values().for_each(|open| self.close_quietly(open));
         self.release_all(|_| false);
         self.export.volume.remove_invalidation_sinks();

@@ -43,7 +43,9 @@ use tokio_rustls::TlsAcceptor;
 use tonic::Status;
 
 use crate::tls::Identity;
-pub use backend::{Backend, Delegator, Export, FileRights, Fork, Login, Refusal, WorkspaceExport, WorkspaceRequest};
+pub use backend::{
+    Backend, Delegator, Export, FileRights, Fork, Login, Observer, Refusal, WorkspaceExport, WorkspaceRequest,
+};
 use connection::Connection;
 use quota::Quota;
 pub use saved::SavedSession;

@@ -40,7 +40,7 @@ impl SavedSession {
         let refusal = || Refusal::Unavailable(server.session_quota.explain(login.principal(), "sessions"));
         let quota = server.session_quota.take(login.principal()).ok_or_else(refusal)?;
         let files = Files::restore(self.files.scope.open(&*login)?, &self.files, server.limits.handles);
-        let files = files.map_err(|error| Refusal::Unavailable(error.to_string()))?;
+        let files = files.map_err(|error| Refusal::Unavailable(error.to_string()))?.observed(&*login);
         let session = ClientSession::new(login, files, quota);
         session.restore(&self.address, &self.slots);
         server.sessions.lock().insert(self.secret.clone(), Arc::new(session));

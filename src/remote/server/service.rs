@@ -111,6 +111,7 @@ pub fn start(
         )));
     }
     let lost = hello.handles.iter().filter(|old| files.reopen(old).is_err()).map(|old| old.handle).collect();
+    let files = files.observed(&*login);
     let secret = random().map_err(|error| unavailable(&error))?;
     let reached =
         server.ended.lock().iter().find(|ended| ended.secret == hello.session).map(|ended| ended.reached.clone());

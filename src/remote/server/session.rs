@@ -131,7 +131,10 @@ impl ClientSession {
         let mut state = self.state.lock();
         (state.address, state.last_heard) = (address.to_owned(), Instant::now());
         let Some(files) = &state.files else { return false };
-        self.outbox.lock().connect(connection, pb::ServerMessage { welcome: Some(welcome), ..Default::default() });
+        let mut outbox = self.outbox.lock();
+        let warning = Some(files.warning());
+        outbox.connect(connection, pb::ServerMessage { welcome: Some(welcome), warning, ..Default::default() });
+        drop(outbox);
         files.zones.announce_all();
         true
     }
@@ -148,6 +151,9 @@ impl ClientSession {
     /// Ends the session at its client's request. The client does not wait for its last releases, so they may still be
     /// running, and it may remove its branch next.
     pub fn end_after_goodbye(&self) {
+        if let Some(files) = self.files() {
+            files.note_goodbye();
+        }
         self.end_within(Status::aborted("the session has ended"), RELEASE_TIMEOUT);
     }
 
@@ -219,7 +225,10 @@ impl ClientSession {
             Err(Refusal::Denied(reason)) => return Some(Status::unauthenticated(reason)),
             Err(Refusal::Unavailable(_)) | Ok(()) => {}
         }
-        self.files().inspect(|files| files.release_removed());
+        if let Some(files) = self.files() {
+            files.release_removed();
+            files.update_warning();
+        }
         None
     }
 
@@ -346,7 +355,10 @@ impl ClientSession {
                 ) =>
             {
                 let error = match refusal {
-                    Refusal::Denied(_) => Error::AccessDenied,
+                    Refusal::Denied(_) => {
+                        files.update_warning();
+                        Error::AccessDenied
+                    }
                     Refusal::Unavailable(reason) => Error::Unavailable(reason),
                 };
                 let is_change = job.request.operation.as_ref().is_some_and(wire::is_change);

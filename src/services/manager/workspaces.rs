@@ -117,24 +117,13 @@ impl WriteRights {
 impl Services {
     /// Opens the caller's view of a branch or snapshot. `scope` narrows it, and its paths start at their top.
     pub fn open_workspace(&self, caller: &Caller, source: WorkspaceSource<'_>, scope: &Scope) -> Result<WorkspaceView> {
-        self.load_for(caller, Namespaces::NAME)?;
+        let (mut branch, dir) = self.name_and_directory(caller, source)?;
         let mut temporary = None;
-        let (branch, dir) = match source {
-            WorkspaceSource::Branch(name) => (name.to_owned(), self.readable_branch(caller, name)?),
-            WorkspaceSource::TokenBranch(id) => {
-                let found = self.host.branch_ids()?.into_iter().find(|(_, other)| *other == id);
-                let gone = || Error::Denied("the token's branch has been removed, or is on another server".into());
-                let (name, _) = found.ok_or_else(gone)?;
-                let dir = self.branch_directory(&name)?;
-                (name, dir)
-            }
-            WorkspaceSource::Snapshot(name) => {
-                let dir = self.readable_snapshot(caller, name)?;
-                // A server without hooks and jobs has no other occasion.
-                let _ = self.parts.tasks.sweep();
-                (temporary.insert(self.parts.tasks.branch(dir, Some(name), None)?).name.clone(), dir)
-            }
-        };
+        if let WorkspaceSource::Snapshot(name) = source {
+            // A server without hooks and jobs has no other occasion.
+            let _ = self.parts.tasks.sweep();
+            branch.clone_from(&temporary.insert(self.parts.tasks.branch(dir, Some(name), None)?).name);
+        }
         let path = self.tree.path(dir)?;
         let ids = self.host.branch_ids()?;
         let branch_id = ids.into_iter().find(|(name, _)| *name == branch).map_or(0, |(_, id)| id);
@@ -165,6 +154,28 @@ impl Services {
             return Err(refused!(Conflict, "the branch has been replaced while it was opened"));
         }
         Ok(WorkspaceView { view, dir, path, branch, branch_id, forked, closer })
+    }
+
+    /// Returns the name of a branch or snapshot that the caller may open, and the path of its directory.
+    #[doc(hidden)]
+    pub fn find_workspace(&self, caller: &Caller, source: WorkspaceSource<'_>) -> Result<(String, PathBuf)> {
+        let (name, dir) = self.name_and_directory(caller, source)?;
+        Ok((name, self.tree.path(dir)?))
+    }
+
+    fn name_and_directory(&self, caller: &Caller, source: WorkspaceSource<'_>) -> Result<(String, FileId)> {
+        self.load_for(caller, Namespaces::NAME)?;
+        match source {
+            WorkspaceSource::Branch(name) => Ok((name.to_owned(), self.readable_branch(caller, name)?)),
+            WorkspaceSource::Snapshot(name) => Ok((name.to_owned(), self.readable_snapshot(caller, name)?)),
+            WorkspaceSource::TokenBranch(id) => {
+                let found = self.host.branch_ids()?.into_iter().find(|(_, other)| *other == id);
+                let gone = || Error::Denied("the token's branch has been removed, or is on another server".into());
+                let (name, _) = found.ok_or_else(gone)?;
+                let dir = self.branch_directory(&name)?;
+                Ok((name, dir))
+            }
+        }
     }
 
     fn branch_directory(&self, name: &str) -> Result<FileId> {

@@ -94,10 +94,6 @@ impl ViewSession {
         }
         let name = task.as_ref().map_or_else(|| own_run?.branch.as_ref(), |task| task.branch.as_ref());
         let branch = name.map(|name| service.host.open_branch(name)).transpose()?;
-        // For a workspace the server does this, because it knows which client has come, and whether to write.
-        if let Some(name) = name.filter(|_| task.as_ref().is_none_or(|task| task.workspace.is_none())) {
-            service.host.fence_clients(name)?;
-        }
         if let Some(branch) = &branch {
             tree = tree.with_branch(branch.home, branch.root);
             if task.as_ref().is_none_or(|task| !task.is_snapshot) {

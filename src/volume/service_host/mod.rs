@@ -250,7 +250,7 @@ impl Host for VolumeHost {
     }
 
     fn open_branch(&self, name: &str) -> Result<OpenedBranch> {
-        let branch = self.snapshots.open_branch_unfenced(name).map_err(refused)?;
+        let branch = self.snapshots.open_branch(name).map_err(refused)?;
         Ok(OpenedBranch { home: self.branch_directory(name)?, root: branch.root(), guard: Box::new(branch) })
     }
 

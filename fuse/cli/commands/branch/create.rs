@@ -45,8 +45,8 @@ pub struct CreateArgs {
     /// Let the branch grow by at most this much, such as 500M or 10G
     #[arg(long, value_name = "SIZE")]
     quota: Option<SizeLimit>,
-    /// Remove the branch after this time, such as 12h, with all changes that have not been merged. Its remote clients
-    /// lose it then, and a local mount delays that
+    /// Let the branch expire after this time, such as 12h. Its remote clients lose it then. Once it has been unused for
+    /// three more days, it is removed with all changes that have not been merged
     #[arg(long, value_name = "DURATION", value_parser = ttl)]
     ttl: Option<u64>,
     #[command(flatten)]

@@ -27,7 +27,17 @@ pub fn run(args: &LsArgs) -> CommandResult {
     let branches = args.common.volume([])?.call(calls::list_branches())?;
     let lines = table(["NAME", "PARENT", "FROM", "AGE", "MOUNTED AT"], branches.iter().map(row));
     let notes = branches.iter().flat_map(|branch| {
-        let expires = branch.expires.map(|expires| format!("expires at {}", time(expires)));
+        let expires = branch.expires.map(|expires| {
+            // The daemon's clock decides.
+            if expires <= branch.created.saturating_add_unsigned(branch.age_sec) {
+                format!(
+                    "expired at {}, and is kept for three days: `nexus-fuse branch set --ttl` brings it back",
+                    time(expires)
+                )
+            } else {
+                format!("expires at {}", time(expires))
+            }
+        });
         let incomplete = branch.incomplete.iter().map(|why| format!("is incomplete: {why}"));
         expires.into_iter().chain(incomplete).map(|note| format!("{} {note}", branch.name))
     });

@@ -5,6 +5,7 @@ mod ls;
 mod mount;
 mod references;
 mod rm;
+mod set;
 mod with_volume;
 
 use clap::{Args, Subcommand};
@@ -37,6 +38,7 @@ enum BranchCommand {
     Ls(ls::LsArgs),
     Mount(mount::MountArgs),
     Rm(rm::RmArgs),
+    Set(set::SetArgs),
 }
 
 /// Runs the command.
@@ -46,5 +48,6 @@ pub fn run(args: &BranchArgs) -> CommandResult {
         BranchCommand::Ls(args) => ls::run(args),
         BranchCommand::Mount(args) => mount::run(args),
         BranchCommand::Rm(args) => rm::run(args),
+        BranchCommand::Set(args) => set::run(args),
     }
 }

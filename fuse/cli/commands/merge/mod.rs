@@ -62,7 +62,7 @@ pub struct MergeArgs {
     /// Copy the branch's git commits to refs/nexus/NAME instead, for `git merge`. No working file changes
     #[arg(long, conflicts_with_all = ["paths", "markers", "ours", "theirs", "again", "all", "exclude"])]
     commits: bool,
-    /// Merge although a remote client has lost changes to the branch that it had reported as done
+    /// Merge although a remote client has lost changes to the branch, or has not finished writing a file
     #[arg(long, conflicts_with = "dry_run")]
     accept_incomplete: bool,
     #[command(flatten)]

@@ -239,7 +239,7 @@ impl BranchMounter for Changing<'_> {
             }
             branches.await_end(name)?;
         }
-        let branch = branches.volume.snapshots().open_branch_unfenced(name)?;
+        let branch = branches.volume.snapshots().open_branch(name)?;
         // Below a dead mount inside the volume, there is a directory that has to be identified.
         let prepare = if table::is_inside_ours(target) { mounting::prepare } else { mounting::reserve };
         let point = prepare(target, false).map_err(|error| match error {
@@ -248,9 +248,7 @@ impl BranchMounter for Changing<'_> {
             }
             error => error.into(),
         })?;
-        let fenced = if read_only { Ok(()) } else { branches.volume.snapshots().notes().fence_clients(name, None) };
-        let serve = |()| self.serve(name, branch, &point.target, read_only, None);
-        fenced.map_err(Into::into).and_then(serve).inspect_err(|_| {
+        self.serve(name, branch, &point.target, read_only, None).inspect_err(|_| {
             if point.created {
                 let _ = std::fs::remove_dir(&point.target);
             }
@@ -296,7 +294,7 @@ impl Changing<'_> {
     pub fn adopt(&self, saved: SavedBranch) -> CodedResult<()> {
         let name = saved.name.clone();
         let point = saved.connection.target.0.clone();
-        let branch = self.branches.volume.snapshots().open_branch_unfenced(&name)?;
+        let branch = self.branches.volume.snapshots().open_branch(&name)?;
         self.serve(&name, branch, &point, false, Some(saved))
     }
 

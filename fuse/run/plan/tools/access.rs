@@ -71,10 +71,7 @@ impl<'a> Access<'a> {
         }
         let given = [machine.all_canonical(&host.read), writable.clone()].concat();
         writable.extend([site.top().to_owned(), caches.clone()]);
-        let mut project = site.project_or_top().to_owned();
-        if let Some(remote) = site.remote() {
-            project = Path::new("/nonexistent").join(&remote.servers).iter().chain(project.iter().skip(1)).collect();
-        }
+        let project = site.project_identity();
         Ok(Access {
             machine,
             policy,

@@ -18,6 +18,7 @@ use crate::changes::diff::Diff;
 use crate::changes::environment;
 use crate::changes::filter::{Filter, Shows};
 use crate::changes::job_conflicts;
+use crate::changes::owners::ClientOwners;
 use crate::changes::tree::Tree;
 use crate::changes::types::{Conflict, DiffRequest, PathFilter};
 use crate::changes::view::View;
@@ -172,7 +173,7 @@ impl SnapshotManager {
             Some(base) => self.view(base.zone.clone(), base.top),
             None => self.snapshot_view(parent, start)?,
         };
-        let new = match snapshot {
+        let mut new = match snapshot {
             Some(snapshot) => {
                 // The branch keeps no trace of a file that it created, and has deleted since the snapshot.
                 changed.append(&mut changed_inodes(&*branch.zone, snapshot.point.id, None)?);
@@ -180,6 +181,12 @@ impl SnapshotManager {
             }
             None => self.view(branch.zone.clone(), branch.top),
         };
+        let clients = self.catalog.clients_of(fork.id()?).ids.all();
+        if !clients.is_empty() {
+            let first_new_ino = start.point.usage.next_ino;
+            new.owners =
+                Some(Arc::new(ClientOwners::new(clients, Arc::new(parent.open_snapshot(start)?), first_new_ino)));
+        }
         let home = parent.find_home(start.home, &start.path)?;
         let mount_points = home.map_or(Ok(Vec::new()), |home| self.mount_points(parent, home))?;
         Ok(Comparison { old, new, changed, mount_points })
@@ -253,7 +260,7 @@ impl SnapshotManager {
     }
 
     pub(crate) fn view(&self, zone: Arc<dyn Zone>, root: Ino) -> View {
-        View { fs: self.catalog.engine.fs.clone(), zone, root, is_empty: false }
+        View::new(self.catalog.engine.fs.clone(), zone, root)
     }
 
     pub(crate) fn snapshot_view(&self, timeline: &Timeline, snapshot: &Snapshot) -> KernelResult<View> {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use nexus_errors::{CodedError, error};
 use nexus_kernel::model::Snapshot;
 use nexus_kernel::query::history::changed_inodes;
-use nexus_kernel::{Ino, Result as KernelResult};
+use nexus_kernel::{BranchId, Error as KernelError, Ino, Result as KernelResult};
 
 use super::attempt::{Attempt, Failure};
 use super::rights::MergeRights;
@@ -25,6 +25,10 @@ pub struct Fork {
 }
 
 impl Fork {
+    pub fn id(&self) -> KernelResult<BranchId> {
+        Ok(self.branch.branch.as_ref().ok_or(KernelError::Invalid)?.0.id)
+    }
+
     /// Returns the directory that the branch merges into.
     pub fn home(&self) -> Attempt<Ino> {
         if self.parent.is_shared_since(&self.start)? {

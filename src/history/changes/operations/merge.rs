@@ -17,6 +17,7 @@ use super::review::{Review, guard_of, review};
 use super::rights::{MergeRights, check_patch, check_paths};
 use crate::catalog::Timeline;
 use crate::changes::delta::{Change, Delta, Purpose};
+use crate::changes::half_written::OpenAtSnapshot;
 use crate::changes::plan::{CarriedGrants, Goal, Plan, Sides, Staging};
 use crate::changes::tree::Tree;
 use crate::changes::types::{DiffRequest, MergeOptions, MergeOrigin, MergeReport, PathFilter, Side, UnmergedWork};
@@ -80,7 +81,17 @@ impl SnapshotManager {
         catalog.check_not_in_review(fork.branch.id, branch)?;
         // Programs may go on writing to the branch.
         let timeline = fork.branch.clone();
-        let theirs = catalog.take_internal(&fork.branch, fork.branch.top, None)?;
+        let table = &catalog.clients_of(fork.id().map_err(|error| catalog.error(&merge.action, error))?).open_files;
+        let (theirs, files) = table.during(|| catalog.take_internal(&timeline, timeline.top, None));
+        let theirs = theirs?;
+        let remove_snapshot = || {
+            let remove = HistoryOp::RemoveSnapshot { id: theirs.point.id, force: false };
+            if let Err(error) = catalog.propose(&timeline, remove) {
+                tracing::debug!("the snapshot of a merge will be removed later: {error}");
+            }
+        };
+        let open = OpenAtSnapshot { files, table, branch: &timeline };
+        let warning = self.check_open_files(&fork, &merge, &theirs, &open).inspect_err(|_| remove_snapshot())?;
         // A merge into a branch changes no live file.
         let review = guard.as_deref().filter(|_| fork.parent.branch.is_none()).map(|guard| {
             catalog.set_in_review(timeline.id, true);
@@ -94,11 +105,36 @@ impl SnapshotManager {
             Review::Approved(approval) => self.commit(&mut fork, &merge, &theirs, approval.detail.as_deref()),
             Review::Conflicts(report) => Ok(report),
         });
-        if let Err(error) = catalog.propose(&timeline, HistoryOp::RemoveSnapshot { id: theirs.point.id, force: false })
-        {
-            tracing::debug!("the snapshot of a merge will be removed later: {error}");
+        remove_snapshot();
+        let mut report = report?;
+        report.notes.extend(warning);
+        Ok(report)
+    }
+
+    /// Fails if a merge would take a file that a client is writing. Returns a warning if somebody has accepted that.
+    fn check_open_files(
+        &self,
+        fork: &Fork,
+        merge: &Merge<'_>,
+        theirs: &Snapshot,
+        open: &OpenAtSnapshot<'_>,
+    ) -> Result<Option<String>> {
+        let is_accepted = open.table.take_acceptance();
+        if open.files.is_empty() {
+            return Ok(None);
         }
-        report
+        let warning = self.catalog.retry(&merge.action, || {
+            let planned = self.try_merge(fork, merge, Stage::Plan(Some(theirs)))?;
+            Ok(open.describe(&self.snapshot_view(&fork.branch, theirs)?, &planned.changes)?)
+        })?;
+        match warning {
+            Some(why) if !is_accepted => {
+                Err(merge.refusal(error!(Busy, "{why}").hint(
+                    "try again later, leave that out with --exclude, or take it as it is with --accept-incomplete",
+                )))
+            }
+            warning => Ok(warning),
+        }
     }
 
     /// Merges the snapshot `theirs` of a branch. `detail` replaces the usual one in the journal.

@@ -118,7 +118,7 @@ impl Planner<'_> {
 
 /// Returns whether a program may be running from a file of `zone`.
 pub fn is_program(fs: &Arc<NexusFs>, zone: Arc<dyn Zone>, ino: Ino) -> Result<bool> {
-    let view = View { fs: fs.clone(), zone, root: Ino::ROOT, is_empty: false };
+    let view = View::new(fs.clone(), zone, Ino::ROOT);
     let Some(inode) = view.inode(ino)?.filter(|inode| inode.kind == FileKind::Regular) else { return Ok(false) };
     let name = view.names(ino)?.pop().map(|name| name.name).unwrap_or_default();
     Ok(must_replace(false, &name, Version { view: &view, ino, inode: &inode }))

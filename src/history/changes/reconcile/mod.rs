@@ -128,7 +128,7 @@ impl Reconciliation {
         member: u64,
         label: &str,
     ) -> Result<Reconciliation> {
-        let tree = |zone| Tree::new(View { fs: fs.clone(), zone, root: Ino::ROOT, is_empty: false }, Arc::default());
+        let tree = |zone| Tree::new(View::new(fs.clone(), zone, Ino::ROOT), Arc::default());
         let sides = Sides { base: tree(base)?, local: tree(local)?, shared: tree(shared)? };
         let mut cyclic = HashSet::new();
         // A directory that stays may be in the way of others. Every round but the last gives up one more move.

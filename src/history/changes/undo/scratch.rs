@@ -32,7 +32,7 @@ impl<'a> Scratch<'a> {
     pub fn new(catalog: &'a Catalog, parent: &Timeline, dir: Ino) -> crate::error::Result<Scratch<'a>> {
         let branch = HiddenBranch::create(catalog, parent, dir)?;
         let zone = branch.timeline.zone.clone();
-        Ok(Scratch { view: View { fs: catalog.engine.fs.clone(), zone, root: dir, is_empty: false }, branch })
+        Ok(Scratch { view: View::new(catalog.engine.fs.clone(), zone, dir), branch })
     }
 
     /// The snapshot of the live directory that it started from.

@@ -22,7 +22,7 @@ use crate::rules::units;
 /// another member.
 pub fn check_open_databases(catalog: &Catalog, timeline: &Timeline, patch: &Patch) -> Attempt<()> {
     let fs = &catalog.engine.fs;
-    let view = View { fs: fs.clone(), zone: timeline.zone.clone(), root: timeline.top, is_empty: false };
+    let view = View::new(fs.clone(), timeline.zone.clone(), timeline.top);
     let front_end = catalog.front_end();
     let without_handles = LazyCell::new(|| HashSet::<FileId>::from_iter(front_end.open_files()));
     let is_open = |ino: Ino| -> Result<bool> {

@@ -15,7 +15,7 @@ const RELEASED_FENCED: &str = "it was out of reach when somebody else opened the
 /// Why no further change of a client is made.
 #[derive(PartialEq, Debug)]
 pub(crate) enum Failure {
-    /// Somebody else has opened the branch for writing. The client may have had nothing left to send.
+    /// Somebody else has changed the branch. The client may have had nothing left to send.
     Fenced,
     /// Changes are lost, for this reason.
     Lost(String),
@@ -25,7 +25,7 @@ impl Failure {
     /// The text for people.
     pub fn reason(&self) -> &str {
         match self {
-            Failure::Fenced => "it was out of reach when somebody else opened the branch for writing",
+            Failure::Fenced => "it was out of reach when somebody else changed the branch",
             Failure::Lost(reason) => reason,
         }
     }

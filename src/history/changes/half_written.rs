@@ -1,0 +1,93 @@
+//! Finds the files of a branch that a client has not finished writing, so that no merge takes them unnoticed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use nexus_kernel::model::Inode;
+use nexus_kernel::{Ino, Result};
+
+use super::path;
+use super::tree::Tree;
+use super::types::PathChange;
+use super::view::View;
+use crate::catalog::{Catalog, Timeline};
+use crate::clients::open_files::OpenFiles;
+
+const MAX_NAMED: usize = 5;
+
+type Paths = BTreeMap<PathBuf, Ino>;
+
+fn paths_of(view: &View, files: &BTreeSet<Ino>) -> Result<Paths> {
+    let tree = Tree::new(view.clone(), Arc::default())?;
+    let mut paths = Paths::new();
+    for ino in files {
+        for entry in tree.entries_of(*ino)? {
+            paths.insert(path::reported(&entry.path), *ino);
+        }
+    }
+    Ok(paths)
+}
+
+fn changed_paths_of(view: &View, files: &BTreeSet<Ino>, changes: &[PathChange]) -> Result<Paths> {
+    let mut all = paths_of(view, files)?;
+    Ok(changes.iter().filter_map(|change| all.remove_entry(&change.path)).collect())
+}
+
+fn list(paths: &Paths) -> Option<String> {
+    let mut text = Vec::from_iter(paths.keys().take(MAX_NAMED).map(|one| path::quoted(one).to_string())).join(", ");
+    if paths.len() > MAX_NAMED {
+        text += &format!(" and {} more", paths.len() - MAX_NAMED);
+    }
+    (!paths.is_empty()).then_some(text)
+}
+
+fn being_written(paths: &Paths) -> Option<String> {
+    Some(format!("{} may be half written: open for writing on a client", list(paths)?))
+}
+
+fn live_view(catalog: &Catalog, branch: &Timeline) -> View {
+    View::new(catalog.engine.fs.clone(), branch.zone.clone(), branch.top)
+}
+
+/// Names the files that were open when their client disappeared, unless they have been removed or replaced since.
+pub fn describe_abandoned(catalog: &Catalog, branch: &Timeline, mut files: BTreeSet<Ino>) -> Option<String> {
+    let view = live_view(catalog, branch);
+    files.retain(|ino| !view.inode(*ino).is_ok_and(|inode| inode.is_none_or(|inode| inode.nlink == 0)));
+    if files.is_empty() {
+        return None;
+    }
+    // The name index may not be complete yet.
+    let names = list(&paths_of(&view, &files).unwrap_or_default()).unwrap_or_else(|| "a file".to_owned());
+    Some(format!("{names} may be half written: open for writing when a client's session was lost"))
+}
+
+/// Names those of `changes` whose files are open now.
+pub fn describe_open(catalog: &Catalog, branch: &Timeline, changes: &[PathChange]) -> Option<String> {
+    let open_files = &catalog.clients_of(branch.branch.as_ref()?.0.id).open_files;
+    let files = &open_files.all() - &open_files.abandoned();
+    being_written(&changed_paths_of(&live_view(catalog, branch), &files, changes).ok()?)
+}
+
+/// The files that were open while the snapshot of a merge was taken.
+pub struct OpenAtSnapshot<'a> {
+    pub files: BTreeSet<Ino>,
+    pub table: &'a OpenFiles,
+    pub branch: &'a Timeline,
+}
+
+impl OpenAtSnapshot<'_> {
+    /// Names those of `changes` that the snapshot may have only a part of. A file is whole if it was closed as it is there.
+    pub fn describe(&self, snapshot: &View, changes: &[PathChange]) -> Result<Option<String>> {
+        let taken = changed_paths_of(snapshot, &self.files, changes)?;
+        let still_open = self.table.await_close(&taken.values().copied().collect());
+        let version = |inode: Option<Inode>| inode.map(|inode| (inode.size, inode.mtime));
+        let mut unfinished = Paths::new();
+        for (path, ino) in taken {
+            if still_open.contains(&ino) || version(snapshot.inode(ino)?) != version(self.branch.zone.inode(ino)?) {
+                unfinished.insert(path, ino);
+            }
+        }
+        Ok(being_written(&unfinished))
+    }
+}

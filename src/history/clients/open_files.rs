@@ -1,0 +1,198 @@
+//! [`OpenFiles`]: the files of a branch that clients have open for writing, or had when they disappeared.
+//!
+//! Each such handle has a *slot*: a line of a fixed width in a note, with the inode number and the client's id, which is
+//! blanked at the close. A slot that outlives its session, or the server, is *abandoned*: its file may be half written for
+//! good. The note is not synced, and costs one write at each open and close.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nexus_kernel::{Error, Ino, Result};
+use parking_lot::{Condvar, Mutex, RwLock};
+
+use super::note::write_note;
+
+const NOTE: &str = "open-files";
+const LINE_BYTES: usize = 64;
+/// How long a merge waits for an open or close that is on its way.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+pub struct Slot {
+    pub ino: Ino,
+    /// Only a client that asks for delegations has an id.
+    pub client: Option<u128>,
+    state: SlotState,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum SlotState {
+    Open,
+    /// Open, but another handle has taken the file over.
+    Superseded,
+    Abandoned,
+}
+
+impl Slot {
+    fn parse(line: &str) -> Option<Slot> {
+        let mut words = line.split_whitespace();
+        let ino = Ino(words.next()?.parse().ok()?);
+        Some(Slot { ino, client: words.next().and_then(|id| id.parse().ok()), state: SlotState::Abandoned })
+    }
+}
+
+#[derive(Default)]
+struct Table {
+    path: PathBuf,
+    file: Option<File>,
+    /// By line.
+    slots: BTreeMap<usize, Slot>,
+    /// The blank lines.
+    free: Vec<usize>,
+    /// While a merge takes its snapshot: the files that have been closed.
+    closed: Option<BTreeSet<Ino>>,
+    /// Whether the next merge may take open files.
+    is_accepted: bool,
+}
+
+impl Table {
+    fn line(&self, index: usize) -> String {
+        let text = match self.slots.get(&index) {
+            Some(Slot { ino, client: Some(client), .. }) => format!("{} {client}", ino.0),
+            Some(Slot { ino, .. }) => ino.0.to_string(),
+            None => String::new(),
+        };
+        format!("{text:0$}\n", LINE_BYTES - 1)
+    }
+
+    fn write(&mut self, index: usize) -> Result<()> {
+        if let Some(file) = &self.file {
+            let written = file.write_all_at(self.line(index).as_bytes(), (index * LINE_BYTES) as u64);
+            return written.map_err(|error| Error::from_io(format!("write {}", self.path.display()), &error));
+        }
+        let text: String = (0..self.slots.len() + self.free.len()).map(|index| self.line(index)).collect();
+        self.file = Some(write_note(&self.path, &text, false)?);
+        Ok(())
+    }
+
+    /// After a failure the table still serves this process, and the next change writes all of it.
+    fn save(&mut self, index: usize) {
+        if let Err(error) = self.write(index) {
+            self.file = None;
+            tracing::warn!("cannot record the open files of a branch: {error}");
+        }
+    }
+
+    fn remove(&mut self, index: usize) {
+        let Some(slot) = self.slots.remove(&index) else { return };
+        if let Some(closed) = &mut self.closed {
+            closed.insert(slot.ino);
+        }
+        self.free.push(index);
+        self.save(index);
+    }
+
+    fn files(&self) -> BTreeSet<Ino> {
+        self.slots.values().map(|slot| slot.ino).collect()
+    }
+}
+
+pub struct OpenFiles {
+    table: Mutex<Table>,
+    closed: Condvar,
+    /// Held for reading from before a file is created or truncated until it has its slot.
+    opening: RwLock<()>,
+}
+
+impl OpenFiles {
+    pub fn load(dir: &Path) -> OpenFiles {
+        let path = dir.join(NOTE);
+        let text = std::fs::read(&path).unwrap_or_default();
+        let slots = String::from_utf8_lossy(&text).lines().filter_map(Slot::parse).enumerate().collect();
+        let table = Mutex::new(Table { path, slots, ..Table::default() });
+        OpenFiles { table, closed: Condvar::new(), opening: RwLock::new(()) }
+    }
+
+    /// Calls `open`, and returns the index of a slot for the file that it returns.
+    pub fn open(&self, client: Option<u128>, open: impl FnOnce() -> Option<Ino>) -> Option<usize> {
+        let _opening = self.opening.read();
+        let slot = Slot { ino: open()?, client, state: SlotState::Open };
+        let mut table = self.table.lock();
+        let index = table.free.pop().unwrap_or(table.slots.len());
+        table.slots.insert(index, slot);
+        table.save(index);
+        Some(index)
+    }
+
+    pub fn close(&self, index: usize) {
+        self.table.lock().remove(index);
+        self.closed.notify_all();
+    }
+
+    pub fn abandon(&self, index: usize) {
+        let mut table = self.table.lock();
+        match table.slots.get_mut(&index) {
+            Some(slot) if slot.state == SlotState::Open => slot.state = SlotState::Abandoned,
+            _ => table.remove(index),
+        }
+    }
+
+    /// Keeps some slots from counting once their sessions have ended.
+    pub fn supersede(&self, is_chosen: impl Fn(usize, &Slot) -> bool) {
+        let mut table = self.table.lock();
+        let mut abandoned = Vec::new();
+        for (index, slot) in table.slots.iter_mut().filter(|(index, slot)| is_chosen(**index, slot)) {
+            if slot.state == SlotState::Abandoned {
+                abandoned.push(*index);
+            }
+            slot.state = SlotState::Superseded;
+        }
+        for index in abandoned {
+            table.remove(index);
+        }
+    }
+
+    pub fn all(&self) -> BTreeSet<Ino> {
+        self.table.lock().files()
+    }
+
+    pub fn abandoned(&self) -> BTreeSet<Ino> {
+        self.table
+            .lock()
+            .slots
+            .values()
+            .filter(|slot| slot.state == SlotState::Abandoned)
+            .map(|slot| slot.ino)
+            .collect()
+    }
+
+    /// Forgets the abandoned files, and lets the next merge take the open ones.
+    pub fn accept(&self) {
+        self.supersede(|_, slot| slot.state == SlotState::Abandoned);
+        self.table.lock().is_accepted = true;
+    }
+
+    pub fn take_acceptance(&self) -> bool {
+        std::mem::take(&mut self.table.lock().is_accepted)
+    }
+
+    /// Returns the result of `act`, and the files that were open at any time during it. Calls must not overlap.
+    pub fn during<T>(&self, act: impl FnOnce() -> T) -> (T, BTreeSet<Ino>) {
+        self.table.lock().closed = Some(BTreeSet::new());
+        let result = act();
+        let _all_have_slots = self.opening.try_write_for(TIMEOUT);
+        let mut table = self.table.lock();
+        let mut files = table.closed.take().unwrap_or_default();
+        files.append(&mut table.files());
+        (result, files)
+    }
+
+    /// Waits briefly for some files to be closed, which a client reports after close(2) has returned. Returns all open ones.
+    pub fn await_close(&self, files: &BTreeSet<Ino>) -> BTreeSet<Ino> {
+        let mut table = self.table.lock();
+        self.closed.wait_while_for(&mut table, |table| !table.files().is_disjoint(files), TIMEOUT);
+        table.files()
+    }
+}
