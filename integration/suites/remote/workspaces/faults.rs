@@ -44,6 +44,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("workspaces: a failed change surfaces at fsync and unmount, and blocks the merge", failed_change),
         Case::new("workspaces: an absent client's late changes overwrite no newer ones", absent_client_and_writer),
         Case::new("workspaces: readers are warned of an absent client, and cost it nothing", absent_client_and_reader),
+        Case::new("workspaces: a file that a dead client had open is not merged by accident", abandoned_file),
         Case::new("workspaces: a slow client keeps writers out until it has sent its changes", slow_client),
         Case::new("workspaces: the client of a removed branch does not fence that of its namesake", namesake),
     ]
@@ -173,6 +174,34 @@ fn killed_client(lab: &Lab) -> Check {
     run.server.finish([])
 }
 
+fn abandoned_file(lab: &Lab) -> Check {
+    let mut run = Delegated::start(lab)?;
+    run.client.stop()?;
+    // Without a delegation, nothing else marks the branch.
+    let token = run.server.token("bob --branch task")?;
+    let mut client = run.server.client(&token)?;
+    let mut file = File::create(client.point().join("report"))?;
+    file.write_all(b"half")?;
+    file.sync_all()?;
+    let mut daemon = client.take_daemon()?;
+    daemon.kill()?;
+    daemon.wait()?;
+    drop(file);
+    client.program().arg("umount").arg(client.point()).run()?;
+    run.server.daemon.kill()?;
+    run.server.restart()?;
+    let refused = run.server.command(["merge", "task"]).run()?;
+    ensure!(
+        refused.code != 0 && refused.err.contains("is incomplete") && refused.err.contains("report"),
+        "{refused:?}"
+    );
+    let successor = run.server.client(&token)?;
+    fs::write(successor.point().join("report"), "whole")?;
+    run.server.ok("merge task")?;
+    ensure!(run.server.ok("cat /report")? == "whole", "the rewritten file was not merged");
+    run.server.finish([successor])
+}
+
 fn failed_change(lab: &Lab) -> Check {
     let mut run = Delegated::start(lab)?;
     let held = run.write_while_stalled()?;
@@ -222,6 +251,11 @@ fn absent_client_and_reader(lab: &Lab) -> Check {
     run.server.user("eve", "viewer", "/")?;
     run.server.client(&run.server.token("eve --branch task")?)?.stop()?;
     run.server.ok("ls / --branch task")?;
+    // This one may write, and only reads.
+    let mut editor = run.server.client(&run.server.token("bob --branch task")?)?;
+    ensure!(fs::read_to_string(editor.point().join("sent"))? == "sent", "the editor cannot read");
+    drop(File::options().write(true).open(editor.point().join("sent"))?);
+    editor.stop()?;
     for review in ["diff task", "merge task --dry-run"] {
         let shown = run.server.command(review.split(' ')).run()?;
         ensure!(shown.err.contains("may lack changes"), "{review} does not warn: {shown:?}");

@@ -10,12 +10,13 @@ use nexus_harness::ports;
 use nexus_harness::remote::Server;
 use nexus_harness::tool::Tool;
 
-const SCRIPTS: [&str; 5] = [
+const SCRIPTS: [&str; 6] = [
     include_str!("prelude.sh"),
     include_str!("rights.sh"),
     include_str!("runs.sh"),
     include_str!("delegations.sh"),
     include_str!("daemons.sh"),
+    include_str!("life_cycle.sh"),
 ];
 
 pub fn cases(_: &Lab) -> Vec<Case> {
@@ -28,6 +29,10 @@ pub fn cases(_: &Lab) -> Vec<Case> {
         case("a merge moves no directory into or out of a rule", "moved_directories"),
         case("snapshots and branches open in mounts and file commands", "file_commands"),
         case("a branch expires, and has its quota", "limits"),
+        case("an expired branch is announced, kept, and given more time and room", "expiry"),
+        case("a merge takes no file that a client is writing", "open_files"),
+        case("a client's files get the owners of the project", "owners"),
+        case("each project has its own caches and home directory", "homes"),
         case("run confines a command in a server's branch", "run_in_branch"),
         case("a command adds steps on the server, and is told that a branch has none", "steps_from_inside"),
         case("run has its log, diff and undo on the server", "numbered_run"),
@@ -62,6 +67,7 @@ fn run(lab: &Lab, test: &str) -> Check {
         .env("PROGRAM", &lab.binary)
         .env("RELEASED", lab.releases.join("cdc5c94e/nexus-fuse"))
         .env("SERVER", server.address())
+        .env("DATA", server.daemon.data())
         .env("HUB", server.daemon.point())
         .ok()?;
     // Unlike umount(2), it also removes the mounts of zones.

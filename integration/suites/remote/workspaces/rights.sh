@@ -191,5 +191,5 @@ test_limits() {
     hub merge small
     soon refused expired with brief ls /
     soon refused "" cat mnt1/src/a
-    soon refused "none of that name" hub ls / --branch brief
+    is "$(hub cat /src/a --branch brief)" one
 }

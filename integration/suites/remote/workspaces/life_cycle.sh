@@ -1,0 +1,114 @@
+#!/usr/bin/env bash
+# shellcheck disable=SC2016 # The confined shell expands those.
+# What a workspace's merge, expiry and runs must keep.
+
+test_open_files() {
+    fork task
+    for options in rw delegate; do
+        with task mount mnt -o $options
+        echo "$options" >mnt/done
+        exec 3>mnt/src/a
+        echo half >&3
+        sync mnt/src/a
+        prints "may be half written" hub diff task
+        prints "may be half written" hub merge task --dry-run
+        refused src/a hub merge task
+        hub merge task --exclude /src/a
+        is "$(cat "$HUB/app/done")" $options
+        refused "" grep -x half "$HUB/app/src/a"
+        prints "may be half written" hub merge task --accept-incomplete
+        is "$(cat "$HUB/app/src/a")" half
+        exec 3>&-
+        echo whole >mnt/src/a
+        hub merge task
+        is "$(cat "$HUB/app/src/a")" whole
+        nexus-fuse umount mnt
+    done
+}
+
+test_owners() {
+    chown -R 1234:1235 "$HUB/app"
+    chown 1500:1501 "$HUB/app/src/a"
+    owners() { env --chdir "$HUB/app" stat -c %u:%g "$@" | xargs; }
+    fork task
+    with task run -o delegate -- sh -ec 'sed -i s/one/two/ src/a; mkdir -p new/deep; touch new/deep/file; ln -s x link'
+    with task mount mnt
+    touch mnt/{mounted,given}
+    chown 77:78 mnt/given
+    nexus-fuse umount mnt
+    hub restart
+    hub merge task
+    is "$(owners src/a given)" "1500:1501 77:78"
+    for path in new new/deep/file link mounted; do is "$(owners $path)" 1234:1235; done
+    # The other owner is no change of either side.
+    is "$(hub diff task --name-status)" ""
+    with task run -- sh -ec 'rm -r new; sed -i s/two/three/ src/a'
+    hub merge task
+    is "$(owners src/a)" 1500:1501
+    hub branch rm task --if-merged
+
+    user bob editor app
+    with bob run --project /work/app -- sh -ec 'mkdir live; touch live/file'
+    is "$(owners live live/file)" "1234:1235 1234:1235"
+}
+
+test_expiry() {
+    fork task --ttl 1d --quota 1M
+    user bob editor app
+    mkfifo go
+    exec 3<>go
+    with task run -o delegate -- sh -c 'echo work >step; sync step; echo ready; read -r _; cat step' <go >out 2>&1 &
+    soon grep ready out
+    hub branch set task --ttl 10m
+    soon grep "expires within 15 minutes" out
+    hub branch set task --ttl 1s
+    soon sh -c '! nexus-fuse status "$0" | grep "in branch task"' "$HUB"
+    echo >&3
+    wait $! || true
+    prints "has expired" cat out
+    refused "has expired" with task ls /
+    prints "task expired at" hub branch ls
+    is "$(with bob cat /step --branch task)" work
+    refused "" with bob rm /step --branch task
+    for flag in --ttl=1h --quota=1G; do
+        refused "only its creator" with bob branch set task $flag
+        refused "allows no command" with task branch set task $flag
+    done
+
+    prints "does not expire" hub branch set task --ttl none
+    with task mount mnt -o delegate
+    refused "quota exceeded" dd if=/dev/zero of=mnt/large bs=1M count=3 conv=fsync
+    hub branch set task --quota 50M
+    dd if=/dev/zero of=mnt/large bs=1M count=3 conv=fsync
+    nexus-fuse umount mnt
+    hub merge task
+
+    # An expired branch gives up its name, and its place among a user's two.
+    with bob branch create /app first
+    with bob branch create /app again
+    with bob rm /step --branch again
+    with bob branch set again --ttl 1s --quota 1G
+    soon with bob branch create /app again
+    local kept
+    kept=$(hub branch ls 2>/dev/null | grep -o 'again.expired-[^ ]*')
+    prints step hub diff "$kept"
+    refused "may have 2 branches" with bob branch set "$kept" --ttl 1h
+    for note in "$DATA"/branch-notes/*/expires; do printf %s $((EPOCHSECONDS - 4 * 86400)) >"$note"; done
+    soon sh -c '! nexus-fuse branch ls --mount "$0" | grep expired-' "$HUB"
+}
+
+test_homes() {
+    fork one
+    fork two
+    hub branch create "$HUB/other" foreign
+    hub token create agent:stranger --branch foreign >"$WORK/foreign"
+    user bob editor app
+    mkdir home
+    agent() { HOME=$WORK/home with "$1" run --preset shell "${@:3}" -- sh -c "$2" 2>>log; }
+    local look='cat ~/.cache/pip/built ~/.toolrc ~/notes 2>/dev/null | xargs'
+    agent one 'mkdir -p ~/.cache/pip; echo cache >~/.cache/pip/built; echo state >~/.toolrc; echo notes >~/notes'
+    is "$(agent foreign "$look")" ""
+    is "$(agent two "$look" --at /srv/app)" "cache state"
+    is "$(agent bob "$look" --project /work/app)" "cache state"
+    is "$(agent bob "$look" --branch one)" "cache state notes"
+}
