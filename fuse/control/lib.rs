@@ -51,6 +51,8 @@ pub use runs::{
     RunSelector, RunState, RunStatus, SavedSpace, VersionStatus,
 };
 #[doc(hidden)]
+pub use runs::{Choice, FileSides, PauseStatus, PickedHunks, RevertScope, RunPart, StepFile, StepStatus, Timeline};
+#[doc(hidden)]
 pub use runs::{Decision, Granted, HeldBy, HeldOutcome, PortGrant, PortOutcome, WorkspaceOrigin};
 pub use server::{ControlSocket, DENIED, Incoming, Peer, Responder, answer_line, denial};
 pub use socket::Listener;

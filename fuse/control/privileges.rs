@@ -31,6 +31,7 @@ const DESCRIBED_ARGUMENTS: &[&str] = &[
     "options",
     "path",
     "principal",
+    "step",
     "store",
     "target",
 ];
@@ -60,6 +61,7 @@ impl Request {
             Runs { ask: RunRequest::HeldNotices { .. } | RunRequest::DiffHeld { .. } | RunRequest::Accept { .. } } => {
                 Level::Admin
             }
+            Runs { ask: RunRequest::SetProcesses { .. } } => Level::Admin,
             Runs { .. } => Level::Agent,
             Ui { .. } => Level::Agent,
             UiListen { .. } | UiStop => Level::Admin,
@@ -96,6 +98,7 @@ impl Request {
                     | ZoneRequest::RestoreFromStore { .. }
             ),
             Quota { .. } => false,
+            Runs { ask: RunRequest::SetProcesses { .. } } => true,
             Runs { ask: RunRequest::Start { run } } => run.project.is_some(),
             Runs { ask } => matches!(ask, RunRequest::Limit { .. } | RunRequest::DropVersions { .. }),
             Snapshots { ask } => matches!(
@@ -147,6 +150,7 @@ impl Request {
                 ask,
                 RunRequest::Undo { dry_run: false, .. }
                     | RunRequest::ForceUndo { dry_run: false, .. }
+                    | RunRequest::Revert { dry_run: false, .. }
                     | RunRequest::DropVersions { .. }
                     | RunRequest::Allow { .. }
                     | RunRequest::AllowPort { .. }

@@ -31,6 +31,8 @@ pub enum Message {
     StatusDir,
     /// From init, with its /proc/self/net.
     NetworkTables,
+    /// From init, with its /proc.
+    Processes,
     /// From init: the command will not start.
     Failed(Error),
     /// From init: this signal has stopped the command. Suspend the job, then send `Resumed`.

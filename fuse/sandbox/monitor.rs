@@ -24,6 +24,7 @@ const CONFINED: ResolveFlags = ResolveFlags::BENEATH.union(ResolveFlags::NO_SYML
 pub struct Monitor {
     pub(crate) relay: Option<Relay>,
     pub(crate) cgroup: Option<Cgroup>,
+    pub(crate) processes: Option<OwnedFd>,
     pub(crate) home: Option<Home>,
     pub(crate) has_timed_out: AtomicBool,
     pub(crate) status: Option<StatusFile>,
@@ -82,6 +83,12 @@ impl Monitor {
         let flags = OFlags::RDONLY | OFlags::CLOEXEC;
         let file = rustix::fs::openat(self.network_tables.as_ref()?, name, flags, Mode::empty()).ok()?;
         io::read_to_string(File::from(file)).ok()
+    }
+
+    /// The sandbox's /proc, if it has a FUSE mount. The requests of that name their callers by the ids there.
+    #[doc(hidden)]
+    pub fn processes(&self) -> Option<&OwnedFd> {
+        self.processes.as_ref()
     }
 
     /// The limits that the command has hit, in words such as "the memory limit".

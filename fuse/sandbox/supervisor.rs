@@ -146,6 +146,10 @@ impl Supervisor<'_> {
             serve(device).map_err(Error::Serve)?;
             next = self.send(&Message::Continue).and_then(|()| receive())?;
         }
+        if let Some((Message::Processes, fds)) = &mut next {
+            monitor.processes = fds.pop();
+            next = receive()?;
+        }
         match next {
             Some((Message::Ready, mut fds)) => {
                 let path = self.sandbox.homes.first().and_then(|home| home.canonicalize().ok());
@@ -160,7 +164,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Runs the command, and has `watch` called meanwhile and afterwards.
+    /// Runs the command, and has `watch` called before, meanwhile and afterwards.
     fn follow(
         &self,
         monitor: &Monitor,
@@ -168,8 +172,8 @@ impl Supervisor<'_> {
         answer: &mut (dyn FnMut(&Monitor, BorrowedFd<'_>) + Send),
     ) -> Result<u8, Error> {
         let (running, ended) = mpsc::channel::<()>();
+        watch(monitor);
         let keep_watching = move || {
-            watch(monitor);
             while ended.recv_timeout(WATCH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 watch(monitor);
             }

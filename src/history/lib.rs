@@ -35,13 +35,13 @@ pub use branch_notes::{BranchNotes, Notes};
 pub use branches::OpenBranch;
 #[doc(hidden)]
 pub use changes::plain;
-#[doc(hidden)]
-pub use changes::release_free_memory;
 pub use changes::{
     BranchCommits, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile,
     MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, MergeRights, Omission, PathChange, PathFilter,
     RestorePreview, RestoreReport, RunDetails, Side, Touched, UndoReport, UndoRequest, UnmergedWork, merge_text,
 };
+#[doc(hidden)]
+pub use changes::{RevertOptions, release_free_memory};
 #[cfg(feature = "cluster")]
 pub use changes::{WHOLE_ZONE, is_program};
 #[doc(hidden)]

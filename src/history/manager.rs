@@ -8,7 +8,7 @@ use nexus_errors::error;
 use nexus_kernel::command::{HISTORY_VERSION, HistoryOp, JournalOp, NewSnapshot, Patch, PatchInode, PatchName};
 use nexus_kernel::model::{self, Hold, Inode, InodeFlags, MAX_SNAPSHOTS, Retention, Snapshot, SnapshotKind};
 use nexus_kernel::ports::write_behind::WriteBehind;
-use nexus_kernel::query::history::{all_snapshots, read, retention_of, schedules};
+use nexus_kernel::query::history::{all_snapshots, head, read, retention_of, schedules};
 use nexus_kernel::util::worker::Worker;
 use nexus_kernel::{Command, Error as KernelError, FileId, Ino, Name, Timestamp, ZoneIndex};
 use nexus_services::{GrantKeeper, MergeGuard};
@@ -139,6 +139,27 @@ impl SnapshotManager {
         let snapshot = catalog.take(&timeline, expiring(new, keep.as_secs()))?;
         timeline.zone.sync().map_err(|error| catalog.error("sync the snapshot", error))?;
         self.info(&timeline, snapshot, None)
+    }
+
+    /// Durably takes the snapshot at the start of a run's step, unless the zone has `max_snapshots`, and returns its name.
+    /// Lists leave it out, like those that keep versions. The zone must keep such for the run.
+    #[doc(hidden)]
+    pub fn create_for_step(&self, dir: FileId, keep: Duration, max_snapshots: u32) -> Result<String> {
+        let catalog = &self.catalog;
+        let _exclusive = catalog.begin_snapshot(dir)?;
+        let timeline = catalog.timeline_of(dir)?;
+        let head = read(&*timeline.zone, head).map_err(|error| catalog.error("count the snapshots", error))?;
+        if head.is_some_and(|head| head.snapshots >= max_snapshots) {
+            return Err(error!(LimitExceeded, "the zone has {max_snapshots} snapshots or more")
+                .hint("remove some")
+                .into());
+        }
+        // A number after the first dash would be read as an entry of the journal.
+        let name = names::from_time(catalog, "step-at-", timeline.zone.now())?;
+        let new = catalog.describe(&timeline, dir.ino(), name, SnapshotKind::Versions)?;
+        let snapshot = catalog.take(&timeline, expiring(new, keep.as_secs()))?;
+        timeline.zone.sync().map_err(|error| catalog.error("sync the snapshot", error))?;
+        Ok(snapshot.name)
     }
 
     /// Makes a zone keep the version of each file in the directory of a run's snapshot when it changes hands.

@@ -34,7 +34,8 @@ mod tree;
 pub use branch::Branch;
 #[doc(hidden)]
 pub use changes::{
-    BranchCommits, SavedVersion, force_undo, merge_commits, saved_versions, unmerged_commits, unmerged_work,
+    BranchCommits, Revert, SavedVersion, force_undo, merge_commits, revert, saved_versions, unmerged_commits,
+    unmerged_work,
 };
 pub use changes::{
     Change, Diff, Filter, IsOpen, MergeOutcome, MergeRequest, MovedRef, UndoOutcome, UndoRequest, copy_commits,
@@ -47,6 +48,6 @@ pub use fs::HostFs;
 pub use nexus_history::rules::git::objects::verify_commits;
 pub use record::Budget;
 #[doc(hidden)]
-pub use record::evict_build_output;
+pub use record::{Span, evict_build_output};
 pub use recorder::Recorder;
 pub use tree::Tree;

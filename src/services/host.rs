@@ -17,6 +17,7 @@ use nexus_kernel::{Clock, FileId, Ino, MetaRead, NexusFs, SystemClock, ZoneIndex
 use crate::api::RawPath;
 use crate::error::{Result, invalid, refused};
 use crate::merge_guard::MergeGuard;
+use crate::steps::{PickText, Revert};
 use crate::undo_types::{LoggedChange, UndoAction, UndoChange, UndoNote};
 
 /// The open volume, as the services see it. It checks no rights.
@@ -110,6 +111,16 @@ pub trait Host: Send + Sync {
     #[doc(hidden)]
     fn force_undo_run(&self, _request: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
         Err(refused!(Unsupported, "this host cannot force an undo"))
+    }
+    /// Takes back a part of a run in one zone. `pick` gets paths from the zone's root.
+    #[doc(hidden)]
+    fn revert(
+        &self,
+        _request: &RunUndoRequest<'_>,
+        _part: &Revert<'_>,
+        _pick: Option<PickText<'_>>,
+    ) -> Result<RunUndone> {
+        Err(refused!(Unsupported, "this host cannot undo a step"))
     }
 
     /// Creates a branch of a directory, or of one of its snapshots.
@@ -268,7 +279,8 @@ impl MountMap {
         }
     }
 
-    pub(crate) fn show(&self, path: &Path) -> RawPath {
+    #[doc(hidden)]
+    pub fn show(&self, path: &Path) -> RawPath {
         let mut below = self.0.iter().filter_map(|(point, dir)| Some((point, path.strip_prefix(dir).ok()?)));
         RawPath(below.next().map_or_else(|| path.to_owned(), |(point, rest)| point.iter().chain(rest).collect()))
     }

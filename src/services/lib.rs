@@ -62,6 +62,9 @@ mod scheduler;
 mod search;
 #[cfg(feature = "builtin")]
 mod skills;
+#[doc(hidden)]
+#[allow(missing_docs, reason = "shared only within the workspace")]
+pub mod steps;
 #[cfg(feature = "builtin")]
 mod tasks;
 #[cfg(feature = "builtin")]

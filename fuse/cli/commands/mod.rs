@@ -80,7 +80,7 @@ pub const GROUPS: Groups = &[
     ("Servers and clients", &["serve", "mcp", "ls", "cat", "cp", "rm"]),
     ("Archives", &["export", "import"]),
     ("Snapshots and branches", &["snapshot", "branch", "diff", "merge"]),
-    ("Agents and auditing", &["run", "preset", "runs", "agent", "log", "undo", "accept", "show", "allow"]),
+    ("Agents and auditing", &["run", "preset", "runs", "timeline", "agent", "log", "undo", "accept", "show", "allow"]),
     ("Detached sandboxes", &["exec", "checkpoint", "stop"]),
     ("Hooks and jobs", &["hook", "job", "trigger", "worker"]),
     ("Context and skills", &["context", "index", "search", "skill"]),
@@ -127,6 +127,7 @@ pub enum Command {
     Undo(undo::UndoArgs),
     Accept(undo::accept::AcceptArgs),
     Show(undo::show::ShowArgs),
+    Timeline(undo::timeline::TimelineArgs),
     Allow(runs::AllowArgs),
     Exec(runs::ExecArgs),
     Checkpoint(runs::CheckpointArgs),
@@ -234,6 +235,7 @@ impl Command {
             Command::Allow(args) => runs::allow(args),
             Command::Exec(args) => runs::exec(args),
             Command::Accept(args) => undo::accept::run(args),
+            Command::Timeline(args) => undo::timeline::run(args),
             Command::Show(args) => undo::show::run(args),
             Command::Checkpoint(args) => runs::checkpoint(args),
             Command::Stop(args) => runs::stop(args),
@@ -292,6 +294,7 @@ impl Command {
                 | Undo(_)
                 | Accept(_)
                 | Show(_)
+                | Timeline(_)
                 | Log(_)
                 | Merge(_)
                 | Branch(_)

@@ -55,6 +55,12 @@ calls! {
         -> crate::AddedStep, RunReply::Step(it) => it;
     #[doc(hidden)]
     list_undos = ListUndos { number: u64, skip: usize } -> Vec<crate::UndoRecord>, RunReply::Undos(it) => it;
+    #[doc(hidden)]
+    check_pause = CheckPause { number: u64, pause_ms: Option<u64> } -> crate::PauseStatus, RunReply::Pause(it) => it;
+    #[doc(hidden)]
+    timeline = Timeline { runs: RunSelector, step: Option<u32> } -> Box<crate::Timeline>, RunReply::Timeline(it) => it;
+    #[doc(hidden)]
+    revert = Revert { runs: RunSelector, scope: crate::RevertScope, dry_run: bool } -> Undone;
     report_connections = Report { number: u64, connections: Vec<Connection>, applied: usize }
         -> Vec<String>, RunReply::Allowed(it) => it;
     #[doc(hidden)]

@@ -4,6 +4,7 @@ mod grants;
 mod held;
 mod private_folder;
 mod steps;
+mod timeline;
 
 use nexus_services::api::{Connection, Containment, Scope, UndoInfo};
 use serde::{Deserialize, Serialize};
@@ -12,6 +13,9 @@ pub use self::grants::{Granted, PortGrant, PortOutcome};
 pub use self::held::{Decision, HeldBy, HeldOutcome};
 pub use self::private_folder::PrivateFolder;
 pub use self::steps::{AddedStep, StepCause, UndoRecord};
+pub use self::timeline::{
+    Choice, FileSides, PauseStatus, PickedHunks, RevertScope, RunPart, StepFile, StepStatus, Timeline,
+};
 use crate::{DiffDetail, PathArgument, PathSelection, RawPath};
 
 /// A request about runs. Below admin, a sender knows only the runs that it or its agents have started.
@@ -92,6 +96,27 @@ pub enum RunRequest {
     /// Returns [`RunReply::Undos`]: the undos of a run, oldest first and without the first `skip`.
     #[doc(hidden)]
     ListUndos { number: u64, skip: usize },
+    /// Begins a step if a run has changed something, and then nothing for this long. Returns [`RunReply::Pause`].
+    #[doc(hidden)]
+    CheckPause { number: u64, pause_ms: Option<u64> },
+    /// Comes with a descriptor of the sandbox's /proc, in which the daemon finds the program behind each change.
+    #[doc(hidden)]
+    SetProcesses { number: u64 },
+    /// Returns [`RunReply::Timeline`].
+    #[doc(hidden)]
+    Timeline { runs: RunSelector, step: Option<u32> },
+    /// Streams what one step has done, as [`RunRequest::Diff`] does.
+    #[doc(hidden)]
+    DiffStep { runs: RunSelector, step: u32, selection: PathSelection, detail: DiffDetail },
+    /// Streams a [`RunReply::Sides`] for each changed file, and the report of a diff.
+    #[doc(hidden)]
+    DiffSides { runs: RunSelector, part: RunPart, selection: PathSelection },
+    /// Returns [`RunReply::Choices`], and changes nothing.
+    #[doc(hidden)]
+    ListChoices { runs: RunSelector, scope: RevertScope },
+    /// Takes back a step or some hunks. Returns [`RunReply::Undone`].
+    #[doc(hidden)]
+    Revert { runs: RunSelector, scope: RevertScope, dry_run: bool },
 }
 
 /// Tells which project a branch or snapshot of a server belongs to.
@@ -205,6 +230,18 @@ pub enum RunReply {
     Step(AddedStep),
     #[doc(hidden)]
     Undos(Vec<UndoRecord>),
+    #[doc(hidden)]
+    Pause(PauseStatus),
+    #[doc(hidden)]
+    Timeline(Box<Timeline>),
+    #[doc(hidden)]
+    Sides(Box<FileSides>),
+    #[doc(hidden)]
+    Choices {
+        run: u64,
+        choices: Vec<Choice>,
+        info: Box<UndoInfo>,
+    },
 }
 
 /// A version of a file from the time of a run.

@@ -92,6 +92,7 @@ fn open(mounts: &Mounts, run: &RunSpec) -> CodedResult<(MountSpec, View)> {
         ..options
     };
     let spec = MountSpec { options, coherence: Coherence::Shared, ..MountSpec::new(&run.agent, &run.replaces.0) };
+    mounts.runs.observe(&view, &run.agent, run.generation);
     let view = mounts.runs.with_overlay(view, &run.agent, run.generation, &run.replaces.0)?;
     Ok((spec, view.with_quota(run.quota_bytes)))
 }

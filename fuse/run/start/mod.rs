@@ -7,6 +7,7 @@ mod hosts;
 mod layers;
 mod logins;
 mod missing;
+mod pauses;
 mod prompts;
 mod renewal;
 mod served;

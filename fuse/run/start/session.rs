@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 
 use super::advisor::Advisor;
 use super::hosts::UnreachedHosts;
+use super::pauses::Pauses;
 use super::served::ServedFiles;
 use super::summary;
 use crate::detached::Keeper;
@@ -45,6 +46,7 @@ struct State {
     /// The files of a server, which this process serves.
     served: Option<ServedFiles>,
     has_announced: bool,
+    pauses: Option<Pauses>,
     unreported: Vec<Connection>,
     /// The number of connections for which `unreported` had no room.
     dropped: usize,
@@ -157,6 +159,10 @@ impl<'a> Session<'a> {
         state.limits_hit = monitor.limits_hit();
         if let Some(served) = &mut state.served {
             served.pass_on_warning();
+        }
+        if let Some(number) = number {
+            let pauses = state.pauses.get_or_insert_with(|| Pauses::start(monitor, self.site, number));
+            pauses.follow(monitor, self.site, number);
         }
         // A daemon of release 0.1.0 takes no reports.
         if number.is_none() && !matches!(self.site, Site::Workspace(_)) {

@@ -143,6 +143,8 @@ impl Init<'_> {
         if let Some((fuse, device)) = fuse {
             mounts::mount_fuse(fuse, &device, identity.uid, identity.gid)?;
             self.ask(&Message::Serve, Some(device))?;
+            let processes = File::open("/proc").context("open /proc")?;
+            self.channel.send(&Message::Processes, &[processes.as_fd()]).context("reach the supervisor")?;
             if let Some(part) = &sandbox.part_of_fuse {
                 mounts::bind_part(fuse, part).map_err(|error| Error::path(&part.target, error))?;
             }

@@ -84,13 +84,22 @@ impl<'a> Access<'a> {
             {
                 Ok(())
             }
-            (Some(_), Request::Runs { ask: RunRequest::Start { .. } | RunRequest::Checkpoint { .. } }) => {
-                own::check_count(self.volume, SnapshotKind::Run, "runs")
-            }
             (
                 Some(_),
                 Request::Runs {
-                    ask: RunRequest::Undo { dry_run: false, .. } | RunRequest::ForceUndo { dry_run: false, .. },
+                    ask:
+                        RunRequest::Start { .. }
+                        | RunRequest::Checkpoint { .. }
+                        | RunRequest::AddStep { cause: nexus_control::StepCause::Checkpoint, .. },
+                },
+            ) => own::check_count(self.volume, SnapshotKind::Run, "runs"),
+            (
+                Some(_),
+                Request::Runs {
+                    ask:
+                        RunRequest::Undo { dry_run: false, .. }
+                        | RunRequest::ForceUndo { dry_run: false, .. }
+                        | RunRequest::Revert { dry_run: false, .. },
                 },
             ) => own::check_count(self.volume, SnapshotKind::BeforeRestore, "merges and restores"),
             _ => check_level(self.caller, request),

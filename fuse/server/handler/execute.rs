@@ -81,7 +81,7 @@ impl VolumeServer {
         match request {
             Request::Runs { ask } => {
                 let changes_rights = matches!(ask, RunRequest::Start { .. } | RunRequest::Lift { .. });
-                let answer = runs::answer(&of_runs, ask, parts)?;
+                let answer = runs::answer(&of_runs, ask, fd, parts)?;
                 if changes_rights {
                     self.daemon.await_leases();
                 }

@@ -161,6 +161,7 @@ impl Opening<'_> {
         let view = services.open_view(&format!("agent:{}", run.agent), Some(run.generation));
         let view = view.map_err(explain_service)?.with_quota(confinement.quota_bytes);
         runs.resume(number).map_err(explain)?;
+        runs.observe(&view, &run.agent, run.generation);
         let end = RunEnd {
             close_view: Mutex::new(Some(Box::new(view.closer()))),
             runs: runs.clone(),

@@ -15,7 +15,9 @@ use nexus_kernel::{Error, FileId};
 use nexus_services::api::UndoInfo;
 use nexus_services::{UndoAction, UndoChange, View, undo_summary};
 
+use super::diffs::{Changes, RunDiff};
 use super::history::UndoOptions;
+use super::steps::log::{Extent, StepLog};
 use super::{Context, Runs, tracked};
 use crate::exports::find_root;
 
@@ -163,18 +165,15 @@ fn absolute_paths(run: &RunStatus, paths: &[PathArgument]) -> Vec<PathBuf> {
     all
 }
 
-/// Adds a run's held changes to its diff.
+/// Returns what a part of a run has held.
 pub(super) fn diff_of_run(
     context: &Context<'_>,
     run: &RunStatus,
-    since: u32,
+    extent: Extent<'_>,
     paths: &[PathArgument],
-    detail: DiffDetail,
-    parts: &mut Parts<'_>,
-) -> CodedResult<()> {
-    let selection = Selection { which: Which::Run { run: run.number, since }, paths: &absolute_paths(run, paths) };
-    let diff = context.runs.held.diff(&selection)?;
-    if diff.changes.is_empty() { Ok(()) } else { tracked::send_diff(diff, detail, parts) }
+) -> CodedResult<RunDiff> {
+    let diff = context.runs.held.diff_of_span(run.number, extent.span(), &absolute_paths(run, paths))?;
+    Ok(RunDiff { changes: Changes::OnHost(Box::new(diff)), top: run.directory.0.clone(), notice: None })
 }
 
 pub(super) fn decide(
@@ -214,8 +213,9 @@ pub(super) fn undo(context: &Context<'_>, run: &RunStatus, options: UndoOptions<
         return Ok(info);
     }
     let paths = absolute_paths(run, options.paths);
+    let span = StepLog::read(&context.runs.ledger, run)?.extent(options.part)?.span();
     let outcomes = with_action(context, options.force, options.dry_run, |action| {
-        context.runs.held.undo(run.number, options.since, &paths, action)
+        context.runs.held.undo(run.number, span, &paths, action)
     })?;
     let mut seen = BTreeSet::new();
     let mut changes = Vec::new();
@@ -232,6 +232,9 @@ pub(super) fn undo(context: &Context<'_>, run: &RunStatus, options: UndoOptions<
         }
     }
     changes.sort();
+    if let Some(picker) = options.picker {
+        (picker.changes)(&changes);
+    }
     info.kept.dedup();
     info.summary = [undo_summary::of_changes(&changes), undo_summary::of_kept(&info.kept)].concat();
     info.kept_count = info.kept.len() as u64;

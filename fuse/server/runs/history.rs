@@ -2,12 +2,16 @@
 
 use std::io::Write;
 
-use nexus_control::{ChangeCounts, DiffDetail, Parts, PathArgument, PathSelection, RunStatus, VersionStatus};
+use nexus_control::{PathArgument, PathSelection, RunPart, RunStatus, StepCause, VersionStatus};
 use nexus_errors::CodedResult;
 use nexus_history::rules::FileStat;
 use nexus_history::rules::runnable::Runnable;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::UndoInfo;
+use nexus_services::steps::Picker;
+
+use super::diffs::RunDiff;
+use super::steps::log::Extent;
 
 /// The lines of more files are not counted.
 pub(super) const MAX_COUNTED_FILES: u64 = 2000;
@@ -16,19 +20,18 @@ pub(super) const MAX_COUNTED_FILES: u64 = 2000;
 ///
 /// The `shared_work` cases of the services suite run on each implementation.
 pub(super) trait RunHistory {
-    /// Sends what the run has changed after a checkpoint, without the changes of others.
-    fn diff(&self, since: u32, selection: &PathSelection, detail: DiffDetail, parts: &mut Parts<'_>)
-    -> CodedResult<()>;
-
-    /// The size of its whole diff.
-    fn count(&self) -> CodedResult<Counted>;
+    /// Opens its record for diffs, which can be read for as long as the reader exists.
+    fn reader(&self) -> CodedResult<Reader<'_>>;
 
     /// Takes its changes back, and keeps those of others. If the undo gets a number by which it can be undone itself, that
     /// is added to `own_numbers`, even after a failure.
     fn undo(&self, options: UndoOptions<'_>, own_numbers: &mut Vec<u64>) -> CodedResult<UndoInfo>;
 
-    /// Adds a checkpoint to a run that is active. Returns the snapshots that hold it, if any do.
-    fn checkpoint(&self, keep_sec: u64) -> CodedResult<Vec<String>>;
+    /// Adds the point at the start of a step to a run that is active. Returns the snapshots that hold it, if any do.
+    fn add_point(&self, cause: StepCause, keep_sec: u64) -> CodedResult<Vec<String>>;
+
+    /// The number of an active run's last point, if its record counts them.
+    fn last_point(&self) -> Option<u32>;
 
     /// Whether the run can have changed anything at or below a path.
     fn may_concern(&self, path: &PathArgument) -> bool;
@@ -43,11 +46,8 @@ pub(super) trait RunHistory {
     fn drop_versions(&self) -> CodedResult<()>;
 }
 
-pub(super) struct Counted {
-    pub counts: ChangeCounts,
-    /// See [`runnable_notice`].
-    pub notices: Vec<String>,
-}
+/// Returns what a part of a run has changed, without the changes of others.
+pub(super) type Reader<'a> = Box<dyn Fn(Extent<'_>, &PathSelection) -> CodedResult<Vec<RunDiff>> + 'a>;
 
 /// Names the ignored files that a run has changed and that their owner may run. Those of a branch are not merged.
 pub(super) fn runnable_notice(run: &RunStatus, runnable: &Runnable) -> Option<String> {
@@ -66,13 +66,25 @@ pub(super) fn runnable_notice(run: &RunStatus, runnable: &Runnable) -> Option<St
 
 #[derive(Clone, Copy)]
 pub(super) struct UndoOptions<'a> {
-    /// The checkpoint to return to.
-    pub since: u32,
+    pub part: RunPart,
     /// Without any, all.
     pub paths: &'a [PathArgument],
     pub dry_run: bool,
     /// Where a change conflicts, take what the run found.
     pub force: bool,
+    pub picker: Option<Picker<'a>>,
+}
+
+impl<'a> UndoOptions<'a> {
+    /// For an undo of all after a checkpoint.
+    pub fn since(checkpoint: u32, paths: &'a [PathArgument], dry_run: bool) -> UndoOptions<'a> {
+        UndoOptions { part: RunPart::Since(checkpoint), paths, dry_run, force: false, picker: None }
+    }
+
+    /// The checkpoint that it returns to. A *revert* has none: it takes back a step or some hunks.
+    pub fn checkpoint(&self) -> Option<u32> {
+        if let (RunPart::Since(checkpoint), None) = (self.part, self.picker) { Some(checkpoint) } else { None }
+    }
 }
 
 type WriteContent = Box<dyn Fn(&mut dyn Write) -> CodedResult<()>>;

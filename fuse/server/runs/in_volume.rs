@@ -1,28 +1,27 @@
 //! Shows and undoes a run in the volume, through its snapshots or its branch.
 
-use std::collections::BTreeSet;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::time::Duration;
 
-use nexus::snapshots::{Diff, DiffRequest, PathChange, PathFilter, Selector, SnapshotKind};
-use nexus_control::{ChangeCounts, DiffDetail, Parts, PathArgument, PathSelection, RunStatus, denial};
+use nexus::snapshots::{Selector, SnapshotKind};
+use nexus_control::{PathArgument, RunStatus, StepCause};
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_history::rules::{FileStat, Files};
 use nexus_kernel::model::FileKind;
-use nexus_services::api::{self, Action, LogFilter, Response, UndoInfo};
+use nexus_services::api::{Action, UndoInfo};
+use nexus_services::steps::Revert;
 use nexus_services::{RunPoint, Services};
 
-use super::Context;
-use super::history::{Counted, MAX_COUNTED_FILES, RunHistory, UndoOptions, Version, runnable_notice, version_status};
-use crate::snapshots::{Places, changes, guarding_dir};
+use super::history::{Reader, RunHistory, UndoOptions, Version, version_status};
+use super::steps::log::StepLog;
+use super::{Context, nanoseconds, volume_diff};
+use crate::snapshots::{Places, guarding_dir};
 
-const CHANGES: [&str; 13] = [
-    "write", "continue", "create", "mkdir", "symlink", "link", "unlink", "rmdir", "rename", "exchange", "truncate",
-    "setattr", "setxattr",
-];
-
+/// In a zone with this many snapshots, no prompt begins a step, and with half as many no pause. At twice as many, the zone
+/// would keep no versions for undo.
+const MAX_SNAPSHOTS_WITH_STEPS: u32 = 4096;
 const CHUNK_BYTES: u64 = 1 << 20;
 
 /// A run whose changes are in snapshots or in a branch.
@@ -32,45 +31,16 @@ pub(super) struct VolumeHistory<'a> {
 }
 
 impl RunHistory for VolumeHistory<'_> {
-    fn diff(
-        &self,
-        since: u32,
-        selection: &PathSelection,
-        detail: DiffDetail,
-        parts: &mut Parts<'_>,
-    ) -> CodedResult<()> {
-        for OwnDiff { mut diff, notice } in diffs(self.context, self.run, since, selection)? {
-            diff.notes.extend(notice);
-            changes::send_diff(&diff, detail, parts)?;
-        }
-        Ok(())
-    }
-
-    fn count(&self) -> CodedResult<Counted> {
-        let mut counts = ChangeCounts::default();
-        let mut lines = (0, 0);
-        let mut notices = Vec::new();
-        for OwnDiff { diff, notice } in diffs(self.context, self.run, 0, &PathSelection::default())? {
-            notices.extend(notice);
-            counts.ignored += diff.left_out.len() as u64;
-            for change in
-                diff.changes.iter().filter(|change| change.kind != FileKind::Directory || change.old_path.is_some())
-            {
-                counts.files += 1;
-                if counts.files <= MAX_COUNTED_FILES
-                    && let Some((added, deleted)) = diff.line_counts(change)
-                {
-                    lines = (lines.0 + added, lines.1 + deleted);
-                }
-            }
-        }
-        counts.lines = (counts.files <= MAX_COUNTED_FILES).then_some(lines);
-        Ok(Counted { counts, notices })
+    fn reader(&self) -> CodedResult<Reader<'_>> {
+        let VolumeHistory { context, run } = *self;
+        let all = context.served.volume.snapshots().list(false)?;
+        Ok(Box::new(move |extent, selection| volume_diff::diffs(context, run, &all, extent, selection)))
     }
 
     fn undo(&self, options: UndoOptions<'_>, _own_numbers: &mut Vec<u64>) -> CodedResult<UndoInfo> {
         let VolumeHistory { context, run } = *self;
-        let UndoOptions { since, paths, dry_run, force } = options;
+        let UndoOptions { part, paths, dry_run, force, picker } = options;
+        let since = options.checkpoint().unwrap_or(0);
         if let Some(branch) = &run.branch {
             return Err(error!(InvalidState, "run {} has changed only the branch {branch}", run.number)
                 .hint(format!("`nexus-fuse branch rm {branch}` discards it")));
@@ -78,11 +48,31 @@ impl RunHistory for VolumeHistory<'_> {
         let snapshots = run.points.get(since as usize).map_or(&[][..], |point| &point.snapshots);
         let point = RunPoint { agent: &run.agent, generation: run.generation, snapshots };
         let paths: Vec<_> = paths.iter().filter_map(|path| path.absolute.clone()).collect();
-        let undo = if force { Services::force_undo_from } else { Services::undo_from };
-        Ok(undo(context.served.volume.service_manager(), context.caller, point, &paths, dry_run, context.mounts)?)
+        let services = context.served.volume.service_manager();
+        if options.checkpoint().is_some() {
+            let undo = if force { Services::force_undo_from } else { Services::undo_from };
+            return Ok(undo(services, context.caller, point, &paths, dry_run, context.mounts)?);
+        }
+        let log = StepLog::read(&context.runs.ledger, run)?;
+        let extent = log.extent(part)?;
+        let all = context.served.volume.snapshots().list(false)?;
+        let exists = |name: &String| all.iter().any(|snapshot| snapshot.name == *name);
+        let part = Revert {
+            from: &extent.from.snapshots,
+            to: extent.to.map(|to| &*to.snapshots).filter(|names| names.iter().all(exists)),
+            after_event: extent.from.after_event,
+            last_event: extent.is_step.then(|| extent.to.map_or(u64::MAX, |to| to.last_event)),
+            force,
+            picker,
+        };
+        Ok(services.revert(context.caller, point, part, &paths, dry_run, context.mounts)?)
     }
 
-    fn checkpoint(&self, keep_sec: u64) -> CodedResult<Vec<String>> {
+    fn last_point(&self) -> Option<u32> {
+        None
+    }
+
+    fn add_point(&self, cause: StepCause, keep_sec: u64) -> CodedResult<Vec<String>> {
         let RunStatus { number, agent, generation, branch, .. } = self.run;
         if let Some(branch) = branch {
             return Err(error!(
@@ -91,7 +81,16 @@ impl RunHistory for VolumeHistory<'_> {
             )
             .hint("take a snapshot of the branch instead"));
         }
-        Ok(self.context.served.volume.service_manager().add_checkpoint(agent, *generation, keep_sec)?)
+        let volume = &self.context.served.volume;
+        if cause == StepCause::Checkpoint {
+            return Ok(volume.service_manager().add_checkpoint(agent, *generation, keep_sec)?);
+        }
+        let max_snapshots = MAX_SNAPSHOTS_WITH_STEPS / if cause == StepCause::Pause { 2 } else { 1 };
+        let mut names = Vec::new();
+        for dir in volume.service_manager().versioned_dirs(agent, *generation)? {
+            names.push(volume.snapshots().create_for_step(dir, Duration::from_secs(keep_sec), max_snapshots)?);
+        }
+        Ok(names)
     }
 
     /// Its status has only the first of its directories.
@@ -105,7 +104,7 @@ impl RunHistory for VolumeHistory<'_> {
 
     /// A snapshot also has the files that its run never touched.
     fn has_changed(&self, path: &PathArgument, versions: &[Version]) -> bool {
-        let options = UndoOptions { since: 0, paths: std::slice::from_ref(path), dry_run: true, force: false };
+        let options = UndoOptions::since(0, std::slice::from_ref(path), true);
         versions.len() > 1
             || !self.undo(options, &mut Vec::new()).is_ok_and(|undo| undo.restored_count + undo.kept_count == 0)
     }
@@ -138,7 +137,7 @@ fn in_snapshots(context: &Context<'_>, run: &RunStatus, path: &PathArgument) -> 
             continue;
         }
         checkpoint = point.or(checkpoint);
-        let created_ns = snapshot.created.sec.saturating_mul(1_000_000_000) + i64::from(snapshot.created.nsec);
+        let created_ns = nanoseconds(snapshot.created);
         let is_after_run = run.ended_ns.is_some_and(|ended_ns| created_ns >= ended_ns);
         let files =
             Rc::new(volume.snapshots().files_of(&Selector { name: snapshot.name.clone(), dir: snapshot.place.dir })?);
@@ -175,109 +174,4 @@ fn has_same_content(sides: [&dyn Files; 2], path: &[u8], size_bytes: u64) -> boo
     let [one, other] = sides;
     let mut offsets = (0..size_bytes).step_by(CHUNK_BYTES as usize);
     offsets.all(|offset| one.read_at(path, offset, CHUNK_BYTES) == other.read_at(path, offset, CHUNK_BYTES))
-}
-
-/// A run's changes in one of its directories.
-struct OwnDiff {
-    diff: Diff,
-    /// See [`runnable_notice`].
-    notice: Option<String>,
-}
-
-/// Compares each of the run's snapshots with the state that the run has left, at the paths that it has touched.
-fn diffs(context: &Context<'_>, run: &RunStatus, since: u32, selection: &PathSelection) -> CodedResult<Vec<OwnDiff>> {
-    let manager = context.served.volume.snapshots();
-    if let Some(branch) = &run.branch {
-        let from = Selector::from(branch.as_str());
-        let filter = changes::filter(context.served, &[&from], selection)?;
-        return Ok(vec![OwnDiff { diff: manager.diff(&DiffRequest { from, to: None, filter })?, notice: None }]);
-    }
-    let Some(point) = run.points.get(since as usize) else { return Ok(Vec::new()) };
-    let all = manager.list(true)?;
-    // A run that has changed nothing in a zone has lost its snapshot there.
-    let own: Vec<_> = all.iter().filter(|snapshot| point.snapshots.contains(&snapshot.name)).collect();
-    let touched = if own.is_empty() { Touched::default() } else { Touched::read(context, run, point.after_event)? };
-    let mut diffs = Vec::new();
-    for snapshot in own {
-        if !context.caller.is_admin() {
-            let dir = guarding_dir(&snapshot.place).ok_or_else(|| denial("the run's directory is gone"))?;
-            context.served.volume.service_manager().require_subtree(context.caller, dir, Action::Read)?;
-        }
-        let selector = |name: &str| Selector { name: name.to_owned(), dir: snapshot.place.dir };
-        // Before anybody else changes a file that the run has left, the zone takes such a snapshot.
-        let later = all.iter().filter(|other| {
-            let created_ns = other.created.sec.saturating_mul(1_000_000_000) + i64::from(other.created.nsec);
-            matches!(other.kind, SnapshotKind::Versions | SnapshotKind::BeforeRestore)
-                && other.place == snapshot.place
-                && run.ended_ns.is_some_and(|ended| created_ns >= ended)
-        });
-        let from = selector(&snapshot.name);
-        let to = later.min_by_key(|other| other.created).map(|other| selector(&other.name));
-        let filter = changes::filter(context.served, &[&from], selection)?;
-        let top = Places::new(context.served).describe(&snapshot.place).directory.0;
-        let is_own = |change: &&PathChange| {
-            change.old_path.iter().chain([&change.path]).any(|path| touched.has(&top.join(path)))
-        };
-        let mut diff = manager.diff(&DiffRequest { from: from.clone(), to: to.clone(), filter: filter.clone() })?;
-        let notice = runnable_notice(run, &diff.runnable(&|path| touched.has(&top.join(path)))?);
-        let mut left_out = std::mem::take(&mut diff.left_out);
-        left_out.retain(|path| touched.has_below(&top.join(path)));
-        if !diff.changes.iter().all(|change| is_own(&change)) {
-            let is_leaf = |change: &&PathChange| change.kind != FileKind::Directory || change.old_path.is_some();
-            let own = diff.changes.iter().filter(is_own).filter(is_leaf);
-            let paths: Vec<_> = own.flat_map(|change| change.old_path.iter().chain([&change.path])).cloned().collect();
-            let exclude = if paths.is_empty() { vec!["*".to_owned()] } else { filter.exclude.clone() };
-            diff = manager.diff(&DiffRequest { from, to, filter: PathFilter { paths, exclude, ..filter } })?;
-        }
-        diff.left_out = left_out;
-        diffs.push(OwnDiff { diff, notice });
-    }
-    Ok(diffs)
-}
-
-/// The paths that a run has changed, as the sender sees them.
-#[derive(Default)]
-struct Touched {
-    paths: BTreeSet<PathBuf>,
-    /// Both names of each rename, which stand for all below them.
-    renamed: BTreeSet<PathBuf>,
-}
-
-impl Touched {
-    fn read(context: &Context<'_>, run: &RunStatus, mut after: u64) -> CodedResult<Touched> {
-        let principal = format!("agent:{}", run.agent);
-        let filter = LogFilter {
-            principal: Some(principal.clone()),
-            ops: CHANGES.map(str::to_owned).into(),
-            ..LogFilter::default()
-        };
-        let mut touched = Touched::default();
-        while let Response::Events(page) =
-            context.ask(api::Request::ReadLog { filter: filter.clone(), after: Some(after), wait_ms: 0 })?
-        {
-            for event in page.events {
-                if event.principal == principal && event.generation > run.generation {
-                    return Ok(touched);
-                }
-                let paths = event.path.iter().chain(&event.target).map(|path| path.0.clone());
-                if event.target.is_some() {
-                    touched.renamed.extend(paths.clone());
-                }
-                touched.paths.extend(paths);
-            }
-            after = page.next;
-            if !page.more {
-                break;
-            }
-        }
-        Ok(touched)
-    }
-
-    fn has(&self, path: &Path) -> bool {
-        self.paths.contains(path) || path.ancestors().any(|above| self.renamed.contains(above))
-    }
-
-    fn has_below(&self, dir: &Path) -> bool {
-        self.paths.range(dir.to_owned()..).next().is_some_and(|path| path.starts_with(dir))
-    }
 }

@@ -202,6 +202,11 @@ impl Ledger {
         }
     }
 
+    /// The most that one run should save for the sake of steps that nobody has asked for.
+    pub fn spare_bytes(&self) -> u64 {
+        self.limit_bytes.load(Ordering::Relaxed).min(free_bytes(&self.dir).unwrap_or(u64::MAX)) / 4
+    }
+
     pub fn set_limit(&self, limit_bytes: u64) -> CodedResult<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).context("cannot store the limit")?;
         write_json(&self.dir.join(LIMIT), &limit_bytes, true)?;

@@ -4,15 +4,18 @@
 //! tracked directories (`tracked`), and branches of those (`branches`). The requests reach both kinds through `history`.
 
 mod branches;
+mod diffs;
 mod grants;
 mod held;
 mod history;
 mod in_volume;
 mod ledger;
 mod requests;
+mod steps;
 mod tracked;
 mod undo;
 mod versions;
+mod volume_diff;
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -21,16 +24,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use nexus_control::{PortGrant, PortOutcome, PrivateFolder, RunState, RunStatus};
-use nexus_errors::CodedResult;
+use nexus_errors::{CodedResult, error};
 use nexus_hostfs::held::HeldStore;
 use nexus_hostfs::{HostFs, Recorder};
-use nexus_kernel::{Clock, SystemClock};
-use nexus_services::{Caller, MountMap, Services};
+use nexus_kernel::{Clock, SystemClock, Timestamp};
+use nexus_services::{Caller, MountMap, Services, View};
 use parking_lot::{Condvar, Mutex};
 
 use self::ledger::Ledger;
 pub use self::ledger::{release_reserve_if_full, saved_space};
 pub(crate) use self::requests::{answer, answer_for_tracked, check_containment};
+use self::steps::activity::Activity;
+use self::steps::log::StepLog;
 use crate::Served;
 
 /// The runs of a volume on this node.
@@ -59,6 +64,7 @@ struct Active {
     generation: u64,
     keep_sec: u64,
     tracked: Option<TrackedRun>,
+    activity: Arc<Activity>,
     /// The hosts that an admin has allowed since, or `None` without network rules.
     allowed: Option<Vec<String>>,
     /// How many of them are in effect.
@@ -100,6 +106,14 @@ fn is_own(services: &Services, caller: &Caller, run: &RunStatus) -> bool {
 
 fn now_sec() -> i64 {
     SystemClock.now().sec
+}
+
+fn nanoseconds(time: Timestamp) -> i64 {
+    time.sec.saturating_mul(1_000_000_000) + i64::from(time.nsec)
+}
+
+fn now_ns() -> i64 {
+    nanoseconds(SystemClock.now())
 }
 
 impl Runs {
@@ -173,6 +187,7 @@ impl Runs {
                 generation,
                 keep_sec,
                 tracked: None,
+                activity: Arc::new(Activity::adopted()),
                 allowed: Some(Vec::new()),
                 applied: 0,
                 ports: HashMap::new(),
@@ -201,6 +216,24 @@ impl Runs {
     fn number_of(&self, agent: &str, generation: u64) -> Option<u64> {
         let is_it = |run: &Active| run.agent == agent && run.generation == generation;
         self.active.lock().iter().find(|(_, run)| is_it(run)).map(|(number, _)| *number)
+    }
+
+    /// What an active run has done in its current step.
+    fn activity(&self, number: u64) -> CodedResult<Arc<Activity>> {
+        let activity = self.active.lock().get(&number).map(|run| run.activity.clone());
+        activity.ok_or_else(|| error!(InvalidState, "run {number} has ended"))
+    }
+
+    /// Has the timeline of a run follow the changes in its view.
+    #[doc(hidden)]
+    pub fn observe(&self, view: &View, agent: &str, generation: u64) {
+        if let Some(Ok(activity)) = self.number_of(agent, generation).map(|number| self.activity(number)) {
+            view.observe(activity);
+        }
+    }
+
+    fn end_last_step(&self, number: u64) -> CodedResult<()> {
+        StepLog::read(&self.ledger, &self.ledger.get(number)?)?.end_step(self.activity(number)?.take())
     }
 
     /// Ends the run whose view has closed.
@@ -236,7 +269,7 @@ impl Runs {
             run.notices.extend(notices);
             let now = SystemClock.now();
             run.state = RunState::Finished;
-            run.ended_ns = Some(now.sec.saturating_mul(1_000_000_000) + i64::from(now.nsec));
+            run.ended_ns = Some(nanoseconds(now));
             if let Some(recorder) = &recorder {
                 run.expires = now.sec.saturating_add_unsigned(keep_sec);
                 run.saved_bytes = recorder.saved_bytes();
@@ -246,6 +279,7 @@ impl Runs {
         let saved = saved.and_then(|()| {
             if refused > 0 { self.ledger.change(number, false, |run| run.refused = refused) } else { Ok(()) }
         });
+        self.end_last_step(number).unwrap_or_else(|error| tracing::warn!("{error}"));
         self.active.lock().remove(&number);
         synced
             .map_err(|error| nexus_errors::CodedError::from(error).context("cannot make the run's changes durable"))

@@ -1,10 +1,12 @@
 //! Executes the requests about runs, whatever they work in.
 
 use std::collections::BTreeSet;
+use std::os::fd::OwnedFd;
+use std::time::Duration;
 
 use nexus_control::{
-    NewRun, Parts, PathArgument, RawPath, Reply, Request, RunKind, RunPointStatus, RunReply, RunRequest, RunSelector,
-    RunState, RunStatus,
+    ChangeCounts, NewRun, Parts, PathArgument, PathSelection, RawPath, Reply, Request, RunKind, RunPart,
+    RunPointStatus, RunReply, RunRequest, RunSelector, RunState, RunStatus, StepCause,
 };
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
@@ -12,8 +14,11 @@ use nexus_services::api::hooks::{HookRequest, Phase};
 use nexus_services::api::{self, Response};
 use nexus_services::{RunStart, StartedRun};
 
-use super::history::{Counted, RunHistory, UndoOptions};
+use super::diffs::{Format, RunDiff};
+use super::history::{RunHistory, UndoOptions};
 use super::in_volume::VolumeHistory;
+use super::steps::log::StepLog;
+use super::steps::{self, revert, timeline};
 use super::tracked::{self, TrackedHistory};
 use super::{Active, Context, branches, grants, held, is_own, now_sec, undo, versions};
 use crate::snapshots::{changes, own};
@@ -23,7 +28,12 @@ const MAX_COUNTED: usize = 20;
 const MAX_KEEP_DAYS: u64 = 30;
 const MAX_COMMAND_BYTES: usize = 200;
 
-pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Parts<'_>) -> CodedResult<RunReply> {
+pub(crate) fn answer(
+    context: &Context<'_>,
+    request: RunRequest,
+    fd: Option<OwnedFd>,
+    parts: &mut Parts<'_>,
+) -> CodedResult<RunReply> {
     let runs = context.runs;
     let services = context.served.volume.service_manager();
     if *runs.is_closed.lock() {
@@ -58,8 +68,8 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
         RunRequest::Diff { runs, since, selection, detail } => {
             let covered = covered(context, &runs, since)?;
             for run in covered.runs {
-                context.history(&run).diff(since_for(&run, since), &selection, detail, parts)?;
-                held::diff_of_run(context, &run, since_for(&run, since), &selection.paths, detail, parts)?;
+                let part = RunPart::Since(since_for(&run, since));
+                timeline::send_diff(context, &run, part, &selection, Format::Report(detail), parts)?;
             }
             let note = run_before(context, &runs)
                 .map(|number| format!("`nexus-fuse diff --run {number}` shows the run before"));
@@ -67,13 +77,13 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
             Ok(RunReply::Done)
         }
         RunRequest::Undo { runs, since, paths, dry_run } => {
-            undo::answer(context, &runs, UndoOptions { since, paths: &paths, dry_run, force: false })
+            undo::answer(context, &runs, UndoOptions::since(since, &paths, dry_run))
         }
         RunRequest::ForceUndo { paths, .. } if paths.is_empty() => {
             Err(error!(InvalidInput, "a forced undo needs a path"))
         }
         RunRequest::ForceUndo { runs, since, paths, dry_run } => {
-            undo::answer(context, &runs, UndoOptions { since, paths: &paths, dry_run, force: true })
+            undo::answer(context, &runs, UndoOptions { force: true, ..UndoOptions::since(since, &paths, dry_run) })
         }
         RunRequest::Versions { runs, path } => versions::list(context, &runs, &path).map(RunReply::Versions),
         RunRequest::Show { number, path, version } => {
@@ -95,7 +105,32 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
         RunRequest::Lift { number, rules } => {
             held::lift(context, &context.run(number)?, &rules).map(|()| RunReply::Done)
         }
-        RunRequest::Checkpoint { number } => checkpoint(context, number).map(RunReply::Checkpoint),
+        RunRequest::Checkpoint { number } => {
+            Ok(RunReply::Checkpoint(steps::add(context, number, StepCause::Checkpoint, None)?.checkpoint.unwrap_or(0)))
+        }
+        RunRequest::AddStep { number, cause, label } => {
+            steps::add(context, number, cause, Some(&label)).map(RunReply::Step)
+        }
+        RunRequest::CheckPause { number, pause_ms } => {
+            steps::check_pause(context, number, pause_ms.map(Duration::from_millis)).map(RunReply::Pause)
+        }
+        RunRequest::SetProcesses { number } => runs.activity(number)?.set_processes(fd).map(|()| RunReply::Done),
+        RunRequest::ListUndos { number, skip } => {
+            let undos = StepLog::read(&runs.ledger, &context.run(number)?)?.undos;
+            Ok(RunReply::Undos(undos.into_iter().skip(skip).map(|undo| undo.record).collect()))
+        }
+        RunRequest::Timeline { runs, step } => Ok(RunReply::Timeline(Box::new(timeline::list(context, &runs, step)?))),
+        RunRequest::DiffStep { runs, step, selection, detail } => {
+            let part = RunPart::Step(step);
+            let run = timeline::only_run(context, &runs, part)?;
+            timeline::send_diff(context, &run, part, &selection, Format::Report(detail), parts).map(|()| RunReply::Done)
+        }
+        RunRequest::DiffSides { runs, part, selection } => {
+            let run = timeline::only_run(context, &runs, part)?;
+            timeline::send_diff(context, &run, part, &selection, Format::Sides, parts).map(|()| RunReply::Done)
+        }
+        RunRequest::ListChoices { runs, scope } => revert::choices(context, &runs, &scope),
+        RunRequest::Revert { runs, scope, dry_run } => revert::answer(context, &runs, &scope, dry_run),
         RunRequest::Report { number, connections, applied } => {
             let run = context.run(number)?;
             services.record_connections(&run.agent, run.generation, &connections)?;
@@ -139,7 +174,7 @@ pub(crate) fn check_containment(context: &Context<'_>, request: &Request) -> Cod
 }
 
 /// In a private volume, answers the requests about branches and undo, since those mean its tracked directories. In
-/// another, answers the undo of an agent that has held changes.
+/// another, answers the undo of an agent that has numbered runs.
 pub(crate) fn answer_for_tracked(
     context: &Context<'_>,
     request: &Request,
@@ -171,8 +206,7 @@ pub(crate) fn answer_for_tracked(
     let paths: Vec<_> =
         paths.iter().map(|path| PathArgument { typed: path.clone(), absolute: Some(path.clone()) }).collect();
     context.runs.recover();
-    let info =
-        undo::undo(context, &selector, UndoOptions { since: 0, paths: &paths, dry_run: *dry_run, force: false })?;
+    let info = undo::undo(context, &selector, UndoOptions::since(0, &paths, *dry_run))?;
     Ok(Some(Reply::Services { answer: Response::Undone(info) }))
 }
 
@@ -189,7 +223,7 @@ impl Context<'_> {
         Ok(self.served.volume.service_manager().handle(self.caller, &request, self.mounts)?)
     }
 
-    fn run(&self, number: u64) -> CodedResult<RunStatus> {
+    pub(super) fn run(&self, number: u64) -> CodedResult<RunStatus> {
         self.runs.own(self.served.volume.service_manager(), self.caller, number)
     }
 
@@ -291,6 +325,7 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
         generation: run.generation,
         keep_sec: new.keep_sec,
         tracked,
+        activity: Default::default(),
         allowed,
         applied: 0,
         ports: Default::default(),
@@ -427,9 +462,9 @@ pub(super) fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<Ru
 /// Adds the size of its diff to a run, and remembers it if the run has ended.
 pub(super) fn counted(context: &Context<'_>, mut run: RunStatus) -> RunStatus {
     if run.changes.is_none() && run.state != RunState::Expired {
-        let counted = context.history(&run).count();
-        match counted {
-            Ok(Counted { counts, notices }) => {
+        let mut notices = Vec::new();
+        match count(context, &run, &mut notices) {
+            Ok(counts) => {
                 run.changes = Some(counts);
                 run.notices.extend(notices);
             }
@@ -445,18 +480,12 @@ pub(super) fn counted(context: &Context<'_>, mut run: RunStatus) -> RunStatus {
     run
 }
 
-fn checkpoint(context: &Context<'_>, number: u64) -> CodedResult<u32> {
-    let runs = context.runs;
-    let _one_at_a_time = runs.starting.lock();
-    let run = context.run(number)?;
-    let keep_sec = runs.active.lock().get(&number).map(|active| active.keep_sec);
-    let keep_sec = keep_sec.ok_or_else(|| error!(InvalidState, "run {number} has ended"))?;
-    // Pages that are written back add events, which belong before the checkpoint.
-    runs.write_back(&run.directory.0)?;
-    runs.held.settle(number, Some(run.points.len() as u32))?;
-    let after_event = context.log_end()?;
-    let snapshots = context.history(&run).checkpoint(keep_sec)?;
-    runs.ledger
-        .change(number, true, |run| run.points.push(RunPointStatus { after_event, snapshots, is_undone: false }))?;
-    Ok(run.points.len() as u32)
+/// Returns the size of a run's whole diff, and adds the notices about it.
+fn count(context: &Context<'_>, run: &RunStatus, notices: &mut Vec<String>) -> CodedResult<ChangeCounts> {
+    let log = StepLog::read(&context.runs.ledger, run)?;
+    let history = context.history(run);
+    let reader = history.reader()?;
+    let diffs = reader(log.extent(RunPart::Since(0))?, &PathSelection::default())?;
+    notices.extend(diffs.iter().filter_map(|diff| diff.notice.clone()));
+    Ok(RunDiff::count(&diffs))
 }

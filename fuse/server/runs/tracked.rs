@@ -11,19 +11,23 @@ use std::sync::Arc;
 
 use nexus::remote::messages::status_name;
 use nexus_control::{
-    ChangeCounts, ChangedPath, DiffDetail, DirectoryIdentity, OmittedPath, Parts, PathArgument, PathSelection, RawPath,
-    RunKind, RunState, RunStatus,
+    ChangedPath, DiffDetail, DirectoryIdentity, OmittedPath, Parts, PathArgument, PathSelection, RawPath, RunKind,
+    RunPart, RunState, RunStatus, StepCause,
 };
 use nexus_errors::{CodedError, CodedResult, Context as _, error};
-use nexus_hostfs::{Change, Diff, FileNumber, Filter, HostFs, LINKED_GIT_DIR, Recorder, Tree, UndoRequest, shown_path};
+use nexus_hostfs::{
+    Change, Diff, FileNumber, Filter, HostFs, LINKED_GIT_DIR, Recorder, Revert, Span, Tree, UndoRequest, shown_path,
+};
 use nexus_kernel::FileId;
-use nexus_kernel::model::FileKind;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{UndoInfo, UndoLine};
+use nexus_services::steps::TextChange;
 use nexus_services::{Tracked, UndoAction, UndoChange, UndoNote, undo_summary};
 
-use super::history::{Counted, MAX_COUNTED_FILES, RunHistory, UndoOptions, Version, runnable_notice, version_status};
+use super::diffs::{Changes, RunDiff};
+use super::history::{Reader, RunHistory, UndoOptions, Version, runnable_notice, version_status};
 use super::ledger::{RunBudget, Unlimited};
+use super::steps::log::StepLog;
 use super::{Context, Runs, TrackedRun, now_sec};
 use crate::admission::naming;
 use crate::served::open_files::{self, OpenFile};
@@ -41,62 +45,50 @@ pub(super) struct TrackedHistory<'a> {
     pub run: &'a RunStatus,
 }
 
-impl RunHistory for TrackedHistory<'_> {
-    fn diff(
-        &self,
-        since: u32,
-        selection: &PathSelection,
-        detail: DiffDetail,
-        parts: &mut Parts<'_>,
-    ) -> CodedResult<()> {
-        let TrackedHistory { context, run } = *self;
-        let runs = context.runs;
-        runs.write_back(&run.directory.0)?;
-        let _reading = runs.ledger.reading.lock();
-        let selection = PathSelection { paths: in_tree(run, &selection.paths), ..selection.clone() };
-        let filter = filter(&selection, &run.directory.0, &format!("run {}", run.number))?;
-        let mut diff = Diff::of_run(&*recorder(runs, run)?, since, &filter)?;
-        if run.state == RunState::Undone {
-            diff.notes.push(format!("run {} has been undone", run.number));
-        }
-        diff.notes.extend(runnable_notice(run, &diff.runnable));
-        send_diff(diff, detail, parts)
+impl TrackedHistory<'_> {
+    fn active_recorder(&self) -> Option<Arc<Recorder>> {
+        Some(self.context.runs.active.lock().get(&self.run.number)?.tracked.as_ref()?.recorder.clone())
     }
+}
 
-    fn count(&self) -> CodedResult<Counted> {
+impl RunHistory for TrackedHistory<'_> {
+    fn reader(&self) -> CodedResult<Reader<'_>> {
         let TrackedHistory { context, run } = *self;
         let runs = context.runs;
-        let _reading = runs.ledger.reading.lock();
-        let diff = Diff::of_run(&*recorder(runs, run)?, 0, &Filter::default())?;
-        let files: Vec<_> = diff
-            .changes
-            .iter()
-            .filter(|change| change.kind() != FileKind::Directory || change.old_path.is_some())
-            .collect();
-        let sum = || {
-            files
-                .iter()
-                .filter_map(|change| change.line_counts())
-                .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
-        };
-        let count = files.len() as u64;
-        let counts = ChangeCounts {
-            files: count,
-            lines: (count <= MAX_COUNTED_FILES).then(sum),
-            ignored: diff.left_out.len() as u64,
-        };
-        Ok(Counted { counts, notices: Vec::from_iter(runnable_notice(run, &diff.runnable)) })
+        let reading = runs.ledger.reading.lock();
+        let recorder = recorder(runs, run)?;
+        Ok(Box::new(move |extent, selection| {
+            let _reading = &reading;
+            let selection = PathSelection { paths: in_tree(run, &selection.paths), ..selection.clone() };
+            let filter = filter(&selection, &run.directory.0, &format!("run {}", run.number))?;
+            let mut diff = Diff::of_span(&recorder, extent.span(), &filter)?;
+            if run.state == RunState::Undone {
+                diff.notes.push(format!("run {} has been undone", run.number));
+            }
+            let notice = runnable_notice(run, &diff.runnable);
+            Ok(vec![RunDiff { changes: Changes::OnHost(Box::new(diff)), top: run.directory.0.clone(), notice }])
+        }))
     }
 
     fn undo(&self, options: UndoOptions<'_>, own_numbers: &mut Vec<u64>) -> CodedResult<UndoInfo> {
         undo(self.context, self.run, options, own_numbers)
     }
 
-    fn checkpoint(&self, _keep_sec: u64) -> CodedResult<Vec<String>> {
-        let number = self.run.number;
-        let tracked = self.context.runs.active.lock().get(&number).and_then(|active| active.tracked.clone());
-        tracked.ok_or_else(|| error!(InvalidState, "run {number} has ended"))?.recorder.checkpoint()?;
+    fn add_point(&self, cause: StepCause, _keep_sec: u64) -> CodedResult<Vec<String>> {
+        let recorder =
+            self.active_recorder().ok_or_else(|| error!(InvalidState, "run {} has ended", self.run.number))?;
+        // A change fails if its old version cannot be saved, which a mere pause must not bring about.
+        if cause == StepCause::Pause
+            && recorder.saved_bytes().saturating_add(recorder.left_bytes()) > self.context.runs.ledger.spare_bytes()
+        {
+            return Err(error!(LimitExceeded, "their versions would take too much space"));
+        }
+        recorder.checkpoint()?;
         Ok(Vec::new())
+    }
+
+    fn last_point(&self) -> Option<u32> {
+        Some(self.active_recorder()?.checkpoints())
     }
 
     fn may_concern(&self, path: &PathArgument) -> bool {
@@ -116,10 +108,11 @@ impl RunHistory for TrackedHistory<'_> {
         )?
         .concat();
         let mut all = Vec::new();
+        let log = StepLog::read(&context.runs.ledger, run)?;
         for saved in nexus_hostfs::saved_versions(&recorder, &path)? {
             let mut status = version_status(run, &all, saved.stat());
             status.is_left = saved.is_left;
-            status.checkpoint = saved.checkpoint;
+            status.checkpoint = log.checkpoint_at(saved.checkpoint);
             status.is_saved = saved.is_saved();
             all.push(Version {
                 status,
@@ -392,14 +385,18 @@ fn undo(
     options: UndoOptions<'_>,
     own_numbers: &mut Vec<u64>,
 ) -> CodedResult<UndoInfo> {
-    let UndoOptions { since, paths, dry_run, force } = options;
+    let UndoOptions { part, paths, dry_run, force, picker } = options;
     let runs = context.runs;
+    let Span { since, until } = StepLog::read(&runs.ledger, run)?.extent(part)?.span();
     let dir = &run.directory.0;
     runs.write_back(dir)?;
     let _reading = runs.ledger.reading.lock();
     let recorder = recorder(runs, run)?;
     let mut own =
         OwnChanges::new(runs, RunKind::Undo, dir, run.branch.as_deref(), format!("undo --run {}", run.number));
+    if let RunPart::Step(step) = part {
+        own.status.command += &format!(" --step {step}");
+    }
     own.status.undoes = Some(run.number);
     own.status.is_forced = force;
     own.status.repository.clone_from(&run.repository);
@@ -410,16 +407,23 @@ fn undo(
     let is_counted = !recorder.is_empty();
     let request =
         UndoRequest { paths: &named, since, dry_run, is_open: &open_file_test(), new_recorder: &|| own.begin() };
-    let outcome =
-        if force { nexus_hostfs::force_undo(&recorder, &request) } else { nexus_hostfs::undo(&recorder, &request) };
+    let repository = run.repository.as_ref().map(|path| &*path.0);
+    let place =
+        |path: &Path| dir.join(shown_path(path.as_os_str().as_bytes(), repository)).components().collect::<PathBuf>();
+    let pick = picker
+        .map(|picker| move |change: TextChange<'_>| (picker.text)(TextChange { path: &place(change.path), ..change }));
+    let outcome = if options.checkpoint().is_none() {
+        nexus_hostfs::revert(&recorder, &request, Revert { until, force, pick: pick.as_ref().map(|pick| pick as _) })
+    } else if force {
+        nexus_hostfs::force_undo(&recorder, &request)
+    } else {
+        nexus_hostfs::undo(&recorder, &request)
+    };
     own_numbers.extend(own.finish()?);
     let outcome = outcome.with_context(|| format!("cannot undo run {}", run.number))?;
     if run.state != RunState::Running {
         runs.ledger.change(run.number, false, |run| run.saved_bytes = recorder.saved_bytes())?;
     }
-    let repository = run.repository.as_ref().map(|path| &*path.0);
-    let place =
-        |path: &Path| dir.join(shown_path(path.as_os_str().as_bytes(), repository)).components().collect::<PathBuf>();
     outcome.open_database.map_or(Ok(()), |database| Err(database_in_use(&place(&database))))?;
     let failures: Vec<_> =
         outcome.failures.into_iter().map(|note| UndoNote { path: place(&note.path), ..note }).collect();
@@ -430,6 +434,9 @@ fn undo(
         action: if let UndoAction::MovedBack(from) = action { UndoAction::MovedBack(place(&from)) } else { action },
     });
     let shown: Vec<_> = shown.collect();
+    if let Some(picker) = picker {
+        (picker.changes)(&shown);
+    }
     let kept: Vec<_> = outcome.kept.iter().map(|path| RawPath(place(path))).collect();
     let mut notes: Vec<_> = outcome
         .notes

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use nexus_control::{PathArgument, Reply, Request, RunReply, RunSelector, RunState, RunStatus};
+use nexus_control::{PathArgument, Reply, Request, RunPart, RunReply, RunSelector, RunState, RunStatus};
 use nexus_errors::{CodedError, CodedResult};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{self, Response, UndoInfo};
 
 use super::history::UndoOptions;
 use super::requests::{Covered, counted, covered, find, run_before, since_for};
+use super::steps::revert;
 use super::{Context, held};
 
 pub(super) fn answer(context: &Context<'_>, selector: &RunSelector, options: UndoOptions<'_>) -> CodedResult<RunReply> {
@@ -18,7 +19,8 @@ pub(super) fn answer(context: &Context<'_>, selector: &RunSelector, options: Und
 
 /// Undoes runs, newest first.
 pub(super) fn undo(context: &Context<'_>, selector: &RunSelector, options: UndoOptions<'_>) -> CodedResult<UndoInfo> {
-    let Covered { mut runs, note } = covered(context, selector, options.since)?;
+    let since = options.checkpoint().unwrap_or(0);
+    let Covered { mut runs, note } = covered(context, selector, since)?;
     if let RunSelector::Agent(_) = selector {
         runs.retain(|run| run.state != RunState::Undone);
     }
@@ -38,15 +40,8 @@ pub(super) fn undo(context: &Context<'_>, selector: &RunSelector, options: UndoO
         if paths.is_empty() && !options.paths.is_empty() {
             continue;
         }
-        let options = UndoOptions { paths: &paths, since: since_for(run, options.since), ..options };
-        let run = &if options.dry_run { run.clone() } else { counted(context, run.clone()) };
-        let of_held = held::undo(context, run, options).map_err(|error| with_way_back(error, &own_numbers))?;
-        let one = context.history(run).undo(options, &mut own_numbers);
-        let mut one = one.map_err(|error| with_way_back(error, &own_numbers))?;
-        if !options.dry_run {
-            held::renew(context, run);
-        }
-        add_held(&mut one, of_held);
+        let options = UndoOptions { paths: &paths, part: RunPart::Since(since_for(run, since)), ..options };
+        let one = undo_one(context, run, options, &mut own_numbers)?;
         changed_dirs.extend((one.restored_count > 0).then(|| printable(&run.directory.0).to_string()));
         with_conflicts.extend((one.kept_count > 0).then_some(run.number));
         add(&mut all, one);
@@ -58,19 +53,39 @@ pub(super) fn undo(context: &Context<'_>, selector: &RunSelector, options: UndoO
         all.notes
             .push(format!("these runs were in {count} projects: {}{advice}", Vec::from_iter(changed_dirs).join(", ")));
     }
-    all.notes.extend(way_back(&own_numbers).map(|command| format!("for a day, {command} takes this undo back")));
+    all.notes.extend(way_back_note(&own_numbers));
     if all.restored_count == 0 {
         let before = run_before(context, selector);
         all.notes.extend(before.map(|number| format!("`nexus-fuse undo --run {number}` undoes the run before")));
     } else if !options.dry_run && options.paths.is_empty() {
         for run in &runs {
-            mark_undone(context, run, since_for(run, options.since), with_conflicts.contains(&run.number))?;
+            mark_undone(context, run, since_for(run, since), with_conflicts.contains(&run.number))?;
         }
     }
     Ok(all)
 }
 
-/// The services undo an agent in a volume, and know nothing of held changes. Returns `None` if it has none.
+/// Undoes one run or a part of it, with what that has held. See [`RunHistory::undo`](super::history::RunHistory::undo).
+pub(super) fn undo_one(
+    context: &Context<'_>,
+    run: &RunStatus,
+    options: UndoOptions<'_>,
+    own_numbers: &mut Vec<u64>,
+) -> CodedResult<UndoInfo> {
+    let run = &if options.dry_run { run.clone() } else { counted(context, run.clone()) };
+    let earlier = own_numbers.len();
+    let of_held = held::undo(context, run, options).map_err(|error| with_way_back(error, own_numbers))?;
+    let info = context.history(run).undo(options, own_numbers);
+    let mut info = info.map_err(|error| with_way_back(error, own_numbers))?;
+    if !options.dry_run {
+        held::renew(context, run);
+    }
+    add_held(&mut info, of_held);
+    revert::record(context, run, options, own_numbers.get(earlier..).unwrap_or_default(), &mut info);
+    Ok(info)
+}
+
+/// The services undo an agent in a volume, and know nothing of held changes or steps. Returns `None` if it has no numbered run.
 pub(super) fn of_agent_in_volume(context: &Context<'_>, request: &Request) -> CodedResult<Option<Reply>> {
     let Request::Services { ask } = request else { return Ok(None) };
     let (api::Request::Undo { agent, last, dry_run } | api::Request::UndoPaths { agent, last, dry_run, .. }) = ask
@@ -82,19 +97,19 @@ pub(super) fn of_agent_in_volume(context: &Context<'_>, request: &Request) -> Co
         arguments.extend(paths.iter().map(|path| PathArgument { typed: path.clone(), absolute: Some(path.clone()) }));
     }
     let selector = if *last { RunSelector::LastOf(agent.clone()) } else { RunSelector::Agent(agent.clone()) };
-    let mut of_held = UndoInfo::default();
-    for run in find(context, &selector).unwrap_or_default().iter().rev() {
-        add(
-            &mut of_held,
-            held::undo(context, run, UndoOptions { since: 0, paths: &arguments, dry_run: *dry_run, force: false })?,
-        );
-    }
-    if of_held.restored_count + of_held.kept_count == 0 {
+    let runs = find(context, &selector).unwrap_or_default();
+    if runs.is_empty() {
         return Ok(None);
+    }
+    let options = UndoOptions::since(0, &arguments, *dry_run);
+    let mut of_held = UndoInfo::default();
+    for run in runs.iter().rev() {
+        add(&mut of_held, held::undo(context, run, options)?);
     }
     let mut answer = context.ask(ask.clone())?;
     if let Response::Undone(info) = &mut answer {
         add_held(info, of_held);
+        runs.iter().for_each(|run| revert::record(context, run, options, &[], info));
     }
     Ok(Some(Reply::Services { answer }))
 }
@@ -112,6 +127,10 @@ fn add_held(info: &mut UndoInfo, of_held: UndoInfo) {
 fn way_back(own_numbers: &[u64]) -> Option<String> {
     let numbers: Vec<_> = own_numbers.iter().map(u64::to_string).collect();
     (!numbers.is_empty()).then(|| format!("`nexus-fuse undo --run {}`", numbers.join(",")))
+}
+
+pub(super) fn way_back_note(own_numbers: &[u64]) -> Option<String> {
+    way_back(own_numbers).map(|command| format!("for a day, {command} takes this undo back"))
 }
 
 /// Says how to take back the part of a failed undo or merge that has been applied.

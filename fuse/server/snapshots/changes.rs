@@ -260,7 +260,7 @@ pub fn kind_name(kind: FileKind) -> &'static str {
     }
 }
 
-fn changed_path(change: &PathChange, lines: Option<(u64, u64)>) -> ChangedPath {
+pub fn changed_path(change: &PathChange, lines: Option<(u64, u64)>) -> ChangedPath {
     ChangedPath {
         status: status_name(change.status).to_owned(),
         path: RawPath(change.path.clone()),

@@ -98,11 +98,16 @@ impl Diff {
         patch_text::write(&self.old, &self.new, &self.delta, BinaryFiles::Included, out)
     }
 
+    /// Returns the old and the new text of a change, or `None` if a side is not text or is unreadable.
+    #[doc(hidden)]
+    pub fn texts(&self, change: &PathChange) -> Option<[Vec<u8>; 2]> {
+        let read = |view, ino: Option<Ino>| ino.map_or(Some(Vec::new()), |ino| lines_of(view, ino).ok().flatten());
+        Some([read(&self.old.view, change.old)?, read(&self.new.view, change.new)?])
+    }
+
     /// Returns the numbers of lines that a change adds and removes, or `None` if a side is not text or is unreadable.
     pub fn line_counts(&self, change: &PathChange) -> Option<(u64, u64)> {
-        let read = |view, ino: Option<Ino>| ino.map_or(Some(Vec::new()), |ino| lines_of(view, ino).ok().flatten());
-        let old = read(&self.old.view, change.old)?;
-        let new = read(&self.new.view, change.new)?;
+        let [old, new] = self.texts(change)?;
         let edits = text::edits(&text::lines(&old), &text::lines(&new));
         Some(edits.iter().fold((0, 0), |sum, edit| (sum.0 + edit.new.len() as u64, sum.1 + edit.old.len() as u64)))
     }

@@ -38,7 +38,7 @@ pub use types::{
     MergeReport, Omission, PathChange, PathFilter, RestorePreview, RestoreReport, Side, UndoReport, UndoRequest,
     UnmergedWork,
 };
-pub use undo::{RunDetails, Touched};
+pub use undo::{RevertOptions, RunDetails, Touched};
 
 pub use crate::rules::MAX_TEXT_BYTES;
 use crate::rules::{filter, path};

@@ -19,7 +19,7 @@ use super::run_steps::{MoveBack, RunVersions};
 use super::steps::{Changes, Step, base_of, target_of};
 use super::three_way::{Policy, carry};
 use crate::disk::{OwnerAccess, shown_path, split};
-use crate::record::{Content, Move, Renamed};
+use crate::record::{Content, Move, Renamed, Span};
 use crate::recorder::Recorder;
 use crate::tree::Tree;
 
@@ -144,6 +144,14 @@ impl Change {
         Some(edits.iter().fold((0, 0), |sum, edit| (sum.0 + edit.new.len() as u64, sum.1 + edit.old.len() as u64)))
     }
 
+    /// The old and the new text, if both sides are text.
+    #[doc(hidden)]
+    pub fn whole_texts(&self) -> Option<[Vec<u8>; 2]> {
+        let [old, _] = Change::new(&self.path, self.old.clone(), None).texts();
+        let [_, new] = Change::new(&self.path, None, self.new.clone()).texts();
+        Some([old?, new?])
+    }
+
     /// What a patch shows as the lines of each side.
     fn texts(&self) -> [Option<Vec<u8>>; 2] {
         let has_same_content = self
@@ -218,16 +226,23 @@ fn quoted(path: &[u8], repository: Option<&Path>) -> String {
 impl Diff {
     /// What a run has done since one of its checkpoints, without what others did in between.
     pub fn of_run(run: &Recorder, since: u32, filter: &Filter) -> Result<Diff> {
+        Diff::of_span(run, Span::since(since), filter)
+    }
+
+    /// What a part of a run has done, without what others did in between.
+    #[doc(hidden)]
+    pub fn of_span(run: &Recorder, span: Span, filter: &Filter) -> Result<Diff> {
         let _access = OwnerAccess::begin();
         let mut recording = run.lock();
         recording.settle_all()?;
         let is_named_inside = |dir: &Vec<u8>| filter.paths.iter().any(|named| named != dir && is_within(named, dir));
         let move_back = |moved: &Move| match moved.is_small {
+            _ if !span.covers(moved.checkpoint) => MoveBack::Later,
             true => MoveBack::RecordedFiles,
             false if is_named_inside(&moved.paths.from) => MoveBack::Files,
             false => MoveBack::Whole,
         };
-        let reverting = RunVersions::new(&run.tree, &run.store, recording.record()).reverting(since, &move_back)?;
+        let reverting = RunVersions::new(&run.tree, &run.store, recording.record()).reverting(span, &move_back)?;
         drop(recording);
         let mut changes =
             Changes { renames: reverting.renames.iter().map(Renamed::reversed).collect(), ..Changes::default() };

@@ -27,5 +27,6 @@ pub use merge::commits::{
 };
 pub use merge::{MergeOutcome, MergeRequest, merge, unmerged_work};
 pub use plan::IsOpen;
+pub use undo::revert::{Revert, revert};
 pub use undo::{UndoOutcome, UndoRequest, force_undo, undo};
 pub use versions::{SavedVersion, saved_versions};

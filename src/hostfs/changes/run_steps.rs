@@ -11,9 +11,9 @@ use nexus_history::rules::path::{entries_within, join, lineage};
 use nexus_kernel::Result;
 
 use super::file::{File, Source};
-use super::steps::{Changes, Doubt, Step};
+use super::steps::{Changes, Doubt, Step, Steps, base_of, target_of};
 use crate::disk::split;
-use crate::record::{Blob, Content, Interval, Move, Record, Renamed, Store, Stored, Version};
+use crate::record::{Blob, Content, Interval, Move, Record, Renamed, Span, Store, Stored, Version};
 use crate::tree::Tree;
 
 /// What becomes of a directory that the run has moved as a whole.
@@ -21,6 +21,8 @@ use crate::tree::Tree;
 pub enum MoveBack {
     /// It stays where it is.
     No,
+    /// It has not happened yet.
+    Later,
     /// As a whole if possible, or else with each file that it has now or has had.
     Whole,
     /// With each file that it has now or has had.
@@ -57,11 +59,11 @@ impl<'a> RunVersions<'a> {
         RunVersions { tree, store, record, origins, holders }
     }
 
-    /// Returns the steps that take back all from the checkpoint `since` on.
-    pub fn reverting(&self, since: u32, move_back: &dyn Fn(&Move) -> MoveBack) -> Result<Changes> {
+    /// Returns the steps that take back a part of the run. `move_back` is also asked about the moves after it.
+    pub fn reverting(&self, span: Span, move_back: &dyn Fn(&Move) -> MoveBack) -> Result<Changes> {
         let mut changes = Changes::of_record(self.record);
         for (path, intervals) in &self.record.paths {
-            let due = intervals.iter().rev().take_while(|one| one.checkpoint >= since);
+            let due = intervals.iter().rev().take_while(|one| one.checkpoint >= span.since).filter(|one| span.has(one));
             let mut steps = due.map(|one| self.step(path, one)).collect::<Result<Vec<_>>>()?;
             steps.shrink_to_fit();
             let Some(oldest) = steps.last() else { continue };
@@ -70,8 +72,12 @@ impl<'a> RunVersions<'a> {
             changes.renames.extend(self.record.origin(path).or_else(by_blob).map(|origin| Renamed::new(path, &origin)));
             changes.steps.insert(path.clone(), steps);
         }
-        for moved in self.record.moves.iter().filter(|moved| moved.checkpoint >= since) {
+        if span.until.is_some() {
+            changes.renames.splice(..0, renames_by_blob(&changes.steps));
+        }
+        for moved in self.record.moves.iter().filter(|moved| moved.checkpoint >= span.since) {
             match move_back(moved) {
+                MoveBack::Later => {}
                 MoveBack::No => follow(moved, &mut changes),
                 MoveBack::Whole if self.can_move_back(moved)? => {
                     follow(moved, &mut changes);
@@ -117,7 +123,16 @@ impl<'a> RunVersions<'a> {
         for path in paths {
             let arrived = match changes.of(&path).last() {
                 Some(oldest) => oldest.target.clone(),
-                None => File::now(self.tree, &path)?,
+                // Only a later step can have changed it.
+                None => match self
+                    .record
+                    .paths
+                    .get(&path)
+                    .and_then(|all| all.iter().find(|one| one.sequence > moved.sequence))
+                {
+                    Some(later) => self.step(&path, later)?.target,
+                    None => File::now(self.tree, &path)?,
+                },
             };
             if arrived.is_none() {
                 continue;
@@ -204,6 +219,13 @@ impl<'a> RunVersions<'a> {
             blob = stored.blob;
         }
     }
+}
+
+/// Pairs the paths between which an unchanged file moves. The record knows only the first and the last path of a file.
+fn renames_by_blob(steps: &Steps) -> Vec<Renamed> {
+    let found: HashMap<_, _> =
+        steps.iter().filter_map(|(path, steps)| Some((target_of(steps)?.blob()?, path))).collect();
+    steps.iter().filter_map(|(path, steps)| Some(Renamed::new(path, found.get(&base_of(steps)?.blob()?)?))).collect()
 }
 
 /// Takes the steps from before a move to where their files are now.

@@ -24,7 +24,7 @@ pub enum Entry {
     /// Others have changed the path too, and their changes cannot be told from the run's. In a branch: they changed it
     /// between the start of the branch and its first change there.
     Mixed { path: Vec<u8> },
-    /// The next checkpoint begins.
+    /// The next checkpoint begins. Each step of a run is one here.
     Checkpoint,
     /// All earlier entries, and the files that they describe, are durable.
     Synced,
@@ -56,6 +56,8 @@ pub enum Entry {
     Names { dir: Vec<u8>, hashes: Vec<u64> },
     /// What the git index at this path staged then.
     Staged { path: Vec<u8>, digest: Digest },
+    /// The changes of a revert begin or end. No interval goes on past this entry.
+    Reverting(bool),
 }
 
 impl Entry {
@@ -138,6 +140,32 @@ pub struct Interval {
     pub is_mixed: bool,
     /// A power cut may have lost a part of it.
     pub is_uncertain: bool,
+    /// It takes back a step or some hunks.
+    pub is_revert: bool,
+}
+
+/// A part of a run, by the checkpoints of its record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Span {
+    /// The checkpoint at its start.
+    pub since: u32,
+    /// If it is one step, the checkpoint at its end, which may be still to come. A step includes no revert.
+    pub until: Option<u32>,
+}
+
+impl Span {
+    /// All after a checkpoint.
+    pub fn since(since: u32) -> Span {
+        Span { since, until: None }
+    }
+
+    pub(crate) fn covers(self, checkpoint: u32) -> bool {
+        checkpoint >= self.since && self.until.is_none_or(|until| checkpoint < until)
+    }
+
+    pub(crate) fn has(self, interval: &Interval) -> bool {
+        self.covers(interval.checkpoint) && !(interval.is_revert && self.until.is_some())
+    }
 }
 
 /// All that a journal says.
@@ -166,6 +194,9 @@ pub struct Record {
     /// The paths that have changed since the last sync.
     pub unsynced: HashSet<Vec<u8>>,
     pub had_power_cut: bool,
+    is_reverting: bool,
+    /// The number of the last [`Entry::Reverting`].
+    pub last_revert: u64,
     pub(super) boot: String,
     entries: u64,
     last_blob: u64,
@@ -253,6 +284,7 @@ impl Record {
                     is_open: true,
                     is_mixed: false,
                     is_uncertain: false,
+                    is_revert: self.is_reverting,
                 })
             }
             Entry::Resumed { path } => {
@@ -273,6 +305,10 @@ impl Record {
                 }
             }
             Entry::Checkpoint => self.checkpoint += 1,
+            Entry::Reverting(is_reverting) => {
+                self.is_reverting = is_reverting;
+                self.last_revert = self.entries;
+            }
             Entry::Synced => self.unsynced.clear(),
             Entry::PowerCut => {
                 self.had_power_cut = true;

@@ -5,7 +5,7 @@ mod journal;
 mod store;
 mod version;
 
-pub use entries::{Entry, Interval, Move, Pin, Record, Remainder, Renamed};
+pub use entries::{Entry, Interval, Move, Pin, Record, Remainder, Renamed, Span};
 pub use journal::Journal;
 pub use store::{Budget, LARGE_BYTES, Room, Store, evict_build_output};
 pub use version::{Blob, Content, Stored, Version};

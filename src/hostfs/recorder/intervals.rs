@@ -29,6 +29,21 @@ impl Recording<'_> {
         self.change_for(Purpose::Change, paths, change)
     }
 
+    /// Records what `apply` does to some paths, through another recorder, as a revert.
+    pub fn revert<T>(&mut self, paths: &[&[u8]], apply: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.append(Entry::Reverting(true))?;
+        let result = self.change_for(Purpose::Removal, paths, |this| {
+            paths.iter().try_for_each(|path| this.save_copy_at(path))?;
+            let applied = apply();
+            // The intervals follow a directory that has moved back, and end at their new paths.
+            this.notice_returned_directories()?;
+            Vec::from_iter(this.record().unsynced.iter().cloned()).iter().try_for_each(|path| this.end(path))?;
+            applied
+        });
+        let ended = self.append(Entry::Reverting(false)).and_then(|()| self.sync());
+        result.and_then(|applied| ended.map(|()| applied))
+    }
+
     pub(super) fn change_for<T>(
         &mut self,
         purpose: Purpose,
@@ -62,9 +77,10 @@ impl Recording<'_> {
         result
     }
 
-    /// The last interval of a path, unless a checkpoint has ended it.
+    /// The last interval of a path, unless a checkpoint or a revert has ended it.
     pub(super) fn current(&self, path: &[u8]) -> Option<&Interval> {
-        self.record().last(path).filter(|last| last.checkpoint == self.record().checkpoint)
+        let record = self.record();
+        record.last(path).filter(|last| last.checkpoint == record.checkpoint && last.sequence > record.last_revert)
     }
 
     /// Whether nobody else has changed a path in its current interval.

@@ -185,6 +185,14 @@ impl Recorder {
         self.store.used_bytes()
     }
 
+    /// The size of the files that the run has left. After a checkpoint, changing them again would save that much more.
+    #[doc(hidden)]
+    pub fn left_bytes(&self) -> u64 {
+        let recording = self.lock();
+        let left = recording.record().paths.values().filter_map(|all| all.last()?.left.as_ref()?.stored());
+        left.fold(0, |sum, stored| sum.saturating_add(stored.size))
+    }
+
     /// The number of changes that failed because their old version could not be saved.
     pub fn refused_changes(&self) -> u64 {
         self.state.lock().refused

@@ -222,6 +222,16 @@ impl Agents {
         Ok(undoable.checkpoints.into_iter().map(|checkpoint| checkpoint.snapshot).collect())
     }
 
+    /// Returns the directories of a run that has versions kept in all of them, as its steps need.
+    pub fn versioned_dirs(&self, name: &str, generation: u64) -> Result<Vec<FileId>> {
+        let runs = Undoable::all(&mut self.db.read()?, name)?;
+        let Some(start) = runs.iter().rfind(|run| run.generation == generation) else { return Ok(Vec::new()) };
+        if start.checkpoints.iter().any(|checkpoint| !checkpoint.keeps_versions) {
+            return Err(refused!(Unsupported, "a zone keeps no versions for this run, so it has no steps"));
+        }
+        Ok(start.checkpoints.iter().filter_map(|checkpoint| self.tree.candidates(&checkpoint.dir).pop()).collect())
+    }
+
     /// Returns a warning for each zone in which a run cannot be undone, or only as far as nobody else changes the same
     /// files.
     pub fn run_warnings(&self, name: &str, generation: u64, mounts: &MountMap) -> Result<Vec<String>> {

@@ -4,19 +4,21 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
 use nexus_errors::CodedError;
-use nexus_kernel::{FileId, Ino};
+use nexus_kernel::query::journal::Touched;
+use nexus_kernel::{FileId, Ino, ZoneIndex};
 
 use super::runs::{Checkpoint, Undoable};
 use super::{Agents, is_running, store, undo_summary};
-use crate::api::{RawPath, UndoInfo};
+use crate::api::{Cause, RawPath, UndoInfo};
 use crate::db::Sql;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, refused};
 use crate::event_log::{self, LoggedRun};
 use crate::host::{MountMap, RunUndoRequest, RunUndone, join};
 use crate::principal::{Principal, checked_name};
 use crate::rebac::tuples;
+use crate::steps::{Revert, TextChange};
 use crate::tree::FileKey;
-use crate::undo_types::{LoggedChange, UndoAction, UndoChange};
+use crate::undo_types::{LoggedChange, Party, UndoAction, UndoChange};
 
 /// The most paths of each kind in the report of an undo.
 const MAX_REPORTED: usize = 1000;
@@ -44,6 +46,8 @@ pub struct UndoOptions<'a> {
     pub force: bool,
     /// Only what is at and below these paths.
     pub paths: Option<&'a [RawPath]>,
+    /// Only this part of the run that begins at `point`.
+    pub part: Option<Revert<'a>>,
 }
 
 impl Agents {
@@ -77,6 +81,7 @@ impl Agents {
             agents: self,
             mounts,
             name,
+            part: options.part,
             family: store::family(&mut sql, &principal)?.iter().map(Principal::to_string).collect(),
             dry_run: options.dry_run,
             force: options.force,
@@ -147,6 +152,7 @@ struct Undo<'a> {
     agents: &'a Agents,
     mounts: &'a MountMap,
     name: &'a str,
+    part: Option<Revert<'a>>,
     /// The agent and its sub-agents.
     family: Vec<String>,
     dry_run: bool,
@@ -175,9 +181,15 @@ impl Undo<'_> {
             first_entry: checkpoint.first_entry,
             agent: &Principal::Agent(self.name.to_owned()).to_string(),
             generation: run.generation,
-            family: &self.family,
+            family: &self.family.clone(),
             undone_before: checkpoint.undone_before,
+            last_of_step: None,
+            last_visited: None,
         };
+        if let Some(part) = self.part {
+            self.revert_part(&part, checkpoint, logged, zone)?;
+            return Ok(Outcome::Partial);
+        }
         let copy_journal = || tree.journal(zone).and_then(|_| log.copy_zone(zone));
         let read_log =
             |visit: &mut dyn FnMut(LoggedChange)| copy_journal().and_then(|_| log.visit_changes(&logged, visit));
@@ -234,6 +246,63 @@ impl Undo<'_> {
         Ok(if is_whole && self.paths.is_none() && !is_live { Outcome::Undone } else { Outcome::Partial })
     }
 
+    /// Takes back a step or some hunks in one zone. That is one more change of the run, so its record stays as it is.
+    fn revert_part(
+        &mut self,
+        part: &Revert<'_>,
+        checkpoint: &Checkpoint,
+        run: LoggedRun<'_>,
+        zone: ZoneIndex,
+    ) -> Result<()> {
+        let Agents { tree, log, host, .. } = self.agents;
+        let root = tree.path(FileId::new(zone, Ino::ROOT))?;
+        if !checkpoint.keeps_versions {
+            return Err(refused!(
+                Unsupported,
+                "the zone at {} has kept no versions for this run",
+                self.mounts.text(&root)
+            )
+            .hint("undo the whole run, or some paths"));
+        }
+        let until_now = LoggedRun { after_event: part.after_event, last_of_step: part.last_event, ..run };
+        let until_end = LoggedRun { last_visited: part.to.and(part.last_event), ..until_now };
+        let changes = || {
+            let mut own = Touched::default();
+            let mut others = Touched::default();
+            log.copy_zone(zone)?;
+            log.visit_changes(&until_now, &mut |change| {
+                if change.party == Party::Run { own.add(&change.entry) } else { others.add(&change.entry) }
+            })?;
+            Ok((own, others))
+        };
+        let paths = self.paths.as_ref().map(|paths| in_zone(paths, &root));
+        let request = RunUndoRequest {
+            zone,
+            snapshot: &checkpoint.snapshot,
+            reason: &(event_log::undo_detail(self.name, run.generation) + Cause::REVERT_SUFFIX),
+            dry_run: self.dry_run,
+            paths: paths.as_deref(),
+            finished: &[],
+            is_remainder: false,
+            changes: &changes,
+            read_log: Some(&|visit| log.copy_zone(zone).and_then(|()| log.visit_changes(&until_end, visit))),
+        };
+        let show = |path: &Path| self.mounts.show(&join(&root, path.as_os_str().as_encoded_bytes())).0;
+        let pick = part.picker.map(|picker| {
+            move |change: TextChange<'_>| (picker.text)(TextChange { path: &show(change.path), ..change })
+        });
+        let done = host.revert(&request, part, pick.as_ref().map(|pick| pick as _))?;
+        self.move_grants(checkpoint, &done.undone.successors);
+        if log.has_offline_changes(&checkpoint.dir.zone, part.after_event, run.family)? {
+            self.note(format!(
+                "what was changed in {} while that zone was offline is not undone",
+                self.mounts.text(&root)
+            ));
+        }
+        self.record(done, &root);
+        Ok(())
+    }
+
     /// Gives the grants and scopes of the inodes that are gone to those that have their files now.
     fn move_grants(&mut self, checkpoint: &Checkpoint, successors: &[(Ino, Ino)]) {
         let key = |ino: Ino| FileKey { ino: ino.0, ..checkpoint.dir };
@@ -266,7 +335,11 @@ impl Undo<'_> {
                 if let UndoAction::MovedBack(from) = action { UndoAction::MovedBack(show(&from)) } else { action };
             UndoChange { path: show(&path), action }
         });
-        self.info.summary.extend(undo_summary::of_changes(&shown.collect::<Vec<_>>()));
+        let shown: Vec<_> = shown.collect();
+        if let Some(Revert { picker: Some(picker), .. }) = self.part {
+            (picker.changes)(&shown);
+        }
+        self.info.summary.extend(undo_summary::of_changes(&shown));
         for note in done.notes {
             self.note(format!("{}: {}", self.mounts.text(&place(&note.path)), note.text));
         }

@@ -77,10 +77,13 @@ impl EventFacts {
 }
 
 impl Cause {
+    /// Ends the detail of an undo that takes back a step or some hunks.
+    pub(crate) const REVERT_SUFFIX: &str = " in part";
+
     /// The caller must know that `detail` is not a text that a user has chosen.
     pub(crate) fn decode(detail: &str) -> Option<Cause> {
         if let Some(run) = detail.strip_prefix("undo ") {
-            let (principal, generation) = run.split_once(" run ")?;
+            let (principal, generation) = run.trim_end_matches(Cause::REVERT_SUFFIX).split_once(" run ")?;
             return Some(Cause::Undo { principal: principal.to_owned(), generation: generation.parse().ok()? });
         }
         let (what, principal) = match detail.rsplit_once(" for ") {

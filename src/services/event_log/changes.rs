@@ -126,9 +126,21 @@ impl ChangeHistory for AuditLog {
         let mut has_gap = false;
         // A sub-agent's events do not name the run that they belong to, but a later run ends its views.
         let mut is_over = false;
-        self.each_change(run.after_event, changes_of(run.zone, run.first_entry), |event, undone| {
+        let mut wanted = changes_of(run.zone, run.first_entry);
+        if let Some(last) = run.last_visited {
+            wanted = wanted.and(column("seq").lte(last));
+        }
+        self.each_change(run.after_event, wanted, |event, undone| {
             has_gap |= event.op == "gap";
+            is_over |= run.last_of_step.is_some_and(|last| event.seq > last);
+            // A revert is a change of the run, and of none of its steps.
+            let counts_as_own = run.last_of_step.is_none()
+                && event.detail.ends_with(Cause::REVERT_SUFFIX)
+                && event.entry > run.undone_before;
             let party = match undone {
+                Some((agent, generation)) if counts_as_own && agent == run.agent && generation == run.generation => {
+                    Party::Run
+                }
                 Some((agent, _)) if is_mine(&agent) => Party::SameAgent,
                 _ if !is_mine(&event.principal) => Party::Others,
                 _ => {
@@ -211,6 +223,7 @@ impl AuditLog {
 }
 
 /// A run, and where its changes in one zone begin.
+#[derive(Clone, Copy)]
 pub struct LoggedRun<'a> {
     pub zone: &'a [u8; 16],
     /// All its events follow this one.
@@ -224,6 +237,10 @@ pub struct LoggedRun<'a> {
     pub family: &'a [String],
     /// Its changes before this entry of the journal have been undone already.
     pub undone_before: u64,
+    /// If only one step is meant, the last event that can be part of it.
+    pub last_of_step: Option<u64>,
+    /// [`ChangeHistory::visit_changes`] ends with this event.
+    pub last_visited: Option<u64>,
 }
 
 fn offline_changes_of(zone: &[u8; 16]) -> Expr {

@@ -255,7 +255,8 @@ impl Services {
             Request::Undo { agent, last, dry_run } | Request::UndoPaths { agent, last, dry_run, .. } => {
                 self.managed_agent(caller, agent)?;
                 let paths = if let Request::UndoPaths { paths, .. } = request { Some(&paths[..]) } else { None };
-                let options = UndoOptions { agent, last: *last, point: None, dry_run: *dry_run, force: false, paths };
+                let options =
+                    UndoOptions { agent, last: *last, point: None, dry_run: *dry_run, force: false, paths, part: None };
                 let authorize = |dir| self.require_subtree(caller, dir, Action::Write);
                 agents.undo(&options, &authorize, mounts).map(Response::Undone)
             }

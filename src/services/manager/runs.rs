@@ -1,5 +1,6 @@
 //! Starts runs, adds checkpoints to them, undoes them and records their connections, for the server that numbers them.
 
+use nexus_kernel::FileId;
 use nexus_kernel::model::{Author, JournalEntry};
 
 use super::Services;
@@ -10,6 +11,7 @@ use crate::event_log::EventLog;
 use crate::host::MountMap;
 use crate::namespaces::{Namespaces, Viewpoint};
 use crate::principal::{Caller, Principal};
+use crate::steps::Revert;
 use crate::tracked::Tracked;
 
 /// A run to start; see [`Request::StartRun`](crate::api::Request::StartRun).
@@ -122,7 +124,15 @@ impl Services {
     ) -> Result<UndoInfo> {
         self.load(Namespaces::NAME)?;
         let paths = Some(paths).filter(|paths| !paths.is_empty());
-        let options = UndoOptions { agent: point.agent, last: false, point: Some(point), dry_run, force: false, paths };
+        let options = UndoOptions {
+            agent: point.agent,
+            last: false,
+            point: Some(point),
+            dry_run,
+            force: false,
+            paths,
+            part: None,
+        };
         self.agents.undo(&options, &|dir| self.require_subtree(caller, dir, Action::Write), mounts)
     }
 
@@ -144,8 +154,40 @@ impl Services {
             dry_run,
             force: true,
             paths: Some(paths),
+            part: None,
         };
         self.agents.undo(&options, &|dir| self.require_subtree(caller, dir, Action::Write), mounts)
+    }
+
+    /// Takes back a step or some hunks of the run that began at `start`, under the conditions of [`Services::undo_from`].
+    #[doc(hidden)]
+    pub fn revert(
+        &self,
+        caller: &Caller,
+        start: RunPoint<'_>,
+        part: Revert<'_>,
+        paths: &[RawPath],
+        dry_run: bool,
+        mounts: &MountMap,
+    ) -> Result<UndoInfo> {
+        self.load(Namespaces::NAME)?;
+        let paths = Some(paths).filter(|paths| !paths.is_empty());
+        let options = UndoOptions {
+            agent: start.agent,
+            last: false,
+            point: Some(start),
+            dry_run,
+            force: part.force,
+            paths,
+            part: Some(part),
+        };
+        self.agents.undo(&options, &|dir| self.require_subtree(caller, dir, Action::Write), mounts)
+    }
+
+    /// Returns the directories of which each step of a run needs a snapshot.
+    #[doc(hidden)]
+    pub fn versioned_dirs(&self, agent: &str, generation: u64) -> Result<Vec<FileId>> {
+        self.agents.versioned_dirs(agent, generation)
     }
 
     /// Closes the view of a run, and records its end. The caller has checked who asks for that.

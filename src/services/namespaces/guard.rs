@@ -175,6 +175,11 @@ impl ViewGuard {
         }
     }
 
+    /// Tells the view's observer of a held change.
+    pub fn report_change(&self, thread: u32, rules: &PathRules) {
+        self.session.report_change(thread, None, &rules.place);
+    }
+
     pub fn record_denial(&self, rules: &PathRules, op: &str) {
         self.session.record_denial(Some(&rules.place), op);
     }

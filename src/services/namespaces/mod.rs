@@ -130,6 +130,12 @@ impl View {
         View { holder: Some(holder), ..self }
     }
 
+    /// Sets who hears of the view's changes. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn observe(&self, observer: Arc<dyn crate::steps::ChangeObserver>) {
+        let _ = self.session.observer.set(observer);
+    }
+
     /// What the view's run holds.
     #[doc(hidden)]
     pub fn holding(&self) -> Result<crate::api::Holding> {

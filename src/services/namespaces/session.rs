@@ -3,7 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::os::unix::ffi::OsStringExt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use nexus_kernel::model::{Author, JournalEntry, MAX_JOURNAL_PATH_BYTES};
@@ -17,6 +17,7 @@ use crate::api::Connection;
 use crate::error::{Error, Result};
 use crate::event_log::BRANCH_MARK;
 use crate::principal::Principal;
+use crate::steps::ChangeObserver;
 use crate::tasks::Task;
 use crate::tree::Tree;
 
@@ -37,6 +38,7 @@ pub struct ViewSession {
     /// What the view was opened for, if a service did that.
     pub task: Option<Task>,
     pub principal: Principal,
+    pub(super) observer: OnceLock<Arc<dyn ChangeObserver>>,
     service: Arc<Namespaces>,
     /// The principal's id when the view was opened.
     id: i64,
@@ -113,6 +115,7 @@ impl ViewSession {
             open_files: Mutex::default(),
             service,
             principal,
+            observer: OnceLock::new(),
             id,
             run,
             generation,
@@ -229,6 +232,13 @@ impl ViewSession {
         let entry = self.entry(op, Some(place), detail);
         let target = target.map(|target| path_in_zone(&self.tree, target).1).or(entry.target);
         self.service.log.note(JournalEntry { target, ..entry })
+    }
+
+    /// See [`ChangeObserver::changed`].
+    pub fn report_change(&self, thread: u32, written: Option<FileId>, place: &Place) {
+        if let Some(observer) = self.observer.get() {
+            observer.changed(thread, written, &|| self.tree.host_path(place.path()));
+        }
     }
 
     pub fn record_connection(&self, connection: &Connection) -> Result<()> {

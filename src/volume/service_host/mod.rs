@@ -12,13 +12,15 @@ use std::time::Duration;
 
 use nexus_errors::error;
 use nexus_history::{
-    MergeOptions, MergeOrigin, PathFilter, RunDetails, Selector, SnapshotManager, Touched, UndoRequest,
+    MergeOptions, MergeOrigin, PathFilter, RevertOptions, RunDetails, Selector, SnapshotManager, Touched, UndoReport,
+    UndoRequest,
 };
 use nexus_kernel::command::HistoryOp;
 use nexus_kernel::model::{Attempt, SnapshotKind};
 use nexus_kernel::ports::cache_store::CacheStore;
 use nexus_kernel::ports::record_store::RecordStore;
 use nexus_kernel::{Clock, FileId, Ino, NexusFs, ZoneIndex};
+use nexus_services::steps::{PickText, Revert};
 use nexus_services::{
     Error, Host, LoggedChange, MergeGuard, Merged, OpenedBranch, PatchRequest, Result, RunUndoRequest, RunUndone,
     ServiceRegistry, Services, Undone,
@@ -202,6 +204,28 @@ impl Host for VolumeHost {
         undo_run(&self.snapshots, run, true)
     }
 
+    fn revert(&self, run: &RunUndoRequest<'_>, part: &Revert<'_>, pick: Option<PickText<'_>>) -> Result<RunUndone> {
+        let all = self.snapshots.list(false).map_err(refused)?;
+        let in_zone = |names: &[String]| {
+            let found = all.iter().find(|one| one.place.zone == run.zone && names.contains(&one.name));
+            found.map(|one| selector(run.zone, &one.name))
+        };
+        let gone = || {
+            Error::Refused(
+                error!(NotFound, "a snapshot of this step is gone").hint("undo the whole run, or some paths"),
+            )
+        };
+        let Some(from) = in_zone(part.from) else {
+            // A checkpoint loses its snapshot at the end of the run if nothing has changed after it.
+            let undone = Undone { restored: Vec::new(), kept: Vec::new(), successors: Vec::new(), snapshot: None };
+            let nothing = RunUndone { undone, changes: Vec::new(), notes: Vec::new() };
+            return if (run.changes)()?.0.inodes.is_empty() { Ok(nothing) } else { Err(gone()) };
+        };
+        let to = part.to.map(|names| in_zone(names).ok_or_else(gone)).transpose()?;
+        let options = RevertOptions { to: to.as_ref(), pick };
+        with_request(run, &from, |request, details| self.snapshots.revert(request, details, options, part.force))
+    }
+
     fn create_branch(&self, dir: FileId, name: &str, snapshot: Option<&str>) -> Result<()> {
         let from = snapshot.map(|snapshot| selector(dir.zone(), snapshot));
         self.snapshots.create_branch(Some(dir), name, from.as_ref()).map(drop).map_err(refused)
@@ -273,8 +297,18 @@ fn undo_run(manager: &SnapshotManager, run: &RunUndoRequest<'_>, force: bool) ->
     if !snapshots.iter().any(|one| one.name == run.snapshot && one.place.zone == run.zone) {
         return Ok(None);
     }
+    let undo = if force { SnapshotManager::force_undo_run } else { SnapshotManager::undo_run };
+    with_request(run, &selector(run.zone, run.snapshot), |request, details| undo(manager, request, details)).map(Some)
+}
+
+/// Translates the request and the report of an undo that starts at `snapshot`.
+fn with_request(
+    run: &RunUndoRequest<'_>,
+    snapshot: &Selector,
+    undo: impl FnOnce(&UndoRequest<'_>, RunDetails<'_>) -> crate::error::Result<UndoReport>,
+) -> Result<RunUndone> {
     let request = UndoRequest {
-        snapshot: &selector(run.zone, run.snapshot),
+        snapshot,
         reason: run.reason.to_owned(),
         dry_run: run.dry_run,
         touched: &|| (run.changes)().map_err(|error| error.to_string()),
@@ -290,9 +324,8 @@ fn undo_run(manager: &SnapshotManager, run: &RunUndoRequest<'_>, force: bool) ->
         finished: run.finished,
         read_log: read_log.as_ref().map(|read_log| read_log as _),
     };
-    let report = if force { manager.force_undo_run(&request, details) } else { manager.undo_run(&request, details) };
-    let report = report.map_err(refused)?;
+    let report = undo(&request, details).map_err(refused)?;
     let undone =
         Undone { restored: report.restored, kept: report.kept, successors: report.successors, snapshot: report.undo };
-    Ok(Some(RunUndone { undone, changes: report.changes, notes: report.notes }))
+    Ok(RunUndone { undone, changes: report.changes, notes: report.notes })
 }

@@ -1,7 +1,9 @@
 //! `nexus-fuse diff`: shows what has changed in a run, since a snapshot, or in a branch.
 
+mod pager;
 pub(super) mod patch;
 pub(super) mod summary;
+mod tool;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -12,15 +14,17 @@ use clap::Args;
 use nexus_client::find::{Volume, is_unknown_request};
 use nexus_client::values::agent_name;
 use nexus_control::{
-    DiffDetail, DirectoryStatus, NameRef, OmittedPath, RawPath, Request, RunRequest, RunSelector, SnapshotRequest,
-    calls,
+    DiffDetail, DirectoryStatus, NameRef, OmittedPath, RawPath, Request, RunPart, RunRequest, RunSelector,
+    SnapshotRequest, calls,
 };
 use nexus_errors::CodedResult;
-use patch::PatchPrinter;
+use pager::Pager;
+use patch::{Color, PatchPrinter};
 use serde_json::json;
 
 use super::runs::{RunName, Selected, explain_old_daemon, select};
 use super::undo::accept::{held_by, warn_of_held};
+use super::undo::timeline::explain_no_steps;
 use crate::exit::CommandResult;
 use crate::output::{count, warn};
 use crate::progress::Progress;
@@ -34,6 +38,7 @@ const EXAMPLES: &str = "\
 Examples:
   nexus-fuse diff                            # the last run in this directory
   nexus-fuse diff --run 7 --stat
+  nexus-fuse diff --step 2 --tool meld       # one step of its timeline
   nexus-fuse diff before-upgrade             # a snapshot against the current files
   nexus-fuse diff attempt --stat             # a branch against its base
   nexus-fuse diff monday tuesday --name-status
@@ -62,6 +67,18 @@ pub struct DiffArgs {
     /// Show only what the run did after this checkpoint
     #[arg(long, value_name = "CHECKPOINT")]
     since: Option<u32>,
+    /// Show only this step of the run's timeline
+    #[arg(long, value_name = "STEP", conflicts_with_all = ["name", "agent", "since", "held"])]
+    step: Option<u32>,
+    /// Run this command on two directories, with copies of the text files as the run found and left them
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["name", "agent", "held", "stat", "name_status", "json"])]
+    tool: Option<String>,
+    /// When to colour the patch. `auto` does so on a terminal, unless NO_COLOR is set
+    #[arg(long, value_name = "WHEN", default_value = "auto")]
+    color: Color,
+    /// Do not show a patch that is longer than the terminal in NEXUS_PAGER, PAGER or less
+    #[arg(long)]
+    no_pager: bool,
     /// Show only what waits for `accept`: all of the current project, or that of --run
     #[arg(long, conflicts_with_all = ["name", "agent", "since", "exclude"])]
     held: bool,
@@ -107,7 +124,7 @@ pub fn run(args: &DiffArgs) -> CommandResult {
     let detail = match args {
         DiffArgs { name_status: true, .. } => DiffDetail::Names,
         _ if args.stat || format.json => DiffDetail::Lines,
-        _ if std::io::stdout().is_terminal() => DiffDetail::Patch,
+        _ if std::io::stdout().is_terminal() || args.color == Color::Always => DiffDetail::Patch,
         _ => DiffDetail::BinaryPatch,
     };
     let directory = match &subject {
@@ -124,7 +141,12 @@ pub fn run(args: &DiffArgs) -> CommandResult {
         }
     };
     let selection = args.filter.select(&args.paths, &volume, dir);
-    let mut printer = PatchPrinter::new();
+    if let (Some(tool), Subject::Runs(runs)) = (&args.tool, &subject) {
+        let part = args.step.map_or(RunPart::Since(args.since.unwrap_or(0)), RunPart::Step);
+        let request = RunRequest::DiffSides { runs: runs.clone(), part, selection };
+        return tool::run(tool, &volume, request).map_err(explain_no_steps);
+    }
+    let mut printer = PatchPrinter::new(args.color, if args.no_pager { None } else { Pager::for_terminal() });
     let mut ask = |detail| {
         let selection = selection.clone();
         let request: Request = match &subject {
@@ -135,9 +157,12 @@ pub fn run(args: &DiffArgs) -> CommandResult {
                 let paths = selection.paths.into_iter().filter_map(|path| path.absolute).collect();
                 RunRequest::DiffHeld { by: held_by(runs.clone())?, paths, detail }.into()
             }
-            Subject::Runs(runs) => {
-                RunRequest::Diff { runs: runs.clone(), since: args.since.unwrap_or(0), selection, detail }.into()
-            }
+            Subject::Runs(runs) => match args.step {
+                Some(step) => RunRequest::DiffStep { runs: runs.clone(), step, selection, detail }.into(),
+                None => {
+                    RunRequest::Diff { runs: runs.clone(), since: args.since.unwrap_or(0), selection, detail }.into()
+                }
+            },
         };
         let progress = Progress::spinner("comparing");
         let print = |part: &str| {
@@ -147,6 +172,7 @@ pub fn run(args: &DiffArgs) -> CommandResult {
         progress.follow(|| ask_for_report(&volume, request, print))
     };
     let report = match ask(detail) {
+        Err(error) if args.step.is_some() => return Err(explain_no_steps(error)),
         Err(error) if matches!(subject, Subject::Runs(_)) => return Err(explain_old_daemon(error)),
         Err(error) if is_unknown_request(&error) => {
             warn("the daemon runs version 0.1.0, whose patches only name binary files in comments");

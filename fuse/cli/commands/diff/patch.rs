@@ -1,11 +1,14 @@
-//! Prints a patch as it arrives: byte for byte, or with control characters escaped if it goes to a terminal.
+//! Prints a patch as it arrives: byte for byte, or in colour and with control characters escaped if it goes to a terminal.
 
 use std::io::{self, IsTerminal, Write};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use clap::ValueEnum;
+use clap::builder::styling::{AnsiColor, Style};
 use nexus_errors::{CodedResult, Context, ErrorCode, OrCode};
 use nexus_kernel::util::text::Printable;
 
+use super::pager::{Pager, is_capable_terminal};
 use crate::exit::BROKEN_PIPE;
 
 /// A longer line is printed in pieces.
@@ -14,13 +17,16 @@ const MAX_LINE_BYTES: usize = 1 << 20;
 /// Writes the parts of a patch to standard output.
 pub struct PatchPrinter {
     escapes: bool,
+    painter: Painter,
+    pager: Option<Pager>,
     /// The start of a line, held back because a part can end inside a character.
     pending: Vec<u8>,
 }
 
 impl PatchPrinter {
-    pub fn new() -> PatchPrinter {
-        PatchPrinter { escapes: io::stdout().is_terminal(), pending: Vec::new() }
+    pub fn new(color: Color, pager: Option<Pager>) -> PatchPrinter {
+        let escapes = io::stdout().is_terminal() || color == Color::Always;
+        PatchPrinter { escapes, painter: Painter::new(color), pager, pending: Vec::new() }
     }
 
     /// Prints a part, given in Base64.
@@ -39,17 +45,69 @@ impl PatchPrinter {
     }
 
     /// Prints what was held back.
-    pub fn finish(self) -> CodedResult<()> {
-        self.write(&self.pending)
+    pub fn finish(mut self) -> CodedResult<()> {
+        let rest = std::mem::take(&mut self.pending);
+        self.write(&rest)?;
+        self.pager.map_or(Ok(()), Pager::show)
     }
 
-    fn write(&self, bytes: &[u8]) -> CodedResult<()> {
+    fn write(&mut self, bytes: &[u8]) -> CodedResult<()> {
+        let painted = self.escapes.then(|| self.painter.paint(bytes));
+        let bytes = painted.as_ref().map_or(bytes, |text| text.as_bytes());
+        if let Some(pager) = &mut self.pager {
+            return pager.add(bytes);
+        }
         let mut out = io::stdout().lock();
-        let written = if self.escapes { out.write_all(escape(bytes).as_bytes()) } else { out.write_all(bytes) };
-        match written.and_then(|()| out.flush()) {
+        match out.write_all(bytes).and_then(|()| out.flush()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(BROKEN_PIPE),
             result => result.context("cannot write the patch"),
         }
+    }
+}
+
+/// When a patch is coloured.
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Color {
+    Auto,
+    Always,
+    Never,
+}
+
+/// Makes the lines of a patch fit for a terminal.
+pub struct Painter {
+    has_color: bool,
+    /// A deleted line can look like a file's header.
+    is_in_hunk: bool,
+}
+
+impl Painter {
+    pub fn new(color: Color) -> Painter {
+        let is_wanted = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        let has_color = color == Color::Always || color == Color::Auto && is_wanted && is_capable_terminal();
+        Painter { has_color, is_in_hunk: false }
+    }
+
+    /// Escapes whole lines, and colours them as git does.
+    pub fn paint(&mut self, lines: &[u8]) -> String {
+        let text = escape(lines);
+        if !self.has_color {
+            return text;
+        }
+        let mut painted = String::new();
+        for line in text.split_inclusive('\n') {
+            self.is_in_hunk = line.starts_with("@@") || self.is_in_hunk && !line.starts_with("diff ");
+            let style = match line.chars().next() {
+                Some('#') => AnsiColor::Yellow.on_default(),
+                _ if !self.is_in_hunk => Style::new().bold(),
+                Some('@') => AnsiColor::Cyan.on_default(),
+                Some('+') => AnsiColor::Green.on_default(),
+                Some('-') => AnsiColor::Red.on_default(),
+                _ => Style::new(),
+            };
+            let (content, end) = line.split_at(line.trim_end_matches('\n').len());
+            painted += &format!("{style}{content}{style:#}{end}");
+        }
+        painted
     }
 }
 

@@ -1,21 +1,25 @@
 //! `nexus-fuse undo`: takes back one agent's changes, and keeps everybody else's.
 
 pub mod accept;
+mod pick;
 pub mod show;
+pub mod timeline;
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_client::find::Volume;
 use nexus_client::lookup::absolute;
 use nexus_client::values::agent_name;
-use nexus_control::{PathArgument, RunSelector, RunState, calls};
+use nexus_control::{PathArgument, RevertScope, RunPart, RunSelector, RunState, calls};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{RawPath, UndoInfo, UndoLine};
 
+use self::timeline::explain_no_steps;
 use super::runs::{RunName, Selected, explain_old_daemon, select};
 use crate::exit::CommandResult;
-use crate::output::{Format, count, shell_word};
+use crate::output::{Format, count, print_line, shell_word};
 use crate::progress::Progress;
 use crate::services::MountFlag;
 use crate::snapshots::{explain_unknown, write_back_mappings};
@@ -25,6 +29,8 @@ Examples:
   nexus-fuse undo                         # the last run in this directory
   nexus-fuse undo src/auth.rs             # only what it did there
   nexus-fuse undo --force dev.db          # the old version, despite a conflict
+  nexus-fuse undo --step 2                # one step of its timeline
+  nexus-fuse undo -p                      # hunk by hunk
   nexus-fuse undo --run box --to 2        # back to a checkpoint
   nexus-fuse undo --agent fixer --dry-run
   nexus-fuse undo --agent fixer           # in all projects
@@ -56,6 +62,12 @@ pub struct UndoArgs {
     /// Undo only what the run did after this checkpoint
     #[arg(long, value_name = "CHECKPOINT", conflicts_with = "agent")]
     to: Option<u32>,
+    /// Undo only this step of the run's timeline, and keep the later ones
+    #[arg(long, value_name = "STEP", conflicts_with_all = ["agent", "to"])]
+    step: Option<u32>,
+    /// Ask which hunks and files to undo
+    #[arg(short = 'p', long, conflicts_with_all = ["agent", "json"])]
+    patch: bool,
     /// Undo only the agent's last run
     #[arg(long, requires = "agent")]
     last: bool,
@@ -105,6 +117,11 @@ fn undo_run(args: &UndoArgs, paths: &[RawPath]) -> CommandResult {
     };
     let paths = args.paths.iter().zip(paths).map(argument).collect();
     let since = args.to.unwrap_or(0);
+    if args.step.is_some() || args.patch {
+        let part = args.step.map_or(RunPart::Since(since), RunPart::Step);
+        let scope = RevertScope { part, paths, picks: Vec::new(), force: args.force };
+        return revert(args, &volume, runs, scope).map_err(explain_no_steps);
+    }
     let call = if args.force { calls::force_undo } else { calls::undo_runs }(runs, since, paths, args.dry_run);
     let undone = Progress::during("undoing", || volume.call(call));
     let explain = |error| if args.force { explain_unknown(error, "--force") } else { explain_old_daemon(error) };
@@ -117,6 +134,20 @@ fn undo_run(args: &UndoArgs, paths: &[RawPath]) -> CommandResult {
             args.dry_run,
         ),
     };
+    args.format.print(&with_advice(lines, &info, args, &runs), &info)
+}
+
+/// Takes back a step or some hunks.
+fn revert(args: &UndoArgs, volume: &Volume, mut runs: RunSelector, mut scope: RevertScope) -> CommandResult {
+    if args.patch {
+        let Some(number) = pick::choose(volume, runs, &mut scope)? else { return print_line("nothing was undone") };
+        // Another run may have begun meanwhile.
+        runs = RunSelector::Number(number);
+    }
+    let calls::Undone { runs, info } =
+        Progress::during("undoing", || volume.call(calls::revert(runs, scope, args.dry_run)))?;
+    let step = args.step.map(|step| format!("step {step} of ")).unwrap_or_default();
+    let lines = report_of(&format!("{step}run {}", numbers(&runs)), &info, args.dry_run);
     args.format.print(&with_advice(lines, &info, args, &runs), &info)
 }
 
@@ -169,7 +200,13 @@ fn with_advice(mut lines: Vec<String>, undone: &UndoInfo, args: &UndoArgs, runs:
         args.agent.as_ref().map_or_else(|| format!("--run {}", numbers(runs)), |agent| format!("--agent {agent}"));
     flags.extend(args.to.map(|checkpoint| format!(" --to {checkpoint}")));
     flags.extend(args.last.then_some(" --last").into_iter().chain(args.here.then_some(" --here")));
-    lines.push(format!("to print a file's old version: `nexus-fuse show{shown} {path}`"));
+    if let Some(step) = args.step {
+        flags += &format!(" --step {step}");
+        lines.push("later steps count as others here: if they are in the way, undo them first".to_owned());
+        lines.push(format!("to see what the step did to a file: `nexus-fuse diff {flags} -- {path}`"));
+    } else {
+        lines.push(format!("to print a file's old version: `nexus-fuse show{shown} {path}`"));
+    }
     lines.push(format!("to restore it, and save what that replaces: `nexus-fuse undo {flags} --force {path}`"));
     lines
 }

@@ -8,7 +8,7 @@ use nexus_control::{PathArgument, RawPath, RunRequest, VersionStatus, calls};
 use nexus_errors::error;
 use nexus_kernel::util::text::printable;
 
-use crate::commands::diff::patch::PatchPrinter;
+use crate::commands::diff::patch::{Color, PatchPrinter};
 use crate::commands::runs::{RunName, Selected, select};
 use crate::exit::CommandResult;
 use crate::output::{Format, size, table};
@@ -61,7 +61,7 @@ pub fn run(args: &ShowArgs) -> CommandResult {
         return Err(error!(NotFound, "run {number} created {}, so it has no older version", printable(&args.path))
             .hint("--list shows what the run left"));
     };
-    let mut printer = PatchPrinter::new();
+    let mut printer = PatchPrinter::new(Color::Never, None);
     ask_for_report(&volume, RunRequest::Show { number, path, version }, |part| printer.print(part))?;
     printer.finish().map(|()| ExitCode::SUCCESS)
 }

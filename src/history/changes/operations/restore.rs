@@ -16,7 +16,7 @@ use crate::changes::delta::{Change, Delta, Purpose};
 use crate::changes::path;
 use crate::changes::plan::{CarriedGrants, Goal, Plan, Sides, Staging};
 use crate::changes::types::{PathFilter, RestorePreview, RestoreReport, Side, UndoReport, UndoRequest};
-use crate::changes::undo::{RunDetails, RunUndo};
+use crate::changes::undo::{RevertOptions, RunDetails, RunUndo};
 use crate::changes::unit::check_open_databases;
 use crate::error::{Error, Result};
 use crate::manager::SnapshotManager;
@@ -59,20 +59,46 @@ impl SnapshotManager {
     /// Undoes a run as [`SnapshotManager::undo`] does. With its log, it also separates the changes within a file.
     #[doc(hidden)]
     pub fn undo_run(&self, request: &UndoRequest<'_>, details: RunDetails<'_>) -> Result<UndoReport> {
-        self.run_undo(request, details, false)
+        self.run_undo(request, details, None, false)
     }
 
     /// Undoes a run, and where its changes conflict with those of others, takes what it found.
     #[doc(hidden)]
     pub fn force_undo_run(&self, request: &UndoRequest<'_>, details: RunDetails<'_>) -> Result<UndoReport> {
-        self.run_undo(request, details, true)
+        self.run_undo(request, details, None, true)
     }
 
-    fn run_undo(&self, request: &UndoRequest<'_>, details: RunDetails<'_>, force: bool) -> Result<UndoReport> {
+    /// Takes back a step or some hunks of a run, always as a three-way undo.
+    #[doc(hidden)]
+    pub fn revert(
+        &self,
+        request: &UndoRequest<'_>,
+        details: RunDetails<'_>,
+        part: RevertOptions<'_>,
+        force: bool,
+    ) -> Result<UndoReport> {
+        self.run_undo(request, details, Some(part), force)
+    }
+
+    fn run_undo(
+        &self,
+        request: &UndoRequest<'_>,
+        details: RunDetails<'_>,
+        part: Option<RevertOptions<'_>>,
+        force: bool,
+    ) -> Result<UndoReport> {
         let _claim = (!request.dry_run).then(|| self.catalog.claim_directory_of(request.snapshot)).transpose()?;
         let action = format!("undo the changes since {}", names::subject("snapshot", &request.snapshot.name));
-        let mut undo =
-            RunUndo { manager: self, request, details, action: &action, new_home: None, force, violations: Vec::new() };
+        let mut undo = RunUndo {
+            manager: self,
+            request,
+            details,
+            action: &action,
+            new_home: None,
+            force,
+            part,
+            violations: Vec::new(),
+        };
         self.catalog.retry(&action, || undo.attempt())
     }
 

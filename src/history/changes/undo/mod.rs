@@ -3,6 +3,7 @@
 
 mod git;
 mod intervals;
+mod revert;
 mod run;
 mod scratch;
 mod selection;
@@ -16,6 +17,7 @@ use std::path::{Path, PathBuf};
 use nexus_kernel::{Ino, Result, Timestamp};
 use nexus_services::UndoAction;
 
+pub use self::revert::RevertOptions;
 pub use self::run::{RunDetails, RunUndo};
 use self::selection::Selection;
 use self::touched::Footprint;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
-use nexus_errors::{ErrorCode, OrCode};
+use nexus_errors::{ErrorCode, OrCode, error};
 use nexus_kernel::command::Patch;
 use nexus_kernel::model::Snapshot;
 use nexus_kernel::query::history::{all_snapshots, read, snapshot};
@@ -11,6 +11,7 @@ use nexus_kernel::{Error as KernelError, FileId, Ino, Result as KernelResult};
 use nexus_services::{UndoAction, UndoChange, UndoNote};
 
 use super::intervals::{self, AsFound, Authors, Boundary, ReadLog};
+use super::revert::{RevertOptions, add_boundary, pick_lines};
 use super::scratch::Scratch;
 use super::three_way::{Outcome, Reverter, is_as_at_start};
 use super::{Footprint, Selection, Touched, Undo, action_of, in_zone};
@@ -53,6 +54,8 @@ pub struct RunUndo<'a> {
     pub new_home: Option<Ino>,
     /// Where a change conflicts, take what the agent found.
     pub force: bool,
+    /// It takes back only a step or some hunks.
+    pub part: Option<RevertOptions<'a>>,
     /// The units that the plan of an earlier attempt would have damaged, and that are left out.
     pub violations: Vec<Violation>,
 }
@@ -115,6 +118,10 @@ impl RunUndo<'_> {
             paths: &paths,
             finished: &finished,
         };
+        if self.part.is_some() && live.view.is_empty {
+            let problem = error!(InvalidState, "its directory is gone").hint("undo the whole run");
+            return Err(Error::refused("cannot undo a part of the run", problem).into());
+        }
         let delta = Delta::new(&live, &saved, comparison.changed, Purpose::Undo)?;
         // In this order, a change is either among the touched, or later than the ctime that the patch expects. A buffered
         // write shows in the ctime before it reaches the journal.
@@ -138,7 +145,9 @@ impl RunUndo<'_> {
             self.new_home = Some(manager.restore_home(&timeline, &snapshot)?);
             return Err(KernelError::Stale.into());
         }
-        let mut report = if !live.view.is_empty && (self.force || self.is_shared(&context, &undo, &agent)?) {
+        let mut report = if !live.view.is_empty
+            && (self.force || self.part.is_some() || self.is_shared(&context, &undo, &agent)?)
+        {
             drop(delta);
             self.revert(&context)?
         } else {
@@ -236,7 +245,11 @@ impl RunUndo<'_> {
     fn revert(&mut self, context: &Context<'_>) -> Attempt<UndoReport> {
         let Context { timeline, saved, live, .. } = *context;
         let scratch = Scratch::new(&self.manager.catalog, timeline, live.root.ino)?;
-        let boundaries = self.boundaries(context, scratch.start())?;
+        let end = match self.part.and_then(|part| part.to) {
+            Some(to) => self.manager.catalog.find_snapshot(to)?.1,
+            None => scratch.start().clone(),
+        };
+        let boundaries = self.boundaries(context, &end)?;
         // Read after the branch's snapshot was taken, so that it has every change in there.
         let (agent, others) = self.touched()?;
         let authors = match self.details.read_log {
@@ -272,6 +285,9 @@ impl RunUndo<'_> {
 
         let tree = |view: View| Tree::new(view, live.filter.clone());
         let before = tree(self.manager.snapshot_view(timeline, scratch.start())?)?;
+        if let Some(pick) = self.part.and_then(|part| part.pick) {
+            pick_lines(&scratch, &before, context.top, pick)?;
+        }
         let after = tree(scratch.view.clone())?;
         let now = tree(live.view.clone())?;
         let delta = Delta::new(&before, &after, scratch.changed_inodes()?, Purpose::Restore)?;
@@ -330,7 +346,14 @@ impl RunUndo<'_> {
         let successors = plan.renumbered(&patch);
         let _grants = CarriedGrants::new(self.manager, context.timeline, &plan.replacements(&patch))?;
         drop(plan);
+        let separate = || {
+            if self.part.is_some() {
+                add_boundary(&self.manager.catalog, context.timeline, home);
+            }
+        };
+        separate();
         let undo = Some(self.manager.apply_restore(context.timeline, context.snapshot, home, patch)?);
+        separate();
         Ok(UndoReport { undo, successors, ..report })
     }
 }

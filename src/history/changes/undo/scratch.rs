@@ -26,6 +26,8 @@ pub enum Source<'a> {
     File(&'a View, FoundFile),
     /// New bytes, for a file with the owner and the access of its directory.
     Bytes(&'a [u8]),
+    /// New bytes, with the attributes of a file of a snapshot.
+    Edited(&'a View, FoundFile, &'a [u8]),
 }
 
 impl<'a> Scratch<'a> {
@@ -147,6 +149,12 @@ impl<'a> Scratch<'a> {
                 }
                 let pieces = view.extents(file.ino)?.into_iter().map(|(at, extent)| (at, Piece::Extent(extent)));
                 (attributes.kind == FileKind::Regular).then(|| pieces.collect())
+            }
+            Some(Source::Edited(view, file, bytes)) => {
+                attributes = Inode { size: bytes.len() as u64, mtime: now, ..file.inode };
+                xattrs =
+                    Some(view.xattrs(file.ino)?.into_iter().map(|(name, value)| (name.into(), value.into())).collect());
+                Some(if bytes.is_empty() { Vec::new() } else { vec![(0, staging.append(bytes)?)] })
             }
             Some(Source::Bytes(bytes)) => {
                 let size = bytes.len() as u64;

@@ -2,6 +2,7 @@
 
 mod git_dir;
 mod report;
+pub mod revert;
 mod selection;
 mod turns;
 mod whole;
@@ -73,7 +74,7 @@ fn undo_with(run: &Recorder, request: &UndoRequest<'_>, policy: Policy) -> Resul
     let _access = OwnerAccess::begin();
     let mut recording = run.lock();
     recording.settle_all()?;
-    let selection = Selection::new(run, recording.record(), request, policy)?;
+    let selection = Selection::new(run, recording.record(), request, None, policy)?;
     undo_selected(&mut recording, selection)
 }
 
@@ -97,21 +98,7 @@ fn undo_selected(recording: &mut Recording<'_>, mut selection: Selection<'_>) ->
     // Comparisons read the tree, so they all come before it changes.
     let mut done = finished_paths(&plan, recording.record());
     let consumed = unneeded(recording.record(), &finished_steps(&plan, &done));
-    let (own, home) = (request.new_recorder)()?;
-    let mut worth = Worth::in_project(&run.tree.project());
-    // Build output must not look newer than its sources.
-    let failures =
-        apply(&plan, &own, &home, &consumed, &mut |path, one| one.now.is_none() || worth.is_build_output(path))?;
-    let failed: HashSet<_> = failures.iter().map(|failure| reported(&failure.path)).collect();
-    outcome.changes.retain(|change| !failed.contains(&change.path));
-    for failure in &failures {
-        let text = if failure.error == Error::Conflict {
-            "it changed during the undo".into()
-        } else {
-            failure.error.to_string()
-        };
-        outcome.failures.push(UndoNote { path: reported(&failure.path), text });
-    }
+    let failed = carry_out(&plan, request, &consumed, &mut outcome)?;
     let has_failed = |path: &Vec<u8>| failed.contains(&reported(&plan.final_path(path)));
     let failed_units: HashSet<_> =
         plan.outcomes.keys().filter(|path| has_failed(path)).map(|path| owner_of(&plan, path)).collect();
@@ -122,7 +109,7 @@ fn undo_selected(recording: &mut Recording<'_>, mut selection: Selection<'_>) ->
     for Move { paths, .. } in selection.moves {
         let is_back = run.tree.status(&paths.to)?.is_none() && run.tree.status(&paths.from)?.is_some();
         if is_back
-            && (changes.moves.contains(&paths.reversed()) || failures.is_empty() && !has_open_conflict(&paths.from))
+            && (changes.moves.contains(&paths.reversed()) || failed.is_empty() && !has_open_conflict(&paths.from))
         {
             recording.append(Entry::MovedBack { path: paths.to })?;
         } else {
@@ -134,6 +121,31 @@ fn undo_selected(recording: &mut Recording<'_>, mut selection: Selection<'_>) ->
     }
     forget(recording, &finished_steps(&plan, &done))?;
     Ok(outcome)
+}
+
+/// Applies a plan, and corrects its report. Returns the paths that could not be changed.
+fn carry_out(
+    plan: &Plan<'_>,
+    request: &UndoRequest<'_>,
+    consumed: &BTreeSet<Blob>,
+    outcome: &mut UndoOutcome,
+) -> Result<HashSet<PathBuf>> {
+    let (own, home) = (request.new_recorder)()?;
+    let mut worth = Worth::in_project(&plan.tree.project());
+    // Build output must not look newer than its sources.
+    let failures =
+        apply(plan, &own, &home, consumed, &mut |path, one| one.now.is_none() || worth.is_build_output(path))?;
+    let failed: HashSet<_> = failures.iter().map(|failure| reported(&failure.path)).collect();
+    outcome.changes.retain(|change| !failed.contains(&change.path));
+    for failure in &failures {
+        let text = if failure.error == Error::Conflict {
+            "it changed during the undo".into()
+        } else {
+            failure.error.to_string()
+        };
+        outcome.failures.push(UndoNote { path: reported(&failure.path), text });
+    }
+    Ok(failed)
 }
 
 /// Applies the rules that concern several paths, and verifies the result. Returns what is left of each repository's refs.

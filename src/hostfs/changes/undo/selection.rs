@@ -13,7 +13,7 @@ use crate::changes::plan::Plan;
 use crate::changes::run_steps::{MoveBack, RunVersions};
 use crate::changes::steps::{Changes, Doubt, base_of};
 use crate::changes::three_way::Policy;
-use crate::record::{Move, Record, Renamed};
+use crate::record::{Move, Record, Renamed, Span};
 use crate::recorder::Recorder;
 use crate::tree::Tree;
 
@@ -21,6 +21,7 @@ pub struct Selection<'a> {
     pub run: &'a Recorder,
     pub request: &'a UndoRequest<'a>,
     pub policy: Policy,
+    span: Span,
     /// The directories that are due to move back.
     pub moves: Vec<Move>,
     /// The current paths of those that cannot, by their sequence numbers.
@@ -40,12 +41,21 @@ impl<'a> Selection<'a> {
         run: &'a Recorder,
         record: &Record,
         request: &'a UndoRequest<'a>,
+        until: Option<u32>,
         policy: Policy,
     ) -> Result<Selection<'a>> {
-        let mut selection =
-            Selection { run, request, policy, moves: Vec::new(), staying: BTreeMap::new(), forced: BTreeMap::new() };
+        let span = Span { since: request.since, until };
+        let mut selection = Selection {
+            run,
+            request,
+            policy,
+            span,
+            moves: Vec::new(),
+            staying: BTreeMap::new(),
+            forced: BTreeMap::new(),
+        };
         let mut directories = None;
-        for moved in record.moves.iter().filter(|moved| moved.checkpoint >= request.since) {
+        for moved in record.moves.iter().filter(|moved| span.covers(moved.checkpoint)) {
             let Renamed { from, to } = &moved.paths;
             let moved_on = match run.tree.status(to)? {
                 Some(_) => None,
@@ -68,7 +78,10 @@ impl<'a> Selection<'a> {
     }
 
     fn move_back(&self, moved: &Move) -> MoveBack {
-        if self.staying.contains_key(&moved.sequence) || self.forced.contains_key(&moved.sequence) {
+        if !self.span.covers(moved.checkpoint)
+            || self.staying.contains_key(&moved.sequence)
+            || self.forced.contains_key(&moved.sequence)
+        {
             return MoveBack::No;
         }
         match self.moves.iter().any(|due| due.sequence == moved.sequence) {
@@ -82,7 +95,7 @@ impl<'a> Selection<'a> {
     pub fn changes(&self, record: &Record) -> Result<Changes> {
         let Selection { run, request, .. } = self;
         let mut changes =
-            RunVersions::new(&run.tree, &run.store, record).reverting(request.since, &|moved| self.move_back(moved))?;
+            RunVersions::new(&run.tree, &run.store, record).reverting(self.span, &|moved| self.move_back(moved))?;
         changes.check_renames();
         let followed = changes.follow_our_renames(&run.tree, None)?;
         for moved in &self.moves {
@@ -93,6 +106,11 @@ impl<'a> Selection<'a> {
             for Move { paths, sequence, .. } in &self.moves {
                 named.push(paths.to.clone());
                 named.extend((!self.staying.contains_key(sequence)).then(|| paths.from.clone()));
+            }
+            for later in
+                record.moves.iter().filter(|moved| self.span.until.is_some_and(|until| moved.checkpoint >= until))
+            {
+                named.extend(request.paths.iter().filter_map(|path| later.paths.apply(path)));
             }
             named.extend(named.iter().map(|path| followed.new_path(path)).collect::<Vec<_>>());
             named.extend(followed.new_paths.iter().filter(|(old, _)| request.names(old)).map(|(_, new)| new.clone()));

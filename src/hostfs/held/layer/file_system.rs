@@ -44,7 +44,7 @@ impl FileSystem for HoldingFs {
         if is_held_file(side.file) || is_dot(name) {
             return side.fs.lookup(ctx, side.file, name);
         }
-        self.find(ctx, &self.name(side.file, name)?)
+        self.find(ctx, &self.name(ctx, side.file, name)?)
     }
 
     fn forget(&self, file: FileId, count: u64) {
@@ -61,7 +61,7 @@ impl FileSystem for HoldingFs {
         if self.is_idle_change(self.follow(file), change) {
             return self.getattr(ctx, file, None);
         }
-        let side = self.for_change(file, "setattr")?;
+        let side = self.for_change(ctx, file, "setattr")?;
         self.check_hole(side.file, change.size.unwrap_or(0))?;
         let handle = handle.filter(|handle| self.owner(file, *handle) == side.file);
         Ok(Attr { node: file, ..side.fs.setattr(ctx, side.file, handle, change)? })
@@ -78,7 +78,7 @@ impl FileSystem for HoldingFs {
     }
 
     fn mknod(&self, ctx: &RequestContext, dir: FileId, name: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
-        let at = self.name(dir, name)?;
+        let at = self.name(ctx, dir, name)?;
         let effect = if matches!(kind, NewKind::Symlink(_)) { at.rules.on_symlink() } else { at.rules.on_write() };
         if self.is_real(&at, effect)? {
             return self.view.mknod(ctx, at.dir, name, kind, mode);
@@ -91,13 +91,13 @@ impl FileSystem for HoldingFs {
     }
 
     fn link(&self, ctx: &RequestContext, file: FileId, dir: FileId, name: &[u8]) -> Result<Attr> {
-        let at = self.name(dir, name)?;
+        let at = self.name(ctx, dir, name)?;
         let side = self.for_reading(file)?;
         if self.is_real(&at, at.rules.on_write())? == is_held_file(side.file) {
             return Err(Error::CrossZone);
         }
         if is_held_file(side.file) {
-            let side = self.for_change(file, "link")?;
+            let side = self.for_change(ctx, file, "link")?;
             return self.add(&at, "link", |dir, name| side.fs.link(ctx, side.file, dir, name));
         }
         let linked = self.view.link(ctx, side.file, at.dir, name)?;
@@ -108,11 +108,11 @@ impl FileSystem for HoldingFs {
     }
 
     fn unlink(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
-        self.remove_file(ctx, &self.name(dir, name)?)
+        self.remove_file(ctx, &self.name(ctx, dir, name)?)
     }
 
     fn rmdir(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
-        self.remove_directory(ctx, &self.name(dir, name)?)
+        self.remove_directory(ctx, &self.name(ctx, dir, name)?)
     }
 
     fn rename(
@@ -128,7 +128,7 @@ impl FileSystem for HoldingFs {
         }
         // Another rename would change the paths.
         let _turn = self.overlay.lock();
-        self.move_name(ctx, &self.name(from.0, from.1)?, &self.name(to.0, to.1)?, mode, 0)
+        self.move_name(ctx, &self.name(ctx, from.0, from.1)?, &self.name(ctx, to.0, to.1)?, mode, 0)
     }
 
     fn open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<Opened> {
@@ -136,7 +136,7 @@ impl FileSystem for HoldingFs {
             return self.view.open(ctx, file, flags);
         }
         let writes = flags.write || flags.truncate;
-        let side = if writes { self.for_change(file, "write")? } else { self.for_reading(file)? };
+        let side = if writes { self.for_change(ctx, file, "write")? } else { self.for_reading(file)? };
         let opened = side.fs.open(ctx, side.file, flags)?;
         self.note_open(file, side.file, opened.handle);
         if writes && is_held_file(side.file) {
@@ -155,7 +155,7 @@ impl FileSystem for HoldingFs {
         mode: u32,
         flags: OpenFlags,
     ) -> Result<(Attr, Opened)> {
-        let at = self.name(dir, name)?;
+        let at = self.name(ctx, dir, name)?;
         if self.is_real(&at, at.rules.on_write())? {
             let (attr, opened) = self.view.create(ctx, at.dir, name, mode, flags)?;
             if at.rules.is_inspected() {
@@ -309,7 +309,7 @@ impl FileSystem for HoldingFs {
 
     /// Extended attributes are not held, and programs know this error.
     fn setxattr(&self, ctx: &RequestContext, file: FileId, name: &[u8], value: &[u8], flags: XattrFlags) -> Result<()> {
-        let side = self.for_change(file, "setxattr")?;
+        let side = self.for_change(ctx, file, "setxattr")?;
         if is_held_file(side.file) || self.is_idle_change(side.file, &SetAttr::default()) {
             return Err(Error::NotSupported);
         }

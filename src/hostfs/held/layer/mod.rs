@@ -14,7 +14,7 @@ use std::time::Instant;
 use nexus_kernel::fs::DirEntry;
 use nexus_kernel::model::Inode;
 use nexus_kernel::vfs::{Barrier, CacheControl, CachePolicy, Handle, Layer, OpenFlags, Stage};
-use nexus_kernel::{Error, FileId, FileSystem, Result};
+use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result};
 use nexus_services::holding::{Effect, PathRules, ViewGuard};
 use parking_lot::{Mutex, ReentrantMutexGuard, RwLock};
 
@@ -181,7 +181,7 @@ impl HoldingFs {
     }
 
     /// Checks and logs a change of the overlay.
-    fn admit(&self, rules: &PathRules, op: &str) -> Result<()> {
+    fn admit(&self, thread: u32, rules: &PathRules, op: &str) -> Result<()> {
         if rules.on_write() == Effect::Refused {
             self.guard().record_denial(rules, op);
             return Err(Error::AccessDenied);
@@ -191,6 +191,7 @@ impl HoldingFs {
             *self.overlay.work_tree_changed.lock() = Some(Instant::now());
         }
         self.guard().record(rules, op);
+        self.guard().report_change(thread, rules);
         Ok(())
     }
 
@@ -230,11 +231,11 @@ impl HoldingFs {
     }
 
     /// Returns the file to change. A real one whose changes are held is copied into the overlay.
-    fn for_change(&self, file: FileId, op: &str) -> Result<Side<'_>> {
+    fn for_change(&self, ctx: &RequestContext, file: FileId, op: &str) -> Result<Side<'_>> {
         let side = self.side(file)?;
         if is_held_file(side.file) {
             if let Some(path) = self.overlay.path_of(side.file) {
-                self.admit(&self.overlay.project.rules_at(&path)?, op)?;
+                self.admit(ctx.pid, &self.overlay.project.rules_at(&path)?, op)?;
             }
             return Ok(side);
         }
@@ -247,7 +248,7 @@ impl HoldingFs {
         let is_dir = self.view.getattr(CTX, side.file, None)?.inode.is_dir();
         let held = names.iter().rfind(|rules| rules.on_write() == Effect::Held);
         let (Some(rules), false) = (held, is_dir) else { return Ok(Side { _turn: Some(turn), ..side }) };
-        self.admit(rules, op)?;
+        self.admit(ctx.pid, rules, op)?;
         let Overlay { files, blobs, .. } = &*self.overlay;
         let copy = self.overlay.with_claim(rules, Cover::Real, |claim| {
             files.create(claim.slot.as_bytes(), claim.base.as_ref().ok_or(Error::Stale)?, blobs)?;

@@ -22,10 +22,12 @@ pub struct Name<'a> {
     pub dir: FileId,
     pub name: &'a [u8],
     pub rules: PathRules,
+    /// The caller that has named it.
+    thread: u32,
 }
 
 impl HoldingFs {
-    pub(super) fn name<'a>(&self, dir: FileId, name: &'a [u8]) -> Result<Name<'a>> {
+    pub(super) fn name<'a>(&self, ctx: &RequestContext, dir: FileId, name: &'a [u8]) -> Result<Name<'a>> {
         nexus_kernel::Name::new(name)?;
         let dir = self.follow(dir);
         let rules = if is_held_file(dir) {
@@ -36,7 +38,7 @@ impl HoldingFs {
                 .below(dir, name)
                 .or_else(|error| Resolved::lookup(&*self.view, CTX, dir, name).and(Err(error)))?
         };
-        Ok(Name { dir, name, rules })
+        Ok(Name { dir, name, rules, thread: ctx.pid })
     }
 
     /// Whether a change of a name with this effect is the view's business alone.
@@ -85,11 +87,11 @@ impl HoldingFs {
     ) -> Result<T> {
         let _turn = self.overlay.enter()?;
         if is_held_file(at.dir) {
-            self.admit(&at.rules, op)?;
+            self.admit(at.thread, &at.rules, op)?;
             return change(at.dir, at.name);
         }
         let cover = self.overlay.cover(at.dir, &at.rules)?;
-        self.admit(&at.rules, op)?;
+        self.admit(at.thread, &at.rules, op)?;
         self.overlay.with_claim(&at.rules, cover, |claim| change(self.overlay.files.root, claim.slot.as_bytes()))
     }
 
@@ -254,7 +256,13 @@ impl HoldingFs {
 
     fn move_entries(&self, ctx: &RequestContext, from: FileId, to: FileId, depth: usize) -> Result<()> {
         for name in list_names(self, from)? {
-            self.move_name(ctx, &self.name(from, &name)?, &self.name(to, &name)?, RenameMode::NoReplace, depth + 1)?;
+            self.move_name(
+                ctx,
+                &self.name(ctx, from, &name)?,
+                &self.name(ctx, to, &name)?,
+                RenameMode::NoReplace,
+                depth + 1,
+            )?;
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ mod origin;
 mod report;
 mod review;
 mod running;
+mod steps;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
@@ -54,7 +55,7 @@ struct Record {
     changes: Vec<Change>,
     /// The changes of earlier runs that its overlay was filled with.
     inherited: Vec<Change>,
-    /// The list at each checkpoint.
+    /// The list at each checkpoint at which it differs from the one before.
     points: BTreeMap<u32, Vec<Change>>,
     /// Its overlay is complete, and may be newer than the list.
     has_overlay: bool,

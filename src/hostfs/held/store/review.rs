@@ -19,7 +19,7 @@ use crate::held::apply::{Applier, Obstacle, sort_for_applying};
 use crate::held::change::{Change, ChangeSet, Content, Edit, Original, State, Version, bytes};
 use crate::held::overlay::SCRATCH;
 use crate::held::path_fs::{self, PathFs};
-use crate::{Diff, Tree, record};
+use crate::{Diff, Span, Tree, record};
 
 /// Some held changes.
 pub struct Selection<'a> {
@@ -107,20 +107,29 @@ impl HeldStore {
         for position in store.select(selection, false)? {
             by_run.entry(position.run).or_default().push(store.change(position)?);
         }
-        for (run, mut changes) in by_run {
-            let origin = &store.record(run)?.origin;
-            let blobs = Arc::new(Root::open(&store.blobs(run).dir)?);
-            changes.sort_by_key(|change| change.path());
-            for of_path in changes
-                .chunk_by(|one, other| one.path() == other.path() && one.key().is_some() && other.key().is_some())
-            {
-                diff.changes.extend(shown_change(origin, of_path, &blobs));
-            }
-            changes.retain(|change| change.is_pending());
-            if !changes.is_empty() {
-                diff.notes.push(format!("held by run {run} until `nexus-fuse accept`: {}", describe(origin, changes)));
-            }
+        for (run, changes) in by_run {
+            store.add_to_diff(&mut diff, run, changes)?;
         }
+        Ok(diff)
+    }
+
+    /// Returns what a part of a run has held, as [`HeldStore::diff`] does.
+    pub fn diff_of_span(&self, run: u64, span: Span, paths: &[PathBuf]) -> Result<Diff> {
+        let Span { since, until: Some(until) } = span else {
+            return self.diff(&Selection { which: Which::Run { run, since: span.since }, paths });
+        };
+        let mut store = self.lock()?;
+        store.refresh(run)?;
+        let mut diff = Diff::default();
+        let Ok(record) = store.record(run) else { return Ok(diff) };
+        let mut changes = record.between(since, until);
+        changes.retain(|change| is_at(paths, &record.origin, change));
+        let pending: BTreeSet<_> =
+            record.changes.iter().filter(|change| change.is_pending()).map(Change::target).collect();
+        for change in changes.iter_mut().filter(|change| !pending.contains(&change.target())) {
+            change.state = State::Ended;
+        }
+        store.add_to_diff(&mut diff, run, changes.iter().collect())?;
         Ok(diff)
     }
 
@@ -177,15 +186,22 @@ impl HeldStore {
         })
     }
 
-    /// Takes back what a run has held since a checkpoint, also if it has been accepted.
-    pub fn undo(&self, run: u64, since: u32, paths: &[PathBuf], action: Action<'_>) -> Result<Vec<Outcome>> {
+    /// Takes back what a part of a run has held, also if it has been accepted.
+    pub fn undo(&self, run: u64, span: Span, paths: &[PathBuf], action: Action<'_>) -> Result<Vec<Outcome>> {
+        let Span { since, until } = span;
         self.lock()?.revise(Which::Run { run, since }, action, |store, records| {
-            let Some(Record { origin, changes, points, .. }) = records.get_mut(&run) else { return Ok(Vec::new()) };
-            let point = points.get(&since).map_or(&[][..], Vec::as_slice);
+            let Some(record) = records.get_mut(&run) else { return Ok(Vec::new()) };
+            let step = until.map(|until| record.plan_step_undo(since, until, action.force));
+            let point = record.at(since).to_vec();
+            let Record { origin, changes, .. } = record;
             let wanted = ChangeSet::new(point.iter().filter(|change| change.state != State::Undone));
-            let is_undone =
-                |change: &Change| change.state != State::Undone && !wanted.has(change) && is_at(paths, origin, change);
-            let mut outcomes = Vec::new();
+            let is_meant = |change: &Change| {
+                is_at(paths, origin, change) && step.as_ref().is_none_or(|step| step.targets.contains(&change.target()))
+            };
+            let is_undone = |change: &Change| change.state != State::Undone && !wanted.has(change) && is_meant(change);
+            let blocked = step.iter().flat_map(|step| &step.blocked).filter(|change| is_at(paths, origin, change));
+            let mut outcomes: Vec<_> =
+                blocked.map(|change| Outcome::new(origin, change, Some(Obstacle::Changed))).collect();
             for ended in changes.extract_if(.., |change| change.state == State::Ended && is_undone(change)) {
                 outcomes.push(Outcome::new(origin, &ended.reversed(), None));
             }
@@ -216,7 +232,7 @@ impl HeldStore {
             let present = ChangeSet::new(changes.iter().filter(|change| change.state != State::Undone));
             let missing: Vec<_> = point
                 .iter()
-                .filter(|change| change.is_pending() && !present.has(change) && is_at(paths, origin, change))
+                .filter(|change| change.is_pending() && !present.has(change) && is_meant(change))
                 .cloned()
                 .collect();
             outcomes.extend(missing.iter().map(|change| Outcome::new(origin, &change.reversed(), None)));
@@ -241,6 +257,22 @@ impl Action<'_> {
 }
 
 impl Store {
+    fn add_to_diff(&self, diff: &mut Diff, run: u64, mut changes: Vec<&Change>) -> Result<()> {
+        let origin = &self.record(run)?.origin;
+        let blobs = Arc::new(Root::open(&self.blobs(run).dir)?);
+        changes.sort_by_key(|change| change.path());
+        for of_path in
+            changes.chunk_by(|one, other| one.path() == other.path() && one.key().is_some() && other.key().is_some())
+        {
+            diff.changes.extend(shown_change(origin, of_path, &blobs));
+        }
+        changes.retain(|change| change.is_pending());
+        if !changes.is_empty() {
+            diff.notes.push(format!("held by run {run} until `nexus-fuse accept`: {}", describe(origin, changes)));
+        }
+        Ok(())
+    }
+
     fn runs_of(&self, which: Which<'_>) -> Vec<u64> {
         let is_meant = |record: &&Record| match which {
             Which::Pending(is_chosen) => is_chosen(&record.origin),
@@ -253,14 +285,11 @@ impl Store {
     fn select(&self, selection: &Selection<'_>, with_parents: bool) -> Result<BTreeSet<Position>> {
         let mut found = BTreeSet::new();
         for run in self.runs_of(selection.which) {
-            let Record { origin, changes, points, .. } = self.record(run)?;
+            let record @ Record { origin, changes, .. } = self.record(run)?;
             let mut indexes = BTreeMap::new();
             let pending = self.pending(origin);
-            let earlier = ChangeSet::new(
-                if let Which::Run { since, .. } = selection.which { points.get(&since) } else { None }
-                    .into_iter()
-                    .flatten(),
-            );
+            let earlier =
+                ChangeSet::new(if let Which::Run { since, .. } = selection.which { record.at(since) } else { &[] });
             for (index, change) in changes.iter().enumerate() {
                 let is_meant = match selection.which {
                     Which::Pending(_) => pending.contains(&Position { run, index }),

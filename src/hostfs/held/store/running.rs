@@ -337,7 +337,7 @@ impl Store {
             record.update(&overlay.claims.read().changes(&overlay.blobs)?);
         }
         if let Some(checkpoint) = checkpoint {
-            record.points.insert(checkpoint, record.changes.clone());
+            record.add_point(checkpoint);
         }
         if outdated.is_empty() {
             return self.save(record);

@@ -74,12 +74,12 @@ impl ViewFs {
     /// offline.
     fn recorded<T>(
         &self,
+        ctx: &RequestContext,
         op: &str,
         place: &Place,
-        target: Option<&Place>,
         change: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
-        self.recorded_with(op, place, target, "", change)
+        self.recorded_with(op, place, None, "", change).inspect(|_| self.session.report_change(ctx.pid, None, place))
     }
 
     fn recorded_with<T>(
@@ -109,21 +109,34 @@ impl ViewFs {
     }
 
     /// Checks a change of a file's attributes, and makes it.
-    fn change<T>(&self, op: &'static str, file: FileId, change: impl FnOnce() -> Result<T>) -> Result<T> {
+    fn change<T>(
+        &self,
+        ctx: &RequestContext,
+        op: &'static str,
+        file: FileId,
+        change: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
         let place = self.check(op)?.file(file, Action::Write)?;
-        self.recorded(op, &place, None, change)
+        self.recorded(ctx, op, &place, change)
     }
 
     /// Checks a change of content, and makes it. Rights are checked each time, so that a revocation stops open
     /// descriptors. Only a handle's first change is recorded, and its first offline.
-    fn change_content<T>(&self, file: FileId, handle: Handle, change: impl FnOnce() -> Result<T>) -> Result<T> {
+    fn change_content<T>(
+        &self,
+        ctx: &RequestContext,
+        file: FileId,
+        handle: Handle,
+        change: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
         let place = self.check("write")?.through(file, handle)?.file(file, Action::Write)?;
+        self.session.report_change(ctx.pid, Some(file), &place);
         let is_offline = self.is_offline(file);
         let is_covered = |state: &OpenHandle| if is_offline { state.has_written_offline } else { state.has_written };
         if self.session.open_files.lock().get(&file).and_then(|open| open.handles.get(&handle)).is_none_or(is_covered) {
             return change();
         }
-        let result = self.recorded("write", &place, None, change)?;
+        let result = self.recorded_with("write", &place, None, "", change)?;
         if let Some(state) =
             self.session.open_files.lock().get_mut(&file).and_then(|open| open.handles.get_mut(&handle))
         {
@@ -152,7 +165,7 @@ impl ViewFs {
         remove: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         let (place, _) = self.check(op)?.removable(ctx, dir, name)?;
-        self.recorded(op, &place, None, remove)
+        self.recorded(ctx, op, &place, remove)
     }
 
     /// Returns an entry of a listing as the view shows it, if it does.
@@ -242,11 +255,11 @@ impl FileSystem for ViewFs {
         if let Some(handle) = handle.filter(|_| change.size.is_some()) {
             self.check(op)?.through(file, handle)?;
         }
-        self.change(op, file, || self.inner.setattr(ctx, file, handle, change))
+        self.change(ctx, op, file, || self.inner.setattr(ctx, file, handle, change))
     }
 
     fn set_protection(&self, ctx: &RequestContext, file: FileId, protection: Protection) -> Result<()> {
-        self.change("setattr", file, || self.inner.set_protection(ctx, file, protection))
+        self.change(ctx, "setattr", file, || self.inner.set_protection(ctx, file, protection))
     }
 
     fn readlink(&self, ctx: &RequestContext, file: FileId) -> Result<Bytes> {
@@ -261,7 +274,7 @@ impl FileSystem for ViewFs {
             _ => "create",
         };
         let place = self.check(op)?.new_name(dir, name, None, op == "symlink")?;
-        let attr = self.recorded(op, &place, None, || self.inner.mknod(ctx, dir, name, kind, mode))?;
+        let attr = self.recorded(ctx, op, &place, || self.inner.mknod(ctx, dir, name, kind, mode))?;
         self.note_name(attr.node, dir, name, 1);
         Ok(attr)
     }
@@ -270,7 +283,7 @@ impl FileSystem for ViewFs {
         let check = self.check("link")?;
         let source = check.file(file, Action::Read)?;
         let target = check.carry(&source, &self.inner.getattr(ctx, file, None)?, dir, name)?;
-        let attr = self.recorded("link", &target, None, || self.inner.link(ctx, file, dir, name))?;
+        let attr = self.recorded(ctx, "link", &target, || self.inner.link(ctx, file, dir, name))?;
         self.note_name(attr.node, dir, name, 1);
         Ok(attr)
     }
@@ -304,6 +317,8 @@ impl FileSystem for ViewFs {
         let op = if mode == RenameMode::Exchange { "exchange" } else { "rename" };
         let detail = if replaced.is_some() && mode != RenameMode::Exchange { "replaced" } else { "" };
         self.recorded_with(op, &source, Some(&target), detail, || self.inner.rename(ctx, from, to, mode, whiteout))?;
+        self.session.report_change(ctx.pid, None, &source);
+        self.session.report_change(ctx.pid, None, &target);
         self.note_name(attr.node, to.0, to.1, 0);
         Ok(())
     }
@@ -322,7 +337,10 @@ impl FileSystem for ViewFs {
         let open = || self.inner.open(ctx, file, flags);
         // In a bucket, truncating is part of the write that follows.
         let is_change = flags.truncate && !is_attached(file);
-        let opened = if is_change { self.recorded("truncate", &place, None, open)? } else { open()? };
+        let opened = if is_change { self.recorded(ctx, "truncate", &place, open)? } else { open()? };
+        if flags.truncate && !is_change {
+            self.session.report_change(ctx.pid, None, &place);
+        }
         let recorded = match (flags.read, flags.write) {
             (true, false) => self.session.record_read(&place, check.view.policy.fold_reads),
             (true, true) => self.session.record("open", &place, None, "read write"),
@@ -344,7 +362,7 @@ impl FileSystem for ViewFs {
         let check = self.check("create")?;
         let place = check.new_name(dir, name, None, false)?;
         let create = || self.inner.create(ctx, dir, name, mode, flags);
-        let (attr, opened) = match self.recorded("create", &place, None, create) {
+        let (attr, opened) = match self.recorded(ctx, "create", &place, create) {
             // The caller would go on to open a file that it cannot find.
             Err(Error::Exists)
                 if check.find(ctx, &check.directory(dir)?, name)?.is_some_and(|found| !found.is_shown) =>
@@ -372,7 +390,7 @@ impl FileSystem for ViewFs {
     }
 
     fn write(&self, ctx: &RequestContext, file: FileId, handle: Handle, at: Position, data: &[u8]) -> Result<usize> {
-        self.change_content(file, handle, || self.inner.write(ctx, file, handle, at, data))
+        self.change_content(ctx, file, handle, || self.inner.write(ctx, file, handle, at, data))
     }
 
     fn release(&self, ctx: &RequestContext, file: FileId, handle: Handle) -> Result<()> {
@@ -392,7 +410,7 @@ impl FileSystem for ViewFs {
         op: RangeOp,
         range: (u64, u64),
     ) -> Result<()> {
-        self.change_content(file, handle, || self.inner.fallocate(ctx, file, handle, op, range))
+        self.change_content(ctx, file, handle, || self.inner.fallocate(ctx, file, handle, op, range))
     }
 
     fn seek(&self, ctx: &RequestContext, file: FileId, handle: Handle, offset: u64, what: Seek) -> Result<u64> {
@@ -408,7 +426,7 @@ impl FileSystem for ViewFs {
         len: u64,
     ) -> Result<u64> {
         self.check("read")?.through(from.0, from.1)?;
-        self.change_content(to.0, to.1, || self.inner.copy_file_range(ctx, from, to, len))
+        self.change_content(ctx, to.0, to.1, || self.inner.copy_file_range(ctx, from, to, len))
     }
 
     fn opendir(&self, ctx: &RequestContext, dir: FileId) -> Result<Handle> {
@@ -464,7 +482,7 @@ impl FileSystem for ViewFs {
     }
 
     fn setxattr(&self, ctx: &RequestContext, file: FileId, name: &[u8], value: &[u8], flags: XattrFlags) -> Result<()> {
-        self.change("setxattr", file, || self.inner.setxattr(ctx, file, name, value, flags))
+        self.change(ctx, "setxattr", file, || self.inner.setxattr(ctx, file, name, value, flags))
     }
 
     fn listxattr(&self, ctx: &RequestContext, file: FileId) -> Result<Vec<u8>> {
@@ -473,7 +491,7 @@ impl FileSystem for ViewFs {
     }
 
     fn removexattr(&self, ctx: &RequestContext, file: FileId, name: &[u8]) -> Result<()> {
-        self.change("removexattr", file, || self.inner.removexattr(ctx, file, name))
+        self.change(ctx, "removexattr", file, || self.inner.removexattr(ctx, file, name))
     }
 
     fn test_lock(&self, ctx: &RequestContext, file: FileId, lock: &LockRequest) -> Result<Option<LockFound>> {

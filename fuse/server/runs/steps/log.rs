@@ -1,0 +1,241 @@
+//! [`StepLog`]: the file in which a run's steps and undos are appended, as lines of JSON.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+
+use nexus_control::{ChangeCounts, RunPart, RunStatus, StepCause, UndoRecord};
+use nexus_errors::{CodedResult, Context as _, error};
+use nexus_hostfs::Span;
+use serde::{Deserialize, Serialize};
+
+use super::activity::{PathPrograms, Summary, Work};
+use crate::runs::ledger::{Ledger, write_json};
+
+const FILE: &str = "steps";
+
+/// A moment of a run that its record can return to.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Mark {
+    /// Its number in a tracked directory's journal, and among the held changes.
+    pub point: u32,
+    /// The step that follows. Of several marks with one step, the first has its start and the last its label.
+    pub step: u32,
+    pub time: Option<i64>,
+    pub cause: StepCause,
+    pub label: String,
+    pub checkpoint: Option<u32>,
+    /// All events of later changes follow this one.
+    pub after_event: u64,
+    /// No event of an earlier change follows this one.
+    pub last_event: u64,
+    pub snapshots: Vec<String>,
+}
+
+/// The marks around a part of a run.
+#[derive(Clone, Copy)]
+pub struct Extent<'a> {
+    pub from: &'a Mark,
+    /// `None` for the end of the run.
+    pub to: Option<&'a Mark>,
+    pub is_step: bool,
+}
+
+impl Extent<'_> {
+    pub fn span(&self) -> Span {
+        Span { since: self.from.point, until: self.is_step.then(|| self.to.map_or(u32::MAX, |to| to.point)) }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Undo {
+    pub record: UndoRecord,
+    pub time_ns: i64,
+    /// The steps that it has taken back completely.
+    pub steps: Option<RangeInclusive<u32>>,
+    /// In a tracked directory, the numbers by which it can be undone.
+    pub own_numbers: Vec<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Entry {
+    Mark(Mark),
+    Work {
+        step: u32,
+        summary: Summary,
+    },
+    /// Saves comparing a step that has ended again.
+    Counted {
+        step: u32,
+        counts: ChangeCounts,
+    },
+    Undo(Undo),
+    /// With the reason.
+    PausesEnded(String),
+}
+
+#[derive(Default)]
+pub struct StepLog {
+    number: u64,
+    home: PathBuf,
+    start: Mark,
+    /// Those after the start, oldest first.
+    marks: Vec<Mark>,
+    pub summaries: HashMap<u32, Summary>,
+    pub counts: HashMap<u32, ChangeCounts>,
+    pub undos: Vec<Undo>,
+    pub pauses_ended: Option<String>,
+}
+
+/// The mark of a run's start, or of a checkpoint of release 0.2.0, which only the run's status has.
+fn mark_in_status(run: &RunStatus, checkpoint: u32) -> Mark {
+    let point = run.points.get(checkpoint as usize).cloned().unwrap_or_default();
+    let mark = Mark {
+        point: checkpoint,
+        step: checkpoint + 1,
+        after_event: point.after_event,
+        last_event: point.after_event,
+        snapshots: point.snapshots,
+        ..Mark::default()
+    };
+    if checkpoint == 0 {
+        return Mark { time: Some(run.started), ..mark };
+    }
+    Mark { cause: StepCause::Checkpoint, checkpoint: Some(checkpoint), ..mark }
+}
+
+impl StepLog {
+    pub(in crate::runs) fn read(ledger: &Ledger, run: &RunStatus) -> CodedResult<StepLog> {
+        let mut log = StepLog {
+            number: run.number,
+            home: ledger.home(run.number),
+            start: mark_in_status(run, 0),
+            ..StepLog::default()
+        };
+        let bytes = match fs::read(log.home.join(FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            read => read.with_context(|| format!("cannot read the steps of run {}", run.number))?,
+        };
+        // A crash or a full disk may have torn a line, whose request has then failed.
+        for entry in bytes.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()) {
+            match entry {
+                Entry::Mark(mark) => log.marks.push(mark),
+                Entry::Work { step, summary } => drop(log.summaries.insert(step, summary)),
+                Entry::Counted { step, counts } => drop(log.counts.insert(step, counts)),
+                Entry::Undo(undo) => log.undos.push(undo),
+                Entry::PausesEnded(why) => log.pauses_ended = Some(why),
+            }
+        }
+        let first_logged = log.marks.iter().find_map(|mark| mark.checkpoint).unwrap_or(run.points.len() as u32);
+        log.marks.splice(..0, (1..first_logged).map(|checkpoint| mark_in_status(run, checkpoint)));
+        Ok(log)
+    }
+
+    /// Adds an entry to the file. This copy of the log does not get it.
+    pub fn append(&self, entry: &Entry) -> CodedResult<File> {
+        let append = || -> io::Result<File> {
+            let mut file = File::options().append(true).create(true).open(self.home.join(FILE))?;
+            // The line break comes first, so that it ends a torn line.
+            file.write_all(&[&b"\n"[..], &serde_json::to_vec(entry)?].concat())?;
+            Ok(file)
+        };
+        append().with_context(|| format!("cannot record the steps of run {}", self.number))
+    }
+
+    /// Appends a mark durably.
+    pub fn add_mark(&self, mark: Mark) -> CodedResult<()> {
+        self.append(&Entry::Mark(mark))?.sync_data()?;
+        if self.marks.is_empty() {
+            File::open(&self.home)?.sync_all()?;
+        }
+        Ok(())
+    }
+
+    /// Records what has happened in the last step.
+    pub fn end_step(&self, work: Work) -> CodedResult<()> {
+        let Some(summary) = work.summary else { return Ok(()) };
+        let step = self.last().step;
+        write_json(&self.programs_file(step), &work.paths, false)?;
+        self.append(&Entry::Work { step, summary }).map(drop)
+    }
+
+    fn programs_file(&self, step: u32) -> PathBuf {
+        self.home.join(format!("programs-{step}.json"))
+    }
+
+    /// The programs of a step that has ended. A crash may have lost them.
+    pub fn programs(&self, step: u32) -> Vec<PathPrograms> {
+        fs::read(self.programs_file(step)).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+    }
+
+    fn all(&self) -> impl DoubleEndedIterator<Item = &Mark> {
+        std::iter::once(&self.start).chain(&self.marks)
+    }
+
+    pub fn last(&self) -> &Mark {
+        self.marks.last().unwrap_or(&self.start)
+    }
+
+    /// The mark that has the label of a step.
+    pub fn head(&self, step: u32) -> &Mark {
+        self.all().rfind(|mark| mark.step == step).unwrap_or(&self.start)
+    }
+
+    pub fn has_labels(&self) -> bool {
+        self.marks.iter().any(|mark| mark.cause == StepCause::Prompt || !mark.label.is_empty())
+    }
+
+    /// The last checkpoint at or before a point.
+    pub fn checkpoint_at(&self, point: u32) -> u32 {
+        self.all().rev().filter(|mark| mark.point <= point).find_map(|mark| mark.checkpoint).unwrap_or(0)
+    }
+
+    pub fn extent(&self, part: RunPart) -> CodedResult<Extent<'_>> {
+        let number = self.number;
+        match part {
+            RunPart::Since(0) => Ok(Extent { from: &self.start, to: None, is_step: false }),
+            RunPart::Since(checkpoint) => {
+                let from = self.all().rfind(|mark| mark.checkpoint == Some(checkpoint));
+                let from = from.ok_or_else(|| error!(NotFound, "run {number} has no checkpoint {checkpoint}"))?;
+                Ok(Extent { from, to: None, is_step: false })
+            }
+            RunPart::Step(step) => {
+                let Some(from) = self.all().find(|mark| mark.step == step) else {
+                    return Err(error!(NotFound, "run {number} has no step {step}")
+                        .hint(format!("`nexus-fuse timeline --run {number}` lists them")));
+                };
+                Ok(Extent { from, to: self.all().find(|mark| mark.step > step), is_step: true })
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steps_follow_released_checkpoints_and_torn_lines() {
+        let data = tempfile::tempdir().unwrap();
+        let ledger = Ledger::new(data.path());
+        let mut run = ledger.add(RunStatus::default(), false).unwrap();
+        run.points = vec![Default::default(); 2];
+        let log = StepLog::read(&ledger, &run).unwrap();
+        assert_eq!(log.extent(RunPart::Step(1)).unwrap().span(), Span { since: 0, until: Some(1) });
+
+        fs::write(log.home.join(FILE), "\n{\"mark\":{\"po").unwrap();
+        log.add_mark(Mark { point: 2, step: 3, ..Mark::default() }).unwrap();
+        log.add_mark(Mark { point: 3, step: 3, checkpoint: Some(2), ..Mark::default() }).unwrap();
+        run.points.push(Default::default());
+        let log = StepLog::read(&ledger, &run).unwrap();
+        let span = |part| log.extent(part).unwrap().span();
+        assert_eq!(span(RunPart::Since(1)), Span::since(1));
+        assert_eq!(span(RunPart::Since(2)), Span::since(3));
+        assert_eq!(span(RunPart::Step(3)), Span { since: 2, until: Some(u32::MAX) });
+        assert_eq!([0, 1, 2, 3].map(|point| log.checkpoint_at(point)), [0, 1, 1, 2]);
+    }
+}

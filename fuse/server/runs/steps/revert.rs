@@ -1,0 +1,188 @@
+//! Takes back one step of a run or some hunks, lists what there is to choose from, and records each undo.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use nexus_control::{Choice, RawPath, RevertScope, RunPart, RunReply, RunSelector, RunState, RunStatus, UndoRecord};
+use nexus_errors::{CodedResult, error};
+use nexus_history::rules::ignore::build_directory_above;
+use nexus_history::rules::units::{GIT, OTHER_REPOSITORIES};
+use nexus_kernel::util::text::printable;
+use nexus_services::api::UndoInfo;
+use nexus_services::steps::{Picker, TextChange};
+use nexus_services::{UndoAction, UndoChange};
+
+use super::hunks;
+use super::log::{Entry, StepLog, Undo};
+use super::timeline::only_run;
+use crate::runs::history::UndoOptions;
+use crate::runs::undo::{undo_one, way_back_note};
+use crate::runs::{Context, now_ns, now_sec};
+
+/// These keep a list of choices, and the request that answers it, within their limits. Further files are offered whole.
+const MAX_CHOICES: usize = 1000;
+const MAX_HUNK_BYTES: usize = 2 << 20;
+const MAX_RECORDED_PATHS: usize = 20;
+
+fn run_to_revert(context: &Context<'_>, selector: &RunSelector, scope: &RevertScope) -> CodedResult<RunStatus> {
+    let run = only_run(context, selector, scope.part)?;
+    if scope.force && scope.paths.is_empty() {
+        return Err(error!(InvalidInput, "a forced undo needs a path"));
+    }
+    if run.state == RunState::Undone {
+        return Err(error!(InvalidState, "all of run {} has been undone", run.number));
+    }
+    Ok(run)
+}
+
+fn preview<'a>(scope: &'a RevertScope, picker: Option<Picker<'a>>) -> UndoOptions<'a> {
+    UndoOptions { part: scope.part, paths: &scope.paths, dry_run: true, force: scope.force, picker }
+}
+
+pub fn answer(
+    context: &Context<'_>,
+    selector: &RunSelector,
+    scope: &RevertScope,
+    dry_run: bool,
+) -> CodedResult<RunReply> {
+    let run = run_to_revert(context, selector, scope)?;
+    let outdated = RefCell::new(None);
+    let text = |change: TextChange<'_>| {
+        let Some(pick) = scope.picks.iter().find(|pick| pick.path.0 == change.path) else { return Ok(None) };
+        if pick.digest != hunks::digest(change) {
+            outdated.replace(Some(pick));
+            return Err(nexus_kernel::Error::Invalid);
+        }
+        Ok(Some(hunks::take_back(change, &pick.hunks)).filter(|text| text != change.planned))
+    };
+    let explain = |problem| match outdated.take() {
+        Some(pick) => {
+            error!(Conflict, "{} has changed since its hunks were shown", printable(&pick.path.0)).hint("choose again")
+        }
+        None => problem,
+    };
+    let is_whole_step = scope.picks.is_empty() && matches!(scope.part, RunPart::Step(_));
+    let picker = Picker { text: &text, changes: &|_| {} };
+    let options = preview(scope, (!is_whole_step).then_some(picker));
+    let mut own_numbers = Vec::new();
+    if !scope.picks.is_empty() {
+        // An outdated choice must be noticed before the held changes or the first zone are touched.
+        undo_one(context, &run, options, &mut own_numbers).map_err(explain)?;
+    }
+    let mut info = undo_one(context, &run, UndoOptions { dry_run, ..options }, &mut own_numbers).map_err(explain)?;
+    info.notes.extend(way_back_note(&own_numbers));
+    Ok(RunReply::Undone { runs: vec![run.number], info: Box::new(info) })
+}
+
+pub fn choices(context: &Context<'_>, selector: &RunSelector, scope: &RevertScope) -> CodedResult<RunReply> {
+    let run = run_to_revert(context, selector, scope)?;
+    let offer = RefCell::new(Offer::default());
+    let text = |change: TextChange<'_>| {
+        offer.borrow_mut().add_text(change);
+        Ok(None)
+    };
+    let picker = Picker { text: &text, changes: &|changes| offer.borrow_mut().changes.extend_from_slice(changes) };
+    let info = undo_one(context, &run, preview(scope, Some(picker)), &mut Vec::new())?;
+    let choices = offer.take().into_choices(&run, scope);
+    if choices.len() > MAX_CHOICES {
+        return Err(error!(LimitExceeded, "there are {} files to choose from", choices.len())
+            .hint("name some paths, or a step"));
+    }
+    Ok(RunReply::Choices { run: run.number, choices, info: Box::new(info) })
+}
+
+/// What a dry run would change.
+#[derive(Default)]
+struct Offer {
+    changes: Vec<UndoChange>,
+    texts: BTreeMap<PathBuf, Choice>,
+    hunk_bytes: usize,
+}
+
+fn whole(path: &Path, status: &str) -> Choice {
+    Choice { path: RawPath(path.to_owned()), status: status.to_owned(), hunks: Vec::new(), digest: 0 }
+}
+
+impl Offer {
+    fn add_text(&mut self, change: TextChange<'_>) {
+        let hunks = hunks::describe(change);
+        let hunk_bytes = self.hunk_bytes + hunks.iter().map(String::len).sum::<usize>();
+        if hunk_bytes <= MAX_HUNK_BYTES {
+            self.hunk_bytes = hunk_bytes;
+            let choice = Choice { hunks, digest: hunks::digest(change), ..whole(change.path, "changed") };
+            self.texts.insert(change.path.to_owned(), choice);
+        }
+    }
+
+    /// An undo of a path takes all below it, so no choice is below another, and none is wider than the named paths.
+    fn into_choices(mut self, run: &RunStatus, scope: &RevertScope) -> Vec<Choice> {
+        let is_above_named = |dir: &Path| {
+            scope.paths.iter().flat_map(|path| &path.absolute).any(|named| named.0 != dir && named.0.starts_with(dir))
+        };
+        self.changes.sort();
+        let mut choices = Vec::<Choice>::new();
+        for (index, UndoChange { path, action }) in self.changes.iter().enumerate() {
+            if choices.last().is_some_and(|last| path.starts_with(&last.path.0)) || is_above_named(path) {
+                continue;
+            }
+            let has_changes_below = self.changes.get(index + 1).is_some_and(|next| next.path.starts_with(path));
+            let unit =
+                repository_around(run, path).or_else(|| build_directory(run, path).filter(|dir| !is_above_named(dir)));
+            choices.push(match (unit, action) {
+                (Some(dir), _) => whole(&dir, "changed"),
+                (None, UndoAction::Removed) => whole(path, "added"),
+                (None, UndoAction::BroughtBack) => whole(path, "deleted"),
+                (None, UndoAction::MovedBack(_)) => whole(path, "renamed"),
+                _ if has_changes_below => continue,
+                _ => self.texts.remove(path).unwrap_or_else(|| whole(path, "changed")),
+            });
+        }
+        choices
+    }
+}
+
+fn repository_around(run: &RunStatus, path: &Path) -> Option<PathBuf> {
+    let is_repository = |dir: &&Path| {
+        let name = dir.file_name().unwrap_or_default().as_bytes();
+        name == GIT
+            || OTHER_REPOSITORIES.contains(&name)
+            || run.repository.as_ref().is_some_and(|linked| linked.0 == *dir)
+    };
+    path.ancestors().skip(1).take_while(|dir| *dir != run.directory.0).find(is_repository).map(Path::to_owned)
+}
+
+fn build_directory(run: &RunStatus, path: &Path) -> Option<PathBuf> {
+    let inner = path.strip_prefix(&run.directory.0).ok()?.as_os_str().as_bytes();
+    Some(run.directory.0.join(OsStr::from_bytes(build_directory_above(inner)?)))
+}
+
+/// Records an undo of any kind, for the timeline and for the run's agent. The files have changed, so a failure is a note.
+pub(in crate::runs) fn record(
+    context: &Context<'_>,
+    run: &RunStatus,
+    options: UndoOptions<'_>,
+    own_numbers: &[u64],
+    info: &mut UndoInfo,
+) {
+    if options.dry_run || info.restored_count == 0 {
+        return;
+    }
+    let recorded = StepLog::read(&context.runs.ledger, run).and_then(|log| {
+        let extent = log.extent(options.part)?;
+        let step = extent.is_step.then_some(extent.from.step);
+        let is_complete = options.paths.is_empty() && info.kept_count == 0;
+        let record = UndoRecord {
+            time: now_sec(),
+            step,
+            label: step.map(|step| log.head(step).label.clone()).unwrap_or_default(),
+            paths: info.restored.iter().take(MAX_RECORDED_PATHS).cloned().collect(),
+            path_count: info.restored_count,
+        };
+        let steps = is_complete.then(|| extent.from.step..=step.unwrap_or(log.last().step));
+        log.append(&Entry::Undo(Undo { record, time_ns: now_ns(), steps, own_numbers: own_numbers.to_vec() }))
+    });
+    info.notes.extend(recorded.err().map(|problem| format!("the timeline does not show this undo: {problem}")));
+}

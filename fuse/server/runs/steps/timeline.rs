@@ -1,0 +1,133 @@
+//! Shows a run's steps: as a list, and each with its files and its diff.
+
+use std::collections::HashMap;
+
+use nexus_control::{
+    ChangeCounts, Parts, PathSelection, RawPath, RunPart, RunSelector, RunState, RunStatus, StepCause, StepFile,
+    StepStatus, Timeline,
+};
+use nexus_errors::{CodedResult, error};
+
+use super::log::{Entry, Extent, StepLog};
+use crate::runs::diffs::{Format, RunDiff};
+use crate::runs::history::MAX_COUNTED_FILES;
+use crate::runs::requests::{find, usable};
+use crate::runs::{Context, held};
+
+/// Returns the run that a request about a part means.
+pub fn only_run(context: &Context<'_>, selector: &RunSelector, part: RunPart) -> CodedResult<RunStatus> {
+    let since = if let RunPart::Since(checkpoint) = part { checkpoint } else { 0 };
+    let [run] = <[_; 1]>::try_from(usable(find(context, selector)?, since)?)
+        .map_err(|_| error!(InvalidInput, "this works on one run at a time").hint("name it with --run"))?;
+    Ok(run)
+}
+
+pub fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) -> CodedResult<Timeline> {
+    let run = only_run(context, selector, RunPart::Since(0))?;
+    let mut log = StepLog::read(&context.runs.ledger, &run)?;
+    let last = log.last().step;
+    let mut programs = only.map(|step| log.programs(step)).unwrap_or_default();
+    if let Ok(activity) = context.runs.activity(run.number) {
+        let work = activity.peek();
+        log.summaries.extend(work.summary.map(|summary| (last, summary)));
+        if only == Some(last) {
+            programs = work.paths;
+        }
+    }
+    let mut timeline =
+        Timeline { run: run.number, notes: Vec::from_iter(log.pauses_ended.clone()), ..Timeline::default() };
+    let history = context.history(&run);
+    let reader = history.reader()?;
+    for step in only.map_or(1..=last, |step| step..=step) {
+        let extent = log.extent(RunPart::Step(step))?;
+        let mut status = describe(context, &log, step);
+        if status.changes.is_none() || only.is_some() {
+            let diffs = reader(extent, &PathSelection::default()).and_then(|own| with_held(context, &run, extent, own));
+            match diffs {
+                Ok(diffs) => {
+                    let counts = RunDiff::count(&diffs);
+                    if status.changes.replace(counts).is_none() && step < last {
+                        // Without the entry, the step is only compared again.
+                        let _ = log.append(&Entry::Counted { step, counts });
+                    }
+                    if only.is_some() {
+                        timeline.files =
+                            diffs.iter().flat_map(RunDiff::files).take(MAX_COUNTED_FILES as usize).collect();
+                    }
+                    if only.is_some() && counts.files > MAX_COUNTED_FILES {
+                        timeline.notes.push(format!(
+                            "these are the first {MAX_COUNTED_FILES} files: `nexus-fuse diff --name-status` lists all"
+                        ));
+                    }
+                }
+                Err(problem) if only.is_some() => return Err(problem),
+                Err(problem) => timeline.notes.push(format!("cannot read step {step}: {problem}")),
+            }
+        }
+        let is_empty = !log.summaries.contains_key(&step)
+            && matches!(status.changes, Some(ChangeCounts { files: 0, ignored: 0, .. }));
+        // A pause is still going on, or has lasted until the end.
+        if !(is_empty && step == last && status.cause == StepCause::Pause && only.is_none()) {
+            timeline.steps.push(status);
+        }
+    }
+    let shown = |path: RawPath| if run.tracked { path.0 } else { context.mounts.show(&path.0).0 };
+    let programs: HashMap<_, _> = programs.into_iter().map(|one| (shown(one.path), one.programs)).collect();
+    for StepFile { absolute_path, programs: own, .. } in &mut timeline.files {
+        // It may have come with its directory.
+        *own = absolute_path.0.ancestors().find_map(|path| programs.get(path)).cloned().unwrap_or_default();
+    }
+    Ok(timeline)
+}
+
+fn with_held(
+    context: &Context<'_>,
+    run: &RunStatus,
+    extent: Extent<'_>,
+    mut diffs: Vec<RunDiff>,
+) -> CodedResult<Vec<RunDiff>> {
+    diffs.push(held::diff_of_run(context, run, extent, &[])?);
+    Ok(diffs)
+}
+
+fn describe(context: &Context<'_>, log: &StepLog, step: u32) -> StepStatus {
+    let head = log.head(step);
+    let summary = log.summaries.get(&step).cloned().unwrap_or_default();
+    let is_taken_back =
+        |number: &u64| context.runs.ledger.get(*number).is_ok_and(|undo| undo.state == RunState::Undone);
+    let undone = log.undos.iter().any(|undo| {
+        undo.steps.as_ref().is_some_and(|steps| steps.contains(&step))
+            && undo.time_ns >= summary.last_change_ns
+            && !undo.own_numbers.iter().any(is_taken_back)
+    });
+    let began_with_change = head.cause == StepCause::Pause && log.summaries.contains_key(&step);
+    StepStatus {
+        step,
+        time: if began_with_change { Some(summary.first_change_sec) } else { head.time },
+        cause: head.cause,
+        label: head.label.clone(),
+        checkpoint: head.checkpoint,
+        changes: log.counts.get(&step).copied(),
+        programs: summary.programs,
+        undone,
+    }
+}
+
+/// Sends what a part of a run has changed, and what it has held.
+pub fn send_diff(
+    context: &Context<'_>,
+    run: &RunStatus,
+    part: RunPart,
+    selection: &PathSelection,
+    format: Format,
+    parts: &mut Parts<'_>,
+) -> CodedResult<()> {
+    let log = StepLog::read(&context.runs.ledger, run)?;
+    let extent = log.extent(part)?;
+    context.runs.write_back(&run.directory.0)?;
+    let history = context.history(run);
+    let reader = history.reader()?;
+    reader(extent, selection)?.into_iter().try_for_each(|diff| diff.send(format, parts))?;
+    drop(reader);
+    held::diff_of_run(context, run, extent, &selection.paths)?.send(format, parts)
+}

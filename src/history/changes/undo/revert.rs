@@ -1,0 +1,74 @@
+//! What the undo of a step or of some hunks adds to a three-way undo.
+
+use std::path::Path;
+
+use nexus_kernel::command::{HistoryOp, NewSnapshot};
+use nexus_kernel::model::{FileKind, Snapshot, SnapshotKind};
+use nexus_kernel::query::history::{all_snapshots, read};
+use nexus_kernel::query::journal::journal_state;
+use nexus_kernel::{FileId, Ino, Result};
+use nexus_services::steps::{PickText, TextChange};
+
+use super::in_zone;
+use super::scratch::{Scratch, Source};
+use crate::catalog::{Catalog, Timeline};
+use crate::changes::delta::{Change, Delta, Pair, Purpose};
+use crate::changes::operations::Attempt;
+use crate::changes::tree::Tree;
+use crate::changes::view::FoundFile;
+use crate::types::Selector;
+
+/// How often a boundary is tried while others add to the journal.
+const BOUNDARY_ATTEMPTS: usize = 8;
+
+/// The end of what a revert takes back, and its choice of lines.
+#[derive(Clone, Copy)]
+pub struct RevertOptions<'a> {
+    /// Without a snapshot, the present.
+    pub to: Option<&'a Selector>,
+    /// It gets paths from the zone's root.
+    pub pick: Option<PickText<'a>>,
+}
+
+/// Replaces the texts in the hidden branch with those that `pick` makes of them. `before` is what the branch started from.
+pub fn pick_lines(scratch: &Scratch<'_>, before: &Tree, top: &Path, pick: PickText<'_>) -> Result<()> {
+    let after = Tree::new(scratch.view.clone(), before.filter.clone())?;
+    for change in Delta::new(before, &after, scratch.changed_inodes()?, Purpose::Restore)?.changes {
+        if let Change::Paired(Pair { old, new, moved: false, .. }) = change
+            && [&old, &new].iter().all(|entry| entry.inode.kind == FileKind::Regular)
+            && let Some(now) = before.view.text(old.ino, &old.inode)?
+            && let Some(planned) = after.view.text(new.ino, &new.inode)?
+            && let Some(text) = pick(TextChange { path: &in_zone(top, &new.path), now: &now, planned: &planned })?
+        {
+            let file = FoundFile { ino: old.ino, inode: old.inode };
+            scratch.put(scratch.view.root, &new.path, Source::Edited(&before.view, file, &text))?;
+        }
+    }
+    Ok(())
+}
+
+/// Begins a new interval in a directory. The state machine takes a revert for a change of the owner's, and so keeps no
+/// version between the two. After a failure, a later undo finds two authors in one interval, and reports their files.
+pub fn add_boundary(catalog: &Catalog, timeline: &Timeline, dir: Ino) {
+    for _ in 0..BOUNDARY_ATTEMPTS {
+        if !matches!(try_boundary(catalog, timeline, dir), Ok(false)) {
+            return;
+        }
+    }
+}
+
+/// Returns `false` if the journal has moved on, so that the snapshot's name would have the wrong entry.
+fn try_boundary(catalog: &Catalog, timeline: &Timeline, dir: Ino) -> Attempt<bool> {
+    let _exclusive = catalog.begin_snapshot(FileId::new(timeline.index, dir))?;
+    let runs = read(&*timeline.zone, all_snapshots)?.into_iter().filter(|one| one.kind == SnapshotKind::Run);
+    let expires = runs.filter_map(|run| run.expires).max();
+    let next_entry = || read(&*timeline.zone, journal_state).map(|state| state.next);
+    let first_entry = next_entry()?;
+    let new = catalog.describe(timeline, dir, Snapshot::versions_name(first_entry, dir), SnapshotKind::Versions)?;
+    let taken = catalog.take(timeline, NewSnapshot { expires, ..new })?;
+    if next_entry()? == first_entry {
+        return Ok(true);
+    }
+    timeline.zone.propose(&HistoryOp::RemoveSnapshot { id: taken.point.id, force: false }.into())?;
+    Ok(false)
+}
