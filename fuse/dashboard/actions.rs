@@ -1,13 +1,20 @@
 //! What the buttons do: merge, discard, restore and undo.
 
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use maud::{Markup, html};
 use nexus_control::format::count;
-use nexus_control::{SnapshotReply, SnapshotRequest};
-use nexus_errors::{CodedResult, error};
+use nexus_control::{PathArgument, RawPath, RevertScope, RunPart, RunSelector, SnapshotReply, SnapshotRequest, calls};
+use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 
 use super::client::{Client, unexpected};
 use super::html::{link, text};
 use super::pages::Query;
+
+/// The most conflicts that a result names.
+const MAX_NAMED: usize = 20;
 
 /// Performs an action, and describes its result.
 pub fn perform(client: &Client, action: &str, query: &Query) -> CodedResult<Markup> {
@@ -16,6 +23,7 @@ pub fn perform(client: &Client, action: &str, query: &Query) -> CodedResult<Mark
         "merge" => merge(client, query),
         "discard" => discard(client, query),
         "restore" => restore(client, query),
+        "revert" => revert(client, query),
         "undo" => undo(client, query),
         _ => Err(error!(NotFound, "there is no such action")),
     }
@@ -55,6 +63,29 @@ fn undo(client: &Client, query: &Query) -> CodedResult<Markup> {
         @for note in &undone.notes { "Note: " (text(note)) ". " }
         @for saved in &undone.snapshots { (previous_state(client, saved, "")) }
     })
+}
+
+/// Takes back a step, or what it did to one file. A conflict is an error, so that it is not shown as a success.
+fn revert(client: &Client, query: &Query) -> CodedResult<Markup> {
+    let step = query.step.ok_or_else(|| error!(InvalidInput, "the step is missing"))?;
+    let mut scope = RevertScope { part: RunPart::Step(step), paths: Vec::new(), picks: Vec::new(), force: false };
+    if !query.path.is_empty() {
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(&query.path).or_code(ErrorCode::InvalidInput)?;
+        let path = RawPath(OsString::from_vec(bytes).into());
+        scope.paths.push(PathArgument { typed: path.clone(), absolute: Some(path) });
+    }
+    let undone = client.call(calls::revert(RunSelector::Number(query.run), scope, false))?.info;
+    let mut said = format!("Restored {} from step {step}. ", count(undone.restored_count, "path"));
+    if undone.kept_count > 0 {
+        let kept: Vec<_> = undone.kept.iter().take(MAX_NAMED).map(|path| text(&path.0)).collect();
+        said += &format!("Later changes are in the way at {}: {}. ", count(undone.kept_count, "path"), kept.join(", "));
+    }
+    said.extend(undone.notes.iter().map(|note| format!("Note: {}. ", text(note))));
+    if undone.kept_count > 0 {
+        said.extend(undone.snapshots.iter().map(|saved| format!("The previous state is saved in {saved}. ")));
+        return Err(error!(Conflict, "{said}"));
+    }
+    Ok(html! { (said) @for saved in &undone.snapshots { (previous_state(client, saved, "")) } })
 }
 
 fn previous_state(client: &Client, snapshot: &str, dir: &str) -> Markup {

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use nexus_control::calls::Call;
 use nexus_control::{
     ChangeReport, DiffDetail, MergeSide, NameRef, Parts, PathSelection, QuotaRequest, QuotaStatus, Reply, Request,
     SnapshotReply, SnapshotRequest, Status,
@@ -57,6 +58,10 @@ impl Client {
         })
     }
 
+    pub fn call<T>(&self, call: Call<T>) -> CodedResult<T> {
+        (call.read)(self.ask(call.request)?)
+    }
+
     pub fn status(&self) -> CodedResult<Status> {
         let Reply::Status(status) = self.ask(Request::Status)? else { return Err(unexpected()) };
         Ok(*status)
@@ -105,15 +110,25 @@ impl Client {
 
     /// The patch of those changes. It is abandoned once it is longer than `max_bytes`.
     pub fn patch(&self, from: NameRef, max_bytes: usize) -> CodedResult<Vec<u8>> {
+        Ok(self.patch_and_report(diff(from, DiffDetail::Patch).into(), max_bytes)?.0)
+    }
+
+    /// The result of a request for a patch, which is abandoned once it is longer than `max_bytes`.
+    pub fn patch_and_report(&self, request: Request, max_bytes: usize) -> CodedResult<(Vec<u8>, ChangeReport)> {
         let mut patch = Vec::new();
-        let result = self.stream(Request::Snapshots { ask: diff(from, DiffDetail::Patch) }, &mut |part| {
-            if let Reply::Snapshots { answer: SnapshotReply::Patch(part) } = part {
-                BASE64_STANDARD.decode_vec(part, &mut patch).map_err(|_| unexpected())?;
+        let mut report = ChangeReport::default();
+        let result = self.stream(request, &mut |part| {
+            match part {
+                Reply::Snapshots { answer: SnapshotReply::Patch(part) } => {
+                    BASE64_STANDARD.decode_vec(part, &mut patch).map_err(|_| unexpected())?;
+                }
+                Reply::Snapshots { answer: SnapshotReply::Report(part) } => report.extend(part),
+                _ => {}
             }
             // Only an error ends a stream early.
             if patch.len() > max_bytes { Err(error!(LimitExceeded, "the patch is too long")) } else { Ok(()) }
         });
-        if patch.len() > max_bytes { Ok(patch) } else { result.map(|_| patch) }
+        if patch.len() > max_bytes { Ok((patch, report)) } else { result.map(|_| (patch, report)) }
     }
 
     fn report(&self, ask: SnapshotRequest) -> CodedResult<ChangeReport> {

@@ -128,7 +128,10 @@ function report(tone, ...content) {
   find("#result").replaceChildren(...content);
 }
 
-/** Asks for confirmation, performs a button's action, and returns to the section's list. @param {HTMLElement} button */
+/**
+ * Asks for confirmation, performs a button's action, and returns to the section's list unless the page stays.
+ * @param {HTMLElement} button
+ */
 async function act(button) {
   find("#question").textContent = button.dataset.confirm ?? "";
   Object.assign(find("#confirm"), { textContent: button.textContent, className: button.className });
@@ -141,7 +144,8 @@ async function act(button) {
   report("plain", "Working…");
   const { status, text } = await send("POST", `/action/${button.dataset.action}`);
   if (id === latest) {
-    if (status === 200) history.pushState(null, "", find("nav [aria-current]").getAttribute("href"));
+    const leaves = status === 200 && !main.querySelector("[data-stays]");
+    if (leaves) history.pushState(null, "", find("nav [aria-current]").getAttribute("href"));
     await load(true);
   }
   if (status === 200) report("good", ...parse(text).childNodes);

@@ -4,6 +4,7 @@ mod agents;
 mod feed;
 mod jobs;
 mod overview;
+mod runs;
 mod snapshots;
 mod storage;
 
@@ -18,10 +19,11 @@ use super::client::Client;
 use super::html::{Tone, badge, heading, note, text};
 
 /// The page and label of each section, and whether it is of use only to operators.
-const SECTIONS: [(&str, &str, bool); 5] = [
+const SECTIONS: [(&str, &str, bool); 6] = [
     ("overview", "Overview", true),
     ("storage", "Storage", true),
     ("agents", "Agents", false),
+    ("runs", "Runs", false),
     ("snapshots", "Snapshots", false),
     ("jobs", "Jobs", true),
 ];
@@ -37,6 +39,10 @@ pub struct Query {
     pub prefer: Option<MergeSide>,
     /// Undo only the last run.
     pub last: bool,
+    pub run: u64,
+    pub step: Option<u32>,
+    /// In Base64 for URLs, since it need not be UTF-8.
+    pub path: String,
     principal: String,
     op: String,
     search: String,
@@ -63,6 +69,8 @@ pub fn render(client: &Client, name: &str, query: &Query) -> CodedResult<Markup>
         "storage" => (name, storage::page, Some(5)),
         "agents" => (name, agents::list, Some(2)),
         "undo" => ("agents", agents::undo, None),
+        "runs" => (name, runs::list, Some(10)),
+        "run" => ("runs", runs::timeline, query.step.is_none().then_some(10)),
         "snapshots" => (name, snapshots::list, Some(5)),
         "snapshot" => ("snapshots", snapshots::snapshot, None),
         "branch" => ("snapshots", snapshots::branch, None),

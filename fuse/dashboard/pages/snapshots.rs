@@ -144,7 +144,7 @@ fn branch_row(branch: &BranchStatus) -> [Markup; 4] {
     cells![name, parent(branch), if branch.mounted { "mounted" } else { "not mounted" }, time(branch.created)]
 }
 
-fn change_row(change: &ChangedPath) -> [Markup; 2] {
+pub fn change_row(change: &ChangedPath) -> [Markup; 2] {
     let tone = match change.status.as_str() {
         "added" => Tone::Good,
         "deleted" => Tone::Bad,

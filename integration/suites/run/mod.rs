@@ -144,6 +144,15 @@ const HELD_IN_A_VOLUME: &[&str] = &[
     "held changes are shown accepted and undone",
     "held changes follow checkpoints and survive a crash",
 ];
+/// Those of `steps.sh`, which run as [`HELD_CASES`] do.
+const STEP_CASES: &[&str] = &[
+    "a step is shown and undone alone",
+    "steps are undone across renames commits and held changes",
+    "pauses begin steps and leave the numbers of checkpoints",
+    "hunks are chosen and diffs suit a terminal",
+    RANDOM_STEPS,
+];
+const RANDOM_STEPS: &str = "random steps equal their copies";
 const STORY: &str = "tracked changes are live shown and undone";
 /// Those of `network.sh` and `limits.sh`, which run as an ordinary user in the namespaces of `internet.sh`.
 const NETWORK_CASES: &[&str] = &[
@@ -180,6 +189,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("limits.sh"),
     include_str!("tracked.sh"),
     include_str!("saved_versions.sh"),
+    include_str!("steps.sh"),
     include_str!("rules.sh"),
     include_str!("costs.sh"),
     include_str!("presets/worktrees.sh"),
@@ -212,6 +222,9 @@ pub fn cases() -> Vec<Case> {
     let held = HELD_CASES.iter().flat_map(|name| {
         [case(name, NOBODY).long_if(!HELD_IN_A_VOLUME.contains(name)), case(format!("tracked {name}").leak(), NOBODY)]
     });
+    let as_user = as_user.chain(STEP_CASES.iter().flat_map(|name| {
+        [*name, format!("tracked {name}").leak()].map(|variant| case(variant, NOBODY).long_if(*name == RANDOM_STEPS))
+    }));
     let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
         .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));
     as_root.chain(as_user).chain(held).chain([posix, case(LIMITS, ROOT).requires(|_| needs_cgroups())]).collect()

@@ -87,7 +87,8 @@ class ClaudeSandbox(AsyncSandbox):
     async def _before_prompt(self, event: HookInput, _tool_use: str | None, _context: HookContext) -> HookJSONOutput:
         if event["hook_event_name"] == "UserPromptSubmit":
             try:
-                self.prompts.append(Prompt(event["prompt"], event["session_id"], await self.checkpoint()))
+                checkpoint = await self.checkpoint(event["prompt"])
+                self.prompts.append(Prompt(event["prompt"], event["session_id"], checkpoint))
             except OSError as error:
                 # After an exception, Claude Code would go on with a prompt that cannot be undone by itself.
                 return {"decision": "block", "reason": f"Nexus cannot make a checkpoint: {error}"}

@@ -14,7 +14,9 @@ from nexusfs.sandbox._results import (
     RunChange,
     RunDiff,
     RunMerge,
+    RunStep,
     RunSummary,
+    StepChange,
     UndoResult,
 )
 from nexusfs.sandbox._rules import Rules
@@ -30,8 +32,10 @@ __all__ = [
     "RunChange",
     "RunDiff",
     "RunMerge",
+    "RunStep",
     "RunSummary",
     "Sandbox",
     "SandboxWarning",
+    "StepChange",
     "UndoResult",
 ]

@@ -21,7 +21,9 @@ from nexusfs.sandbox._results import (
     LogEvent,
     RunDiff,
     RunMerge,
+    RunStep,
     RunSummary,
+    StepChange,
     UndoResult,
 )
 from nexusfs.sandbox._rules import (
@@ -228,29 +230,61 @@ class AsyncSandbox:
             raise ValueError("the list of paths is empty: None stands for all paths")
         return [*options, "--", *chosen]
 
-    async def checkpoint(self) -> int:
-        """Adds a point for `diff` and `undo`, and returns its number. The sandbox's start is point 0."""
-        reply = await self._command.call("checkpoint", "--json", self._started_name())
+    async def checkpoint(self, label: str = "") -> int:
+        """Adds a point for `diff` and `undo`, and returns its number. The sandbox's start is point 0.
+
+        It begins a step of the timeline, which keeps the first 200 bytes of `label`.
+        """
+        # An argument has a limited length, and can hold neither NUL nor a lone surrogate.
+        label = label.strip()[:1000].replace("\0", " ").encode(errors="replace").decode()
+        options = [f"--label={label}"] if label else []
+        reply = await self._command.call("checkpoint", "--json", *options, self._started_name())
         return int(reply.json()["checkpoint"])
 
+    async def timeline(self) -> list[RunStep]:
+        """Returns the sandbox's steps, oldest first."""
+        reply = await self._command.call("timeline", "--json", f"--run={self._started_name()}")
+        return [RunStep.from_json(step) for step in reply.json()["steps"]]
+
+    async def step_changes(self, step: int) -> list[StepChange]:
+        """Returns the first 2,000 files that a step has changed, each with the programs that did it."""
+        reply = await self._command.call("timeline", "--json", f"--run={self._started_name()}", f"--step={step}")
+        return [StepChange.from_json(change) for change in reply.json()["files"]]
+
+    def _part(self, name: str, checkpoint: int, step: int | None) -> list[str]:
+        if step is not None and checkpoint:
+            raise ValueError(f"give either {name} or step")
+        return [f"--run={self._started_name()}", f"--{name}={checkpoint}" if step is None else f"--step={step}"]
+
     async def diff(
-        self, since: int = 0, *, paths: Paths | None = None, exclude: Texts = (), all: bool = False
+        self,
+        since: int = 0,
+        *,
+        paths: Paths | None = None,
+        exclude: Texts = (),
+        all: bool = False,
+        step: int | None = None,
     ) -> RunDiff:
-        """Returns what the sandbox has changed since a checkpoint, without the changes of others.
+        """Returns what the sandbox has changed since a checkpoint, or in one step, without the changes of others.
 
         `exclude` takes patterns in the syntax of `.gitignore`. `all` includes `.git` and what git would ignore.
         """
         selection = self._selection(paths, exclude, all)
-        return await self._diff(f"--run={self._started_name()}", f"--since={since}", *selection)
+        return await self._diff(*self._part("since", since, step), *selection)
 
     async def _diff(self, *arguments: str) -> RunDiff:
         listing = (await self._command.call("diff", "--json", *arguments, cwd=self.project)).json()
         patch = (await self._command.call("diff", *arguments, cwd=self.project)).check()
         return RunDiff.from_json(listing, patch.stdout, patch.notes)
 
-    async def undo(self, to: int = 0, *, paths: Paths | None = None, dry_run: bool = False) -> UndoResult:
-        """Takes back what the sandbox has done to the project since a checkpoint, and keeps the changes of others."""
-        options = [f"--run={self._started_name()}", f"--to={to}", *(["--dry-run"] if dry_run else [])]
+    async def undo(
+        self, to: int = 0, *, paths: Paths | None = None, dry_run: bool = False, step: int | None = None
+    ) -> UndoResult:
+        """Takes back what the sandbox has done to the project since a checkpoint, and keeps the changes of others.
+
+        With `step`, it takes back that step alone, and keeps the later ones too.
+        """
+        options = [*self._part("to", to, step), *(["--dry-run"] if dry_run else [])]
         reply = await self._command.call("undo", "--json", *options, *self._selection(paths))
         return UndoResult.from_json(reply.json())
 

@@ -132,6 +132,8 @@ class Sandbox(_Blocking[AsyncSandbox]):
     upload = _blocking(AsyncSandbox.upload)
     download = _blocking(AsyncSandbox.download)
     checkpoint = _blocking(AsyncSandbox.checkpoint)
+    timeline = _blocking(AsyncSandbox.timeline)
+    step_changes = _blocking(AsyncSandbox.step_changes)
     diff = _blocking(AsyncSandbox.diff)
     undo = _blocking(AsyncSandbox.undo)
     log = _blocking(AsyncSandbox.log)

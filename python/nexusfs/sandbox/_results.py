@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from datetime import datetime
+from dataclasses import asdict, dataclass, field
+from datetime import datetime, timezone
 from typing import Any
 
 from nexusfs.errors import from_code
@@ -95,6 +95,53 @@ class RunChange(Change):
             old_path=_optional_path(json.get("old_path")),
             added_lines=json.get("added_lines"),
             deleted_lines=json.get("deleted_lines"),
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepChange(RunChange):
+    """A change of one step."""
+
+    programs: tuple[str, ...]
+    """The names of the programs that made it."""
+
+    @classmethod
+    def from_json(cls, json: Json) -> StepChange:
+        return cls(**asdict(RunChange.from_json(json)), programs=tuple(json["programs"]))
+
+
+@dataclass(frozen=True)
+class RunStep:
+    """A step of a sandbox's timeline. Its commands can choose the label and the programs' names."""
+
+    number: int
+    time: datetime | None
+    cause: str
+    """What began it: `start`, `checkpoint`, `prompt` or `pause`."""
+    label: str
+    checkpoint: int | None
+    changed_files: int | None
+    """`None` if its diff cannot be read."""
+    added_lines: int | None
+    deleted_lines: int | None
+    programs: tuple[str, ...]
+    undone: bool
+
+    @classmethod
+    def from_json(cls, json: Json) -> RunStep:
+        changes = json["changes"] or {}
+        added, deleted = changes.get("lines") or (None, None)
+        return cls(
+            number=json["step"],
+            time=None if json["time"] is None else datetime.fromtimestamp(json["time"], timezone.utc),
+            cause=json["cause"],
+            label=json["label"],
+            checkpoint=json["checkpoint"],
+            changed_files=changes.get("files"),
+            added_lines=added,
+            deleted_lines=deleted,
+            programs=tuple(json["programs"]),
+            undone=json["undone"],
         )
 
 

@@ -132,3 +132,21 @@ def test_a_project_in_a_volume_works_the_same(scratch):
 def test_merge_needs_a_branch(box):
     with pytest.raises(NexusError, match="no branch"):
         box.merge()
+
+
+def test_a_step_is_listed_shown_and_undone_alone(project):
+    with Sandbox(project) as box:
+        box.checkpoint("--clean\0up\n" + " " * 200_000)
+        box.exec(["rm", "config.toml"]).check()
+        box.checkpoint("add")
+        box.write_text("later", "1\n")
+        first, second = box.timeline()
+        assert (first.number, first.label, first.programs, first.changed_files) == (1, "--clean up", ("rm",), 1)
+        assert (second.checkpoint, second.added_lines) == (2, 1)
+        assert [(change.path, change.programs) for change in box.step_changes(1)] == [("config.toml", ("rm",))]
+        assert statuses(box.diff(step=1)) == {"config.toml": "deleted"}
+        assert box.undo(step=1).restored_count == 1
+        assert box.exec("cat later config.toml").stdout == "1\n" + CONFIG
+        assert [step.undone for step in box.timeline()] == [True, False]
+        with pytest.raises(ValueError, match="either"):
+            box.undo(to=1, step=1)

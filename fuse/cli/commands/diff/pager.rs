@@ -5,6 +5,8 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, IsTerminal, Seek, Write};
 use std::process::{Command, ExitStatus};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use nexus_errors::{CodedResult, Context};
 use nexus_kernel::util::text::printable;
@@ -31,7 +33,7 @@ pub fn is_capable_terminal() -> bool {
 /// Runs a program that takes over the terminal. Ctrl-C is then that program's business.
 pub fn run_in_foreground(command: &mut Command) -> io::Result<ExitStatus> {
     for signal in [SIGINT, SIGQUIT] {
-        signal_hook::flag::register(signal, Default::default())?;
+        signal_hook::flag::register(signal, Arc::new(AtomicBool::new(false)))?;
     }
     command.status()
 }

@@ -28,7 +28,7 @@ inBrowser(async ({ page, see, texts, follow }) => {
 
   await page.goto(sh("nexus --token-file eve ui"));
   await see("#feed", "/open/file");
-  assert.deepEqual(await texts("nav a"), ["Agents", "Snapshots"]);
+  assert.deepEqual(await texts("nav a"), ["Agents", "Runs", "Snapshots"]);
   await follow("Snapshots");
   await see(".empty", "No snapshots");
   assert.equal(sh("nexus log --op denied"), "", "the dashboard itself has caused denials");

@@ -22,6 +22,7 @@ pub fn cases() -> Vec<Case> {
     vec![
         case("pages show the volume, live and on a phone", include_str!("pages.js")),
         case("buttons merge, discard, restore and undo", include_str!("actions.js")),
+        case("shows the timeline of a run, and undoes a step or a file", include_str!("timeline.js")),
         case("logins have the level and view of their user, over TLS", include_str!("access.js")),
         case("refuses bad requests, slow clients and bad addresses", include_str!("http.js")),
     ]

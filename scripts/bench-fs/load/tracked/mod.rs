@@ -8,6 +8,7 @@ mod rename;
 pub mod save;
 mod secret;
 mod start;
+mod steps;
 pub mod user;
 mod work;
 
@@ -33,6 +34,10 @@ pub enum Part {
     Save,
     /// `run --branch NAME --frozen -- true` in a repository of 10,000 files, against git worktree add.
     Frozen,
+    /// A step with ten changed files, as one of the first and as the 1,000th of a run.
+    Steps,
+    /// The same steps in a volume.
+    VolumeSteps,
 }
 
 /// The size of each workload.
@@ -56,6 +61,8 @@ pub struct Sizes {
     saved_mib: u64,
     /// Files of the repository that gets frozen branches.
     repository_files: usize,
+    /// Steps of one run.
+    steps: usize,
 }
 
 impl Sizes {
@@ -70,6 +77,7 @@ impl Sizes {
         renamed_files: 100_000,
         saved_mib: 2048,
         repository_files: 10_000,
+        steps: 1_000,
     };
     /// The sizes of a smoke test.
     pub const QUICK: Sizes = Sizes {
@@ -82,6 +90,7 @@ impl Sizes {
         renamed_files: 1_000,
         saved_mib: 16,
         repository_files: 100,
+        steps: 12,
     };
 }
 
@@ -100,6 +109,8 @@ pub fn run(bench: &Bench<'_>, parts: &[Part]) -> Result<Outcome, Failure> {
             Part::Secret => secret::measure(bench, outcome),
             Part::Rename => rename::measure(bench, outcome),
             Part::Save => save::measure(bench, outcome),
+            Part::Steps => steps::measure(bench, outcome),
+            Part::VolumeSteps => steps::measure_in_volume(bench, outcome),
             Part::Frozen => frozen::measure(bench, outcome),
         })?;
     }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use nexus_kernel::command::{HistoryOp, NewSnapshot};
-use nexus_kernel::model::{FileKind, Snapshot, SnapshotKind};
+use nexus_kernel::model::{FileKind, SnapshotKind};
 use nexus_kernel::query::history::{all_snapshots, read};
 use nexus_kernel::query::journal::journal_state;
 use nexus_kernel::{FileId, Ino, Result};
@@ -64,7 +64,9 @@ fn try_boundary(catalog: &Catalog, timeline: &Timeline, dir: Ino) -> Attempt<boo
     let expires = runs.filter_map(|run| run.expires).max();
     let next_entry = || read(&*timeline.zone, journal_state).map(|state| state.next);
     let first_entry = next_entry()?;
-    let new = catalog.describe(timeline, dir, Snapshot::versions_name(first_entry, dir), SnapshotKind::Versions)?;
+    // `Snapshot::first_entry_after` reads the number. The suffix leaves the state machine its own name.
+    let name = format!("versions-{first_entry}-{}-revert", dir.0);
+    let new = catalog.describe(timeline, dir, name, SnapshotKind::Versions)?;
     let taken = catalog.take(timeline, NewSnapshot { expires, ..new })?;
     if next_entry()? == first_entry {
         return Ok(true);

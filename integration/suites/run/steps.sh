@@ -1,0 +1,188 @@
+#!/usr/bin/env bash
+# shellcheck disable=SC2016,SC2154 # Quoted words are expanded later, and cases.sh sets the variables.
+# The cases of mod.rs about a run's timeline. Each runs in a volume and in a tracked directory.
+
+# Enters a repository with some files, notes their state in $before, and starts the sandbox `box` with this pause.
+stepped_project() {
+    held_project
+    seq 9 >lines
+    put docs/guide "$(seq 20)"
+    put old 'old text'
+    before=$(work_tree)
+    NEXUS_STEP_PAUSE=${1-0} nexus-fuse run --preset shell --detach box
+}
+
+work_tree() { fingerprint | grep -v '\./\.git/'; }
+in_box() { nexus-fuse exec box -- bash -ec "$1"; }
+step() { nexus-fuse checkpoint box >/dev/null && in_box "$1"; }
+reads() { has "($2)" "($(xargs <"$1"))"; }
+step_edits() { has "($2)" "($(nexus-fuse diff --step "$1" -- lines | grep -E '^[-+]\w' | xargs))"; }
+
+# Compares $2 with a Python expression for each step of the timeline.
+steps_have() {
+    has "($2)" "($(nexus-fuse timeline --json | python3 -c "import json, sys; print(*($1 for it in json.load(sys.stdin)['steps']))"))"
+}
+
+a_step_is_shown_and_undone_alone() {
+    stepped_project
+    step 'sed -i s/1/one/ lines; echo first >made'
+    sed -i s/9/mine/ lines
+    step true
+    sed -i s/7/also/ lines
+    # The shell becomes rm, under the same process id.
+    in_box 'sed -i s/3/three/ lines; echo second >>made; exec rm old'
+    step 'sed -i s/5/five/ lines'
+    steps_have 'it["changes"]["files"]' '2 3 1'
+    steps_have '",".join(it["programs"])' 'sed,bash sed,bash,rm sed'
+    nexus-fuse timeline --step 2 | grep -E 'deleted +old +\+0 -1 +rm$'
+    step_edits 1 '-1 +one'
+    step_edits 2 '-3 +three'
+    fails 'has no step 4' nexus-fuse undo --step 4
+
+    has 'would restore 3 paths from step 2' "$(nexus-fuse undo --step 2 --dry-run)"
+    [ ! -e old ]
+    nexus-fuse undo --step 2
+    reads lines 'one 2 3 4 five 6 also 8 mine'
+    has 'first old text' "$(in_box 'cat made old' | xargs)"
+    has 'nothing to restore' "$(nexus-fuse undo --step 2)"
+    steps_have 'it["undone"]' 'False True False'
+    step_edits 2 '-3 +three'
+    step_edits 3 '-5 +five'
+
+    step 'sed -i s/five/FIVE/ lines'
+    nexus-fuse stop box
+    has 'left alone 1 path' "$(nexus-fuse undo --step 3)"
+    reads lines 'one 2 3 4 FIVE 6 also 8 mine'
+    nexus-fuse undo --step 4
+    nexus-fuse undo --step 3
+    sed -i s/4/late/ lines
+    lacks 'left alone' "$(nexus-fuse undo)"
+    reads lines '1 2 3 late 5 6 also 8 mine'
+    seq 9 >lines
+    diff <(echo "$before") <(work_tree)
+}
+
+steps_are_undone_across_renames_commits_and_held_changes() {
+    stepped_project
+    step 'sed -i s/^2$/two/ docs/guide; mv lines moved'
+    step 'mv docs manual'
+    step 'echo more >>moved; echo new >manual/new'
+    steps_have 'it["changes"]["files"]' '2 1 2'
+    lacks 'left alone' "$(nexus-fuse undo --step 1)"
+    reads lines '1 2 3 4 5 6 7 8 9 more'
+    seq 20 | cmp - manual/guide
+    lacks 'left alone' "$(nexus-fuse undo --step 2)"
+    lists docs guide new
+
+    step 'echo a >a; git add a; git commit -qm a; echo one >.vscode/tasks.json; echo one >.git/hooks/pre-push'
+    step 'echo b >b; git add b; git commit -qm b; echo two >.vscode/tasks.json'
+    has $'-one\n+two' "$(nexus-fuse diff --step 5)"
+    lacks pre-push "$(nexus-fuse diff --step 5)"
+    nexus-fuse timeline --step 5 | grep -E 'tasks.json .* bash$'
+    said=$(nexus-fuse undo --step 4)
+    has tasks.json "${said#*left alone}"
+    has refs/heads/main "${said#*left alone}"
+    in_box 'test ! -e a; test ! -e .git/hooks/pre-push; grep two .vscode/tasks.json'
+    git fsck
+    nexus-fuse undo --step 5
+    in_box 'grep one .vscode/tasks.json'
+    [ "$(git log -1 --format=%s)" = a ]
+    nexus-fuse stop box
+    lacks 'left alone' "$(nexus-fuse undo)"
+    [ "$(git log -1 --format=%s)" = settings ]
+    git fsck
+    git diff --cached --exit-code
+    diff <(echo "$before") <(work_tree)
+}
+
+pauses_begin_steps_and_leave_the_numbers_of_checkpoints() {
+    stepped_project 0.2
+    # Each command makes one change, so that no load can split it. A step is listed only once it has one.
+    in_box 'rm old'
+    soon nexus-fuse timeline --step 2
+    steps_have 'it["cause"]' start
+    in_box 'rm lines'
+    soon nexus-fuse timeline --step 3
+    [ "$(nexus-fuse checkpoint box)" = 1 ]
+    in_box 'rm docs/guide'
+    soon nexus-fuse timeline --step 4
+    in_box 'rm file'
+    steps_have 'it["cause"]' 'start pause checkpoint pause'
+    [ "$(nexus-fuse diff --since 1 --name-status | xargs)" = 'D docs/guide D file' ]
+    [ "$(nexus-fuse checkpoint box --label $'a\n\e[2Jb')" = 2 ]
+    has '"a \x1b[2Jb" (checkpoint 2)' "$(nexus-fuse timeline)"
+    nexus-fuse undo --to 1
+    lists . .git .vscode docs file
+    nexus-fuse stop box
+    nexus-fuse undo --step 2
+    lists . .git .vscode docs file lines
+    if [ -n "${daemon-}" ]; then lacks step- "$(nexus-fuse snapshot ls)"; fi
+}
+
+hunks_are_chosen_and_diffs_suit_a_terminal() {
+    stepped_project
+    chmod 751 lines
+    step 'sed -i "s/1/one/; s/3/three/; s/5/five/" lines; mkdir new; touch new/{a,b}; rm old'
+    nexus-fuse stop box
+    sed -i s/9/mine/ lines
+    has '> three' "$(nexus-fuse diff --step 1 --tool 'diff -r')"
+    fails 'has failed' nexus-fuse diff --tool no-such-tool
+    on_terminal() { TERM=xterm PAGER='sed s/^/paged:/' command script -qec "stty rows $1; $2" /dev/null </dev/null; }
+    has $'paged:\e[32m+three' "$(on_terminal 5 'nexus-fuse diff')"
+    has $'\n\e[32m+three' "$(on_terminal 99 'nexus-fuse diff')"
+    has $'\n+three' "$(on_terminal 5 'NO_COLOR=1 nexus-fuse diff --no-pager')"
+    lacks $'\e' "$(nexus-fuse diff)"
+
+    fails 'nothing was undone' nexus-fuse undo -p <<<y
+    printf '%s\n' n what y n y n | nexus-fuse undo -p
+    reads lines 'one 2 3 4 five 6 7 8 mine'
+    [ "$(stat -c %a lines)" = 751 ]
+    lists . .git .vscode docs file lines
+    # The file changes while the question is open.
+    { soon grep Undo /tmp/asked && sed -i s/7/also/ lines && echo a; } | exits 1 nexus-fuse undo -p lines &>/tmp/asked
+    has 'has changed since' "$(cat /tmp/asked)"
+    has '(2/2)' "$(printf '%s\n' y q | nexus-fuse undo -p --step 1)"
+    reads lines '1 2 3 4 five 6 also 8 mine'
+    lacks 'left alone' "$(nexus-fuse undo)"
+    reads lines '1 2 3 4 5 6 also 8 mine'
+    holds old 'old text'
+}
+
+# Random steps, each of which must turn a copy from before it into one from after it. Some are undone in between.
+random_steps_equal_their_copies() {
+    stepped_project
+    RANDOM=$SEED
+    local number names=(lines old docs/guide docs/new manual/guide made) dirs=(docs manual) one other work
+    for number in $(seq 30); do
+        cp -r . "/tmp/before$number"
+        step true
+        for _ in 1 2 3; do
+            one=${names[RANDOM % 6]} other=${names[RANDOM % 6]}
+            work=("echo $number >>$one" "sed -i 1i$number $one" "rm $one" "mv $one $other" "seq $number 50 >$one"
+                "mv -T ${dirs[RANDOM % 2]} ${dirs[RANDOM % 2]}")
+            one=${work[RANDOM % 6]}
+            echo "step $number: $one"
+            in_box "$one" 2>/dev/null || true
+        done
+        cp -r . "/tmp/after$number"
+        nexus-fuse diff --step "$number" >/tmp/patch
+        cp -r "/tmp/before$number" "/tmp/patched$number"
+        [ ! -s /tmp/patch ] || git -C "/tmp/patched$number" apply /tmp/patch
+        diff -rN -x .git "/tmp/patched$number" .
+        # A tracked directory forgets the rename of a directory once that is back.
+        if ((RANDOM % 3 == 0)) && [ "$(cd "/tmp/before$number" && echo ./*/)" = "$(echo ./*/)" ]; then
+            nexus-fuse undo --step "$number"
+            diff -r -x .git "/tmp/before$number" .
+        fi
+    done
+    nexus-fuse stop box
+    for number in $(seq 30); do
+        echo "step $number again"
+        nexus-fuse diff --step "$number" >/tmp/patch
+        [ ! -s /tmp/patch ] || git -C "/tmp/before$number" apply /tmp/patch
+        diff -rN -x .git "/tmp/before$number" "/tmp/after$number"
+    done
+    for _ in $(seq 10); do nexus-fuse undo --step $((RANDOM % 30 + 1)); done
+    nexus-fuse undo
+    diff <(echo "$before") <(work_tree)
+}
