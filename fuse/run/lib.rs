@@ -56,6 +56,6 @@ pub use crate::{
     secrets::add_to_job as add_secrets_to_job,
     site::Site,
     status::{SANDBOX_VARIABLE, is_inside},
-    steps::label as step_label,
+    steps::add_labelled_checkpoint,
     steps::socket::{AddedCheckpoint, add_own_checkpoint},
 };

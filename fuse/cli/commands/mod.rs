@@ -199,7 +199,8 @@ impl Command {
         use Command::*;
         match self {
             Checkpoint(_) => false,
-            Run(_) | Exec(_) | Stop(_) | Mount(_) | Umount(_) | Restart(_) => true,
+            Run(_) | Exec(_) | Stop(_) | Mount(_) | Umount(_) | Restart(_) | Warmup(_) | Evict(_) | Du(_) => true,
+            Ls(_) | Cat(_) | Cp(_) | Rm(_) => true,
             _ => self.concerns_runs(),
         }
     }

@@ -104,6 +104,9 @@ pub(super) fn query_all(target: Option<&Path>) -> CodedResult<Vec<VolumeState>> 
 
 /// Queries the volumes of [`query_all`], and lets `complete` add to the status of each that runs.
 fn query_each(target: Option<&Path>, complete: fn(&find::Volume, &mut Status)) -> CodedResult<Vec<VolumeState>> {
+    if inside::is_cut_off() && !target.is_some_and(find::is_data_dir) {
+        return Err(inside::refusal());
+    }
     // A path on another file system counts as the directory around that.
     let around = |path: &Path| find::around(path).or_else(|| RemoteMount::around(path).map(find::Volume::of_remote));
     let containing = |path: &Path| path.canonicalize().ok()?.ancestors().find_map(around);
@@ -112,7 +115,6 @@ fn query_each(target: Option<&Path>, complete: fn(&find::Volume, &mut Status)) -
         Some(_) if !connect::server_flags().server.is_empty() => vec![find::by_name(target, None)?],
         Some(path) => vec![find::by_name(target, None).or_else(|error| containing(path).ok_or(error))?],
         None if connect::has_server() => vec![find::Volume::OF_SERVER],
-        None if inside::is_cut_off() => return Err(inside::refusal()),
         None => [find::without_bind_mounts()?, find::served(), remote()].concat(),
     };
     if volumes.is_empty() && find::shared_socket().is_some() {

@@ -101,23 +101,14 @@ impl<'a> Steps<'a> {
         match &self.run {
             Some(run) => Ok(run.number),
             None if self.volume.is_on_server() => Err(error!(Unsupported, "a workspace has no steps or checkpoints")),
-            None => Err(find::needs_newer_daemon("a step")),
-        }
-    }
-
-    fn add(&self, cause: StepCause, text: &str) -> CodedResult<AddedStep> {
-        match self.volume.call_within(calls::add_step(self.number()?, cause, label(text)), TIMEOUT) {
-            Err(error) if find::is_unknown_request(&error) => Err(find::needs_newer_daemon("a step")),
-            result => result,
+            None => Err(old_daemon()),
         }
     }
 
     fn checkpoint(&self, label: &str) -> CodedResult<AddedCheckpoint> {
         let run = self.number()?;
         self.state.lock().checkpoints.take(Instant::now())?;
-        let added = self.add(StepCause::Checkpoint, label)?;
-        let checkpoint = added.checkpoint.ok_or_else(|| error!(Protocol, "the checkpoint has got no number"))?;
-        Ok(AddedCheckpoint { run, checkpoint })
+        add_labelled_checkpoint(self.volume, run, label)
     }
 
     /// Any process of the sandbox can claim that there was a prompt, so the rate is limited.
@@ -131,7 +122,7 @@ impl<'a> Steps<'a> {
 
     /// Begins a step. A failure does not hold up the prompt, and may give a warning.
     fn prompt(&self, text: &str) -> Option<String> {
-        let error = self.add(StepCause::Prompt, text).err()?;
+        let error = self.number().and_then(|run| add_step(self.volume, run, StepCause::Prompt, text)).err()?;
         self.state.lock().missed.add(&error)
     }
 
@@ -151,8 +142,27 @@ impl<'a> Steps<'a> {
     }
 }
 
+/// Adds a checkpoint to a run, with a label for the step that begins there.
+pub fn add_labelled_checkpoint(volume: &Volume, run: u64, label: &str) -> CodedResult<AddedCheckpoint> {
+    let added = add_step(volume, run, StepCause::Checkpoint, label)?;
+    let checkpoint = added.checkpoint.ok_or_else(|| error!(Protocol, "the checkpoint has got no number"))?;
+    Ok(AddedCheckpoint { run, checkpoint })
+}
+
+fn add_step(volume: &Volume, run: u64, cause: StepCause, text: &str) -> CodedResult<AddedStep> {
+    let timeout = if cause == StepCause::Prompt { TIMEOUT } else { find::STEP_TIMEOUT };
+    match volume.call_within(calls::add_step(run, cause, label(text)), timeout) {
+        Err(error) if find::is_unknown_request(&error) => Err(old_daemon()),
+        result => result,
+    }
+}
+
+fn old_daemon() -> CodedError {
+    error!(UnknownRequest, "steps and labels need a daemon of version 0.3.0 or later").hint("upgrade it")
+}
+
 /// The start of a text, short enough for a request.
-pub fn label(text: &str) -> String {
+fn label(text: &str) -> String {
     text.trim().chars().take(MAX_LABEL_CHARS).collect()
 }
 

@@ -71,6 +71,9 @@ class Shell(Driver):
     """A shell starts the agent for each prompt, and has it resume the conversation."""
 
     def command(self, program: Sequence[str]) -> list[str]:
+        if program[0] == "codex":
+            # The preset gives its arguments only to a program that it starts itself.
+            program = [*program, "-c", "sandbox_mode=danger-full-access"]
         start, resume = (
             f'{shlex.join([*program, *arguments])} "$prompt" </dev/null >/dev/null; echo answered'
             for arguments in (self.agent.start, self.agent.resume)

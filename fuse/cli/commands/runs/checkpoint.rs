@@ -1,8 +1,7 @@
 //! `nexus-fuse checkpoint`, outside a run and inside one.
 
 use clap::Args;
-use nexus_client::find;
-use nexus_control::{StepCause, calls};
+use nexus_control::calls;
 use nexus_errors::{CodedResult, error};
 use nexus_run::{AddedCheckpoint, Located};
 
@@ -44,16 +43,9 @@ pub fn checkpoint(args: &CheckpointArgs) -> CommandResult {
 }
 
 fn add(run: &Located, label: Option<&str>) -> CodedResult<AddedCheckpoint> {
-    let checkpoint = match label {
-        None => run.volume.call(calls::add_checkpoint(run.number)).map_err(explain_old_daemon)?,
-        Some(label) => {
-            let call = calls::add_step(run.number, StepCause::Checkpoint, nexus_run::step_label(label));
-            let added = match run.volume.call(call) {
-                Err(error) if find::is_unknown_request(&error) => return Err(find::needs_newer_daemon("--label")),
-                added => added?,
-            };
-            added.checkpoint.ok_or_else(|| error!(Protocol, "the checkpoint has got no number"))?
-        }
-    };
+    if let Some(label) = label {
+        return nexus_run::add_labelled_checkpoint(&run.volume, run.number, label);
+    }
+    let checkpoint = run.volume.call(calls::add_checkpoint(run.number)).map_err(explain_old_daemon)?;
     Ok(AddedCheckpoint { run: run.number, checkpoint })
 }

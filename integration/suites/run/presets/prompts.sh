@@ -12,7 +12,7 @@ put one 1
 [ "$(nexus-fuse checkpoint --label $'second\e[2J\npart')" = 1 ]
 put two 2
 has '"checkpoint": 2' "$(env -u NEXUS_SANDBOX nexus-fuse checkpoint --json)"
-for command in undo diff timeline status 'snapshot ls' 'user ls' 'preset clean' 'run -- true'; do
+for command in undo diff timeline status 'status .' 'snapshot ls' 'user ls' 'preset clean' 'run -- true'; do
     fails 'must be run outside' nexus-fuse $command
 done
 fails 'only on that run' nexus-fuse checkpoint 1
