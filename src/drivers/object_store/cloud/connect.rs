@@ -8,6 +8,7 @@ use std::time::Duration;
 use nexus_errors::CodedError;
 use nexus_kernel::error::{Error, Result};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::client::{HttpClient, HttpConnector};
 use object_store::list::PaginatedListStore;
 use object_store::memory::InMemory;
 use object_store::{ClientOptions, ObjectStore};
@@ -18,8 +19,7 @@ use super::credentials::{self, Environment, HttpSettings};
 use super::credentials_file::CredentialsFile;
 use super::directory::DirectoryStore;
 use super::failure::explain;
-use super::transport::Connector;
-use super::transport::PayloadSigning;
+use super::transport::{Connector, PayloadSigning};
 use super::url::{Provider, StoreUrl};
 
 /// The timeouts for connecting, and for keeping an idle connection.
@@ -41,6 +41,9 @@ pub struct CloudOptions {
     pub deadline: Duration,
     /// The deadline while the service asks for fewer requests, if it differs.
     pub throttled_deadline: Option<Duration>,
+    /// Whether redirects are followed. Their target gets no signature, but it does get a session token.
+    #[doc(hidden)]
+    pub follows_redirects: bool,
 }
 
 impl Default for CloudOptions {
@@ -52,6 +55,7 @@ impl Default for CloudOptions {
             silence: Duration::from_secs(20),
             deadline: Duration::from_secs(30),
             throttled_deadline: None,
+            follows_redirects: true,
         }
     }
 }
@@ -78,10 +82,12 @@ pub struct Clients {
     pub unsigned_client: Option<Arc<dyn ObjectStore>>,
 }
 
-/// How HTTP is spoken to S3, for requests made without the client library. They pass this to a [`Connector`], too.
-pub fn client_options(options: &CloudOptions) -> ClientOptions {
+/// A client for the requests to S3 that are made without the client library.
+pub fn s3_client(options: &CloudOptions) -> object_store::Result<HttpClient> {
     // `connect_parts` has already reported any mistake in these settings.
-    http_options(options, &credentials::s3_http(options, &Environment::of_process()).unwrap_or_default())
+    let http = credentials::s3_http(options, &Environment::of_process()).unwrap_or_default();
+    let client = http_options(options, &http);
+    Connector::new(options, &Arc::default()).with_settings(http).connect(&client)
 }
 
 fn http_options(options: &CloudOptions, http: &HttpSettings) -> ClientOptions {
@@ -125,7 +131,8 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
         Provider::Gcs => {
             let (builder, http) = credentials::google(options, &environment).map_err(unavailable)?;
             let client = http_options(options, &http);
-            let builder = builder.with_bucket_name(&url.bucket).with_http_connector(Amending(connector));
+            let builder =
+                builder.with_bucket_name(&url.bucket).with_http_connector(Amending(connector.with_settings(http)));
             let store = Arc::new(builder.with_client_options(client).with_retry(retry).build().map_err(unusable(url))?);
             Ok(Parts { objects: store.clone(), pages: store, s3: None, unsigned_client: None, signer: Signer::None })
         }
@@ -135,7 +142,8 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
         Provider::Azure => {
             let (builder, http) = credentials::azure(options, &environment).map_err(unavailable)?;
             let client = http_options(options, &http);
-            let builder = builder.with_container_name(&url.bucket).with_http_connector(Amending(connector));
+            let builder =
+                builder.with_container_name(&url.bucket).with_http_connector(Amending(connector.with_settings(http)));
             let store = Arc::new(builder.with_client_options(client).with_retry(retry).build().map_err(unusable(url))?);
             let signer = Signer::Azure(store.credentials().clone());
             Ok(Parts {

@@ -343,7 +343,13 @@ pub fn bucket(location: &StoreLocation, limits: StoreLimits, memory: Arc<StoreMe
 #[cfg(feature = "cluster")]
 pub(crate) fn zone_store(location: &StoreLocation) -> CodedResult<CloudStore> {
     let usual = options(location)?;
-    let options = CloudOptions { deadline: ATTACHED_TIMEOUTS.0, throttled_deadline: Some(usual.deadline), ..usual };
+    let options = CloudOptions {
+        deadline: ATTACHED_TIMEOUTS.0,
+        throttled_deadline: Some(usual.deadline),
+        // The operator has approved this endpoint alone.
+        follows_redirects: false,
+        ..usual
+    };
     Ok(CloudStore::open(&location.url, &options)?.on_shared_threads())
 }
 

@@ -33,7 +33,7 @@ pub use listing_filter::ListingFilter;
 pub use payload_signing::PayloadSigning;
 pub use reply::CopyStatus;
 
-use super::connect::CloudOptions;
+use super::connect::{CONNECT_TIMEOUT, CloudOptions};
 use super::credentials::HttpSettings;
 use super::limits::Limiter;
 use operation::Operation;
@@ -58,6 +58,7 @@ pub struct Connector {
     deadline: Duration,
     throttled_deadline: Duration,
     http: HttpSettings,
+    follows_redirects: bool,
     /// When a request last ran out of time without a reply, unless the service has replied since.
     unanswered_at: Arc<Mutex<Option<Instant>>>,
 }
@@ -71,11 +72,12 @@ impl Connector {
             deadline: options.deadline,
             throttled_deadline: options.throttled_deadline.unwrap_or(options.deadline),
             http: HttpSettings::default(),
+            follows_redirects: options.follows_redirects,
             unanswered_at: Arc::default(),
         }
     }
 
-    /// Makes large uploads trust the certificate authorities in `http`, which [`ClientOptions`] does not reveal.
+    /// Makes our own clients trust the certificate authorities in `http`, which [`ClientOptions`] does not reveal.
     pub fn with_settings(self, http: HttpSettings) -> Connector {
         Connector { http, ..self }
     }
@@ -87,6 +89,19 @@ impl Connector {
             max_retries: usize::MAX,
             retry_timeout: self.deadline,
         }
+    }
+
+    /// A client like that of the client library, which has no setting for redirects.
+    fn client_without_redirects(&self, options: &ClientOptions, allows_http: bool) -> object_store::Result<HttpClient> {
+        // The library shortens this for instance metadata services.
+        let seconds = options.get_config_value(&ClientConfigKey::ConnectTimeout);
+        let seconds = seconds.and_then(|text| text.strip_suffix('s')?.parse().ok());
+        let builder = sender::client_builder(&self.http, allows_http)
+            .connect_timeout(seconds.map_or(CONNECT_TIMEOUT, Duration::from_secs))
+            .read_timeout(self.silence);
+        let client =
+            builder.build().map_err(|error| object_store::Error::Generic { store: "HTTP", source: error.into() })?;
+        Ok(HttpClient::new(client))
     }
 
     fn deadline_for(&self, fault: &Fault) -> Duration {
@@ -101,8 +116,12 @@ impl Connector {
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let inner = ReqwestConnector::default().connect(options)?;
         let allows_http = options.get_config_value(&ClientConfigKey::AllowHttp).is_some_and(|value| value == "true");
+        let inner = if self.follows_redirects {
+            ReqwestConnector::default().connect(options)?
+        } else {
+            self.client_without_redirects(options, allows_http)?
+        };
         let sender = Sender::new(allows_http, self.silence, self.http.clone());
         Ok(HttpClient::new(Transport { inner, sender, settings: self.clone() }))
     }

@@ -70,12 +70,17 @@ impl Sender {
         if let Some(client) = self.client.get() {
             return Ok(client);
         }
-        let builder = self.http.client_builder().user_agent(concat!("nexus/", env!("CARGO_PKG_VERSION")));
-        let builder = builder.http1_only().https_only(!self.allows_http);
-        let client =
-            builder.connect_timeout(CONNECT_TIMEOUT).pool_idle_timeout(IDLE_TIMEOUT).build().map_err(failed)?;
+        let client = client_builder(&self.http, self.allows_http).build().map_err(failed)?;
         Ok(self.client.get_or_init(|| client))
     }
+}
+
+/// Starts a client for a bucket. It follows no redirects, and leaves the bodies of replies as they are.
+pub fn client_builder(http: &HttpSettings, allows_http: bool) -> reqwest::ClientBuilder {
+    let builder = http.client_builder().user_agent(concat!("nexus/", env!("CARGO_PKG_VERSION")));
+    let builder = builder.http1_only().https_only(!allows_http).redirect(reqwest::redirect::Policy::none());
+    let builder = builder.no_gzip().no_brotli().no_zstd().no_deflate();
+    builder.connect_timeout(CONNECT_TIMEOUT).pool_idle_timeout(IDLE_TIMEOUT)
 }
 
 fn pieces(part: Bytes) -> impl Iterator<Item = Bytes> {

@@ -3,16 +3,15 @@
 //! Their parts are stored, and billed, until they are aborted. The client library cannot list them, so the requests are
 //! built here.
 
+use nexus_kernel::error::{Error, Result};
 use object_store::aws::{AmazonS3, AwsAuthorizer};
-use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpRequestBody};
+use object_store::client::{HttpClient, HttpRequest, HttpRequestBody};
 use object_store::path::Path as Key;
 use object_store::signer::Signer;
 
-use super::super::connect::{CloudOptions, client_options};
+use super::super::connect::{CloudOptions, s3_client};
 use super::super::failure::{explain, explain_http};
-use super::super::transport::Connector;
 use super::super::url::StoreUrl;
-use nexus_kernel::error::{Error, Result};
 
 /// The most uploads handled, which is one page of a listing. The rest wait until the store is opened again.
 const MAX_UPLOADS: &str = "1000";
@@ -40,8 +39,7 @@ impl MultipartCleanup {
     /// A client for the blobs below `url` that signs for `region`.
     pub fn new(store: AmazonS3, region: String, url: &StoreUrl, options: &CloudOptions) -> Result<MultipartCleanup> {
         let name = url.to_string();
-        let http = Connector::new(options, &Default::default()).connect(&client_options(options));
-        let http = http.map_err(|error| explain(&name, &error))?;
+        let http = s3_client(options).map_err(|error| explain(&name, &error))?;
         let blob_prefix = if url.prefix.is_empty() { "blobs/".to_owned() } else { format!("{}/blobs/", url.prefix) };
         Ok(MultipartCleanup { store, region, http, name, blob_prefix })
     }
