@@ -163,7 +163,10 @@ fn backup(backup: Option<&BackupStatus>) -> Finding {
 }
 
 fn explain(condition: &Condition) -> Finding {
-    let (check, fix) = remedy(condition.kind);
+    let (check, mut fix) = remedy(condition.kind);
+    if condition.zone.is_some() && check == "stores" {
+        fix = "see `nexus-fuse zone store ZONE`, and the daemon's log on a member with access";
+    }
     let level = if condition.is_error() { Level::Error } else { Level::Warning };
     Finding { condition: Some(condition.kind.as_str()), ..Finding::new(level, check, &condition.message, fix) }
 }

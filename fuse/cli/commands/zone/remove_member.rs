@@ -79,6 +79,7 @@ struct Removal {
 /// Removes a member from one zone.
 fn remove(target: &Target, member: &str) -> CodedResult<Removal> {
     target.send(|name| ZoneRequest::RemoveMember { name, member: member.to_owned() })?;
+    super::store::warn_if_inaccessible(target);
     let zone = &target.zone.name;
     let message = format!("removed {member} from zone {zone}; unused invitations are revoked");
     let outcome = Outcome::message(zone, message).with("member", member).with("id", target.zone.id.as_str());

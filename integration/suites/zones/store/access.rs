@@ -1,6 +1,8 @@
 //! Which members use the store themselves, and when a store is refused.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -123,6 +125,42 @@ pub fn unapproved_endpoint(lab: &Lab) -> Check {
     bob.ok(&format!("zone store zone --approve {}", second.flag()))?;
     flush(&alice)?;
     Nodes(vec![alice, bob]).finish()
+}
+
+/// The approved endpoint redirects every request to another.
+pub fn redirect(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let target = WatchedEndpoint::start(&bucket)?;
+    let bob = bucket.customised_node("bob", |mount| mount.with_variable("AWS_SESSION_TOKEN", TOKEN))?;
+    fs::create_dir(&bob.zone)?;
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let share =
+        bob.command(&format!("share zone --store {} --endpoint http://{}", bucket.url(), listener.local_addr()?));
+    let headers = format!("location: http://{}/\r\ncontent-length: 0\r\nconnection: close", target.proxy.address());
+    listener.set_nonblocking(true)?;
+    let sharing = std::thread::spawn(move || share.run());
+    wait_until("the command ends", TIMEOUT, || {
+        if let Ok((mut stream, _)) = listener.accept() {
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            write!(stream, "HTTP/1.1 308 Permanent Redirect\r\n{headers}\r\n\r\n")?;
+        }
+        Ok(sharing.is_finished())
+    })?;
+    let Ok(Ok(ended)) = sharing.join() else { fail!("the command has not run") };
+    ensure!(!target.has_seen_token(), "the target of a redirect got the session token");
+    ensure!(ended.code == 1 && ended.err.contains("308"), "{ended:?}");
+    Ok(())
+}
+
+pub fn last_member_with_access(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let nodes = bucket.zone(1, "")?;
+    let bob = bucket.node("bob")?;
+    join(nodes.at(0)?, &bob, &bucket.endpoint_flag())?;
+    nodes.at(0)?.ok("zone store zone --revoke")?;
+    let ended = nodes.at(0)?.command(&format!("zone remove-member zone {}", bob.member()?)).run()?;
+    ensure!(ended.err.contains("no member has access"), "{ended:?}");
+    Ok(())
 }
 
 pub fn refusals(lab: &Lab) -> Check {

@@ -107,9 +107,8 @@ pub fn after_move(lab: &Lab) -> Check {
 
     let restored = second.node("restored")?;
     fs::create_dir(&restored.zone)?;
-    let ended = restored.command(&second.restore_command("")).run()?;
-    let printed = ended.out + &ended.err;
-    ensure!(printed.contains("zone lost"), "the restore does not mention the loss: {printed}");
+    restored.refuses(&second.restore_command(""), "zone lost")?;
+    ensure!(restored.ok("zone store zone")?.contains("Problem"), "`zone store` hides the loss");
     await_condition(&restored, "zone_content_lost")?;
     intact.verify(&restored.zone)?;
     let advice = restored.ok("zone destroy zone --yes")?;

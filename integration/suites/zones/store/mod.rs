@@ -23,6 +23,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("store: content and backups are compressed and encrypted", privacy::encrypted),
         Case::new("store: a member without credentials works, also as the leader", access::without_credentials),
         Case::new("store: an endpoint gets no request until it is approved", access::unapproved_endpoint),
+        Case::new("store: a redirect takes no credentials elsewhere", access::redirect),
+        Case::new("store: removing the last member with access warns", access::last_member_with_access),
         Case::new("store: a member that is too old and an unusable store are refused", access::refusals),
         Case::new("store: the newest backup is restored, and fences the old zone", backups::newest),
         Case::new("store: an earlier backup is restored, which was taken under writes", backups::earlier),

@@ -80,6 +80,8 @@ pub fn encrypted(lab: &Lab) -> Check {
     let store = store_status(bob)?;
     ensure!(store.direct && store.encrypted && store.compression == "lz4", "{store:?}");
 
+    bob.refuses(&format!("zone store zone {}-plain {}", bucket.url(), bucket.endpoint_flag()), "--no-encryption")?;
+
     let stored = bucket.content_bytes()?;
     ensure!(stored < (2 * FILE_BYTES + text.len() / 2) as u64, "the bucket has {stored} bytes");
     for sample in files.iter().map(TestFile::sample).chain([b"confidential".to_vec(), secret, hex.into_bytes()]) {
@@ -107,12 +109,15 @@ pub fn rotated_key(lab: &Lab) -> Check {
     };
     let old_key = format!("old:{}\n", "0a".repeat(32));
     let old = ring("old.key", &old_key)?;
-    let both = ring("both.key", &format!("new:{}\n{old_key}", "0b".repeat(32)))?;
+    let new_key = format!("new:{}\n", "0b".repeat(32));
+    let both = ring("both.key", &format!("{new_key}{old_key}"))?;
     let mut nodes = bucket.zone(1, &old)?;
     nodes.0.push(bucket.node("bob")?);
     let alice = nodes.at(0)?;
     let bob = nodes.at(1)?;
     join(alice, bob, &format!("{} {old}", bucket.endpoint_flag()))?;
+    write(bob, "old")?;
+    flush(bob)?;
     let rotate = format!("zone store zone --approve {} {both}", bucket.endpoint_flag());
     alice.ok(&rotate)?;
     let file = write(alice, "new")?;
@@ -122,5 +127,13 @@ pub fn rotated_key(lab: &Lab) -> Check {
     await_condition(bob, "store_unreachable")?;
     bob.ok(&rotate)?;
     await_health(&nodes)?;
-    nodes.finish()
+    // A member's first backup is a full one, so this one needs only the new key.
+    alice.ok("zone store zone --revoke")?;
+    write(bob, "newest")?;
+    flush(bob)?;
+    nodes.finish()?;
+
+    let restored = bucket.node("restored")?;
+    fs::create_dir(&restored.zone)?;
+    restored.refuses(&bucket.restore_command(&ring("new.key", &new_key)?), "key")
 }

@@ -52,7 +52,7 @@ pub fn no_credentials(what: &str) -> String {
     };
     format!(
         "no credentials were found. The process that uses the store (for a mounted volume, its daemon, as it was started) looks at: \
-         {places}. `store add` and `store test` take --credentials-file instead"
+         {places}. The commands that name a store, such as `store add` and `zone store`, take --credentials-file instead"
     )
 }
 

@@ -10,7 +10,9 @@ use nexus_kernel::model::{self, Blob, BlobState, Extent, keys};
 use nexus_kernel::ports::metastore::Durability;
 use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::util::text::printable;
-use nexus_kernel::{BlobId, Command, Error, FileId, Ino, MetaRead, Metastore, Result, Table, WriteBatch, Zone};
+use nexus_kernel::{
+    BlobId, Command, Error, FileId, Ino, MetaRead, Metastore, Result, Table, WriteBatch, Zone, block_on,
+};
 use nexus_zone::backup::read_header;
 use nexus_zone::cluster::node::JoinedZone;
 use nexus_zone::cluster::store::records::{BACKUPS, Backup, DAMAGED, Forwards, HORIZON, OBJECTS, SETTING, Setting};
@@ -28,6 +30,8 @@ use crate::volume::zones::{RestoredZone, ZoneManager, share};
 
 /// The most records in one commit or command.
 const BATCH_RECORDS: usize = 256;
+/// How many of the oldest objects, and of the newest, a restore decrypts.
+const KEY_SAMPLES: usize = 32;
 /// An upper bound on the object ids that a fenced zone may have taken, beyond those that are known.
 pub const UNKNOWN_IDS: u64 = 1 << 20;
 
@@ -124,14 +128,9 @@ impl Archive {
         access::check(&store)?;
         // The operator may have put an object back since the backup.
         DAMAGED.for_each(store.zone(), |id, _| store.suspects.lock().extend([BlobId(id)]))?;
-        let is_any_missing = !verify::list(&store)?.missing.is_empty();
+        verify::list(&store)?;
         verify::repair_suspects(&store)?;
-        if is_any_missing || verify::has_lost_content(&store)? {
-            notes.push(
-                "some objects are missing or damaged: `nexus-fuse zone lost` lists the files that cannot be read"
-                    .to_owned(),
-            );
-        }
+        try_keys(&store)?;
         Ok(RestoredZone { zone: joined, notes })
     }
 
@@ -202,6 +201,24 @@ impl Archive {
         }
         Ok(())
     }
+}
+
+/// Reads from the oldest and newest objects of an encrypted store, so that `status` reports a key that is missing after
+/// a rotation. The backup proves only the key of the member that made it.
+fn try_keys(store: &ZoneStore) -> Result<()> {
+    let current = store.setting()?.current;
+    if current.key_fingerprint.is_none() {
+        return Ok(());
+    }
+    let mut ids = Vec::new();
+    store.for_each_object(|id, _| ids.push(id))?;
+    for id in ids.iter().take(KEY_SAMPLES).chain(ids.iter().skip(KEY_SAMPLES).rev().take(KEY_SAMPLES)) {
+        let read = access::with_bucket(store, current.generation, |bucket| block_on(bucket.objects.get(*id, 0..1)));
+        if matches!(read, Err(Error::Unavailable(_))) || store.access.missing_key().is_some() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Points the extents in members' blobs at the objects that have their bytes, or else marks them as lost.

@@ -8,7 +8,7 @@ use nexus_zone::cluster::store::records::{Address, RETIRED, Setting};
 use serde::{Deserialize, Serialize};
 
 use super::zone_store::ZoneStore;
-use super::{access, backlog, backup, migration};
+use super::{access, backlog, backup, migration, verify};
 use crate::config::ByteSize;
 use crate::volume::health::{Condition, ConditionKind};
 
@@ -64,6 +64,10 @@ pub fn status(store: &ZoneStore) -> Result<ZoneStoreStatus> {
         problem: conditions(store)?.into_iter().find(Condition::is_error).map(|condition| condition.message),
         ..ZoneStoreStatus::default()
     };
+    // The census makes the condition for this.
+    if status.problem.is_none() && verify::has_lost_content(store)? {
+        status.problem = Some("some objects are missing or damaged: see `nexus-fuse zone lost`".to_owned());
+    }
     store.for_each_object(|_, blob| {
         status.objects += 1;
         status.stored_bytes += blob.len;

@@ -90,7 +90,7 @@ pub fn after_removal(target: &Target, member: &str) -> CodedResult<AfterRemoval>
 }
 
 /// Gets all pages of the list.
-fn fetch(target: &Target) -> CodedResult<LostFiles> {
+pub fn fetch(target: &Target) -> CodedResult<LostFiles> {
     let mut all = target.call(|name| calls::lost_files(name, 0))?;
     while all.has_more {
         let page = target.call(|name| calls::lost_files(name, all.files.len() as u64))?;

@@ -13,10 +13,12 @@ use serde_json::json;
 use super::{ZoneAndPath, on_empty_directory};
 use crate::commands::log::parse_since;
 use crate::commands::zone::backup::time;
-use crate::commands::zone::common::{Outcome, volume_of};
+use crate::commands::zone::common::{Outcome, Target, volume_of};
+use crate::commands::zone::damage::lost;
+use crate::commands::zone::store::show::stores_of;
 use crate::commands::zone::store::{StoreFlags, url_in};
 use crate::exit::CommandResult;
-use crate::output::warn;
+use crate::output::{check_status, warn};
 use crate::progress::Progress;
 use crate::snapshots::zones::warn_of_schedules_above;
 
@@ -30,7 +32,8 @@ Examples:
   nexus-fuse zone restore s3://team/data /mnt/nexus/data --at 2h
 
 With the URL of a zone's store, it makes a new zone whose only member is this node. That zone takes
-the store over: if the old one still runs, it is fenced, and can no longer upload or back up.";
+the store over: if the old one still runs, it is fenced, and can no longer upload or back up.
+The exit status is 1 if the zone is restored but some of its content cannot be read.";
 
 const USAGE: &str = "nexus-fuse zone restore [OPTIONS] [ZONE] <PATH>
        nexus-fuse zone restore [OPTIONS] <URL> <PATH|--list>";
@@ -86,7 +89,13 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
     if args.placement.second.is_none() {
         return Err(error!(InvalidInput, "give an empty directory after the store's URL, or --list"));
     }
-    restore(args, |inode| calls::restore_from_store(place, args.at, inode))
+    restore(args, |inode| calls::restore_from_store(place, args.at, inode))?;
+    let target = Target::find(Some(args.placement.directory()), None)?;
+    let problem = stores_of(&target.volume)?.remove(&target.zone.id).and_then(|store| store.problem);
+    if let Some(problem) = &problem {
+        warn(problem);
+    }
+    Ok(check_status(problem.is_none() && lost::fetch(&target)?.is_empty()))
 }
 
 /// Sends the request that `call` makes from the directory's inode number, and prints the outcome.

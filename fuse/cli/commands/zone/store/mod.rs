@@ -59,6 +59,9 @@ pub struct StoreArgs {
     /// [default: unchanged, at first 7d]
     #[arg(long, value_name = "TIME", value_parser = flags::parse_keep_time)]
     keep_backups: Option<u64>,
+    /// Allow a move from an encrypted store to one without --store-key
+    #[arg(long, conflicts_with_all = ["store_key", "approve", "revoke"])]
+    no_encryption: bool,
     /// Wait until all content is in the store, and the zone is backed up there
     #[arg(long)]
     wait: bool,
@@ -94,6 +97,14 @@ pub fn run(args: &StoreArgs) -> CommandResult {
         return print_status(&target, args);
     };
     let before = status(&target)?;
+    if let ZoneRequest::SetStore { setup, .. } = &change
+        && setup.place.key.is_none()
+        && !args.no_encryption
+        && before.as_ref().is_some_and(|old| old.encrypted)
+    {
+        return Err(error!(InvalidInput, "the present store is encrypted, and the new one would not be")
+            .hint("give --store-key, or --no-encryption to upload the content in the clear"));
+    }
     Progress::during("updating the zone's store", || target.volume.send(change))?;
     if args.wait {
         wait(&target).context("the change is made, but waiting for the store failed")?;
@@ -103,14 +114,9 @@ pub fn run(args: &StoreArgs) -> CommandResult {
     let message = if args.approve {
         format!("this member of zone {name} uses the store {address} directly")
     } else if args.revoke {
-        if store.members_with_access.is_empty() {
-            warn("no member has access to the store: its content is unreadable until one runs `zone store --approve`");
-        }
+        warn_if_inaccessible(&target);
         format!("this member of zone {name} no longer uses the store {address} directly")
     } else if url.is_some() {
-        if !store.encrypted && before.as_ref().is_some_and(|old| old.encrypted) {
-            warn("the old store is encrypted, but the new one is not, because --store-key was not given");
-        }
         describe_new_store(name, before.as_ref(), &store, args.wait)
     } else {
         format!("zone {name}: {}", show::kept_backups(store.keep_backups_seconds))
@@ -137,6 +143,18 @@ impl StoreArgs {
             return Ok(Some(ZoneRequest::RevokeStore { name }));
         }
         Ok(self.keep_backups.map(|keep_sec| ZoneRequest::KeepBackups { name, keep_sec }))
+    }
+}
+
+/// Warns if the zone has a store that no member can use.
+pub(super) fn warn_if_inaccessible(target: &Target) {
+    if let Ok(Some(store)) = status(target)
+        && store.members_with_access.is_empty()
+    {
+        warn(&format!(
+            "no member has access to the store of zone {}: its content is unreadable until one runs `zone store --approve`",
+            target.zone.name
+        ));
     }
 }
 
