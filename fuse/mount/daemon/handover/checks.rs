@@ -48,6 +48,11 @@ pub(super) fn activity(running: &Running<'_>, connections: &[Connection], force:
     if running.volume.fs().router().zones().iter().any(|(_, zone)| zone.is_offline()) {
         combinations::check(Operation::Restart, Situation::Offline)?;
     }
+    let zones = running.volume.zone_manager().running_node().map(|node| node.zones()).unwrap_or_default();
+    if zones.iter().any(|joined| joined.zone().has_rejected_writers()) {
+        return Err(error!(Busy, "a file whose changes a zone has rejected is still open")
+            .hint("close it first; `nexus-fuse status` tells where the changes are kept"));
+    }
     if !force {
         running.server.clients().check_open_files()?;
     }

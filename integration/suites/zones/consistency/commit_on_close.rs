@@ -181,6 +181,7 @@ fn revoked(lab: &Lab) -> Check {
         again.sync_all()?;
         close(again)?;
         ensure!(errno(inherited.set_len(1)) == Some(libc::EIO), "the rejected handle has cut the new version");
+        alice.refuses("restart .", "has rejected is still open")?;
         drop(inherited);
         expect(&bob.path(&old), b"again")?;
         nodes.agree()?;

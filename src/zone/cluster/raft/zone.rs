@@ -201,6 +201,12 @@ impl RaftZone {
         self.proposals.proposer().failover()
     }
 
+    /// Whether a file whose changes were rejected is still open. Only this process knows that its handle must fail.
+    #[doc(hidden)]
+    pub fn has_rejected_writers(&self) -> bool {
+        self.on_close.has_rejected_writers()
+    }
+
     /// The zone's state machine on this node.
     pub fn replica(&self) -> &Arc<Replica> {
         &self.shared.replica

@@ -22,6 +22,10 @@ impl CommitOnClose {
         &self.delegate.shared.writers
     }
 
+    pub fn has_rejected_writers(&self) -> bool {
+        self.writers().has_rejected()
+    }
+
     fn commit(&self) -> Result<()> {
         // A remount from `close` to `sync` can leave deferred changes, so both wait.
         if self.delegate.shared.policy() == Policy::Async {

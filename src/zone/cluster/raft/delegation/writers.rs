@@ -96,6 +96,11 @@ impl Writers {
         Ok(())
     }
 
+    /// Whether any handle fails because of rejected changes.
+    pub fn has_rejected(&self) -> bool {
+        self.0.lock().values().flatten().any(|writer| !matches!(writer.phase, Phase::Open | Phase::Closed))
+    }
+
     /// Fails if a command may continue changes that were rejected.
     pub fn admit(&self, command: &Command) -> Result<()> {
         if changes_content(command)
