@@ -165,6 +165,7 @@ impl Request {
                 SnapshotRequest::List { .. }
                     | SnapshotRequest::ListNamed { .. }
                     | SnapshotRequest::Schedules { .. }
+                    | SnapshotRequest::KnownSchedules
                     | SnapshotRequest::Space
                     | SnapshotRequest::FindReferences { .. }
                     | SnapshotRequest::Branches
@@ -217,7 +218,7 @@ fn snapshot_level(request: &SnapshotRequest) -> Level {
     use SnapshotRequest::*;
     match request {
         Create { .. } | List { .. } | Restore { .. } | Remove { .. } | Diff { .. } => Level::Operator,
-        ListNamed { .. } | SetSchedule { .. } | Schedules { .. } => Level::Operator,
+        ListNamed { .. } | SetSchedule { .. } | Schedules { .. } | KnownSchedules => Level::Operator,
         SetScheduleWithRetention { .. } | Space => Level::Operator,
         FindReferences { .. } => Level::Admin,
         CreateBranch { at: None, .. } | Branches | RemoveBranches { .. } | DiscardBranches { .. } => Level::Agent,

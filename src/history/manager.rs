@@ -181,9 +181,18 @@ impl SnapshotManager {
     /// Lists all snapshots, oldest first. `with_space` also computes the space that each alone holds, which takes time
     /// proportional to the changes since the oldest.
     pub fn list(&self, with_space: bool) -> Result<Vec<SnapshotInfo>> {
+        self.list_in(None, with_space)
+    }
+
+    /// Lists the snapshots of one zone or branch, which leaves other zones idle, or else of all.
+    #[doc(hidden)]
+    pub fn list_in(&self, zone: Option<ZoneIndex>, with_space: bool) -> Result<Vec<SnapshotInfo>> {
         let mut found = Vec::new();
         let failed = |error| self.catalog.error("list the snapshots", error);
         for timeline in self.catalog.timelines()? {
+            if zone.is_some_and(|zone| zone != timeline.index) {
+                continue;
+            }
             timeline.catch_up();
             let snapshots = read(&*timeline.zone, all_snapshots).map_err(failed)?;
             let space = match with_space && !snapshots.is_empty() {
@@ -342,10 +351,16 @@ impl SnapshotManager {
 
     /// Lists the directories that have automatic snapshots.
     pub fn schedules(&self) -> Result<Vec<(Place, Schedule)>> {
+        self.catalog.timelines()?.iter().for_each(Timeline::catch_up);
+        self.known_schedules()
+    }
+
+    /// Lists the schedules without asking other members for their latest changes, so idle zones stay idle.
+    #[doc(hidden)]
+    pub fn known_schedules(&self) -> Result<Vec<(Place, Schedule)>> {
         let mut found = Vec::new();
         let failed = |error| self.catalog.error("list the schedules", error);
         for timeline in self.catalog.timelines()? {
-            timeline.catch_up();
             for (dir, stored) in read(&*timeline.zone, schedules).map_err(failed)? {
                 let every = Duration::from_secs(stored.every_secs);
                 let keep = Duration::from_secs(stored.keep_secs);

@@ -117,7 +117,8 @@ pub fn run(args: &ShareArgs) -> CommandResult {
         }
         (None, ids) => calls::share_with(inode, name.clone(), ttl_sec, args.replicas, args.open, mode, ids),
     };
-    let snapshots = volume.call(calls::list_snapshots(None, false)).unwrap_or_default();
+    let dir = crate::snapshots::directory(&args.path).ok();
+    let snapshots = volume.call(calls::list_snapshots(dir, false)).unwrap_or_default();
     let has_snapshots = snapshots.iter().any(|snapshot| snapshot.of.directory.0.starts_with(&path));
     progress.set_phase(&format!("moving the files into zone {name}"));
     let invite = volume.call(call)?;

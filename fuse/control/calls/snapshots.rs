@@ -43,6 +43,7 @@ calls! { SnapshotRequest -> SnapshotReply:
     snapshots_named = ListNamed { prefix: String } -> Vec<SnapshotStatus>, SnapshotReply::Snapshots(it) => it;
     restore_snapshot = Restore { snapshot: NameRef, path: Option<PathArgument> } -> Restored;
     snapshot_space = Space -> SnapshotSpace, SnapshotReply::Space(it) => it;
+    known_schedules = KnownSchedules -> Vec<ScheduleStatus>, SnapshotReply::Schedules(it) => it;
     list_schedules = Schedules { dir: Option<FileRef> } -> Vec<ScheduleStatus>, SnapshotReply::Schedules(it) => it;
     create_branch = CreateBranch {
         dir: Option<FileRef>, name: String, from: Option<NameRef>, at: Option<RawPath>, quota_bytes: Option<u64>

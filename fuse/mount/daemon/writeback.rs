@@ -131,7 +131,7 @@ fn snapshot_relation(request: &SnapshotRequest) -> Relation {
     use Relation::*;
     use SnapshotRequest::*;
     match request {
-        List { .. } | ListNamed { .. } | Remove { .. } | Schedules { .. } => Independent,
+        List { .. } | ListNamed { .. } | Remove { .. } | Schedules { .. } | KnownSchedules => Independent,
         Branches | MountBranch { .. } | RemoveBranches { .. } | UnmountBranches { .. } => Independent,
         Create { .. } | SetSchedule { .. } | CreateBranch { .. } | Diff { .. } | Merge { dry_run: true, .. } => Reads,
         Space | FindReferences { .. } | ExpireBranch { .. } | AcceptIncomplete { .. } => Independent,

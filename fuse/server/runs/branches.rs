@@ -173,7 +173,7 @@ pub(super) fn answer(
     match request {
         SnapshotRequest::Branches => Ok(SnapshotReply::Branches(branches.list())),
         SnapshotRequest::List { .. } | SnapshotRequest::ListNamed { .. } => Ok(SnapshotReply::Snapshots(Vec::new())),
-        SnapshotRequest::Schedules { .. } => Ok(SnapshotReply::Schedules(Vec::new())),
+        SnapshotRequest::Schedules { .. } | SnapshotRequest::KnownSchedules => Ok(SnapshotReply::Schedules(Vec::new())),
         SnapshotRequest::Diff { from, to: None, selection, detail } => {
             let dir = branches.read(&from.name)?.directory.0;
             runs.write_back(&dir)?;

@@ -54,7 +54,7 @@ pub fn handle(
         SnapshotRequest::List { dir, all } => {
             let dir = optional(dir)?;
             let mut places = Places::new(served);
-            let mut snapshots = manager.list(true)?;
+            let mut snapshots = manager.list_in(dir.map(FileId::zone), true)?;
             snapshots.retain(|one| {
                 (all || !matches!(one.kind, SnapshotKind::Internal | SnapshotKind::Versions))
                     && is_below(served, &one.place, dir)
@@ -85,21 +85,14 @@ pub fn handle(
         }
         SnapshotRequest::Schedules { dir } => {
             let dir = optional(dir)?;
-            let mut places = Places::new(served);
-            let wanted = manager
-                .schedules()?
-                .into_iter()
-                .filter(|(place, _)| is_below(served, place, dir) && shows(Some(place)));
-            let status = |(place, schedule): (Place, Schedule)| {
-                let retention = manager.retention(&place)?;
-                Ok(ScheduleStatus {
-                    of: places.describe(&place),
-                    times: ScheduleTimes { every_sec: schedule.every.as_secs(), keep_sec: schedule.keep.as_secs() },
-                    max_size_bytes: retention.max_bytes,
-                    keep_at_least: retention.keep_at_least,
-                })
-            };
-            wanted.map(status).collect::<CodedResult<_>>().map(SnapshotReply::Schedules)
+            let mut schedules = manager.schedules()?;
+            schedules.retain(|(place, _)| is_below(served, place, dir) && shows(Some(place)));
+            describe_schedules(served, schedules)
+        }
+        SnapshotRequest::KnownSchedules => {
+            let mut schedules = manager.known_schedules()?;
+            schedules.retain(|(place, _)| shows(Some(place)));
+            describe_schedules(served, schedules)
         }
         SnapshotRequest::CreateBranch { dir, name, from, at, quota_bytes } => {
             let from = from.map(|from| selector(served, &from)).transpose()?;
@@ -224,6 +217,20 @@ fn is_below(served: &Served, place: &Place, dir: Option<FileId>) -> bool {
         Some(names.iter().all(|name| path.next().is_some_and(|part| part.as_encoded_bytes() == name)))
     };
     place.dir == Some(dir) || place.zone == dir.zone() && starts_with_dir() == Some(true)
+}
+
+fn describe_schedules(served: &Served, schedules: Vec<(Place, Schedule)>) -> CodedResult<SnapshotReply> {
+    let mut places = Places::new(served);
+    let status = |(place, schedule): (Place, Schedule)| {
+        let retention = served.volume.snapshots().retention(&place)?;
+        Ok(ScheduleStatus {
+            of: places.describe(&place),
+            times: ScheduleTimes { every_sec: schedule.every.as_secs(), keep_sec: schedule.keep.as_secs() },
+            max_size_bytes: retention.max_bytes,
+            keep_at_least: retention.keep_at_least,
+        })
+    };
+    schedules.into_iter().map(status).collect::<CodedResult<_>>().map(SnapshotReply::Schedules)
 }
 
 /// Removes snapshots. With several, the errors that can be foreseen come before the first removal.

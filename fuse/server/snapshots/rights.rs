@@ -53,6 +53,7 @@ pub fn check_rights(
         SnapshotRequest::List { .. }
         | SnapshotRequest::ListNamed { .. }
         | SnapshotRequest::Schedules { .. }
+        | SnapshotRequest::KnownSchedules
         | SnapshotRequest::Branches => Ok(()),
         SnapshotRequest::Create { dir, .. } => on_dir(dir, Action::Read),
         SnapshotRequest::Diff { from, to, .. } => {

@@ -217,7 +217,11 @@ impl Zones {
             self.mount_nested(&mut mounted, path, index);
         }
         drop(mounted);
-        placed.into_iter().for_each(|index| self.untrash(index));
+        for joined in self.volume.zone_manager().running_node().iter().flat_map(|node| node.zones()) {
+            if placed.contains(&joined.index()) {
+                self.untrash(&joined);
+            }
+        }
         lost.into_iter().for_each(|index| self.trash_if_unmounted(index));
     }
 
@@ -247,11 +251,11 @@ impl Zones {
     }
 
     /// Takes a zone out of the trash once a member of a parent zone has mounted it again.
-    fn untrash(&self, index: ZoneIndex) {
-        let trashed = self
-            .joined_at(index)
-            .filter(|joined| self.volume.zone_manager().lifecycle().trashed_since(joined).is_some());
-        if let Some(Err(error)) = trashed.map(|joined| self.volume.zone_manager().lifecycle().untrash(&joined)) {
+    fn untrash(&self, joined: &Arc<JoinedZone>) {
+        let lifecycle = self.volume.zone_manager().lifecycle();
+        if lifecycle.trashed_since(joined).is_some()
+            && let Err(error) = lifecycle.untrash(joined)
+        {
             tracing::warn!("{error}");
         }
     }

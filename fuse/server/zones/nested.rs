@@ -60,7 +60,10 @@ impl Zones {
     }
 
     pub(super) fn mount_nested(&self, mounted: &mut MountsByPath, path: PathBuf, index: ZoneIndex) {
-        let Some(plain) = self.plain().filter(|_| !mounted.contains_key(&path)) else { return };
+        if mounted.contains_key(&path) {
+            return;
+        }
+        let Some(plain) = self.plain() else { return };
         match self.mounts.mount_zone(&path, plain.fs, index) {
             Ok(mount) => {
                 tracing::info!("zone {index} is mounted at {}", path.display());

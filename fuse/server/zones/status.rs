@@ -61,7 +61,12 @@ impl Zones {
     /// Converts zone reports to their status, each with the conditions that concern it.
     pub(crate) fn statuses(&self, reports: &[ZoneReport], conditions: &[Condition]) -> Vec<SharedZoneStatus> {
         let places = if reports.is_empty() { Vec::new() } else { self.survey() };
-        reports.iter().map(|report| self.zone_status(report, &places, conditions)).collect()
+        let mut mounts = self.places_by_zone(&places);
+        let status = |report: &ZoneReport| SharedZoneStatus {
+            mounts: mounts.remove(&report.index).unwrap_or_default().iter().map(|path| lossy(path)).collect(),
+            ..self.zone_status(report, &places, conditions)
+        };
+        reports.iter().map(status).collect()
     }
 
     fn zone_status(&self, report: &ZoneReport, places: &[Place], conditions: &[Condition]) -> SharedZoneStatus {
@@ -76,11 +81,11 @@ impl Zones {
             witness: report.members.iter().any(|member| member.id == report.member && member.about.witness),
             name: report.name.clone(),
             id,
-            mounts: self.places(report.index).iter().map(|path| lossy(path)).collect(),
+            mounts: Vec::new(),
             role: role(report.group.role).to_owned(),
-            trashed_since: self
-                .joined_at(report.index)
-                .and_then(|joined| self.volume.zone_manager().lifecycle().trashed_since(&joined)),
+            trashed_since: joined
+                .as_ref()
+                .and_then(|joined| self.volume.zone_manager().lifecycle().trashed_since(joined)),
             has_quorum: !report.removed && quorum_advice(report).is_none(),
             removed: report.removed,
             resting: report.group.resting,

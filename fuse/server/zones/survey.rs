@@ -1,5 +1,6 @@
 //! Finds the mount points of zones, in the daemon's mounts and from the volume's root.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -119,8 +120,21 @@ impl Zones {
     pub(crate) fn places(&self, index: ZoneIndex) -> Vec<PathBuf> {
         let has_table = self.locations().iter().any(|location| !location.is_plain);
         let crossed = if has_table { self.survey() } else { Vec::new() };
-        let crossed = crossed.into_iter().filter(|place| !place.is_nested && place.joined == Some(index));
-        self.nested_places(index).into_iter().chain(crossed.map(|place| place.path)).collect()
+        self.places_by_zone(&crossed).remove(&index).unwrap_or_default()
+    }
+
+    /// The paths at which each zone can be used, given a survey. Reads Linux's mount table only once.
+    pub(super) fn places_by_zone(&self, survey: &[Place]) -> BTreeMap<ZoneIndex, Vec<PathBuf>> {
+        let mut found: BTreeMap<ZoneIndex, Vec<PathBuf>> = BTreeMap::new();
+        for (path, (index, _)) in self.nested_mounts().iter() {
+            found.entry(*index).or_default().push(path.clone());
+        }
+        for place in survey.iter().filter(|place| !place.is_nested) {
+            if let Some(index) = place.joined {
+                found.entry(index).or_default().push(place.path.clone());
+            }
+        }
+        found
     }
 
     /// The paths of a zone from the volume's root.

@@ -34,6 +34,9 @@ pub enum SnapshotRequest {
     FindReferences { name: String, dirs: Vec<RawPath> },
     /// List the schedules of one directory or of all. Returns [`SnapshotReply::Schedules`].
     Schedules { dir: Option<FileRef> },
+    /// List all schedules, without waking zones to learn of other members' latest changes.
+    #[doc(hidden)]
+    KnownSchedules,
     /// Create a branch, and mount it if `at` is set. Returns [`SnapshotReply::Branch`].
     CreateBranch {
         dir: Option<FileRef>,
@@ -92,6 +95,7 @@ impl SnapshotRequest {
             ListNamed { .. } | MergeCommits { .. } | MergeWithMarkers { .. } | DiscardBranches { .. } => Vec::new(),
             Space | FindReferences { .. } | ExpireBranch { .. } | AcceptIncomplete { .. } => Vec::new(),
             Branches | MountBranch { .. } | RemoveBranches { .. } | UnmountBranches { .. } | Merge { .. } => Vec::new(),
+            KnownSchedules => Vec::new(),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::zones::{Node, Nodes, expect};
-use nexus_harness::failure::{Check, During, fail};
+use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
 
@@ -125,6 +125,9 @@ pub fn dormant(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
     add_zones(&nodes)?;
     await_dormancy(&nodes)?;
+    add_zone(&nodes, ZONES, "strong")?;
+    let cost = Cost::of(nodes.at(0)?)?;
+    ensure!(cost.sockets <= 3 * ZONES, "sharing and joining one zone has woken the others: {cost:?}");
     use_all(nodes.at(2)?, nodes.at(1)?, "awake")?;
     await_dormancy(&nodes)?;
     nodes.at_mut(0)?.mount.kill()?;
