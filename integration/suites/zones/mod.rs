@@ -63,6 +63,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("the leader is killed or unmounted under load", leader_gone).alone(),
         Case::new("many idle zones need no threads, and little disk and memory", many::idle_cost),
         Case::new("dormant zones close their connections, wake and fail over", many::dormant).long(),
+        Case::new("many zones find their quorums in turns", many::in_turns).long().alone(),
         Case::new("a quiescent zone uses no CPU, and wakes", quiescence::quiescent).long().alone(),
         Case::new("without a quorum changes fail and nothing hangs", no_quorum).long(),
         Case::new("the quorum timeout and errno are mount options", options::without_quorum),

@@ -126,8 +126,8 @@ pub fn dormant(lab: &Lab) -> Check {
     add_zones(&nodes)?;
     await_dormancy(&nodes)?;
     add_zone(&nodes, ZONES, "strong")?;
-    let cost = Cost::of(nodes.at(0)?)?;
-    ensure!(cost.sockets <= 3 * ZONES, "sharing and joining one zone has woken the others: {cost:?}");
+    let resting = resting_zones(nodes.at(0)?)?;
+    ensure!(resting > ZONES / 2, "sharing and joining one zone has woken all but {resting}");
     use_all(nodes.at(2)?, nodes.at(1)?, "awake")?;
     await_dormancy(&nodes)?;
     nodes.at_mut(0)?.mount.kill()?;
@@ -140,5 +140,39 @@ pub fn dormant(lab: &Lab) -> Check {
         let path = directory(nodes.at(0)?, number).join("later");
         wait_until("the old leader has caught up", TIMEOUT, || Ok(fs::read(&path).is_ok_and(|read| read == b"later")))?;
     }
+    nodes.finish()
+}
+
+fn resting_zones(node: &Node) -> Check<u64> {
+    Ok(node.zones()?.zones.iter().filter(|zone| zone.resting).count() as u64)
+}
+
+fn await_settled(node: &Node) -> Check {
+    wait_until("all zones have a quorum and are quiescent", TIMEOUT, || {
+        Ok(node.zones()?.zones.iter().all(|zone| zone.resting && zone.has_quorum))
+    })
+}
+
+/// More zones than a node keeps awake go through a start of all members, and the loss and return of one.
+pub fn in_turns(lab: &Lab) -> Check {
+    const MANY_ZONES: u64 = 36;
+    let mut nodes = Nodes::new(lab, 3)?;
+    for (number, mode) in (0..MANY_ZONES).zip(MODES.into_iter().cycle()) {
+        add_zone(&nodes, number, mode)?;
+    }
+    await_settled(nodes.at(0)?)?;
+    nodes.0.iter_mut().try_for_each(|node| node.mount.kill())?;
+    nodes.at_mut(0)?.mount.start()?;
+    wait_until("zones without a quorum are parked", TIMEOUT, || Ok(resting_zones(nodes.at(0)?)? >= MANY_ZONES / 6))?;
+    nodes.0.iter_mut().skip(1).try_for_each(|node| node.mount.start())?;
+    await_settled(nodes.at(2)?)?;
+
+    nodes.at_mut(0)?.mount.kill()?;
+    let files = |node: &Node| Vec::from_iter((0..MANY_ZONES).map(|number| directory(node, number).join("later")));
+    files(nodes.at(1)?).iter().try_for_each(|path| fs::write(path, "later"))?;
+    await_settled(nodes.at(1)?)?;
+    nodes.at_mut(0)?.mount.start()?;
+    await_settled(nodes.at(0)?)?;
+    files(nodes.at(0)?).iter().try_for_each(|path| expect(path, b"later"))?;
     nodes.finish()
 }

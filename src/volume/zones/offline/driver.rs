@@ -114,12 +114,13 @@ impl Driver {
     pub fn needs_watching(&self) -> bool {
         let zone = self.joined.zone();
         let (started, returned) = zone.switch().activity();
-        returned < started || !zone.group().rest().is_quiescent() || zone.switch().is_offline()
+        let rest = zone.group().rest();
+        returned < started || !rest.is_quiescent() || zone.switch().is_offline() && !rest.is_parked()
     }
 
     /// Whether the working thread must run although the zone needs no watching.
     pub fn is_work_due(&self, now: Instant) -> bool {
-        now >= *self.work_due.lock()
+        now >= *self.work_due.lock() && !self.joined.zone().group().rest().is_parked()
     }
 
     /// Makes the working thread run once more.
@@ -320,6 +321,9 @@ impl Driver {
                     stop.sleep(RETRY_DELAY);
                     continue;
                 }
+            }
+            if self.joined.zone().group().rest().is_parked() {
+                return self.request_work();
             }
             let has_work = state.relock_until.is_some() || pins.has_work() || self.needs_watching();
             if !has_work && renewal.is_settled(self.joined.zone().replica().applied()) {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::census::other_data_members;
 use crate::cluster::membership::records::read;
 use crate::cluster::node::probe::probe_others;
-use crate::cluster::node::{JoinedZone, Probe, heartbeat};
+use crate::cluster::node::{JoinedZone, Probe, heartbeat, pacing};
 use crate::cluster::raft::{CHECK_KEY, MemberId};
 
 /// Polling interval of the background task.
@@ -152,6 +152,7 @@ pub(crate) async fn run(zone: Weak<JoinedZone>) {
     let mut has_asked = false;
     loop {
         tokio::time::sleep(TICK).await;
+        pacing::wait_for_quorum(&zone).await;
         let Some(joined) = zone.upgrade() else { return };
         let step = tokio::task::spawn_blocking(move || -> Result<bool> {
             let asks = is_due(&joined, has_asked)?;

@@ -23,7 +23,8 @@ pub async fn run(zone: Weak<JoinedZone>) {
         tokio::time::sleep(POLL_INTERVAL).await;
         heartbeat::wait_while_quiescent(&zone).await;
         let Some(joined) = zone.upgrade() else { return };
-        if joined.zone().group().status().quorum_silent.is_none_or(|silent| silent < NO_QUORUM_THRESHOLD) {
+        let group = joined.zone().group();
+        if group.rest().is_parked() || group.status().quorum_silent.is_none_or(|silent| silent < NO_QUORUM_THRESHOLD) {
             continue;
         }
         let checked = joined.clone();

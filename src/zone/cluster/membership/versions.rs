@@ -7,8 +7,7 @@ use nexus_kernel::command::known_version;
 use nexus_kernel::{Command, Error, ReadSet, Result, Zone, model};
 
 use super::incarnation;
-use crate::cluster::node::JoinedZone;
-use crate::cluster::node::heartbeat;
+use crate::cluster::node::{JoinedZone, heartbeat, pacing};
 use crate::cluster::raft::{announced, version_key};
 
 /// Retry interval.
@@ -17,6 +16,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Retries until everything is committed.
 pub async fn run(zone: Weak<JoinedZone>) {
     loop {
+        pacing::wait_for_quorum(&zone).await;
         let Some(joined) = zone.upgrade() else { return };
         // Until a new member has caught up, the version recorded at its join applies.
         if joined.has_vote() {

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use super::ZoneNode;
 use super::dormancy::{self, FEW_ZONES};
 use super::joined::JoinedZone;
+use super::pacing::{MAX_AWAKE, Pacer};
 use crate::cluster::pki::ZoneId;
 use crate::cluster::raft::{MemberId, ProcessId, QuiesceOffer, Vote};
 use crate::cluster::rpc::{Alive, CallError, MAX_QUIESCENT_ZONES, PeerClient};
@@ -30,11 +31,6 @@ const MAX_ATTEMPTS: usize = 3;
 const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of groups that start to quiesce in one tick.
 const MAX_OFFERS: usize = 16;
-/// Maximum number of groups that wake in one tick for lack of heartbeats. If a late heartbeat woke hundreds, their
-/// elections would delay the next one too.
-const MAX_WAKES: usize = FEW_ZONES;
-/// How long a follower must miss heartbeats until its groups wake once, so that all their members notice.
-const ABSENT_AFTER: Duration = Duration::from_secs(10);
 /// How often a zone's background tasks run while it is quiescent, but not dormant.
 pub const QUIESCENT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -47,12 +43,14 @@ type Carrier = Arc<Mutex<Option<PeerClient>>>;
 /// Runs until the node is dropped.
 pub async fn run(node: Weak<ZoneNode>) {
     let (mut last_sent, mut pause) = (Instant::now(), EMPTY_TICK);
+    let mut pacer = Pacer::new();
     let mut carriers: HashMap<ProcessId, Carrier> = HashMap::new();
     loop {
         tokio::time::sleep(pause).await;
         let Some(node) = node.upgrade() else { return };
         let (zones, now) = (node.zones(), Instant::now());
-        let has_changed = check_groups(&zones, node.process, now);
+        let has_woken = pacer.tick(&zones, now);
+        let has_changed = quiesce_idle(&zones, node.process, now) || has_woken;
         pause = match zones.len() {
             0 => EMPTY_TICK,
             count if count <= FEW_ZONES || has_changed => TICK,
@@ -71,27 +69,17 @@ pub async fn run(node: Weak<ZoneNode>) {
     }
 }
 
-/// Wakes the groups that lack heartbeats, and starts to quiesce the idle ones. Returns whether there were any.
-fn check_groups(zones: &[Arc<JoinedZone>], process: ProcessId, now: Instant) -> bool {
-    let mut wakes = 0;
+/// Starts to quiesce the idle groups. Returns whether there were any.
+fn quiesce_idle(zones: &[Arc<JoinedZone>], process: ProcessId, now: Instant) -> bool {
     let mut offers = 0;
     for joined in zones {
         let group = joined.zone().group();
-        let rest = group.rest();
-        if rest.is_quiescent() {
-            if wakes < MAX_WAKES {
-                rest.check(now);
-                if rest.has_absent_follower(now, ABSENT_AFTER) {
-                    rest.note_activity(now);
-                }
-                wakes += usize::from(!rest.is_quiescent());
-            }
-        } else if offers < MAX_OFFERS && rest.is_due(now) && group.may_rest().is_some() {
+        if offers < MAX_OFFERS && group.rest().is_due(now) && group.may_rest().is_some() {
             offers += 1;
             tokio::spawn(quiesce(joined.clone(), process));
         }
     }
-    wakes + offers > 0
+    offers > 0
 }
 
 /// Waits while a zone is quiescent: for at most [`QUIESCENT_INTERVAL`], or for its next turn if it is dormant. That can
@@ -163,9 +151,11 @@ async fn send_heartbeats(process: ProcessId, carrier: Carrier, led: Vec<Follower
         let now = Instant::now();
         for (joined, member, vote) in batch {
             let rest = joined.zone().group().rest();
-            match awake.contains(&joined.id()) {
-                true => rest.note_activity(now),
-                false => rest.acked(*member, *vote, now),
+            if !awake.contains(&joined.id()) {
+                rest.acked(*member, *vote, now);
+            } else if awake.len() <= MAX_AWAKE {
+                // A peer that has restarted names all its zones. Those wake in turn, for lack of acknowledgements.
+                rest.note_activity(now);
             }
         }
     }

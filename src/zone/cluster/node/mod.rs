@@ -13,6 +13,7 @@ pub(crate) mod heartbeat;
 pub(crate) mod joined;
 mod lifecycle;
 mod orphans;
+pub(crate) mod pacing;
 pub(crate) mod probe;
 mod rejected;
 pub(crate) mod stored;
@@ -264,7 +265,14 @@ impl ZoneNode {
         let mut logs = replayed.unwrap_or_default();
         for (index, files) in listed {
             let started = files.and_then(|files| match logs.remove(&index) {
-                Some(log) => self.start_with(index, &files, Arc::new(log)),
+                Some(log) => self.register(index, &files, Arc::new(log)).inspect(|joined| {
+                    if indexes.len() > pacing::MAX_AWAKE {
+                        let rest = joined.zone().group().rest();
+                        rest.set_paced(true);
+                        rest.park(Duration::ZERO, Instant::now());
+                    }
+                    joined.start_tasks(self);
+                }),
                 None => self.start(index, &files),
             });
             if let Err(error) = started {
@@ -333,7 +341,10 @@ impl ZoneNode {
         *self.addresses.write() = addresses;
         // A dormant zone would announce them late.
         for joined in self.zones() {
-            joined.zone().group().rest().note_activity(Instant::now());
+            let rest = joined.zone().group().rest();
+            if !rest.is_parked() {
+                rest.note_activity(Instant::now());
+            }
         }
     }
 
@@ -364,6 +375,11 @@ impl ZoneNode {
         files: &ZoneFiles,
         log: Arc<GroupLog>,
     ) -> Result<Arc<JoinedZone>> {
+        self.register(index, files, log).inspect(|joined| joined.start_tasks(self))
+    }
+
+    /// Opens a zone and adds it to the node, without its background tasks.
+    fn register(&self, index: ZoneIndex, files: &ZoneFiles, log: Arc<GroupLog>) -> Result<Arc<JoinedZone>> {
         let _opening = self.served.opening(files.record.zone());
         let joined = Arc::new(self.handle.block_on(JoinedZone::open(self, index, files, log))?);
         released_replicas::distrust_zeros(&joined);
@@ -372,7 +388,6 @@ impl ZoneNode {
             return Err(bad_identity(&error));
         }
         self.zones.write().insert(index, joined.clone());
-        joined.start_tasks(self);
         Ok(joined)
     }
 

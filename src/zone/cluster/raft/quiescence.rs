@@ -18,6 +18,10 @@ use super::log::entry::{MemberId, Membership, Position, Vote};
 const STAGGER: Duration = Duration::from_millis(150);
 /// How long a leader may take to agree on quiescence with its followers.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a group counts as in use after a call has needed its leader.
+const IN_USE_TIME: Duration = Duration::from_secs(30);
+/// A parked group wakes once its leader has been sending for this long. A quiescent leader only sends what was missed.
+const CONTACT_TIME: Duration = Duration::from_secs(1);
 
 /// When a group becomes quiescent, and when it wakes.
 #[derive(Clone, Debug)]
@@ -72,6 +76,10 @@ struct Follower {
 
 enum Phase {
     Awake,
+    /// It has no quorum, and waits for its turn to look for one.
+    Parked {
+        first_contact: Option<Instant>,
+    },
     /// The leader has sent offers and awaits the replies.
     Agreeing {
         since: Instant,
@@ -96,6 +104,7 @@ struct State {
     active: Instant,
     /// When the phase began.
     entered: Instant,
+    in_use_until: Instant,
 }
 
 /// One member's quiescence state for one group.
@@ -104,6 +113,8 @@ pub struct Quiescence {
     timers: Box<dyn Timers>,
     /// Whether the phase is not `Awake`. Checked on every message without taking the lock.
     quiescent: AtomicBool,
+    /// Whether the node has too many zones for all to be awake.
+    paced: AtomicBool,
     created: Instant,
     /// When the leader was last heard, in milliseconds since `created`.
     heard_ms: AtomicU64,
@@ -114,11 +125,12 @@ pub struct Quiescence {
 impl Quiescence {
     /// Starts awake, with the timers running.
     pub fn new(config: QuiescenceConfig, timers: Box<dyn Timers>, now: Instant) -> Quiescence {
-        let state = Mutex::new(State { phase: Phase::Awake, active: now, entered: now });
+        let state = Mutex::new(State { phase: Phase::Awake, active: now, entered: now, in_use_until: now });
         Quiescence {
             config,
             timers,
             quiescent: AtomicBool::new(false),
+            paced: AtomicBool::new(false),
             created: now,
             heard_ms: AtomicU64::new(0),
             state,
@@ -145,6 +157,55 @@ impl Quiescence {
         if self.is_quiescent() { state.entered.elapsed() } else { Duration::ZERO }
     }
 
+    pub(crate) fn set_paced(&self, is_paced: bool) {
+        self.paced.store(is_paced, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_paced(&self) -> bool {
+        self.paced.load(Ordering::Relaxed)
+    }
+
+    /// Whether the group waits for its turn to look for a quorum.
+    #[doc(hidden)]
+    pub fn is_parked(&self) -> bool {
+        self.parked_since().is_some()
+    }
+
+    pub(crate) fn parked_since(&self) -> Option<Instant> {
+        let state = self.state.lock();
+        matches!(state.phase, Phase::Parked { .. }).then_some(state.entered)
+    }
+
+    /// Stops the timers of a group that has been awake for `at_least`, unless it is in use.
+    pub(crate) fn park(&self, at_least: Duration, now: Instant) {
+        let mut state = self.state.lock();
+        if matches!(state.phase, Phase::Awake) && now >= state.in_use_until && now >= state.entered + at_least {
+            self.timers.stop();
+            self.enter(&mut state, Phase::Parked { first_contact: None });
+        }
+    }
+
+    /// Restarts the timers of a parked group at once.
+    pub(crate) fn unpark(&self, now: Instant) {
+        let mut state = self.state.lock();
+        if matches!(state.phase, Phase::Parked { .. }) {
+            state.active = now;
+            // Only a leader sends the heartbeat.
+            self.timers.lead();
+            self.enter(&mut state, Phase::Awake);
+        }
+    }
+
+    /// Records that a call needs the leader, so the group does not wait for its turn.
+    pub(crate) fn note_use(&self, now: Instant) {
+        self.state.lock().in_use_until = now + IN_USE_TIME;
+        self.unpark(now);
+    }
+
+    pub(crate) fn is_in_use(&self, now: Instant) -> bool {
+        now < self.state.lock().in_use_until
+    }
+
     /// Resolves once the group is awake.
     pub async fn awake(&self) {
         let mut awake = self.awake.subscribe();
@@ -162,9 +223,15 @@ impl Quiescence {
     /// Records a Raft message from the leader, and wakes this member if it is quiescent.
     pub fn note_leader_contact(&self, now: Instant) {
         self.set_heard(now);
-        if self.is_quiescent() {
-            self.note_activity(now);
+        if !self.is_quiescent() {
+            return;
         }
+        if let Phase::Parked { first_contact } = &mut self.state.lock().phase
+            && now < *first_contact.get_or_insert(now) + CONTACT_TIME
+        {
+            return;
+        }
+        self.note_activity(now);
     }
 
     fn set_heard(&self, at: Instant) {
@@ -175,6 +242,7 @@ impl Quiescence {
     fn wake(&self, state: &mut State) {
         match state.phase {
             Phase::Awake => return,
+            Phase::Parked { .. } => self.timers.listen(),
             Phase::Agreeing { .. } | Phase::Leading { .. } => self.timers.lead(),
             Phase::Following { heard, .. } => {
                 // Otherwise the leader would seem to have been silent since the group became quiescent.
@@ -301,7 +369,7 @@ impl Quiescence {
         match &self.state.lock().phase {
             Phase::Leading { .. } | Phase::Agreeing { .. } => true,
             Phase::Following { heard, lost, .. } => now.saturating_duration_since(*heard) < *lost * 3 / 4,
-            Phase::Awake => false,
+            Phase::Awake | Phase::Parked { .. } => false,
         }
     }
 
@@ -312,7 +380,7 @@ impl Quiescence {
         }
         let mut state = self.state.lock();
         let lost = match &state.phase {
-            Phase::Awake => false,
+            Phase::Awake | Phase::Parked { .. } => false,
             Phase::Agreeing { since } => now.saturating_duration_since(*since) > AGREEMENT_TIMEOUT,
             // The followers were a quorum when they agreed.
             Phase::Leading { followers, .. } if followers.iter().all(|it| now <= it.acked + self.config.lost) => false,
@@ -453,6 +521,23 @@ mod tests {
         quiescence.note_leader_contact(t + 5 * S);
         assert_eq!((quiescence.is_quiescent(), timers.take()), (false, vec!["stop", "listen"]));
         assert!(!quiescence.note_heartbeat(PROCESS, 4, t + 5 * S), "an awake follower rejects the coalesced heartbeat");
+    }
+
+    #[test]
+    fn a_parked_group_wakes_for_a_caller_or_a_leader_that_is_awake() {
+        let (quiescence, timers, t) = quiescence();
+        quiescence.park(3 * S, t + S);
+        assert!(!quiescence.is_parked(), "its turn has not ended");
+        quiescence.park(Duration::ZERO, t + S);
+        quiescence.check(t + 100 * S);
+        quiescence.note_leader_contact(t + 100 * S);
+        assert!(quiescence.is_parked() && !quiescence.knows_leader(t + 100 * S));
+        quiescence.note_leader_contact(t + 101 * S);
+        assert_eq!(timers.take(), ["stop", "listen"]);
+        quiescence.park(3 * S, t + 200 * S);
+        quiescence.note_use(t + 200 * S);
+        quiescence.park(3 * S, t + 210 * S);
+        assert_eq!((quiescence.is_quiescent(), timers.take()), (false, vec!["stop", "lead"]));
     }
 
     #[test]

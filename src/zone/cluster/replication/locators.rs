@@ -10,8 +10,7 @@ use nexus_kernel::model::{self, BlobLocator};
 use nexus_kernel::query::scan::{blobs_with_locators, member_blobs};
 use nexus_kernel::{Command, ContentStore, Result, Zone};
 
-use crate::cluster::node::JoinedZone;
-use crate::cluster::node::heartbeat;
+use crate::cluster::node::{JoinedZone, heartbeat, pacing};
 
 /// Minimum interval between scans of a changing zone.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,6 +24,7 @@ pub async fn run(zone: Weak<JoinedZone>, content: Arc<dyn ContentStore>, writer:
     let (mut seen, mut pause) = (None, MIN_INTERVAL);
     loop {
         tokio::time::sleep(pause).await;
+        pacing::wait_for_quorum(&zone).await;
         let Some(joined) = zone.upgrade() else { return };
         let applied = Some(joined.zone().replica().applied());
         if applied == seen {

@@ -20,7 +20,7 @@ use super::sources::{RecentFailures, Sources};
 use crate::cluster::integrity::census::{self, BlobCopies, Holder};
 use crate::cluster::integrity::damage_events;
 use crate::cluster::node::probe::probe_others;
-use crate::cluster::node::{JoinedZone, heartbeat};
+use crate::cluster::node::{JoinedZone, heartbeat, pacing};
 use crate::cluster::raft::{Role, Span};
 use crate::cluster::rpc::PeerClient;
 
@@ -87,6 +87,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
             () = pause => {}
             () = shortfall.recheck.notified() => {}
         }
+        pacing::wait_for_quorum(&zone).await;
         let Some(joined) = zone.upgrade() else { return };
         if joined.is_removed() {
             return;

@@ -461,7 +461,11 @@ impl Consensus for Group {
             && metrics.local_committed.as_ref() == Some(last)
             && members.get_joint_config().len() == 1;
         let matched = metrics.replication.as_ref()?;
-        let all = members.nodes().all(|(id, _)| *id == self.me.0 || matched.get(id) == Some(&Some(*last)));
+        // With many zones, a member that is down must not keep all of them awake. If it is up, it refuses the offer. Only
+        // a voter wakes the group on its return.
+        let may_lag = |id: u64| self.rest.is_paced() && members.voter_ids().any(|voter| voter == id);
+        let all =
+            members.nodes().all(|(id, _)| *id == self.me.0 || matched.get(id) == Some(&Some(*last)) || may_lag(*id));
         (is_settled && all).then(|| (vote(&metrics.vote), position(last)))
     }
 

@@ -109,12 +109,14 @@ impl Proposer {
 
     /// Queues commands, blocking while the queue is full. Must not be called from an async task.
     pub fn send(&self, queued: Queued) -> Result<()> {
+        self.client.group.rest().note_use(Instant::now());
         self.sender.blocking_send(queued).map_err(|_| Error::Unavailable("the zone is closed".into()))
     }
 
     /// Performs a ReadIndex request, shared with concurrent callers, and renews the read lease if possible. Must not be
     /// called from an async task.
     pub fn read_index(&self, until: Instant) -> Result<u64> {
+        self.client.group.rest().note_use(Instant::now());
         let disconnection = &self.client.replica.disconnection;
         self.read_index_batcher
             .request(until, || self.runtime.block_on(disconnection.interrupt(self.client.read_index(until))))
