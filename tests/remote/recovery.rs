@@ -7,7 +7,7 @@ use nexus_harness::proxy::Link;
 use nexus_kernel::fs::LockTicket;
 use nexus_kernel::vfs::{OpenFlags, Position};
 use nexus_kernel::{Error, FileSystem};
-use nexus_remote::{ConnectOptions, Limits};
+use nexus_remote::{ConnectOptions, Limits, RemoteFs};
 
 use crate::fixture::*;
 
@@ -177,4 +177,26 @@ fn closes_share_one_timeout_and_reach_the_server_later() {
     assert!(start.elapsed() < timeout * 15);
     proxy.set(Link::Up);
     wait_until(|| hub.server.clients()[0].handles == 0);
+}
+
+#[test]
+fn a_disconnected_session_makes_room_for_a_new_one_unless_it_has_locks() {
+    let hub = Hub::with(Limits { connections_per_principal: 2, lease: Duration::from_secs(600), ..Limits::default() });
+    let (locker, locker_proxy) = hub.proxied_client();
+    let (file, handle) = create(&locker, "locked");
+    locker.lock(CTX, file, handle, &WHOLE_FILE, false).unwrap();
+    locker_proxy.set(Link::Down);
+    let (writer, writer_proxy) = hub.proxied_client();
+    let (written, written_handle) = create(&writer, "written");
+    writer_proxy.set(Link::Down);
+
+    let endpoint = hub.endpoint(hub.address, "admin");
+    wait_until(|| RemoteFs::connect(&endpoint, &ConnectOptions::default()).is_ok());
+    assert!(hub.local().test_lock(CTX, find(hub.local(), "locked").unwrap(), &WHOLE_FILE).unwrap().is_some());
+
+    writer_proxy.set(Link::Up);
+    locker_proxy.set(Link::Up);
+    writer.write(CTX, written, written_handle, Position::End, b"later").unwrap();
+    close(&writer, (written, written_handle)).unwrap();
+    assert_eq!(get(hub.local(), "written"), b"later");
 }

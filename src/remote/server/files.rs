@@ -362,6 +362,11 @@ impl Files {
         self.handles.lock().get(&number).copied().ok_or(Error::BadHandle)
     }
 
+    /// Whether they are served to a confined command, whose run ends with the session.
+    pub fn is_of_run(&self) -> bool {
+        !self.scope.confinement.is_empty()
+    }
+
     pub fn handle_count(&self) -> usize {
         self.handles.lock().len()
     }

@@ -47,7 +47,7 @@ pub use backend::{
     Backend, Delegator, Export, FileRights, Fork, Login, Observer, Refusal, WorkspaceExport, WorkspaceRequest,
 };
 use connection::Connection;
-use quota::Quota;
+use quota::{Quota, Ticket};
 pub use saved::SavedSession;
 use session::ClientSession;
 
@@ -302,6 +302,34 @@ impl Shared {
         self.sessions.lock().retain(|_, other| !Arc::ptr_eq(other, session));
     }
 
+    /// Removes a session whose client may return, and remembers which of its requests have run.
+    fn retire(&self, session: &Arc<ClientSession>) {
+        let mut sessions = self.sessions.lock();
+        let mut ended = self.ended.lock();
+        for (secret, _) in sessions.extract_if(|_, other| Arc::ptr_eq(other, session)) {
+            ended.push_back(EndedSession { secret, reached: session.seal() });
+        }
+        if ended.len() > MAX_ENDED_SESSIONS {
+            ended.pop_front();
+        }
+    }
+
+    /// Ends the lease of a principal's oldest disconnected session, and returns its place. Processes that exit without a
+    /// goodbye, as forked workers do, would otherwise use up the quota.
+    fn evict_session(&self, principal: &str) -> Option<Ticket> {
+        let mut sessions = self.all();
+        sessions.retain(|session| session.login().principal() == principal);
+        sessions.sort_by_cached_key(|session| session.last_heard());
+        for session in sessions {
+            if let Some(quota) = session.yield_quota() {
+                self.retire(&session);
+                session.end(Status::aborted("the lease has ended"));
+                return Some(quota);
+            }
+        }
+        None
+    }
+
     fn count_refusal(&self) {
         self.refusals.fetch_add(1, Ordering::Relaxed);
     }
@@ -321,14 +349,7 @@ async fn maintain(server: Arc<Shared>) {
                 let login = session.login();
                 let (principal, reason) = (printable(login.principal()), printable(status.message()));
                 tracing::info!("ending the session of {principal} from {}: {reason}", session.address());
-                let mut sessions = server.sessions.lock();
-                let mut ended = server.ended.lock();
-                for (secret, _) in sessions.extract_if(|_, other| Arc::ptr_eq(other, &session)) {
-                    ended.push_back(EndedSession { secret, reached: session.seal() });
-                }
-                if ended.len() > MAX_ENDED_SESSIONS {
-                    ended.pop_front();
-                }
+                server.retire(&session);
                 // Closing its files can wait for an upload.
                 tokio::task::spawn_blocking(move || session.end(status));
             }

@@ -96,7 +96,8 @@ pub fn start(
         return Ok((session, connection));
     }
     let refusal = || Status::resource_exhausted(server.session_quota.explain(login.principal(), "sessions"));
-    let quota = server.session_quota.take(login.principal()).ok_or_else(refusal)?;
+    let quota = server.session_quota.take(login.principal());
+    let quota = quota.or_else(|| server.evict_session(login.principal())).ok_or_else(refusal)?;
     let export = Scope::of(hello).open(&*login).map_err(status_of)?;
     let expected = hello.workspace.as_ref().map(|workspace| &workspace.id).filter(|id| !id.is_empty());
     if expected.is_some_and(|id| export.fork.as_ref().is_none_or(|fork| fork.id != **id)) {

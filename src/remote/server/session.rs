@@ -44,12 +44,15 @@ pub struct ClientSession {
     /// The last result of [`Login::check`].
     rights: AtomicU64,
     state: Mutex<State>,
-    _quota: Ticket,
 }
 
 struct State {
     /// `None` once the session has ended. Requests that are running keep the files open.
     files: Option<Arc<Files>>,
+    /// `None` once another session has taken its place.
+    quota: Option<Ticket>,
+    /// Whether it has ever asked for a lock, or may have before a restart.
+    has_locked: bool,
     address: String,
     last_heard: Instant,
     is_sealed: bool,
@@ -100,6 +103,8 @@ impl ClientSession {
             budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
             state: Mutex::new(State {
                 files: Some(Arc::new(files)),
+                quota: Some(quota),
+                has_locked: false,
                 address: String::new(),
                 last_heard: Instant::now(),
                 is_sealed: false,
@@ -109,7 +114,6 @@ impl ClientSession {
                 running: HashMap::new(),
                 busy: HashSet::new(),
             }),
-            _quota: quota,
         }
     }
 
@@ -130,7 +134,7 @@ impl ClientSession {
         *self.login.lock() = login.clone();
         let mut state = self.state.lock();
         (state.address, state.last_heard) = (address.to_owned(), Instant::now());
-        let Some(files) = &state.files else { return false };
+        let (Some(files), Some(_)) = (&state.files, &state.quota) else { return false };
         let mut outbox = self.outbox.lock();
         let warning = Some(files.warning());
         outbox.connect(connection, pb::ServerMessage { welcome: Some(welcome), warning, ..Default::default() });
@@ -203,10 +207,27 @@ impl ClientSession {
     pub fn restore(&self, address: &str, saved: &[SavedSlot]) {
         let mut state = self.state.lock();
         state.address = address.to_owned();
+        state.has_locked = true;
         for (slot, SavedSlot { sequence, reply }) in state.slots.iter_mut().zip(saved) {
             slot.sequence = *sequence;
             slot.reply = reply.as_deref().and_then(|reply| pb::Reply::decode(reply).ok()).map(Box::new);
         }
+    }
+
+    pub fn last_heard(&self) -> Instant {
+        self.state.lock().last_heard
+    }
+
+    /// Gives up the session's place, if its client is disconnected and could go on in a new session. It must then be ended.
+    pub fn yield_quota(&self) -> Option<Ticket> {
+        let mut state = self.state.lock();
+        let files = state.files.as_ref()?;
+        let is_busy = state.slots.iter().any(|slot| slot.cancel.is_some());
+        let is_needed = is_busy || state.has_locked || files.delegation.is_some() || files.is_of_run();
+        if is_needed || self.outbox.lock().connection() != 0 {
+            return None;
+        }
+        state.quota.take()
     }
 
     /// Lets no further request run, and returns the sequence number of the last one in each slot.
@@ -302,6 +323,7 @@ impl ClientSession {
         }
         let cancel = Arc::<LockTicket>::default();
         *slot = Slot { sequence: ticket.sequence, cancel: Some(cancel.clone()), ..Slot::default() };
+        state.has_locked |= matches!(request.operation, Some(Operation::Lock(_)));
         server.requests.fetch_add(1, Ordering::Relaxed);
         let zone = if self.is_serial { ZoneIndex(0) } else { FileId(request.file).zone() };
         let (job, this) = (Job { request, cancel, permit, zone }, self.clone());
