@@ -33,12 +33,12 @@ impl Connection {
         self.0.send(&Message::Stop, &[]).and_then(|()| self.0.receive()).map(drop)
     }
 
-    /// Runs a command on this process's standard streams, and returns its exit status. After `timeout` its process group
-    /// is killed, and the status is [`TIMED_OUT`]. This process must have a single thread.
+    /// Runs a command on this process's standard streams, and returns its exit status. After `timeout`, or at SIGALRM,
+    /// it is killed with all that it has started, and the status is [`TIMED_OUT`]. This process must have a single thread.
     pub fn exec(self, exec: &Exec, timeout: Option<Duration>) -> Result<u8, Error> {
         use Signal::*;
         supervisor::check_standard_streams()?;
-        let forwarded = SigSet::from_iter([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH]);
+        let forwarded = SigSet::from_iter([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGWINCH]);
         forwarded.thread_block().context("block signals")?;
         let signals = init::signal_fd(&forwarded).context("receive signals")?;
         self.send(exec).context("reach the sandbox")?;
@@ -57,6 +57,7 @@ impl Connection {
             terminal.take_if(|terminal| ready.get(2) == Some(&true) && !terminal.copy_output());
             match (signals.read_signal().context("receive signals")?.map(|it| it.ssi_signo as i32), &terminal) {
                 (Some(libc::SIGWINCH), Some(terminal)) => terminal.resize(),
+                (Some(libc::SIGALRM), _) => deadline = Some(Instant::now()),
                 (Some(signal), _) => send_signal(signal)?,
                 (None, _) => {}
             }

@@ -11,6 +11,7 @@ use nix::sched::CloneFlags;
 use nix::sys::signal::{SigHandler, SigSet, Signal};
 use nix::unistd::Pid;
 use rustix::mount::MountAttrFlags;
+use rustix::process::{Resource, Rlimit};
 
 /// The exit status of a child that failed outside its own error handling.
 const CHILD_FAILED: u8 = 125;
@@ -60,6 +61,12 @@ pub fn restrict_mount(mount: impl AsFd, attributes: MountAttrFlags, recursive: b
 pub fn unblock_signals_in(command: &mut Command) {
     // SAFETY: setting the signal mask is async-signal-safe.
     unsafe { command.pre_exec(|| Ok(SigSet::empty().thread_set_mask()?)) };
+}
+
+/// Makes `command` start with this limit.
+pub fn set_limit_in(command: &mut Command, resource: Resource, limit: Rlimit) {
+    // SAFETY: this is a plain system call, which is async-signal-safe.
+    unsafe { command.pre_exec(move || Ok(rustix::process::setrlimit(resource, limit)?)) };
 }
 
 /// Makes `command` lead a session of its own, whose controlling terminal is its standard stream `terminal`, if any.

@@ -13,6 +13,7 @@ use rustix::process::WaitOptions;
 use rustix::pty::OpenptFlags;
 use rustix::termios::Winsize;
 
+use super::mark::Mark;
 use super::{Init, exit_status, new_command, signal_fd, spawn};
 use crate::channel::{Channel, Message};
 use crate::detached::{Detached, Exec, MAX_CLIENTS};
@@ -23,6 +24,7 @@ struct Client {
     channel: Channel,
     /// Its command, which leads a process group.
     command: Option<Pid>,
+    mark: Option<Mark>,
 }
 
 /// Runs as init until the sandbox is stopped or expires.
@@ -33,6 +35,7 @@ pub fn serve(init: &Init<'_>, detached: &Detached, working_dir: &Path) -> io::Re
     let children = signal_fd(&Signal::SIGCHLD.into())?;
     let mut clients: Vec<Client> = Vec::new();
     let mut last_use = Instant::now();
+    let mut accepted = 0;
     loop {
         let deadline = last_use.checked_add(detached.expiry).filter(|_| clients.is_empty());
         let mut fds = vec![init.channel.as_fd(), children.as_fd()];
@@ -59,7 +62,8 @@ pub fn serve(init: &Init<'_>, detached: &Detached, working_dir: &Path) -> io::Re
         if is_ready()
             && let Ok(socket) = rustix::net::accept_with(&detached.listener, SocketFlags::CLOEXEC)
         {
-            clients.push(Client { channel: Channel(socket), command: None });
+            clients.push(Client { channel: Channel(socket), command: None, mark: Mark::of_client(accepted) });
+            accepted += 1;
         }
         if has_ended_child {
             children.read_signal()?;
@@ -88,14 +92,24 @@ impl Client {
                     let _ = self.channel.send(&Message::Failed(error), &[]);
                 }
             }
+            Ok(Some((Message::Signal(libc::SIGKILL), _))) => self.kill_command(),
             Ok(Some((Message::Signal(signal), _))) => drop(Signal::try_from(signal).map(signal_command)),
             Ok(Some((Message::Stop, _))) => *is_stopped = true,
             _ => {
-                signal_command(Signal::SIGKILL);
+                self.kill_command();
                 return false;
             }
         }
         true
+    }
+
+    /// Kills the command with all that it has started.
+    fn kill_command(&self) {
+        let Some(command) = self.command else { return };
+        let _ = killpg(command, Signal::SIGKILL);
+        if let Some(mark) = self.mark {
+            mark.kill_all();
+        }
     }
 
     fn start(&mut self, sandbox: &Sandbox, working_dir: &Path, streams: Streams) -> Result<(), Error> {
@@ -116,6 +130,9 @@ impl Client {
         command.envs(exec.env).current_dir(&dir).stdin(input?).stdout(output?).stderr(errors?);
         let controlling = restrict::standard_streams().into_iter().zip(streams.is_terminal).find(|(_, is_it)| *is_it);
         sys::start_session_in(&mut command, controlling.map(|(stream, _)| stream));
+        if let Some(mark) = self.mark {
+            mark.put_on(&mut command);
+        }
         self.command = Some(spawn(&mut command)?);
         let master = terminal.as_ref().map(|terminal| terminal.master.as_fd());
         self.channel.send(&Message::Started, master.as_slice()).context("answer the client")

@@ -1,6 +1,7 @@
 //! Process 1 of the sandbox: builds it, starts the command, delivers signals and reaps orphans.
 
 mod clients;
+mod mark;
 #[doc(hidden)]
 pub mod replay;
 
