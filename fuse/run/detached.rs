@@ -2,26 +2,35 @@
 //!
 //! A background process, the keeper, holds each. In the private folder, it locks `NAME.json`, which names its run, and
 //! its sandbox listens on `NAME.sock`.
+//!
+//! With the files of a server, only the keeper has the token and knows whether all changes have arrived. So it records
+//! that and its warnings, and `stop` asks no server.
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use nexus_client::connect::{has_server, server_flags};
 use nexus_client::find::Volume;
-use nexus_control::{PrivateFolder, RunStatus, calls};
+use nexus_control::{PrivateFolder, RawPath, RunStatus, calls};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_mount::daemon::{Ready, Reporter, spawn};
 use nexus_sandbox::{Connection, Detached};
+use rustix::fs::MemfdFlags;
 use serde::{Deserialize, Serialize};
 
 use crate::located::{Located, RunAddress};
+use crate::site::Site;
 
 /// The `argv[0]` of a keeper. Its arguments are those of the `run` that has started it.
 const PROCESS_NAME: &str = "nexus-sandbox";
 const MAX_NAME_BYTES: usize = 64;
+/// How much of a keeper's last output `stop` prints.
+const MAX_OUTPUT_BYTES: u64 = 64 << 10;
 /// How long the name of a sandbox that has ended stands for its run.
 const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
@@ -42,14 +51,40 @@ fn path_of(name: &str, extension: &str) -> CodedResult<PathBuf> {
 }
 
 /// The content of `NAME.json`. It stays after the sandbox has ended.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Record {
+    /// A sandbox in a branch or snapshot of a server is no numbered run.
     #[serde(flatten)]
-    address: RunAddress,
+    address: Option<RunAddress>,
+    #[serde(default)]
+    place: Place,
+    /// Whether the commands have had a server's files until the end, and it has all their changes. Set at the end.
+    has_kept_files: Option<bool>,
     limits_hit: Vec<String>,
-    /// The lines of the summary about the home directory.
+    /// The lines of the summary about the home directory, or with a server all warnings.
     #[serde(default)]
     notices: Vec<String>,
+}
+
+/// Where a sandbox works. Release 0.2.0 has not recorded it.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Place {
+    /// As the commands see it.
+    pub project: Option<RawPath>,
+    pub branch: Option<String>,
+    /// The addresses of its server, separated by commas.
+    pub server: Option<String>,
+    /// Where the commands see the server's files.
+    pub at: Option<RawPath>,
+}
+
+/// What another program needs to know to use a sandbox.
+#[derive(Serialize)]
+pub struct Description {
+    pub running: bool,
+    pub run: Option<u64>,
+    #[serde(flatten)]
+    pub place: Place,
 }
 
 impl Record {
@@ -79,7 +114,26 @@ fn remove_old_records(dir: &Path) {
 
 /// The run of the sandbox that has this name, or that had it last.
 pub fn locate(name: &str) -> CodedResult<Located> {
-    Record::read(name)?.address.locate()
+    let Record { address, place, .. } = Record::read(name)?;
+    let Some(address) = address else {
+        return Err(error!(Unsupported, "the sandbox {name} is in a workspace of a server, and is no numbered run")
+            .hint("review and merge its branch on the server"));
+    };
+    let Some(servers) = place.server else { return address.locate() };
+    // On any other server, the number is that of another run.
+    if !has_server() || server_flags().addresses()?.join(",") != servers {
+        return Err(error!(InvalidInput, "the run of the sandbox {name} is on a server")
+            .hint(format!("give --server {servers}")));
+    }
+    Ok(Located { volume: Volume::OF_SERVER, number: address.run })
+}
+
+/// Describes the sandbox that has this name, or that had it last.
+pub fn describe(name: &str) -> CodedResult<Description> {
+    let Record { address, place, .. } = Record::read(name)?;
+    // Connecting would count as a use, and put off its expiry.
+    let running = matches!(File::open(path_of(name, "json")?)?.try_lock_shared(), Err(TryLockError::WouldBlock));
+    Ok(Description { running, run: address.map(|address| address.run), place })
 }
 
 /// The background process of a sandbox.
@@ -88,6 +142,9 @@ pub struct Keeper {
     socket: PathBuf,
     expiry: Duration,
     reporter: Reporter,
+    /// With a server, this is standard error once the sandbox has been announced.
+    output: File,
+    has_announced: AtomicBool,
 }
 
 /// Whether this process was started by [`start_keeper`].
@@ -96,11 +153,11 @@ pub fn is_keeper() -> bool {
 }
 
 /// Starts this program again in the background, with the same arguments. Returns once that has announced its sandbox.
-pub fn start_keeper(name: &str) -> CodedResult<Located> {
+pub fn start_keeper(name: &str) -> CodedResult<Description> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0(PROCESS_NAME).args(std::env::args_os().skip(1));
     spawn(command, "standard error".as_ref())?;
-    locate(name)
+    describe(name)
 }
 
 /// Runs as the keeper, until `run` returns its exit status. An error goes to the process that has started it.
@@ -132,7 +189,15 @@ impl Keeper {
         // The lock keeps this record from being among them.
         remove_old_records(&PrivateFolder::of_user()?.sandboxes());
         let reporter = Reporter { keeps_stderr: false };
-        Ok(Keeper { record, socket: path_of(name, "sock")?, expiry: Duration::from_secs(expire_sec), reporter })
+        let output = rustix::fs::memfd_create("output", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?.into();
+        Ok(Keeper {
+            record,
+            output,
+            has_announced: AtomicBool::new(false),
+            socket: path_of(name, "sock")?,
+            expiry: Duration::from_secs(expire_sec),
+            reporter,
+        })
     }
 
     /// Creates the sandbox's socket.
@@ -143,19 +208,36 @@ impl Keeper {
             .with_context(|| format!("cannot listen on {}", self.socket.display()))
     }
 
-    /// Records the sandbox's run, and the limits that it has hit.
-    pub fn record(&self, volume: &Volume, run: u64, limits_hit: &[&str]) -> std::io::Result<()> {
+    /// Records the limits that the sandbox has hit.
+    pub(crate) fn record_limits(&self, limits_hit: &[&str]) -> std::io::Result<()> {
         let limits_hit = limits_hit.iter().map(|limit| (*limit).to_owned()).collect();
-        self.write(&Record { address: RunAddress::new(volume, run), limits_hit, notices: Vec::new() })
+        self.write(&Record { limits_hit, ..self.read()? })
     }
 
-    /// Records lines for `stop` to print.
-    pub(crate) fn add_notices(&self, notices: Vec<String>) -> std::io::Result<()> {
-        if notices.is_empty() {
+    /// Records what `stop` reports.
+    pub(crate) fn finish(&self, notices: Vec<String>, has_kept_files: bool) -> std::io::Result<()> {
+        // The record is then still that of the last sandbox of this name.
+        if !self.has_announced.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let record = serde_json::from_slice(&std::fs::read(self.socket.with_extension("json"))?)?;
-        self.write(&Record { notices, ..record })
+        let record = self.read()?;
+        if record.place.server.is_none() {
+            return self.write(&Record { notices, ..record });
+        }
+        // The output has the notices and the limits too.
+        let notices = self.last_output()?;
+        self.write(&Record { notices, limits_hit: Vec::new(), has_kept_files: Some(has_kept_files), ..record })
+    }
+
+    fn last_output(&self) -> std::io::Result<Vec<String>> {
+        let length = self.output.metadata()?.len();
+        let mut bytes = vec![0; length.min(MAX_OUTPUT_BYTES) as usize];
+        self.output.read_exact_at(&mut bytes, length.saturating_sub(MAX_OUTPUT_BYTES))?;
+        Ok(String::from_utf8_lossy(&bytes).lines().map(|line| line.trim_start_matches("nexus-fuse: ").into()).collect())
+    }
+
+    fn read(&self) -> std::io::Result<Record> {
+        Ok(serde_json::from_slice(&std::fs::read(self.socket.with_extension("json"))?)?)
     }
 
     fn write(&self, record: &Record) -> std::io::Result<()> {
@@ -164,8 +246,16 @@ impl Keeper {
     }
 
     /// Lets the command that has started this process return.
-    pub fn announce(&self, volume: &Volume, run: u64) {
-        match self.record(volume, run, &[]) {
+    pub(crate) fn announce(&self, site: &Site, run: Option<u64>, branch: Option<String>) {
+        let place = Place {
+            project: Some(RawPath(site.project_or_top().to_owned())),
+            branch,
+            server: site.remote().map(|remote| remote.servers.clone()),
+            at: site.remote().map(|remote| RawPath(remote.top.clone())),
+        };
+        let address = run.map(|run| RunAddress::new(site.volume(), run));
+        self.has_announced.store(true, Ordering::Relaxed);
+        match self.write(&Record { address, place, ..Record::default() }) {
             Ok(()) => self.reporter.ready(&Ready {
                 pid: std::process::id(),
                 target: PathBuf::new(),
@@ -179,6 +269,9 @@ impl Keeper {
                 let _ = Connection::open(&self.socket).and_then(Connection::stop);
             }
         }
+        if site.remote().is_some() {
+            let _ = rustix::stdio::dup2_stderr(&self.output);
+        }
     }
 }
 
@@ -191,31 +284,48 @@ impl Drop for Keeper {
 /// Connects to a sandbox that is running.
 pub fn connect(name: &str) -> CodedResult<Connection> {
     Connection::open(&path_of(name, "sock")?).or_else(|_| {
-        let number = locate(name)?.number;
-        Err(error!(InvalidState, "the sandbox {name} has ended")
-            .hint(format!("`nexus-fuse diff --run {name}` shows its run {number}")))
+        let hint = match describe(name)?.run {
+            Some(number) => format!("`nexus-fuse diff --run {name}` shows its run {number}"),
+            None => format!("`nexus-fuse stop {name}` says whether the server has all its changes"),
+        };
+        Err(error!(InvalidState, "the sandbox {name} has ended").hint(hint))
     })
 }
 
 /// A sandbox that has ended.
 pub struct Stopped {
-    pub volume: Volume,
-    pub run: Box<RunStatus>,
+    /// Its run, unless its files are on a server.
+    pub local: Option<EndedRun>,
     pub limits_hit: Vec<String>,
     pub notices: Vec<String>,
 }
 
-/// Ends a sandbox, unless it has ended already.
+pub struct EndedRun {
+    pub volume: Volume,
+    pub run: Box<RunStatus>,
+}
+
+/// Ends a sandbox, unless it has ended already. Fails if its server may lack some of its changes.
 pub fn stop(name: &str) -> CodedResult<Stopped> {
-    if let Ok(connection) = connect(name) {
-        connection.stop().with_context(|| format!("cannot stop the sandbox {name}"))?;
+    match connect(name) {
+        Ok(connection) => connection.stop().with_context(|| format!("cannot stop the sandbox {name}"))?,
+        Err(error) if !path_of(name, "json")?.exists() => return Err(error),
+        Err(_) => {}
     }
-    let Located { volume, number } = locate(name)?;
     // The keeper holds its lock until it has reported the last connections and recorded the limits.
     File::open(path_of(name, "json")?)
         .and_then(|record| record.lock_shared())
         .context("cannot wait for the sandbox")?;
+    let Record { place, has_kept_files, limits_hit, notices, .. } = Record::read(name)?;
+    if place.server.is_some() {
+        return match has_kept_files {
+            Some(true) => Ok(Stopped { local: None, limits_hit, notices }),
+            Some(false) => Err(error!(Io, "the sandbox {name} has ended, but {}", notices.join("; "))),
+            None => Err(error!(Interrupted, "the sandbox {name} was killed, so its last changes may be lost")
+                .hint("review them with `nexus-fuse diff` on the server")),
+        };
+    }
+    let Located { volume, number } = locate(name)?;
     let run = volume.call(calls::end_numbered_run(number, true))?;
-    let Record { limits_hit, notices, .. } = Record::read(name)?;
-    Ok(Stopped { volume, run, limits_hit, notices })
+    Ok(Stopped { local: Some(EndedRun { volume, run }), limits_hit, notices })
 }

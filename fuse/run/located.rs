@@ -15,7 +15,7 @@ pub struct Located {
 /// The stored form of a run on this machine.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RunAddress {
-    run: u64,
+    pub run: u64,
     /// The volume's mount point or data directory. A tracked directory has none.
     mount: Option<RawPath>,
 }

@@ -14,6 +14,16 @@ pub struct Variable {
     pub value: Option<String>,
 }
 
+impl Variable {
+    /// Parses the value of `--env-from`, which names a variable of this process that holds `NAME=VALUE`.
+    pub fn held_in(holder: &str) -> CodedResult<Variable> {
+        match std::env::var(holder) {
+            Ok(text) if text.contains('=') => text.parse(),
+            _ => Err(error!(InvalidInput, "expected the name of a variable that holds NAME=VALUE, in UTF-8")),
+        }
+    }
+}
+
 impl FromStr for Variable {
     type Err = CodedError;
 

@@ -56,10 +56,6 @@ impl Site {
             }
             return local::choose(policy, options.mount.as_deref(), &baseline.nexus_paths, machine);
         }
-        if options.detach.is_some() {
-            return Err(error!(Unsupported, "--detach does not work with --server")
-                .hint("mount the files with --server, or start a `run` for each command"));
-        }
         remote::choose(&policy.rules, options)
     }
 

@@ -190,7 +190,7 @@ fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, mut prompts: Prompts, au
     }
     if let Some(keeper) = keeper {
         // A keeper has nobody to report a failure to.
-        let _ = keeper.add_notices(notices);
+        let _ = keeper.finish(notices, has_kept_files);
     }
     if wants_summary && let Some(line) = layers::summary(&extras.overlays) {
         warn(&line);

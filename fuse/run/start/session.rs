@@ -169,11 +169,11 @@ impl<'a> Session<'a> {
             return;
         }
         if let Some(keeper) = self.keeper
-            && let Some(number) = number
             && !state.has_announced
         {
             state.has_announced = true;
-            keeper.announce(self.site.volume(), number);
+            let branch = state.served.as_ref().and_then(ServedFiles::branch).or_else(|| self.new.branch.clone());
+            keeper.announce(self.site, number, branch);
         }
         self.follow_network(monitor, number, state);
         state.advisor.follow(monitor, self.site);
@@ -270,7 +270,7 @@ impl<'a> Session<'a> {
                     && !state.limits_hit.is_empty()
                 {
                     // A keeper has nobody to report a failure to.
-                    let _ = keeper.record(volume, number, &state.limits_hit);
+                    let _ = keeper.record_limits(&state.limits_hit);
                 }
                 match volume.call(calls::end_numbered_run(number, wants_summary)) {
                     Ok(run) => {

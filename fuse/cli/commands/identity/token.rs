@@ -140,21 +140,19 @@ fn find_branch(volume: &Volume, name: &str) -> CodedResult<BranchStatus> {
 fn add_missing_agent(volume: &Volume, principal: &str, branch: &BranchStatus) -> CodedResult<()> {
     let Some(name) = principal.strip_prefix("agent:") else { return Ok(()) };
     let parent = branch.parent.clone().filter(|parent| parent.in_branch.is_none() && !parent.directory_deleted);
+    let exists = || volume.call(calls::list_agents(None)).map(|all| all.iter().any(|agent| agent.name == name));
     if let Some(parent) = parent
-        && volume.call(calls::list_agents(None))?.iter().all(|agent| agent.name != name)
+        && !exists()?
     {
         let done = format!("added agent {name}, which may change {} as far as you may", parent.directory.0.display());
         let scope = Scope { write: vec![parent.directory], ..Scope::default() };
-        volume.send(Request::AddAgent { name: name.to_owned(), owner: None, scope, ttl_sec: None }).map_err(
-            |error| {
-                if error.code() == ErrorCode::AlreadyExists {
-                    error.hint("it is not yours, so choose another name")
-                } else {
-                    error
-                }
-            },
-        )?;
-        warn(&done);
+        match volume.send(Request::AddAgent { name: name.to_owned(), owner: None, scope, ttl_sec: None }) {
+            Ok(_) => warn(&done),
+            Err(error) if error.code() != ErrorCode::AlreadyExists => return Err(error),
+            // Another command of the caller has just added it.
+            Err(_) if exists()? => {}
+            Err(error) => return Err(error.hint("it is not yours, so choose another name")),
+        }
     }
     Ok(())
 }

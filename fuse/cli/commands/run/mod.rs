@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use nexus_client::values::{ttl, typed_path};
-use nexus_run::rules::Rules;
+use nexus_run::rules::{Rules, Variable};
 use nexus_run::start::{self, Audience, NotStarted};
 use nexus_run::{Options, detached};
 
@@ -48,6 +48,9 @@ pub struct RunArgs {
     /// Read more rules from this TOML file, whose keys are the flags from --project to --without-landlock, except --mount
     #[arg(long, value_name = "FILE", value_parser = typed_path())]
     profile: Option<PathBuf>,
+    /// Like --env, with NAME=VALUE taken from this variable, where other users cannot see it. Can be repeated
+    #[arg(long, value_name = "VARIABLE", value_parser = Variable::held_in)]
+    env_from: Vec<Variable>,
     /// Print what the command would see, and run nothing
     #[arg(long)]
     explain: bool,
@@ -82,8 +85,22 @@ pub struct RunArgs {
 
 /// Runs the command.
 pub fn run(args: &RunArgs) -> CommandResult {
-    let RunArgs { preset, rules, profile, explain, acp, no_acp, detach, expire, mount, at, options, command } =
-        args.clone();
+    let RunArgs {
+        preset,
+        mut rules,
+        profile,
+        env_from,
+        explain,
+        acp,
+        no_acp,
+        detach,
+        expire,
+        mount,
+        at,
+        options,
+        command,
+    } = args.clone();
+    rules.env.extend(env_from);
     let acp = (acp || no_acp).then_some(acp);
     let options = Options { command, rules, preset, profile, acp, detach, mount, at, mount_options: options };
     if explain {
@@ -93,7 +110,10 @@ pub fn run(args: &RunArgs) -> CommandResult {
     }
     if let Some(name) = &options.detach {
         if !detached::is_keeper() {
-            return print_line(&format!("sandbox {name} is run {}", detached::start_keeper(name)?.number));
+            return print_line(&match detached::start_keeper(name)?.run {
+                Some(number) => format!("sandbox {name} is run {number}"),
+                None => format!("sandbox {name} is running"),
+            });
         }
         return Ok(detached::keep(name, expire.unwrap_or(DEFAULT_EXPIRE_SEC), |keeper| {
             start::run(&options, Audience::Keeper(keeper))?.status.map_err(|failure| failure.error)

@@ -1,4 +1,4 @@
-//! `nexus-fuse exec` and `stop`: the commands for a detached sandbox.
+//! `nexus-fuse exec`, `stop` and `runs --sandbox`: the commands for a detached sandbox.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -7,14 +7,16 @@ use std::time::Duration;
 use clap::Args;
 use nexus_client::values::ttl;
 use nexus_errors::error;
-use nexus_run::detached::{self, Stopped, connect, sandbox_name};
+use nexus_kernel::util::text::printable;
+use nexus_run::detached::{self, EndedRun, Stopped, connect, sandbox_name};
 use nexus_run::rules::Variable;
 use nexus_run::start::summary;
 use nexus_sandbox::{Error, Exec};
+use serde_json::json;
 
 use crate::commands::run::exit_code;
 use crate::exit::CommandResult;
-use crate::output::{Format, warn};
+use crate::output::{Format, field, warn};
 
 /// Run a command in a detached sandbox
 #[derive(Args, Debug, Clone)]
@@ -36,7 +38,10 @@ pub struct ExecArgs {
     /// Pass this environment variable on, or set it. Can be repeated
     #[arg(long, value_name = "NAME[=VALUE]")]
     env: Vec<Variable>,
-    /// Kill the command after this time, such as 90s
+    /// Like --env, with NAME=VALUE taken from this variable, where other users cannot see it. Can be repeated
+    #[arg(long, value_name = "VARIABLE", value_parser = Variable::held_in)]
+    env_from: Vec<Variable>,
+    /// Kill the command, with all that it has started, after this time, such as 90s
     #[arg(long, value_name = "DURATION", value_parser = ttl)]
     timeout: Option<u64>,
     /// The program and its arguments
@@ -49,7 +54,7 @@ pub fn exec(args: &ExecArgs) -> CommandResult {
     let value = |Variable { name, value }: &Variable| {
         Some((name.into(), value.as_ref().map(OsString::from).or_else(|| std::env::var_os(name))?))
     };
-    let env = args.env.iter().filter_map(value).collect();
+    let env = args.env.iter().chain(&args.env_from).filter_map(value).collect();
     let exec = Exec { command: args.command.clone(), env, dir: args.dir.clone().map(OsString::from) };
     match connect(&args.name)?.exec(&exec, args.timeout.map(Duration::from_secs)) {
         Err(error @ Error::Path { .. }) => Err(error!(NotFound, "{error}")),
@@ -64,7 +69,8 @@ pub fn exec(args: &ExecArgs) -> CommandResult {
 Examples:
   nexus-fuse stop box
 
-Its changes stay, and `diff` and `undo` go on taking --run NAME. A sandbox that has ended already is no error.")]
+Its changes stay, and `diff` and `undo` go on taking --run NAME. A sandbox that has ended already is no error.
+One with the files of a server first sends its changes, and `stop` fails if some of them are lost.")]
 pub struct StopArgs {
     /// The sandbox
     #[arg(value_parser = sandbox_name)]
@@ -75,14 +81,31 @@ pub struct StopArgs {
 
 /// Runs `stop`.
 pub fn stop(args: &StopArgs) -> CommandResult {
-    let Stopped { volume, run, limits_hit, notices } = detached::stop(&args.name)?;
-    summary::print(&volume, &run, !args.format.json, summary::Advice::default());
-    summary::print_logged_denials(&volume, &run);
+    let Stopped { local, limits_hit, notices } = detached::stop(&args.name)?;
+    if let Some(EndedRun { volume, run }) = &local {
+        summary::print(volume, run, !args.format.json, summary::Advice::default());
+        summary::print_logged_denials(volume, run);
+    }
     for notice in notices {
         warn(&notice);
     }
     for limit in limits_hit {
         warn(&format!("the command hit {limit}"));
     }
-    args.format.print(&[], &run)
+    match local {
+        Some(ended) => args.format.print(&[], &ended.run),
+        None => args.format.print(&[], &json!({ "name": args.name, "state": "finished", "changes": null })),
+    }
+}
+
+/// Runs `runs --sandbox`.
+pub fn describe(name: &str, format: Format) -> CommandResult {
+    let found = detached::describe(name)?;
+    let place = &found.place;
+    let mut lines = vec![name.to_owned(), field("State", if found.running { "running" } else { "ended" })];
+    lines.extend(found.run.map(|number| field("Run", number.to_string())));
+    lines.extend(place.project.iter().map(|path| field("Project", printable(&path.0).to_string())));
+    lines.extend(place.server.iter().map(|server| field("Server", server)));
+    lines.extend(place.branch.iter().map(|branch| field("Branch", branch)));
+    format.print(&lines, &found)
 }

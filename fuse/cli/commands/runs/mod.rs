@@ -130,12 +130,18 @@ pub struct RunsArgs {
     /// Remove the saved versions of this run, such as a secret that it deleted. It can then no longer be undone
     #[arg(long, value_name = "RUN", conflicts_with_all = ["expire_above", "space"])]
     drop: Option<RunName>,
+    /// Print whether this detached sandbox is running, and where it works
+    #[arg(long, value_name = "NAME", value_parser = sandbox_name, conflicts_with_all = ["expire_above", "space", "drop", "tracked"])]
+    sandbox: Option<String>,
     #[command(flatten)]
     format: Format,
 }
 
 /// Runs `runs`.
 pub fn list(args: &RunsArgs) -> CommandResult {
+    if let Some(name) = &args.sandbox {
+        return detached::describe(name, args.format);
+    }
     if let Some(run) = &args.drop {
         let Located { volume, number } = match run {
             RunName::Number(number) if args.tracked => Located { volume: private::volume()?, number: *number },

@@ -23,7 +23,6 @@ test_run_in_branch() {
     with task run --timeout 1s -- sleep 60 || is $? 124
     refused "" with task run --quota 1M -o delegate -- dd if=/dev/zero of=large bs=1M count=3
     refused "leave out --agent" with task run --agent other -- true
-    refused "--detach" with task run --detach box
     refused "no such mount option" with task run -o allow_other -- true
     prints "Server" with task run --explain -- true
 
