@@ -7,6 +7,7 @@ import io
 import operator
 import os
 import threading
+from collections import UserString
 from typing import IO, TYPE_CHECKING, Any
 
 from nexusfs import _native
@@ -17,12 +18,38 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, StrOrBytesPath, WriteableBuffer
 
 
+class _WrittenName(UserString):
+    """The name of a binary file that is open for writing. It compares and prints as its path.
+
+    Some libraries, such as pandas 2, ignore the file that they are given and write to its name on the local disk. Those
+    that check for a `str` use the file instead, and the others get a path that cannot exist.
+    """
+
+    @property
+    def path_in_nexus(self) -> str:
+        return self.data
+
+    def __fspath__(self) -> str:
+        return f"{os.devnull}/not-a-local-file/{self.data.lstrip('/')}"
+
+
+def plain_path(path: Any) -> Any:
+    """Turns the name of an open file back into its path, and leaves anything else as it is."""
+    return path.data if isinstance(path, _WrittenName) else path
+
+
+def file_name(path: StrOrBytesPath, mode: str) -> Any:
+    """Returns the `name` of a file that is opened with this mode of `open`."""
+    path = os.fspath(plain_path(path))
+    return _WrittenName(os.fsdecode(path)) if "b" in mode and raw_mode(mode) != "rb" else path
+
+
 class RawFile(io.RawIOBase):
     """An unbuffered file, like `io.FileIO` without a descriptor. One read or write transfers at most 1 MiB."""
 
-    def __init__(self, file: _native.File, name: StrOrBytesPath, mode: str, owner: object) -> None:
+    def __init__(self, file: _native.File, name: Any, mode: str, owner: object) -> None:
         """`mode` is one of `rb`, `wb`, `xb` and `ab`, with or without `+`. `owner` is kept alive."""
-        self.name = os.fspath(name)
+        self.name = name
         self.mode = mode
         self._file = file
         self._owner = owner

@@ -9,20 +9,23 @@ import os
 import posixpath
 import shutil
 import threading
+import warnings
 import weakref
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
 from functools import partial
 from typing import IO, TYPE_CHECKING, Any
 
 from fsspec import AbstractFileSystem
+from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import stringify_path
 
 import nexusfs
 from nexusfs import _native
 from nexusfs._moving import Move, PendingFile, move_all
 from nexusfs.errors import from_code
+from nexusfs.file import plain_path
 from nexusfs.results import Stat
 from nexusfs.tree import Tree
 
@@ -30,6 +33,8 @@ if TYPE_CHECKING:
     from _typeshed import StrOrBytesPath
 
 _SCHEME = "nexus://"
+# The options that fsspec gives to every file system.
+_COMMON_OPTIONS = {"asynchronous", "listings_expiry_time", "loop", "max_paths", "use_listings_cache"}
 
 
 @dataclass(frozen=True)
@@ -42,13 +47,41 @@ class _Location:
     token_file: StrOrBytesPath | None
     tls_ca: StrOrBytesPath | None
     timeout: float | None
+    fs: Tree | None
+    read_only: bool
+    branch: str | None
+    snapshot: str | None
+
+    @property
+    def whole(self) -> _Location:
+        """The volume or connection itself. Only a server knows `read_only`, and a volume opens only once."""
+        is_server = self.data_dir is None and self.fs is None
+        return replace(self, branch=None, snapshot=None, read_only=self.read_only and is_server)
 
     def open(self) -> Tree:
+        if self != self.whole:
+            return self._open_in(_SHARED.get(self.whole))
+        if self.fs is not None:
+            return self.fs
         if self.data_dir is not None:
             return nexusfs.open(self.data_dir)
         return nexusfs.connect(
-            self.address, self.token, token_file=self.token_file, tls_ca=self.tls_ca, timeout=self.timeout
+            self.address,
+            self.token,
+            token_file=self.token_file,
+            tls_ca=self.tls_ca,
+            read_only=self.read_only,
+            timeout=self.timeout,
         )
+
+    def _open_in(self, whole: Tree) -> Tree:
+        name = self.branch or self.snapshot
+        if name is None:
+            return whole
+        if not isinstance(whole, nexusfs.Fs):
+            raise TypeError("with branch or snapshot, fs must be a whole volume or connection")
+        # A `Branch` would keep the volume open after it is closed itself.
+        return Tree(whole._native.open_branch(name), whole) if self.branch else whole.open_snapshot(name)
 
 
 class _SharedTrees:
@@ -59,10 +92,13 @@ class _SharedTrees:
         os.register_at_fork(after_in_child=self._reset)
 
     def _reset(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._trees: weakref.WeakValueDictionary[_Location, Tree] = weakref.WeakValueDictionary()
 
     def get(self, location: _Location) -> Tree:
+        if location.fs is not None:
+            # As a key, it would be kept alive.
+            return location.open()
         with self._lock:
             tree = self._trees.get(location)
             if tree is None or tree.closed:
@@ -89,12 +125,17 @@ def _path_on(server: str | None, path: Any) -> Any:
     return NexusFileSystem._strip_protocol(path)
 
 
+def _raise_unless_missing(error: OSError) -> None:
+    if not isinstance(error, FileNotFoundError | NotADirectoryError):
+        raise error
+
+
 class _CachedByRealPath(type(AbstractFileSystem)):  # type: ignore[misc]  # fsspec's metaclass has no public name.
     """fsspec caches and pickles an instance by its options, so they must not depend on the working directory."""
 
     def __call__(cls, *arguments: Any, **options: Any) -> Any:
         if options.get("data_dir"):
-            options["data_dir"] = os.path.realpath(os.fsdecode(options["data_dir"]))
+            options["data_dir"] = os.path.realpath(os.path.expanduser(os.fsdecode(options["data_dir"])))
         return super().__call__(*arguments, **options)
 
 
@@ -106,6 +147,9 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
             are those of `nexusfs.connect`.
         data_dir: A volume to open in this process, instead of a server.
         fs: An open `nexusfs.Fs`, snapshot or branch, instead of a server.
+        branch: An existing branch to work in, at whose top paths then start.
+        snapshot: A snapshot to read, at whose top paths then start.
+        read_only: Refuse all changes.
         auto_mkdir: Create the missing directories of a file that is written.
     """
 
@@ -122,14 +166,24 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
         timeout: float | None = None,
         data_dir: StrOrBytesPath | None = None,
         fs: Tree | None = None,
+        branch: str | None = None,
+        snapshot: str | None = None,
+        read_only: bool = False,
         auto_mkdir: bool = False,
         **options: Any,
     ) -> None:
         if sum(source is not None for source in (address, data_dir, fs)) > 1:
             raise ValueError("name only one of a server, data_dir and fs: a URL without a server is nexus:///PATH")
+        if "" in (branch, snapshot) or None not in (branch, snapshot):
+            raise ValueError("name one branch or one snapshot, or leave both out for the live files")
+        unused = set(options) - _COMMON_OPTIONS
+        if data_dir is not None or fs is not None:
+            of_server = {"token": token, "token_file": token_file, "tls_ca": tls_ca, "timeout": timeout}
+            unused.update(name for name, value in of_server.items() if value is not None)
+        if unused:
+            warnings.warn(f"this nexus:// file system ignores the options {', '.join(sorted(unused))}", stacklevel=4)
         super().__init__(**options)
         self.auto_mkdir = auto_mkdir
-        self._is_borrowed = fs is not None
         self._location = _Location(
             data_dir=data_dir,
             address=address,
@@ -137,8 +191,12 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
             token_file=token_file,
             tls_ca=tls_ca,
             timeout=timeout,
+            fs=fs,
+            read_only=bool(read_only),
+            branch=branch,
+            snapshot=snapshot,
         )
-        self._files = fs or _SHARED.get(self._location)
+        self._files = _SHARED.get(self._location)
         server = (address or os.environ.get("NEXUS_SERVER")) if fs is None and data_dir is None else None
         # Every path passes through this method, which fsspec also calls without an instance.
         vars(self)["_strip_protocol"] = partial(_path_on, server)
@@ -146,20 +204,36 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
     @property
     def files(self) -> Tree:
         """The tree below this file system. Unless it was passed as `fs`, it is opened again after `close` or a fork."""
-        if self._files.closed and not self._is_borrowed:
+        if self._files.closed:
             self._files = _SHARED.get(self._location)
         return self._files
 
     def close(self) -> None:
-        """Closes the volume or connection, for all instances that share it. A tree passed as `fs` stays open."""
-        if not self._is_borrowed:
+        """Closes the volume or connection, for all instances that share it. A tree passed as `fs` stays open.
+
+        With `branch` or `snapshot` it closes only that. The volume or connection follows once nothing else uses it.
+        """
+        if self._files is not self._location.fs:
             self._files.close()
+
+    def _check_options(self, options: dict[str, Any]) -> None:
+        """fsspec's calls take any option, and ignoring one of these would use the wrong files."""
+        for name in "branch", "snapshot", "read_only":
+            if options.get(name) and options[name] != getattr(self._location, name):
+                raise TypeError(f"{name} is an option of the file system, not of a call: give it to fsspec.filesystem")
+
+    def _changeable(self, path: Any) -> Any:
+        """Strips the protocol from a path that is about to be changed."""
+        path = self._strip_protocol(path)
+        if self._location.read_only:
+            raise from_code("read_only", os.strerror(errno.EROFS), filename=str(path))
+        return path
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
         if isinstance(path, list):
             return [cls._strip_protocol(one) for one in path]
-        path = stringify_path(path)
+        path = stringify_path(plain_path(path))
         if path.startswith(_SCHEME):
             path = path.removeprefix(_SCHEME).partition("/")[2]
         return "/" + path.strip("/")
@@ -173,10 +247,12 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
         return f"{_SCHEME}{self._location.address or ''}{self._strip_protocol(name)}"
 
     def info(self, path: str, **options: Any) -> dict[str, Any]:
+        self._check_options(options)
         path = self._strip_protocol(path)
         return self._describe(path, self.files.stat(path, follow_symlinks=False))
 
     def ls(self, path: str, detail: bool = True, **options: Any) -> list[Any]:
+        self._check_options(options)
         path = self._strip_protocol(path)
         try:
             entries = [self._describe(entry.path, entry.stat) for entry in self.files.scandir(path)]
@@ -188,6 +264,40 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
                 entry["type"] = "other"
         entries.sort(key=lambda entry: entry["name"])
         return entries if detail else [entry["name"] for entry in entries]
+
+    def walk(
+        self, path: str, maxdepth: int | None = None, topdown: bool = True, on_error: Any = None, **options: Any
+    ) -> Iterator[Any]:
+        """Raises the error of any directory that exists, unless `on_error` says otherwise.
+
+        fsspec's default is to omit it, so that `find`, `glob`, `du`, `get` and `copy` would succeed with fewer files.
+        """
+        # fsspec passes the other options on to subdirectories, but not `on_error`.
+        on_error = options.setdefault("inherited_on_error", on_error or _raise_unless_missing)
+        yield from super().walk(path, maxdepth, topdown, on_error, **options)
+
+    def expand_path(
+        self, path: Any, recursive: bool = False, maxdepth: int | None = None, *arguments: Any, **options: Any
+    ) -> list[str]:
+        # fsspec's own version drops from a list what is missing, and any file whose name looks like a pattern.
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+        is_literal = options.pop("assume_literal", any(arguments))
+        found: set[str] = set()
+        for one in map(self._strip_protocol, [path] if isinstance(path, str | os.PathLike) else path):
+            tops, depth = [one], maxdepth
+            if not is_literal and self._is_pattern(one):
+                tops = self.glob(one, maxdepth=maxdepth, **options)
+                depth = None if maxdepth is None else maxdepth - 1
+            elif recursive:
+                self.info(one)
+            found.update(tops)
+            if recursive and depth != 0:
+                for top in tops:
+                    found.update(self.find(top, maxdepth=depth, withdirs=True, **options))
+        if not found:
+            raise from_code("not_found", os.strerror(errno.ENOENT), filename=str(path))
+        return sorted(found)
 
     def _describe(self, path: str, stat: Stat) -> dict[str, Any]:
         link: dict[str, Any] = {"islink": stat.is_symlink()}
@@ -214,9 +324,11 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
 
     # fsspec's own versions of these answer False after any exception, such as a lost server or Ctrl-C.
     def exists(self, path: str, **options: Any) -> bool:
+        self._check_options(options)
         return self.files.exists(self._strip_protocol(path))
 
     def lexists(self, path: str, **options: Any) -> bool:
+        self._check_options(options)
         return self.files.exists(self._strip_protocol(path), follow_symlinks=False)
 
     def isfile(self, path: str) -> bool:
@@ -232,16 +344,17 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
         return datetime.fromtimestamp(self.info(path)["mtime"], timezone.utc)
 
     def mkdir(self, path: str, create_parents: bool = True, **options: Any) -> None:
-        (self.files.makedirs if create_parents else self.files.mkdir)(self._strip_protocol(path))
+        self._check_options(options)
+        (self.files.makedirs if create_parents else self.files.mkdir)(self._changeable(path))
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
-        self.files.makedirs(self._strip_protocol(path), exist_ok=exist_ok)
+        self.files.makedirs(self._changeable(path), exist_ok=exist_ok)
 
     def rmdir(self, path: str) -> None:
-        self.files.rmdir(self._strip_protocol(path))
+        self.files.rmdir(self._changeable(path))
 
     def rm_file(self, path: str) -> None:
-        self.files.remove(self._strip_protocol(path))
+        self.files.remove(self._changeable(path))
 
     def rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None) -> None:
         if maxdepth is not None:
@@ -249,9 +362,9 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
         # fsspec's own version would remove what a symbolic link to a directory points to.
         for one in sorted(set(self._matches(path if isinstance(path, list) else [path])), reverse=True):
             if recursive and self.files.stat(one, follow_symlinks=False).is_dir():
-                self.files.rmtree(one)
+                self.files.rmtree(self._changeable(one))
             else:
-                self.files.remove(one)
+                self.rm_file(one)
 
     def _matches(self, patterns: Iterable[str]) -> Iterable[str]:
         for pattern in map(self._strip_protocol, patterns):
@@ -261,6 +374,7 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
         return glob.has_magic(path) and not self.lexists(path)
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:
+        self._check_options(options)
         # fsspec's own version copies the sources and then removes them, including what it has not copied.
         if maxdepth is not None:
             raise from_code("unsupported", "mv takes no maxdepth", "move the results of find or glob instead")
@@ -279,9 +393,44 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
             ]
         move_all(self.files, moves)
 
+    def copy(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        on_error: str | None = None,
+        **options: Any,
+    ) -> None:
+        # By default, fsspec's recursive copy skips each file whose target directory is missing.
+        super().copy(path1, path2, recursive, maxdepth, on_error or "raise", **options)
+
+    def put(self, lpath: Any, rpath: Any, *arguments: Any, **options: Any) -> None:
+        # fsspec drops missing files from the list of a recursive copy.
+        for one in map(LocalFileSystem._strip_protocol, lpath if isinstance(lpath, list) else []):
+            if not glob.has_magic(one):
+                os.lstat(one)
+        super().put(lpath, rpath, *arguments, **options)
+
+    def put_file(self, lpath: Any, rpath: Any, *arguments: Any, **options: Any) -> None:
+        self._check_options(options)
+        if os.path.isdir(lpath):
+            # fsspec has taken a local directory that it cannot list for an empty one.
+            os.scandir(lpath).close()
+        super().put_file(lpath, rpath, *arguments, **options)
+
     def cp_file(self, path1: str, path2: str, **options: Any) -> None:
+        self._check_options(options)
         source = self._strip_protocol(path1)
-        stat = self.files.stat(source)
+        try:
+            stat = self.files.stat(source)
+        except FileNotFoundError:
+            if not self.lexists(source):
+                raise
+            # A dangling link has no content to copy.
+            if not self.lexists(path2):
+                self.files.symlink(self.files.readlink(source), self._writable_path(path2))
+            return
         if stat.is_dir():
             self.makedirs(path2, exist_ok=True)
             return
@@ -293,6 +442,7 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
             shutil.copyfileobj(reader, writer, _native.CHUNK_BYTES)
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None, **options: Any) -> bytes:
+        self._check_options(options)
         path = self._strip_protocol(path)
         if start is None and end is None:
             return self.files.read_bytes(path)
@@ -310,7 +460,11 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
         cache_options: object = None,
         **options: Any,
     ) -> IO[bytes]:
-        path = self._strip_protocol(path) if "r" in mode else self._writable_path(path)
+        self._check_options(options)
+        if "r" in mode:
+            path = self._changeable(path) if "+" in mode else self._strip_protocol(path)
+        else:
+            path = self._writable_path(path)
         if not autocommit and mode != "rb":
             if mode not in ("wb", "xb"):
                 raise from_code("unsupported", f"a transaction cannot open a file with the mode {mode!r}")
@@ -324,7 +478,7 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
         return file
 
     def _writable_path(self, path: str) -> str:
-        stripped: str = self._strip_protocol(path)
+        stripped: str = self._changeable(path)
         if self.auto_mkdir:
             self.makedirs(self._parent(stripped), exist_ok=True)
         return stripped

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import io
 import itertools
 import os
+import sys
+import threading
 import weakref
 from collections.abc import Iterator
 from typing import IO, TYPE_CHECKING, Any, Literal, Protocol, TypeVar, overload
 
 from nexusfs import _native
-from nexusfs.file import RawFile, open_arguments, raw_mode
+from nexusfs.file import RawFile, file_name, open_arguments, raw_mode
 from nexusfs.results import DirEntry, Stat
 
 if TYPE_CHECKING:
@@ -59,6 +62,19 @@ _OF_PROCESS = _Dependents()
 atexit.register(_OF_PROCESS.close)
 
 
+@functools.cache
+def _close_at_exit_of_worker(_pid: int) -> None:
+    """The forked workers of `multiprocessing` skip `atexit`, and their branches would stay open for a lease."""
+
+    def close() -> None:
+        # A worker waits for its other threads only after this.
+        if sum(not thread.daemon for thread in threading.enumerate()) == 1:
+            _OF_PROCESS.close()
+
+    if (util := sys.modules.get("multiprocessing.util")) and util.process.parent_process():
+        util.Finalize(None, close, exitpriority=-sys.maxsize)
+
+
 class Tree:
     """A tree of files: a volume, a server's view, a snapshot, a branch or a directory of one of them.
 
@@ -72,6 +88,7 @@ class Tree:
         self._dependents = _Dependents()
         self._is_closed = False
         (_OF_PROCESS if parent is None else parent._dependents).add(self)
+        _close_at_exit_of_worker(os.getpid())
 
     def __enter__(self) -> Self:
         return self
@@ -98,6 +115,7 @@ class Tree:
             self._dependents.close()
         finally:
             self._native.close()
+            self._parent = None
 
     @overload
     def open(
@@ -146,7 +164,8 @@ class Tree:
         if not is_binary and buffering == 0:
             raise ValueError("can't have unbuffered text I/O")
 
-        raw = self._dependents.add(RawFile(self._native.open(path, open_arguments(access)), path, access, owner=self))
+        native = self._native.open(path, open_arguments(access))
+        raw = self._dependents.add(RawFile(native, file_name(path, mode), access, owner=self))
         if buffering == 0:
             return raw
         try:

@@ -76,6 +76,13 @@ def own_server(tmp_path):
 
 
 @pytest.fixture
+def small_server(tmp_path):
+    """A server with few sessions, whose leases outlast a test."""
+    with serving(tmp_path / "server", "--max-client-connections", "6", "--lease", "5m") as server:
+        yield server
+
+
+@pytest.fixture
 def server_with_zone(tmp_path):
     """A server whose directory /zone is shared."""
     with serving(tmp_path / "server", "--zone-listen", "127.0.0.1:0") as server:

@@ -2,6 +2,7 @@
 
 import errno
 import multiprocessing
+import os
 import pickle
 import posixpath
 import shutil
@@ -232,3 +233,107 @@ def test_an_open_branch_is_a_file_system(tmp_path, frame):
             assert fs.listdir("data") == []
             branch.merge()
         pd.testing.assert_frame_equal(pd.read_parquet("nexus:///data/x.parquet", storage_options={"fs": fs}), frame)
+
+
+def test_pandas_writes_into_the_open_file_and_not_to_its_name(nexus, tmp_path, frame):
+    local = tmp_path / "table.parquet"
+    local.write_text("mine")
+    for opener in nexus.open, nexus.files.open:
+        with opener(str(local), "wb") as file:
+            frame.to_parquet(file)
+        with nexus.open(file.name) as file:
+            pd.testing.assert_frame_equal(pd.read_parquet(file), frame)
+    assert local.read_text() == "mine"
+    nexus.rm(local.parts[1], recursive=True)
+
+
+def test_a_branch_a_snapshot_and_read_only_leave_the_live_files_alone(nexus, options, top):
+    live = f"{top}/file"
+    nexus.pipe_file(live, b"old")
+    nexus.files.create_snapshot(top, "fsspec-old")
+    nexus.files.create_branch(top, "fsspec-try")
+    nexus.pipe_file(live, b"live")
+    for source in options, {"fs": nexus.files}:
+        branch = fsspec.filesystem("nexus", branch="fsspec-try", **source)
+        snapshot = fsspec.filesystem("nexus", snapshot="fsspec-old", **source)
+        reader = fsspec.filesystem("nexus", read_only=True, **source)
+        branch.pipe_file("/file", b"branch")
+        for files, path in (snapshot, "/file"), (reader, live):
+            new = f"{path}2"
+            changes = [("touch", path), ("open", path, "r+b"), ("rm", path), ("mkdir", new), ("mv", path, new)]
+            for method, *arguments in [*changes, ("copy", path, new), ("put", __file__, new)]:
+                with pytest.raises(OSError) as raised:
+                    getattr(files, method)(*arguments)
+                assert raised.value.errno in (errno.EROFS, errno.EACCES), method
+        assert (branch.cat("/file"), snapshot.cat("/file"), reader.cat(live)) == (b"branch", b"old", b"live")
+        branch.close()
+        snapshot.close()
+    nexus.files.remove_branch("fsspec-try")
+    nexus.files.remove_snapshot("fsspec-old")
+
+
+def test_no_option_is_ignored_silently(nexus, options, top):
+    with pytest.warns(UserWarning, match="ignores the options brnach"):
+        fsspec.filesystem("nexus", brnach="try", **options)
+    for wrong in {"branch": ""}, {"branch": "a", "snapshot": "b"}, {"branch": "missing"}:
+        with pytest.raises((ValueError, OSError)):
+            fsspec.filesystem("nexus", **wrong, **options)
+    with pytest.raises(TypeError, match="option of the file system"):
+        nexus.pipe_file(f"{top}/file", b"", branch="try")
+
+
+def test_a_failed_listing_is_no_shorter_result(nexus, top, tmp_path, monkeypatch):
+    nexus.pipe({f"{top}/a/file": b"", f"{top}/a/b/file": b""})
+    scandir = nexus.files.scandir
+
+    def failing(path):
+        if path.endswith("/b"):
+            raise ConnectionError
+        return scandir(path)
+
+    monkeypatch.setattr(nexus.files, "scandir", failing)
+    for call in (
+        lambda: list(nexus.walk(top, on_error="raise")),
+        lambda: nexus.find(top),
+        lambda: nexus.du(top),
+        lambda: nexus.cat(f"{top}/**/file"),
+        lambda: nexus.get(top, str(tmp_path), recursive=True),
+        lambda: nexus.copy(f"{top}/a", f"{top}/c", recursive=True),
+        lambda: list(nexus.get_mapper(top)),
+        lambda: pa.dataset.dataset(top, filesystem=nexus),
+    ):
+        with pytest.raises(ConnectionError):
+            call()
+    assert nexus.find(top, on_error="omit") == [f"{top}/a/file"]
+    assert nexus.glob(f"{top}/missing/*") == []
+
+
+def test_a_copy_skips_no_file(nexus, options, top, tmp_path):
+    files = {f"{top}/a": b"a", f"{top}/[id]": b"id"}
+    nexus.pipe(files)
+    assert nexus.cat(list(files)) == files
+    with pytest.raises(FileNotFoundError):
+        nexus.get([f"{top}/a", f"{top}/missing"], str(tmp_path), recursive=True)
+    with pytest.raises(FileNotFoundError):
+        nexus.put([__file__, str(tmp_path / "missing")], top, recursive=True)
+    with pytest.raises(FileNotFoundError):
+        fsspec.filesystem("nexus", **options).copy(f"{top}/*", f"{top}/missing/", recursive=True)
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_workers_that_have_exited_leave_room_for_others(small_server):
+    def work(is_clean, **options):
+        files = fsspec.filesystem("nexus", address=small_server.address, token=small_server.token, **options)
+        with files.open("/file"):
+            if not is_clean:
+                os._exit(0)
+
+    with small_server.connect() as fs:
+        fs.write_text("file", "content")
+        fs.create_branch("/", "try")
+        for arguments in [{"is_clean": False}] * 10 + [{"is_clean": True, "branch": "try"}]:
+            worker = multiprocessing.get_context("fork").Process(target=work, kwargs=arguments)
+            worker.start()
+            worker.join()
+            assert worker.exitcode == 0
+        fs.remove_branch("try")
