@@ -24,6 +24,7 @@ from nexusfs.sandbox import (
     UndoResult,
 )
 from nexusfs.tree import Tree
+from nexusfs.workspace import MergedRef, Workspace, WorkspaceStatus
 
 __all__ = [
     "AsyncProcess",
@@ -37,6 +38,7 @@ __all__ = [
     "Fs",
     "LogEvent",
     "MergeConflictError",
+    "MergedRef",
     "NexusError",
     "Output",
     "Process",
@@ -56,6 +58,8 @@ __all__ = [
     "StepChange",
     "UndoResult",
     "UnmergedBranchWarning",
+    "Workspace",
+    "WorkspaceStatus",
     "__version__",
     "connect",
     "fsync",

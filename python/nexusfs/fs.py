@@ -8,9 +8,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal
 
 from nexusfs import _native
-from nexusfs.errors import MergeConflictError, UnmergedBranchWarning
+from nexusfs.errors import MergeConflictError, UnmergedBranchWarning, from_code
 from nexusfs.results import Changes, Restored, Saved
+from nexusfs.sandbox._command import Command, server_environment
 from nexusfs.tree import Tree
+from nexusfs.workspace import Workspace
 
 if TYPE_CHECKING:
     from _typeshed import StrOrBytesPath
@@ -43,7 +45,7 @@ def connect(
         read_only: Has the server refuse all changes.
         timeout: How many seconds a call waits while the connection is lost. The default is 60.
     """
-    return Fs(
+    fs = Fs(
         _native.connect(
             {
                 "address": address,
@@ -55,6 +57,10 @@ def connect(
             }
         )
     )
+    if not read_only:
+        files = [None if path is None else os.fsdecode(path) for path in (token_file, tls_ca)]
+        fs._server = server_environment(address, token, *files)
+    return fs
 
 
 def _selected(paths: Sequence[StrOrBytesPath] | None) -> Sequence[StrOrBytesPath]:
@@ -69,6 +75,9 @@ class Fs(Tree):
 
     The names of snapshots and branches are unique in a volume.
     """
+
+    # The environment of the commands that manage workspaces.
+    _server: dict[str, str] | None = None
 
     def as_principal(self, principal: str) -> Tree:
         """Returns a volume as `user:NAME` or `agent:NAME` sees it. A connection has the principal of its token."""
@@ -118,6 +127,32 @@ class Fs(Tree):
     def remove_branch(self, name: str) -> None:
         """Removes a branch that is not open, with all its changes that have not been merged."""
         self._native.remove_branch(name)
+
+    def create_workspace(
+        self, directory: StrOrBytesPath, name: str, *, ttl: float | str | None = None, quota: int | str | None = None
+    ) -> Workspace:
+        """Creates a branch of a server's directory, for a sandbox on any machine.
+
+        Args:
+            ttl: When it expires, in seconds or as in `12h`.
+            quota: How much it may grow, in bytes or as in `5G`.
+        """
+        workspace = self._workspace(name)
+        workspace._create(os.fsdecode(directory), ttl, quota)
+        return workspace
+
+    def workspace(self, name: str) -> Workspace:
+        """Returns an existing branch of a server as a workspace."""
+        workspace = self._workspace(name)
+        workspace.status()
+        return workspace
+
+    def _workspace(self, name: str) -> Workspace:
+        if self._is_closed:
+            raise ValueError("I/O operation on closed file system")
+        if self._server is None:
+            raise from_code("unsupported", "workspaces need a connection to a server, without read_only")
+        return Workspace(Command(self._server), name)
 
     def diff(
         self,

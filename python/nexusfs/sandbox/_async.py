@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import time
@@ -11,9 +10,9 @@ from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
-from nexusfs.errors import MergeConflictError, from_code
-from nexusfs.sandbox import _transfer
-from nexusfs.sandbox._command import Command
+from nexusfs.errors import from_code
+from nexusfs.sandbox import _review, _transfer
+from nexusfs.sandbox._command import Command, server_environment
 from nexusfs.sandbox._keeper import Keeper
 from nexusfs.sandbox._process import FAILED, AsyncProcess
 from nexusfs.sandbox._results import (
@@ -25,6 +24,7 @@ from nexusfs.sandbox._results import (
     RunSummary,
     StepChange,
     UndoResult,
+    _optional_path,
 )
 from nexusfs.sandbox._rules import (
     Paths,
@@ -34,6 +34,7 @@ from nexusfs.sandbox._rules import (
     as_list,
     duration,
     env_flags,
+    env_holders,
     flags,
     host_path,
 )
@@ -42,29 +43,42 @@ if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
 
 MAX_OUTPUT_BYTES = 16 << 20
-_UPLOAD_CHUNK_BYTES = 1 << 20
+# Linux's limit on one argument of a program, with its final NUL.
+_MAX_ARGUMENT_BYTES = 128 << 10
+_DEFAULT_TOP = "/work"
 
 
 class AsyncSandbox:
     """A sandbox for asyncio, in which commands can change `project` and nothing else.
 
-    It runs within `async with`, or from `start` to `close`, and never outlives the program. Its changes stay, and
-    `diff`, `undo`, `log` and `merge` still work after it has ended. A relative path in it starts at the project.
+    It runs within `async with`, or from `start` to `close`, and outlives the program only after `detach`. Its changes
+    stay, and `diff`, `undo`, `log` and `merge` still work after it has ended. A relative path in it starts at the
+    project. With `server`, the project is a path in the sandbox, and the default is all that the token shows.
     """
 
     def __init__(self, project: StrPath = ".", **rules: Unpack[Rules]) -> None:
-        self.project = os.path.realpath(host_path(project))
-        """The project's path, which is the same inside and outside."""
+        server = rules.get("server")
+        # Where commands see the files of the server, if there is one.
+        self._top = os.path.normpath(rules.get("at") or _DEFAULT_TOP) if server else None
+        typed = os.path.normpath(os.path.join(self._top, project)) if self._top else host_path(project)
+        self.project = typed if server else os.path.realpath(typed)
+        """The project's path. Without a server, it is the same inside and outside."""
         self.name = f"py-{os.urandom(8).hex()}"
         """Its name for `nexus-fuse`."""
         self.branch = rules.get("branch")
         """The branch that it works on."""
         self.run: int | None = None
-        """The number of its run, once it has started."""
+        """The number of its run, once it has started. In a workspace of a server it has none."""
         self.summary: RunSummary | None = None
         """How it has ended, once it is closed."""
-        self._flags = [f"--project={host_path(project)}", *flags(rules)]
-        self._command = Command()
+        # An iterator can be read only once.
+        self._published = rules["publish"] = as_list(rules.get("publish") or ())
+        self._flags = [f"--project={typed}", *flags(rules)]
+        self._env_holders = env_holders(rules.get("env") or {})
+        credentials = rules.get("token"), rules.get("token_file"), rules.get("tls_ca")
+        self._command = Command(server_environment(server, *credentials) if server else None)
+        self._has_started = False
+        self._is_detached = False
         self._keeper: Keeper | None = None
 
     def __repr__(self) -> str:
@@ -72,40 +86,79 @@ class AsyncSandbox:
 
     async def start(self) -> Self:
         """Starts the sandbox. Doubtful rules are reported as a `SandboxWarning`."""
-        if self._keeper or self.run is not None:
+        if self._keeper or self._has_started:
             raise from_code("invalid_state", "the sandbox has been started before", "create a new one")
-        if not os.path.isdir(self.project):
+        cwd = "/" if self._top else self.project
+        if not os.path.isdir(cwd):
             raise from_code("not_found", "the project is not a directory", filename=self.project)
-        keeper = self._keeper = Keeper(self._command, self.name, self._flags, self.project)
+        keeper = self._keeper = Keeper(self._command, self.name, self._flags, cwd, self._env_holders)
         try:
             self.run = await keeper.started()
         except BaseException:
             self._keeper = None
-            await keeper.end(is_stopped=False)
+            await keeper.end(must_stop=True)
             raise
+        self._has_started = True
         return self
 
-    async def close(self) -> None:
-        """Ends the sandbox with all its processes, and sets `summary`. In a forked process it does nothing."""
+    async def detach(self) -> None:
+        """Lets the sandbox outlive its `with` block and this program, until `close`, `lifetime` or `expire` ends it."""
+        self._started_name()
         keeper = self._keeper
-        if keeper is None or keeper.owner != os.getpid():
+        if keeper is not None and keeper.owner == os.getpid():
+            self._keeper = None
+            self._is_detached = True
+            await keeper.end(must_stop=False)
+        if not self._is_detached:
+            raise from_code("invalid_state", "the sandbox is closed, or was started before this process was forked")
+
+    @classmethod
+    async def attach(
+        cls, name: str, *, token: str | None = None, token_file: StrPath | None = None, tls_ca: StrPath | None = None
+    ) -> Self:
+        """Returns this user's running sandbox of that name on this machine. Leaving `with` does not end it.
+
+        Commands and files need no token. It is for the calls that ask a server, such as `diff`.
+        """
+        found = (await Command().call("runs", "--json", f"--sandbox={name}")).json()
+        project = _optional_path(found["project"])
+        if not found["running"] or project is None:
+            raise from_code("invalid_state", f"the sandbox {name} has ended, or is of an earlier release")
+        rules: Rules = {"token": token, "token_file": token_file, "tls_ca": tls_ca}
+        rules.update({"server": found["server"], "at": _optional_path(found["at"]), "branch": found["branch"]})
+        sandbox = cls(project, **rules)
+        sandbox.name = name
+        sandbox.run = found["run"]
+        sandbox._has_started = sandbox._is_detached = True
+        return sandbox
+
+    async def close(self) -> None:
+        """Ends the sandbox with all its processes, and sets `summary`. In a forked process it does nothing.
+
+        Raises an error if its server may lack some of its changes.
+        """
+        keeper = self._keeper
+        if not self._is_detached and (keeper is None or keeper.owner != os.getpid()):
             return
         arguments = ("stop", "--json", self._started_name())
         self._keeper = None
         try:
             reply = await self._command.call(*arguments)
+            self._is_detached = False
             self.summary = RunSummary.from_json(reply.json(), reply.notes)
         finally:
-            await keeper.end(is_stopped=self.summary is not None)
+            if keeper:
+                await keeper.end(must_stop=self.summary is None)
 
     async def __aenter__(self) -> Self:
-        return await self.start()
+        return self if self._is_detached else await self.start()
 
     async def __aexit__(self, *_: object) -> None:
-        await self.close()
+        if not self._is_detached:
+            await self.close()
 
     def _started_name(self) -> str:
-        if self.run is None:
+        if not self._has_started:
             raise from_code("invalid_state", "the sandbox has not started", "use it in a `with` block, or call start()")
         return self.name
 
@@ -125,7 +178,7 @@ class AsyncSandbox:
         """Runs a command to its end. A string is a script for `sh`, and a list is a program with its arguments.
 
         A failure or a timeout of the command is a result, not an exception. The timeout, cancellation and Ctrl-C kill
-        its process group. `combine_output` sends standard error to standard output.
+        it with all that it has started. `combine_output` sends standard error to standard output.
         """
         process = await self.spawn(
             command, cwd=cwd, env=env, timeout=timeout, combine_output=combine_output, max_output_bytes=max_output_bytes
@@ -146,7 +199,9 @@ class AsyncSandbox:
         max_output_bytes: int = MAX_OUTPUT_BYTES,
     ) -> AsyncProcess:
         """Starts a command as `exec` does, and returns at once. Its input stays open until `close_input`."""
-        argv = ["sh", "-c", "--", command] if isinstance(command, str) else [os.fspath(word) for word in command]
+        if isinstance(command, str):
+            command = ["sh", "-c", "--", await self._short_script(command)]
+        argv = [os.fspath(word) for word in command]
         if not argv:
             raise ValueError("the command is empty")
         if timeout is not None and not 0 < timeout < math.inf:
@@ -157,11 +212,21 @@ class AsyncSandbox:
         deadline = None if timeout is None else time.monotonic() + timeout
         # The command's own timeout is coarser, but also holds while nobody reads.
         limit = [] if timeout is None else [f"--timeout={duration(timeout)}"]
-        child = self._command.start("exec", *options, *limit, "--", *argv, combine_output=combine_output)
-        return AsyncProcess(child, deadline, max_output_bytes, partial(self._check_usable, options))
+        holders = env_holders(env or {})
+        child = self._command.start("exec", *options, *limit, "--", *argv, env=holders, combine_output=combine_output)
+        return AsyncProcess(child, deadline, max_output_bytes, partial(self._check_usable, options, holders))
 
-    async def _check_usable(self, options: Sequence[str]) -> None:
-        reply = await self._command.call("exec", "--json", *options, "--", "true")
+    async def _short_script(self, script: str) -> str:
+        """Returns a script for a shell that fits into an argument. A longer one goes into a file that removes itself."""
+        content = os.fsencode(script)
+        if len(content) < _MAX_ARGUMENT_BYTES or b"\0" in content:
+            return script
+        path = f"/tmp/.nexus-script-{os.urandom(8).hex()}"
+        await self._write(path, [f"command -p rm {path}; ".encode(), content])
+        return f". {path}"
+
+    async def _check_usable(self, options: Sequence[str], env: Mapping[str, str]) -> None:
+        reply = await self._command.call("exec", "--json", *options, "--", "true", env=env)
         if reply.status == FAILED:
             raise reply.error()
 
@@ -169,12 +234,36 @@ class AsyncSandbox:
         """Lets a sandbox with network rules reach further hosts."""
         (await self._command.call("allow", "--json", "--", self._started_name(), *as_list(hosts))).check()
 
+    async def publish(self, port: int) -> None:
+        """Lets this machine reach a port of the sandbox, at the same port of its own loopback address."""
+        if port in self._published:
+            return
+        # A sandbox without network rules has the machine's own ports.
+        network = "/proc/self/ns/net"
+        if (await self.exec(["readlink", network])).stdout.strip() != os.readlink(network):
+            (await self._command.call("allow", "--json", f"--publish={port}", self._started_name())).check()
+        self._published.append(port)
+
     # Files
 
     def _inside(self, path: StrPath) -> str:
         if not os.fspath(path):
             raise ValueError("a path cannot be empty")
         return os.path.join(self.project, path)
+
+    def _outside(self, path: StrPath) -> str:
+        """Returns a path of the sandbox as the commands about its history take it."""
+        if self._top is None:
+            return self._inside(path)
+        relative = os.path.relpath(self._inside(path), self._top)
+        if relative.split("/")[0] == "..":
+            raise ValueError(f"{os.fspath(path)!r} is not among the server's files, which are in {self._top}")
+        return os.path.normpath(f"/{relative}")
+
+    def _refuse_same(self, source: StrPath, path: StrPath) -> None:
+        is_shared = not self.branch and self._top is None
+        if is_shared and os.path.realpath(host_path(source)) == os.path.realpath(self._inside(path)):
+            raise from_code("invalid_input", "a file cannot be uploaded onto itself", filename=os.fspath(path))
 
     async def read_bytes(self, path: StrPath) -> bytes:
         """Returns a file's content, as a command in the sandbox would find it."""
@@ -197,9 +286,20 @@ class AsyncSandbox:
     async def upload(self, source: StrPath, path: StrPath) -> None:
         """Copies the content of the host's file `source` to `path` in the sandbox, piece by piece."""
         with open(host_path(source), "rb") as file:  # noqa: ASYNC230
-            if not self.branch and os.path.realpath(host_path(source)) == os.path.realpath(self._inside(path)):
-                raise from_code("invalid_input", "a file cannot be uploaded onto itself", filename=os.fspath(path))
-            await self._write(path, iter(partial(file.read, _UPLOAD_CHUNK_BYTES), b""))
+            self._refuse_same(source, path)
+            await self._write(path, iter(partial(file.read, _transfer.CHUNK_BYTES), b""))
+
+    async def upload_tree(self, source: StrPath, path: StrPath = ".") -> None:
+        """Copies what is in the host's directory `source` into `path`, with modes, times and symbolic links.
+
+        Files of the same names are replaced, and others stay. It needs `tar`, and a failure can leave a part behind.
+        """
+        self._refuse_same(source, path)
+        archive = _transfer.archive(host_path(source))
+        with closing(await self.spawn(_transfer.extract_command(self._inside(path)))) as process:
+            process.write(archive)
+            process.close_input()
+            _transfer.check(await process.wait(), os.fspath(path))
 
     async def download(self, path: StrPath, destination: StrPath) -> None:
         """Copies the content of `path` in the sandbox to the host's file `destination`, which only success replaces."""
@@ -222,13 +322,7 @@ class AsyncSandbox:
     # History
 
     def _selection(self, paths: Paths | None, exclude: Texts = (), all: bool = False) -> list[str]:
-        options = [*(f"--exclude={pattern}" for pattern in as_list(exclude)), *(["--all"] if all else [])]
-        if paths is None:
-            return options
-        chosen = [self._inside(path) for path in as_list(paths)]
-        if not chosen:
-            raise ValueError("the list of paths is empty: None stands for all paths")
-        return [*options, "--", *chosen]
+        return _review.selection(paths, exclude, all, self._outside)
 
     async def checkpoint(self, label: str = "") -> int:
         """Adds a point for `diff` and `undo`, and returns its number. The sandbox's start is point 0.
@@ -273,9 +367,7 @@ class AsyncSandbox:
         return await self._diff(*self._part("since", since, step), *selection)
 
     async def _diff(self, *arguments: str) -> RunDiff:
-        listing = (await self._command.call("diff", "--json", *arguments, cwd=self.project)).json()
-        patch = (await self._command.call("diff", *arguments, cwd=self.project)).check()
-        return RunDiff.from_json(listing, patch.stdout, patch.notes)
+        return await _review.diff(self._command, arguments, self.project)
 
     async def undo(
         self, to: int = 0, *, paths: Paths | None = None, dry_run: bool = False, step: int | None = None
@@ -290,19 +382,18 @@ class AsyncSandbox:
 
     async def log(self, *, ops: Texts = (), path: StrPath | None = None, after: str | None = None) -> list[LogEvent]:
         """Returns the sandbox's events: all, or those of some operations, below a path or after an event's cursor."""
-        options = [f"--run={self._started_name()}", *(f"--op={op}" for op in as_list(ops))]
+        options = [f"--run={self._started_name()}"]
         if path is not None:
-            options.append(f"--path={self._inside(path)}")
-        if after is not None:
-            options.append(f"--after={after}")
-        reply = (await self._command.call("log", "--json", *options)).check()
-        return [LogEvent.from_json(json.loads(line)) for line in reply.stdout.splitlines()]
+            options.append(f"--path={self._outside(path)}")
+        return await _review.log(self._command, options, ops, after)
 
     # Branches
 
     def _branch_name(self) -> str:
         # Starting has checked the name, so it cannot be taken for a flag.
         self._started_name()
+        if self._top is not None:
+            raise from_code("unsupported", "a sandbox does not manage the branches of a server", "use Fs.workspace")
         if self.branch is None:
             raise from_code("invalid_state", "the sandbox works on no branch", "create it with branch=NAME")
         return self.branch
@@ -327,25 +418,9 @@ class AsyncSandbox:
         A conflict changes nothing and raises `MergeConflictError`, unless `prefer` decides it for the project (`ours`)
         or the branch (`theirs`), or `markers` writes both versions. A dry run returns the conflicts instead.
         """
-        if prefer not in (None, "ours", "theirs"):
-            raise ValueError(f"prefer must be 'ours', 'theirs' or None, not {prefer!r}")
-        switches = {f"--{prefer}": prefer is not None, "--markers": markers, "--dry-run": dry_run, "--again": again}
-        options = [switch for switch, is_on in switches.items() if is_on]
-        arguments = [*options, self._branch_name(), *self._selection(paths, exclude, all)]
-        reply = await self._command.call("merge", "--json", *arguments, cwd=self.project)
-        # Conflicts give the status of a failure, but a report.
-        report = json.loads(reply.stdout or b"{}")
-        if "conflicts" not in report:
-            raise reply.error()
-        merge = RunMerge.from_json(report)
-        if merge.conflicts and not dry_run:
-            hint = "pass prefer or markers, or change the files"
-            where = ", ".join(repr(conflict.path) for conflict in merge.conflicts)
-            error = MergeConflictError(f"cannot merge {self.branch}: there are conflicts at {where}: {hint}")
-            error.hint = hint
-            error.result = merge
-            raise error
-        return merge
+        options = _review.switches(prefer, markers=markers, dry_run=dry_run, again=again)
+        arguments = [*options, *self._selection(paths, exclude, all)]
+        return await _review.merge(self._command, self._branch_name(), arguments, self.project)
 
     async def remove_branch(self) -> None:
         """Removes the branch with its unmerged changes. The sandbox must be closed."""

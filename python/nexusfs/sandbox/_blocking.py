@@ -54,7 +54,7 @@ class Process(_Blocking[AsyncProcess]):
         self.aio.close_input()
 
     def kill(self) -> None:
-        """Kills the command's process group. Any thread can call this."""
+        """Kills the command with all that it has started. Any thread can call this."""
         self.aio.kill()
 
     def close(self) -> None:
@@ -84,14 +84,30 @@ def _spawning(
 class Sandbox(_Blocking[AsyncSandbox]):
     """A sandbox in which commands can change `project` and nothing else. Several threads can use it at once.
 
-    It runs within `with`, or from `start` to `close`, and never outlives the program. Its changes stay, and `diff`,
-    `undo`, `log` and `merge` still work after it has ended. A relative path in it starts at the project.
+    It runs within `with`, or from `start` to `close`, and outlives the program only after `detach`. Its changes stay,
+    and `diff`, `undo`, `log` and `merge` still work after it has ended. A relative path in it starts at the project.
+    With `server`, the project is a path in the sandbox, and the default is all that the token shows.
     """
 
     def __init__(self, project: StrPath = ".", **rules: Unpack[Rules]) -> None:
-        self.aio = AsyncSandbox(project, **rules)
+        self._wrap(AsyncSandbox(project, **rules))
+
+    @classmethod
+    def attach(
+        cls, name: str, *, token: str | None = None, token_file: StrPath | None = None, tls_ca: StrPath | None = None
+    ) -> Self:
+        """Returns this user's running sandbox of that name on this machine. Leaving `with` does not end it.
+
+        Commands and files need no token. It is for the calls that ask a server, such as `diff`.
+        """
+        sandbox = cls.__new__(cls)
+        sandbox._wrap(run_blocking(AsyncSandbox.attach(name, token=token, token_file=token_file, tls_ca=tls_ca)))
+        return sandbox
+
+    def _wrap(self, sandbox: AsyncSandbox) -> None:
+        self.aio = sandbox
         self.project = self.aio.project
-        """The project's path, which is the same inside and outside."""
+        """The project's path. Without a server, it is the same inside and outside."""
         self.name = self.aio.name
         """Its name for `nexus-fuse`."""
         self.branch = self.aio.branch
@@ -102,7 +118,7 @@ class Sandbox(_Blocking[AsyncSandbox]):
 
     @property
     def run(self) -> int | None:
-        """The number of its run, once it has started."""
+        """The number of its run, once it has started. In a workspace of a server it has none."""
         return self.aio.run
 
     @property
@@ -116,20 +132,24 @@ class Sandbox(_Blocking[AsyncSandbox]):
         return self
 
     def __enter__(self) -> Self:
-        return self.start()
+        return self if self.aio._is_detached else self.start()
 
     def __exit__(self, *_: object) -> None:
-        self.close()
+        if not self.aio._is_detached:
+            self.close()
 
+    detach = _blocking(AsyncSandbox.detach)
     close = _blocking(AsyncSandbox.close)
     exec = _blocking(AsyncSandbox.exec)
     spawn = _spawning(AsyncSandbox.spawn)
     allow = _blocking(AsyncSandbox.allow)
+    publish = _blocking(AsyncSandbox.publish)
     read_bytes = _blocking(AsyncSandbox.read_bytes)
     read_text = _blocking(AsyncSandbox.read_text)
     write_bytes = _blocking(AsyncSandbox.write_bytes)
     write_text = _blocking(AsyncSandbox.write_text)
     upload = _blocking(AsyncSandbox.upload)
+    upload_tree = _blocking(AsyncSandbox.upload_tree)
     download = _blocking(AsyncSandbox.download)
     checkpoint = _blocking(AsyncSandbox.checkpoint)
     timeline = _blocking(AsyncSandbox.timeline)

@@ -4,17 +4,36 @@ from __future__ import annotations
 
 import fcntl
 import os
+import select
+import signal
 import subprocess
 import threading
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import IO, Literal
 
 from nexusfs.sandbox._descriptors import exit_notice, private_pipe
 from nexusfs.sandbox._waiting import ready
 
 Stream = Literal["stdout", "stderr"]
+
+# How long a command may take to die. The sandbox gives up a little earlier.
+_KILL_TIMEOUT_SECONDS = 3
+
+
+def _discard_rest(pipe: IO[bytes]) -> None:
+    """Gives a pipe that a background process still has a reader, without which its next write would kill it.
+
+    The reader is a process, since the sandbox may outlive this program. It exits with the last writer.
+    """
+    poll = select.poll()
+    poll.register(pipe, select.POLLHUP)
+    if not poll.poll(0):
+        null = subprocess.DEVNULL
+        argv = ["/bin/sh", "-c", "exec 3<&0; cat <&3 &"]
+        subprocess.run(argv, stdin=pipe, stdout=null, stderr=null, env={}, cwd="/", start_new_session=True, check=False)
 
 
 class Child:
@@ -57,6 +76,7 @@ class Child:
         self._lock = threading.RLock()
         self._is_reading = False
         self._is_abandoned = False
+        self._is_killed = False
         self._owner = os.getpid()
         self.status: int | None = None
         """Its exit status, or the negated number of the signal that killed it, once all output has been read."""
@@ -152,9 +172,17 @@ class Child:
             self._send()
         return chunks
 
-    def send_signal(self, number: int) -> None:
-        """Sends a signal, unless the process has exited."""
-        self._process.send_signal(number)
+    def kill(self) -> None:
+        """Kills the process if it is running. `exec` first sees its command die, with all that it has started."""
+        if self._process.poll() is not None:
+            return
+        self._is_killed = True
+        try:
+            self._process.send_signal(signal.SIGALRM)
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(_KILL_TIMEOUT_SECONDS)
+        finally:
+            self._process.kill()
 
     def close(self) -> None:
         """Kills the process if it is running, and drops its unread output. In a forked process it does nothing."""
@@ -162,12 +190,17 @@ class Child:
             return
         with self._lock:
             self._is_abandoned = True
-            self._process.kill()
+            self.kill()
             if self.status is None and not self._is_reading:
                 self._release()
 
     def _release(self) -> None:
         with self._lock:
-            self.status = self._process.wait()
-            for file in (self._input, self._exit_notice, self._wakeup, self._waker, *self._pipes.values()):
-                file.close()
+            status = self._process.wait()
+            self.status = -signal.SIGKILL if self._is_killed else status
+            try:
+                for pipe in self._pipes.values():
+                    _discard_rest(pipe)
+            finally:
+                for file in (self._input, self._exit_notice, self._wakeup, self._waker, *self._pipes.values()):
+                    file.close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Any
 
 from nexusfs.errors import NexusError, from_code
 from nexusfs.sandbox._child import Child
+from nexusfs.sandbox._rules import StrPath, host_path
 
 _NAME = "nexus-fuse"
 
@@ -62,22 +64,45 @@ class Reply:
         return json.loads(self.check().stdout)
 
 
+def server_environment(
+    address: str | None, token: str | None, token_file: StrPath | None, tls_ca: StrPath | None
+) -> dict[str, str]:
+    """Returns the variables that send commands to a server. This program's own supply what is left out."""
+    if token is not None and token_file is not None:
+        raise ValueError("both token and token_file are given: leave one out")
+    if token is None and token_file is None:
+        token = os.environ.get("NEXUS_TOKEN")
+        token_file = os.environ.get("NEXUS_TOKEN_FILE")
+    tls_ca = tls_ca or os.environ.get("NEXUS_TLS_CA")
+    # Empty variables count as unset.
+    return {
+        "NEXUS_SERVER": address or os.environ.get("NEXUS_SERVER", ""),
+        "NEXUS_TOKEN": token or "",
+        "NEXUS_TOKEN_FILE": host_path(token_file) if token_file else "",
+        "NEXUS_TLS_CA": host_path(tls_ca) if tls_ca else "",
+    }
+
+
 class Command:
     """The environment is copied once, since it decides where the command looks for a sandbox."""
 
-    def __init__(self) -> None:
+    def __init__(self, server: Mapping[str, str] | None = None) -> None:
         self.program = find_program()
-        # A sandbox is always local, also in a program that reads files from a server.
-        self.env = {name: value for name, value in os.environ.items() if name != "NEXUS_SERVER"}
+        self._has_server = server is not None
+        # A sandbox is local by default, also in a program that reads files from a server.
+        self.env = {name: value for name, value in os.environ.items() if name != "NEXUS_SERVER"} | dict(server or {})
 
-    def start(self, *arguments: str, cwd: str = "/", combine_output: bool = False) -> Child:
-        """Starts the command, with its input open."""
-        return Child([self.program, *arguments], self.env, cwd, combine_output)
+    def start(
+        self, *arguments: str, cwd: str = "/", env: Mapping[str, str] | None = None, combine_output: bool = False
+    ) -> Child:
+        """Starts the command, with its input open. `cwd` selects a local volume, and is ignored with a server."""
+        cwd = "/" if self._has_server else cwd
+        return Child([self.program, *arguments], self.env | dict(env or {}), cwd, combine_output)
 
-    async def call(self, *arguments: str, cwd: str = "/") -> Reply:
+    async def call(self, *arguments: str, cwd: str = "/", env: Mapping[str, str] | None = None) -> Reply:
         """Runs the command to its end. Cancellation kills it."""
         output = {"stdout": bytearray(), "stderr": bytearray()}
-        with closing(self.start(*arguments, cwd=cwd)) as child:
+        with closing(self.start(*arguments, cwd=cwd, env=env)) as child:
             child.end_input()
             while child.status is None:
                 for stream, data in await child.read():

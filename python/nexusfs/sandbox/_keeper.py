@@ -10,7 +10,7 @@ import os
 import re
 import subprocess
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from io import FileIO
 
@@ -38,7 +38,7 @@ class SandboxWarning(UserWarning):
 class Keeper:
     """Begins to start the sandbox as soon as it is created."""
 
-    def __init__(self, command: Command, name: str, flags: Sequence[str], cwd: str) -> None:
+    def __init__(self, command: Command, name: str, flags: Sequence[str], cwd: str, env: Mapping[str, str]) -> None:
         self.owner = os.getpid()
         self._stdout = FileIO(os.memfd_create("stdout"), "r+")
         self._stderr = FileIO(os.memfd_create("stderr"), "r+")
@@ -52,7 +52,7 @@ class Keeper:
                 stdout=status_end,
                 stderr=self._stderr,
                 pass_fds=[output],
-                env=command.env,
+                env=command.env | dict(env),
                 cwd=cwd,
                 start_new_session=True,
             )
@@ -63,8 +63,8 @@ class Keeper:
             read_end.close()
             status_end.close()
 
-    async def started(self) -> int:
-        """Waits for the sandbox, issues its warnings, and returns the number of its run."""
+    async def started(self) -> int | None:
+        """Waits for the sandbox, issues its warnings, and returns the number of its run, if it has one."""
         while not await ready([self._status.fileno()]):
             pass
         status = self._status.read(16)
@@ -75,14 +75,16 @@ class Keeper:
         reply = Reply(int(status), self._stdout.readall(), self._stderr.readall()).check()
         for note in reply.notes:
             warnings.warn(note, SandboxWarning, stacklevel=1)
+        if reply.stdout.endswith(b" is running\n"):
+            return None
         number = re.search(rb"is run (\d+)$", reply.stdout)
         if not number:
             raise from_code("protocol", f"nexus-fuse did not name the sandbox's run: it printed {reply.stdout!r}")
         return int(number[1])
 
-    async def end(self, is_stopped: bool) -> None:
-        """Waits for the keeper to exit. Unless the caller has stopped the sandbox, the keeper does so first."""
-        if is_stopped:
+    async def end(self, must_stop: bool) -> None:
+        """Waits for the keeper to exit. With `must_stop`, it stops the sandbox first."""
+        if not must_stop:
             # A keeper that somebody has killed needs no notice.
             with suppress(BrokenPipeError):
                 self._lifeline.write(b"\n")

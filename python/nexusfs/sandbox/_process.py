@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import codecs
-import signal
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
@@ -115,8 +114,8 @@ class AsyncProcess:
         self._child.end_input()
 
     def kill(self) -> None:
-        """Kills the command's process group. Any thread can call this."""
-        self._child.send_signal(signal.SIGKILL)
+        """Kills the command with all that it has started. Any thread can call this."""
+        self._child.kill()
 
     def close(self) -> None:
         """Kills the command if it is running, and drops its unread output."""

@@ -41,7 +41,7 @@ class Rules(TypedDict, total=False):
     lift: Texts | None
     """Patterns of the preset or profile to drop."""
     env: Mapping[str, str] | None
-    """Variables to set. Other users of the machine can see these values in the list of processes."""
+    """Variables to set."""
     pass_env: Texts | None
     """Names of this program's variables to pass on. Commands can read them. A final `*` stands for any rest."""
     secrets: Texts | None
@@ -78,6 +78,16 @@ class Rules(TypedDict, total=False):
     """Let commands start sandboxes of their own, which weakens this one."""
     without_landlock: bool
     """Go on with weaker confinement if Linux lacks Landlock."""
+    server: str | None
+    """Work on the files of this server, or on the workspace of the token. `NEXUS_SERVER` is not a default for it."""
+    token: str | None
+    """For the server. This and the next two, with their defaults, are those of `nexusfs.connect`."""
+    token_file: StrPath | None
+    tls_ca: StrPath | None
+    at: StrPath | None
+    """Where commands see the server's files. The default is `/work`."""
+    options: Texts | None
+    """Mount options for the server's files, such as `delegate` and `cache`."""
 
 
 def as_list(value: Any) -> list[Any]:
@@ -98,12 +108,17 @@ def duration(value: float | str) -> str:
     return value if isinstance(value, str) else f"{math.ceil(value)}s"
 
 
-def env_flags(env: Mapping[str, str]) -> list[str]:
-    """Returns the flags that set variables."""
+def env_holders(env: Mapping[str, str]) -> dict[str, str]:
+    """Returns variables for `nexus-fuse` that hold these, whose own names might affect it, as `HOME` would."""
     for name in env:
         if not name or "=" in name:
             raise ValueError(f"{name!r} cannot be the name of a variable")
-    return [f"--env={name}={value}" for name, value in env.items()]
+    return {f"NEXUSFS_ENV_{index}": f"{name}={value}" for index, (name, value) in enumerate(env.items())}
+
+
+def env_flags(env: Mapping[str, str]) -> list[str]:
+    """Returns the flags that set variables from `env_holders`. Other users could read values among the arguments."""
+    return [f"--env-from={holder}" for holder in env_holders(env)]
 
 
 def _values(flag: str, convert: Callable[[Any], str] = str) -> Callable[[Any], list[str]]:
@@ -145,6 +160,13 @@ _FLAGS: dict[str, Callable[[Any], list[str]]] = {
     "keep_snapshot": _values("--keep-snapshot", duration),
     "nested": _switch("--nested"),
     "without_landlock": _switch("--without-landlock"),
+    "server": _values("--server"),
+    # It is in the command's environment.
+    "token": lambda _: [],
+    "token_file": _values("--token-file", host_path),
+    "tls_ca": _values("--tls-ca", host_path),
+    "at": _values("--at", os.fspath),
+    "options": _values("--options"),
 }
 
 
@@ -153,6 +175,8 @@ def flags(rules: Rules) -> list[str]:
     for key in rules:
         if key not in _FLAGS:
             raise TypeError(f"a sandbox has no rule {key!r}: the rules are {', '.join(_FLAGS)}")
+    if not rules.get("server") and any(rules.get(key) is not None for key in ("token", "token_file", "tls_ca")):
+        raise ValueError("token, token_file and tls_ca need server: without it, the sandbox would change local files")
     given = {key: _FLAGS[key](value) for key, value in rules.items() if value is not None}
     # An empty list has no flag, and without any the network would be open.
     has_empty_list = "allow_hosts" in given or "allow_local" in given

@@ -1,4 +1,4 @@
-"""Moves a file's content into and out of a sandbox.
+"""Moves files into and out of a sandbox.
 
 The program that does so (fuse/sandbox/transfer.rs) runs inside it, so its rules hold and a symbolic link leads only to
 what it may see.
@@ -17,6 +17,7 @@ from typing import BinaryIO
 from nexusfs.errors import NexusError, from_code
 from nexusfs.sandbox._results import ExecResult
 
+CHUNK_BYTES = 1 << 20
 _PROGRAM = "/dev/nexus-transfer"
 
 _CODES = {
@@ -45,6 +46,59 @@ def write_command(path: str) -> list[str]:
     if path.endswith("/"):
         raise _error(errno.EISDIR, path)
     return [_PROGRAM, "write", path]
+
+
+def extract_command(path: str) -> list[str]:
+    """Extracts the archive on its input into a directory, which it creates."""
+    return ["sh", "-c", 'mkdir -p "$0" && cd "$0" && exec tar --no-same-owner -xpf -', path]
+
+
+def archive(top: str) -> Iterator[bytes]:
+    """Returns a tar archive of a host's directory in pieces. It is listed at once, since the copy may land inside it."""
+    names = []
+    pending = [""]
+    while pending:
+        directory = pending.pop()
+        with os.scandir(os.path.join(top, directory)) as entries:
+            for entry in entries:
+                names.append(os.path.join(directory, entry.name))
+                if entry.is_dir(follow_symlinks=False):
+                    pending.append(names[-1])
+                elif not entry.is_symlink() and not entry.is_file():
+                    raise from_code("unsupported", "a special file cannot be uploaded", filename=entry.path)
+    # tar sets a directory's mode and time when it leaves it.
+    return _archive_pieces(top, sorted(names, key=lambda name: name.split("/")))
+
+
+def _archive_pieces(top: str, names: list[str]) -> Iterator[bytes]:
+    # Importing it takes longer than running a command.
+    import tarfile
+
+    for name in names:
+        path = os.path.join(top, name)
+        found = os.lstat(path)
+        member = tarfile.TarInfo(name)
+        member.mode = found.st_mode & 0o777
+        member.mtime = found.st_mtime
+        if stat.S_ISLNK(found.st_mode):
+            member.type = tarfile.SYMTYPE
+            member.linkname = os.readlink(path)
+        elif stat.S_ISDIR(found.st_mode):
+            member.type = tarfile.DIRTYPE
+        if not member.isfile():
+            yield member.tobuf()
+            continue
+        with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
+            left = member.size = os.fstat(file.fileno()).st_size
+            yield member.tobuf()
+            while left:
+                chunk = file.read(min(left, CHUNK_BYTES))
+                if not chunk:
+                    raise from_code("io", "the file has shrunk while it was uploaded", filename=path)
+                left -= len(chunk)
+                yield chunk
+        yield bytes(-member.size % tarfile.BLOCKSIZE)
+    yield bytes(2 * tarfile.BLOCKSIZE)
 
 
 def check(result: ExecResult, path: str) -> None:

@@ -7,9 +7,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from sandbox_support import PATIENCE_SECONDS
+from sandbox_support import PATIENCE_SECONDS, processes
 
-from nexusfs import NexusError
+from nexusfs import NexusError, Sandbox
 
 HOSTILE = ["$(touch owned)", "`touch owned`", "a'b\"c", "; touch owned", "--help", "-", "*", "two\nlines", ""]
 
@@ -108,6 +108,35 @@ def test_a_timeout_kills_the_process_group_and_keeps_the_output(box):
         result.check()
     assert_killed(box, "timeout")
     assert box.exec("yes", timeout=0.1).timed_out
+
+
+@pytest.mark.parametrize("ending", ["timeout", "kill", "close"])
+def test_a_killed_command_takes_along_all_that_it_has_started_and_nothing_else(box, ending):
+    other = box.exec("setsid sleep 600 & echo $!").stdout.strip()
+    escapes = "timeout 600 sleep 600 & setsid -f env -i sleep 600; bash -mc 'sleep 600 &' 2>&-; echo locked"
+    with box.spawn(holder(f"tree-{ending}", escapes), timeout=3 if ending == "timeout" else None) as process:
+        assert process.read().text == "locked\n"
+        {"timeout": process.wait, "kill": process.kill, "close": process.close}[ending]()
+        assert box.exec(f"flock --nonblock /tmp/tree-{ending} true").ok
+    assert box.exec(f"kill {other}").ok
+
+
+def test_a_background_process_can_go_on_printing(box):
+    script = "(read _ </tmp/go; seq 100000 && seq 100000 >&2; echo $? >/tmp/printed) &"
+    box.exec(f"mkfifo /tmp/go /tmp/printed; {script}").check()
+    assert box.exec("echo >/tmp/go; cat /tmp/printed", timeout=PATIENCE_SECONDS).stdout == "0\n"
+
+
+def test_a_script_can_be_longer_than_an_argument(box):
+    result = box.exec(f"wc -c <<END\n{'x' * 300_000}\nEND\ncat; ls -A /tmp | grep script; exit 3", input="input")
+    assert (result.stdout, result.exit_code) == ("300001\ninput", 3)
+
+
+def test_variables_are_not_in_the_list_of_processes(project, home):
+    env = {"HOME": "/private", "odd.name": "private"}
+    with Sandbox(project, env={"KEY": "is private"}) as box, box.spawn("echo $KEY $HOME; cat", env=env) as process:
+        assert process.read().text == "is private /private\n"
+        assert not [words for words in processes(home).values() if "is private" in words or "=/private" in words]
 
 
 def test_a_timeout_holds_while_nobody_reads(box):

@@ -130,3 +130,21 @@ def test_a_malformed_write_changes_nothing(box):
     with pytest.raises(IsADirectoryError):
         box.write_text("unmade/", "content")
     assert box.read_text("precious") == "content" and not Path(box.project, "unmade").exists()
+
+
+def test_a_tree_is_uploaded_with_modes_and_links_under_the_rules(box, scratch):
+    (scratch / "dir/empty").mkdir(parents=True)
+    odd = "dir/" + os.fsdecode(b"-\xff\n" + b"n" * 200)
+    data = os.urandom((1 << 20) + 1)
+    (scratch / odd).write_bytes(data)
+    (scratch / odd).chmod(0o751)
+    (scratch / "link").symlink_to("/missing")
+    box.upload_tree(scratch, "new/tree")
+    top = f"{box.project}/new/tree"
+    assert (box.read_bytes(f"{top}/{odd}"), os.stat(f"{top}/{odd}").st_mode & 0o777) == (data, 0o751)
+    assert (os.readlink(f"{top}/link"), os.listdir(f"{top}/dir/empty")) == ("/missing", [])
+    (scratch / ".env").touch()
+    with pytest.raises(OSError, match=".env"):
+        box.upload_tree(scratch, "new/tree")
+    with pytest.raises(FileNotFoundError):
+        box.upload_tree(scratch / "missing")

@@ -149,3 +149,16 @@ def test_a_sandbox_ends_with_its_lifetime(project):
 
 def test_an_ordinary_user_can_do_the_same(scratch):
     run_isolated("ordinary_user.py", scratch)
+
+
+def test_a_detached_sandbox_outlives_its_program_and_can_be_attached(project, home):
+    with program("with box: box.write_text('/tmp/state', 'kept'); box.detach()", project) as (process, name):
+        assert process.wait() == 0
+    with Sandbox.attach(name) as box:
+        box.exec("cp /tmp/state .").check()
+    assert (box.project, box.read_text("state")) == (str(project), "kept")
+    assert [change.path for change in box.diff().changes] == ["state"]
+    box.close()
+    assert_ends(name, home)
+    with pytest.raises(NexusError, match="has ended"):
+        Sandbox.attach(name)

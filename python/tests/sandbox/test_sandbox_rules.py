@@ -17,9 +17,9 @@ def connects(box, server):
 def test_every_rule_is_a_flag_of_run():
     assert set(Rules.__annotations__) == set(_rules._FLAGS)
     usage = subprocess.run([_command.find_program(), "run", "--help"], capture_output=True, text=True, check=True)
-    known = set(re.findall(r"^ +(--[a-z-]+)", usage.stdout, re.MULTILINE))
+    known = set(re.findall(r"^ +(?:-., )?(--[a-z-]+)", usage.stdout, re.MULTILINE))
     used = {flag.partition("=")[0] for flag in _rules.flags({**dict.fromkeys(_rules._FLAGS, "1"), "env": {"A": "1"}})}
-    assert len(used) == len(_rules._FLAGS) - 1, "only env and pass_env share a flag"
+    assert len(used) == len(_rules._FLAGS) - 1, "only the token has no flag"
     assert used <= known
 
 

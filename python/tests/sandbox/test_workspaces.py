@@ -1,0 +1,175 @@
+"""The life cycle of a workspace, with sandboxes on the files of a server."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from types import SimpleNamespace
+
+import pytest
+from sandbox_support import PATIENCE_SECONDS, REPOSITORY, processes, wait_for_exit
+
+import nexusfs
+from nexusfs import NexusError, Sandbox
+from nexusfs.sandbox._command import find_program
+
+GIT = "git -c user.name=Ann -c user.email=ann@example.invalid"
+
+
+@pytest.fixture(scope="module")
+def server(home, own_environment):
+    """A server on loopback, with an ordinary user who may edit everything."""
+    data = home / "server"
+
+    def command(*words):
+        return subprocess.check_output([find_program(), *words, "--mount", data], text=True).strip()
+
+    serve = [find_program(), "serve", "--listen", "127.0.0.1:0", "--data", data, "--log", "warn"]
+    with subprocess.Popen(serve, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            address = process.stdout.readline().split()[-1]
+            token = command("token", "create", "user:ann")
+            command("grant", "ann", "editor", "/")
+            yield SimpleNamespace(address=address, token=token, command=command)
+        finally:
+            process.kill()
+
+
+@pytest.fixture
+def hub(server):
+    with nexusfs.connect(server.address, server.token) as hub:
+        yield hub
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.2)
+
+
+def fork(hub, server, name, **limits):
+    """Returns a workspace of the directory `name`, and a sandbox for it."""
+    hub.makedirs(name, exist_ok=True)
+    workspace = hub.create_workspace(name, name, **limits)
+    token = workspace.create_token(name)
+    return workspace, Sandbox(server=server.address, token=token, options="delegate", network=False)
+
+
+def test_the_guide_prints_what_it_shows(hub, server, project):
+    def blocks(language):
+        guide = (REPOSITORY / "docs/guide/python-workspaces.md").read_text()
+        return "".join(re.findall(rf"^```{language}\n(.*?)^```$", guide, re.DOTALL | re.MULTILINE))
+
+    hub.mkdir("app")
+    program = [sys.executable, "-c", blocks("python").replace("hub:7421", server.address)]
+    assert subprocess.check_output(program, env={**os.environ, "NEXUS_TOKEN": server.token}, text=True) == blocks(
+        "text"
+    )
+
+
+def test_limits_hold_and_unmerged_work_stays(hub, server, home):
+    workspace, box = fork(hub, server, "limits", ttl=3600, quota="1M")
+    with box:
+        assert "nxs" not in box.exec("env; cat /proc/*/environ").stdout + str(processes(home))
+        assert not box.exec("dd if=/dev/zero of=large bs=1M count=3 conv=fsync").ok
+        before = workspace.status().expires
+        workspace.set_limits(ttl="2h", quota="1G")
+        assert workspace.status().expires > before
+        box.exec("dd if=/dev/zero of=large bs=1M count=3 conv=fsync; mkdir limits; touch x limits/x").check()
+        for call in box.checkpoint, box.diff, box.undo, box.log, box.merge:
+            with pytest.raises(NexusError, match="workspace"):
+                call()
+    assert [change.path for change in workspace.diff(paths="limits/x").changes][-1] == "limits/x"
+    with pytest.raises(NexusError, match="unmerged.*discard=True"):
+        workspace.remove()
+    hub.write_text("limits/x", "ours")
+    with pytest.raises(nexusfs.MergeConflictError):
+        workspace.merge()
+    workspace.remove(discard=True)
+    with pytest.raises(FileNotFoundError):
+        hub.workspace("limits")
+
+
+def test_live_files_have_an_undo_and_commits_are_merged(hub, server):
+    hub.mkdir("repo")
+    with Sandbox("repo", server=server.address, token=server.token, at="/srv/hub") as live:
+        live.exec(f"git init -q --template= && {GIT} commit -q --allow-empty -m first").check()
+        step = live.checkpoint()
+        live.exec("touch a b").check()
+        attached = Sandbox.attach(live.name, token=server.token)
+        assert [change.path for change in attached.diff(step, paths="a").changes] == ["a"]
+        assert live.log(path="b")
+        live.undo(step)
+        assert hub.listdir("repo") == [".git"]
+    workspace, box = fork(hub, server, "repo")
+    with box:
+        commit = box.exec(f"{GIT} commit -q --allow-empty -m second && git rev-parse HEAD").check().stdout
+    (merged,) = workspace.merge_commits()
+    assert hub.read_text(f"repo/.git/{merged.ref}") == commit == f"{merged.commit}\n"
+    workspace.remove()
+
+
+def test_close_reports_that_the_files_were_lost(hub, server):
+    _, box = fork(hub, server, "revoked")
+    box.start()
+    for line in server.command("token", "ls", "agent:revoked").splitlines()[1:]:
+        server.command("token", "revoke", line.split()[0])
+    wait_until(lambda: "agent:revoked" not in server.command("status") and not box.exec("touch x && sync x").ok)
+    with pytest.raises(NexusError, match="lost"):
+        box.close()
+
+
+def test_a_killed_sandbox_leaves_its_workspace_incomplete_after_its_lease(hub, server, home):
+    workspace, box = fork(hub, server, "killed")
+    box.start().exec("echo work >kept; sync kept; while echo more >>busy; do :; done &").check()
+    keeper = min(pid for pid, words in processes(home).items() if re.match(f"nexus-sandbox .*{box.name}", words))
+    os.kill(keeper, signal.SIGKILL)
+    wait_for_exit(keeper)
+    with pytest.raises(NexusError, match="may be lost"):
+        box.close()
+    wait_until(lambda: workspace.status().incomplete)
+    with pytest.raises(NexusError, match="incomplete"):
+        workspace.merge()
+    workspace.merge(accept_incomplete=True)
+    assert hub.read_text("killed/kept") == "work\n"
+
+
+def test_a_token_without_a_server_is_refused(project):
+    with pytest.raises(ValueError, match="need server"):
+        Sandbox(project, token="token")
+
+
+@pytest.mark.parametrize("count", [4, 30], ids=["four", "thirty"])
+def test_life_cycles_at_once(hub, server, project, count):
+    top = f"fleet{count}"
+    hub.mkdir(top)
+    together = threading.Barrier(count, timeout=300)
+
+    def life_cycle(name):
+        workspace = hub.create_workspace(top, name, ttl="1h", quota="1G")
+        together.wait()
+        with Sandbox(server=server.address, token=workspace.create_token(top), options="delegate") as box:
+            box.upload_tree(project, name)
+            together.wait()
+            Sandbox.attach(box.name).write_text(f"{name}/result", name)
+        assert f"+{name}" in str(workspace.diff())
+        assert [event.path for event in workspace.log(ops="mkdir")] == [f"/{top}/{name}"]
+        assert workspace.status().incomplete is None
+        together.wait()
+        workspace.merge()
+        workspace.remove()
+
+    names = [f"{top}-{index}" for index in range(count)]
+    with ThreadPoolExecutor(count) as pool:
+        try:
+            for done in as_completed(pool.submit(life_cycle, name) for name in names):
+                done.result()
+        finally:
+            together.abort()
+    assert [hub.read_text(f"{top}/{name}/result") for name in names] == names
+    assert not {branch.name for branch in hub.branches()} & set(names)
