@@ -9,6 +9,7 @@ use nexus_harness::tool::Tool;
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/python/run");
 /// The plugins of the agent frameworks take seconds to import.
 const NO_PLUGINS: &str = "--disable-plugin-autoload";
+const WORKSPACES: &str = "sandbox/test_workspaces.py";
 /// Leaves out the tests of the long cases.
 const NOT_LONG: &str = "not test_pip_compiles and not (glob_edge_cases and remote)";
 
@@ -22,7 +23,17 @@ pub fn cases() -> Vec<Case> {
     vec![
         case("files, fsspec and installers", 900, &["--ignore=sandbox", "-k", NOT_LONG, NO_PLUGINS]),
         case("fsspec's patterns on a server", 900, &["files", "-k", "glob_edge_cases and remote", NO_PLUGINS]).long(),
-        case("sandboxes and agent frameworks", 900, &["sandbox"]),
+        case("sandboxes and agent frameworks", 900, &["sandbox", "-k", "not thirty and not after_its_lease"]),
+        case("thirty workspaces at once, and a killed one", 900, &[WORKSPACES, "-k", "thirty or after_its_lease"])
+            .long(),
+        case(
+            "the oldest supported libraries",
+            900,
+            &["versions/oldest.txt", "files/test_fsspec.py", "-k", NOT_LONG, NO_PLUGINS],
+        )
+        .long(),
+        case("the newest supported libraries", 900, &["versions/newest.txt", "sandbox/test_adapter_deepagents.py"])
+            .long(),
         case("pip compiles it from a git URL", 7200, &["packaging", "-k", "test_pip_compiles", NO_PLUGINS]).long(),
     ]
 }

@@ -34,7 +34,34 @@ __all__ = ["ClaudeSandbox", "Prompt"]
 
 # The SDK tells Claude Code about the session through variables of its own. Only names go on the command line.
 _LAUNCHER = r"""#!/bin/sh
-exec {exec} $(env | sed -n 's/^\(CLAUDE_\(CODE\|AGENT_SDK\)_[A-Z0-9_]*\)=.*/--env=\1/p') -- {cli} "$@"
+store_flags=
+{prepare}
+exec {exec} $store_flags $(env | sed -n 's/^\(CLAUDE_\(CODE\|AGENT_SDK\)_[A-Z0-9_]*\)=.*/--env=\1/p') -- {cli} "$@"
+"""
+
+# The SDK mirrors into a session store only the transcripts below CLAUDE_CONFIG_DIR. To resume, it points that at a
+# temporary directory of the host. The sandbox gets one at the same path, with only the transcripts from the host.
+_PREPARE_FOR_STORE = r"""
+if [ -n "$CLAUDE_CONFIG_DIR" ]; then
+    store_flags="--env=CLAUDE_CONFIG_DIR --env=CLAUDE_SECURESTORAGE_CONFIG_DIR{login}"
+    case $CLAUDE_CONFIG_DIR in
+    */claude-resume-*) tar -C "$CLAUDE_CONFIG_DIR" -cf - projects ;;
+    *) tar -cf - -T /dev/null ;;
+    esac | {exec} -- sh -ec {script} "$CLAUDE_CONFIG_DIR" {own} >&2 || {{
+        echo "cannot create $CLAUDE_CONFIG_DIR in the sandbox: set TMPDIR to /tmp, or add its parent to write" >&2
+        exit 125
+    }}
+fi
+"""
+_MAKE_CONFIG_DIR = r"""
+if [ -w "$0" ]; then exec cat >/dev/null; fi
+mkdir -p "$0/projects"
+cd "$0"
+tar --no-same-owner -xf -
+for entry in "${1:-$HOME/.claude}"/*; do
+    if [ -e "$entry" ] && [ ! -e "${entry##*/}" ]; then ln -s "$entry" .; fi
+done
+if [ -f "${1:-$HOME}/.claude.json" ]; then cp "${1:-$HOME}/.claude.json" .; fi
 """
 
 
@@ -67,16 +94,30 @@ class ClaudeSandbox(AsyncSandbox):
         options = options or ClaudeAgentOptions()
         if options.cli_path is not None:
             raise ValueError("give cli_path to ClaudeSandbox, which must show that program to the sandbox")
+        if self._top and options.session_store is not None:
+            raise ValueError(
+                "the SDK finds stored sessions by a local directory, so session_store needs a local project"
+            )
         hooks = dict(options.hooks or {})
-        hooks["UserPromptSubmit"] = [HookMatcher(hooks=[self._before_prompt]), *hooks.get("UserPromptSubmit", [])]
+        # A workspace of a server has no checkpoints.
+        if self.run is not None:
+            hooks["UserPromptSubmit"] = [HookMatcher(hooks=[self._before_prompt]), *hooks.get("UserPromptSubmit", [])]
         cwd = self._inside(options.cwd) if options.cwd else self.project
-        flags = [f"--dir={cwd}", *(f"--env={name}" for name in options.env)]
-        return dataclasses.replace(options, cli_path=self._launcher(flags), cwd=cwd, hooks=hooks)
+        launcher = self._launcher(options, cwd)
+        return dataclasses.replace(options, cli_path=launcher, cwd=None if self._top else cwd, hooks=hooks)
 
-    def _launcher(self, flags: list[str]) -> str:
+    def _launcher(self, options: ClaudeAgentOptions, cwd: str) -> str:
         """The SDK takes a program without arguments. This one is in memory, so no crash can leave it behind."""
-        words = [self._command.program, "exec", self._started_name(), *flags]
-        script = _LAUNCHER.format(exec=shlex.join(words), cli=shlex.quote(self._cli))
+        flags = [f"--dir={cwd}", *(f"--env={name}" for name in options.env)]
+        start = shlex.join([self._command.program, "exec", self._started_name(), *flags])
+        prepare = ""
+        if options.session_store is not None:
+            own = options.env.get("CLAUDE_CONFIG_DIR", "")
+            # An empty value selects the login in the sandbox's home directory.
+            login = "" if own or "CLAUDE_SECURESTORAGE_CONFIG_DIR" in options.env else "="
+            inner = shlex.quote(_MAKE_CONFIG_DIR)
+            prepare = _PREPARE_FOR_STORE.format(exec=start, script=inner, own=shlex.quote(own), login=login)
+        script = _LAUNCHER.format(prepare=prepare, exec=start, cli=shlex.quote(self._cli))
         if script not in self._launchers:
             with FileIO(os.memfd_create("claude"), "w") as file:
                 file.write(os.fsencode(script))

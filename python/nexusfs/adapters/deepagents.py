@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import errno
+import os
+from typing import Any
 
+import deepagents
 from deepagents.backends import CompositeBackend
 from deepagents.backends.protocol import (
     ExecuteResponse,
     FileDownloadResponse,
     FileUploadResponse,
+    GlobResult,
+    GrepResult,
 )
 from deepagents.backends.sandbox import BaseSandbox
 
@@ -18,6 +23,9 @@ from nexusfs.sandbox._waiting import run_blocking
 __all__ = ["NexusBackend", "create_backend"]
 
 DEFAULT_TIMEOUT_SECONDS = 120
+
+# From release 0.7, a pattern matches at any depth unless it starts with this.
+_ANCHOR = "" if deepagents.__version__.startswith("0.6.") else "/"
 
 _FILE_ERRORS: dict[int | None, str] = {
     errno.ENOENT: "file_not_found",
@@ -58,15 +66,39 @@ class NexusBackend(BaseSandbox):
     def download_files(self, paths: list[str]) -> list[FileDownloadResponse]:
         return run_blocking(self.adownload_files(paths))
 
+    # Without a path, deepagents' `glob` searches the whole machine, and its `grep` returns paths that no tool takes.
+    def glob(self, pattern: str, path: str | None = None) -> GlobResult:
+        pattern, root = self._glob_arguments(pattern, path)
+        found = super().glob(pattern, root)
+        return found if root == path else _with_absolute_paths(found, root)
+
+    async def aglob(self, pattern: str, path: str | None = None) -> GlobResult:
+        pattern, root = self._glob_arguments(pattern, path)
+        found = await super().aglob(pattern, root)
+        return found if root == path else _with_absolute_paths(found, root)
+
+    def grep(self, pattern: str, path: str | None = None, glob: str | None = None, **options: Any) -> GrepResult:
+        return super().grep(pattern, self._search_root(path), glob, **options)
+
+    async def agrep(self, pattern: str, path: str | None = None, glob: str | None = None, **options: Any) -> GrepResult:
+        return await super().agrep(pattern, self._search_root(path), glob, **options)
+
+    def _search_root(self, path: str | None) -> str:
+        # deepagents turns the model's `.` into `/.`.
+        if not path or path in (".", "/."):
+            return self._sandbox.project
+        return os.path.join(self._sandbox.project, path)
+
+    def _glob_arguments(self, pattern: str, path: str | None) -> tuple[str, str]:
+        project = self._sandbox.project
+        if path in (None, "", "/") and pattern.startswith(f"{project}/"):
+            return _ANCHOR + pattern.removeprefix(f"{project}/"), project
+        return pattern, "/" if not path and pattern.startswith("/") else self._search_root(path)
+
     async def aexecute(self, command: str, *, timeout: int | None = None) -> ExecuteResponse:
         seconds = self._timeout if timeout is None else timeout
-        try:
-            # In deepagents, a timeout of 0 stands for none.
-            result = await self._sandbox.exec(command, timeout=seconds or None, combine_output=True)
-        except OSError as error:
-            if error.errno != errno.E2BIG:
-                raise
-            return ExecuteResponse("The command is too long. Write it to a file, and run that.", exit_code=126)
+        # In deepagents, a timeout of 0 stands for none.
+        result = await self._sandbox.exec(command, timeout=seconds or None, combine_output=True)
         notice = f"\nThe command was killed at its timeout of {seconds} s." if result.timed_out else ""
         return ExecuteResponse(result.stdout + notice, exit_code=result.exit_code, truncated=result.truncated)
 
@@ -88,6 +120,12 @@ class NexusBackend(BaseSandbox):
             return FileDownloadResponse(path, content=await self._sandbox.read_bytes(_checked(path)))
         except OSError as error:
             return FileDownloadResponse(path, error=_FILE_ERRORS.get(error.errno, str(error)))
+
+
+def _with_absolute_paths(found: GlobResult, root: str) -> GlobResult:
+    for match in found.matches or ():
+        match["path"] = os.path.join(root, match["path"])
+    return found
 
 
 def _checked(path: str) -> str:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import itertools
+import re
 import shlex
-import time
 import uuid
-from contextlib import suppress
-from pathlib import Path
+import warnings
+from collections.abc import Iterable, Sequence
+from pathlib import Path, PurePosixPath
 from typing import Literal
 
 from agents.sandbox import errors
@@ -29,15 +31,17 @@ from agents.sandbox.snapshot import (
     resolve_snapshot,
 )
 from agents.sandbox.snapshot_defaults import default_local_snapshot_base_dir
-from agents.sandbox.types import ExecResult, User
+from agents.sandbox.types import ExecResult, ExposedPortEndpoint, User
+from agents.sandbox.util.tar_utils import validate_tar_bytes
 
+from nexusfs.adapters import _archives
 from nexusfs.errors import NexusError
-from nexusfs.sandbox import AsyncProcess, AsyncSandbox, Sandbox
+from nexusfs.sandbox import AsyncProcess, AsyncSandbox, Sandbox, SandboxWarning
 
 __all__ = ["NexusSandboxClient"]
 
-# What the model gets of a running command in one call. The rest waits for the next.
-_MAX_UPDATE_CHARACTERS = 1 << 20
+# What the model gets of a running command in one call. Earlier output is dropped, with a notice.
+_MAX_UPDATE_BYTES = 1 << 20
 _DEFAULT_YIELD_SECONDS = 10.0
 
 
@@ -45,15 +49,34 @@ class NexusSessionState(SandboxSessionState):
     """Holds no rules, so a stored state cannot widen them."""
 
     type: Literal["nexus"] = "nexus"
+    sandbox_name: str | None = None
+    """The sandbox in which the session has last been started."""
 
 
 class NexusSandboxClient(BaseSandboxClient[None]):
-    """Gives agents a sandbox that the caller starts and closes. Its rules decide, whatever a manifest grants."""
+    """Gives agents a sandbox that the caller starts and closes. Its rules decide, whatever a manifest grants.
+
+    Args:
+        exposed_ports: Ports that `resolve_exposed_port` publishes, besides those of the sandbox's `publish`.
+        prefer: Whose version of a file stays if the project differs from the snapshot of a resumed session. By default
+            it is the project's in the sandbox that has made the snapshot, and an error in any other.
+    """
 
     backend_id = "nexus"
     supports_default_options = True
 
-    def __init__(self, sandbox: Sandbox | AsyncSandbox, *, instrumentation: Instrumentation | None = None) -> None:
+    def __init__(
+        self,
+        sandbox: Sandbox | AsyncSandbox,
+        *,
+        instrumentation: Instrumentation | None = None,
+        exposed_ports: Iterable[int] = (),
+        prefer: Literal["project", "snapshot"] | None = None,
+    ) -> None:
+        if prefer not in (None, "project", "snapshot"):
+            raise ValueError(f"prefer must be 'project', 'snapshot' or None, not {prefer!r}")
+        self._prefer = prefer
+        self._exposed_ports = tuple(exposed_ports)
         self._sandbox = sandbox.aio if isinstance(sandbox, Sandbox) else sandbox
         self._instrumentation = instrumentation
 
@@ -67,7 +90,7 @@ class NexusSandboxClient(BaseSandboxClient[None]):
         manifest = self._validate_manifest_for_create(manifest or Manifest())
         if manifest.root == Manifest().root:
             manifest = manifest.model_copy(update={"root": self._sandbox.project}, deep=True)
-        # The SDK's default would archive the project after each run, and replace it with that archive on resuming.
+        # The SDK's default would archive the project after each run, although the project lasts.
         if isinstance(snapshot, LocalSnapshotSpec) and snapshot.base_path == default_local_snapshot_base_dir():
             snapshot = None
         session_id = uuid.uuid4()
@@ -86,7 +109,8 @@ class NexusSandboxClient(BaseSandboxClient[None]):
             raise ValueError(f"the manifest's root is {manifest.root}, but the project is {self._sandbox.project}")
         if manifest.users or manifest.groups or manifest.mount_targets():
             raise ValueError("a Nexus sandbox has one user and cannot mount: remove the users, groups and mounts")
-        session = _Session(self._sandbox, state)
+        state.exposed_ports = tuple(dict.fromkeys([*self._sandbox._published, *self._exposed_ports]))
+        session = _Session(self._sandbox, state, self._prefer)
         session._set_start_state_preserved(not is_new)
         return self._wrap_session(session, instrumentation=self._instrumentation)
 
@@ -99,16 +123,58 @@ class NexusSandboxClient(BaseSandboxClient[None]):
         return self._deserialize_session_state_payload(payload, NexusSessionState)
 
 
+class _Command:
+    """A command whose output is read between the model's calls too, so that a server never waits for a full pipe."""
+
+    def __init__(self, process: AsyncProcess) -> None:
+        self.process = process
+        self._unread = bytearray()
+        self._dropped_bytes = 0
+        self._reader = asyncio.create_task(self._read_all())
+
+    async def _read_all(self) -> int:
+        async for output in self.process:
+            self._unread += output.text.encode()
+            self._dropped_bytes += max(len(self._unread) - _MAX_UPDATE_BYTES, 0)
+            del self._unread[:-_MAX_UPDATE_BYTES]
+        return (await self.process.wait()).exit_code
+
+    async def wait(self, seconds: float) -> int | None:
+        """Returns the exit code, unless the command is still running after this time."""
+        # The event loop of an earlier call may have ended.
+        if self._reader.cancelled():
+            self._reader = asyncio.create_task(self._read_all())
+        if not self._reader.done():
+            await asyncio.wait([self._reader], timeout=seconds)
+        return self._reader.result() if self._reader.done() else None
+
+    def take_output(self) -> str:
+        notice = f"[{self._dropped_bytes} bytes of output were dropped]\n" if self._dropped_bytes else ""
+        text = notice + self._unread.decode(errors="ignore")
+        self._unread.clear()
+        self._dropped_bytes = 0
+        return text
+
+    async def close(self) -> None:
+        self.process.close()
+        if not self._reader.done():
+            await asyncio.gather(self._reader, return_exceptions=True)
+
+
 class _Session(BaseSandboxSession):
-    def __init__(self, sandbox: AsyncSandbox, state: NexusSessionState) -> None:
+    state: NexusSessionState
+
+    def __init__(self, sandbox: AsyncSandbox, state: NexusSessionState, prefer: str | None) -> None:
         self.state = state
+        self._prefer = prefer
         self._sandbox = sandbox
         self._is_running = False
-        self._processes: dict[int, AsyncProcess] = {}
+        self._processes: dict[int, _Command] = {}
         self._process_ids = itertools.count(pty_types.PTY_PROCESS_ID_MIN)
 
     async def _after_start(self) -> None:
         self._is_running = True
+        self.state.sandbox_name = self._sandbox.name
 
     async def _after_shutdown(self) -> None:
         self._is_running = False
@@ -116,7 +182,25 @@ class _Session(BaseSandboxSession):
     async def running(self) -> bool:
         return self._is_running and self._sandbox.summary is None
 
+    async def _resolve_exposed_port(self, port: int) -> ExposedPortEndpoint:
+        try:
+            await self._sandbox.publish(port)
+        except OSError as error:
+            raise errors.ExposedPortUnavailableError(
+                port=port, exposed_ports=self.state.exposed_ports, reason="backend_unavailable", cause=error
+            ) from error
+        return ExposedPortEndpoint(host="127.0.0.1", port=port)
+
     # Commands
+
+    async def _shortened(self, command: Sequence[str | Path]) -> list[str]:
+        """Makes the script of a shell fit into an argument."""
+        argv = [str(word) for word in command]
+        for index, flag in enumerate(argv[:-1]):
+            if argv[0].endswith("sh") and re.fullmatch("-[a-z]*c", flag):
+                argv[index + 1] = await self._sandbox._short_script(argv[index + 1])
+                break
+        return argv
 
     def _prepare_exec_command(
         self, *command: str | Path, shell: bool | list[str], user: str | User | None
@@ -128,7 +212,7 @@ class _Session(BaseSandboxSession):
     async def _exec_internal(self, *command: str | Path, timeout: float | None = None) -> ExecResult:
         env = await self.state.manifest.environment.resolve()
         try:
-            result = await self._sandbox.exec(command, env=env, timeout=timeout)
+            result = await self._sandbox.exec(await self._shortened(command), env=env, timeout=timeout)
         except OSError as error:
             raise errors.ExecTransportError(command=command, message=str(error), cause=error) from error
         if result.timed_out:
@@ -152,23 +236,28 @@ class _Session(BaseSandboxSession):
     ) -> pty_types.PtyExecUpdate:
         argv = self._prepare_exec_command(*command, shell=shell, user=user)
         env = await self.state.manifest.environment.resolve()
-        if tty:
-            # `script` gives its command to $SHELL, and other shells quote differently.
-            env = {**env, "SHELL": "/bin/sh"}
-            argv = ["script", "--quiet", "--return", "--command", f"exec {shlex.join(argv)}", "/dev/null"]
         if len(self._processes) >= pty_types.PTY_PROCESSES_MAX:
-            self._processes.pop(next(iter(self._processes))).close()
-        process = await self._sandbox.spawn(argv, env=env, timeout=timeout, combine_output=True, max_output_bytes=0)
+            await self._processes.pop(next(iter(self._processes))).close()
+        try:
+            argv = await self._shortened(argv)
+            if tty:
+                # `script` gives its command to $SHELL, and other shells quote differently.
+                env = {**env, "SHELL": "/bin/sh"}
+                script = await self._sandbox._short_script(f"exec {shlex.join(argv)}")
+                argv = ["script", "--quiet", "--return", "--command", script, "/dev/null"]
+            process = await self._sandbox.spawn(argv, env=env, timeout=timeout, combine_output=True, max_output_bytes=0)
+        except OSError as error:
+            raise errors.ExecTransportError(command=command, message=str(error), cause=error) from error
         if not tty:
             process.close_input()
         process_id = next(self._process_ids)
-        self._processes[process_id] = process
+        self._processes[process_id] = _Command(process)
         return await self._follow(process_id, yield_time_s, max_output_tokens)
 
     async def pty_write_stdin(
         self, *, session_id: int, chars: str, yield_time_s: float | None = None, max_output_tokens: int | None = None
     ) -> pty_types.PtyExecUpdate:
-        process = self._resolve_pty_session_entry(pty_processes=self._processes, session_id=session_id)
+        process = self._resolve_pty_session_entry(pty_processes=self._processes, session_id=session_id).process
         if chars:
             try:
                 process.write(chars)
@@ -181,26 +270,19 @@ class _Session(BaseSandboxSession):
 
     async def _follow(self, process_id: int, seconds: float | None, max_tokens: int | None) -> pty_types.PtyExecUpdate:
         # The order of the dictionary is that of last use.
-        process = self._processes[process_id] = self._processes.pop(process_id)
+        command = self._processes[process_id] = self._processes.pop(process_id)
         wait_ms = pty_types.clamp_pty_yield_time_ms(
             int((_DEFAULT_YIELD_SECONDS if seconds is None else seconds) * 1000)
         )
-        deadline = time.monotonic() + wait_ms / 1000
-        text = ""
-        exit_code = None
-        with suppress(TimeoutError):
-            while exit_code is None and len(text) < _MAX_UPDATE_CHARACTERS and time.monotonic() < deadline:
-                if output := await process.read(deadline - time.monotonic()):
-                    text += output.text
-                else:
-                    exit_code = (await process.wait()).exit_code
-                    self._processes.pop(process_id, None)
-        text, token_count = pty_types.truncate_text_by_tokens(text, max_tokens)
+        exit_code = await command.wait(wait_ms / 1000)
+        if exit_code is not None:
+            self._processes.pop(process_id, None)
+        text, token_count = pty_types.truncate_text_by_tokens(command.take_output(), max_tokens)
         return pty_types.PtyExecUpdate(process_id if exit_code is None else None, text.encode(), exit_code, token_count)
 
     async def pty_terminate_all(self) -> None:
         while self._processes:
-            self._processes.popitem()[1].close()
+            await self._processes.popitem()[1].close()
 
     # Files
 
@@ -223,6 +305,32 @@ class _Session(BaseSandboxSession):
         except NexusError as error:
             raise errors.WorkspaceArchiveWriteError(path=path, message=str(error), cause=error) from error
 
+    # Snapshots
+
+    def _should_compute_snapshot_fingerprint_on_persist(self) -> bool:
+        return False
+
+    async def _clear_workspace_root_on_resume(self) -> None:
+        """The SDK takes its workspace for a disposable copy, but this one is the user's project."""
+
+    async def _restore_snapshot_into_workspace_on_resume(self) -> None:
+        with await self.state.snapshot.restore(dependencies=self.dependencies) as file:
+            saved = file.read()
+        found = _archives.compare(saved, (await self.persist_workspace()).read())
+        if found.changed and self._prefer != "snapshot":
+            # Adding only the missing files would mix two states, such as a database with an old journal.
+            problem = f"the project differs from the session's snapshot at {_first_paths(found.changed)}"
+            if self._prefer is None and self.state.sandbox_name != self._sandbox.name:
+                message = f"{problem}, and was left as it is: give NexusSandboxClient prefer='project' or 'snapshot'"
+                raise errors.WorkspaceArchiveWriteError(path=Path(self._sandbox.project), message=message)
+            warnings.warn(f"{problem}, so nothing is restored", SandboxWarning, stacklevel=1)
+        elif paths := found.changed + found.missing:
+            notice = f"restoring {_first_paths(paths)} from the session's snapshot"
+            if self._sandbox.run is not None:
+                notice += f": undo(to={await self._sandbox.checkpoint()}) takes that back"
+            warnings.warn(notice, SandboxWarning, stacklevel=1)
+            await self.hydrate_workspace(_archives.select(saved, set(paths)))
+
     async def persist_workspace(self) -> io.IOBase:
         excludes = " ".join(tar_workspace.workspace_tar_exclude_args(self))
         archive = io.BytesIO()
@@ -238,10 +346,16 @@ class _Session(BaseSandboxSession):
 
     async def hydrate_workspace(self, data: io.IOBase) -> None:
         archive = data.read()
-        tar_workspace.validate_workspace_tar_for_extraction(archive, protected=set())
+        # A virtual environment has links that lead outside. The sandbox confines what follows them.
+        validate_tar_bytes(archive, allow_external_symlink_targets=True)
         result = await self._sandbox.exec(["tar", "--no-same-owner", "-xf", "-"], input=archive)
         if not result.ok:
             raise errors.WorkspaceArchiveWriteError(path=Path(self._sandbox.project), message=result.stderr)
+
+
+def _first_paths(paths: Sequence[PurePosixPath], count: int = 5) -> str:
+    first = ", ".join(repr(str(path)) for path in paths[:count])
+    return f"{first} and {len(paths) - count} more" if len(paths) > count else first
 
 
 def _refuse_user(user: str | User | None) -> None:

@@ -3,11 +3,17 @@
 import asyncio
 import json
 import os
+import shutil
 import sys
 from pathlib import Path
 
 import sandbox_support as support
-from claude_agent_sdk import ClaudeAgentOptions, ClaudeSDKClient, HookMatcher
+from claude_agent_sdk import (
+    ClaudeAgentOptions,
+    ClaudeSDKClient,
+    HookMatcher,
+    InMemorySessionStore,
+)
 
 from nexusfs import NexusError
 from nexusfs.adapters.claude import ClaudeSandbox
@@ -71,6 +77,22 @@ async def options_are_kept_and_a_failed_checkpoint_blocks_the_prompt(project, mo
         assert "the disk is full" in str(messages), messages
 
 
+async def a_session_is_resumed_from_a_store_and_goes_on_there(project, model):
+    store = InMemorySessionStore()
+    session = None
+    prompts = ["Remember apples", "Remember pears", "Remember plums"]
+    # The login of a subscription is in the home directory, which the resumed session has to find.
+    del os.environ["ANTHROPIC_API_KEY"]
+    login = {"accessToken": "scripted", "refreshToken": "scripted", "expiresAt": 1 << 42, "scopes": ["user:inference"]}
+    (Path.home() / ".claude/.credentials.json").write_text(json.dumps({"claudeAiOauth": login}))
+    for prompt in prompts:
+        options = ClaudeAgentOptions(allowed_tools=["Bash"], session_store=store, resume=session)
+        async with ClaudeSandbox(project) as box, ClaudeSDKClient(box.options(options)) as client:
+            session = (await ask(client, prompt))[-1].session_id
+        shutil.rmtree(Path.home() / ".claude/projects")
+    assert [prompt for prompt in prompts if prompt in json.dumps(model.turns[-1])] == prompts
+
+
 def main() -> None:
     project = support.make_project(Path.home() / "src/app")
     model = Model(ANTHROPIC, [])
@@ -80,6 +102,7 @@ def main() -> None:
     preset.write_text(f"allow_local = [{model.server_port}]\n")
     the_guides_second_prompt_is_undone(project, model)
     asyncio.run(options_are_kept_and_a_failed_checkpoint_blocks_the_prompt(project, model))
+    asyncio.run(a_session_is_resumed_from_a_store_and_goes_on_there(project, model))
 
 
 if __name__ == "__main__":

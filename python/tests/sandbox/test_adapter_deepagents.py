@@ -81,4 +81,16 @@ def test_the_model_learns_why_a_command_was_ended(box):
     response = backend.execute("sleep 600")
     assert (response.exit_code, response.output.strip()) == (124, "The command was killed at its timeout of 1 s.")
     assert backend.execute("true", timeout=0).exit_code == 0
-    assert "too long" in backend.execute("#" * (4 << 20)).output
+    assert backend.execute("#" * (1 << 20) + "\necho long").output == "long\n"
+
+
+def test_searches_start_in_the_project_and_return_absolute_paths(box):
+    calls = [
+        ("glob", {"pattern": "**/*.toml"}),
+        ("glob", {"pattern": "*.toml", "path": "."}),
+        ("glob", {"pattern": f"{box.project}/*.toml"}),
+        ("grep", {"pattern": "8080"}),
+    ]
+    blocking, asynchronous = (create_deep_agent(scripted(*calls), backend=create_backend(box)) for _ in range(2))
+    for state in blocking.invoke({"messages": ["Find"]}), asyncio.run(asynchronous.ainvoke({"messages": ["Find"]})):
+        assert [found.strip('["]') for found in tool_results(state)] == [f"{box.project}/config.toml"] * len(calls)

@@ -2,6 +2,10 @@
 
 import asyncio
 import io
+import os
+import socket
+import subprocess
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -15,7 +19,7 @@ from agents.testing import ScriptedModel, assistant_message, function_call
 from openai.types.responses import ResponseCustomToolCall
 from sandbox_support import CONFIG, run_example
 
-from nexusfs import Sandbox
+from nexusfs import Sandbox, SandboxWarning
 from nexusfs.adapters.openai_agents import NexusSandboxClient
 
 PATCH = "*** Begin Patch\n*** Update File: config.toml\n@@\n-port = 8080\n+port = 80\n*** End Patch\n"
@@ -101,19 +105,115 @@ def test_a_long_command_goes_on_until_the_session_ends(box):
     assert box.exec("flock /tmp/session true", timeout=30).ok
 
 
-@pytest.mark.parametrize("has_own_snapshot", [False, True])
-def test_resuming_restores_the_project_only_from_a_configured_snapshot(project, scratch, has_own_snapshot):
-    snapshot = LocalSnapshotSpec(base_path=scratch) if has_own_snapshot else resolve_default_local_snapshot_spec()
+def test_a_long_script_runs_and_unread_output_does_not_pause_it(box):
+    async def use(session):
+        script = "#" + "'" * 200_000 + "\necho ran"
+        assert (await session.exec(script)).stdout == b"ran\n"
+        for text in script, "#" + script[-50_000:]:
+            update = await session.pty_exec_start(text, shell=["bash", "-c"], tty=True, yield_time_s=30)
+            assert update.output.strip() == b"ran"
+        await session.exec("mkfifo /tmp/start /tmp/end")
+        update = await session.pty_exec_start("cat /tmp/start; seq 300000; : >/tmp/end", yield_time_s=0)
+        await session.exec(": >/tmp/start; cat /tmp/end", timeout=60)
+        update = await session.pty_write_stdin(session_id=update.process_id, chars="", yield_time_s=30)
+        assert b"were dropped]" in update.output and update.output.endswith(b"\n300000\n")
+
+    in_session(box, use)
+
+
+@pytest.mark.parametrize("network", ["open", "published", "restricted"])
+def test_a_port_is_exposed(project, network):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    rules = {"open": {}, "published": {"publish": [port]}, "restricted": {"network": False}}[network]
+    serve = f"import socket; s = socket.create_server(('127.0.0.1', {port})); print(); s.accept()[0].send(b'hi')"
+
+    async def resolve(client):
+        async with await client.create() as session:
+            with pytest.raises(errors.ExposedPortUnavailableError):
+                await session.resolve_exposed_port(port - 1)
+            return await session.resolve_exposed_port(port)
+
+    with Sandbox(project, **rules) as box, box.spawn(["python3", "-uc", serve]) as server:
+        server.read()
+        endpoint = asyncio.run(resolve(NexusSandboxClient(box, exposed_ports=[] if "publish" in rules else [port])))
+        with socket.create_connection((endpoint.host, endpoint.port), timeout=60) as connection:
+            assert connection.recv(2) == b"hi"
+
+
+def save(box, snapshot):
+    """Runs a session that writes `note`, and returns its state."""
 
     async def run(client):
         manifest = Manifest(entries={"note": File(content=b"manifest")})
         async with await client.create(snapshot=snapshot, manifest=manifest) as session:
             await session.write(Path("note"), io.BytesIO(b"agent"))
-        stored = client.serialize_session_state(session.state)
-        (project / "note").write_text("owner")
+        return client.serialize_session_state(session.state)
+
+    return asyncio.run(run(NexusSandboxClient(box)))
+
+
+def resume(box, stored, **options):
+    """Returns the `note` that the resumed session finds."""
+
+    async def run(client):
         async with await client.resume(client.deserialize_session_state(stored)) as session:
             return (await session.read(Path("note"))).read()
 
-    with Sandbox(project, hide="**/.env") as box:
-        assert asyncio.run(run(NexusSandboxClient(box))) == (b"agent" if has_own_snapshot else b"owner")
-    assert (project / ".env").read_text() == "KEY=secret\n"
+    return asyncio.run(run(NexusSandboxClient(box, **options)))
+
+
+def commit(project, message):
+    """Returns the messages of all commits."""
+    git = "git -c user.name=Ann -c user.email=ann@example.invalid"
+    script = f"git init -q --template= && {git} commit -q --allow-empty -m {message} && git log --format=%s"
+    return subprocess.check_output(["sh", "-c", script], cwd=project, text=True).split()
+
+
+def test_resuming_without_a_configured_snapshot_finds_the_project_as_it_is(project):
+    with Sandbox(project) as box:
+        stored = save(box, resolve_default_local_snapshot_spec())
+        (project / "note").write_text("owner")
+        assert resume(box, stored) == b"owner"
+
+
+def test_resuming_keeps_the_owners_later_work(project, scratch):
+    (project / "python").symlink_to("/usr/bin/python3")
+    commit(project, "first")
+    with Sandbox(project, preset="shell") as box:
+        stored = save(box, LocalSnapshotSpec(base_path=scratch))
+        (project / "note").write_text("owner")
+        with pytest.warns(SandboxWarning, match="'note', so nothing is restored"):
+            assert resume(box, stored) == b"owner"
+    for name in "note", "new":
+        (project / name).write_text("later")
+    commit(project, "second")
+    with Sandbox(project, preset="shell") as box:
+        with pytest.raises(errors.WorkspaceArchiveWriteError, match="left as it is"):
+            resume(box, stored)
+        with pytest.warns(SandboxWarning, match=r"undo\(to=1\)"):
+            assert resume(box, stored, prefer="snapshot") == b"owner"
+        assert sorted(os.listdir(project)) == [".env", ".git", "config.toml", "new", "note", "python"]
+        assert commit(project, "third") == ["third", "second", "first"]
+        box.undo(to=1)
+    assert (project / "note").read_text() == "later"
+
+
+def test_only_a_whole_snapshot_fills_an_empty_project(project, scratch):
+    (project / "python").symlink_to("/usr/bin/python3")
+    commit(project, "first")
+    with Sandbox(project, preset="shell") as box:
+        stored = save(box, LocalSnapshotSpec(base_path=scratch))
+    (archive,) = scratch.glob("*.tar")
+    whole = archive.read_bytes()
+    project.rename(scratch / "moved")
+    project.mkdir()
+    with Sandbox(project, preset="shell") as box:
+        archive.write_bytes(whole[:512])
+        with pytest.raises(tarfile.ReadError):
+            resume(box, stored)
+        archive.write_bytes(whole)
+        with pytest.warns(SandboxWarning, match="restoring"):
+            assert resume(box, stored) == b"agent"
+    assert os.readlink(project / "python") == "/usr/bin/python3"
+    assert commit(project, "second") == ["second", "first"]
