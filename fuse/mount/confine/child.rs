@@ -100,7 +100,12 @@ fn run(mut parent: &UnixStream, new_sandbox: impl FnOnce(Vec<OsString>) -> Coded
         parent.read_exact(&mut [0])
     };
     sandbox
-        .run_with(&extras, |device| serve(device).map_err(|error| failed(error).to_string()), &mut watch)
+        .run_with(
+            &extras,
+            |device| serve(device).map_err(|error| failed(error).to_string()),
+            &mut watch,
+            &mut |_, _| (),
+        )
         .or_code(ErrorCode::CommandFailed)
 }
 
