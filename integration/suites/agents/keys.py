@@ -13,7 +13,17 @@ from pathlib import Path
 from typing import Any
 
 from model_server import FINAL_ANSWER, Handler, ModelServer
-from presets import AGENTS, FIRST_PROMPT, GREETING, HOME, PROJECT, check, files_below, main, run
+from presets import (
+    AGENTS,
+    FIRST_PROMPT,
+    GREETING,
+    HOME,
+    PROJECT,
+    check,
+    files_below,
+    main,
+    run,
+)
 
 HOST = "model.example.test"
 KEY = "dummy-real-key-1"
