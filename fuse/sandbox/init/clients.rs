@@ -117,8 +117,13 @@ impl Client {
         let mut next = || fds.next().ok_or_else(|| io::Error::other("a descriptor is missing"));
         let exec = next().and_then(read_exec).context("read the command")?;
         let dir = exec.dir.map_or_else(|| working_dir.to_owned(), |dir| working_dir.join(dir));
-        if !dir.is_dir() {
-            return Err(Error::path(&dir, "the sandbox has no such directory"));
+        match dir.metadata() {
+            Ok(found) if found.is_dir() => {}
+            Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+                let advice = "If the sandbox has lost its files, stopping it says why";
+                return Err(Error::Serve(format!("cannot enter {}: {error}. {advice}", dir.display())));
+            }
+            _ => return Err(Error::path(&dir, "the sandbox has no such directory")),
         }
         let terminal = streams.is_terminal.contains(&true).then(|| Terminal::open(streams.size));
         let terminal = terminal.transpose().context("open a terminal")?;

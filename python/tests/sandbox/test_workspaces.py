@@ -119,7 +119,7 @@ def test_close_reports_that_the_files_were_lost(hub, server):
     box.start()
     for line in server.command("token", "ls", "agent:revoked").splitlines()[1:]:
         server.command("token", "revoke", line.split()[0])
-    wait_until(lambda: "agent:revoked" not in server.command("status") and not box.exec("touch x && sync x").ok)
+    wait_until(lambda: "agent:revoked" not in server.command("status") and not box.exec("sync /work", cwd="/").ok)
     with pytest.raises(NexusError, match="lost"):
         box.close()
 
