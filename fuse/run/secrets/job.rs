@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use nexus::Fs;
 use nexus_client::notice::warn;
-use nexus_client::{connect, find};
+use nexus_client::{connect, find, rooted};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::confine::secrets::HostEnvironment;
-use nexus_remote::ConnectOptions;
+use nexus_remote::{ConnectOptions, Endpoint};
 use nexus_services::api::jobs::JobSpec;
 use nexus_services::escape_pattern;
 
@@ -17,7 +17,8 @@ use super::forges;
 use super::project::{ProjectFiles, ServerFiles};
 use crate::rules::secrets::SecretArgs;
 
-pub fn add_to_job(args: &SecretArgs, job: &mut JobSpec) -> CodedResult<()> {
+/// `endpoint` leads to the volume, if the job's paths are not those of a mount on this machine.
+pub fn add_to_job(args: &SecretArgs, job: &mut JobSpec, endpoint: fn() -> CodedResult<Endpoint>) -> CodedResult<()> {
     if *args == SecretArgs::default() {
         return Ok(());
     }
@@ -41,9 +42,9 @@ pub fn add_to_job(args: &SecretArgs, job: &mut JobSpec) -> CodedResult<()> {
         server: None,
         environment: HostEnvironment::without(|path| find::around(path).is_some()),
     };
-    if connect::has_server() {
+    if connect::has_server() || rooted::selected().is_some() {
         let options = ConnectOptions { read_only: true, ..ConnectOptions::default() };
-        let fs = Fs::connect_to(&connect::server_flags().endpoint()?, &options)?;
+        let fs = Fs::connect_to(&endpoint()?, &options)?;
         project.server = Some(ServerFiles { fs, top: PathBuf::from("/") });
     } else if project.dir.is_file() {
         project.dir.pop();

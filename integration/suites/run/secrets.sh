@@ -241,6 +241,7 @@ secrets_work_in_jobs_on_workers_and_in_remote_runs() {
 
     cd / || return
     start_worker
+    nexus-fuse grant user:operator editor "$app"
     local server=(--server 127.0.0.1:7421 --token-file ~/worker.token) who
     keyed_job "${server[@]}" --write /app "${flags[@]}" --env WHO=worker <<<"$work"
     TOKEN=$(dummy_key 1) keyed "${server[@]}" --project /work/app "${flags[@]}" --env WHO=remote <<<"$work"

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_client::connect;
 use nexus_client::values::{ttl, typed_path};
 use nexus_errors::{CodedResult, error};
 use nexus_run::manifest::read_manifest;
@@ -11,6 +12,7 @@ use nexus_run::rules::secrets::SecretArgs;
 use nexus_services::api::jobs::{JobSpec, Priority};
 
 use crate::confined::{EnvArgs, RightsArgs};
+use crate::endpoint;
 
 #[derive(Args, Debug, Clone)]
 pub struct SpecArgs {
@@ -58,7 +60,7 @@ impl SpecArgs {
             retries: self.retries,
             backoff_sec: self.backoff,
         };
-        nexus_run::add_secrets_to_job(&self.secrets, &mut job)?;
+        nexus_run::add_secrets_to_job(&self.secrets, &mut job, || endpoint::of_principal(connect::mount_flag(), None))?;
         Ok(job)
     }
 }
