@@ -205,7 +205,7 @@ impl Reclaimer {
                 self.config.pass_bytes.saturating_mul(URGENT_BUDGET_FACTOR)
             }
         };
-        self.resolve_leftovers()?;
+        self.resolve_leftovers(urgency, &mut state)?;
         self.condemn_discarded()?;
         match self.store.space.reservations.maintain() {
             // What no placeholder holds is still counted.
@@ -250,13 +250,24 @@ impl Reclaimer {
     }
 
     /// Resolves the previous process's leftovers, once every zone is up to date.
-    fn resolve_leftovers(&self) -> Result<()> {
+    fn resolve_leftovers(&self, urgency: Urgency, state: &mut GcState) -> Result<()> {
+        /// Catching up wakes a zone, and hundreds must not wake at once.
+        const ZONES_PER_PASS: usize = 16;
         if !self.store.deletions.has_leftovers() || self.zones.holds_everything() {
             return Ok(());
         }
-        if self.zones.all().iter().all(|zone| zone.be_current(ReadSet::Anything).is_ok()) {
-            self.store.recovery.resolve_leftovers(&self.zones)?;
+        let mut zones = self.zones.all();
+        zones.retain(|zone| !state.caught_up.iter().any(|known| known.ptr_eq(&Arc::downgrade(zone))));
+        let mut woken = 0;
+        for zone in zones {
+            woken += usize::from(zone.is_replicated());
+            if urgency == Urgency::Routine && woken > ZONES_PER_PASS || zone.be_current(ReadSet::Anything).is_err() {
+                return Ok(());
+            }
+            state.caught_up.push(Arc::downgrade(&zone));
         }
+        state.caught_up.clear();
+        self.store.recovery.resolve_leftovers(&self.zones)?;
         Ok(())
     }
 

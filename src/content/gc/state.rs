@@ -1,8 +1,9 @@
 //! [`GcState`]: in-memory state carried between GC passes. None of it needs to survive a restart.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Weak;
 
-use nexus_kernel::{BlobId, Error, Result, StoreId};
+use nexus_kernel::{BlobId, Error, Result, StoreId, Zone};
 
 use crate::config::ReclaimConfig;
 
@@ -12,6 +13,8 @@ const BACKOFF_MS: u64 = 60_000;
 /// State carried between passes.
 #[derive(Default)]
 pub(super) struct GcState {
+    /// The zones that have caught up since this process started.
+    pub(super) caught_up: Vec<Weak<dyn Zone>>,
     /// When a blob was first seen dead.
     pub(super) dead_since: HashMap<BlobId, u64>,
     /// Blobs excluded from compaction because they are unreadable or their counters disagree with their extents. Each

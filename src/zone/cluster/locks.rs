@@ -223,6 +223,7 @@ impl LockSessionManager {
 
     /// Renews a session with the leader. Returns `false` if the session has ended.
     async fn renew(&self, number: u64, at_most: Duration) -> Result<bool> {
+        self.parts.group.rest().note_use(Instant::now());
         let until = Instant::now() + at_most;
         let mut leader = self.parts.group.status().leader;
         loop {

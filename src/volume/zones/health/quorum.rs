@@ -82,6 +82,9 @@ pub fn quorum_advice(report: &ZoneReport) -> Option<String> {
              running: check the network and the firewalls",
             title(leader)
         ),
+        Quorum::NoLeader if report.group.resting => format!(
+            "zone {name} has no leader yet: idle zones hold their elections in turns, and using it starts one at once"
+        ),
         Quorum::NoLeader => format!(
             "zone {name} has no quorum, so it accepts no changes: no leader is elected. Check that its members are up \
              and can reach each other"

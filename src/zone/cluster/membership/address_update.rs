@@ -81,7 +81,8 @@ pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
         // The addresses change while the server starts, so wait until they are stable.
         let is_settled = !addresses.is_empty() && std::mem::replace(&mut last, addresses.clone()) == addresses;
         let moved = known.filter(|known| is_settled && known.addresses != addresses);
-        let Some(known) = moved else {
+        let rest = joined.zone().group().rest().clone();
+        let (Some(known), false) = (moved, rest.is_parked()) else {
             drop(joined);
             pause = POLL_INTERVAL;
             heartbeat::wait_while_quiescent(&zone).await;
@@ -89,7 +90,7 @@ pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
         };
         // A member that is offline proposes nothing until it has caught up, for which the leader must reach it.
         joined.greet_others(&addresses).await;
-        if joined.zone().switch().is_disconnected() {
+        if joined.zone().switch().is_disconnected() || rest.is_paced() && !joined.zone().switch().is_in_contact() {
             pause = GREETING_INTERVAL;
             continue;
         }

@@ -96,7 +96,12 @@ impl ZoneNode {
 
     /// Tries to transfer leadership of all zones before shutdown.
     pub(crate) fn transfer_all_leadership(&self) {
-        let zones = self.zones();
+        let mut zones = self.zones();
+        // Of many zones, the idle ones elect their leaders in turns.
+        zones.retain(|joined| {
+            let rest = joined.zone().group().rest();
+            !rest.is_paced() || !rest.is_quiescent()
+        });
         self.handle.block_on(join_all(zones.iter().map(|joined| joined.zone().failover().hand_over(SHUTDOWN_TIMEOUT))));
     }
 }

@@ -121,12 +121,19 @@ fn compact_logs(node: &ZoneNode, zones: &[Arc<JoinedZone>], dormant: &HashSet<Zo
     let sizes: Vec<usize> = zones.iter().map(|joined| joined.log().memory_bytes()).collect();
     let share = log_share(&sizes);
     for (joined, bytes) in zones.iter().zip(sizes) {
-        let is_due = bytes > share || bytes > DORMANT_LOG_BYTES && dormant.contains(&joined.id());
+        let is_due =
+            bytes > share || bytes > DORMANT_LOG_BYTES && dormant.contains(&joined.id()) && !is_log_needed(joined);
         // A witness cannot send a Raft snapshot in the place of its entries.
         if is_due && !joined.is_witness() {
             node.handle.spawn(joined.zone().group().compact());
         }
     }
+}
+
+/// Whether a member that is down lacks entries, and would need a whole Raft snapshot after a compaction.
+fn is_log_needed(joined: &JoinedZone) -> bool {
+    let status = joined.zone().group().status();
+    status.matched.iter().any(|(_, matched)| matched.map(|at| at.index) < status.last)
 }
 
 /// The size above which a log must be compacted, given the sizes of all.

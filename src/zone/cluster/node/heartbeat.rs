@@ -46,10 +46,11 @@ pub async fn run(node: Weak<ZoneNode>) {
     let mut pacer = Pacer::new();
     let mut carriers: HashMap<ProcessId, Carrier> = HashMap::new();
     loop {
+        let due = Instant::now() + pause;
         tokio::time::sleep(pause).await;
         let Some(node) = node.upgrade() else { return };
         let (zones, now) = (node.zones(), Instant::now());
-        let has_woken = pacer.tick(&zones, now);
+        let has_woken = pacer.tick(&zones, now, now.saturating_duration_since(due));
         let has_changed = quiesce_idle(&zones, node.process, now) || has_woken;
         pause = match zones.len() {
             0 => EMPTY_TICK,

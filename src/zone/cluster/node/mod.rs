@@ -268,7 +268,7 @@ impl ZoneNode {
                 Some(log) => self.register(index, &files, Arc::new(log)).inspect(|joined| {
                     if indexes.len() > pacing::MAX_AWAKE {
                         let rest = joined.zone().group().rest();
-                        rest.set_paced(true);
+                        rest.set_paced();
                         rest.park(Duration::ZERO, Instant::now());
                     }
                     joined.start_tasks(self);

@@ -113,7 +113,7 @@ pub struct Quiescence {
     timers: Box<dyn Timers>,
     /// Whether the phase is not `Awake`. Checked on every message without taking the lock.
     quiescent: AtomicBool,
-    /// Whether the node has too many zones for all to be awake.
+    /// Whether the node has, or has had, too many zones for all to be awake.
     paced: AtomicBool,
     created: Instant,
     /// When the leader was last heard, in milliseconds since `created`.
@@ -157,8 +157,8 @@ impl Quiescence {
         if self.is_quiescent() { state.entered.elapsed() } else { Duration::ZERO }
     }
 
-    pub(crate) fn set_paced(&self, is_paced: bool) {
-        self.paced.store(is_paced, Ordering::Relaxed);
+    pub(crate) fn set_paced(&self) {
+        self.paced.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_paced(&self) -> bool {

@@ -380,7 +380,10 @@ impl Consensus for Group {
     fn on_vote(&self, request: VoteRequest) -> BoxFuture<'static, Result<VoteReply>> {
         let now = std::time::Instant::now();
         let knows_leader = request.pre && self.rest.is_quiescent() && self.rest.knows_leader(now);
-        self.rest.note_activity(now);
+        // Otherwise members that are too few for a quorum would keep waking each other.
+        if !(request.pre && self.rest.is_parked() && self.status().role != Role::Leader) {
+            self.rest.note_activity(now);
+        }
         let raft = self.raft.clone();
         async move {
             if knows_leader {
