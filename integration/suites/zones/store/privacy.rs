@@ -9,7 +9,7 @@ use nexus_harness::lab::Lab;
 
 use super::files::{FILE_BYTES, TestFile, find, verify_all, write};
 use super::fixture::{Bucket, await_condition, await_health, flush, join, store_status};
-use crate::zones::expect;
+use crate::zones::{Nodes, expect};
 
 /// Private and shared files alternate in the same blobs (I6).
 pub fn from_before_share(lab: &Lab) -> Check {
@@ -116,8 +116,6 @@ pub fn rotated_key(lab: &Lab) -> Check {
     let alice = nodes.at(0)?;
     let bob = nodes.at(1)?;
     join(alice, bob, &format!("{} {old}", bucket.endpoint_flag()))?;
-    write(bob, "old")?;
-    flush(bob)?;
     let rotate = format!("zone store zone --approve {} {both}", bucket.endpoint_flag());
     alice.ok(&rotate)?;
     let file = write(alice, "new")?;
@@ -125,15 +123,18 @@ pub fn rotated_key(lab: &Lab) -> Check {
     bob.ok("evict zone")?;
     file.verify(&bob.zone)?;
     await_condition(bob, "store_unreachable")?;
-    bob.ok(&rotate)?;
-    await_health(&nodes)?;
-    // A member's first backup is a full one, so this one needs only the new key.
+    // Bob's first backup is a full one, and needs only the old key.
     alice.ok("zone store zone --revoke")?;
     write(bob, "newest")?;
     flush(bob)?;
-    nodes.finish()?;
+    drop(nodes);
 
-    let restored = bucket.node("restored")?;
+    let nodes = Nodes(vec![bucket.node("restored")?]);
+    let restored = nodes.at(0)?;
     fs::create_dir(&restored.zone)?;
-    restored.refuses(&bucket.restore_command(&ring("new.key", &new_key)?), "key")
+    restored.refuses(&bucket.restore_command(&old), "cannot decrypt")?;
+    restored.ok(&rotate)?;
+    file.verify(&restored.zone)?;
+    await_health(&nodes)?;
+    nodes.finish()
 }
