@@ -56,6 +56,11 @@ a_step_is_shown_and_undone_alone() {
     nexus-fuse undo --step 4
     nexus-fuse undo --step 3
     sed -i s/4/late/ lines
+    # A conflict must not bring back a step that has been undone.
+    sed -i s/one/uno/ lines
+    has 'left alone 1 path' "$(nexus-fuse undo lines)"
+    reads lines 'uno 2 3 late 5 6 also 8 mine'
+    sed -i s/uno/one/ lines
     lacks 'left alone' "$(nexus-fuse undo)"
     reads lines '1 2 3 late 5 6 also 8 mine'
     seq 9 >lines

@@ -23,6 +23,8 @@ pub struct Step {
     pub sequence: u64,
     /// The file was written, and not replaced.
     pub is_in_place: bool,
+    /// It takes back a revert, and so brings back what a further step removes.
+    pub is_of_revert: bool,
 }
 
 /// Why a step may destroy the work of others although the path is as its base.

@@ -87,7 +87,27 @@ impl Outcome {
 /// Takes the steps in order, up to the first conflict.
 pub fn carry(now: Option<File>, steps: &[Step], policy: Policy) -> Outcome {
     let mut outcome = Outcome::unchanged(now);
+    let mut chain_end = 0;
+    let mut before_revert = None;
     while let Some((step, later)) = steps.get(outcome.taken..).and_then(<[Step]>::split_first) {
+        // Steps with no change of others between them are tried as one, so that their passing states cause no conflict.
+        if outcome.taken >= chain_end {
+            let chain =
+                steps.get(outcome.taken..).and_then(|rest| rest.chunk_by(is_unbroken).next()).unwrap_or_default();
+            chain_end = outcome.taken + chain.len();
+            if before_revert.is_none() && chain.iter().any(|one| one.is_of_revert) {
+                let Outcome { taken, is_combined, .. } = outcome;
+                before_revert =
+                    Some(Outcome { result: outcome.result.clone(), taken, is_combined, ..Outcome::default() });
+            }
+            if let [_, .., last] = chain
+                && (last.target.is_some() || chain_end == steps.len())
+                && take(&mut outcome, &Step { target: last.target.clone(), ..step.clone() }, policy).is_ok()
+            {
+                outcome.taken = chain_end;
+                continue;
+            }
+        }
         // A file that goes and comes again has been replaced, which can be merged with an edit.
         let next = later.first().filter(|next| step.target.is_none() && next.base.is_none() && next.doubt.is_none());
         let step = &Step { target: next.unwrap_or(step).target.clone(), ..step.clone() };
@@ -98,6 +118,10 @@ pub fn carry(now: Option<File>, steps: &[Step], policy: Policy) -> Outcome {
                 outcome.is_combined = false;
             }
             if !policy.force || outcome.is_lost {
+                // Stopping here could leave a change that the user has reverted.
+                if let Some(earlier) = before_revert {
+                    outcome = Outcome { now: outcome.now, is_lost: outcome.is_lost, ..earlier };
+                }
                 outcome.report(kind, policy);
                 break;
             }
@@ -105,6 +129,10 @@ pub fn carry(now: Option<File>, steps: &[Step], policy: Policy) -> Outcome {
         outcome.taken += 1 + usize::from(next.is_some());
     }
     outcome
+}
+
+fn is_unbroken(step: &Step, next: &Step) -> bool {
+    step.doubt.or(next.doubt).is_none() && is_unchanged(step.target.as_ref(), next.base.as_ref())
 }
 
 fn take(outcome: &mut Outcome, step: &Step, policy: Policy) -> Result<(), ConflictKind> {

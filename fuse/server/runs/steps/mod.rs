@@ -76,6 +76,8 @@ pub(super) fn check_pause(context: &Context<'_>, number: u64, pause: Option<Dura
         return Ok(status(IDLE_INTERVAL));
     }
     if let Err(problem) = add(context, number, StepCause::Pause, Some("")) {
+        // The run may just have ended.
+        context.runs.activity(number)?;
         log.append(&Entry::PausesEnded(format!("after step {}, pauses began no steps: {problem}", log.last().step)))?;
     }
     Ok(status(pause))

@@ -1,5 +1,6 @@
 //! What the undo of a step or of some hunks adds to a three-way undo.
 
+use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
 use nexus_kernel::command::{HistoryOp, NewSnapshot};
@@ -10,16 +11,19 @@ use nexus_kernel::{FileId, Ino, Result};
 use nexus_services::steps::{PickText, TextChange};
 
 use super::in_zone;
+use super::intervals::{Authors, Boundary};
 use super::scratch::{Scratch, Source};
 use crate::catalog::{Catalog, Timeline};
 use crate::changes::delta::{Change, Delta, Pair, Purpose};
 use crate::changes::operations::Attempt;
 use crate::changes::tree::Tree;
 use crate::changes::view::FoundFile;
+use crate::rules::{Files, path, units};
 use crate::types::Selector;
 
 /// How often a boundary is tried while others add to the journal.
 const BOUNDARY_ATTEMPTS: usize = 8;
+const BOUNDARY_SUFFIX: &str = "-revert";
 
 /// The end of what a revert takes back, and its choice of lines.
 #[derive(Clone, Copy)]
@@ -65,7 +69,7 @@ fn try_boundary(catalog: &Catalog, timeline: &Timeline, dir: Ino) -> Attempt<boo
     let next_entry = || read(&*timeline.zone, journal_state).map(|state| state.next);
     let first_entry = next_entry()?;
     // `Snapshot::first_entry_after` reads the number. The suffix leaves the state machine its own name.
-    let name = format!("versions-{first_entry}-{}-revert", dir.0);
+    let name = format!("versions-{first_entry}-{}{BOUNDARY_SUFFIX}", dir.0);
     let new = catalog.describe(timeline, dir, name, SnapshotKind::Versions)?;
     let taken = catalog.take(timeline, NewSnapshot { expires, ..new })?;
     if next_entry()? == first_entry {
@@ -73,4 +77,41 @@ fn try_boundary(catalog: &Catalog, timeline: &Timeline, dir: Ino) -> Attempt<boo
     }
     timeline.zone.propose(&HistoryOp::RemoveSnapshot { id: taken.point.id, force: false }.into())?;
     Ok(false)
+}
+
+pub fn has_reverts(boundaries: &[Boundary]) -> bool {
+    boundaries.iter().any(|at| at.snapshot.name.ends_with(BOUNDARY_SUFFIX))
+}
+
+/// Drops the boundaries at which no file changes hands. A step and its revert then cancel out, whatever was edited later.
+pub fn join_intervals(boundaries: &mut Vec<Boundary>, authors: &[Authors]) {
+    let mut agent = HashSet::<Ino>::new();
+    let mut others = HashSet::<Ino>::new();
+    let mut following = authors.iter().enumerate();
+    boundaries.retain(|_| {
+        let Some((index, next)) = following.next() else { return true };
+        let is_needed =
+            index == 0 || !agent.is_disjoint(&next.others.inodes) || !others.is_disjoint(&next.agent.inodes);
+        if is_needed {
+            agent.clear();
+            others.clear();
+        }
+        agent.extend(&next.agent.inodes);
+        others.extend(&next.others.inodes);
+        is_needed
+    });
+}
+
+/// Leaves the texts that have a conflict as they were `before`. Half undone, one could have a reverted change again.
+pub fn keep_whole(scratch: &Scratch<'_>, before: &Tree, kept: &BTreeSet<Vec<u8>>) -> Result<()> {
+    for path in kept.iter().filter(|path| path::names(path).all(|name| name != units::GIT)) {
+        if let Some(file) = before.view.find(before.root.ino, path)?
+            && file.inode.kind == FileKind::Regular
+            && before.view.text(file.ino, &file.inode)?.is_some()
+            && scratch.view.size_of(path)?.is_some()
+        {
+            scratch.mirror(&before.view, path)?;
+        }
+    }
+    Ok(())
 }

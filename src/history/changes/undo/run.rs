@@ -11,7 +11,7 @@ use nexus_kernel::{Error as KernelError, FileId, Ino, Result as KernelResult};
 use nexus_services::{UndoAction, UndoChange, UndoNote};
 
 use super::intervals::{self, AsFound, Authors, Boundary, ReadLog};
-use super::revert::{RevertOptions, add_boundary, pick_lines};
+use super::revert::{RevertOptions, add_boundary, has_reverts, join_intervals, keep_whole, pick_lines};
 use super::scratch::Scratch;
 use super::three_way::{Outcome, Reverter, is_as_at_start};
 use super::{Footprint, Selection, Touched, Undo, action_of, in_zone};
@@ -249,15 +249,23 @@ impl RunUndo<'_> {
             Some(to) => self.manager.catalog.find_snapshot(to)?.1,
             None => scratch.start().clone(),
         };
-        let boundaries = self.boundaries(context, &end)?;
+        let mut boundaries = self.boundaries(context, &end)?;
+        let has_reverts = has_reverts(&boundaries);
         // Read after the branch's snapshot was taken, so that it has every change in there.
         let (agent, others) = self.touched()?;
         let authors = match self.details.read_log {
             Some(read_log) => {
                 drop(agent);
-                let first_entries: Vec<_> =
-                    boundaries.iter().filter_map(|at| at.snapshot.first_entry_after()).collect();
-                intervals::split(&first_entries, read_log)?
+                let split = |boundaries: &[Boundary]| {
+                    let first_entries: Vec<_> =
+                        boundaries.iter().filter_map(|at| at.snapshot.first_entry_after()).collect();
+                    intervals::split(&first_entries, read_log)
+                };
+                if has_reverts {
+                    let authors = split(&boundaries)?;
+                    join_intervals(&mut boundaries, &authors);
+                }
+                split(&boundaries)?
             }
             None => vec![Authors::of_whole_run(agent, others.clone())],
         };
@@ -285,6 +293,9 @@ impl RunUndo<'_> {
 
         let tree = |view: View| Tree::new(view, live.filter.clone());
         let before = tree(self.manager.snapshot_view(timeline, scratch.start())?)?;
+        if has_reverts {
+            keep_whole(&scratch, &before, &outcome.kept)?;
+        }
         if let Some(pick) = self.part.and_then(|part| part.pick) {
             pick_lines(&scratch, &before, context.top, pick)?;
         }
