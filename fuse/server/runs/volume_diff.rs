@@ -146,6 +146,19 @@ impl Directory<'_> {
                 diff.notes.push(format!("{} includes changes that others made during the step", printable(path)));
             }
         }
+        // No snapshot separates a deletion from a new file of that name.
+        for (path, times) in &touched.paths {
+            if ends == self.whole
+                && self.exact_ends(times).is_none()
+                && let Ok(path) = path.strip_prefix(top)
+                && path.iter().all(|name| name != ".git")
+                && !diff.left_out.iter().any(|ignored| path.starts_with(ignored))
+                && diff.changes.iter().all(|change| change.path != path)
+            {
+                diff.notes
+                    .push(format!("{} may be missing, because others changed it during the step too", printable(path)));
+            }
+        }
         Ok(Some(RunDiff { changes: Changes::InVolume(Box::new(diff)), top: top.clone(), notice }))
     }
 }

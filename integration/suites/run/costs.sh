@@ -73,12 +73,13 @@ tracked_new_files_need_few_system_calls() {
     wait $tracer || true
     nexus-fuse stop box
     # The calls of the FUSE workers from one creation to the next, without FUSE's own and those that timers cause.
-    awk 'NR == FNR { if ($2 ~ /^writev/) workers[$1]; next }
-        !($1 in workers) || $2 ~ /^(<|read\(|writev|ppoll|fcntl)|^utimensat.*journal|\.log>/ { next }
+    awk 'NR == FNR { if ($2 ~ /^writev/) workers[$1]; if ($2 ~ /^read.*inotify/) watcher = $1; next }
+        !($1 in workers) || $1 == watcher || $2 ~ /^(<|read\(|writev|ppoll|fcntl)|^utimensat.*journal|\.log>/ { next }
         { calls++ }
         /O_CREAT/ { print calls; calls = 0 }' /tmp/trace /tmp/trace | sort -n >/tmp/calls
     between 200 210 "$(wc -l </tmp/calls)"
-    between 5 20 "$(sed -n 100p /tmp/calls)"
+    # Three of them read the name of the program.
+    between 5 23 "$(sed -n 100p /tmp/calls)"
 }
 
 tracked_files_that_are_created_in_parallel_are_undone() {

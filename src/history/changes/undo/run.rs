@@ -352,17 +352,18 @@ impl RunUndo<'_> {
             return Ok(report);
         }
         let home = context.live.root.ino;
-        let mut staging = Staging::new(&context.live.view.fs, Some(FileId::new(context.timeline.index, home)));
-        let patch = Patch { reason: self.request.reason.clone(), ..plan.patch(&mut staging)? };
-        let successors = plan.renumbered(&patch);
-        let _grants = CarriedGrants::new(self.manager, context.timeline, &plan.replacements(&patch))?;
-        drop(plan);
         let separate = || {
             if self.part.is_some() {
                 add_boundary(&self.manager.catalog, context.timeline, home);
             }
         };
+        // Before the patch gets its time, by which the diff of a step finds this snapshot.
         separate();
+        let mut staging = Staging::new(&context.live.view.fs, Some(FileId::new(context.timeline.index, home)));
+        let patch = Patch { reason: self.request.reason.clone(), ..plan.patch(&mut staging)? };
+        let successors = plan.renumbered(&patch);
+        let _grants = CarriedGrants::new(self.manager, context.timeline, &plan.replacements(&patch))?;
+        drop(plan);
         let undo = Some(self.manager.apply_restore(context.timeline, context.snapshot, home, patch)?);
         separate();
         Ok(UndoReport { undo, successors, ..report })
