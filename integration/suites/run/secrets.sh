@@ -6,7 +6,7 @@ api_secret=KEY@api.example.test
 git_secret=TOKEN@git.example.test
 
 dummy_key() { echo "dummy real key $1" | tr ' ' -; }
-has_no_key() { lacks / "$(grep -rlsa -D skip 'dummy-[r]eal-key' "$@")"; }
+has_no_key() { lacks / "$(grep -rlsa -D skip 'dummy-[r]eal-key' "$@" || true)"; }
 call() { get --no-buffer --max-time 60 -H "Authorization: Bearer $KEY" "https://api.example.test$1" "${@:2}"; }
 answers() { has "$1" "$(call "${@:2}" 2>&1)"; }
 keyed_script() { online_script < <(declare -f has_no_key call answers && cat); }
@@ -20,7 +20,7 @@ branches_at_forge() { (cd /mnt/peers/git/me && find . -path '*/refs/*' -type f !
 enter_keyed_project() {
     require_own_network
     if [ -d "$app" ]; then cd "$app" || return; else mkdir ~/app && cd ~/app || return; fi
-    git init -q -b main
+    git init -q -b main --template=
     git config user.name A
     git config user.email a@example.test
     git remote add origin git@git.example.test:me/app.git
