@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import shutil
 
+import deepagents
 import pytest
 from deepagents import create_deep_agent
 from langchain_core.language_models import GenericFakeChatModel
@@ -30,6 +31,19 @@ class TestLangChainSuite(SandboxIntegrationTests):
 # The suite leaves it to its user to run its coroutines.
 for _, case in inspect.getmembers(TestLangChainSuite, inspect.iscoroutinefunction):
     pytest.mark.asyncio(case)
+
+if not deepagents.__version__.startswith("0.6."):
+    for name in (
+        "glob",
+        "glob_basic_pattern",
+        "glob_hidden_files_explicitly",
+        "glob_with_character_class",
+        "glob_with_directories",
+        "glob_with_question_mark",
+        "write_existing_file_fails",
+    ):
+        reason = "the suite expects the relative paths and the refusal to overwrite of deepagents 0.6"
+        pytest.mark.xfail(reason=reason, strict=True)(getattr(TestLangChainSuite, f"test_{name}"))
 
 
 class ScriptedModel(GenericFakeChatModel):
