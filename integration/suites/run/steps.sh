@@ -143,7 +143,7 @@ hunks_are_chosen_and_diffs_suit_a_terminal() {
     reads lines 'one 2 3 4 five 6 7 8 mine'
     [ "$(stat -c %a lines)" = 751 ]
     lists . .git .vscode docs file lines
-    # The file changes while the question is open.
+    # shellcheck disable=SC2094 # The file changes once the question has been asked.
     { soon grep Undo /tmp/asked && sed -i s/7/also/ lines && echo a; } | exits 1 nexus-fuse undo -p lines &>/tmp/asked
     has 'has changed since' "$(cat /tmp/asked)"
     has '(2/2)' "$(printf '%s\n' y q | nexus-fuse undo -p --step 1)"
