@@ -93,6 +93,14 @@ pub fn warn_of_unshared_rights(volume: &Volume, occasion: Occasion, path: &Path)
     }
 }
 
+/// Warns if other grants may still give `user` access to `path`.
+pub fn warn_of_other_grants(volume: &Volume, user: &str, path: RawPath) {
+    match ask_about_members::<Vec<String>>(volume, &MemberQuery::OtherGrants { user: user.to_owned(), path }) {
+        Ok(notices) => notices.iter().flatten().for_each(|notice| warn(notice)),
+        Err(error) => warn(&format!("cannot tell whether other grants still give access: {error}")),
+    }
+}
+
 /// Sends a check, and prints its verdict with the reasons. The exit status is 1 if it is denied.
 pub fn check(volume: &Volume, call: Call<Verdict>, format: Format) -> CommandResult {
     let verdict = volume.call(call)?;

@@ -12,6 +12,8 @@ use super::{LogFilter, RawPath};
 pub enum MemberQuery {
     /// Returns a list of notices about the members that users and grants do not reach.
     Notices { occasion: Occasion, path: RawPath },
+    /// Returns a list of notices about a user's grants that may still give access to a path, here or on other members.
+    OtherGrants { user: String, path: RawPath },
     /// Returns a map from event to member, for the `events` that the log has returned for `filter` and `after`.
     Events { events: Vec<u64>, filter: LogFilter, after: Option<u64> },
 }

@@ -14,12 +14,14 @@ use crate::error::{Error, Result};
 use crate::event_log::{AuditLog, members};
 use crate::host::MountMap;
 use crate::principal::Caller;
+use crate::rebac::{parse_grantee, tuples};
 
 const ADVICE: &str = "To share users and grants, give all members the same PostgreSQL database with --record-store";
 
 pub(super) fn answer(services: &Services, caller: &Caller, query: &MemberQuery, mounts: &MountMap) -> Result<String> {
     match query.clone() {
         MemberQuery::Notices { occasion, path } => to_json(&notices(services, caller, occasion, &path, mounts)?),
+        MemberQuery::OtherGrants { user, path } => to_json(&other_grants(services, caller, &user, &path, mounts)?),
         MemberQuery::Events { events, filter, after } => {
             services.load_for(caller, AuditLog::NAME)?;
             let mut found = members::of(&mut services.db.read()?, &events)?;
@@ -64,6 +66,50 @@ fn notices(
                 mounts.text(&site.path)
             ));
         }
+    }
+    if matches!(occasion, Occasion::Share | Occasion::Join) && notices.is_empty() && services.host.has_records() {
+        for above in path.ancestors().skip(1) {
+            let dir = services.tree.resolve(above)?.node;
+            let object = tuples::file_object(&services.tree.key(dir)?);
+            if dir.zone() == ZoneIndex(0) && !tuples::on(&mut services.db.read()?, &object)?.is_empty() {
+                notices.push(format!(
+                    "the grants on {} apply to the zone only on this node. For the other members, grant on the zone itself",
+                    mounts.text(above)
+                ));
+            }
+        }
+    }
+    Ok(notices)
+}
+
+/// Only admins learn of them, since they are on files that the caller may not see.
+fn other_grants(
+    services: &Services,
+    caller: &Caller,
+    user: &str,
+    path: &RawPath,
+    mounts: &MountMap,
+) -> Result<Vec<String>> {
+    let mut notices = Vec::new();
+    if !caller.is_admin() {
+        return Ok(notices);
+    }
+    let path = mounts.to_volume(&path.0)?;
+    let subject = tuples::subject_object(&parse_grantee(user)?);
+    let grants = tuples::naming(&mut services.db.read()?, &[subject])?;
+    let files: Vec<_> = grants.iter().filter_map(|grant| tuples::file_key(&grant.object)).collect();
+    let user = printable(user);
+    for above in path.ancestors().skip(1) {
+        if files.contains(&services.tree.key(services.tree.resolve(above)?.node)?) {
+            notices.push(format!("{user} still has a grant on {}, which also applies below it", mounts.text(above)));
+        }
+    }
+    let is_shared = services.host.zone_members(services.tree.resolve(&path)?.node.zone()).len() > 1;
+    if is_shared && files.iter().any(|file| services.tree.zone_index(&file.zone).is_none()) {
+        notices.push(format!(
+            "{user} has grants on other nodes' own files. One above the zone still gives access there: check with \
+             `nexus-fuse why` on each member"
+        ));
     }
     Ok(notices)
 }

@@ -7,7 +7,7 @@ use nexus_kernel::util::text::printable;
 use nexus_services::api::Request;
 
 use crate::exit::CommandResult;
-use crate::services::{MountFlag, Occasion, change, warn_of_unshared_rights};
+use crate::services::{MountFlag, Occasion, change, warn_of_other_grants, warn_of_unshared_rights};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -39,6 +39,7 @@ pub fn run(args: &RevokeArgs) -> CommandResult {
     let done = format!("revoked {} on {} from {user}", relation.as_deref().unwrap_or("all grants"), printable(&path.0));
     let status = change(&volume, Request::Revoke { user, relation, path: path.clone() }, &done)?;
     warn_of_unshared_rights(&volume, Occasion::Revoke, &path.0);
+    warn_of_other_grants(&volume, &args.who, path);
     Ok(status)
 }
 

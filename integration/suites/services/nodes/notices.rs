@@ -63,6 +63,12 @@ fn postgres(lab: &Lab) -> Check {
     wait_until("the announcement arrives", TIMEOUT, || Ok(run(&one, "grant bob viewer zone", None).is_ok()))?;
     run(&same, "revoke bob zone", None)?;
     run(&one, "grant bob viewer .", Some("holds only on this node"))?;
+    for (node, notice) in [(&one, "still has a grant on"), (&same, "on other nodes' own files")] {
+        node.ok("grant bob viewer zone")?;
+        run(node, "revoke bob zone", Some(notice))?;
+    }
+    one.root.create(&["other/file"])?;
+    run(&one, "share other", Some("only on this node"))?;
 
     run(&apart, &format!("join {} zone", one.ok("zone invite zone")?.trim()), Some("may not share users and grants"))?;
     run(&one, "grant bob viewer zone", Some(&format!("these members: {}.", member_name(&apart)?))).map(drop)
