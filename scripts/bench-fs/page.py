@@ -101,6 +101,25 @@ SECTIONS = {
             "slowest file while the leader is killed=slowest file while a member is killed",
         ]),
     ]),
+    "zone-commit": Section("--zone-store commit", [
+        Table("Small files", [
+            Column(name, name, "small files: {}") for name in ("strong", "close", "fast", "close/strong", "fast/strong")
+        ], ["untar", "untar with another owner"]),
+    ]),
+    "zone-store": Section("--zone-store speed", [
+        Table("Workload", [
+            Column(name, name) for name in ("strong", "close", "fast", "juicefs", "close/juicefs", "fast/juicefs")
+        ], [
+            "large file: write and fsync", "large file: first read on another node", "small files: untar",
+            "small files: untar and flush", "small files: first read on another node",
+        ]),
+    ]),
+    "zone-capacity": Section("--zone-store capacity", [
+        Table("5 GB on members with 500 MB of disk each", [Column("Speed", "nexus")], [
+            "write and upload", "read and verify, without the writer",
+        ]),
+        Table("Afterwards", [Column("Size", "fact")], ["bucket"]),
+    ]),
     "s3": Section("--store s3 --parts large,tree --runs 2", [
         Table("Workload", [Column("Nexus", "nexus", "S3 {}"), Column("Nexus/reference", "nexus/reference", "S3 {}")], [
             "sequential write", "sequential read cold", "random read 4 KiB cold",
