@@ -34,6 +34,15 @@ pub fn add_to_job(args: &SecretArgs, job: &mut JobSpec, endpoint: fn() -> CodedR
                 "put it in secrets/{name} beside that one's config.toml, or in its variable NEXUS_SECRET_{name}"
             )));
         }
+        for variable in [name.clone(), format!("NEXUS_SECRET_{name}")] {
+            let value = std::env::var(variable).unwrap_or_default();
+            let words = job.command.argv.iter().map(|word| word.0.to_string_lossy());
+            let mut texts = words.chain(job.command.env.values().map(Into::into));
+            if !value.is_empty() && texts.any(|text| text.contains(&value)) {
+                return Err(error!(InvalidInput, "the job's record would have the value of the secret {name}")
+                    .hint(format!("let a shell in the sandbox expand it, as in sh -c '... ${name}'")));
+            }
+        }
     }
     let mut scope = job.rights.scope.decode();
     let dir = scope.write.iter().chain(&job.rights.dir).chain(&scope.read).next();

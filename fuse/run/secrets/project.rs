@@ -58,12 +58,28 @@ impl ProjectFiles {
 
     fn git(&self, dir: &Path) -> Command {
         let mut command = self.environment.command("git");
-        // Of a repository's settings, only fsmonitor would make `config` or `ls-files` start a program.
+        // A repository's settings can make `ls-files` start a program: as fsmonitor, or to fetch a missing tree.
+        command.env("GIT_ALLOW_PROTOCOL", "").env("GIT_NO_LAZY_FETCH", "1");
         command.args(["-c", "core.fsmonitor=", "-c", "safe.directory=*", "--literal-pathspecs", "-C"]).arg(dir);
         command
     }
 
+    /// Git takes a damaged repository for none, so an earlier command could make its remotes and index disappear.
+    fn check_repository(&self) -> CodedResult<()> {
+        let has_repository = |dir: &&Path| dir.join(".git/config").exists() || dir.join(".git").is_file();
+        if self.server.is_none()
+            && let Some(top) = self.dir.ancestors().find(has_repository)
+            && let Ok(output) = self.git(top).args(["--git-dir=.git", "config", "--local", "--list"]).output()
+            && !output.status.success()
+        {
+            return Err(error!(InvalidState, "git cannot read the repository in {}", printable(top))
+                .hint("repair it first, since its remotes decide what a secret may be used for"));
+        }
+        Ok(())
+    }
+
     pub fn remotes(&self) -> CodedResult<Vec<GitRemote>> {
+        self.check_repository()?;
         let mut git = self.git(if self.server.is_some() { Path::new("/") } else { &self.dir });
         git.arg("config");
         if self.server.is_some() {

@@ -146,11 +146,15 @@ END
     holds /mnt/peers/git/me/app.git/refs/heads/agent/a "$(git rev-parse HEAD)"
     holds /mnt/peers/git/me/app.git/refs/heads/main "$(git rev-parse HEAD~)"
     run_refuses 'give --secret NAME@git.example.test' --allow-push main
+    echo damaged >.git/HEAD
+    run_refuses 'git cannot read the repository' --secret $git_secret
 }
 
 tracked_secrets_follow_their_sources_and_refuse_exposed_ones() {
     enter_keyed_project
     dummy_key 1 >~/key
+    keyed --preset shell --secret "$api_secret=file:~/key" <<<'answers "key 1" /; has_no_key ~'
+    HOOK="--require $PWD/hook.js" run_refuses 'its command failed' --secret "$api_secret=command:printenv HOOK"
     dummy_key 0 >~/output
     nexus-fuse run --project . --detach box --secret "$api_secret=file:~/key" --secret 'OTHER@api.example.test=command:cat ~/output'
     keyed_exec <<<'answers "key 1" /; KEY=$OTHER answers "no key" /'
@@ -232,6 +236,7 @@ secrets_work_in_jobs_on_workers_and_in_remote_runs() {
         git push origin "HEAD:agent/$WHO"; fails "not a branch that matches" git push origin HEAD:other'
     fails 'does not have the secret KEY' keyed_job "${flags[@]}" <<<true
     fails 'from its daemon or worker' nexus-fuse job submit --secret $api_secret=command:true -- true
+    KEY=$(dummy_key 1) fails 'record would have' nexus-fuse job submit --secret $api_secret -- echo "$(dummy_key 1)"
     put ~/.config/nexus/secrets/KEY "$(dummy_key 1)"
     put ~/.config/nexus/secrets/TOKEN "$(dummy_key 1)"
     keyed_job "${flags[@]}" --env WHO=job <<<"$work"

@@ -50,7 +50,11 @@ pub fn equip(
     tools::configure_git(sandbox, rules);
     extras.interceptor = Some(Arc::new(interceptor));
 
-    let shown = sandbox.explain_with(extras).map_err(|problem| error!(InvalidInput, "{problem}"))?;
+    // A lasting home shows none of the user's files, but would count as a writable directory of the host.
+    let home_source = extras.home_source.take();
+    let shown = sandbox.explain_with(extras);
+    extras.home_source = home_source;
+    let shown = shown.map_err(|problem| error!(InvalidInput, "{problem}"))?;
     let shown_at = |path: &Path| path.ancestors().find_map(|dir| shown.get(dir));
     if shown_at(tools::BUNDLE.as_ref()) != Some(&Shown::Copy) {
         return Err(error!(InvalidInput, "a secret needs the sandbox's own /run").hint("give only paths below /run"));

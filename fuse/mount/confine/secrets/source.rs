@@ -59,6 +59,10 @@ impl HostEnvironment {
         for (name, value) in std::env::vars_os() {
             let mut parts: Vec<_> = std::env::split_paths(&value).collect();
             parts.retain(|part| !part.is_absolute() || !is_writable(part));
+            // As in `NODE_OPTIONS=--require /project/hook.js` or `PERL5OPT=-I/project/lib`.
+            let has_path =
+                |word: &str| word.split_once('/').is_some_and(|(_, rest)| is_writable(&Path::new("/").join(rest)));
+            parts.retain(|part| part.is_absolute() || !part.to_string_lossy().split_whitespace().any(has_path));
             if !parts.is_empty()
                 && let Ok(value) = std::env::join_paths(parts)
             {
