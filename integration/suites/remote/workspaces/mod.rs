@@ -9,6 +9,7 @@ use nexus_harness::lab::Lab;
 use nexus_harness::ports;
 use nexus_harness::remote::Server;
 use nexus_harness::tool::Tool;
+use nexus_harness::transport::Transport;
 
 const SCRIPTS: [&str; 6] = [
     include_str!("prelude.sh"),
@@ -58,6 +59,8 @@ pub fn with_releases() -> Case {
 fn run(lab: &Lab, test: &str) -> Check {
     let zones = ports::address()?;
     let mut server = Server::with(lab, true, |daemon| {
+        // Only this transport can restart.
+        let daemon = daemon.with_transport(Some(Transport::Device));
         daemon.with_arguments(&["--max-branches", "2", "--lease", "5s", "--listen", &zones])
     })?;
     let script = format!("{}\ntest_{test}", SCRIPTS.concat());

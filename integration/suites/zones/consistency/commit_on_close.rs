@@ -8,18 +8,19 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rustix::fs::FlockOperation;
-use rustix::process::Signal;
-
-use super::write_behind::entries;
-use crate::zones::absences::await_rejected;
-use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
 use nexus_harness::case::Case;
 use nexus_harness::close::close;
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::{CLOSE, Lab};
 use nexus_harness::mount::signal;
 use nexus_harness::tool::{Tool, wait_until};
+use nexus_harness::transport::Transport;
+use rustix::fs::FlockOperation;
+use rustix::process::Signal;
+
+use super::write_behind::entries;
+use crate::zones::absences::await_rejected;
+use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
 
 const TEXT: &[u8] = b"the saved text\n";
 
@@ -37,8 +38,14 @@ pub fn cases() -> Vec<Case> {
 }
 
 fn start(lab: &Lab, mode: &str) -> Check<Nodes> {
+    start_on(lab, mode, None)
+}
+
+fn start_on(lab: &Lab, mode: &str, transport: Option<Transport>) -> Check<Nodes> {
     let members = [("alice", CLOSE), ("bob", CLOSE), ("carol", "consistency=relaxed")];
-    let nodes = members.map(|(name, options)| Node::customised(lab, name, |mount| mount.with_options(options)));
+    let nodes = members.map(|(name, options)| {
+        Node::customised(lab, name, |mount| mount.with_options(options).with_transport(transport))
+    });
     Nodes::of(nodes.into_iter().collect::<Check<_>>()?, &["--mode", mode])
 }
 
@@ -148,7 +155,8 @@ fn machine_lost(lab: &Lab, mode: &str) -> Check {
 
 /// Alice rewrites one file and creates another exclusively. While she is suspended, Bob takes the new file's name.
 fn revoked(lab: &Lab) -> Check {
-    let nodes = start(lab, "strong")?;
+    // Only this transport can restart.
+    let nodes = start_on(lab, "strong", Some(Transport::Device))?;
     let [alice, bob, _] = nodes.0.as_slice() else { fail!("three nodes") };
     // Background work, such as sealing a segment, may commit the changes before Alice is suspended.
     for _ in 0..10 {
