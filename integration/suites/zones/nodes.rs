@@ -142,6 +142,11 @@ impl Nodes {
         Ok(Nodes(nodes))
     }
 
+    /// Waits until new members have finished their first checks, each of which would recall a write delegation.
+    pub fn await_quiescence(&self) -> Check {
+        wait_until("the zone is quiescent", TIMEOUT, || Ok(self.at(0)?.status()?.resting))
+    }
+
     /// Waits until all members have the same state digest.
     pub fn agree(&self) -> Check {
         let mut last = Vec::new();

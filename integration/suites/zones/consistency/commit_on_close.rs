@@ -115,6 +115,7 @@ fn one_entry(lab: &Lab) -> Check {
         println!("    {script}: {used} entries");
         Ok(used)
     };
+    nodes.await_quiescence()?;
     // The first few files earn the delegation.
     for script in ["tar -xf ../files.tar", "cp ../source/* source"] {
         let used = count(script)?;

@@ -194,6 +194,7 @@ pub fn leads(lab: &Lab) -> Check {
 /// A holder that loses its quorum soon gets errors, and what it acknowledged before then survives.
 pub fn without_quorum(lab: &Lab) -> Check {
     let mut nodes = Nodes::customised(lab, 3, |mount| mount.with_options(&format!("{ASYNC},zone_timeout=3")))?;
+    nodes.await_quiescence()?;
     warm_up(&nodes, 0)?;
     let (start_time, zone) = (Instant::now(), nodes.at(0)?.zone.clone());
     // The writer never pauses. How long it succeeds depends on the holder's last contact with the others.
