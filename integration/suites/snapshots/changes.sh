@@ -60,9 +60,10 @@ diff_prints_an_exact_patch_and_escapes_it_on_a_terminal() {
     copy_branch "$OUTSIDE/expected"
     diff -r "$OUTSIDE/copy" "$OUTSIDE/expected"
 
-    shown=$(script -qec "${PROGRAM@Q} diff try -- a" /dev/null)
-    # The progress line comes first, and has escape sequences of its own.
+    shown=$(script -qec "${PROGRAM@Q} diff try --no-pager -- a" /dev/null)
+    # The progress line comes first, and has escape sequences of its own. So have the colours.
     shown=${shown#*diff --git}
+    shown=$(sed -E 's/\x1b\[[0-9;]*m//g' <<<"$shown")
     has $'+\\x1b[2J\\xff\tone\\r' "$shown"
     [[ $shown != *$'\x1b'* ]]
 
