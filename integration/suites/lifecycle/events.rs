@@ -132,6 +132,13 @@ impl Player<'_> {
                 println!("        {work:?}");
                 zone.apply(member, &work).during(format!("{work:?}"))?;
             }
+            if matches!(zone.allowance.fault, Some(Fault::Absent(other) | Fault::CutOff(other)) if other != member) {
+                // In an eventual zone, a member goes offline rather than wait for a slow election.
+                wait_until("its offline changes are merged", Duration::from_secs(60), || {
+                    let log = zone.members.at(member)?.mount.log()?;
+                    Ok(log.rfind("offline; changes go to") <= log.rfind("online; the offline changes"))
+                })?;
+            }
             Ok(())
         })
     }
