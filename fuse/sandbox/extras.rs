@@ -50,6 +50,9 @@ impl Overlay {
 pub struct Extras {
     /// The secrets that the relay puts into the command's requests.
     pub interceptor: Option<Arc<Interceptor>>,
+    /// Init drops its copy of the caller's memory by executing the program again, under this name. The program must
+    /// then call [`resume_init`](crate::resume_init).
+    pub restart_init_as: Option<&'static str>,
     /// None of them is beneath another.
     pub overlays: Vec<Overlay>,
     /// Canonical paths that stay read-only if they are in an overlay.

@@ -55,7 +55,7 @@ pub use error::Error;
 #[doc(hidden)]
 pub use extras::{Extras, Overlay};
 #[doc(hidden)]
-pub use init::replay;
+pub use init::{replay, restart::resume_init};
 pub use monitor::Monitor;
 pub use network::host_sockets;
 pub use nexus_relay as relay;

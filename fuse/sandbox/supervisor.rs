@@ -20,7 +20,7 @@ use rustix::process::WaitOptions;
 use crate::cgroup::Cgroup;
 use crate::channel::{self, Channel, Message};
 use crate::error::{Context, Error};
-use crate::init::{self, Identity, Init};
+use crate::init::{self, Identity, Init, Process, Task};
 use crate::monitor::{Home, Monitor, StatusFile};
 use crate::network::{self, HostNetwork};
 use crate::{Extras, Sandbox, TIMED_OUT, restrict, sys};
@@ -82,18 +82,12 @@ impl Supervisor<'_> {
         namespaces.set(CloneFlags::CLONE_NEWNET, !sandbox.network.is_empty());
         let network = &HostNetwork::read(sandbox);
         let streams = extras.streams.take();
-        let first = Init {
-            streams: streams.as_ref(),
-            sandbox,
-            extras,
-            network,
-            identity,
-            has_job_control,
-            channel: &theirs,
-            sockets: Some(&their_sockets).into(),
-        };
+        let listener = sandbox.detached.as_ref().map(|detached| detached.listener.as_fd());
+        let task = Task::new(sandbox, has_job_control);
+        let process = Process { task, channel: &theirs, sockets: Some(&their_sockets).into(), listener };
+        let first = Init { streams: streams.as_ref(), sandbox, extras, network, identity, process };
         let mut kept = vec![theirs.as_fd(), their_sockets.as_fd()];
-        kept.extend(sandbox.detached.as_ref().map(|detached| detached.listener.as_fd()));
+        kept.extend(listener);
         kept.extend(streams.iter().flatten().map(AsFd::as_fd));
         let init = sys::fork_into(namespaces, &kept, || first.main())
             .map_err(|error| identity.refusal("create namespaces", &error))?;

@@ -31,11 +31,14 @@ pub fn main(new_sandbox: NewSandbox) -> ExitCode {
 
 /// Runs as the child, with the sandbox that the command starts from. An error in its place goes to the parent.
 #[doc(hidden)]
-pub fn run_in(baseline: CodedResult<Sandbox>) -> ExitCode {
-    serve_parent(|command| Ok(Sandbox { command, ..baseline? }))
+pub fn run_in(baseline: fn() -> CodedResult<Sandbox>) -> ExitCode {
+    serve_parent(|command| Ok(Sandbox { command, ..baseline()? }))
 }
 
 fn serve_parent(new_sandbox: impl FnOnce(Vec<OsString>) -> CodedResult<Sandbox>) -> ExitCode {
+    if let Some(status) = nexus_sandbox::resume_init() {
+        return status.into();
+    }
     let Ok(parent) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return ExitCode::FAILURE };
     run(&parent, new_sandbox).map(ExitCode::from).unwrap_or_else(|problem| {
         tell(&parent, &Notice::Failed(problem.to_string()));
@@ -79,6 +82,10 @@ fn run(mut parent: &UnixStream, new_sandbox: impl FnOnce(Vec<OsString>) -> Coded
     }
     set_input(&input.0).map_err(failed)?;
     let mut extras = Extras::default();
+    // The variables have the secrets of other jobs too.
+    if std::env::vars_os().any(|(name, _)| name.to_string_lossy().starts_with(secrets::VARIABLE_PREFIX)) {
+        extras.restart_init_as = Some(super::PROCESS_NAME);
+    }
     if let Some(rules) = secret_rules {
         secrets::equip(&mut sandbox, &mut extras, rules, secrets::sources_of_job(rules)?)?;
     }

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Seek};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Instant;
 
@@ -14,11 +14,11 @@ use rustix::pty::OpenptFlags;
 use rustix::termios::Winsize;
 
 use super::mark::Mark;
-use super::{Init, exit_status, new_command, signal_fd, spawn};
+use super::process::{Process, Task, exit_status, signal_fd, spawn};
 use crate::channel::{Channel, Message};
-use crate::detached::{Detached, Exec, MAX_CLIENTS};
+use crate::detached::{Exec, MAX_CLIENTS};
 use crate::error::{Context, Error};
-use crate::{Sandbox, restrict, sys};
+use crate::{restrict, sys};
 
 struct Client {
     channel: Channel,
@@ -27,47 +27,49 @@ struct Client {
     mark: Option<Mark>,
 }
 
-/// Runs as init until the sandbox is stopped or expires.
-pub fn serve(init: &Init<'_>, detached: &Detached, working_dir: &Path) -> io::Result<u8> {
-    // Whoever has started the sandbox waits for these to be closed.
-    let null = File::options().read(true).write(true).open("/dev/null")?;
-    rustix::stdio::dup2_stdout(&null).and_then(|()| rustix::stdio::dup2_stderr(&null))?;
-    let children = signal_fd(&Signal::SIGCHLD.into())?;
-    let mut clients: Vec<Client> = Vec::new();
-    let mut last_use = Instant::now();
-    let mut accepted = 0;
-    loop {
-        let deadline = last_use.checked_add(detached.expiry).filter(|_| clients.is_empty());
-        let mut fds = vec![init.channel.as_fd(), children.as_fd()];
-        fds.extend(clients.iter().map(|client| client.channel.as_fd()));
-        fds.extend((clients.len() < MAX_CLIENTS).then(|| detached.listener.as_fd()));
-        let ready = init.wait(&fds, deadline)?;
-        if !ready.contains(&true) {
-            return Ok(0);
-        }
-        let mut ready = ready.into_iter();
-        let mut is_ready = || ready.next() == Some(true);
-        if is_ready() && init.channel.receive()?.is_none() {
-            return Ok(0);
-        }
-        let has_ended_child = is_ready();
-        let mut is_stopped = false;
-        clients.retain_mut(|client| {
-            last_use = Instant::now();
-            !is_ready() || client.hear(init.sandbox, working_dir, &mut is_stopped)
-        });
-        if is_stopped {
-            return Ok(0);
-        }
-        if is_ready()
-            && let Ok(socket) = rustix::net::accept_with(&detached.listener, SocketFlags::CLOEXEC)
-        {
-            clients.push(Client { channel: Channel(socket), command: None, mark: Mark::of_client(accepted) });
-            accepted += 1;
-        }
-        if has_ended_child {
-            children.read_signal()?;
-            reap(&mut clients);
+impl Process<'_> {
+    /// Runs as init until the sandbox is stopped or expires.
+    pub(super) fn serve_clients(&self, listener: BorrowedFd<'_>, working_dir: &Path) -> io::Result<u8> {
+        // Whoever has started the sandbox waits for these to be closed.
+        let null = File::options().read(true).write(true).open("/dev/null")?;
+        rustix::stdio::dup2_stdout(&null).and_then(|()| rustix::stdio::dup2_stderr(&null))?;
+        let children = signal_fd(&Signal::SIGCHLD.into())?;
+        let mut clients: Vec<Client> = Vec::new();
+        let mut last_use = Instant::now();
+        let mut accepted = 0;
+        loop {
+            let deadline = last_use.checked_add(self.task.expiry).filter(|_| clients.is_empty());
+            let mut fds = vec![self.channel.as_fd(), children.as_fd()];
+            fds.extend(clients.iter().map(|client| client.channel.as_fd()));
+            fds.extend((clients.len() < MAX_CLIENTS).then_some(listener));
+            let ready = self.wait(&fds, deadline)?;
+            if !ready.contains(&true) {
+                return Ok(0);
+            }
+            let mut ready = ready.into_iter();
+            let mut is_ready = || ready.next() == Some(true);
+            if is_ready() && self.channel.receive()?.is_none() {
+                return Ok(0);
+            }
+            let has_ended_child = is_ready();
+            let mut is_stopped = false;
+            clients.retain_mut(|client| {
+                last_use = Instant::now();
+                !is_ready() || client.hear(&self.task, working_dir, &mut is_stopped)
+            });
+            if is_stopped {
+                return Ok(0);
+            }
+            if is_ready()
+                && let Ok(socket) = rustix::net::accept_with(listener, SocketFlags::CLOEXEC)
+            {
+                clients.push(Client { channel: Channel(socket), command: None, mark: Mark::of_client(accepted) });
+                accepted += 1;
+            }
+            if has_ended_child {
+                children.read_signal()?;
+                reap(&mut clients);
+            }
         }
     }
 }
@@ -83,12 +85,12 @@ fn reap(clients: &mut Vec<Client>) {
 
 impl Client {
     /// Acts on the client's next message. Returns whether the client is still there. Its command does not outlive it.
-    fn hear(&mut self, sandbox: &Sandbox, working_dir: &Path, is_stopped: &mut bool) -> bool {
+    fn hear(&mut self, task: &Task, working_dir: &Path, is_stopped: &mut bool) -> bool {
         let signal_command = |signal| self.command.map(|command| killpg(command, signal));
         match self.channel.receive() {
             Ok(Some((Message::Exec { is_terminal, rows, columns }, fds))) if self.command.is_none() => {
                 let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-                if let Err(error) = self.start(sandbox, working_dir, Streams { is_terminal, size, fds }) {
+                if let Err(error) = self.start(task, working_dir, Streams { is_terminal, size, fds }) {
                     let _ = self.channel.send(&Message::Failed(error), &[]);
                 }
             }
@@ -112,7 +114,7 @@ impl Client {
         }
     }
 
-    fn start(&mut self, sandbox: &Sandbox, working_dir: &Path, streams: Streams) -> Result<(), Error> {
+    fn start(&mut self, task: &Task, working_dir: &Path, streams: Streams) -> Result<(), Error> {
         let mut fds = streams.fds.into_iter();
         let mut next = || fds.next().ok_or_else(|| io::Error::other("a descriptor is missing"));
         let exec = next().and_then(read_exec).context("read the command")?;
@@ -131,7 +133,7 @@ impl Client {
             let stream = terminal.as_ref().filter(|_| is_terminal).map_or_else(&mut next, |it| it.slave.try_clone());
             stream.context("pass on the standard streams")
         });
-        let mut command = new_command(sandbox, &exec.command, &dir)?;
+        let mut command = task.new_command(&exec.command, &dir)?;
         command.envs(exec.env).current_dir(&dir).stdin(input?).stdout(output?).stderr(errors?);
         let controlling = restrict::standard_streams().into_iter().zip(streams.is_terminal).find(|(_, is_it)| *is_it);
         sys::start_session_in(&mut command, controlling.map(|(stream, _)| stream));

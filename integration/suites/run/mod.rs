@@ -178,6 +178,7 @@ const SECRET_CASES: &[&str] = &[
     "secrets in the project are masked or hidden",
     "secrets work in jobs on workers and in remote runs",
 ];
+const SECRETS_IN_MEMORY: &str = "secrets are in the memory of no process inside";
 const STRICT_PYTHON: &str = "tracked secrets work in python313";
 const DENIALS: &str = "what is denied fails at once and sends no packet";
 const LIMITS: &str = "a command that hits a limit suffers alone";
@@ -203,7 +204,13 @@ const FUNCTIONS: &str = concat!(
 
 pub fn cases() -> Vec<Case> {
     // Only root can reach the toolchain, which is in its home directory.
-    let of_root = ["cargo works", STORY, DENIALS, "tracked directories on the mount of root belong to their users"];
+    let of_root = [
+        "cargo works",
+        STORY,
+        DENIALS,
+        SECRETS_IN_MEMORY,
+        "tracked directories on the mount of root belong to their users",
+    ];
     let as_root = CASES.iter().chain(&of_root).map(|name| {
         let case = case(name, ROOT);
         if SAME_FOR_ROOT.contains(name) { case.long() } else { case }
@@ -251,7 +258,7 @@ fn run(lab: &Lab, name: &str, uid: u32) -> Check {
     // They are too long for a variable.
     std::fs::write(scratch.path().join("functions.sh"), FUNCTIONS)?;
     let mut tool = Tool::new("unshare");
-    let has_secrets = SECRET_CASES.contains(&name) || name == STRICT_PYTHON;
+    let has_secrets = SECRET_CASES.contains(&name) || [STRICT_PYTHON, SECRETS_IN_MEMORY].contains(&name);
     if has_secrets {
         tool = tool.env("KEYED_PEERS", include_str!("keyed_peers.py"));
     }

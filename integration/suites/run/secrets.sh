@@ -72,6 +72,42 @@ END
     has 'CONNECT api.example.test:443' "$(cat /mnt/peers/tunnels)"
 }
 
+# Prints where the processes are that have a key in their memory: inside a sandbox, or outside.
+holders_of_keys() {
+    python3 - <<'END'
+import contextlib, glob, os
+places = set()
+for process in glob.glob("/proc/[0-9]*"):
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError), open(f"{process}/mem", "rb", 0) as memory:
+        is_inside = not os.path.samefile(f"{process}/ns/pid", "/proc/self/ns/pid")
+        if not is_inside and b"--detach" not in open(f"{process}/cmdline", "rb").read():
+            continue
+        for area, access, *_ in map(str.split, open(f"{process}/maps")):
+            start, end = (int(address, 16) for address in area.split("-"))
+            if "w" in access and b"dummy-real-key" in os.pread(memory.fileno(), end - start, start):
+                places.add("inside" if is_inside else "outside")
+print(*sorted(places))
+END
+}
+
+# Only root can read the memory of a sandbox's init.
+secrets_are_in_the_memory_of_no_process_inside() {
+    enter_keyed_project
+    put ~/.keys/api "$(dummy_key 2)"
+    KEY=$(dummy_key 1) nexus-fuse run --project . --secret $api_secret --secret "$git_secret=file:$HOME/.keys/api" --detach box
+    keyed_exec <<<'answers "key 1" /'
+
+    mkdir ~/jobs
+    NEXUS_SECRET_KEY=$(dummy_key 1) nexus-fuse mount --data ~/jobs.data ~/jobs
+    nexus-fuse job submit --mount ~/jobs --write ~/jobs -- sh -c "touch $HOME/jobs/started; sleep 600"
+    soon test -e ~/jobs/started
+    has '(outside)' "($(holders_of_keys))"
+    nexus-fuse job cancel --mount ~/jobs 1
+    soon nexus-fuse umount ~/jobs
+    nexus-fuse stop box
+    has input "$(KEY=$(dummy_key 1) nexus-fuse run --project . --secret $api_secret -- cat <<<input)"
+}
+
 python_streams_with_a_secret() {
     KEY=$(dummy_key 1) nexus-fuse run --project . --secret $api_secret -- "$1" - <<'END'
 import os, ssl, urllib.request as web

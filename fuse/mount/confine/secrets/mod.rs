@@ -18,6 +18,9 @@ use nexus_services::api::{AllowedPush, SecretRules};
 use self::source::Reader;
 pub use self::source::{HostEnvironment, SecretSource};
 
+/// Starts the variables in which a daemon or worker has the secrets of its jobs.
+pub(super) const VARIABLE_PREFIX: &str = "NEXUS_SECRET_";
+
 /// By the name of the secret.
 pub type SecretSources = BTreeMap<String, SecretSource>;
 
@@ -49,6 +52,7 @@ pub fn equip(
     tools::trust(sandbox, &roots, interceptor.authority_pem());
     tools::configure_git(sandbox, rules);
     extras.interceptor = Some(Arc::new(interceptor));
+    extras.restart_init_as = Some(super::PROCESS_NAME);
 
     // A lasting home shows none of the user's files, but would count as a writable directory of the host.
     let home_source = extras.home_source.take();
@@ -109,7 +113,7 @@ pub(super) fn sources_of_job(rules: &SecretRules) -> CodedResult<SecretSources> 
         if !SecretRules::is_name(name) {
             return Err(error!(InvalidInput, "{} cannot be the name of a secret", printable(name)));
         }
-        let variable = format!("NEXUS_SECRET_{name}");
+        let variable = format!("{VARIABLE_PREFIX}{name}");
         let file = config.with_file_name("secrets").join(name);
         let source = match std::env::var(&variable) {
             Ok(value) => SecretSource::Fixed(value),
