@@ -181,6 +181,20 @@ SECTIONS = {
             Column(name, name, "frozen: {}") for name in ("run", "git worktree add", "run/git worktree add")
         ], ["a new branch"]),
     ]),
+    "steps": Section("--tracked steps,volume-steps --runs 1", [
+        Table("Whole command, 1,000 steps", [
+            Column("Tracked directory", "run", "steps: {}"), Column("Volume", "run", "volume steps: {}"),
+        ], [
+            "checkpoint, one of the first ten=one of the first", "checkpoint, one of the last ten=one of the last",
+            "the first timeline", "a later timeline", "undo --step",
+        ]),
+    ]),
+    "secret": Section("--tracked secret --runs 3", [
+        Table("Time", [
+            Column("With --env", "env"), Column("With --secret", "secret"),
+            Column("Added", "fact", "added by secret to {}"),
+        ], ["request", "request on a new connection", "run -- true"]),
+    ]),
     "python": Section("--python --runs 5", [
         Table("Sandbox", [
             Column("Python", "python", "python: {}"),
