@@ -12,6 +12,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".nexus")
         .build_transport(false)
+        // Only nexus-remote uses these.
+        .type_attribute(".nexus.fs.v1.Prefetch", HIDDEN)
+        .type_attribute(".nexus.fs.v1.WholeFile", HIDDEN)
         // Only nexus-zone uses these, so they are not part of the Rust API.
         .type_attribute(".nexus.zone.v1.FetchStateRequest", HIDDEN)
         .client_attribute("ZoneRepairService", HIDDEN)

@@ -82,7 +82,7 @@ pub fn is_change(operation: &Operation) -> bool {
         Lookup(_) | Getattr(_) | Readlink(_) | Tmpfile(_) | Read(_) | Flush(_) | Release(_) | Fsync(_) => false,
         Seek(_) | Opendir(_) | Readdir(_) | Statfs(_) | Getxattr(_) | Listxattr(_) => false,
         TestLock(_) | Lock(_) | Unlock(_) => false,
-        Delegate(_) | Undelegate(_) | Reserve(_) | Finish(_) | Describe(_) => false,
+        Delegate(_) | Undelegate(_) | Reserve(_) | Finish(_) | Describe(_) | Prefetch(_) => false,
     }
 }
 
