@@ -124,9 +124,7 @@ impl Suite {
             Suite::Production => production::cases(),
             Suite::Python => python::cases(),
             Suite::Zones => zones::cases(),
-            Suite::Upgrade => {
-                zones::released::cases().into_iter().chain([remote::workspaces::with_releases()]).collect()
-            }
+            Suite::Upgrade => zones::released::cases().into_iter().chain(remote::workspaces::with_releases()).collect(),
             Suite::Guest => guest::cases(),
             Suite::History => history::cases(lab),
             Suite::Lifecycle => lifecycle::cases(lab),

@@ -30,6 +30,9 @@ pub const MAX_GRANTED_FILES: usize = 100_000;
 
 /// The most inode numbers in one reservation.
 pub const MAX_RESERVED: u32 = 4096;
+/// The most files in one prefetch, and the size of the largest. Together they have at most [`MAX_DATA_BYTES`].
+pub const MAX_PREFETCHED_FILES: usize = 256;
+pub const MAX_PREFETCHED_FILE_BYTES: u64 = 128 << 10;
 
 const TYPE_BITS: u32 = 0o170_000;
 const KINDS: [FileKind; 7] = [
@@ -84,6 +87,11 @@ pub fn is_change(operation: &Operation) -> bool {
         TestLock(_) | Lock(_) | Unlock(_) => false,
         Delegate(_) | Undelegate(_) | Reserve(_) | Finish(_) | Describe(_) | Prefetch(_) => false,
     }
+}
+
+/// Whether two states of one file have the same content.
+pub fn is_same_version(one: &Inode, other: &Inode) -> bool {
+    one.ctime == other.ctime && one.mtime == other.mtime && one.size == other.size
 }
 
 /// Whether a listed name is one component. Callers join it to paths on their own machine.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use nexus_harness::proxy::Link;
 use nexus_kernel::command::RenameMode;
+use nexus_kernel::vfs::{OpenFlags, Position};
 use nexus_kernel::{Error, FileSystem, conformance};
 use nexus_remote::{ConnectOptions, Workspace};
 
@@ -87,11 +88,43 @@ fn a_new_server_gets_each_unsent_change_once() {
     put(&client, "unconfirmed", b"2");
     proxy.set(Link::Stalled);
     put(&client, "unsent", b"3");
+    let from = open(&client, "unsent", OpenFlags::READ).unwrap();
+    let to = create(&client, "copy");
+    assert_eq!(client.copy_file_range(CTX, (from.0, from.1, 0), (to.0, to.1, 0), 100), Ok(1));
+    close(&client, from).and(close(&client, to)).unwrap();
     hub.restart();
     proxy.cut();
     proxy.set(Link::Up);
     assert_eq!(client.send_changes(), Ok(()));
-    assert_eq!(["first", "unconfirmed", "unsent"].map(|name| get(&client, name)), [b"1", b"2", b"3"]);
+    assert_eq!(["first", "unconfirmed", "unsent", "copy"].map(|name| get(&client, name)), [b"1", b"2", b"3", b"3"]);
+}
+
+#[test]
+fn a_file_that_changes_while_it_is_prefetched_has_its_new_content() {
+    let hub = Hub::new();
+    for name in ["1", "2", "3", "4", "written", "emptied"] {
+        put(hub.local(), name, b"old");
+    }
+    let (client, proxy) = hub.proxied_client_with(&delegate(&hub));
+    assert_eq!(["1", "2", "3"].map(|name| get(&client, name)), [b"old"; 3]);
+    let round_trips = || client.delegation().unwrap().round_trips;
+    let (file, handle) = open(&client, "written", OpenFlags::WRITE).unwrap();
+    let (reserving, _) = create(&client, "reserves");
+    client.fsync(CTX, reserving, nexus_kernel::vfs::Handle::NONE, false).unwrap();
+    proxy.set(Link::RepliesStalled);
+    std::thread::scope(|scope| {
+        let before = round_trips();
+        scope.spawn(|| get(&client, "4"));
+        wait_until(|| round_trips() > before);
+        scope.spawn(|| {
+            client.write(CTX, file, handle, Position::At(0), b"new").unwrap();
+            open(&client, "emptied", OpenFlags { truncate: true, ..OpenFlags::WRITE }).unwrap();
+        });
+        wait_until(|| round_trips() > before + 1);
+        proxy.set(Link::Up);
+    });
+    assert_eq!(get(&client, "written"), b"new");
+    assert_eq!(get(&client, "emptied"), b"");
 }
 
 #[test]

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 
 pub const CTX: &RequestContext = &RequestContext::ROOT;
 pub const BRANCH: &str = "branch";
+pub const SECRET: &[u8] = &[7; 7777];
 pub const ROOT: FileId = FileId::ROOT;
 pub const WHOLE_FILE: LockRequest =
     LockRequest { owner: 1, flock: false, pid: 0, exclusive: true, start: 0, end: u64::MAX };
@@ -72,7 +73,7 @@ impl Login for Guest {
         Ok(Some(WorkspaceExport {
             export,
             fork: Some(Fork { id: [1; 16], description: BRANCH.to_owned(), forked: Timestamp::default() }),
-            delegator: changes.map(|changes| Box::new(AllRights(changes)) as _),
+            delegator: changes.map(|changes| Box::new(Rights { changes, fs: self.fs.clone() }) as _),
             check: Box::new(|_| Ok(())),
         }))
     }
@@ -82,19 +83,30 @@ impl Login for Guest {
     }
 }
 
-struct AllRights(ClientChanges);
+/// Allows everything but reading the files that have the size of [`SECRET`].
+struct Rights {
+    changes: ClientChanges,
+    fs: Arc<NexusFs>,
+}
 
-impl Delegator for AllRights {
+impl Delegator for Rights {
     fn ruled_names(&self) -> std::result::Result<Vec<Vec<u8>>, Refusal> {
-        self.0.is_alone().then(Vec::new).ok_or(Refusal::Denied("it is shared".to_owned()))
+        self.changes.is_alone().then(Vec::new).ok_or(Refusal::Denied("it is shared".to_owned()))
     }
 
-    fn rights(&self, _: FileId) -> FileRights {
-        FileRights { read: true, write: true }
+    fn rights(&self, file: FileId) -> FileRights {
+        FileRights {
+            read: self.fs.cache().peek(file).is_none_or(|inode| inode.size != SECRET.len() as u64),
+            write: true,
+        }
+    }
+
+    fn record_prefetch(&self, _: FileId) -> Result<()> {
+        Ok(())
     }
 
     fn reserve(&self, sequence: u64, count: usize) -> Result<Vec<u64>> {
-        self.0.reserve(sequence, count)
+        self.changes.reserve(sequence, count)
     }
 
     fn apply(
@@ -104,31 +116,31 @@ impl Delegator for AllRights {
         ino: Option<u64>,
         change: &mut dyn FnMut() -> Result<()>,
     ) -> Result<()> {
-        self.0.apply(sequence, time, ino, change)
+        self.changes.apply(sequence, time, ino, change)
     }
 
     fn apply_awaited(&self, change: &mut dyn FnMut() -> Result<()>) -> Result<()> {
-        self.0.apply_awaited(change)
+        self.changes.apply_awaited(change)
     }
 
     fn check(&self) -> Result<()> {
-        self.0.check()
+        self.changes.check()
     }
 
     fn applied(&self) -> Option<u64> {
-        self.0.applied()
+        self.changes.applied()
     }
 
     fn is_changing(&self) -> bool {
-        self.0.is_changing()
+        self.changes.is_changing()
     }
 
     fn finish(&self) -> Result<()> {
-        self.0.finish()
+        self.changes.finish()
     }
 
     fn lose(&self, reason: &str) -> Result<()> {
-        self.0.lose(reason)
+        self.changes.lose(reason)
     }
 }
 

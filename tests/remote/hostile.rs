@@ -47,7 +47,11 @@ async fn channel(hub: &Hub) -> Channel {
 
 /// Starts a session that sends these requests and stays open.
 async fn send(hub: &Hub, requests: Vec<pb::Request>) -> Streaming<pb::ServerMessage> {
-    let bodies = [Body::Hello(pb::Hello::default())].into_iter().chain(requests.into_iter().map(Body::Request));
+    send_after(hub, pb::Hello::default(), requests).await
+}
+
+async fn send_after(hub: &Hub, hello: pb::Hello, requests: Vec<pb::Request>) -> Streaming<pb::ServerMessage> {
+    let bodies = [Body::Hello(hello)].into_iter().chain(requests.into_iter().map(Body::Request));
     let messages = tokio_stream::iter(bodies.map(|body| pb::ClientMessage { body: Some(body) }));
     let mut client = pb::file_system_client::FileSystemClient::new(channel(hub).await);
     client.session(messages.chain(tokio_stream::pending())).await.unwrap().into_inner()
@@ -123,6 +127,34 @@ fn a_client_that_does_not_read_is_not_served_further_and_holds_nobody_up() {
     assert!(served < 30, "{served} MiB of replies are waiting");
     let answered = (&mut replies).filter_map(|message| message.unwrap().reply).take(200).fold(0, |count, _| count + 1);
     assert_eq!(runtime.block_on(answered), 200);
+}
+
+#[test]
+fn a_prefetch_needs_a_delegation_and_the_right_to_read_and_is_bounded() {
+    let hub = Hub::new();
+    let small = put(hub.local(), "small", b"small").0;
+    let secret = put(hub.local(), "secret", SECRET).0;
+    let largest = put(hub.local(), "largest", &vec![1; 128 << 10]).0;
+    let too_large = put(hub.local(), "too large", &vec![1; (128 << 10) + 1]).0;
+    hub.volume.snapshots().create_branch(Some(ROOT), BRANCH, None).unwrap();
+    let outside = put(hub.local(), "outside", b"outside").0;
+    let prefetch = |slot, files| request(slot, 1, Operation::Prefetch(pb::Prefetch { files }));
+    let requests = vec![
+        prefetch(0, vec![small]),
+        request(1, 1, Operation::Delegate(pb::Empty {})),
+        prefetch(2, vec![small, secret, too_large, outside, 1, u64::MAX]),
+        prefetch(3, vec![largest; 20]),
+        prefetch(4, vec![small; 1000]),
+    ];
+    let workspace = pb::Workspace { branch: BRANCH.to_owned(), client: vec![1; 16].into(), ..Default::default() };
+    let replies: Vec<_> = runtime().block_on(async {
+        let messages = send_after(&hub, pb::Hello { workspace: Some(workspace), ..Default::default() }, requests).await;
+        messages.filter_map(|message| message.unwrap().reply).take(5).collect().await
+    });
+    assert!(replies[0].error.is_some() && replies[0].prefetched.is_empty());
+    assert_eq!(replies[2].prefetched.iter().map(|whole| &*whole.data).collect::<Vec<_>>(), [b"small"]);
+    assert!((1..=8).contains(&replies[3].prefetched.len()));
+    assert!((1..=256).contains(&replies[4].prefetched.len()));
 }
 
 #[test]

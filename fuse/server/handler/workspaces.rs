@@ -286,6 +286,10 @@ impl Delegator for BranchDelegator {
         FileRights { read: allowed.is_some(), write: self.may_write && allowed == Some(Action::Write) }
     }
 
+    fn record_prefetch(&self, file: FileId) -> nexus_kernel::Result<()> {
+        self.rights.record_prefetch(file).map_err(|error| nexus_kernel::Error::Unavailable(error.to_string()))
+    }
+
     fn reserve(&self, sequence: u64, count: usize) -> nexus_kernel::Result<Vec<u64>> {
         self.changes.reserve(sequence, count)
     }

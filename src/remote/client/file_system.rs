@@ -25,6 +25,8 @@ const NONE: Handle = Handle::NONE;
 const EMPTY: pb::Empty = pb::Empty {};
 /// Longer names, link targets and attribute values are invalid, and might not fit into a message.
 const MAX_ARGUMENT_BYTES: usize = 128 << 10;
+/// How many batches of small files a read waits for. Those of other readers may lack its file.
+const MAX_AWAITED_BATCHES: usize = 3;
 
 fn bytes(argument: &[u8]) -> Result<Bytes> {
     (argument.len() <= MAX_ARGUMENT_BYTES).then(|| Bytes::copy_from_slice(argument)).ok_or(Error::TooLong)
@@ -108,14 +110,14 @@ impl RemoteFs {
         matches!(self.readers.lock().get(&handle), Some(Reader::LocalDirectory(_)))
     }
 
-    /// Reads what the client has written, or has on its disk. The handle shows that the server, or its delegation, has
+    /// Reads what the client has in memory or on its disk. The handle shows that the server, or its delegation, has
     /// allowed that.
     fn read_cached(&self, file: FileId, handle: Handle, offset: u64, out: &mut [u8]) -> Option<usize> {
         if !self.wants_delegation && self.disk_cache.is_none() {
             return None;
         }
-        let state = Some(self.link.state()).filter(|state| state.handles.can_read(handle.0))?;
-        if let Some(length) = state.read_written(file, offset, out) {
+        let mut state = Some(self.link.state()).filter(|state| state.handles.can_read(handle.0))?;
+        if let Some(length) = state.read_kept(file, offset, out) {
             return Some(length);
         }
         let content = state.current_content(file)?;
@@ -352,6 +354,14 @@ impl FileSystem for RemoteFs {
         if let Some(length) = self.read_cached(file, handle, offset, out) {
             return Ok(length);
         }
+        for _ in 0..MAX_AWAITED_BATCHES {
+            if !self.wants_delegation || !self.await_prefetch(ctx, file, handle)? {
+                break;
+            }
+            if let Some(length) = self.read_cached(file, handle, offset, out) {
+                return Ok(length);
+            }
+        }
         let mut done = 0;
         for Chunk { range, pending } in self.plan_read(ctx, (file, handle), offset, out.len() as u64)? {
             let reply = match self.link.watch(ctx, &pending).flatten() {
@@ -434,6 +444,9 @@ impl FileSystem for RemoteFs {
         self.drain(ctx, from.0)?;
         let copy =
             pb::Copy { source_handle: from.1.0, source: Some(pb::Range { offset: from.2, length }), offset: to.2 };
+        if let Some(copied) = self.copy_locally(ctx, to.0, to.1, from.0, copy)? {
+            return Ok(copied);
+        }
         Ok(self.call(ctx, (to.0, to.1), Operation::Copy(copy))?.number.min(length))
     }
 

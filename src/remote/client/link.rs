@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -40,6 +41,7 @@ pub struct Link {
     shared: Arc<Shared>,
     runtime: Option<Runtime>,
     timeout: Duration,
+    round_trips: AtomicU64,
 }
 
 struct Shared {
@@ -90,7 +92,7 @@ impl Link {
         runtime.spawn(shared.clone().stay_connected(is_new.then_some(sender)));
         runtime.spawn(shared.clone().send_batches());
         options.token_file.clone().map(|file| runtime.spawn(shared.clone().watch_token(file)));
-        let link = Link { shared, runtime: Some(runtime), timeout: options.timeout };
+        let link = Link { shared, runtime: Some(runtime), timeout: options.timeout, round_trips: AtomicU64::new(0) };
         if is_new {
             first.recv().unwrap_or_else(|error| Err(ConnectError::new(ConnectErrorKind::Unreachable, error)))?;
         }
@@ -106,6 +108,11 @@ impl Link {
         self.shared.state.lock()
     }
 
+    /// How many requests calls have waited for.
+    pub fn round_trips(&self) -> u64 {
+        self.round_trips.load(Ordering::Relaxed)
+    }
+
     /// Has a batch of writes sent once it is due.
     pub fn schedule_batch(&self) {
         self.shared.new_batch.notify_one();
@@ -113,6 +120,9 @@ impl Link {
 
     /// Waits for a call that goes on if the caller gives up.
     pub fn watch(&self, ctx: &RequestContext, pending: &Pending) -> Result<Result<Answer>> {
+        if !pending.completion.is_awaited.swap(true, Ordering::Relaxed) {
+            self.round_trips.fetch_add(1, Ordering::Relaxed);
+        }
         let start = Instant::now();
         loop {
             if let Some(result) = pending.completion.wait_for(POLL_INTERVAL) {
@@ -172,6 +182,12 @@ impl Link {
     pub fn close(&self) {
         let mut state = self.state();
         if !std::mem::replace(&mut state.is_closed, true) {
+            // The end of the session would overtake the opens that the server has yet to log.
+            let is_sending = |state: &mut State| state.delegation.is_ahead() && state.outage.is_none();
+            self.shared.progress.wait_while_for(&mut state, is_sending, self.timeout);
+            if state.delegation.is_ahead() {
+                tracing::warn!("the server has not confirmed the last calls, so its log may lack them");
+            }
             state.send(Body::Goodbye(pb::Empty {}));
             self.shared.progress.wait_while_for(&mut state, |state| state.outage.is_none(), GOODBYE_TIMEOUT);
         }

@@ -194,7 +194,7 @@ impl RemoteFs {
 
     /// Returns the state of the delegation, if one was asked for.
     pub fn delegation(&self) -> Option<DelegationStatus> {
-        self.link.state().delegation_status()
+        self.link.state().delegation_status(self.link.round_trips())
     }
 
     /// Returns the state of the connection, without waiting.

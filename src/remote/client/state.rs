@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -36,6 +37,8 @@ pub struct Answer {
 pub struct Completion {
     result: Mutex<Option<Result<Answer>>>,
     done: Condvar,
+    /// Whether any call has needed the result.
+    pub is_awaited: AtomicBool,
 }
 
 impl Completion {
@@ -338,6 +341,11 @@ impl State {
         let attr = wire::attr_from_wire(reply.content_of.as_ref()).ok();
         if let Some(content) = attr.and_then(|attr| self.content(&attr)) {
             cache.insert(&content, offset, &reply.data);
+        }
+        for whole in &reply.prefetched {
+            if let Some(content) = wire::attr_from_wire(whole.attr.as_ref()).ok().and_then(|attr| self.content(&attr)) {
+                cache.insert(&content, 0, &whole.data);
+            }
         }
     }
 

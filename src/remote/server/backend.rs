@@ -163,6 +163,12 @@ pub trait Delegator: Send + Sync {
     /// The client's rights on a file.
     fn rights(&self, file: FileId) -> FileRights;
 
+    /// Logs that a file is sent to the client without an open. If this fails, it is not sent.
+    #[doc(hidden)]
+    fn record_prefetch(&self, _file: FileId) -> nexus_kernel::Result<()> {
+        Err(nexus_kernel::Error::NotSupported)
+    }
+
     /// Records that changes are to come, and returns inode numbers for them in ascending order.
     fn reserve(&self, sequence: u64, count: usize) -> nexus_kernel::Result<Vec<u64>>;
 

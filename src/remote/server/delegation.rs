@@ -61,7 +61,13 @@ impl Delegation {
                 let ruled_names: Vec<Bytes> = names.into_iter().map(Bytes::from).collect();
                 *self.ruled_names.lock() = ruled_names.clone();
                 let handles = u32::try_from(max_handles).unwrap_or(u32::MAX);
-                pb::Delegation { ruled_names, handles, ..pb::Delegation::default() }
+                pb::Delegation {
+                    ruled_names,
+                    handles,
+                    serves_prefetch: true,
+                    completes_copies: true,
+                    ..pb::Delegation::default()
+                }
             }
             Err(refusal) => {
                 self.is_held.store(was_held, Ordering::SeqCst);

@@ -8,10 +8,11 @@ use nexus_kernel::fs::{Attr, DirEntry, LockRequest, LockTicket, Seek, XattrFlags
 use nexus_kernel::model::mode::{S_ISGID, S_ISUID, S_ISVTX};
 use nexus_kernel::model::{FileKind, Inode, LAST_BYTE, MAX_FILE_BYTES, Protection, XATTR_ACL_ACCESS};
 use nexus_kernel::vfs::{Barrier, CachePolicy, Groups, Handle, OpenFlags, Opened, Position, Resolved, is_attached};
-use nexus_kernel::{Clock, Error, FileId, RequestContext, Result, SystemClock};
+use nexus_kernel::{Clock, Error, FileId, FileSystem, RequestContext, Result, SystemClock};
 
 use super::files::{Files, Open};
 use super::outbox::{Offer, Since};
+use super::prefetch::prefetch;
 use crate::wire::{self, Code, MAX_DATA_BYTES, Operation, pb};
 
 /// How much content the reply to a read-only open has.
@@ -27,6 +28,7 @@ pub fn reply_bytes(request: &pb::Request) -> usize {
         Some(Operation::Read(range)) => range.length.min(MAX_DATA_BYTES as u64) as usize,
         Some(Operation::Opendir(_) | Operation::Readdir(_)) => PAGE_ENTRIES << 10,
         Some(Operation::Describe(describe)) if describe.budget > 0 => 4 << 20,
+        Some(Operation::Prefetch(_)) => MAX_DATA_BYTES + (wire::MAX_PREFETCHED_FILES << 8),
         Some(Operation::Open(_)) if request.skips_content => 4096,
         Some(Operation::Open(_) | Operation::Getxattr(_) | Operation::Listxattr(_) | Operation::Reserve(_)) => {
             INLINE_BYTES
@@ -84,6 +86,7 @@ impl Execution<'_> {
             (Operation::Reserve(count), _) => self.reply = delegation()?.reserve(files, sequence, *count)?,
             (Operation::Finish(lost), _) => delegation()?.finish(lost)?,
             (Operation::Describe(describe), _) => self.reply = delegation()?.describe(files, describe)?,
+            (Operation::Prefetch(wanted), _) => self.reply.prefetched = prefetch(files, delegation()?, wanted)?,
             (_, Some(pb::Prediction { time, ino })) if wire::is_change(operation) => {
                 let ino = Some(ino).filter(|ino| *ino != 0);
                 delegation()?
@@ -287,18 +290,7 @@ impl Execution<'_> {
                 self.reply.data = self.read(ctx, open, range.offset, length.ok_or(Error::Invalid)?)?;
             }
             Operation::Write(write) => {
-                self.reply.number = self.change(&[file], || {
-                    let mut done = 0;
-                    // The client has told its caller that all of it is written.
-                    while let Some(rest) = write.data.get(done..).filter(|rest| !rest.is_empty()) {
-                        let at = write.offset.map(|offset| Position::At(offset.saturating_add(done as u64)));
-                        match fs.write(ctx, file, handle, at.unwrap_or(Position::End), rest)? {
-                            0 => return Err(Error::NoSpace),
-                            written => done += written,
-                        }
-                    }
-                    Ok(done as u64)
-                })?;
+                self.reply.number = self.change(&[file], || write_all(fs, ctx, open, write.offset, &write.data))?;
             }
             Operation::Flush(owner) => {
                 let flush = || fs.flush(ctx, file, handle, self.files.lock_owner(*owner));
@@ -319,7 +311,11 @@ impl Execution<'_> {
                 source.flags.filter(|flags| flags.read).ok_or(Error::BadHandle)?;
                 let (from, to) = ((source.file, source.handle, range.offset), (file, handle, copy.offset));
                 let length = range.length.min(MAX_COPY_BYTES);
-                self.reply.number = self.change(&[file], || fs.copy_file_range(ctx, from, to, length))?;
+                self.reply.number = if self.request.prediction.is_some() {
+                    self.change(&[file], || copy_all(fs, ctx, source, range, open, copy.offset))?
+                } else {
+                    self.change(&[file], || fs.copy_file_range(ctx, from, to, length))?
+                };
             }
             Operation::Lock(lock) => {
                 fs.lock(ctx, file, handle, &self.lock(lock)?, lock.wait)?;
@@ -388,14 +384,14 @@ impl Execution<'_> {
 
     fn read(&mut self, ctx: &RequestContext<'_>, open: Open, offset: u64, length: usize) -> Result<Bytes> {
         let fs = self.files.fs();
-        let version = |inode: &Inode| (inode.ctime, inode.mtime, inode.size);
         let is_reader = open.flags.is_some_and(|flags| !flags.write) && !is_attached(open.file);
         // While the clock is behind a file's ctime, a further change could leave that as it is.
         let before = is_reader.then(|| fs.cache().peek(open.file)).flatten().filter(|it| it.ctime < SystemClock.now());
         let mut data = vec![0; length];
         let read = fs.read(ctx, open.file, open.handle, offset.min(MAX_FILE_BYTES), &mut data)?;
         data.truncate(read);
-        let after = before.filter(|before| fs.cache().peek(open.file).as_ref().map(version) == Some(version(before)));
+        let after =
+            before.filter(|before| fs.cache().peek(open.file).is_some_and(|now| wire::is_same_version(before, &now)));
         let id = self.files.zones.to_client(open.file)?;
         self.reply.content_of = after.map(|inode| wire::attr_to_wire(id, &inode));
         Ok(data.into())
@@ -531,6 +527,44 @@ impl Execution<'_> {
     fn writing<'c>(&self, ctx: &RequestContext<'c>) -> RequestContext<'c> {
         ctx.with_drops_privileges(ctx.drops_privileges || !self.is_admin)
     }
+}
+
+/// Writes all of `data`, since the client has told its caller that it is written. Without an offset, it appends.
+fn write_all(fs: &dyn FileSystem, ctx: &RequestContext<'_>, to: Open, offset: Option<u64>, data: &[u8]) -> Result<u64> {
+    let mut done = 0;
+    while let Some(rest) = data.get(done..).filter(|rest| !rest.is_empty()) {
+        let at = offset.map(|offset| Position::At(offset.saturating_add(done as u64)));
+        match fs.write(ctx, to.file, to.handle, at.unwrap_or(Position::End), rest)? {
+            0 => return Err(Error::NoSpace),
+            written => done += written,
+        }
+    }
+    Ok(done as u64)
+}
+
+/// Makes a predicted copy. Its program cannot fall back to reading and writing any more, so that is done here.
+fn copy_all(
+    fs: &dyn FileSystem,
+    ctx: &RequestContext<'_>,
+    from: Open,
+    range: pb::Range,
+    to: Open,
+    offset: u64,
+) -> Result<u64> {
+    if range.length > MAX_DATA_BYTES as u64 || range.offset > MAX_FILE_BYTES {
+        return Err(Error::Invalid);
+    }
+    match fs.copy_file_range(ctx, (from.file, from.handle, range.offset), (to.file, to.handle, offset), range.length) {
+        Ok(copied) if copied == range.length => return Ok(copied),
+        // Files in different stores cannot share content.
+        Ok(_) | Err(Error::CrossZone) => {}
+        Err(error) => return Err(error),
+    }
+    let mut data = vec![0; range.length as usize];
+    if fs.read(ctx, from.file, from.handle, range.offset, &mut data)? != data.len() {
+        return Err(Error::Stale);
+    }
+    write_all(fs, ctx, to, Some(offset), &data)
 }
 
 fn creates_file(operation: &Operation) -> bool {

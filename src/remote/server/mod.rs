@@ -9,6 +9,7 @@
 //! outbox        grants, revocations and replies
 //! delegation    what a client that is alone in a branch may know and do
 //! recall        taking that back
+//! prefetch      small files in batches, for such a client
 //! saved         a session across a restart
 //! ```
 
@@ -19,6 +20,7 @@ mod execute;
 mod files;
 pub mod fuzz;
 mod outbox;
+mod prefetch;
 mod quota;
 mod recall;
 mod saved;

@@ -18,6 +18,8 @@ use crate::wire::{MAX_GRANTED_FILES, pb};
 const SLOTS: usize = 1024;
 /// How many moves of files are remembered. A path that is older than all of them is refused.
 const MAX_MOVES: usize = 256;
+/// The most replies that wait for a later one. The client's other slots keep the session busy meanwhile.
+const MAX_DEFERRED: usize = 32;
 /// How long a removed file is kept for a client that has just looked it up.
 const REMOVAL_DELAY: Duration = Duration::from_secs(2);
 
@@ -167,6 +169,17 @@ impl Outbox {
         if let Some(message) = self.take_next() {
             self.queue.push_back((message, permit));
         }
+    }
+
+    /// Calls `queue`, whose message may wait for the next one, which must come soon. Sending a small reply by itself costs
+    /// nearly as much as running its request.
+    pub fn defer(&mut self, queue: impl FnOnce(&mut Outbox)) {
+        if self.queue.len() >= MAX_DEFERRED {
+            return queue(self);
+        }
+        let waker = self.waker.take();
+        queue(self);
+        self.waker = waker;
     }
 
     fn grant(

@@ -31,6 +31,8 @@ const BUDGET_BYTES: usize = 8 << 20;
 /// a quorum thus leave the other zones alone.
 const MAX_RUNNING: usize = 8;
 const MAX_GROUPS: usize = 64;
+/// A larger write is answered at once, because the reply frees memory that the next ones wait for.
+const MAX_DEFERRED_WRITE_BYTES: usize = 64 << 10;
 /// How long a goodbye waits for requests that are still running. The client waits longer for the answer.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -413,10 +415,19 @@ impl ClientSession {
         reply: pb::Reply,
         send: impl FnOnce(&mut Outbox, pb::Reply, Option<OwnedSemaphorePermit>),
     ) {
-        use Operation::{Describe, Getxattr, Listxattr, Opendir, Read, Readdir, Readlink};
+        use Operation::{Describe, Getxattr, Listxattr, Opendir, Prefetch, Read, Readdir, Readlink};
         let runs_again = matches!(
             request.operation,
-            Some(Describe(_) | Read(_) | Readlink(_) | Opendir(_) | Readdir(_) | Getxattr(_) | Listxattr(_))
+            Some(
+                Describe(_)
+                    | Prefetch(_)
+                    | Read(_)
+                    | Readlink(_)
+                    | Opendir(_)
+                    | Readdir(_)
+                    | Getxattr(_)
+                    | Listxattr(_)
+            )
         );
         let (mut state, mut outbox) = (self.state.lock(), self.outbox.lock());
         let is_postponed = state.is_paused
@@ -429,7 +440,21 @@ impl ClientSession {
             };
             (slot.cancel, slot.reply, slot.answered_on) = (None, (!runs_again).then(kept), outbox.connection());
         }
-        send(&mut outbox, reply, Some(permit));
+        let is_followed = self.is_serial && state.queue.front().is_some_and(|next| is_background(&next.request));
+        if is_followed && is_background(&request) && reply.error.is_none() {
+            outbox.defer(|outbox| send(outbox, reply, Some(permit)));
+        } else {
+            send(&mut outbox, reply, Some(permit));
+        }
+    }
+}
+
+/// Whether a request is small, and no program waits for its reply.
+fn is_background(request: &pb::Request) -> bool {
+    match &request.operation {
+        Some(Operation::Release(_)) => true,
+        Some(Operation::Write(write)) if write.data.len() > MAX_DEFERRED_WRITE_BYTES => false,
+        _ => request.prediction.is_some(),
     }
 }
 

@@ -251,9 +251,16 @@ impl Event {
         "gap",
     ];
 
-    /// [`Event::OPS`], and the operations of connections, held changes and requests.
+    /// A file was sent to a client, whether or not a program there has opened it.
+    pub(crate) const PREFETCH_OP: &str = "prefetch";
+
+    /// [`Event::OPS`], and the operations of connections, held changes, requests and prefetching.
     pub fn all_ops() -> Vec<&'static str> {
-        [&Event::OPS[..], &[super::Connection::OP, super::Holding::OP, super::Connection::REQUEST_OP]].concat()
+        [
+            &Event::OPS[..],
+            &[super::Connection::OP, super::Holding::OP, super::Connection::REQUEST_OP, Event::PREFETCH_OP],
+        ]
+        .concat()
     }
 }
 

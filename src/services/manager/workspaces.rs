@@ -91,6 +91,12 @@ impl DelegatedRights {
         let rights = self.session.viewpoint().and_then(|view| view.delegated_rights(file)).ok()?;
         [Action::Write, Action::Read].into_iter().find(|action| rights.read && rights.allows(*action))
     }
+
+    /// Records that a file is sent to the client without an open. Fails if it may not be read.
+    #[doc(hidden)]
+    pub fn record_prefetch(&self, file: FileId) -> Result<()> {
+        self.session.record_prefetch(file)
+    }
 }
 
 /// What a caller may change in the live files.

@@ -13,7 +13,7 @@ use parking_lot::{Mutex, RwLock};
 use super::Namespaces;
 use super::open_files::OpenFile;
 use super::viewpoint::{BucketNames, Place, Viewpoint};
-use crate::api::Connection;
+use crate::api::{Connection, Event};
 use crate::error::{Error, Result};
 use crate::event_log::BRANCH_MARK;
 use crate::principal::Principal;
@@ -211,6 +211,15 @@ impl ViewSession {
         }
         reads.insert(key, Instant::now());
         Ok(())
+    }
+
+    /// Records that a file is sent to a client without an open. Fails if it may not be read.
+    pub fn record_prefetch(&self, file: FileId) -> Result<()> {
+        let place = self.viewpoint()?.locate(file)?;
+        if !place.standing.rights.read {
+            return Err(Error::Denied("the file may not be read".into()));
+        }
+        self.record(Event::PREFETCH_OP, &place, None, "")
     }
 
     /// Remembers where a regular file was found.

@@ -11,11 +11,12 @@ use nexus_harness::remote::Server;
 use nexus_harness::tool::Tool;
 use nexus_harness::transport::Transport;
 
-const SCRIPTS: [&str; 6] = [
+const SCRIPTS: [&str; 7] = [
     include_str!("prelude.sh"),
     include_str!("rights.sh"),
     include_str!("runs.sh"),
     include_str!("delegations.sh"),
+    include_str!("round_trips.sh"),
     include_str!("daemons.sh"),
     include_str!("life_cycle.sh"),
 ];
@@ -40,6 +41,11 @@ pub fn cases(_: &Lab) -> Vec<Case> {
         case("an ordinary user runs a command with a disk cache", "ordinary_user"),
         case("git, make and SQLite work under a delegation", "programs"),
         case("a delegation is recalled, and its opens are logged", "recall"),
+        case("grep, git status and cp take few round trips", "few_round_trips"),
+        case("prefetching stays within the rights, and is logged", "prefetch_rights"),
+        case("prefetching serves no stale content", "prefetch_changes"),
+        case("a delegated copy reaches another store", "copy_between_stores"),
+        case("a path through a large directory does not list it", "large_directory"),
         case("a full quota fails the write or blocks the merge", "full_quota"),
         case("the disk cache is shared, bounded and verified", "disk_cache"),
         case("a client's daemon restarts under open files", "restart"),
@@ -49,10 +55,16 @@ pub fn cases(_: &Lab) -> Vec<Case> {
     cases
 }
 
-/// The case of the upgrade suite.
-pub fn with_releases() -> Case {
-    Case::new("cdc5c94e: its clients open a branch by token, and its server refuses one", |lab| run(lab, "released"))
-        .requires(|lab| lab.needs_tool(&lab.releases.join("cdc5c94e/nexus-fuse").to_string_lossy()))
+/// The cases of the upgrade suite.
+pub fn with_releases() -> [Case; 2] {
+    [
+        Case::new("cdc5c94e: its clients open a branch by token, and its server refuses one", |lab| {
+            run(lab, "released")
+        })
+        .requires(|lab| lab.needs_tool(&lab.releases.join("cdc5c94e/nexus-fuse").to_string_lossy())),
+        Case::new("4ab2dbd9: a delegation works with its client and its server", |lab| run(lab, "released_delegation"))
+            .requires(|lab| lab.needs_tool(&lab.releases.join("4ab2dbd9/nexus-fuse").to_string_lossy())),
+    ]
 }
 
 /// Runs a function of the scripts against a server that has a mount of its own.
@@ -69,6 +81,7 @@ fn run(lab: &Lab, test: &str) -> Check {
         .within(server.scratch.subdir("client")?)
         .env("PROGRAM", &lab.binary)
         .env("RELEASED", lab.releases.join("cdc5c94e/nexus-fuse"))
+        .env("RELEASED_0_2", lab.releases.join("4ab2dbd9/nexus-fuse"))
         .env("SERVER", server.address())
         .env("DATA", server.daemon.data())
         .env("HUB", server.daemon.point())

@@ -105,7 +105,11 @@ impl RemoteFs {
                 b"." => Some(dir),
                 b".." => Some(state.listing(dir)?.parent),
                 name => {
-                    require(Name::new(name).is_ok())?;
+                    require(Name::new(name).is_ok() && state.node(dir)?.attr.inode.is_dir())?;
+                    if state.delegation.tree.take_single_lookup(dir) {
+                        return Err(Obstacle::Unpredictable);
+                    }
+                    state.delegation.tree.note_use(dir, 1);
                     state.listing(dir)?.entries.get(name).map(|entry| entry.file)
                 }
             };
@@ -228,6 +232,17 @@ impl RemoteFs {
         self.locally(ctx, |state| state.predict_write(request(state, ctx, file, handle), at, data))
     }
 
+    pub(in crate::client) fn copy_locally(
+        &self,
+        ctx: &RequestContext,
+        file: FileId,
+        handle: Handle,
+        from: FileId,
+        copy: pb::Copy,
+    ) -> Result<Option<u64>> {
+        self.locally(ctx, |state| state.predict_copy(request(state, ctx, file, handle), from, copy))
+    }
+
     /// Whether a directory can be opened without the server.
     pub(in crate::client) fn lists_locally(&self, ctx: &RequestContext, dir: FileId) -> Result<bool> {
         Ok(self.locally(ctx, |state| state.listing(dir).map(drop))?.is_some())
@@ -236,6 +251,7 @@ impl RemoteFs {
     /// Reads a whole directory, from the tree if that still can.
     pub(in crate::client) fn list_whole(&self, ctx: &RequestContext, dir: FileId) -> Result<ListedDirectory> {
         let cached = self.locally(ctx, |state| {
+            state.delegation.tree.note_use(dir, usize::MAX);
             let listing = state.listing(dir)?;
             let own = [(".", dir), ("..", listing.parent)];
             let own = own.map(|(name, node)| listed(name.into(), node, FileKind::Directory));

@@ -4,7 +4,8 @@
 //! mod        getting and losing the delegation; reservations; failures
 //! tree       the cached files and directories
 //! predict    the effect of each change on the tree
-//! written    the content that the client has written
+//! contents   the content that the client has written or prefetched
+//! prefetch   fetching small files in batches
 //! calls      the calls of a file system, which wait until they can be answered locally
 //! ```
 //!
@@ -24,9 +25,10 @@
 //! before it, such as the rename of a file whose content was lost.
 
 mod calls;
+mod contents;
 mod predict;
+mod prefetch;
 mod tree;
-mod written;
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -39,8 +41,9 @@ use super::state::{Audience, Pending, State};
 use super::writes::{BATCH_DELAY, MAX_IN_FLIGHT_BYTES, cost};
 use crate::wire::{self, Operation, pb};
 pub use calls::ListedDirectory;
-use tree::{Tree, is_in_branch};
-use written::Written;
+use contents::Contents;
+use prefetch::Prefetching;
+use tree::{PrefetchStage, Tree, is_in_branch};
 
 /// How long Linux may cache what the tree has. A recall takes that long.
 const LINUX_TTL: Duration = Duration::from_secs(1);
@@ -63,12 +66,22 @@ pub struct DelegationStatus {
     pub refusal: Option<String>,
     /// Why changes were lost after they had been reported as done. The client then refuses all further ones.
     pub lost: Option<String>,
+    /// How many requests calls have waited for.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub round_trips: u64,
+    /// How many files the client has the attributes of.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub known_files: u64,
 }
 
 /// What the server has said when it gave the delegation.
 struct Terms {
     ruled_names: Vec<Bytes>,
     max_handles: usize,
+    serves_prefetch: bool,
+    completes_copies: bool,
 }
 
 struct Reservation {
@@ -123,8 +136,9 @@ pub struct Delegation {
     pub client: Bytes,
     terms: Option<Terms>,
     tree: Tree,
-    /// It has only files of which every change was predicted.
-    written: Written,
+    /// A change that is not predicted removes its file from here.
+    contents: Contents,
+    prefetching: Prefetching,
     /// Grows when the tree is dropped, so that the replies to earlier requests are not added to the next.
     pub epoch: u64,
     /// The `delegate` or `reserve` that is in flight.
@@ -192,7 +206,8 @@ impl Delegation {
 
     fn drop_tree(&mut self) {
         self.tree = Tree::default();
-        self.written = Written::default();
+        self.contents = Contents::default();
+        self.prefetching = Prefetching::default();
         self.epoch += 1;
     }
 
@@ -213,22 +228,25 @@ impl State {
         self.delegation.tree.nodes.get(&file).filter(|_| self.is_delegated(file)).map(|node| node.attr)
     }
 
-    /// Reads what the client has written itself, if it has kept that.
-    pub fn read_written(&self, file: FileId, offset: u64, out: &mut [u8]) -> Option<usize> {
+    /// Reads what the client has written or prefetched, if it has kept that.
+    pub fn read_kept(&mut self, file: FileId, offset: u64, out: &mut [u8]) -> Option<usize> {
+        self.delegation.note_read(file);
         let content =
-            self.delegation.written.get(file).filter(|_| self.is_delegated(file) && !self.writes.is_dirty(file))?;
+            self.delegation.contents.get(file).filter(|_| self.is_delegated(file) && !self.writes.is_dirty(file))?;
         let rest = content.get(usize::try_from(offset).ok()?..).unwrap_or_default();
         let length = rest.len().min(out.len());
         out.get_mut(..length)?.copy_from_slice(rest.get(..length)?);
         Some(length)
     }
 
-    pub fn delegation_status(&self) -> Option<DelegationStatus> {
+    pub fn delegation_status(&self, round_trips: u64) -> Option<DelegationStatus> {
         let Delegation { refusal, failure, .. } = &self.delegation;
         self.delegation.is_wanted().then(|| DelegationStatus {
             is_held: self.is_delegated(FileId::ROOT),
             refusal: refusal.clone(),
             lost: failure.as_ref().map(ToString::to_string),
+            round_trips,
+            known_files: self.delegation.tree.nodes.len() as u64,
         })
     }
 
@@ -273,7 +291,8 @@ impl State {
             Some(_) => self.delegation.in_flight_bytes += cost(request),
             None if request.operation.as_ref().is_some_and(wire::is_change) => {
                 self.delegation.unpredicted += 1;
-                self.delegation.written.remove(FileId(request.file));
+                self.delegation.contents.remove(FileId(request.file));
+                self.delegation.tree.advance(FileId(request.file), PrefetchStage::InFlight, PrefetchStage::Done);
             }
             None => {}
         }
@@ -330,6 +349,9 @@ impl State {
                 delegation.asking = None;
                 self.accept_reservation(result);
             }
+            (Some(Operation::Prefetch(wanted)), _) if is_current => {
+                delegation.accept_prefetched(wanted, result.as_ref().map_or(&[], |reply| &reply.prefetched));
+            }
             (Some(Operation::Describe(describe)), Ok(reply)) if is_current && delegation.terms.is_some() => {
                 if delegation.tree.is_full() {
                     delegation.drop_tree();
@@ -345,7 +367,12 @@ impl State {
         let delegation = &mut self.delegation;
         let refusal = match result.as_ref().map(|reply| reply.delegation.clone().unwrap_or_default()) {
             Ok(terms) if terms.refusal.is_empty() && terms.handles > 0 => {
-                delegation.terms = Some(Terms { ruled_names: terms.ruled_names, max_handles: terms.handles as usize });
+                delegation.terms = Some(Terms {
+                    ruled_names: terms.ruled_names,
+                    max_handles: terms.handles as usize,
+                    serves_prefetch: terms.serves_prefetch,
+                    completes_copies: terms.completes_copies,
+                });
                 delegation.refusal = None;
                 delegation.return_at = None;
                 return;

@@ -87,7 +87,7 @@ impl State {
         require(self.is_delegated(dir))?;
         let tree = &self.delegation.tree;
         let obstacle = || if tree.knows(dir, true) { Obstacle::Unpredictable } else { Obstacle::Unlisted(dir) };
-        tree.listing(dir).ok_or_else(obstacle)
+        tree.listings.get(&dir).ok_or_else(obstacle)
     }
 
     /// Returns a file that may be changed.
@@ -191,7 +191,7 @@ impl State {
         let tree = &mut self.delegation.tree;
         if tree.nodes.get(&file).is_some_and(|node| node.attr.inode.nlink == 0) && !self.handles.is_open(file) {
             tree.remove(file);
-            self.delegation.written.remove(file);
+            self.delegation.contents.remove(file);
         }
     }
 
@@ -242,8 +242,7 @@ impl State {
         let target = mknod.target.clone();
         let tree = &mut self.delegation.tree;
         tree.insert(Node { attr, target, parent: Some(dir), depth: parent.depth + 1, ..parent });
-        tree.listings
-            .extend(is_dir.then(|| (file, Listing { parent: dir, entries: HashMap::new(), is_unused: false.into() })));
+        tree.listings.extend(is_dir.then(|| (file, Listing { parent: dir, entries: HashMap::new(), unused: 0 })));
         self.add_name(dir, &mknod.name, Entry { file, kind }, stamp.time)?;
         let operation = match flags {
             Some(flags) => {
@@ -327,7 +326,7 @@ impl State {
         require(change.size.is_none_or(|size| old.kind == FileKind::Regular && is_plain_size(size)))?;
         let stamp = self.stamp(Demand::default())?;
         if let Some(size) = change.size {
-            self.delegation.written.resize(file, size);
+            self.delegation.contents.resize(file, size);
             self.handles.changed(file);
         }
         self.send_predicted(request, stamp, Operation::Setattr(wire::set_attr_to_wire(change)));
@@ -345,6 +344,39 @@ impl State {
             inode.mtime = change.mtime.map_or(inode.mtime, time);
             inode.ctime = stamp.time;
         })
+    }
+
+    /// Appends up to [`MAX_DATA_BYTES`] of another file that has no holes, as `cp` does. Returns how much.
+    pub(super) fn predict_copy(&mut self, request: pb::Request, from: FileId, copy: pb::Copy) -> Local<u64> {
+        let file = FileId(request.file);
+        let range = copy.source.unwrap_or_default();
+        let source = self.node(from)?.attr.inode;
+        let size = self.writable(file)?.attr.inode.size;
+        require(self.handles.can_read(copy.source_handle) && self.handles.check_write(request.handle).is_ok())?;
+        require(from != file && !self.writes.is_dirty(from) && !self.writes.is_dirty(file))?;
+        require(self.delegation.terms.as_ref().is_some_and(|terms| terms.completes_copies))?;
+        let length = range.length.min(source.size.saturating_sub(range.offset));
+        if length == 0 {
+            return Ok(0);
+        }
+        require(
+            length <= MAX_DATA_BYTES as u64 && copy.offset == size && size.saturating_add(length) <= MAX_FILE_BYTES,
+        )?;
+        // A new session could not open a source again that has no name, or may no longer be read.
+        require(source.allocated == source.size && source.nlink > 0 && self.node(from)?.may_read)?;
+        self.note_if_unlinked(file);
+        let stamp = self.stamp(Demand { bytes: length, ..Demand::default() })?;
+        self.handles.changed(file);
+        self.delegation.contents.remove(file);
+        let copy = pb::Copy { source: Some(pb::Range { length, ..range }), ..copy };
+        self.send_predicted(request, stamp, Operation::Copy(copy));
+        self.update(file, |inode| {
+            inode.size += length;
+            inode.allocated += length;
+            inode.mtime = stamp.time;
+            inode.ctime = stamp.time;
+        })?;
+        Ok(length)
     }
 
     /// Adds up to [`MAX_DATA_BYTES`] to the batch of writes.
@@ -374,8 +406,8 @@ impl State {
         }
         self.handles.changed(file);
         match self.writes.is_dirty(file) {
-            true => self.delegation.written.remove(file),
-            false => self.delegation.written.write(file, size, offset, data),
+            true => self.delegation.contents.remove(file),
+            false => self.delegation.contents.write(file, size, offset, data),
         }
         self.update(file, |inode| {
             // Within the old size this is an estimate, since the client does not know the holes.

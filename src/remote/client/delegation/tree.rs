@@ -1,6 +1,5 @@
 //! [`Tree`]: what the holder of a delegation knows of its branch. Nobody else changes the branch, so it never expires.
 
-use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
@@ -19,6 +18,9 @@ const MAX_BUDGET: usize = 4096;
 const FETCHED_PER_USED: usize = 3;
 /// The most directories that one request names for prefetching.
 const MAX_PREFETCHED: usize = 512;
+/// A directory with more entries than this is listed only after some lookups in it, each of which the server answers.
+const LARGE_DIRECTORY: u64 = 256;
+const SINGLE_LOOKUPS: u32 = 4;
 
 /// Whether a file is in the branch itself, and not in a zone or bucket below it.
 pub fn is_in_branch(file: FileId) -> bool {
@@ -37,6 +39,16 @@ pub struct Node {
     pub parent: Option<FileId>,
     /// How far it is below the nearest directory that the server has described.
     pub depth: u32,
+    pub prefetch: PrefetchStage,
+}
+
+/// How far the prefetching of a file's content has come. It happens at most once.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum PrefetchStage {
+    Untried,
+    InFlight,
+    Unread,
+    Done,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -49,8 +61,8 @@ pub struct Entry {
 pub struct Listing {
     pub parent: FileId,
     pub entries: HashMap<Bytes, Entry>,
-    /// Set from when the server has sent it until a call needs it.
-    pub is_unused: Cell<bool>,
+    /// How many of the entries that the server has sent have yet to count as used.
+    pub unused: usize,
 }
 
 #[derive(Default)]
@@ -59,13 +71,15 @@ pub struct Tree {
     pub listings: HashMap<FileId, Listing>,
     /// The directories that are too large to be listed in one reply.
     unlistable: HashSet<FileId>,
+    /// How many lookups in each large directory were left to the server.
+    single_lookups: HashMap<FileId, u32>,
     /// The files that may have a name in a directory without a listing.
     loose: HashSet<FileId>,
     /// Directories that were not listed when they were found, the latest last.
     frontier: Vec<FileId>,
-    /// The entries of all listings that the server has sent, and of those that calls have needed.
+    /// The entries of all listings that the server has sent, and how many of them calls have needed.
     fetched: usize,
-    used: Cell<usize>,
+    used: usize,
 }
 
 impl Tree {
@@ -79,13 +93,30 @@ impl Tree {
         self.nodes.get(&file).is_some_and(|node| !with_entries || !node.attr.inode.is_dir() || is_listed())
     }
 
-    /// Returns the entries of a directory for a call.
-    pub fn listing(&self, dir: FileId) -> Option<&Listing> {
-        let listing = self.listings.get(&dir)?;
-        if listing.is_unused.take() {
-            self.used.set(self.used.get() + listing.entries.len());
+    /// Counts that a call has needed some entries of a directory.
+    pub fn note_use(&mut self, dir: FileId, entries: usize) {
+        if let Some(listing) = self.listings.get_mut(&dir) {
+            let used = entries.min(listing.unused);
+            listing.unused -= used;
+            self.used += used;
         }
-        Some(listing)
+    }
+
+    /// Decides whether the server should look up one name, in place of listing a large directory for it.
+    pub fn take_single_lookup(&mut self, dir: FileId) -> bool {
+        if self.knows(dir, true) || self.nodes.get(&dir).is_none_or(|node| node.attr.size() <= LARGE_DIRECTORY) {
+            return false;
+        }
+        let count = self.single_lookups.entry(dir).or_default();
+        *count = count.saturating_add(1);
+        *count <= SINGLE_LOOKUPS
+    }
+
+    /// Moves a file to the stage `to`, if it is at `from`. Returns whether it was.
+    pub fn advance(&mut self, file: FileId, from: PrefetchStage, to: PrefetchStage) -> bool {
+        let Some(node) = self.nodes.get_mut(&file).filter(|node| node.prefetch == from) else { return false };
+        node.prefetch = to;
+        true
     }
 
     /// Returns the request for a file, which prefetches the directories that a walk would enter next.
@@ -93,7 +124,7 @@ impl Tree {
         if !with_entries || self.listings.contains_key(&file) {
             return pb::Describe { files: vec![file.0], budget: 0 };
         }
-        let budget = (FETCHED_PER_USED * self.used.get()).saturating_sub(self.fetched).clamp(MIN_BUDGET, MAX_BUDGET);
+        let budget = (FETCHED_PER_USED * self.used).saturating_sub(self.fetched).clamp(MIN_BUDGET, MAX_BUDGET);
         let mut frontier = std::mem::take(&mut self.frontier);
         frontier.retain(|dir| self.nodes.contains_key(dir) && !self.knows(*dir, true));
         let others = frontier.iter().rev().filter(|dir| **dir != file).take(MAX_PREFETCHED);
@@ -119,7 +150,8 @@ impl Tree {
                 self.frontier.extend((entry.kind == FileKind::Directory).then_some(entry.file));
             }
             self.fetched += entries.len();
-            self.listings.insert(dir, Listing { parent: FileId(listing.parent), entries, is_unused: Cell::new(true) });
+            self.single_lookups.remove(&dir);
+            self.listings.insert(dir, Listing { parent: FileId(listing.parent), unused: entries.len(), entries });
         }
         if request.budget > 0 && !self.listings.contains_key(&first) {
             self.unlistable.insert(first);
@@ -128,10 +160,12 @@ impl Tree {
 
     fn add_node(&mut self, description: &pb::Description, parent: Option<FileId>) {
         let Ok(attr) = wire::attr_from_wire(description.attr.as_ref()) else { return };
-        if is_in_branch(attr.node) && !self.nodes.contains_key(&attr.node) {
+        if let Some(known) = self.nodes.get_mut(&attr.node) {
+            known.parent = known.parent.or(parent);
+        } else if is_in_branch(attr.node) {
             let pb::Description { may_read, may_write, .. } = *description;
             let target = Bytes::copy_from_slice(&description.target);
-            self.insert(Node { attr, may_read, may_write, target, parent, depth: 0 });
+            self.insert(Node { attr, may_read, may_write, target, parent, depth: 0, prefetch: PrefetchStage::Untried });
         }
     }
 
@@ -146,6 +180,7 @@ impl Tree {
         self.nodes.remove(&file);
         self.listings.remove(&file);
         self.loose.remove(&file);
+        self.single_lookups.remove(&file);
     }
 
     pub fn entry(&self, dir: FileId, name: &[u8]) -> Option<Entry> {
@@ -218,7 +253,7 @@ impl Tree {
             let listing = self.listings.remove(&file);
             pending
                 .extend(listing.into_iter().flat_map(|listing| listing.entries.into_values()).map(|entry| entry.file));
-            if self.unlistable.contains(&file) {
+            if self.unlistable.contains(&file) || self.single_lookups.contains_key(&file) {
                 pending.extend(self.loose.drain());
             }
             self.remove(file);
@@ -253,12 +288,12 @@ mod tests {
         let mut tree = Tree::default();
         for dir in (100..120).map(FileId) {
             let entries = (0..100).map(|number| (Bytes::from(number.to_string()), entry)).collect();
-            tree.listings.insert(dir, Listing { parent: FileId::ROOT, entries, is_unused: Cell::new(true) });
+            tree.listings.insert(dir, Listing { parent: FileId::ROOT, entries, unused: 100 });
             tree.fetched += 100;
         }
-        (0..50).for_each(|_| assert!(tree.listing(FileId(100)).is_some()));
+        (0..50).for_each(|_| tree.note_use(FileId(100), 100));
         assert_eq!(tree.describe(FileId(5), true).budget as usize, MIN_BUDGET);
-        (100..120).for_each(|dir| assert!(tree.listing(FileId(dir)).is_some()));
+        (100..120).for_each(|dir| tree.note_use(FileId(dir), 100));
         assert_eq!(tree.describe(FileId(5), true).budget, 4000);
     }
 }

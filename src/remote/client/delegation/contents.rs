@@ -1,5 +1,5 @@
-//! [`Written`]: the content of the files that the holder of a delegation has written itself. Builds read those back
-//! at once, and each would cost a round trip.
+//! [`Contents`]: the files that the holder of a delegation has prefetched, or written itself. Builds read those back at
+//! once, and each would cost a round trip.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -11,7 +11,7 @@ const MAX_FILE_BYTES: usize = 8 << 20;
 const MAX_TOTAL_BYTES: usize = 128 << 20;
 
 #[derive(Default)]
-pub struct Written {
+pub struct Contents {
     /// Whole files.
     files: HashMap<FileId, Vec<u8>>,
     /// Oldest first. It may have files that have been dropped since.
@@ -19,7 +19,7 @@ pub struct Written {
     total_bytes: usize,
 }
 
-impl Written {
+impl Contents {
     pub fn get(&self, file: FileId) -> Option<&[u8]> {
         self.files.get(&file).map(Vec::as_slice)
     }
@@ -72,15 +72,15 @@ mod tests {
 
     #[test]
     fn only_whole_files_are_kept_and_the_oldest_make_room() {
-        let mut written = Written::default();
-        written.write(FileId(1), 5, 5, b"rest");
-        written.write(FileId(2), 0, 2, b"ab");
-        written.write(FileId(2), 4, 0, b"c");
-        assert_eq!([written.get(FileId(1)), written.get(FileId(2))], [None, Some(&b"c\0ab"[..])]);
-        written.write(FileId(3), 0, MAX_FILE_BYTES as u64, b"x");
-        assert_eq!(written.get(FileId(3)), None);
-        (10..30).for_each(|file| written.write(FileId(file), 0, MAX_FILE_BYTES as u64 - 1, b"x"));
-        assert!(written.total_bytes <= MAX_TOTAL_BYTES && written.get(FileId(2)).is_none());
-        assert!(written.get(FileId(29)).is_some());
+        let mut contents = Contents::default();
+        contents.write(FileId(1), 5, 5, b"rest");
+        contents.write(FileId(2), 0, 2, b"ab");
+        contents.write(FileId(2), 4, 0, b"c");
+        assert_eq!([contents.get(FileId(1)), contents.get(FileId(2))], [None, Some(&b"c\0ab"[..])]);
+        contents.write(FileId(3), 0, MAX_FILE_BYTES as u64, b"x");
+        assert_eq!(contents.get(FileId(3)), None);
+        (10..30).for_each(|file| contents.write(FileId(file), 0, MAX_FILE_BYTES as u64 - 1, b"x"));
+        assert!(contents.total_bytes <= MAX_TOTAL_BYTES && contents.get(FileId(2)).is_none());
+        assert!(contents.get(FileId(29)).is_some());
     }
 }
