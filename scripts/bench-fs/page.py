@@ -58,6 +58,7 @@ LOCAL_COLUMNS = [
 ]
 CHANGES = ["create, 1 process", "rename, 1 process", "unlink, 1 process", "create, 4 processes", "unlink, 4 processes"]
 PEAK_MEMORY = [Column("Daemon's peak memory", "peak")]
+SCATTERED = ["make 100 changes, and unmount", "round trips", "entries fetched"]
 ALLOW_FLAGS = ("allow-host", "allow-local")
 
 SECTIONS = {
@@ -221,6 +222,23 @@ SECTIONS = {
         ], [
             *(f"{name}=loopback: {name}" for name in ("untar", "git clone", "git status", "grep -r cold", "grep -r warm")),
             *(f"{name}=loopback, {name}" for name in ("sequential write+fsync", "sequential read cold")),
+        ]),
+    ]),
+    "workspace-files": Section("--remote workspaces reads copies", [
+        Table("1,300 files, delegated", [Column("Round trips", "round trips"), Column("With 10 ms for each", "time")], [
+            "cold grep -r", "first git status under another user id",
+        ]),
+        Table("1,300 files, loopback", [
+            Column("Delegated", "delegated"), Column("Local view", "view"), Column("Delegated/view", "delegated/view"),
+        ], [f"cp -r {where} the mount{then}" for where in ("into", "within") for then in ("", ", and fsync")]),
+    ]),
+    "workspace-paths": Section("--remote workspaces paths", [
+        Table("Loopback", [Column("Thin volume", "thin volume")], SCATTERED),
+    ]),
+    "workspace-scale": Section("--remote workspaces scale", [
+        Table("Loopback", [Column(files, files) for files in ("100,000 files", "10,000,000 files")], [
+            "start the server", "branch create", "mount the branch", *SCATTERED, "merge",
+            "server's peak memory=server's peak memory, ≤256 MiB",
         ]),
     ]),
     "production": Section("--production overhead,zones --groups files --runs 2", [

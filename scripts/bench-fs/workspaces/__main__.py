@@ -7,16 +7,25 @@ import sys
 import time
 from pathlib import Path
 
-from . import crowd, fork, programs, scale
+from . import crowd, fork, programs, scale, trips
 from .lab import SCRATCH_VARIABLE, Lab, Options, isolate, run
 
-GROUPS = {"programs": programs.measure, "fork": fork.measure, "crowd": crowd.measure, "scale": scale.measure}
+GROUPS = {
+    "programs": programs.measure,
+    "reads": trips.measure_reads,
+    "copies": trips.measure_copies,
+    "fork": fork.measure,
+    "crowd": crowd.measure,
+    "paths": scale.measure_paths,
+    "scale": scale.measure,
+}
 # Each size's option, its help, its default, and its default with --quick.
 SIZES = [
     ("runs", "runs of each timed step; tables give medians", 3, 1),
     ("tree-files", "programs: files of the archive", 500, 50),
     ("clone-files", "programs: files of the repository", 200, 20),
-    ("files", "fork and scale: files of the smaller volume", 100_000, 1_000),
+    ("small-files", "reads and copies: files of the tree", 1300, 50),
+    ("files", "fork, paths and scale: files of the smaller volume", 100_000, 1_000),
     ("large-files", "scale: files of the larger volume", 10_000_000, 10_000),
     ("branches", "crowd: branches, each with a client", 500, 10),
     ("busy", "crowd: clients that work", 20, 2),
@@ -32,9 +41,11 @@ def parse() -> tuple[list[str], Options]:
     for name, text, full, quick in SIZES:
         parser.add_argument(f"--{name}", type=int, metavar="N", help=f"{text} (default: {full}, or {quick} with --quick)")
     parser.add_argument("--only", default=",".join(programs.SUBJECTS), help="programs: the columns (default: %(default)s)")
-    parser.add_argument("--volumes", type=Path, metavar="DIR", help="fork and scale: keep filled volumes here, and reuse them")
+    parser.add_argument("--volumes", type=Path, metavar="DIR", help="fork, paths and scale: keep filled volumes here, and reuse them")
     parser.add_argument("--bin", type=Path, default=target / "release/nexus-fuse", help="the program (default: %(default)s)")
     parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="for temporary files (default: %(default)s)")
+    parser.add_argument("--markdown", type=Path, metavar="FILE", help="also write a report for --page")
+    parser.add_argument("--medium", action="store_true", help="the sizes of --page, which are the defaults")
     flags = parser.parse_intermixed_args()
 
     sizes = {}
@@ -56,8 +67,22 @@ def parse() -> tuple[list[str], Options]:
     if os.geteuid() != 0:
         parser.error("mounting needs root")
     volumes = flags.volumes.resolve() if flags.volumes else None
-    options = Options(flags.bin.resolve(), target.resolve(), flags.dir.resolve(), volumes, only, **sizes)
+    options = Options(flags.bin.resolve(), target.resolve(), flags.dir.resolve(), volumes, flags.markdown, only, **sizes)
     return flags.groups or list(GROUPS), options
+
+
+def write_report(lab: Lab, path: Path) -> None:
+    """Writes the facts and tables in the form that page.py reads."""
+    model = Path("/proc/cpuinfo").read_text().partition("model name")[2].partition("\n")[0].lstrip(" \t:")
+    lines = [
+        f"- processor: {os.cpu_count()} x {model}",
+        f"- memory: {os.sysconf('SC_PHYS_PAGES') * os.sysconf('SC_PAGE_SIZE') / (1 << 30):.1f} GiB",
+        f"- kernel: {os.uname().release}",
+        f"- folder: {run('findmnt', '--noheadings', '--output', 'FSTYPE', '--target', lab.scratch).split()[0]}",
+        *(f"- failed: {failure!r}" for failure in lab.failures),
+        *(table.markdown("workload") for table in lab.tables),
+    ]
+    path.write_text("\n".join(lines) + "\n", encoding="utf-8")
 
 
 def main() -> int:
@@ -88,6 +113,8 @@ def main() -> int:
         print(f"{group}: {time.monotonic() - started:.0f} s", file=sys.stderr)
     for failure in lab.failures:
         print(f"\nFAILED {failure}")
+    if options.markdown:
+        write_report(lab, options.markdown)
     return 1 if lab.failures else 0
 
 

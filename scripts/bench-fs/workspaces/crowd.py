@@ -82,4 +82,4 @@ def measure(lab: Lab) -> None:
             lab.failures.extend(f"{log.name}: {line}" for line in hub.errors_in(log))
         errors = len(lab.failures) - earlier_failures
         table.notes["errors", column] = f"{errors}, {verdict(errors == 0)}"
-        table.print()
+        lab.show(table)

@@ -56,4 +56,4 @@ def measure(lab: Lab) -> None:
                     server.command("branch", "rm", name)
             if (total := table.median(TOTAL, column)) is not None:
                 table.notes[f"under {MAX_S * 1000:.0f} ms", column] = verdict(total < MAX_S)
-    table.print()
+    lab.show(table)

@@ -1,6 +1,7 @@
 """A Nexus server, its branches and its clients."""
 
 import io
+import re
 import shutil
 import sys
 import tarfile
@@ -96,11 +97,19 @@ def unmount(lab: Lab, point: Path) -> None:
     run(lab.options.program, "umount", point)
 
 
+def counter(lab: Lab, point: Path, key: str) -> int:
+    """Returns a number in the status of a client."""
+    found = re.search(rf'"{key}": *(\d+)', run(lab.options.program, "status", point, "--json"))
+    if not found:
+        raise Failure(f"the client's status has no {key}")
+    return int(found[1])
+
+
 def file_in_part(number: int) -> str:
     return f"d{number // FILES_PER_DIRECTORY}/f{number}"
 
 
-def write_archive(path: Path, files: int) -> None:
+def write_archive(path: Path, files: int, is_thin: bool = False) -> None:
     with tarfile.open(path, "w", format=tarfile.USTAR_FORMAT) as archive:
         for number in range(files):
             if number % FILES_PER_DIRECTORY == 0:
@@ -108,20 +117,24 @@ def write_archive(path: Path, files: int) -> None:
                 directory.type = tarfile.DIRTYPE
                 directory.mode = 0o755
                 archive.addfile(directory)
-            archive.addfile(tarfile.TarInfo(file_in_part(number)), io.BytesIO())
+            if not is_thin or number < FILES_PER_DIRECTORY:
+                archive.addfile(tarfile.TarInfo(file_in_part(number)), io.BytesIO())
 
 
-def filled_volume(lab: Lab, files: int) -> Path:
-    """Returns the data directory of a volume whose project has parts p0, p1, ... of `--files` empty files each."""
+def filled_volume(lab: Lab, files: int, is_thin: bool = False) -> Path:
+    """Returns the data directory of a volume whose project has parts p0, p1, ... of `--files` empty files each.
+
+    A thin volume has all the directories, but files only in the first of each part.
+    """
     part_files = lab.options.files
-    home = (lab.options.volumes or lab.scratch) / f"volume-of-{files}-in-parts-of-{part_files}"
+    home = (lab.options.volumes or lab.scratch) / f"{'thin-' if is_thin else ''}volume-of-{files}-in-parts-of-{part_files}"
     if (home / "filled").exists():
         return home / "data"
     if home.exists():
         shutil.rmtree(home)
     home.mkdir(parents=True)
     archive = lab.directory() / "part.tar"
-    write_archive(archive, part_files)
+    write_archive(archive, part_files, is_thin)
     started = time.monotonic()
     program = lab.options.program
     point = lab.directory()
@@ -140,6 +153,6 @@ def filled_volume(lab: Lab, files: int) -> Path:
         peak_mib = peak_memory_mib(process.pid)
         unmount(lab, point)
     seconds = time.monotonic() - started
-    print(f"\nFilling {files:,} files took {seconds:.0f} s, {seconds * 1e6 / files:.0f} s per million, and {peak_mib} MiB.", flush=True)
+    print(f"\nFilling {home.name} took {seconds:.0f} s and {peak_mib} MiB.", flush=True)
     (home / "filled").touch()
     return home / "data"

@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from .table import Table
+
 Word = str | Path
 ROUND_TRIP_MS = 10
 # A command or a start that takes longer has failed.
@@ -31,10 +33,12 @@ class Options:
     target: Path
     temporary: Path
     volumes: Path | None
+    markdown: Path | None
     only: list[str]
     runs: int
     tree_files: int
     clone_files: int
+    small_files: int
     files: int
     large_files: int
     branches: int
@@ -49,6 +53,12 @@ class Lab:
     options: Options
     scratch: Path
     failures: list[str] = field(default_factory=list)
+    tables: list[Table] = field(default_factory=list)
+
+    def show(self, table: Table) -> None:
+        """Prints a table, and keeps it for the report."""
+        self.tables.append(table)
+        print(table.markdown(table.title), flush=True)
 
     def directory(self) -> Path:
         """Creates a directory that lasts until the benchmark ends."""

@@ -43,6 +43,13 @@ def write_tree(root: Path, files: int) -> None:
         path.write_text(f"{NEEDLE}\n{text}" if number % FILES_PER_NEEDLE == 0 else text)
 
 
+def commit_all(repository: Path) -> None:
+    run("git", "-C", repository, "init")
+    run("git", "-C", repository, "add", ".")
+    run("git", "-C", repository, "-c", "user.name=Bench", "-c", "user.email=bench@example.invalid", "commit", "-m", "Add files")
+    run("git", "-C", repository, "gc")
+
+
 def make_inputs(lab: Lab) -> Path:
     """Returns a directory with tree.tar and a repository."""
     inputs = lab.directory()
@@ -50,10 +57,7 @@ def make_inputs(lab: Lab) -> Path:
     run("tar", "-cf", inputs / "tree.tar", "-C", inputs, "tree")
     repository = inputs / "repository"
     write_tree(repository, lab.options.clone_files)
-    run("git", "-C", repository, "init")
-    run("git", "-C", repository, "add", ".")
-    run("git", "-C", repository, "-c", "user.name=Bench", "-c", "user.email=bench@example.invalid", "commit", "-m", "Add files")
-    run("git", "-C", repository, "gc")
+    commit_all(repository)
     return inputs
 
 
@@ -113,10 +117,10 @@ def measure(lab: Lab) -> None:
     for row in near.rows():
         limit = None if row in WITHOUT_TARGET else MAX_TIMES_VIEW
         near.compare(row, f"delegated/view ≤{MAX_TIMES_VIEW}", near.median(row, "delegated"), near.median(row, "view"), limit)
-    near.print()
+    lab.show(near)
     far = measure_link(lab, inputs, ROUND_TRIP_MS)
     for row in far.rows():
         limit = None if row in WITHOUT_TARGET else MAX_TIMES_LOOPBACK
         title = f"delegated/loopback ≤{MAX_TIMES_LOOPBACK}"
         far.compare(row, title, far.median(row, "delegated"), near.median(row, "delegated"), limit)
-    far.print()
+    lab.show(far)

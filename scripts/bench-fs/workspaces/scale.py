@@ -1,5 +1,6 @@
 """Times a start, a branch, its mount and a merge of 100 changes, in a small volume and in a large one."""
 
+import time
 import uuid
 from contextlib import ExitStack
 
@@ -24,10 +25,15 @@ def fork_and_merge(lab: Lab, server: hub.Hub, files: int, table: Table, column: 
     token = server.token(f"agent:{name}", "--branch", name)
     with table.time("mount the branch", column):
         point = hub.mount(lab, server.port, token, "delegate")
-    with table.time(f"make {CHANGES} changes, and unmount", column):
-        for path in paths:
-            (point / path).write_text(name)
-        hub.unmount(lab, point)
+    started = time.perf_counter()
+    for path in paths:
+        (point / path).write_text(name)
+    changing_s = time.perf_counter() - started
+    table.notes["round trips", column] = str(hub.counter(lab, point, "round_trips"))
+    table.notes["entries fetched", column] = f"{hub.counter(lab, point, 'known_files'):,}"
+    started = time.perf_counter()
+    hub.unmount(lab, point)
+    table.add(f"make {CHANGES} changes, and unmount", column, changing_s + time.perf_counter() - started)
     # The first merge in a volume waits for the index of names, which is built once.
     is_first = not any(row.startswith("merge") and seen == column for row, seen in table.samples)
     with table.time("merge, the first after the start" if is_first else "merge", column):
@@ -57,4 +63,14 @@ def measure(lab: Lab) -> None:
             table.notes[MEMORY, column] = f"{peak_mib} MiB, {verdict(peak_mib <= MAX_MEMORY_MIB)}"
     for row in table.rows():
         table.compare(row, "Ratio", table.median(row, large), table.median(row, small), None)
-    table.print()
+    lab.show(table)
+
+
+def measure_paths(lab: Lab) -> None:
+    """Changes one file in each of 100 parts. The directories on their paths are full, and the others are empty."""
+    table = Table("Loopback")
+    files = CHANGES * lab.options.files
+    with hub.serve(lab, hub.filled_volume(lab, files, is_thin=True)) as server:
+        for _ in range(lab.options.runs):
+            fork_and_merge(lab, server, files, table, "thin volume")
+    lab.show(table)

@@ -45,11 +45,12 @@ class Table:
         samples = self.samples[row, column]
         return show(median) + (f" ±{(max(samples) - min(samples)) / 2 / median:.0%}" if len(samples) > 1 else "")
 
-    def print(self) -> None:
+    def markdown(self, title: str) -> str:
         columns = list(dict.fromkeys(column for _, column in [*self.samples, *self.notes]))
-        print(f"\n| {' | '.join([self.title, *columns])} |\n|---|{'---:|' * len(columns)}")
+        lines = [f"\n| {' | '.join([title, *columns])} |", f"|---|{'---:|' * len(columns)}"]
         for row in self.rows():
-            print(f"| {' | '.join([row, *(self.cell(row, column) for column in columns)])} |", flush=True)
+            lines.append(f"| {' | '.join([row, *(self.cell(row, column) for column in columns)])} |")
+        return "\n".join(lines)
 
 
 def show(seconds: float) -> str:
