@@ -98,12 +98,26 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "nexus-csi",
+        &[
+            "nexus",
+            "nexus-client",
+            "nexus-control",
+            "nexus-dashboard",
+            "nexus-errors",
+            "nexus-kernel",
+            "nexus-mount",
+            "nexus-remote",
+        ],
+    ),
+    (
         "nexus-cli",
         &[
             "nexus",
             "nexus-archive",
             "nexus-client",
             "nexus-control",
+            "nexus-csi",
             "nexus-dashboard",
             "nexus-errors",
             "nexus-fuse-transport",

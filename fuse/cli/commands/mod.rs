@@ -7,6 +7,7 @@ mod branch;
 mod completions;
 mod config;
 mod context;
+mod csi;
 mod detach;
 mod diff;
 mod doctor;
@@ -77,7 +78,7 @@ pub const FIRST_STEPS: Groups = &[
 pub const GROUPS: Groups = &[
     ("Volumes", &["mount", "umount", "restart", "status", "metrics", "service", "config"]),
     ("Live activity", &["top", "trace", "ui"]),
-    ("Servers and clients", &["serve", "mcp", "ls", "cat", "cp", "rm"]),
+    ("Servers and clients", &["serve", "csi", "mcp", "ls", "cat", "cp", "rm"]),
     ("Archives", &["export", "import"]),
     ("Snapshots and branches", &["snapshot", "branch", "diff", "merge"]),
     ("Agents and auditing", &["run", "preset", "runs", "timeline", "agent", "log", "undo", "accept", "show", "allow"]),
@@ -108,6 +109,7 @@ pub enum Command {
     Trace(watch::trace::TraceArgs),
     Ui(watch::ui::UiArgs),
     Serve(Box<serve::ServeArgs>),
+    Csi(Box<csi::CsiArgs>),
     Mcp(Box<mcp::McpArgs>),
     Ls(Box<files::LsArgs>),
     Cat(Box<files::CatArgs>),
@@ -217,6 +219,7 @@ impl Command {
             Command::Ui(args) => watch::ui::run(args),
             Command::Service(args) => service::run(args),
             Command::Serve(args) => serve::run(args),
+            Command::Csi(args) => csi::run(args),
             Command::Mcp(args) => mcp::run(args),
             Command::Config(args) => config::run(args),
             Command::Ls(args) => files::ls(args),

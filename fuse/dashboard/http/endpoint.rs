@@ -62,6 +62,12 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// The metrics of a process without a volume, and the reasons why it is not ready.
+    #[doc(hidden)]
+    pub fn new(metrics: CodedResult<String>, obstacles: Vec<&'static str>) -> Snapshot {
+        Snapshot { metrics, obstacles }
+    }
+
     /// Takes the metrics and the readiness from a status.
     pub fn of(status: &Status) -> Snapshot {
         Snapshot::with_zone_stores(status, &ZoneStoreMap::new())

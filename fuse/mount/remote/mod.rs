@@ -115,6 +115,12 @@ impl RemoteMount {
         self.ask(relay::FAREWELL_REQUEST, |_, rest| Ok(Farewell(rest)))
     }
 
+    /// Waits until the server has all changes. After a timeout, the client daemon goes on sending them.
+    #[doc(hidden)]
+    pub fn send_changes(&self) -> CodedResult<()> {
+        self.ask(relay::SEND_REQUEST, |line, _| Ok(serde_json::from_slice::<CodedResult<()>>(line)?))?
+    }
+
     /// Sends a line that the client daemon answers by itself, and passes on the first line of the answer and the rest.
     fn ask<T>(&self, request: &[u8], read: fn(&[u8], BufReader<UnixStream>) -> io::Result<T>) -> CodedResult<T> {
         let socket = self.socket()?;
@@ -130,7 +136,9 @@ impl RemoteMount {
         })
     }
 
-    fn socket(&self) -> CodedResult<PathBuf> {
+    /// The path of the client daemon's control socket.
+    #[doc(hidden)]
+    pub fn socket(&self) -> CodedResult<PathBuf> {
         let owner = format!("user_id={}", rustix::process::geteuid().as_raw());
         match self.entry.super_options.split(',').any(|word| word == owner) {
             true => socket_path(self.entry.device),

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use nexus_control::{MAX_REQUEST_BYTES, Peer, Reply, Request, denial, socket};
-use nexus_errors::{CodedError, error};
+use nexus_errors::{CodedError, CodedResult, error};
 use nexus_remote::RemoteFs;
 use nexus_remote::lines::ReplyLine;
 use parking_lot::Mutex;
@@ -27,6 +27,9 @@ pub const INFO_REQUEST: &[u8] = b"info\n";
 
 /// The line that asks for an empty line now, and for the daemon's result when it exits.
 pub const FAREWELL_REQUEST: &[u8] = b"farewell\n";
+
+/// The line that asks the daemon to send its pending changes, and for the result.
+pub const SEND_REQUEST: &[u8] = b"send\n";
 
 /// How long a command may take to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,6 +67,13 @@ impl Relay {
         std::thread::Builder::new().name("control".to_owned()).spawn(accept_all).map(drop)
     }
 
+    fn send_changes(&self) -> CodedResult<()> {
+        // Only the first of two callers would wait for the server's last confirmation.
+        static SENDING: Mutex<()> = Mutex::new(());
+        let _turn = SENDING.try_lock().ok_or_else(|| error!(Busy, "the daemon is still sending its changes"))?;
+        Ok(self.fs.upgrade().ok_or_else(nexus_server::exiting)?.send_changes()?)
+    }
+
     fn serve(&self, stream: &UnixStream) -> io::Result<()> {
         let send = |line: &[u8]| (&mut &*stream).write_all(&[line, b"\n"].concat());
         let refuse = |error: CodedError| send(&ReplyLine::<()>::Result(Err(error)).encode()?);
@@ -79,6 +89,9 @@ impl Relay {
         }
         if line == INFO_REQUEST {
             return send(&serde_json::to_vec(&(self.info)())?);
+        }
+        if line == SEND_REQUEST {
+            return send(&serde_json::to_vec(&self.send_changes())?);
         }
         let parsed = serde_json::from_slice::<Value>(&line).unwrap_or_default();
         // A request of a later release may concern files too.
