@@ -1,0 +1,12 @@
+{{- if .Values.metrics.podMonitor }}
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ .Release.Name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "nexus.labels" . | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- include "nexus.labels" . | nindent 6 }}
+  podMetricsEndpoints: [{port: http}]
+{{- end }}

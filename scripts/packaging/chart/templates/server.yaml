@@ -1,0 +1,102 @@
+{{- if .Values.server.enabled }}
+{{- $server := .Values.server }}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-server
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "nexus.labels" . | nindent 4 }}
+spec:
+  type: {{ $server.serviceType }}
+  # No other server could take the clients, and one with a full disk still lets them read and delete.
+  publishNotReadyAddresses: true
+  ports: [{name: nexus, port: 7421}]
+  selector: {{- include "nexus.labels" . | nindent 4 }}
+    app.kubernetes.io/component: server
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}-server
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "nexus.labels" . | nindent 4 }}
+spec:
+  # A second replica would be another volume.
+  replicas: 1
+  serviceName: {{ .Release.Name }}-server
+  selector:
+    matchLabels: {{- include "nexus.labels" . | nindent 6 }}
+      app.kubernetes.io/component: server
+  template:
+    metadata:
+      labels: {{- include "nexus.labels" . | nindent 8 }}
+        app.kubernetes.io/component: server
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9742"}
+    spec:
+      serviceAccountName: {{ $server.serviceAccountName | default "default" | quote }}
+      automountServiceAccountToken: false
+      # Their variables can start with NEXUS_, like the settings.
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 60
+      imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      nodeSelector: {{ toJson $server.nodeSelector }}
+      tolerations: {{ toJson $server.tolerations }}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: server
+          {{- include "nexus.container" . | nindent 10 }}
+          args:
+            - serve
+            - --listen=0.0.0.0:7421
+            - --http=0.0.0.0:9742
+            {{- range $server.args }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            {{- with $server.postgres.secret }}
+            - name: NEXUS_RECORD_STORE
+              valueFrom:
+                secretKeyRef: {name: {{ quote . }}, key: url}
+            {{- end }}
+            {{- range $name, $key := dict "NEXUS_STORE" "url" "NEXUS_ENDPOINT" "endpoint" "NEXUS_REGION" "region" }}
+            {{- with get $server.bucket $key }}
+            - name: {{ $name }}
+              value: {{ quote . }}
+            {{- end }}
+            {{- end }}
+          {{- with $server.bucket.secret }}
+          envFrom:
+            - secretRef:
+                name: {{ quote . }}
+          {{- end }}
+          ports:
+            - {name: nexus, containerPort: 7421}
+            - {name: http, containerPort: 9742}
+          resources: {{ toJson $server.resources }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/nexus}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - name: tmp
+          emptyDir: {}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $server.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ $server.storage.size | quote }}
+{{- end }}

@@ -1,0 +1,60 @@
+image:
+  # Where you have pushed the image of scripts/package.
+  repository: localhost/nexus-fuse
+  # The default is the chart's version.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Such as [{name: registry}].
+  pullSecrets: []
+
+server:
+  enabled: true
+  # The claim for the data directory. It outlasts `helm uninstall`.
+  storage:
+    size: 20Gi
+    # The default is the cluster's.
+    className: ""
+  postgres:
+    # A Secret whose key `url` is postgres://USER:PASSWORD@HOST/DATABASE. Without one, users, grants and the log are in SQLite.
+    secret: ""
+  bucket:
+    # Such as s3://BUCKET/PREFIX. Without one, content stays in the claim. Set it before the first start.
+    url: ""
+    endpoint: ""
+    region: ""
+    # A Secret whose keys become variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+    secret: ""
+  serviceType: ClusterIP
+  # An existing service account, for a cloud's workload identity.
+  serviceAccountName: ""
+  # Further flags of `nexus-fuse serve`, such as [--memory=1G, --max-branches=500].
+  args: []
+  resources:
+    requests: {cpu: 100m, memory: 384Mi}
+  nodeSelector: {}
+  tolerations: []
+
+driver:
+  enabled: true
+  # HOST:PORT of the server. The default is the one of this release.
+  server: ""
+  # A ConfigMap whose key `ca.crt` verifies the server for tokens without a pin.
+  caConfigMap: ""
+  # The kubelet's --root-dir.
+  kubeletDir: /var/lib/kubelet
+  # How long a pod's calls wait for an unreachable server, before they fail with EIO.
+  serverTimeout: 5m
+  # How long the unsent changes of a pod that has ended wait for an unreachable server, before they are given up.
+  drainTimeout: 1h
+  # The port of the probes and metrics, on each node's address.
+  httpPort: 9743
+  priorityClassName: system-node-critical
+  # These do not cover the daemons of the mounts.
+  resources:
+    requests: {cpu: 10m, memory: 128Mi}
+  nodeSelector: {kubernetes.io/os: linux}
+  tolerations: [{operator: Exists}]
+
+metrics:
+  # Adds a PodMonitor for the Prometheus operator. The pods always have prometheus.io annotations.
+  podMonitor: false
