@@ -13,6 +13,7 @@ mod everyday;
 mod fsx;
 mod guest;
 mod history;
+mod kubernetes;
 mod lifecycle;
 mod limits;
 pub mod matrix;
@@ -82,6 +83,8 @@ pub enum Suite {
     Production,
     /// The Python package, installed from its wheel.
     Python,
+    /// The CSI driver and the Helm chart.
+    Kubernetes,
     /// Directories replicated among several daemons.
     Zones,
     /// Commands, clients, servers and zone members of the releases, together with this build.
@@ -123,6 +126,7 @@ impl Suite {
             Suite::Remote => remote::cases(lab),
             Suite::Production => production::cases(),
             Suite::Python => python::cases(),
+            Suite::Kubernetes => kubernetes::cases(),
             Suite::Zones => zones::cases(),
             Suite::Upgrade => zones::released::cases().into_iter().chain(remote::workspaces::with_releases()).collect(),
             Suite::Guest => guest::cases(),

@@ -120,6 +120,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Remote, &[(Plain, ALL)]),
     (Suite::Production, &[(Plain, ALL)]),
     (Suite::Python, &[(Plain, ALL)]),
+    (Suite::Kubernetes, &[(Plain, ALL)]),
     (Suite::Programs, &[(Plain, ALL)]),
     (Suite::Limits, &[(Plain, ALL)]),
 ];

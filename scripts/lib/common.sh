@@ -18,6 +18,9 @@ AGENT_PACKAGES=(@anthropic-ai/claude-code@2.1.358 @openai/codex@0.177.3 @google/
 PGVECTOR_VERSION=0.8.1
 # Serves a view over S3, NFS and WebDAV, from conda-forge. Debian 12's can serve only WebDAV.
 RCLONE_VERSION=1.73.3
+# The chart's tests and their cluster, from conda-forge.
+HELM_VERSION=4.2.0
+KUBERNETES_VERSION=1.34.3
 # A real embedding model from Hugging Face, and what runs it, from PyPI.
 EMBEDDING_MODEL=Xenova/all-MiniLM-L6-v2
 EMBEDDING_PACKAGES=(huggingface_hub==2.8.0 numpy==2.4.6 onnxruntime==1.32.0 tokenizers==1.0.1)
@@ -237,6 +240,38 @@ need_guest() {
     echo "building the guest's disk"
     scripts/lib/guest-image target/tools/guest >"$LOGS/guest.log" 2>&1 ||
         { tail -20 "$LOGS/guest.log" >&2; rm -rf target/tools/guest; die "cannot build the guest's disk"; }
+}
+
+# Helm, into target/tools/helm, where micromamba can install it.
+need_helm() {
+    compgen -G "target/tools/helm/conda-meta/kubernetes-helm-$HELM_VERSION-*" >/dev/null && return 0
+    rm -rf target/tools/helm
+    if ! command -v micromamba >/dev/null; then
+        echo "SKIPPED: micromamba is missing, so there is no Helm; the chart's cases do not run"
+        return 0
+    fi
+    echo "installing Helm $HELM_VERSION"
+    micromamba create -y -q -p "$PWD/target/tools/helm" -c conda-forge "kubernetes-helm=$HELM_VERSION" >"$LOGS/helm.log" 2>&1 ||
+        { tail -20 "$LOGS/helm.log" >&2; die "cannot install Helm $HELM_VERSION"; }
+}
+
+# Kubernetes and the programs of its node, into target/tools/kubernetes. Debian's packages are only unpacked, so they start no service.
+need_kubernetes() {
+    local there=$PWD/target/tools/kubernetes
+    local packages=busybox-static,bash,dash,containerd,runc,containernetworking-plugins,iproute2,nftables,mount,util-linux,dnsmasq-base,postgresql-15,curl
+    need mmdebstrap:mmdebstrap '/usr/share/ca-certificates/mozilla:ca-certificates'
+    grep -qsxF "$KUBERNETES_VERSION $packages" "$there/installed" && return 0
+    rm -rf "$there"
+    if ! command -v micromamba >/dev/null; then
+        echo "SKIPPED: micromamba is missing, so there is no Kubernetes; its case does not run"
+        return 0
+    fi
+    echo "installing Kubernetes $KUBERNETES_VERSION"
+    {
+        micromamba create -y -q -p "$there" -c conda-forge kubernetes-{server,node,client}="$KUBERNETES_VERSION" etcd &&
+            mmdebstrap --variant=extract --include="$packages" bookworm "$there/root"
+    } >"$LOGS/kubernetes.log" 2>&1 || { tail -20 "$LOGS/kubernetes.log" >&2; die "cannot install Kubernetes"; }
+    echo "$KUBERNETES_VERSION $packages" >"$there/installed"
 }
 
 # The reference validator of skills, into target/tools/skills-ref.
