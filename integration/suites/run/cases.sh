@@ -472,6 +472,15 @@ END
     has 'Hello, world!' "$($app/hello/target/debug/hello)"
 }
 
+# A detached sandbox has a session of its own, so it would outlive a case that fails.
+stop_sandboxes() {
+    local socket
+    for socket in "${private%/*}"/sandboxes/*.sock; do
+        [ ! -S "$socket" ] || timeout 20 nexus-fuse stop "$(basename "$socket" .sock)" &>/dev/null || true
+    done
+}
+trap stop_sandboxes EXIT
+
 if [[ $1 == tracked_* ]]; then
     # A case for both kinds of directory has no prefix.
     if declare -F "$1" >/dev/null; then "$1"; else "${1#tracked_}"; fi

@@ -95,7 +95,7 @@ os.umask(0)
 socketserver.UnixStreamServer("/run/nscd/socket", Handler).serve_forever()
 END
     name_service=$!
-    trap 'kill "$name_service"' EXIT
+    trap 'stop_sandboxes; kill "$name_service"' EXIT
     soon getent passwd 54321
     become_member 54321 54322
     inside --project "$project" <<'END'
