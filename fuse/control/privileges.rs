@@ -61,7 +61,7 @@ impl Request {
             Runs { ask: RunRequest::HeldNotices { .. } | RunRequest::DiffHeld { .. } | RunRequest::Accept { .. } } => {
                 Level::Admin
             }
-            Runs { ask: RunRequest::SetProcesses { .. } } => Level::Admin,
+            Runs { ask: RunRequest::SetProcesses { .. } | RunRequest::DiffNamedSides { .. } } => Level::Admin,
             Runs { .. } => Level::Agent,
             Ui { .. } => Level::Agent,
             UiListen { .. } | UiStop => Level::Admin,

@@ -6,6 +6,7 @@
 //! With the files of a server, only the keeper has the token and knows whether all changes have arrived. So it records
 //! that and its warnings, and `stop` asks no server.
 
+use std::ffi::OsString;
 use std::fs::{DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::os::unix::process::CommandExt;
@@ -20,10 +21,13 @@ use nexus_control::{PrivateFolder, RawPath, RunStatus, calls};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_mount::daemon::{Ready, Reporter, spawn};
 use nexus_sandbox::{Connection, Detached};
+use parking_lot::Mutex;
 use rustix::fs::MemfdFlags;
 use serde::{Deserialize, Serialize};
 
 use crate::located::{Located, RunAddress};
+use crate::preset::AcpWords;
+use crate::rules::Warnings;
 use crate::site::Site;
 
 /// The `argv[0]` of a keeper. Its arguments are those of the `run` that has started it.
@@ -58,6 +62,8 @@ struct Record {
     address: Option<RunAddress>,
     #[serde(default)]
     place: Place,
+    #[serde(default)]
+    acp_words: AcpWords,
     /// Whether the commands have had a server's files until the end, and it has all their changes. Set at the end.
     has_kept_files: Option<bool>,
     limits_hit: Vec<String>,
@@ -145,6 +151,7 @@ pub struct Keeper {
     /// With a server, this is standard error once the sandbox has been announced.
     output: File,
     has_announced: AtomicBool,
+    pub(crate) acp_words: Mutex<AcpWords>,
 }
 
 /// Whether this process was started by [`start_keeper`].
@@ -194,6 +201,7 @@ impl Keeper {
             record,
             output,
             has_announced: AtomicBool::new(false),
+            acp_words: Mutex::default(),
             socket: path_of(name, "sock")?,
             expiry: Duration::from_secs(expire_sec),
             reporter,
@@ -255,7 +263,7 @@ impl Keeper {
         };
         let address = run.map(|run| RunAddress::new(site.volume(), run));
         self.has_announced.store(true, Ordering::Relaxed);
-        match self.write(&Record { address, place, ..Record::default() }) {
+        match self.write(&Record { address, place, acp_words: self.acp_words.lock().clone(), ..Record::default() }) {
             Ok(()) => self.reporter.ready(&Ready {
                 pid: std::process::id(),
                 target: PathBuf::new(),
@@ -290,6 +298,14 @@ pub fn connect(name: &str) -> CodedResult<Connection> {
         };
         Err(error!(InvalidState, "the sandbox {name} has ended").hint(hint))
     })
+}
+
+/// Whether a command in a sandbox gets the filter of `--acp`. Says so if its preset decides that.
+pub fn needs_acp_filter(name: &str, command: &[OsString], flag: Option<bool>) -> CodedResult<bool> {
+    let mut warnings = Warnings::default();
+    let needs_filter = Record::read(name)?.acp_words.needs_filter(command, flag, &mut warnings.0);
+    warnings.print();
+    Ok(needs_filter)
 }
 
 /// A sandbox that has ended.

@@ -56,6 +56,7 @@ pub use crate::{
     secrets::add_to_job as add_secrets_to_job,
     site::Site,
     status::{SANDBOX_VARIABLE, is_inside},
+    steps::acp::with_filter as with_acp_filter,
     steps::add_labelled_checkpoint,
     steps::socket::{AddedCheckpoint, add_own_checkpoint},
 };

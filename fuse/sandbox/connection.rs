@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -36,12 +36,18 @@ impl Connection {
     /// Runs a command on this process's standard streams, and returns its exit status. After `timeout`, or at SIGALRM,
     /// it is killed with all that it has started, and the status is [`TIMED_OUT`]. This process must have a single thread.
     pub fn exec(self, exec: &Exec, timeout: Option<Duration>) -> Result<u8, Error> {
+        self.exec_on(exec, timeout, None)
+    }
+
+    /// Runs a command as [`Connection::exec`] does. `pipes` replace its standard input and output.
+    #[doc(hidden)]
+    pub fn exec_on(self, exec: &Exec, timeout: Option<Duration>, pipes: Option<[OwnedFd; 2]>) -> Result<u8, Error> {
         use Signal::*;
         supervisor::check_standard_streams()?;
         let forwarded = SigSet::from_iter([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGWINCH]);
         forwarded.thread_block().context("block signals")?;
         let signals = init::signal_fd(&forwarded).context("receive signals")?;
-        self.send(exec).context("reach the sandbox")?;
+        self.send(exec, pipes).context("reach the sandbox")?;
         let mut deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut has_timed_out = false;
         let mut terminal: Option<Terminal> = None;
@@ -81,10 +87,13 @@ impl Connection {
         }
     }
 
-    fn send(&self, exec: &Exec) -> io::Result<()> {
+    fn send(&self, exec: &Exec, pipes: Option<[OwnedFd; 2]>) -> io::Result<()> {
         let mut file = File::from(rustix::fs::memfd_create("command", MemfdFlags::CLOEXEC)?);
         file.write_all(&serde_json::to_vec(exec)?)?;
-        let streams = restrict::standard_streams();
+        let streams = match &pipes {
+            Some([input, output]) => [input.as_fd(), output.as_fd(), rustix::stdio::stderr()],
+            None => restrict::standard_streams(),
+        };
         let fds: Vec<_> = [file.as_fd()].into_iter().chain(streams.into_iter().filter(|fd| !isatty(fd))).collect();
         let size = own_terminal().and_then(|own| termios::tcgetwinsize(own).ok());
         let rows = size.map_or(0, |size| size.ws_row);

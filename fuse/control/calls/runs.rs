@@ -51,10 +51,10 @@ calls! {
         -> Vec<crate::HeldOutcome>, RunReply::Held(it) => it;
     add_checkpoint = Checkpoint { number: u64 } -> u32, RunReply::Checkpoint(it) => it;
     #[doc(hidden)]
-    add_step = AddStep { number: u64, cause: crate::StepCause, label: String }
+    add_step = AddStep { number: u64, cause: crate::StepCause, label: String, from_inside: bool }
         -> crate::AddedStep, RunReply::Step(it) => it;
     #[doc(hidden)]
-    list_undos = ListUndos { number: u64, skip: usize } -> Vec<crate::UndoRecord>, RunReply::Undos(it) => it;
+    take_undos = TakeUndos { number: u64, conversation: String } -> Vec<crate::UndoRecord>, RunReply::Undos(it) => it;
     #[doc(hidden)]
     check_pause = CheckPause { number: u64, pause_ms: Option<u64> } -> crate::PauseStatus, RunReply::Pause(it) => it;
     #[doc(hidden)]

@@ -90,12 +90,12 @@ pub enum RunRequest {
     /// Returns [`RunReply::Done`]. A daemon that knows this request takes [`NewRun::repository`].
     #[doc(hidden)]
     CanLinkRepository,
-    /// Begins a step of an active run. Returns [`RunReply::Step`].
+    /// Begins a step of an active run. Returns [`RunReply::Step`]. Those that its command asks for have limits.
     #[doc(hidden)]
-    AddStep { number: u64, cause: StepCause, label: String },
-    /// Returns [`RunReply::Undos`]: the undos of a run, oldest first and without the first `skip`.
+    AddStep { number: u64, cause: StepCause, label: String, from_inside: bool },
+    /// Returns [`RunReply::Undos`]: those that a conversation of a run's agent has not been told of, oldest first.
     #[doc(hidden)]
-    ListUndos { number: u64, skip: usize },
+    TakeUndos { number: u64, conversation: String },
     /// Begins a step if a run has changed something, and then nothing for this long. Returns [`RunReply::Pause`].
     #[doc(hidden)]
     CheckPause { number: u64, pause_ms: Option<u64> },
@@ -111,6 +111,9 @@ pub enum RunRequest {
     /// Streams a [`RunReply::Sides`] for each changed file, and the report of a diff.
     #[doc(hidden)]
     DiffSides { runs: RunSelector, part: RunPart, selection: PathSelection },
+    /// Streams what [`RunRequest::DiffSides`] does, for snapshots or a branch.
+    #[doc(hidden)]
+    DiffNamedSides { from: crate::NameRef, to: Option<crate::NameRef>, selection: PathSelection },
     /// Returns [`RunReply::Choices`], and changes nothing.
     #[doc(hidden)]
     ListChoices { runs: RunSelector, scope: RevertScope },
@@ -340,6 +343,10 @@ pub struct RunStatus {
     /// expire early.
     #[doc(hidden)]
     pub is_forced: bool,
+    /// It is an undo whose changes the record of the original run has too.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_revert: bool,
     /// The branch whose files it has merged.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -54,7 +54,7 @@ pub fn timeline(client: &Client, query: &Query) -> CodedResult<Markup> {
         table(["Step", "Started", "Label", "Changes", "Programs"], steps.iter().map(|step| step_row(query, step)));
     Ok(html! {
         (heading(&format!("Run {}", run.number), html! { (text(&run.agent)) " in " (code(&run.directory.0)) }))
-        @for message in &timeline.notes { (note(Tone::Warning, message)) }
+        @if query.step.is_none() { @for message in &timeline.notes { (note(Tone::Warning, message)) } }
         section.card #steps data-stays {
             (rows.unwrap_or_default())
             @if steps.len() < timeline.steps.len() {
@@ -84,7 +84,7 @@ fn details(client: &Client, run: &RunStatus, step: u32) -> CodedResult<Markup> {
     let timeline = client.call(calls::timeline(runs.clone(), Some(step)))?;
     let diff = RunRequest::DiffStep { runs, step, selection: PathSelection::default(), detail: DiffDetail::Patch };
     let (patch, report) = client.patch_and_report(diff.into(), patch::MAX_BYTES)?;
-    let may_undo = !client.read_only && run.state != RunState::Undone;
+    let may_undo = !client.read_only && run.state != RunState::Undone && !timeline.steps.iter().any(|it| it.undone);
     let undo = |label: &str, what: &str, path: &str| {
         let action =
             address("revert", &[("run", &run.number.to_string()), ("step", &step.to_string()), ("path", path)]);
@@ -103,7 +103,7 @@ fn details(client: &Client, run: &RunStatus, step: u32) -> CodedResult<Markup> {
     let ignored = table(["Path"], report.left_out.iter().map(|path| [code(&path.0)]));
     Ok(html! {
         div.filters { h2 { "Step " (step) } (undo("Undo step", &format!("step {step}"), "")) }
-        @for message in &report.notes { (note(Tone::Warning, message)) }
+        @for message in timeline.notes.iter().chain(&report.notes) { (note(Tone::Warning, message)) }
         section.card #files { (files.unwrap_or_else(|| empty("No changes to show.", None))) }
         (patch::render(&patch))
         @if let Some(paths) = ignored { (card("Ignored or in .git: not in the diff, but also undone", paths)) }

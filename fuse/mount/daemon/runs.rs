@@ -62,6 +62,8 @@ pub(super) fn serve(mounts: &Mounts, run: Run<'_>, device: Option<OwnedFd>) -> C
 pub(super) fn adopt(mounts: &Mounts, saved: SavedRun) -> CodedResult<()> {
     let device = saved.connection.descriptor.clone();
     mounts.runs.adopt(&saved.spec.agent, saved.spec.generation);
+    let processes = saved.processes.as_ref().and_then(|dir| dir.0.try_clone().ok());
+    mounts.runs.adopt_processes(&saved.spec.agent, saved.spec.generation, processes);
     let opened = open(mounts, &saved.spec);
     let adopted = opened.and_then(|(spec, view)| watch(mounts, mounts.set.adopt_run(saved, &spec, &view)?, &view));
     // Its command may have exited during the restart.

@@ -73,6 +73,9 @@ pub(crate) struct RunSpec {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SavedRun {
     pub spec: RunSpec,
+    /// Its sandbox's /proc.
+    #[serde(default)]
+    pub processes: Option<Descriptor>,
     pub connection: SavedConnection,
     pub(super) root: FileId,
     pub(super) settings: nexus_kernel::fs::SavedMount,

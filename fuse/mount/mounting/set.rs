@@ -563,6 +563,7 @@ impl MountSet {
             Some(SavedRun {
                 connection: run.connection()?.save(),
                 spec: run.spec.clone()?,
+                processes: None,
                 root: run.root,
                 settings: run.fs.handover().save_mount(),
                 view: run.view.save(),

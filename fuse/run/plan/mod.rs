@@ -78,6 +78,9 @@ pub struct Plan {
     pub warnings: Warnings,
     /// How the run learns of prompts.
     pub prompts: Option<PromptSource>,
+    /// The command is an agent that has been given the hook.
+    pub(crate) expects_hook: bool,
+    pub(crate) acp_words: crate::preset::AcpWords,
     pub(crate) quota_bytes: Option<u64>,
     pub(crate) extras: Extras,
     /// The folder of the overlays' layers.
@@ -227,6 +230,8 @@ impl Inputs {
             liftable: policy.worth_lifting.clone(),
             saved: policy.saved.clone(),
             prompts: None,
+            expects_hook: false,
+            acp_words: Default::default(),
             secrets: std::mem::take(&mut self.policy.secrets),
             site: self.site,
         };

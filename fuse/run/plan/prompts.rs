@@ -12,13 +12,8 @@ use super::flags::{forms, is_within};
 use crate::home::document;
 use crate::machine::Machine;
 use crate::policy::Policy;
-use crate::preset::{PromptHook, absolute};
+use crate::preset::{PromptHook, Settings, absolute};
 use crate::steps::hook;
-
-const ACP_IS_ON: &str = "the agent speaks the Agent Client Protocol, so --acp is on: it cannot have the editor change \
-    files or run commands outside the sandbox. --no-acp turns that off";
-const ACP_IS_OFF: &str = "with --no-acp, the agent can have the editor change files and run commands outside the \
-    sandbox, and `undo` misses those";
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum PromptSource {
@@ -28,14 +23,9 @@ pub enum PromptSource {
 
 /// The plan must have all its paths by now.
 pub fn add_to(plan: &mut Plan, policy: &Policy, machine: &Machine) {
-    let speaks_acp = policy.detach.is_none() && policy.preset.as_ref().is_some_and(|it| it.speaks_acp(&policy.command));
-    match policy.acp {
-        None if speaks_acp => plan.warnings.0.push(ACP_IS_ON.to_owned()),
-        Some(false) if speaks_acp => plan.warnings.0.push(ACP_IS_OFF.to_owned()),
-        _ => {}
-    }
+    plan.acp_words = policy.preset.as_ref().map(Settings::acp_words).unwrap_or_default();
     // A hook as well would begin two steps at each prompt.
-    if policy.acp.unwrap_or(speaks_acp) {
+    if policy.detach.is_none() && plan.acp_words.needs_filter(&policy.command, policy.acp, &mut plan.warnings.0) {
         plan.prompts = Some(PromptSource::Acp);
         return;
     }
@@ -46,7 +36,10 @@ pub fn add_to(plan: &mut Plan, policy: &Policy, machine: &Machine) {
     }
     let starts_agent = policy.detach.is_none() && settings.is_own_program(&policy.command, machine);
     match add_hook(plan, hook, starts_agent, machine) {
-        Ok(()) => plan.prompts = Some(PromptSource::Hook),
+        Ok(()) => {
+            plan.prompts = Some(PromptSource::Hook);
+            plan.expects_hook = starts_agent;
+        }
         Err(error) => plan.warnings.0.push(format!("steps begin after pauses, and not at prompts: {error}")),
     }
 }

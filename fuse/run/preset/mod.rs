@@ -1,5 +1,7 @@
 //! [`Preset`]: a named profile, put together from the files that extend each other.
 
+mod acp;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -9,6 +11,7 @@ use nexus_client::notice::shell_word;
 use nexus_errors::{CodedResult, error};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::acp::AcpWords;
 use crate::machine::Machine;
 use crate::rules::Rules;
 use crate::rules::held::HoldKeys;
@@ -264,22 +267,9 @@ impl Settings {
         program(command).is_some() && program(command) == program(&self.own_command(machine))
     }
 
-    /// Whether a command has one of `acp_words` before any prompt: as its program, an npm package or an argument.
-    pub(crate) fn speaks_acp(&self, command: &[OsString]) -> bool {
-        for (index, word) in command.iter().enumerate() {
-            let mut name = word.to_str().unwrap_or_default().trim_end_matches("=true");
-            if self.prompt_arguments.iter().any(|argument| argument == name) {
-                break;
-            }
-            if index == 0 || name.starts_with('@') {
-                name = name.rsplit('/').next().unwrap_or(name);
-            }
-            let without_version = name.split('@').next().unwrap_or(name);
-            if self.acp_words.iter().any(|known| known == without_version) {
-                return true;
-            }
-        }
-        false
+    pub(crate) fn acp_words(&self) -> AcpWords {
+        let program = self.command.first().and_then(|path| path.rsplit('/').next()).unwrap_or_default().to_owned();
+        AcpWords { program, words: self.acp_words.clone(), prompt_arguments: self.prompt_arguments.clone() }
     }
 
     /// Says how to pass `words`, which could not be run as a command, to the preset's program.

@@ -140,6 +140,7 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
     }
     if let Audience::Keeper(keeper) = audience {
         plan.sandbox.detached = Some(keeper.listen()?);
+        keeper.acp_words.lock().clone_from(&plan.acp_words);
     }
     Ok(supervise(plan, home.map(Mutex::new), prompts, audience))
 }
@@ -177,14 +178,14 @@ fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, mut prompts: Prompts, au
     let result = sandbox
         .run_with(&extras, serve, &mut watch, &mut |monitor, ended| prompts.serve(&site, &session, monitor, ended));
     // Before any output, which fails if the terminal has been closed.
-    let notices = home.map(|home| home.into_inner().close()).unwrap_or_default();
+    let mut notices = home.map(|home| home.into_inner().close()).unwrap_or_default();
 
     let run = session.number().map(|number| Located { volume: site.volume().clone(), number });
     let wants_summary = result.is_ok() && matches!(audience, Audience::Person);
     let contacted = session.contacted();
     let has_kept_files =
         session.end(wants_summary, summary::Advice { liftable: &liftable, has_failed: !matches!(result, Ok(0)) });
-    let has_kept_editor = prompts.finish();
+    let has_kept_editor = prompts.finish(run.as_ref(), &mut notices);
     for notice in &notices {
         warn(notice);
     }

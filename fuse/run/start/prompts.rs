@@ -5,14 +5,19 @@ use std::os::fd::BorrowedFd;
 use std::thread::JoinHandle;
 
 use nexus_client::notice::warn;
+use nexus_control::{RunSelector, calls};
 use nexus_errors::CodedResult;
 use nexus_sandbox::Monitor;
 
 use super::session::Session;
+use crate::located::Located;
 use crate::plan::{Plan, PromptSource};
 use crate::site::Site;
-use crate::steps::acp::Filter;
+use crate::steps::acp::{Filter, join};
 use crate::steps::{MissedPrompts, Steps, socket};
+
+const NO_HOOK: &str = "the agent has reported no prompt, so steps began only after pauses, and it was not told of undos. \
+    Its hooks may be turned off, or it may not trust this folder";
 
 #[derive(Default)]
 pub struct Prompts {
@@ -20,12 +25,13 @@ pub struct Prompts {
     /// The thread that passes the command's output to the editor.
     output: Option<io::Result<JoinHandle<io::Result<()>>>>,
     missed: MissedPrompts,
+    expects_hook: bool,
 }
 
 impl Prompts {
     pub fn new(plan: &mut Plan) -> CodedResult<Prompts> {
         if plan.prompts != Some(PromptSource::Acp) {
-            return Ok(Prompts::default());
+            return Ok(Prompts { expects_hook: plan.expects_hook, ..Prompts::default() });
         }
         let (filter, streams) = Filter::new()?;
         plan.extras.streams.replace(Some(streams));
@@ -48,7 +54,7 @@ impl Prompts {
             Some(filter) => {
                 self.output = Some(std::thread::scope(|scope| {
                     std::thread::Builder::new().spawn_scoped(scope, serve_socket)?;
-                    filter.run(&steps, ended)
+                    filter.run(Some(&steps), ended)
                 }));
             }
         }
@@ -56,13 +62,22 @@ impl Prompts {
     }
 
     /// Waits until the editor has the last output, and reports what has failed. Returns false if the filter has.
-    pub fn finish(self) -> bool {
-        self.missed.print();
+    pub fn finish(self, run: Option<&Located>, notices: &mut Vec<String>) -> bool {
+        // Without changes, there may have been no prompt.
+        if self.expects_hook && !self.missed.has_hook_run && run.is_some_and(has_changed_files) {
+            notices.push(NO_HOOK.to_owned());
+        }
+        notices.extend(self.missed.notice());
         let Some(output) = self.output else { return true };
-        let result = output.and_then(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        let result = output.and_then(join);
         if let Err(error) = &result {
             warn(&format!("--acp has cut the connection to the editor: {error}"));
         }
         result.is_ok()
     }
+}
+
+fn has_changed_files(run: &Located) -> bool {
+    let found = run.volume.call(calls::find_runs(RunSelector::Number(run.number))).unwrap_or_default();
+    found.iter().filter_map(|run| run.changes).any(|changes| changes.files > 0)
 }

@@ -24,8 +24,8 @@ fn respond() -> CodedResult<Value> {
     let mut input = Vec::new();
     io::stdin().read_to_end(&mut input)?;
     let event = super::json::parse(&input).map_err(io::Error::from).context("cannot parse the hook's input")?;
-    let prompt = event.get("prompt").and_then(Value::as_str).unwrap_or_default();
-    let PromptReply { warning, note } = socket::report_prompt(without_context(prompt))?;
+    let text = |key: &str| event.get(key).and_then(Value::as_str).unwrap_or_default();
+    let PromptReply { warning, note } = socket::report_prompt(without_context(text("prompt")), text("session_id"))?;
     let mut output = Map::new();
     if let Some(warning) = warning {
         output.insert("systemMessage".into(), message(&warning).into());

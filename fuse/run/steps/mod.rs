@@ -20,7 +20,6 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 use nexus_client::find::{self, Volume};
-use nexus_client::notice::warn;
 use nexus_control::format::count;
 use nexus_control::{AddedStep, RunStatus, StepCause, calls};
 use nexus_errors::{CodedError, CodedResult, error};
@@ -53,14 +52,14 @@ struct State {
     /// Each has its own limit, so that a script's checkpoints cannot cost a prompt its step.
     checkpoints: RateLimit,
     prompts: RateLimit,
-    /// The number of undos that the agent has been told of.
-    told_undos: usize,
     missed: MissedPrompts,
 }
 
 /// The prompts at which no step began.
 #[derive(Default)]
 pub(crate) struct MissedPrompts {
+    /// Whether the hook has reported any prompt, missed or not.
+    pub has_hook_run: bool,
     count: u64,
     reasons: BTreeSet<String>,
 }
@@ -73,11 +72,9 @@ impl MissedPrompts {
         is_new.then(|| format!("this prompt has no step of its own: {error}"))
     }
 
-    pub fn print(self) {
-        if self.count > 0 {
-            let reasons = Vec::from_iter(self.reasons).join("; ");
-            warn(&format!("no step began at {}: {reasons}", count(self.count, "prompt")));
-        }
+    pub fn notice(self) -> Option<String> {
+        let reasons = Vec::from_iter(self.reasons).join("; ");
+        (self.count > 0).then(|| format!("no step began at {}: {reasons}", count(self.count, "prompt")))
     }
 }
 
@@ -87,7 +84,6 @@ impl<'a> Steps<'a> {
         let state = State {
             checkpoints: RateLimit::new(MAX_CHECKPOINTS, now),
             prompts: RateLimit::new(MAX_PROMPTS, now),
-            told_undos: 0,
             missed: MissedPrompts::default(),
         };
         Steps { volume, run, take_denials, state: Mutex::new(state) }
@@ -108,33 +104,32 @@ impl<'a> Steps<'a> {
     fn checkpoint(&self, label: &str) -> CodedResult<AddedCheckpoint> {
         let run = self.number()?;
         self.state.lock().checkpoints.take(Instant::now())?;
-        add_labelled_checkpoint(self.volume, run, label)
+        add_labelled_checkpoint(self.volume, run, label, true)
     }
 
     /// Any process of the sandbox can claim that there was a prompt, so the rate is limited.
-    fn prompt_from_hook(&self, label: &str) -> PromptReply {
+    fn prompt_from_hook(&self, label: &str, conversation: &str) -> PromptReply {
+        self.state.lock().missed.has_hook_run = true;
         let allowed = self.state.lock().prompts.take(Instant::now());
         match allowed {
-            Ok(()) => PromptReply { warning: self.prompt(label), note: self.take_note() },
+            Ok(()) => PromptReply { warning: self.prompt(label), note: self.take_note(conversation) },
             Err(error) => PromptReply { warning: self.state.lock().missed.add(&error), note: None },
         }
     }
 
     /// Begins a step. A failure does not hold up the prompt, and may give a warning.
     fn prompt(&self, text: &str) -> Option<String> {
-        let error = self.number().and_then(|run| add_step(self.volume, run, StepCause::Prompt, text)).err()?;
+        let error = self.number().and_then(|run| add_step(self.volume, run, StepCause::Prompt, text, true)).err()?;
         self.state.lock().missed.add(&error)
     }
 
     /// What has been undone or denied since the last note.
-    fn take_note(&self) -> Option<String> {
-        let mut state = self.state.lock();
+    fn take_note(&self, conversation: &str) -> Option<String> {
         let mut paragraphs = Vec::new();
-        // After a failure the count stays, so the next note has these undos.
+        // After a failure, the next note has these undos.
         if let Some(run) = &self.run
-            && let Ok(undos) = self.volume.call_within(calls::list_undos(run.number, state.told_undos), TIMEOUT)
+            && let Ok(undos) = self.volume.call_within(calls::take_undos(run.number, label(conversation)), TIMEOUT)
         {
-            state.told_undos += undos.len();
             paragraphs.extend(note::about_undos(&undos, &run.directory.0));
         }
         paragraphs.extend(note::about_denials(&(self.take_denials)()));
@@ -143,15 +138,20 @@ impl<'a> Steps<'a> {
 }
 
 /// Adds a checkpoint to a run, with a label for the step that begins there.
-pub fn add_labelled_checkpoint(volume: &Volume, run: u64, label: &str) -> CodedResult<AddedCheckpoint> {
-    let added = add_step(volume, run, StepCause::Checkpoint, label)?;
+pub fn add_labelled_checkpoint(
+    volume: &Volume,
+    run: u64,
+    label: &str,
+    from_inside: bool,
+) -> CodedResult<AddedCheckpoint> {
+    let added = add_step(volume, run, StepCause::Checkpoint, label, from_inside)?;
     let checkpoint = added.checkpoint.ok_or_else(|| error!(Protocol, "the checkpoint has got no number"))?;
     Ok(AddedCheckpoint { run, checkpoint })
 }
 
-fn add_step(volume: &Volume, run: u64, cause: StepCause, text: &str) -> CodedResult<AddedStep> {
+fn add_step(volume: &Volume, run: u64, cause: StepCause, text: &str, from_inside: bool) -> CodedResult<AddedStep> {
     let timeout = if cause == StepCause::Prompt { TIMEOUT } else { find::STEP_TIMEOUT };
-    match volume.call_within(calls::add_step(run, cause, label(text)), timeout) {
+    match volume.call_within(calls::add_step(run, cause, label(text), from_inside), timeout) {
         Err(error) if find::is_unknown_request(&error) => Err(old_daemon()),
         result => result,
     }

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::{Steps, wait_for_input};
 use crate::status;
 
-/// Enough for a label in which every character is escaped.
-const MAX_REQUEST_BYTES: usize = 8 << 10;
+/// Enough for a label and an id in which every character is escaped.
+const MAX_REQUEST_BYTES: usize = 16 << 10;
 /// Clients are served one at a time, and each has this long to send its request.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after each client. It bounds the processor time that a command can use outside its own limits.
@@ -25,8 +25,14 @@ const PAUSE: Duration = Duration::from_millis(5);
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 enum Request {
-    Checkpoint { label: String },
-    Prompt { label: String },
+    Checkpoint {
+        label: String,
+    },
+    Prompt {
+        label: String,
+        #[serde(default)]
+        conversation: String,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -48,8 +54,8 @@ pub fn add_own_checkpoint(label: &str) -> CodedResult<AddedCheckpoint> {
     ask(&Request::Checkpoint { label: super::label(label) })
 }
 
-pub(super) fn report_prompt(text: &str) -> CodedResult<PromptReply> {
-    ask(&Request::Prompt { label: super::label(text) })
+pub(super) fn report_prompt(text: &str, conversation: &str) -> CodedResult<PromptReply> {
+    ask(&Request::Prompt { label: super::label(text), conversation: super::label(conversation) })
 }
 
 fn ask<T: DeserializeOwned>(request: &Request) -> CodedResult<T> {
@@ -76,7 +82,9 @@ pub(crate) fn serve(listener: &UnixListener, steps: &Steps<'_>, ended: BorrowedF
 fn answer(mut stream: UnixStream, steps: &Steps<'_>) -> io::Result<()> {
     let reply = match serde_json::from_slice(&read_request(&mut stream)?) {
         Ok(Request::Checkpoint { label }) => serde_json::to_vec(&steps.checkpoint(&label)),
-        Ok(Request::Prompt { label }) => serde_json::to_vec(&CodedResult::Ok(steps.prompt_from_hook(&label))),
+        Ok(Request::Prompt { label, conversation }) => {
+            serde_json::to_vec(&CodedResult::Ok(steps.prompt_from_hook(&label, &conversation)))
+        }
         Err(_) => serde_json::to_vec(&CodedResult::<()>::Err(error!(Protocol, "a command can only add a step"))),
     };
     stream.set_write_timeout(Some(CLIENT_TIMEOUT))?;

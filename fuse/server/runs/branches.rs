@@ -162,6 +162,14 @@ fn check_unused(runs: &Runs, name: &str, except: Option<u64>) -> CodedResult<()>
     }
 }
 
+/// Compares a branch with its base.
+pub(super) fn diff(runs: &Runs, name: &str, selection: &PathSelection) -> CodedResult<Diff> {
+    let dir = runs.branches.read(name)?.directory.0;
+    runs.write_back(&dir)?;
+    let filter = tracked::filter(selection, &dir, name)?;
+    Ok(Diff::of_branch(&runs.branches.tree(name)?, &filter)?)
+}
+
 pub(super) fn answer(
     context: &Context<'_>,
     request: &SnapshotRequest,
@@ -175,11 +183,7 @@ pub(super) fn answer(
         SnapshotRequest::List { .. } | SnapshotRequest::ListNamed { .. } => Ok(SnapshotReply::Snapshots(Vec::new())),
         SnapshotRequest::Schedules { .. } | SnapshotRequest::KnownSchedules => Ok(SnapshotReply::Schedules(Vec::new())),
         SnapshotRequest::Diff { from, to: None, selection, detail } => {
-            let dir = branches.read(&from.name)?.directory.0;
-            runs.write_back(&dir)?;
-            let filter = tracked::filter(selection, &dir, &from.name)?;
-            tracked::send_diff(Diff::of_branch(&branches.tree(&from.name)?, &filter)?, *detail, parts)
-                .map(|()| SnapshotReply::Done)
+            tracked::send_diff(diff(runs, &from.name, selection)?, *detail, parts).map(|()| SnapshotReply::Done)
         }
         SnapshotRequest::Merge { name, selection, prefer, dry_run, again }
         | SnapshotRequest::MergeWithMarkers { name, selection, prefer, dry_run, again } => {

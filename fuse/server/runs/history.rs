@@ -27,6 +27,9 @@ pub(super) trait RunHistory {
     /// is added to `own_numbers`, even after a failure.
     fn undo(&self, options: UndoOptions<'_>, own_numbers: &mut Vec<u64>) -> CodedResult<UndoInfo>;
 
+    /// Fails if the versions of a further step could take the room that changes, or other runs, need.
+    fn check_room(&self, cause: StepCause) -> CodedResult<()>;
+
     /// Adds the point at the start of a step to a run that is active. Returns the snapshots that hold it, if any do.
     fn add_point(&self, cause: StepCause, keep_sec: u64) -> CodedResult<Vec<String>>;
 

@@ -22,6 +22,7 @@ use crate::snapshots::{Places, guarding_dir};
 /// In a zone with this many snapshots, no prompt begins a step, and with half as many no pause. At twice as many, the zone
 /// would keep no versions for undo.
 const MAX_SNAPSHOTS_WITH_STEPS: u32 = 4096;
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(1);
 const CHUNK_BYTES: u64 = 1 << 20;
 
 /// A run whose changes are in snapshots or in a branch.
@@ -70,6 +71,22 @@ impl RunHistory for VolumeHistory<'_> {
 
     fn last_point(&self) -> Option<u32> {
         None
+    }
+
+    fn check_room(&self, cause: StepCause) -> CodedResult<()> {
+        let runs = self.context.runs;
+        let snapshots = self.context.served.volume.snapshots();
+        if cause == StepCause::Checkpoint && snapshots.list(false)?.len() >= MAX_SNAPSHOTS_WITH_STEPS as usize {
+            return Err(error!(LimitExceeded, "the volume has {MAX_SNAPSHOTS_WITH_STEPS} snapshots or more"));
+        }
+        let spare_bytes = runs.ledger.spare_disk_bytes();
+        let first_spare_bytes = runs.active.lock().get(&self.run.number).map_or(0, |run| run.first_spare_bytes);
+        // Measuring is slow, so it waits until the disk has filled noticeably.
+        if spare_bytes < first_spare_bytes / 4 * 3 && snapshots.space(MEASURE_TIMEOUT)?.held_bytes > spare_bytes {
+            return Err(error!(LimitExceeded, "the versions of further steps would take too much space")
+                .hint("free some space, or remove some of `nexus-fuse snapshot ls --all`"));
+        }
+        Ok(())
     }
 
     fn add_point(&self, cause: StepCause, keep_sec: u64) -> CodedResult<Vec<String>> {

@@ -204,7 +204,12 @@ impl Ledger {
 
     /// The most that one run should save for the sake of steps that nobody has asked for.
     pub fn spare_bytes(&self) -> u64 {
-        self.limit_bytes.load(Ordering::Relaxed).min(free_bytes(&self.dir).unwrap_or(u64::MAX)) / 4
+        self.spare_disk_bytes().min(self.limit_bytes.load(Ordering::Relaxed) / 4)
+    }
+
+    /// The part of the free disk space that steps may take.
+    pub fn spare_disk_bytes(&self) -> u64 {
+        free_bytes(&self.dir).unwrap_or(u64::MAX) / 4
     }
 
     pub fn set_limit(&self, limit_bytes: u64) -> CodedResult<()> {

@@ -18,6 +18,7 @@ mod versions;
 mod volume_diff;
 
 use std::collections::HashMap;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -65,6 +66,8 @@ struct Active {
     keep_sec: u64,
     tracked: Option<TrackedRun>,
     activity: Arc<Activity>,
+    /// [`Ledger::spare_disk_bytes`] at its start.
+    first_spare_bytes: u64,
     /// The hosts that an admin has allowed since, or `None` without network rules.
     allowed: Option<Vec<String>>,
     /// How many of them are in effect.
@@ -182,12 +185,14 @@ impl Runs {
         if let Some(run) = self.ledger.all().into_iter().rfind(|run| run.agent == agent && run.generation == generation)
         {
             let keep_sec = run.expires.saturating_sub(run.started).unsigned_abs();
+            let work = StepLog::read(&self.ledger, &run).map(|log| log.last_work()).unwrap_or_default();
             let active = Active {
                 agent: run.agent,
                 generation,
                 keep_sec,
                 tracked: None,
-                activity: Arc::new(Activity::adopted()),
+                activity: Arc::new(Activity::adopted(work)),
+                first_spare_bytes: self.ledger.spare_disk_bytes(),
                 allowed: Some(Vec::new()),
                 applied: 0,
                 ports: HashMap::new(),
@@ -229,6 +234,22 @@ impl Runs {
     pub fn observe(&self, view: &View, agent: &str, generation: u64) {
         if let Some(Ok(activity)) = self.number_of(agent, generation).map(|number| self.activity(number)) {
             view.observe(activity);
+        }
+    }
+
+    /// Records a run's current step for the next daemon, and returns the descriptor of its sandbox's /proc.
+    #[doc(hidden)]
+    pub fn hand_over(&self, agent: &str, generation: u64) -> Option<OwnedFd> {
+        let number = self.number_of(agent, generation)?;
+        self.end_last_step(number).unwrap_or_else(|error| tracing::warn!("{error}"));
+        self.activity(number).ok()?.processes()
+    }
+
+    /// Takes the result of [`Runs::hand_over`]. Without it, the run's supervisor sends the descriptor again.
+    #[doc(hidden)]
+    pub fn adopt_processes(&self, agent: &str, generation: u64, processes: Option<OwnedFd>) {
+        if let Some(Ok(activity)) = self.number_of(agent, generation).map(|number| self.activity(number)) {
+            let _ = activity.set_processes(processes);
         }
     }
 

@@ -14,7 +14,7 @@ use nexus_services::api::hooks::{HookRequest, Phase};
 use nexus_services::api::{self, Response};
 use nexus_services::{RunStart, StartedRun};
 
-use super::diffs::{Format, RunDiff};
+use super::diffs::{Changes, Format, RunDiff};
 use super::history::{RunHistory, UndoOptions};
 use super::in_volume::VolumeHistory;
 use super::steps::log::StepLog;
@@ -105,19 +105,18 @@ pub(crate) fn answer(
         RunRequest::Lift { number, rules } => {
             held::lift(context, &context.run(number)?, &rules).map(|()| RunReply::Done)
         }
-        RunRequest::Checkpoint { number } => {
-            Ok(RunReply::Checkpoint(steps::add(context, number, StepCause::Checkpoint, None)?.checkpoint.unwrap_or(0)))
-        }
-        RunRequest::AddStep { number, cause, label } => {
-            steps::add(context, number, cause, Some(&label)).map(RunReply::Step)
+        RunRequest::Checkpoint { number } => Ok(RunReply::Checkpoint(
+            steps::add(context, number, StepCause::Checkpoint, "", false)?.checkpoint.unwrap_or(0),
+        )),
+        RunRequest::AddStep { number, cause, label, from_inside } => {
+            steps::add(context, number, cause, &label, from_inside).map(RunReply::Step)
         }
         RunRequest::CheckPause { number, pause_ms } => {
             steps::check_pause(context, number, pause_ms.map(Duration::from_millis)).map(RunReply::Pause)
         }
         RunRequest::SetProcesses { number } => runs.activity(number)?.set_processes(fd).map(|()| RunReply::Done),
-        RunRequest::ListUndos { number, skip } => {
-            let undos = StepLog::read(&runs.ledger, &context.run(number)?)?.undos;
-            Ok(RunReply::Undos(undos.into_iter().skip(skip).map(|undo| undo.record).collect()))
+        RunRequest::TakeUndos { number, conversation } => {
+            steps::take_undos(context, number, &conversation).map(RunReply::Undos)
         }
         RunRequest::Timeline { runs, step } => Ok(RunReply::Timeline(Box::new(timeline::list(context, &runs, step)?))),
         RunRequest::DiffStep { runs, step, selection, detail } => {
@@ -128,6 +127,15 @@ pub(crate) fn answer(
         RunRequest::DiffSides { runs, part, selection } => {
             let run = timeline::only_run(context, &runs, part)?;
             timeline::send_diff(context, &run, part, &selection, Format::Sides, parts).map(|()| RunReply::Done)
+        }
+        RunRequest::DiffNamedSides { from, to, selection } => {
+            let changes = if runs.is_private() && to.is_none() {
+                Changes::OnHost(Box::new(branches::diff(runs, &from.name, &selection)?))
+            } else {
+                Changes::InVolume(Box::new(changes::diff(context.served, &from, to.as_ref(), &selection)?))
+            };
+            RunDiff { changes, top: Default::default(), notice: None }.send(Format::Sides, parts)?;
+            Ok(RunReply::Done)
         }
         RunRequest::ListChoices { runs, scope } => revert::choices(context, &runs, &scope),
         RunRequest::Revert { runs, scope, dry_run } => revert::answer(context, &runs, &scope, dry_run),
@@ -228,7 +236,7 @@ impl Context<'_> {
     }
 
     /// The runs that the sender may know of, oldest first.
-    fn all_runs(&self) -> Vec<RunStatus> {
+    pub(super) fn all_runs(&self) -> Vec<RunStatus> {
         let mut all = self.runs.ledger.all();
         all.retain(|run| is_own(self.served.volume.service_manager(), self.caller, run));
         all
@@ -326,6 +334,7 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
         keep_sec: new.keep_sec,
         tracked,
         activity: Default::default(),
+        first_spare_bytes: runs.ledger.spare_disk_bytes(),
         allowed,
         applied: 0,
         ports: Default::default(),
@@ -429,11 +438,12 @@ pub(super) fn since_for(run: &RunStatus, since: u32) -> u32 {
 
 /// Adds the *repeats* after the checkpoint `since`: the undos that have taken back an undo of one of `runs`, and so hold its
 /// changes now.
-fn with_repeats(context: &Context<'_>, mut runs: Vec<RunStatus>, since: u32) -> Vec<RunStatus> {
+pub(super) fn with_repeats(context: &Context<'_>, mut runs: Vec<RunStatus>, since: u32) -> Vec<RunStatus> {
     let all = context.runs.ledger.all();
     for later in all.iter().filter(|run| run.undoes.is_some() && run.after_checkpoint >= since) {
         let first = all.iter().find(|undo| Some(undo.number) == later.undoes).and_then(|undo| undo.undoes);
-        if runs.iter().any(|run| Some(run.number) == first) && runs.iter().all(|run| run.number != later.number) {
+        let lacks_it = |run: &RunStatus| Some(run.number) == first && !(later.is_revert && run.kind == RunKind::Run);
+        if runs.iter().any(lacks_it) && runs.iter().all(|run| run.number != later.number) {
             runs.push(later.clone());
         }
     }

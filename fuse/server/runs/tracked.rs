@@ -74,15 +74,21 @@ impl RunHistory for TrackedHistory<'_> {
         undo(self.context, self.run, options, own_numbers)
     }
 
-    fn add_point(&self, cause: StepCause, _keep_sec: u64) -> CodedResult<Vec<String>> {
+    fn check_room(&self, cause: StepCause) -> CodedResult<()> {
+        let Some(recorder) = self.active_recorder() else { return Ok(()) };
+        // A change fails if its old version cannot be saved, which a mere pause must not bring about.
+        let saved_bytes = if cause == StepCause::Pause { recorder.saved_bytes() } else { 0 };
+        let spare_bytes = self.context.runs.ledger.spare_bytes();
+        if saved_bytes > spare_bytes || recorder.has_left_more_than(spare_bytes)? {
+            return Err(error!(LimitExceeded, "the versions of further steps would take too much space")
+                .hint("start a new run, free some space, or raise `nexus-fuse runs --expire-above`"));
+        }
+        Ok(())
+    }
+
+    fn add_point(&self, _cause: StepCause, _keep_sec: u64) -> CodedResult<Vec<String>> {
         let recorder =
             self.active_recorder().ok_or_else(|| error!(InvalidState, "run {} has ended", self.run.number))?;
-        // A change fails if its old version cannot be saved, which a mere pause must not bring about.
-        if cause == StepCause::Pause
-            && recorder.saved_bytes().saturating_add(recorder.left_bytes()) > self.context.runs.ledger.spare_bytes()
-        {
-            return Err(error!(LimitExceeded, "their versions would take too much space"));
-        }
         recorder.checkpoint()?;
         Ok(Vec::new())
     }
@@ -402,7 +408,13 @@ fn undo(
     own.status.repository.clone_from(&run.repository);
     own.status.repository_identity = run.repository_identity;
     let undone = std::iter::successors(Some(run.clone()), |run| runs.ledger.get(run.undoes?).ok());
-    own.status.after_checkpoint = undone.last().map_or(0, |original| original.points.len().saturating_sub(1) as u32);
+    let original = undone.last().unwrap_or_else(|| run.clone());
+    own.status.after_checkpoint = original.points.len().saturating_sub(1) as u32;
+    // The original's record has the revert, so it must have what takes that back too. It cannot follow a directory's move.
+    let is_open = original.kind == RunKind::Run && !matches!(original.state, RunState::Undone | RunState::Expired);
+    let of_original =
+        if run.is_revert && is_open && !recorder.has_moves() { Some(self::recorder(runs, &original)?) } else { None };
+    own.status.is_revert = of_original.is_some() || run.kind == RunKind::Run && options.checkpoint().is_none();
     let named = relative_paths(&in_tree(run, paths), dir, &format!("run {}", run.number))?;
     let is_counted = !recorder.is_empty();
     let request =
@@ -412,8 +424,9 @@ fn undo(
         |path: &Path| dir.join(shown_path(path.as_os_str().as_bytes(), repository)).components().collect::<PathBuf>();
     let pick = picker
         .map(|picker| move |change: TextChange<'_>| (picker.text)(TextChange { path: &place(change.path), ..change }));
-    let outcome = if options.checkpoint().is_none() {
-        nexus_hostfs::revert(&recorder, &request, Revert { until, force, pick: pick.as_ref().map(|pick| pick as _) })
+    let outcome = if options.checkpoint().is_none() || of_original.is_some() {
+        let pick = pick.as_ref().map(|pick| pick as _);
+        nexus_hostfs::revert(&recorder, &request, Revert { until, force, pick, original: of_original.as_deref() })
     } else if force {
         nexus_hostfs::force_undo(&recorder, &request)
     } else {
@@ -423,6 +436,11 @@ fn undo(
     let outcome = outcome.with_context(|| format!("cannot undo run {}", run.number))?;
     if run.state != RunState::Running {
         runs.ledger.change(run.number, false, |run| run.saved_bytes = recorder.saved_bytes())?;
+    }
+    if let Some(recorder) = of_original
+        && original.state != RunState::Running
+    {
+        runs.ledger.change(original.number, false, |run| run.saved_bytes = recorder.saved_bytes())?;
     }
     outcome.open_database.map_or(Ok(()), |database| Err(database_in_use(&place(&database))))?;
     let failures: Vec<_> =

@@ -72,6 +72,13 @@ pub(super) fn diffs(
         };
         let whole = Ends { from: 0, to: snapshots.iter().position(is_end).unwrap_or(snapshots.len()) };
         let top = Places::new(context.served).describe(&start.place).directory.0;
+        // A checkpoint loses its snapshot by itself only if nothing has changed after it.
+        if let Some(to) = extent.to
+            && !snapshots.iter().any(|one| to.snapshots.contains(&one.name))
+            && Touched::read(context, run, Extent { from: to, to: None, is_step: false })?.overlaps(&touched, &top)
+        {
+            return Err(error!(NotFound, "the snapshot at the end of step {} is gone", extent.from.step));
+        }
         let directory = Directory { context, run, touched: &touched, snapshots, whole, top };
         let paths = touched.paths.keys().filter(|path| path.starts_with(&directory.top));
         let all_ends: BTreeSet<_> = paths.filter_map(|path| directory.ends_of(path)).chain([whole]).collect();
@@ -228,6 +235,10 @@ impl Touched {
         self.paths
             .get(path)
             .or_else(|| path.ancestors().filter_map(|above| self.paths.get(above)).find(|times| times.is_renamed))
+    }
+
+    fn overlaps(&self, other: &Touched, dir: &Path) -> bool {
+        other.paths.keys().any(|path| path.starts_with(dir) && self.times(path).is_some())
     }
 
     fn has_below(&self, dir: &Path) -> bool {

@@ -94,14 +94,7 @@ fn missing_changes(served: &Served, name: &str) -> Option<String> {
     }
 }
 
-pub fn diff(
-    served: &Served,
-    from: &NameRef,
-    to: Option<&NameRef>,
-    selection: &PathSelection,
-    detail: DiffDetail,
-    parts: &mut Parts<'_>,
-) -> CodedResult<SnapshotReply> {
+pub fn diff(served: &Served, from: &NameRef, to: Option<&NameRef>, selection: &PathSelection) -> CodedResult<Diff> {
     let from = selector(served, from)?;
     let to = to.map(|to| selector(served, to)).transpose()?;
     let filter = filter(served, &[&from].into_iter().chain(&to).collect::<Vec<_>>(), selection)?;
@@ -109,7 +102,7 @@ pub fn diff(
     let mut diff = served.volume.snapshots().diff(&DiffRequest { from, to, filter })?;
     diff.notes.extend(missing_changes(served, &name));
     diff.notes.extend(served.volume.snapshots().notes().open_files_warning(&name, &diff.changes));
-    send_diff(&diff, detail, parts)
+    Ok(diff)
 }
 
 /// Streams a diff.

@@ -148,7 +148,7 @@ pub fn handle(
         SnapshotRequest::MergeCommits { name, dry_run } => super::commits::copy(served, &name, dry_run),
         SnapshotRequest::Restore { snapshot, path } => changes::restore(served, &snapshot, path.as_ref()),
         SnapshotRequest::Diff { from, to, selection, detail } => {
-            changes::diff(served, &from, to.as_ref(), &selection, detail, parts)
+            changes::send_diff(&changes::diff(served, &from, to.as_ref(), &selection)?, detail, parts)
         }
         SnapshotRequest::Merge { name, selection, prefer, dry_run, again } => {
             let options = MergeOptions { prefer: prefer.map(changes::side), dry_run, again, ..MergeOptions::default() };

@@ -70,19 +70,27 @@ class Driver:
 class Shell(Driver):
     """A shell starts the agent for each prompt, and has it resume the conversation."""
 
+    resumes_at_once = False
+
     def command(self, program: Sequence[str]) -> list[str]:
         if program[0] == "codex":
             # The preset gives its arguments only to a program that it starts itself.
             program = [*program, "-c", "sandbox_mode=danger-full-access"]
         start, resume = (
             f'{shlex.join([*program, *arguments])} "$prompt" </dev/null >/dev/null; echo answered'
-            for arguments in (self.agent.start, self.agent.resume)
+            for arguments in (self.agent.resume if self.resumes_at_once else self.agent.start, self.agent.resume)
         )
         return ["sh", "-ec", f"read -r prompt; {start}; while read -r prompt; do {resume}; done"]
 
     def ask(self, prompt: str) -> None:
         self.send(prompt)
         self.receive()
+
+
+class ResumingShell(Shell):
+    """Goes on with the conversation of an earlier run."""
+
+    resumes_at_once = True
 
 
 class Stream(Driver):
@@ -173,6 +181,11 @@ def check_steps(name: str) -> None:
     driver.close()
     undo(2, copies[1])
     undo(1, copies[0])
+    if isinstance(driver, Shell):
+        driver = ResumingShell(name, model)
+        driver.ask("And since then?")
+        driver.close()
+        check('\\"old.txt\\"' in json.dumps(model.turns[-1]), "the resumed conversation was not told of the undos")
 
 
 def test(name: str) -> None:

@@ -115,6 +115,7 @@ const COST_CASES: &[(&str, u32)] = &[
 const PROMPT_CASES: &[&str] = &[
     "a command adds checkpoints and nothing else",
     "a hook begins steps and tells what was undone or denied",
+    "a resumed conversation is told of undos",
     "an agent cannot act through its editor",
 ];
 /// Those of `presets/home.sh`, which run as an ordinary user.
@@ -150,8 +151,23 @@ const STEP_CASES: &[&str] = &[
     "steps are undone across renames commits and held changes",
     "pauses begin steps and leave the numbers of checkpoints",
     "hunks are chosen and diffs suit a terminal",
+    "a step is not undone twice",
+    "declined hunks outlast a rename",
+    "a tool compares a branch",
+    "steps outlast a restart and a crash",
     RANDOM_STEPS,
 ];
+/// Those of `steps.sh` and `presets/prompts.sh` that need only one kind of directory.
+const SINGLE_STEP_CASES: &[&str] = &[
+    "tracked steps are undone and brought back repeatedly",
+    "tracked steps leave room for changes and earlier runs",
+    "tracked an agent that runs no hook is reported",
+    "tracked exec filters what an agent asks of its editor",
+    "a step without its last snapshot takes no later change",
+    "steps work in a strong zone",
+];
+const LONG_STEP_CASES: &[&str] =
+    &["steps work in a fast zone", "steps work in an eventual zone", "steps do not cause a full disk"];
 const RANDOM_STEPS: &str = "random steps equal their copies";
 const STORY: &str = "tracked changes are live shown and undone";
 /// Those of `network.sh` and `limits.sh`, which run as an ordinary user in the namespaces of `internet.sh`.
@@ -232,6 +248,8 @@ pub fn cases() -> Vec<Case> {
     let as_user = as_user.chain(STEP_CASES.iter().flat_map(|name| {
         [*name, format!("tracked {name}").leak()].map(|variant| case(variant, NOBODY).long_if(*name == RANDOM_STEPS))
     }));
+    let as_user = as_user.chain(SINGLE_STEP_CASES.iter().map(|name| case(name, NOBODY)));
+    let as_user = as_user.chain(LONG_STEP_CASES.iter().map(|name| case(name, NOBODY).long()));
     let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
         .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));
     as_root.chain(as_user).chain(held).chain([posix, case(LIMITS, ROOT).requires(|_| needs_cgroups())]).collect()
@@ -265,6 +283,10 @@ fn run(lab: &Lab, name: &str, uid: u32) -> Check {
     if has_secrets || NETWORK_CASES.contains(&name) || GRANT_CASES.contains(&name) || name == LIMITS {
         tool = tool.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
         tool = tool.args(["bash", "-c", include_str!("internet.sh"), "bash", "unshare"]);
+    }
+    if name.ends_with(" zone") {
+        // The daemon listens on its default port.
+        tool = tool.args(["--net", "bash", "-c", "ip link set lo up && exec \"$@\"", "bash", "unshare"]);
     }
     tool.args(["--mount", "--propagation", "private", "bash", "-c", include_str!("machine.sh"), "bash"])
         .args([uid.to_string(), name.replace(' ', "_")])

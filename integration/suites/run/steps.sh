@@ -9,6 +9,9 @@ stepped_project() {
     put docs/guide "$(seq 20)"
     put old 'old text'
     before=$(work_tree)
+    if [ -n "${zone_mode-}" ]; then
+        cd / && nexus-fuse share "$(held_dir)" --mode "$zone_mode" >/dev/null && cd "$(held_dir)" || return
+    fi
     NEXUS_STEP_PAUSE=${1-0} nexus-fuse run --preset shell --detach box
 }
 
@@ -152,6 +155,132 @@ hunks_are_chosen_and_diffs_suit_a_terminal() {
     reads lines '1 2 3 4 5 6 also 8 mine'
     holds old 'old text'
 }
+
+a_step_is_not_undone_twice() {
+    stepped_project
+    step 'echo made >made; rm old'
+    nexus-fuse undo --step 1
+    step 'echo made >made'
+    rm old
+    has 'undone already' "$(nexus-fuse undo --step 1)"
+    [[ -e made && ! -e old ]]
+    nexus-fuse undo --step 1 old
+    holds old 'old text'
+    # The last step goes on after its undo.
+    nexus-fuse undo --step 2
+    in_box 'rm lines'
+    nexus-fuse undo --step 2
+    nexus-fuse stop box
+    diff <(echo "$before") <(work_tree)
+}
+
+declined_hunks_outlast_a_rename() {
+    stepped_project
+    step 'sed -i "s/1/one/; s/5/five/" lines'
+    nexus-fuse stop box
+    # shellcheck disable=SC2094 # The file moves once the question has been asked.
+    { soon grep Undo /tmp/asked && mv lines moved && echo $'y\nn'; } | exits 1 nexus-fuse undo -p &>/tmp/asked
+    has 'has changed since' "$(cat /tmp/asked)"
+    nexus-fuse undo -p <<<$'y\nn'
+    reads moved '1 2 3 4 five 6 7 8 9'
+}
+
+a_tool_compares_a_branch() {
+    held_project
+    inside --project . --branch attempt <<<'put file changed'
+    has '> changed' "$(nexus-fuse diff attempt --tool 'diff -r')"
+}
+
+tracked_steps_are_undone_and_brought_back_repeatedly() {
+    stepped_project
+    step 'sed -i s/1/one/ lines; rm old; git add lines; git commit -qm lines'
+    step 'sed -i s/5/five/ lines'
+    nexus-fuse undo --step 1
+    nexus-fuse undo --run 2
+    nexus-fuse stop box
+    reads lines 'one 2 3 4 five 6 7 8 9'
+    nexus-fuse undo --step 1
+    nexus-fuse undo --run 4
+    lacks 'left alone' "$(nexus-fuse undo)"
+    diff <(echo "$before") <(work_tree)
+    [ "$(git log -1 --format=%s)" = settings ]
+    nexus-fuse undo --run 6
+    has 'undo --run 7 -p' "$(nexus-fuse undo --step 2)"
+}
+
+# Rewrites a file of this size in the sandbox `box`, with a prompt and a checkpoint each time. No write may fail.
+rewrite_in_steps() {
+    nexus-fuse run --preset gemini --no-network --detach box
+    said=$(in_box "for _ in {1..$2}; do
+        head -c $1 /dev/urandom >large; sync large; echo {} | /dev/nexus-prompt; nexus-fuse checkpoint 2>&1 || true
+    done")
+    has 'too much space' "$said"
+    nexus-fuse checkpoint box --label 'of the owner'
+    has 'no step began at' "$(nexus-fuse stop box 2>&1)"
+}
+
+tracked_steps_leave_room_for_changes_and_earlier_runs() {
+    held_project
+    nexus-fuse run --project . -- rm file
+    nexus-fuse runs --expire-above 5M
+    rewrite_in_steps 1M 7
+    nexus-fuse undo --run 1
+}
+
+steps_do_not_cause_a_full_disk() {
+    local daemon
+    start_daemon /mnt/second /mnt/small/data
+    mkdir /mnt/second/app
+    cd /mnt/second/app || return
+    rewrite_in_steps 20M 20
+    cd /
+    nexus-fuse umount /mnt/second
+}
+
+a_step_without_its_last_snapshot_takes_no_later_change() {
+    stepped_project
+    in_box 'sed -i s/1/one/ lines'
+    step 'sed -i s/3/three/ lines'
+    nexus-fuse stop box
+    nexus-fuse snapshot rm "$(nexus-fuse snapshot ls | awk 'END { print $1 }')"
+    fails 'is gone' nexus-fuse diff --step 1
+    nexus-fuse undo --step 1
+    grep three lines
+}
+
+steps_outlast_a_restart_and_a_crash() {
+    stepped_project
+    step 'sed -i s/1/one/ lines'
+    step 'rm old'
+    nexus-fuse undo --step 2
+    if [ -n "${daemon-}" ]; then nexus-fuse restart /mnt/nexus; fi
+    step 'sed -i s/3/three/ lines'
+    steps_have '",".join(it["programs"])' 'sed rm sed'
+    step 'rm file'
+    nexus-fuse undo --step 4
+    in_box 'sed -i s/5/five/ lines'
+    local pid=${daemon-$(private_pid)}
+    kill -9 "$pid"
+    soon test ! -e "/proc/$pid/exe"
+    if [ -n "${daemon-}" ]; then
+        wait "$daemon" || true
+        cd /
+        fusermount3 -uz /mnt/nexus
+        start_daemon /mnt/nexus "$data"
+        cd "$(held_dir)" || return
+    fi
+    nexus-fuse stop box
+    sed -i s/9/mine/ lines
+    steps_have 'it["undone"]' 'False True False False'
+    step_edits 3 '-3 +three'
+    nexus-fuse undo --step 1
+    nexus-fuse undo --step 4
+    reads lines '1 2 three 4 5 6 7 8 mine'
+}
+
+steps_work_in_a_strong_zone() { zone_mode=strong a_step_is_shown_and_undone_alone; }
+steps_work_in_a_fast_zone() { zone_mode=fast steps_are_undone_across_renames_commits_and_held_changes; }
+steps_work_in_an_eventual_zone() { zone_mode=eventual pauses_begin_steps_and_leave_the_numbers_of_checkpoints; }
 
 # Random steps, each of which must turn a copy from before it into one from after it. Some are undone in between.
 random_steps_equal_their_copies() {

@@ -185,12 +185,27 @@ impl Recorder {
         self.store.used_bytes()
     }
 
-    /// The size of the files that the run has left. After a checkpoint, changing them again would save that much more.
+    /// Whether the versions that the run has written exceed a size. They are the most that its checkpoints can cause to be
+    /// saved. Build output does not count, since it gives up its room.
     #[doc(hidden)]
-    pub fn left_bytes(&self) -> u64 {
-        let recording = self.lock();
-        let left = recording.record().paths.values().filter_map(|all| all.last()?.left.as_ref()?.stored());
-        left.fold(0, |sum, stored| sum.saturating_add(stored.size))
+    pub fn has_left_more_than(&self, max_bytes: u64) -> Result<bool> {
+        let _access = OwnerAccess::begin();
+        let mut recording = self.lock();
+        recording.settle_all()?;
+        let state = &mut *recording.state;
+        let paths = &state.journal.record.paths;
+        let exceeds = |counts: &mut dyn FnMut(&[u8]) -> bool| {
+            let intervals = paths.iter().filter(|(path, _)| counts(path)).flat_map(|(_, all)| all);
+            intervals.filter_map(|one| Some(one.left.as_ref()?.stored()?.size)).fold(0, u64::saturating_add) > max_bytes
+        };
+        // The first sum needs no ignore rules.
+        Ok(exceeds(&mut |_| true) && exceeds(&mut |path| !state.worth.is_build_output(path)))
+    }
+
+    /// Whether the run has moved a directory as a whole.
+    #[doc(hidden)]
+    pub fn has_moves(&self) -> bool {
+        !self.lock().record().moves.is_empty()
     }
 
     /// The number of changes that failed because their old version could not be saved.

@@ -70,8 +70,8 @@ pub struct DiffArgs {
     /// Show only this step of the run's timeline
     #[arg(long, value_name = "STEP", conflicts_with_all = ["name", "agent", "since", "held"])]
     step: Option<u32>,
-    /// Run this command on two directories, with copies of the text files as the run found and left them
-    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["name", "agent", "held", "stat", "name_status", "json"])]
+    /// Run this command on two directories, with copies of the old and the new text files
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["agent", "held", "stat", "name_status", "json"])]
     tool: Option<String>,
     /// When to colour the patch. `auto` does so on a terminal, unless NO_COLOR is set
     #[arg(long, value_name = "WHEN", default_value = "auto")]
@@ -141,9 +141,18 @@ pub fn run(args: &DiffArgs) -> CommandResult {
         }
     };
     let selection = args.filter.select(&args.paths, &volume, dir);
-    if let (Some(tool), Subject::Runs(runs)) = (&args.tool, &subject) {
+    if let Some(tool) = &args.tool {
         let part = args.step.map_or(RunPart::Since(args.since.unwrap_or(0)), RunPart::Step);
-        let request = RunRequest::DiffSides { runs: runs.clone(), part, selection };
+        let request = match subject {
+            Subject::Runs(runs) => RunRequest::DiffSides { runs, part, selection },
+            Subject::Named { from, to } => {
+                InnerZones::below(&volume, &directory).near(&selection.paths).warn_not_compared();
+                if to.is_none() {
+                    warn_of_held(&volume, &from.name);
+                }
+                RunRequest::DiffNamedSides { from, to, selection }
+            }
+        };
         return tool::run(tool, &volume, request).map_err(explain_no_steps);
     }
     let mut printer = PatchPrinter::new(args.color, if args.no_pager { None } else { Pager::for_terminal() });

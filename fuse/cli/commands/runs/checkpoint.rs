@@ -44,7 +44,7 @@ pub fn checkpoint(args: &CheckpointArgs) -> CommandResult {
 
 fn add(run: &Located, label: Option<&str>) -> CodedResult<AddedCheckpoint> {
     if let Some(label) = label {
-        return nexus_run::add_labelled_checkpoint(&run.volume, run.number, label);
+        return nexus_run::add_labelled_checkpoint(&run.volume, run.number, label, false);
     }
     let checkpoint = run.volume.call(calls::add_checkpoint(run.number)).map_err(explain_old_daemon)?;
     Ok(AddedCheckpoint { run: run.number, checkpoint })

@@ -44,6 +44,12 @@ pub struct ExecArgs {
     /// Kill the command, with all that it has started, after this time, such as 90s
     #[arg(long, value_name = "DURATION", value_parser = ttl)]
     timeout: Option<u64>,
+    /// Filter the Agent Client Protocol, as `run --acp` does [default: if the preset's agent is started that way]
+    #[arg(long)]
+    acp: bool,
+    /// Do not filter the Agent Client Protocol
+    #[arg(long, conflicts_with = "acp")]
+    no_acp: bool,
     /// The program and its arguments
     #[arg(required = true, trailing_var_arg = true)]
     command: Vec<OsString>,
@@ -56,7 +62,15 @@ pub fn exec(args: &ExecArgs) -> CommandResult {
     };
     let env = args.env.iter().chain(&args.env_from).filter_map(value).collect();
     let exec = Exec { command: args.command.clone(), env, dir: args.dir.clone().map(OsString::from) };
-    match connect(&args.name)?.exec(&exec, args.timeout.map(Duration::from_secs)) {
+    let connection = connect(&args.name)?;
+    let timeout = args.timeout.map(Duration::from_secs);
+    let flag = (args.acp || args.no_acp).then_some(args.acp);
+    let result = if detached::needs_acp_filter(&args.name, &args.command, flag)? {
+        nexus_run::with_acp_filter(|pipes| connection.exec_on(&exec, timeout, Some(pipes)))?
+    } else {
+        connection.exec(&exec, timeout)
+    };
+    match result {
         Err(error @ Error::Path { .. }) => Err(error!(NotFound, "{error}")),
         Err(error @ (Error::Serve(_) | Error::Confine(_))) => Err(error!(CommandFailed, "{error}")),
         result => Ok(exit_code(result.map_err(Into::into))),

@@ -62,7 +62,10 @@ pub(in crate::daemon) fn restart(
     let sessions = running.server.clients().save();
     mounts.zones.stop();
     let buckets = crate::nested::bucket_connections(&mounts.attachments);
-    let runs = mounts.set.save_runs();
+    let mut runs = mounts.set.save_runs();
+    for run in &mut runs {
+        run.processes = mounts.runs.hand_over(&run.spec.agent, run.spec.generation).map(Descriptor::new);
+    }
     let read_only = volume.fs().is_read_only();
     let fs = volume.fs().handover().save(paused.leases);
     if let Err(error) = volume.close() {

@@ -56,6 +56,7 @@ impl State {
         let runs = self.runs.iter().map(|run| &run.connection);
         let connections = mounts.chain(zones).chain(buckets).chain(branches).chain(runs);
         let others = self.helper.iter().map(|helper| &helper.socket).chain([&self.lock]).chain(&self.supervisor);
+        let others = others.chain(self.runs.iter().flat_map(|run| &run.processes));
         connections.map(|connection| &connection.descriptor).chain(others).cloned().collect()
     }
 }

@@ -56,7 +56,13 @@ fn the_option_is_used_unless_the_user_gives_it() {
 fn acp_is_recognised_by_a_word_of_the_command() {
     let file = TomlFile("acp_words = ['--acp', 'acp', 'a-acp']\nprompt_arguments = ['run']".into());
     let settings = Preset::parse(&file, &machine(&[])).unwrap().settings;
-    let speaks = |line: &str| settings.speaks_acp(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
+    let speaks = |line: &str| {
+        settings.acp_words().needs_filter(
+            &line.split(' ').map(OsString::from).collect::<Vec<_>>(),
+            None,
+            &mut Vec::new(),
+        )
+    };
     for line in ["a -m x --acp", "a --acp=true", "a acp", "/bin/a-acp", "npx -y @scope/a-acp@1.2"] {
         assert!(speaks(line), "{line}");
     }

@@ -2,8 +2,16 @@
 
 use serde_json::{Value, json};
 
-/// The editor's methods that would act outside the sandbox.
-const REFUSED_PREFIXES: [&str; 2] = ["fs/", "terminal/"];
+/// The editor's methods that only show or ask something. Any other may act outside the sandbox.
+const ALLOWED: [&str; 7] = [
+    "session/update",
+    "session/request_permission",
+    "session/elicitation",
+    "session/elicitation/complete",
+    "elicitation/create",
+    "elicitation/complete",
+    "$/cancel_request",
+];
 /// The members of a JSON-RPC message. Some parsers would take `Method` for `method`, so no other passes.
 const MEMBERS: [&str; 6] = ["jsonrpc", "id", "method", "params", "result", "error"];
 const METHOD_NOT_FOUND: i32 = -32601;
@@ -67,8 +75,8 @@ pub fn filter(message: &mut Value) -> Verdict {
     let Value::Object(members) = message else { return Verdict::Invalid };
     members.retain(|name, _| MEMBERS.contains(&name.as_str()));
     match members.get("method") {
-        Some(Value::String(method)) if is_refused(method) => {
-            let text = "the sandbox refuses the editor's files and terminals: use your own";
+        Some(Value::String(method)) if !ALLOWED.contains(&method.as_str()) => {
+            let text = "the sandbox refuses the editor's files, terminals and extensions: use your own tools";
             let error = json!({ "code": METHOD_NOT_FOUND, "message": text });
             let reply = members.get("id").map(|id| json!({ "jsonrpc": "2.0", "id": id, "error": error }));
             return Verdict::Refuse { method: method.clone(), reply };
@@ -81,12 +89,6 @@ pub fn filter(message: &mut Value) -> Verdict {
         logins.retain(|login| !needs_terminal(login));
     }
     Verdict::Pass
-}
-
-fn is_refused(method: &str) -> bool {
-    // Libraries drop the underscore of an extension's name.
-    let name = method.trim_start_matches('_').to_ascii_lowercase();
-    REFUSED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 fn needs_terminal(login: &Value) -> bool {

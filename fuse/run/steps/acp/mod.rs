@@ -13,7 +13,8 @@ use std::sync::mpsc::{self, SyncSender};
 use std::thread::JoinHandle;
 
 use nexus_client::notice::warn;
-use nexus_errors::{CodedResult, error};
+use nexus_errors::{CodedResult, Context, error};
+use nix::sys::signal::{SigSet, SigmaskHow};
 use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 use serde_json::Value;
@@ -53,7 +54,7 @@ impl Filter {
 
     /// Passes messages until the editor's input or the sandbox ends. Returns the thread that passes the command's output,
     /// which ends when the editor has taken the last of it.
-    pub fn run(self, steps: &Steps<'_>, ended: BorrowedFd<'_>) -> io::Result<JoinHandle<io::Result<()>>> {
+    pub fn run(self, steps: Option<&Steps<'_>>, ended: BorrowedFd<'_>) -> io::Result<JoinHandle<io::Result<()>>> {
         let Filter { mut to_agent, from_agent } = self;
         // With a queue, a refusal does not wait behind a long prompt for an agent that is itself waiting to write.
         let (queue, queued) = mpsc::sync_channel(MAX_QUEUED);
@@ -62,6 +63,7 @@ impl Filter {
                 && to_agent.write_all(&line).is_ok()
             {}
         })?;
+        let from_agent = AgentOutput { pipe: from_agent, ended: ended.try_clone_to_owned()? };
         let output = Output { replies: queue.clone(), warnings: 0 };
         let thread = std::thread::Builder::new().spawn(move || output.pass(from_agent))?;
         let result = pass_input(steps, &queue, ended);
@@ -69,6 +71,24 @@ impl Filter {
         let _ = queue.send(Input::End);
         result.and(Ok(thread))
     }
+}
+
+/// Filters the streams that `exec` gives its command. The steps there come from the sandbox's hook.
+pub fn with_filter<T>(exec: impl FnOnce([OwnedFd; 2]) -> T) -> CodedResult<T> {
+    let (filter, streams) = Filter::new()?;
+    let (ended, running) = io::pipe()?;
+    // `exec` passes signals on, so no thread of the filter may take one.
+    let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK).map_err(io::Error::from)?;
+    let thread = std::thread::Builder::new().spawn(move || filter.run(None, ended.as_fd()).and_then(join))?;
+    mask.thread_set_mask().map_err(io::Error::from)?;
+    let result = exec(streams);
+    drop(running);
+    join(thread).context("--acp has cut the connection to the editor")?;
+    Ok(result)
+}
+
+pub fn join(thread: JoinHandle<io::Result<()>>) -> io::Result<()> {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 fn errors_reach_editor() -> io::Result<bool> {
@@ -89,14 +109,29 @@ impl Read for EditorInput<'_> {
     }
 }
 
-fn pass_input(steps: &Steps<'_>, queue: &SyncSender<Input>, ended: BorrowedFd<'_>) -> io::Result<()> {
+/// The command's standard output. A process that it leaves in a detached sandbox may keep that open.
+struct AgentOutput {
+    pipe: PipeReader,
+    ended: OwnedFd,
+}
+
+impl Read for AgentOutput {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let has_more = wait_for_input(&self.pipe, self.ended.as_fd())? || rustix::io::ioctl_fionread(&self.pipe)? > 0;
+        if has_more { self.pipe.read(buffer) } else { Ok(0) }
+    }
+}
+
+fn pass_input(steps: Option<&Steps<'_>>, queue: &SyncSender<Input>, ended: BorrowedFd<'_>) -> io::Result<()> {
     let mut input = BufReader::new(EditorInput { file: io::stdin().as_fd().try_clone_to_owned()?.into(), ended });
     while let Some(mut line) = read_line(&mut input)? {
         // The editor is trusted, so the agent may answer for itself what cannot be parsed.
         if let Ok(mut parsed) = json::parse(&line) {
             for message in messages::each(&mut parsed) {
                 messages::remove_capabilities(message);
-                begin_step(message, steps);
+                if let Some(steps) = steps {
+                    begin_step(message, steps);
+                }
             }
             line = encode(&parsed);
         }
@@ -112,9 +147,10 @@ fn begin_step(message: &mut Value, steps: &Steps<'_>) {
     if let Some(warning) = steps.prompt(&text) {
         warn(&warning);
     }
+    let conversation = message.pointer("/params/sessionId").and_then(Value::as_str).unwrap_or_default();
     // A slash command would take the note for its arguments.
     if !text.trim_start().starts_with('/')
-        && let Some(note) = steps.take_note()
+        && let Some(note) = steps.take_note(conversation)
     {
         messages::append_to_prompt(message, &note);
     }
@@ -127,7 +163,7 @@ struct Output {
 }
 
 impl Output {
-    fn pass(mut self, from_agent: PipeReader) -> io::Result<()> {
+    fn pass(mut self, from_agent: AgentOutput) -> io::Result<()> {
         let result = self.pass_lines(&mut BufReader::new(from_agent));
         // An agent that nobody hears would otherwise wait for ever.
         let _ = self.replies.send(Input::End);
@@ -161,7 +197,7 @@ impl Output {
         match messages::filter(message) {
             Verdict::Pass => return true,
             Verdict::Refuse { method, reply } => {
-                self.warn("refused a call that the editor would carry out outside the sandbox", method.as_bytes());
+                self.warn("refused a call that the editor may carry out outside the sandbox", method.as_bytes());
                 if let Some(reply) = reply {
                     // The queue is closed once the command's input is.
                     let _ = self.replies.send(Input::Line(encode(&reply)));

@@ -45,6 +45,7 @@ pub struct PathPrograms {
 }
 
 /// What has happened in a step.
+#[derive(Default)]
 pub struct Work {
     pub summary: Option<Summary>,
     pub paths: Vec<PathPrograms>,
@@ -90,11 +91,15 @@ impl CurrentStep {
 }
 
 impl Activity {
-    /// For a run of the previous daemon, which may have changed something since its last mark.
-    pub fn adopted() -> Activity {
-        let activity = Activity::default();
-        activity.current.lock().touch();
-        activity
+    /// For a run of the previous daemon. If that has recorded no work, there may still have been some.
+    pub fn adopted(work: Work) -> Activity {
+        let mut step = CurrentStep::default();
+        step.touch();
+        step.summary = work.summary.or(step.summary);
+        for PathPrograms { path, programs } in work.paths {
+            step.paths.insert(path.0.as_os_str().as_bytes().to_vec(), programs);
+        }
+        Activity { current: Mutex::new(step), processes: Mutex::default() }
     }
 
     /// Takes a descriptor of the sandbox's /proc.
@@ -105,6 +110,10 @@ impl Activity {
         Ok(())
     }
 
+    pub fn processes(&self) -> Option<OwnedFd> {
+        self.processes.lock().as_ref()?.dir.try_clone().ok()
+    }
+
     pub fn has_processes(&self) -> bool {
         self.processes.lock().is_some()
     }
@@ -112,6 +121,11 @@ impl Activity {
     /// The time since the step's last change, if it has any.
     pub fn quiet_for(&self) -> Option<Duration> {
         Some(self.current.lock().last_change?.elapsed())
+    }
+
+    /// Waits for the pause after the next change.
+    pub fn skip_pause(&self) {
+        self.current.lock().last_change = None;
     }
 
     pub fn peek(&self) -> Work {

@@ -54,6 +54,8 @@ impl Extent<'_> {
 pub struct Undo {
     pub record: UndoRecord,
     pub time_ns: i64,
+    /// The run was still going on.
+    pub was_running: bool,
     /// The steps that it has taken back completely.
     pub steps: Option<RangeInclusive<u32>>,
     /// In a tracked directory, the numbers by which it can be undone.
@@ -74,8 +76,13 @@ pub enum Entry {
         counts: ChangeCounts,
     },
     Undo(Undo),
-    /// With the reason.
-    PausesEnded(String),
+    /// A conversation of the agent knows of the undos up to this time.
+    Told {
+        conversation: String,
+        until_ns: i64,
+    },
+    /// Says why a pause has begun no step.
+    MissedPause(String),
 }
 
 #[derive(Default)]
@@ -88,7 +95,8 @@ pub struct StepLog {
     pub summaries: HashMap<u32, Summary>,
     pub counts: HashMap<u32, ChangeCounts>,
     pub undos: Vec<Undo>,
-    pub pauses_ended: Option<String>,
+    pub told_ns: HashMap<String, i64>,
+    pub missed_pause: Option<String>,
 }
 
 /// The mark of a run's start, or of a checkpoint of release 0.2.0, which only the run's status has.
@@ -126,8 +134,9 @@ impl StepLog {
                 Entry::Mark(mark) => log.marks.push(mark),
                 Entry::Work { step, summary } => drop(log.summaries.insert(step, summary)),
                 Entry::Counted { step, counts } => drop(log.counts.insert(step, counts)),
+                Entry::Told { conversation, until_ns } => drop(log.told_ns.insert(conversation, until_ns)),
                 Entry::Undo(undo) => log.undos.push(undo),
-                Entry::PausesEnded(why) => log.pauses_ended = Some(why),
+                Entry::MissedPause(why) => log.missed_pause = Some(why),
             }
         }
         let first_logged = log.marks.iter().find_map(|mark| mark.checkpoint).unwrap_or(run.points.len() as u32);
@@ -161,6 +170,12 @@ impl StepLog {
         let step = self.last().step;
         write_json(&self.programs_file(step), &work.paths, false)?;
         self.append(&Entry::Work { step, summary }).map(drop)
+    }
+
+    /// What [`StepLog::end_step`] has recorded of the last step.
+    pub fn last_work(&self) -> Work {
+        let step = self.last().step;
+        Work { summary: self.summaries.get(&step).cloned(), paths: self.programs(step) }
     }
 
     fn programs_file(&self, step: u32) -> PathBuf {

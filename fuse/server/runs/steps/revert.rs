@@ -6,7 +6,9 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use nexus_control::{Choice, RawPath, RevertScope, RunPart, RunReply, RunSelector, RunState, RunStatus, UndoRecord};
+use nexus_control::{
+    Choice, PickedHunks, RawPath, RevertScope, RunPart, RunReply, RunSelector, RunState, RunStatus, UndoRecord,
+};
 use nexus_errors::{CodedResult, error};
 use nexus_history::rules::ignore::build_directory_above;
 use nexus_history::rules::units::{GIT, OTHER_REPOSITORIES};
@@ -17,7 +19,7 @@ use nexus_services::{UndoAction, UndoChange};
 
 use super::hunks;
 use super::log::{Entry, StepLog, Undo};
-use super::timeline::only_run;
+use super::timeline::{is_undone, only_run, repeats_note};
 use crate::runs::history::UndoOptions;
 use crate::runs::undo::{undo_one, way_back_note};
 use crate::runs::{Context, now_ns, now_sec};
@@ -49,21 +51,32 @@ pub fn answer(
     dry_run: bool,
 ) -> CodedResult<RunReply> {
     let run = run_to_revert(context, selector, scope)?;
+    // A second undo would take back the same change of a later step, or of the owner.
+    if let RunPart::Step(step) = scope.part
+        && scope.paths.is_empty()
+        && is_undone(context, &run, &StepLog::read(&context.runs.ledger, &run)?, step)
+    {
+        let notes = vec![format!("step {step} has been undone already. To undo it again, name its paths, or `.`")];
+        return Ok(RunReply::Undone {
+            runs: vec![run.number],
+            info: Box::new(UndoInfo { notes, ..UndoInfo::default() }),
+        });
+    }
     let outdated = RefCell::new(None);
+    let unmatched = RefCell::new(Vec::from_iter(&scope.picks));
     let text = |change: TextChange<'_>| {
         let Some(pick) = scope.picks.iter().find(|pick| pick.path.0 == change.path) else { return Ok(None) };
         if pick.digest != hunks::digest(change) {
             outdated.replace(Some(pick));
             return Err(nexus_kernel::Error::Invalid);
         }
+        unmatched.borrow_mut().retain(|other| other.path != pick.path);
         Ok(Some(hunks::take_back(change, &pick.hunks)).filter(|text| text != change.planned))
     };
-    let explain = |problem| match outdated.take() {
-        Some(pick) => {
-            error!(Conflict, "{} has changed since its hunks were shown", printable(&pick.path.0)).hint("choose again")
-        }
-        None => problem,
+    let has_changed = |pick: &PickedHunks| {
+        error!(Conflict, "{} has changed since its hunks were shown", printable(&pick.path.0)).hint("choose again")
     };
+    let explain = |problem| outdated.take().map_or(problem, has_changed);
     let is_whole_step = scope.picks.is_empty() && matches!(scope.part, RunPart::Step(_));
     let picker = Picker { text: &text, changes: &|_| {} };
     let options = preview(scope, (!is_whole_step).then_some(picker));
@@ -72,7 +85,12 @@ pub fn answer(
         // An outdated choice must be noticed before the held changes or the first zone are touched.
         undo_one(context, &run, options, &mut own_numbers).map_err(explain)?;
     }
+    // Renamed, or no longer a text, a file would go back as a whole.
+    if let Some(pick) = unmatched.take().pop() {
+        return Err(has_changed(pick));
+    }
     let mut info = undo_one(context, &run, UndoOptions { dry_run, ..options }, &mut own_numbers).map_err(explain)?;
+    info.notes.extend(repeats_note(context, &run));
     info.notes.extend(way_back_note(&own_numbers));
     Ok(RunReply::Undone { runs: vec![run.number], info: Box::new(info) })
 }
@@ -85,7 +103,8 @@ pub fn choices(context: &Context<'_>, selector: &RunSelector, scope: &RevertScop
         Ok(None)
     };
     let picker = Picker { text: &text, changes: &|changes| offer.borrow_mut().changes.extend_from_slice(changes) };
-    let info = undo_one(context, &run, preview(scope, Some(picker)), &mut Vec::new())?;
+    let mut info = undo_one(context, &run, preview(scope, Some(picker)), &mut Vec::new())?;
+    info.notes.extend(repeats_note(context, &run));
     let choices = offer.take().into_choices(&run, scope);
     if choices.len() > MAX_CHOICES {
         return Err(error!(LimitExceeded, "there are {} files to choose from", choices.len())
@@ -182,7 +201,14 @@ pub(in crate::runs) fn record(
             path_count: info.restored_count,
         };
         let steps = is_complete.then(|| extent.from.step..=step.unwrap_or(log.last().step));
-        log.append(&Entry::Undo(Undo { record, time_ns: now_ns(), steps, own_numbers: own_numbers.to_vec() }))
+        let was_running = run.state == RunState::Running;
+        log.append(&Entry::Undo(Undo {
+            record,
+            was_running,
+            time_ns: now_ns(),
+            steps,
+            own_numbers: own_numbers.to_vec(),
+        }))
     });
     info.notes.extend(recorded.err().map(|problem| format!("the timeline does not show this undo: {problem}")));
 }

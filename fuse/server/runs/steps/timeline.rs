@@ -11,7 +11,7 @@ use nexus_errors::{CodedResult, error};
 use super::log::{Entry, Extent, StepLog};
 use crate::runs::diffs::{Format, RunDiff};
 use crate::runs::history::MAX_COUNTED_FILES;
-use crate::runs::requests::{find, usable};
+use crate::runs::requests::{find, usable, with_repeats};
 use crate::runs::{Context, held};
 
 /// Returns the run that a request about a part means.
@@ -35,12 +35,13 @@ pub fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) ->
         }
     }
     let mut timeline =
-        Timeline { run: run.number, notes: Vec::from_iter(log.pauses_ended.clone()), ..Timeline::default() };
+        Timeline { run: run.number, notes: Vec::from_iter(log.missed_pause.clone()), ..Timeline::default() };
+    timeline.notes.extend(repeats_note(context, &run));
     let history = context.history(&run);
     let reader = history.reader()?;
     for step in only.map_or(1..=last, |step| step..=step) {
         let extent = log.extent(RunPart::Step(step))?;
-        let mut status = describe(context, &log, step);
+        let mut status = describe(context, &run, &log, step);
         if status.changes.is_none() || only.is_some() {
             let diffs = reader(extent, &PathSelection::default()).and_then(|own| with_held(context, &run, extent, own));
             match diffs {
@@ -90,16 +91,37 @@ fn with_held(
     Ok(diffs)
 }
 
-fn describe(context: &Context<'_>, log: &StepLog, step: u32) -> StepStatus {
-    let head = log.head(step);
-    let summary = log.summaries.get(&step).cloned().unwrap_or_default();
+/// Names the undos that have brought back changes of a run which its own record lacks.
+pub fn repeats_note(context: &Context<'_>, run: &RunStatus) -> Option<String> {
+    let mut repeats = with_repeats(context, vec![run.clone()], 0).into_iter().skip(1);
+    let number = repeats.rfind(|repeat| repeat.state == RunState::Finished)?.number;
+    Some(format!(
+        "run {number} has taken an undo back, and has those changes without steps: `nexus-fuse undo --run {number} -p` \
+         offers them"
+    ))
+}
+
+/// Whether one undo has taken back all of a step.
+pub fn is_undone(context: &Context<'_>, run: &RunStatus, log: &StepLog, step: u32) -> bool {
+    let is_last = step == log.last().step;
+    let summary = match context.runs.activity(run.number) {
+        Ok(activity) if is_last => activity.peek().summary,
+        _ => log.summaries.get(&step).cloned(),
+    };
     let is_taken_back =
         |number: &u64| context.runs.ledger.get(*number).is_ok_and(|undo| undo.state == RunState::Undone);
-    let undone = log.undos.iter().any(|undo| {
+    log.undos.iter().any(|undo| {
         undo.steps.as_ref().is_some_and(|steps| steps.contains(&step))
-            && undo.time_ns >= summary.last_change_ns
+            && summary.as_ref().is_none_or(|summary| undo.time_ns >= summary.last_change_ns)
+            // A crash loses the time of the last change.
+            && !(is_last && undo.was_running && run.state == RunState::Interrupted)
             && !undo.own_numbers.iter().any(is_taken_back)
-    });
+    })
+}
+
+fn describe(context: &Context<'_>, run: &RunStatus, log: &StepLog, step: u32) -> StepStatus {
+    let head = log.head(step);
+    let summary = log.summaries.get(&step).cloned().unwrap_or_default();
     let began_with_change = head.cause == StepCause::Pause && log.summaries.contains_key(&step);
     StepStatus {
         step,
@@ -109,7 +131,7 @@ fn describe(context: &Context<'_>, log: &StepLog, step: u32) -> StepStatus {
         checkpoint: head.checkpoint,
         changes: log.counts.get(&step).copied(),
         programs: summary.programs,
-        undone,
+        undone: is_undone(context, run, log, step),
     }
 }
 

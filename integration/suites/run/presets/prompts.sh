@@ -63,13 +63,48 @@ a_hook_begins_steps_and_tells_what_was_undone_or_denied() {
     [ "$(prompt 'half an emoji: \ud83d')" = '{}' ]
     has systemMessage "$(prompt '"')"
     [ "$(nexus-fuse checkpoint box --label mine)" = 1 ]
-    lacks settings.json "$(nexus-fuse stop box 2>&1)"
+    said=$(nexus-fuse stop box 2>&1)
+    lacks settings.json "$said"
     has first,second "$(step_labels)"
     holds ~/.gemini/settings.json "$settings"
 
     inside --preset codex <<<'grep -q nexus-prompt /etc/codex/config.toml; id -un; fails Read-only touch /etc/new'
     has 'at each prompt, by a hook' "$(nexus-fuse run --preset claude --explain)"
     has 'not at prompts' "$(nexus-fuse run --preset gemini --write ~/.gemini -- true 2>&1)"
+}
+
+a_resumed_conversation_is_told_of_undos() {
+    held_project
+    converse() { nexus-fuse run --preset gemini -- sh -c "/dev/nexus-prompt; ${2-}" <<<'{"session_id": "'"$1"'"}'; }
+    converse first 'touch made'
+    nexus-fuse undo
+    [ "$(converse other)" = '{}' ]
+    has made "$(converse first)"
+    [ "$(converse first)" = '{}' ]
+}
+
+an_agent_that_runs_no_hook_is_reported() {
+    held_project
+    ln -s /bin/sh /mnt/host/gemini
+    agent() { nexus-fuse run --preset gemini -- /mnt/host/gemini -c "$1" 2>&1; }
+    has 'reported no prompt' "$(agent 'touch one')"
+    lacks 'no prompt' "$(agent true)$(agent 'echo {} | /dev/nexus-prompt; touch two')"
+}
+
+exec_filters_what_an_agent_asks_of_its_editor() {
+    held_project
+    local write='{"id":1,"method":"fs/write_text_file"}' update='{"method":"session/update"}'
+    mkfifo /tmp/editor
+    nexus-fuse run --preset opencode --detach box
+    # Neither the editor nor a process that stays behind keeps it from ending.
+    exits 3 nexus-fuse exec box -- sh -c 'echo "$2"; timeout 30 head -n 1 >&2; echo "$3"; sleep 1000 & exit 3' \
+        opencode acp "$write" "$update" <>/tmp/editor >/tmp/heard 2>/tmp/said
+    holds /tmp/heard "$update"
+    for text in '--acp is on' -32601; do has "$text" "$(cat /tmp/said)"; done
+    [ -z "$(nexus-fuse exec box --acp -- echo "$write")" ]
+    has "$write" "$(nexus-fuse exec box --no-acp -- echo "$write" opencode acp)"
+    has acp "$(nexus-fuse exec box -- echo acp)"
+    nexus-fuse stop box
 }
 
 an_agent_cannot_act_through_its_editor() {
@@ -80,7 +115,7 @@ read -r; has '"clientCapabilities":{"other":true}' "$REPLY"
 read -r; has '"text":"first"' "$REPLY"
 put one 1
 for call in '{"id":7,"method":"fs/write_text_file"}' '[{"id":7,"method":"terminal\/create"}]' \
-    '{"id":7,"method":"session/update","method":"fs/read_text_file"}'; do
+    '{"id":7,"method":"session/update","method":"fs/read_text_file"}' '{"id":7,"method":"_editor/save"}'; do
     echo "$call"
     read -r; has -32601 "$REPLY"; has '"id":7' "$REPLY"
 done

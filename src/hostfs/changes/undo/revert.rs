@@ -27,6 +27,8 @@ pub struct Revert<'a> {
     pub force: bool,
     /// It gets paths from the tracked directory.
     pub pick: Option<PickText<'a>>,
+    /// If the run is itself a revert, the record that has it, and that gets these changes too.
+    pub original: Option<&'a Recorder>,
 }
 
 /// Reverts a part of a run. If that is still running, its changes wait meanwhile.
@@ -34,6 +36,10 @@ pub fn revert(run: &Recorder, request: &UndoRequest<'_>, part: Revert<'_>) -> Re
     let _access = OwnerAccess::begin();
     let mut recording = run.lock();
     recording.settle_all()?;
+    let mut original = part.original.map(Recorder::lock);
+    if let Some(original) = &mut original {
+        original.settle_all()?;
+    }
     let policy = Policy { force: part.force, ..Policy::default() };
     let mut selection = Selection::new(run, recording.record(), request, part.until, policy)?;
     // Each further turn has one more directory that stays.
@@ -54,7 +60,11 @@ pub fn revert(run: &Recorder, request: &UndoRequest<'_>, part: Revert<'_>) -> Re
         let mut outcome = report::describe(&plan, recording.record(), &selection)?;
         if !request.dry_run && !outcome.changes.is_empty() {
             let paths: Vec<_> = plan.changed().map(|(path, _)| path.as_slice()).collect();
-            recording.revert(&paths, || carry_out(&plan, request, &BTreeSet::new(), &mut outcome))?;
+            let mut apply = || recording.revert(&paths, || carry_out(&plan, request, &BTreeSet::new(), &mut outcome));
+            match &mut original {
+                Some(original) => original.revert(&paths, apply)?,
+                None => apply()?,
+            };
         }
         return Ok(outcome);
     }
