@@ -68,7 +68,13 @@ fn undo(client: &Client, query: &Query) -> CodedResult<Markup> {
 /// Takes back a step, or what it did to one file. A conflict is an error, so that it is not shown as a success.
 fn revert(client: &Client, query: &Query) -> CodedResult<Markup> {
     let step = query.step.ok_or_else(|| error!(InvalidInput, "the step is missing"))?;
-    let mut scope = RevertScope { part: RunPart::Step(step), paths: Vec::new(), picks: Vec::new(), force: false };
+    let mut scope = RevertScope {
+        part: RunPart::Step(step),
+        paths: Vec::new(),
+        chosen: Vec::new(),
+        picks: Vec::new(),
+        force: false,
+    };
     if !query.path.is_empty() {
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(&query.path).or_code(ErrorCode::InvalidInput)?;
         let path = RawPath(OsString::from_vec(bytes).into());

@@ -1,5 +1,6 @@
 //! The arguments and results of the requests that show and revert parts of a run.
 
+use nexus_services::api::UndoLine;
 use serde::{Deserialize, Serialize};
 
 use super::{ChangeCounts, StepCause};
@@ -108,6 +109,9 @@ pub struct RevertScope {
     pub part: RunPart,
     /// Without any, all.
     pub paths: Vec<PathArgument>,
+    /// The chosen paths of `undo -p`. If there are any, a revert that would change more fails.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub chosen: Vec<RawPath>,
     /// The files among those of which only some hunks go.
     pub picks: Vec<PickedHunks>,
     /// Where a change conflicts, take what the run found.
@@ -121,6 +125,8 @@ pub struct Choice {
     pub path: RawPath,
     /// What the run has done to it, such as `added`.
     pub status: String,
+    /// If it goes back as a whole, a summary of what that does.
+    pub effects: Vec<UndoLine>,
     /// The run's edits, in the format of a patch. Without any, it can be taken back only as a whole.
     pub hunks: Vec<String>,
     /// Stands for the texts that the hunks were made from.

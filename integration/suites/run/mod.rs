@@ -153,6 +153,7 @@ const STEP_CASES: &[&str] = &[
     "hunks are chosen and diffs suit a terminal",
     "a step is not undone twice",
     "declined hunks outlast a rename",
+    "only what was shown and chosen is undone",
     "a tool compares a branch",
     "steps outlast a restart and a crash",
     RANDOM_STEPS,

@@ -90,6 +90,8 @@ steps_are_undone_across_renames_commits_and_held_changes() {
     said=$(nexus-fuse undo --step 4)
     has tasks.json "${said#*left alone}"
     has refs/heads/main "${said#*left alone}"
+    has 'commit what has been undone' "$said"
+    lacks --force "$(nexus-fuse undo --step 4 --dry-run .git/refs)"
     in_box 'test ! -e a; test ! -e .git/hooks/pre-push; grep two .vscode/tasks.json'
     git fsck
     nexus-fuse undo --step 5
@@ -183,6 +185,30 @@ declined_hunks_outlast_a_rename() {
     has 'has changed since' "$(cat /tmp/asked)"
     nexus-fuse undo -p <<<$'y\nn'
     reads moved '1 2 3 4 five 6 7 8 9'
+}
+
+only_what_was_shown_and_chosen_is_undone() {
+    stepped_project
+    step 'mv docs manual; echo work >>manual/guide; echo new >manual/new; sed -i.bak s/2/two/ lines'
+    step 'mv old old~; cp old~ old'
+    nexus-fuse stop box
+    nexus-fuse undo -p --step 2 <<<$'y\ny'
+    steps_have 'it["undone"]' 'False True'
+    said=$(nexus-fuse undo -p --step 1 <<<$'n\nn\ny')
+    for text in "from $PWD/manual" /guide /new; do has "$text" "${said%%Undo all*}"; done
+    lists . .git .vscode file lines manual old
+    has '+work' "$(nexus-fuse undo -p manual/guide <<<y)"
+    seq 20 | cmp - manual/guide
+    if [ -n "${daemon-}" ]; then has 'what is left' "$(nexus-fuse diff --stat 2>&1)"; fi
+    nexus-fuse run --project . -- true
+    has 'timeline --run 1' "$(nexus-fuse timeline 2>&1)"
+    nexus-fuse undo --run 1
+    diff <(echo "$before") <(work_tree)
+
+    # A database goes back only with its journal.
+    inside --project . <<<'put app.db new; put app.db-wal new'
+    nexus-fuse undo -p <<<$'y\nn' || true
+    holds app.db-wal new
 }
 
 a_tool_compares_a_branch() {

@@ -119,7 +119,7 @@ fn undo_run(args: &UndoArgs, paths: &[RawPath]) -> CommandResult {
     let since = args.to.unwrap_or(0);
     if args.step.is_some() || args.patch {
         let part = args.step.map_or(RunPart::Since(since), RunPart::Step);
-        let scope = RevertScope { part, paths, picks: Vec::new(), force: args.force };
+        let scope = RevertScope { part, paths, chosen: Vec::new(), picks: Vec::new(), force: args.force };
         return revert(args, &volume, runs, scope).map_err(explain_no_steps);
     }
     let call = if args.force { calls::force_undo } else { calls::undo_runs }(runs, since, paths, args.dry_run);
@@ -194,7 +194,18 @@ fn with_advice(mut lines: Vec<String>, undone: &UndoInfo, args: &UndoArgs, runs:
     if args.force || !undone.summary.iter().any(|line| line.action == "kept") {
         return lines;
     }
-    let path = if let [only] = &undone.kept[..] { shell_word(&only.0).to_string() } else { "PATH".to_owned() };
+    let mut kept = Vec::from_iter(&undone.kept);
+    // Forcing a branch back would take the later commits off it.
+    if args.step.is_some() || args.patch {
+        kept.retain(|path| path.0.iter().all(|name| name != ".git"));
+    }
+    if kept.len() < undone.kept.len() {
+        lines.push("git keeps its commits: see `git status`, and commit what has been undone".to_owned());
+        if kept.is_empty() {
+            return lines;
+        }
+    }
+    let path = if let [only] = &kept[..] { shell_word(&only.0).to_string() } else { "PATH".to_owned() };
     let shown = if let [only] = runs { format!(" --run {only}") } else { String::new() };
     let mut flags =
         args.agent.as_ref().map_or_else(|| format!("--run {}", numbers(runs)), |agent| format!("--agent {agent}"));
@@ -241,7 +252,7 @@ fn report_of(runs: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
         // A daemon of release 0.1.0 sends no summary.
         lines.extend(list(&undone.restored, undone.restored_count));
     }
-    lines.extend(changed.into_iter().map(|line| format!("  {:<14}{}", line.action.replace('_', " "), describe(line))));
+    lines.extend(changed.into_iter().map(describe_action));
     if unsaved_count > 0 {
         lines.push(format!("cannot restore {} whose old version is not saved:", count(unsaved_count, "path")));
         lines.extend(unsaved.into_iter().map(|line| format!("  {}", describe(line))));
@@ -266,6 +277,10 @@ fn report_of(runs: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
         )
     }));
     lines
+}
+
+fn describe_action(line: &UndoLine) -> String {
+    format!("  {:<14}{}", line.action.replace('_', " "), describe(line))
 }
 
 fn describe(line: &UndoLine) -> String {

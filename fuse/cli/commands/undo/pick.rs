@@ -3,7 +3,9 @@
 use std::io::{self, IsTerminal, Write};
 
 use nexus_client::find::{STEP_TIMEOUT, Volume};
-use nexus_control::{Choice, PathArgument, PickedHunks, Reply, RevertScope, RunReply, RunRequest, RunSelector, calls};
+use nexus_control::{
+    Choice, PathArgument, PickedHunks, RawPath, Reply, RevertScope, RunReply, RunRequest, RunSelector, calls,
+};
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 
@@ -41,20 +43,26 @@ pub fn choose(volume: &Volume, runs: RunSelector, scope: &mut RevertScope) -> Co
     if choices.is_empty() {
         info.notes.iter().for_each(|note| warn(note));
     }
-    scope.paths.clear();
+    let mut declined: usize = choices.iter().map(|choice| choice.hunks.len().max(1)).sum();
     for choice in choices {
         let mut picked = Vec::new();
         let last = ask_about(&choice, &mut picked)?;
         let Choice { path, hunks, digest, .. } = choice;
         if !picked.is_empty() {
-            scope.paths.push(PathArgument { typed: path.clone(), absolute: Some(path.clone()) });
+            declined -= picked.len();
+            scope.chosen.push(path.clone());
             scope.picks.extend((!hunks.is_empty()).then_some(PickedHunks { path, digest, hunks: picked }));
         }
         if last == Answer::Quit {
             break;
         }
     }
-    Ok((!scope.paths.is_empty()).then_some(run))
+    // Some changes, such as renames to a path that was in use, can be undone only along with the rest.
+    if declined > 0 {
+        let argument = |path: &RawPath| PathArgument { typed: path.clone(), absolute: Some(path.clone()) };
+        scope.paths = scope.chosen.iter().map(argument).collect();
+    }
+    Ok((!scope.chosen.is_empty()).then_some(run))
 }
 
 /// Adds the positions of the chosen hunks, and returns the last answer. A whole file counts as one hunk.
@@ -69,7 +77,21 @@ fn ask_about(choice: &Choice, picked: &mut Vec<usize>) -> CodedResult<Answer> {
                 print!("{}", painter.paint(hunk.as_bytes()));
                 ask(&format!("({}/{total}) Undo this hunk", position + 1))?
             }
-            None => ask("Undo all of this")?,
+            None => {
+                if let [only] = &choice.effects[..]
+                    && only.below == 0
+                    && only.from.is_none()
+                    && only.path == choice.path
+                {
+                    if choice.status == "changed" {
+                        println!("  its mode, or content that cannot be shown in hunks");
+                    }
+                } else {
+                    println!("After an undo, these would be:");
+                    choice.effects.iter().for_each(|line| println!("{}", super::describe_action(line)));
+                }
+                ask("Undo all of this")?
+            }
         };
         match answer {
             Answer::Yes => picked.push(position),

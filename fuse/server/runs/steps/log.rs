@@ -56,6 +56,7 @@ pub struct Undo {
     pub time_ns: i64,
     /// The run was still going on.
     pub was_running: bool,
+    pub is_revert: bool,
     /// The steps that it has taken back completely.
     pub steps: Option<RangeInclusive<u32>>,
     /// In a tracked directory, the numbers by which it can be undone.

@@ -15,11 +15,11 @@ use nexus_history::rules::units::{GIT, OTHER_REPOSITORIES};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::UndoInfo;
 use nexus_services::steps::{Picker, TextChange};
-use nexus_services::{UndoAction, UndoChange};
+use nexus_services::{UndoAction, UndoChange, undo_summary};
 
 use super::hunks;
 use super::log::{Entry, StepLog, Undo};
-use super::timeline::{is_undone, only_run, repeats_note};
+use super::timeline::{is_undone, only_run, repeats_note, run_before_note};
 use crate::runs::history::UndoOptions;
 use crate::runs::undo::{undo_one, way_back_note};
 use crate::runs::{Context, now_ns, now_sec};
@@ -54,6 +54,7 @@ pub fn answer(
     // A second undo would take back the same change of a later step, or of the owner.
     if let RunPart::Step(step) = scope.part
         && scope.paths.is_empty()
+        && scope.chosen.is_empty()
         && is_undone(context, &run, &StepLog::read(&context.runs.ledger, &run)?, step)
     {
         let notes = vec![format!("step {step} has been undone already. To undo it again, name its paths, or `.`")];
@@ -77,11 +78,12 @@ pub fn answer(
         error!(Conflict, "{} has changed since its hunks were shown", printable(&pick.path.0)).hint("choose again")
     };
     let explain = |problem| outdated.take().map_or(problem, has_changed);
-    let is_whole_step = scope.picks.is_empty() && matches!(scope.part, RunPart::Step(_));
-    let picker = Picker { text: &text, changes: &|_| {} };
+    let is_whole_step = scope.chosen.is_empty() && matches!(scope.part, RunPart::Step(_));
+    let planned = RefCell::new(Vec::new());
+    let picker = Picker { text: &text, changes: &|changes| planned.borrow_mut().extend_from_slice(changes) };
     let options = preview(scope, (!is_whole_step).then_some(picker));
     let mut own_numbers = Vec::new();
-    if !scope.picks.is_empty() {
+    if !scope.chosen.is_empty() {
         // An outdated choice must be noticed before the held changes or the first zone are touched.
         undo_one(context, &run, options, &mut own_numbers).map_err(explain)?;
     }
@@ -89,8 +91,18 @@ pub fn answer(
     if let Some(pick) = unmatched.take().pop() {
         return Err(has_changed(pick));
     }
+    for Placed { at, change } in place(planned.take()) {
+        if !scope.chosen.iter().any(|RawPath(chosen)| at.starts_with(chosen) || chosen.starts_with(&at)) {
+            let path = printable(&change.path);
+            return Err(error!(Conflict, "nothing was undone, because that would also change {path}")
+                .hint("choose that too, or less"));
+        }
+    }
     let mut info = undo_one(context, &run, UndoOptions { dry_run, ..options }, &mut own_numbers).map_err(explain)?;
     info.notes.extend(repeats_note(context, &run));
+    if info.restored_count == 0 {
+        info.notes.extend(run_before_note(context, selector));
+    }
     info.notes.extend(way_back_note(&own_numbers));
     Ok(RunReply::Undone { runs: vec![run.number], info: Box::new(info) })
 }
@@ -113,6 +125,32 @@ pub fn choices(context: &Context<'_>, selector: &RunSelector, scope: &RevertScop
     Ok(RunReply::Choices { run: run.number, choices, info: Box::new(info) })
 }
 
+/// A change, and the path by which it is chosen.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Placed {
+    at: PathBuf,
+    change: UndoChange,
+}
+
+/// Sorts changes. What was added to a renamed directory goes with that, and so counts under its old path.
+fn place(changes: Vec<UndoChange>) -> Vec<Placed> {
+    let mut old_paths = BTreeMap::new();
+    for UndoChange { path, action } in &changes {
+        if let UndoAction::MovedBack(from) = action {
+            old_paths.insert(from.clone(), path.clone());
+        }
+    }
+    let mut all = Vec::new();
+    for change in changes {
+        let path = &change.path;
+        let moved = |dir: &Path| Some(old_paths.get(dir)?.join(path.strip_prefix(dir).ok()?));
+        let at = if change.action == UndoAction::Removed { path.ancestors().skip(1).find_map(moved) } else { None };
+        all.push(Placed { at: at.unwrap_or_else(|| path.clone()), change });
+    }
+    all.sort();
+    all
+}
+
 /// What a dry run would change.
 #[derive(Default)]
 struct Offer {
@@ -122,7 +160,13 @@ struct Offer {
 }
 
 fn whole(path: &Path, status: &str) -> Choice {
-    Choice { path: RawPath(path.to_owned()), status: status.to_owned(), hunks: Vec::new(), digest: 0 }
+    Choice {
+        path: RawPath(path.to_owned()),
+        status: status.to_owned(),
+        effects: Vec::new(),
+        hunks: Vec::new(),
+        digest: 0,
+    }
 }
 
 impl Offer {
@@ -141,23 +185,26 @@ impl Offer {
         let is_above_named = |dir: &Path| {
             scope.paths.iter().flat_map(|path| &path.absolute).any(|named| named.0 != dir && named.0.starts_with(dir))
         };
-        self.changes.sort();
+        let changes = place(self.changes);
         let mut choices = Vec::<Choice>::new();
-        for (index, UndoChange { path, action }) in self.changes.iter().enumerate() {
+        for (index, Placed { at: path, change }) in changes.iter().enumerate() {
             if choices.last().is_some_and(|last| path.starts_with(&last.path.0)) || is_above_named(path) {
                 continue;
             }
-            let has_changes_below = self.changes.get(index + 1).is_some_and(|next| next.path.starts_with(path));
+            let has_changes_below = changes.get(index + 1).is_some_and(|next| next.at.starts_with(path));
             let unit =
                 repository_around(run, path).or_else(|| build_directory(run, path).filter(|dir| !is_above_named(dir)));
-            choices.push(match (unit, action) {
+            let mut choice = match (unit, &change.action) {
                 (Some(dir), _) => whole(&dir, "changed"),
                 (None, UndoAction::Removed) => whole(path, "added"),
                 (None, UndoAction::BroughtBack) => whole(path, "deleted"),
                 (None, UndoAction::MovedBack(_)) => whole(path, "renamed"),
                 _ if has_changes_below => continue,
                 _ => self.texts.remove(path).unwrap_or_else(|| whole(path, "changed")),
-            });
+            };
+            let below = changes.iter().skip(index).take_while(|one| one.at.starts_with(&choice.path.0));
+            choice.effects = undo_summary::of_changes(&Vec::from_iter(below.map(|one| one.change.clone())));
+            choices.push(choice);
         }
         choices
     }
@@ -201,10 +248,12 @@ pub(in crate::runs) fn record(
             path_count: info.restored_count,
         };
         let steps = is_complete.then(|| extent.from.step..=step.unwrap_or(log.last().step));
+        let is_revert = options.checkpoint().is_none();
         let was_running = run.state == RunState::Running;
         log.append(&Entry::Undo(Undo {
             record,
             was_running,
+            is_revert,
             time_ns: now_ns(),
             steps,
             own_numbers: own_numbers.to_vec(),

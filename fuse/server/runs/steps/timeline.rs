@@ -11,8 +11,9 @@ use nexus_errors::{CodedResult, error};
 use super::log::{Entry, Extent, StepLog};
 use crate::runs::diffs::{Format, RunDiff};
 use crate::runs::history::MAX_COUNTED_FILES;
-use crate::runs::requests::{find, usable, with_repeats};
+use crate::runs::requests::{find, run_before, usable, with_repeats};
 use crate::runs::{Context, held};
+use crate::snapshots::changes;
 
 /// Returns the run that a request about a part means.
 pub fn only_run(context: &Context<'_>, selector: &RunSelector, part: RunPart) -> CodedResult<RunStatus> {
@@ -72,6 +73,9 @@ pub fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) ->
             timeline.steps.push(status);
         }
     }
+    if timeline.steps.iter().all(|step| step.changes.is_some_and(|counts| counts.files == 0)) {
+        timeline.notes.extend(run_before_note(context, selector));
+    }
     let shown = |path: RawPath| if run.tracked { path.0 } else { context.mounts.show(&path.0).0 };
     let programs: HashMap<_, _> = programs.into_iter().map(|one| (shown(one.path), one.programs)).collect();
     for StepFile { absolute_path, programs: own, .. } in &mut timeline.files {
@@ -89,6 +93,10 @@ fn with_held(
 ) -> CodedResult<Vec<RunDiff>> {
     diffs.push(held::diff_of_run(context, run, extent, &[])?);
     Ok(diffs)
+}
+
+pub fn run_before_note(context: &Context<'_>, selector: &RunSelector) -> Option<String> {
+    run_before(context, selector).map(|number| format!("`nexus-fuse timeline --run {number}` shows the run before"))
 }
 
 /// Names the undos that have brought back changes of a run which its own record lacks.
@@ -151,5 +159,12 @@ pub fn send_diff(
     let reader = history.reader()?;
     reader(extent, selection)?.into_iter().try_for_each(|diff| diff.send(format, parts))?;
     drop(reader);
+    if !run.tracked && !extent.is_step && log.undos.iter().any(|undo| undo.is_revert && !undo.was_running) {
+        let note = format!(
+            "this includes what was undone after the run: `nexus-fuse undo --run {} --dry-run` lists what is left",
+            run.number
+        );
+        changes::send(parts, [note].into_iter(), |report| &mut report.notes)?;
+    }
     held::diff_of_run(context, run, extent, &selection.paths)?.send(format, parts)
 }

@@ -42,6 +42,7 @@ pub fn revert(run: &Recorder, request: &UndoRequest<'_>, part: Revert<'_>) -> Re
     }
     let policy = Policy { force: part.force, ..Policy::default() };
     let mut selection = Selection::new(run, recording.record(), request, part.until, policy)?;
+    selection.is_revert = true;
     // Each further turn has one more directory that stays.
     loop {
         let changes = selection.changes(recording.record())?;

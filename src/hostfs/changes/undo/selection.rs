@@ -7,7 +7,7 @@ use nexus_history::rules::units::{UnitKind, stem};
 use nexus_kernel::Result;
 
 use super::UndoRequest;
-use crate::changes::file::{File, is_dir};
+use crate::changes::file::{File, Source, is_dir};
 use crate::changes::our_renames::find_directories;
 use crate::changes::plan::Plan;
 use crate::changes::run_steps::{MoveBack, RunVersions};
@@ -21,6 +21,8 @@ pub struct Selection<'a> {
     pub run: &'a Recorder,
     pub request: &'a UndoRequest<'a>,
     pub policy: Policy,
+    /// The record keeps what is taken back.
+    pub is_revert: bool,
     span: Span,
     /// The directories that are due to move back.
     pub moves: Vec<Move>,
@@ -49,6 +51,7 @@ impl<'a> Selection<'a> {
             run,
             request,
             policy,
+            is_revert: false,
             span,
             moves: Vec::new(),
             staying: BTreeMap::new(),
@@ -114,7 +117,7 @@ impl<'a> Selection<'a> {
             }
             named.extend(named.iter().map(|path| followed.new_path(path)).collect::<Vec<_>>());
             named.extend(followed.new_paths.iter().filter(|(old, _)| request.names(old)).map(|(_, new)| new.clone()));
-            select(&mut changes, &named, &run.tree)?;
+            select(&mut changes, &named, &run.tree, self.is_revert)?;
         }
         Ok(changes)
     }
@@ -140,18 +143,20 @@ impl<'a> Selection<'a> {
 }
 
 /// Keeps the steps of the named paths, and of those without which they make no sense.
-fn select(changes: &mut Changes, named: &[Vec<u8>], tree: &Tree) -> Result<()> {
+fn select(changes: &mut Changes, named: &[Vec<u8>], tree: &Tree, is_revert: bool) -> Result<()> {
     let units = changes.units(tree)?;
     let tops: HashSet<_> = named.iter().map(|path| &**units.of(path).map_or(path, |unit| &unit.path)).collect();
     let stems: HashSet<_> = tops.iter().map(|top| stem(top)).collect();
     let is_named = |path: &[u8]| stems.contains(stem(path)) || ancestors(path).any(|(dir, _)| tops.contains(dir));
     let mut selected: BTreeSet<_> = changes.steps.keys().filter(|path| is_named(path)).cloned().collect();
     // A rename is undone under both its names. If the run has put another file at the old one, that must be named.
+    // A revert may remove the new name alone, as after `sed -i.bak`, if that is not the only copy.
+    let is_saved = |file: &File| matches!(file.source, Source::Saved { .. });
     let mut stranded = Vec::new();
     for Renamed { from, to } in &changes.renames {
         if is_named(to) || is_named(from) && base_of(changes.of(to)).is_none() {
             selected.extend([from.clone(), to.clone()]);
-        } else if is_named(from) {
+        } else if is_named(from) && !(is_revert && base_of(changes.of(from)).is_some_and(is_saved)) {
             stranded.push(from.clone());
         }
     }
