@@ -10,7 +10,7 @@ stepped_project() {
     put old 'old text'
     before=$(work_tree)
     if [ -n "${zone_mode-}" ]; then
-        cd / && nexus-fuse share "$(held_dir)" --mode "$zone_mode" >/dev/null && cd "$(held_dir)" || return
+        cd / && invitation=$(nexus-fuse share "$(held_dir)" --mode "$zone_mode") && cd "$(held_dir)" || return
     fi
     NEXUS_STEP_PAUSE=${1-0} nexus-fuse run --preset shell --detach box
 }
@@ -306,7 +306,31 @@ steps_outlast_a_restart_and_a_crash() {
 
 steps_work_in_a_strong_zone() { zone_mode=strong a_step_is_shown_and_undone_alone; }
 steps_work_in_a_fast_zone() { zone_mode=fast steps_are_undone_across_renames_commits_and_held_changes; }
-steps_work_in_an_eventual_zone() { zone_mode=eventual pauses_begin_steps_and_leave_the_numbers_of_checkpoints; }
+
+steps_work_in_an_eventual_zone() {
+    zone_mode=eventual stepped_project 0.2
+    nexus-fuse mount --foreground --data /mnt/host/peer --listen 127.0.0.1:7421 /mnt/second &>/tmp/peer &
+    local peer=$!
+    soon nexus-fuse branch ls --mount /mnt/second
+    nexus-fuse join "$invitation" /mnt/second/app
+    in_box 'echo 10 >>lines'
+    soon nexus-fuse timeline --step 2
+    soon grep 10 /mnt/second/app/lines
+    sed -i s/2/peer/ /mnt/second/app/lines
+    soon grep peer lines
+    # Offline, a pause begins no step. Later ones do again.
+    kill -STOP "$peer"
+    soon in_box 'rm -f old'
+    soon eval 'nexus-fuse timeline 2>&1 | grep "is offline"'
+    kill -CONT "$peer"
+    soon test ! -e /mnt/second/app/old
+    soon nexus-fuse undo --step 1
+    reads lines '1 peer 3 4 5 6 7 8 9'
+    in_box 'rm file'
+    soon nexus-fuse timeline --step 3
+    nexus-fuse stop box
+    nexus-fuse umount /mnt/second
+}
 
 # Random steps, each of which must turn a copy from before it into one from after it. Some are undone in between.
 random_steps_equal_their_copies() {
