@@ -99,8 +99,8 @@ secrets_are_in_the_memory_of_no_process_inside() {
 
     mkdir ~/jobs
     NEXUS_SECRET_KEY=$(dummy_key 1) nexus-fuse mount --data ~/jobs.data ~/jobs
-    nexus-fuse job submit --mount ~/jobs --write ~/jobs -- sh -c "touch $HOME/jobs/started; sleep 600"
-    soon test -e ~/jobs/started
+    (cd ~/jobs && nexus-fuse job submit --write . -- sleep 600)
+    soon pgrep -xf 'sleep 600'
     has '(outside)' "($(holders_of_keys))"
     nexus-fuse job cancel --mount ~/jobs 1
     soon nexus-fuse umount ~/jobs
