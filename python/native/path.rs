@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
-use pyo3::types::PyString;
 
 /// A `str`, `bytes` or path-like object. In a `str`, lone surrogates stand for the bytes that are not UTF-8.
 #[derive(Clone)]
@@ -18,13 +17,6 @@ impl FromPyObject<'_, '_> for PathArgument {
 
     fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<PathArgument> {
         static FSDECODE: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
-        let mut object = object.to_owned();
-        // The name of a file that is being written leads nowhere as a path-like object.
-        if !object.is_instance_of::<PyString>()
-            && let Some(path) = object.getattr_opt(pyo3::intern!(object.py(), "path_in_nexus"))?
-        {
-            object = path;
-        }
         let text: OsString = FSDECODE.import(object.py(), "os", "fsdecode")?.call1((object,))?.extract()?;
         Ok(PathArgument(Path::new(&text).into()))
     }

@@ -6,8 +6,8 @@ import errno
 import io
 import operator
 import os
+import sys
 import threading
-from collections import UserString
 from typing import IO, TYPE_CHECKING, Any
 
 from nexusfs import _native
@@ -17,45 +17,35 @@ from nexusfs.results import Stat
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, StrOrBytesPath, WriteableBuffer
 
-
-class _WrittenName(UserString):
-    """The name of a binary file that is open for writing. It compares and prints as its path.
-
-    Some libraries, such as pandas 2, ignore the file that they are given and write to its name on the local disk. Those
-    that check for a `str` use the file instead, and the others get a path that cannot exist.
-    """
-
-    @property
-    def path_in_nexus(self) -> str:
-        return self.data
-
-    def __fspath__(self) -> str:
-        return f"{os.devnull}/not-a-local-file/{self.data.lstrip('/')}"
-
-
-def plain_path(path: Any) -> Any:
-    """Turns the name of an open file back into its path, and leaves anything else as it is."""
-    return path.data if isinstance(path, _WrittenName) else path
-
-
-def file_name(path: StrOrBytesPath, mode: str) -> Any:
-    """Returns the `name` of a file that is opened with this mode of `open`."""
-    path = os.fspath(plain_path(path))
-    return _WrittenName(os.fsdecode(path)) if "b" in mode and raw_mode(mode) != "rb" else path
+# Given a `BufferedWriter` that has a name, pandas 2 ignores the file and writes to that name on the local disk.
+_REOPENS_BY_NAME = "pandas.io.parquet"
 
 
 class RawFile(io.RawIOBase):
     """An unbuffered file, like `io.FileIO` without a descriptor. One read or write transfers at most 1 MiB."""
 
-    def __init__(self, file: _native.File, name: Any, mode: str, owner: object) -> None:
+    def __init__(self, file: _native.File, name: StrOrBytesPath, mode: str, owner: object) -> None:
         """`mode` is one of `rb`, `wb`, `xb` and `ab`, with or without `+`. `owner` is kept alive."""
-        self.name = name
+        self._name = os.fspath(name)
         self.mode = mode
         self._file = file
         self._owner = owner
         self._lock = threading.RLock()
         # None is the end of the file, wherever other writers have moved it.
         self._position: int | None = None if "a" in mode else 0
+
+    @property
+    def name(self) -> str | bytes:
+        """The path in its tree, which means nothing on the local disk."""
+        # Programs rely on the file's class and on the name's type, so only the caller can make the difference.
+        caller = sys._getframe().f_back
+        if caller is not None and caller.f_globals.get("__name__") == _REOPENS_BY_NAME:
+            raise AttributeError("a file of Nexus has no name on the local disk")
+        return self._name
+
+    @name.setter
+    def name(self, name: str | bytes) -> None:
+        self._name = name
 
     def __repr__(self) -> str:
         return f"<nexusfs.RawFile name={self.name!r} mode={self.mode!r}>"

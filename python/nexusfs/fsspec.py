@@ -25,7 +25,6 @@ import nexusfs
 from nexusfs import _native
 from nexusfs._moving import Move, PendingFile, move_all
 from nexusfs.errors import from_code
-from nexusfs.file import plain_path
 from nexusfs.results import Stat
 from nexusfs.tree import Tree
 
@@ -233,7 +232,7 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
     def _strip_protocol(cls, path: Any) -> Any:
         if isinstance(path, list):
             return [cls._strip_protocol(one) for one in path]
-        path = stringify_path(plain_path(path))
+        path = stringify_path(path)
         if path.startswith(_SCHEME):
             path = path.removeprefix(_SCHEME).partition("/")[2]
         return "/" + path.strip("/")

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from typing import IO, TYPE_CHECKING, Any, Literal, Protocol, TypeVar, overload
 
 from nexusfs import _native
-from nexusfs.file import RawFile, file_name, open_arguments, raw_mode
+from nexusfs.file import RawFile, open_arguments, raw_mode
 from nexusfs.results import DirEntry, Stat
 
 if TYPE_CHECKING:
@@ -164,8 +164,7 @@ class Tree:
         if not is_binary and buffering == 0:
             raise ValueError("can't have unbuffered text I/O")
 
-        native = self._native.open(path, open_arguments(access))
-        raw = self._dependents.add(RawFile(native, file_name(path, mode), access, owner=self))
+        raw = self._dependents.add(RawFile(self._native.open(path, open_arguments(access)), path, access, owner=self))
         if buffering == 0:
             return raw
         try:

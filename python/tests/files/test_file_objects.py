@@ -113,11 +113,8 @@ def test_a_dropped_file_is_flushed(tree):
     assert tree.read_text("file") == "kept"
 
 
-def test_the_name_of_a_written_file_does_not_lead_to_the_local_disk(tree, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    with tree.open("a.png", "wb") as file:
-        assert (file.name, f"{file.name}", os.path.basename(file.name)) == ("a.png",) * 3
-        with pytest.raises(NotADirectoryError), open(file.name, "wb"):
-            pass
-    tree.rename(file.name, file.name + ".old")
-    assert (tree.listdir(), os.listdir()) == (["a.png.old"], [])
+@pytest.mark.parametrize("mode", ["wb", "ab", "w+b", "w"])
+def test_the_name_of_a_file_is_its_path(tree, mode):
+    for path in "a.png", b"a.png":
+        with tree.open(path, mode) as file:
+            assert (type(file.name), file.name) == (type(path), path)

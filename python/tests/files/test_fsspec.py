@@ -243,8 +243,23 @@ def test_pandas_writes_into_the_open_file_and_not_to_its_name(nexus, tmp_path, f
             frame.to_parquet(file)
         with nexus.open(file.name) as file:
             pd.testing.assert_frame_equal(pd.read_parquet(file), frame)
-    assert local.read_text() == "mine"
+    with nexus.files.open(local, "w") as text:
+        frame.to_parquet(text.buffer)
+    with nexus.transaction, nexus.open(str(local), "wb") as file:
+        frame.to_parquet(file)
+    assert (local.read_text(), os.listdir(tmp_path)) == ("mine", [local.name])
     nexus.rm(local.parts[1], recursive=True)
+
+
+@pytest.mark.parametrize("kind", ["csv", "feather", "json", "orc", "parquet", "pickle", "stata"])
+def test_no_format_uses_the_local_file_of_the_same_name(tree, tmp_path, monkeypatch, kind):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "table").write_text("mine")
+    with tree.open("table", "wb") as file:
+        getattr(pd.DataFrame({"n": [1, 2]}), f"to_{kind}")(file)
+    with tree.open("table", "rb") as file:
+        assert list(getattr(pd, f"read_{kind}")(file)["n"]) == [1, 2]
+    assert (tmp_path / "table").read_text() == "mine"
 
 
 def test_a_branch_a_snapshot_and_read_only_leave_the_live_files_alone(nexus, options, top):
