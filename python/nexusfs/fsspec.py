@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fnmatch
 import glob
 import os
 import posixpath
@@ -22,7 +23,7 @@ from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import stringify_path
 
 import nexusfs
-from nexusfs import _native
+from nexusfs import _mapping, _native
 from nexusfs._moving import Move, PendingFile, move_all
 from nexusfs.errors import from_code
 from nexusfs.results import Stat
@@ -127,6 +128,26 @@ def _path_on(server: str | None, path: Any) -> Any:
 def _raise_unless_missing(error: OSError) -> None:
     if not isinstance(error, FileNotFoundError | NotADirectoryError):
         raise error
+
+
+def _raise_if_on_the_way(pattern: str, error: OSError) -> None:
+    """fsspec's `glob` also lists directories in which nothing can match. Their errors leave its result complete."""
+    names = error.filename.split("/") if error.filename else []
+    for name, wanted in zip(names, pattern.split("/"), strict=False):
+        if "**" in wanted:
+            break
+        if name and not fnmatch.fnmatchcase(name, wanted):
+            return
+    _raise_unless_missing(error)
+
+
+def _local_source(path: Any) -> str:
+    """fsspec drops from a list of local files those that are missing, and those whose names look like patterns."""
+    local: str = LocalFileSystem._strip_protocol(path)
+    if glob.has_magic(local) and not os.path.lexists(local):
+        return local
+    os.lstat(local)
+    return glob.escape(local)
 
 
 class _CachedByRealPath(type(AbstractFileSystem)):  # type: ignore[misc]  # fsspec's metaclass has no public name.
@@ -275,6 +296,10 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
         on_error = options.setdefault("inherited_on_error", on_error or _raise_unless_missing)
         yield from super().walk(path, maxdepth, topdown, on_error, **options)
 
+    def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
+        options.setdefault("on_error", partial(_raise_if_on_the_way, self._strip_protocol(path)))
+        return super().glob(path, maxdepth, **options)
+
     def expand_path(
         self, path: Any, recursive: bool = False, maxdepth: int | None = None, *arguments: Any, **options: Any
     ) -> list[str]:
@@ -282,13 +307,15 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
         if maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
         is_literal = options.pop("assume_literal", any(arguments))
+        is_single = isinstance(path, str | os.PathLike)
         found: set[str] = set()
-        for one in map(self._strip_protocol, [path] if isinstance(path, str | os.PathLike) else path):
+        for one in map(self._strip_protocol, [path] if is_single else path):
             tops, depth = [one], maxdepth
             if not is_literal and self._is_pattern(one):
                 tops = self.glob(one, maxdepth=maxdepth, **options)
                 depth = None if maxdepth is None else maxdepth - 1
-            elif recursive:
+            elif recursive and is_single:
+                # A missing file of a list fails when it is used, where the caller's `on_error` applies.
                 self.info(one)
             found.update(tops)
             if recursive and depth != 0:
@@ -405,10 +432,8 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
         super().copy(path1, path2, recursive, maxdepth, on_error or "raise", **options)
 
     def put(self, lpath: Any, rpath: Any, *arguments: Any, **options: Any) -> None:
-        # fsspec drops missing files from the list of a recursive copy.
-        for one in map(LocalFileSystem._strip_protocol, lpath if isinstance(lpath, list) else []):
-            if not glob.has_magic(one):
-                os.lstat(one)
+        if isinstance(lpath, list) and not isinstance(rpath, list):
+            lpath = [_local_source(one) for one in lpath]
         super().put(lpath, rpath, *arguments, **options)
 
     def put_file(self, lpath: Any, rpath: Any, *arguments: Any, **options: Any) -> None:
@@ -481,3 +506,6 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
         if self.auto_mkdir:
             self.makedirs(self._parent(stripped), exist_ok=True)
         return stripped
+
+
+_mapping.report_errors_of(NexusFileSystem)

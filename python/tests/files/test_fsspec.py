@@ -303,7 +303,7 @@ def test_a_failed_listing_is_no_shorter_result(nexus, top, tmp_path, monkeypatch
 
     def failing(path):
         if path.endswith("/b"):
-            raise ConnectionError
+            raise ConnectionError(errno.ENOTCONN, "lost", path)
         return scandir(path)
 
     monkeypatch.setattr(nexus.files, "scandir", failing)
@@ -311,6 +311,7 @@ def test_a_failed_listing_is_no_shorter_result(nexus, top, tmp_path, monkeypatch
         lambda: list(nexus.walk(top, on_error="raise")),
         lambda: nexus.find(top),
         lambda: nexus.du(top),
+        lambda: nexus.glob(f"{top}/*/[bc]/file"),
         lambda: nexus.cat(f"{top}/**/file"),
         lambda: nexus.get(top, str(tmp_path), recursive=True),
         lambda: nexus.copy(f"{top}/a", f"{top}/c", recursive=True),
@@ -320,13 +321,33 @@ def test_a_failed_listing_is_no_shorter_result(nexus, top, tmp_path, monkeypatch
         with pytest.raises(ConnectionError):
             call()
     assert nexus.find(top, on_error="omit") == [f"{top}/a/file"]
-    assert nexus.glob(f"{top}/missing/*") == []
+    assert nexus.glob(f"{top}/missing/*") == nexus.glob(f"{top}/*/other/*") == []
+
+
+def test_a_mapping_reports_what_it_cannot_remove(nexus, options, top):
+    mapping = nexus.get_mapper(top)
+    mapping.update({"a": b"", "dir/b": b""})
+    reader = fsspec.get_mapper(f"nexus://{top}", read_only=True, **options)
+    for call in reader.clear, reader.popitem, lambda: reader.pop("a", None), pickle.loads(pickle.dumps(reader)).clear:
+        with pytest.raises(OSError, match="Read-only"):
+            call()
+    for missing in "other", "dir", "?":
+        with pytest.raises(KeyError):
+            del mapping[missing]
+    del mapping["a"]
+    assert list(mapping) == ["dir/b"]
+    nexus.get_mapper(f"{top}/missing").clear()
+    fsspec.filesystem("nexus", fs=nexus.files.subtree(top)).get_mapper().clear()
+    assert nexus.ls(top) == []
 
 
 def test_a_copy_skips_no_file(nexus, options, top, tmp_path):
     files = {f"{top}/a": b"a", f"{top}/[id]": b"id"}
     nexus.pipe(files)
-    assert nexus.cat(list(files)) == files
+    assert nexus.cat(list(files)) == nexus.cat([*files, f"{top}/missing"], recursive=True, on_error="omit") == files
+    (tmp_path / "[page]").touch()
+    nexus.put([__file__, str(tmp_path / "[page]")], top)
+    assert nexus.isfile(f"{top}/[page]")
     with pytest.raises(FileNotFoundError):
         nexus.get([f"{top}/a", f"{top}/missing"], str(tmp_path), recursive=True)
     with pytest.raises(FileNotFoundError):
