@@ -33,8 +33,11 @@ impl Connection {
         self.0.send(&Message::Stop, &[]).and_then(|()| self.0.receive()).map(drop)
     }
 
-    /// Runs a command on this process's standard streams, and returns its exit status. After `timeout`, or at SIGALRM,
-    /// it is killed with all that it has started, and the status is [`TIMED_OUT`]. This process must have a single thread.
+    /// Runs a command on this process's standard streams, and returns its exit status. After `timeout`, it is killed
+    /// with all that it has started, and the status is [`TIMED_OUT`]. This process must have a single thread.
+    ///
+    /// SIGSTKFLT, which Linux leaves unused, strikes the timeout at once. Unlike SIGKILL, it lets the sender wait until
+    /// the command is dead.
     pub fn exec(self, exec: &Exec, timeout: Option<Duration>) -> Result<u8, Error> {
         self.exec_on(exec, timeout, None)
     }
@@ -44,7 +47,7 @@ impl Connection {
     pub fn exec_on(self, exec: &Exec, timeout: Option<Duration>, pipes: Option<[OwnedFd; 2]>) -> Result<u8, Error> {
         use Signal::*;
         supervisor::check_standard_streams()?;
-        let forwarded = SigSet::from_iter([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGWINCH]);
+        let forwarded = SigSet::from_iter([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGSTKFLT, SIGWINCH]);
         forwarded.thread_block().context("block signals")?;
         let signals = init::signal_fd(&forwarded).context("receive signals")?;
         self.send(exec, pipes).context("reach the sandbox")?;
@@ -63,7 +66,7 @@ impl Connection {
             terminal.take_if(|terminal| ready.get(2) == Some(&true) && !terminal.copy_output());
             match (signals.read_signal().context("receive signals")?.map(|it| it.ssi_signo as i32), &terminal) {
                 (Some(libc::SIGWINCH), Some(terminal)) => terminal.resize(),
-                (Some(libc::SIGALRM), _) => deadline = Some(Instant::now()),
+                (Some(libc::SIGSTKFLT), _) => deadline = Some(Instant::now()),
                 (Some(signal), _) => send_signal(signal)?,
                 (None, _) => {}
             }

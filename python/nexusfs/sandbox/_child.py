@@ -21,6 +21,8 @@ Stream = Literal["stdout", "stderr"]
 
 # How long a command may take to die. The sandbox gives up a little earlier.
 _KILL_TIMEOUT_SECONDS = 3
+# It strikes the timeout of `exec` at once. Python 3.10 has no name for it.
+_SIGSTKFLT = 16
 
 
 def _discard_rest(pipe: IO[bytes]) -> None:
@@ -178,7 +180,7 @@ class Child:
             return
         self._is_killed = True
         try:
-            self._process.send_signal(signal.SIGALRM)
+            self._process.send_signal(_SIGSTKFLT)
             with suppress(subprocess.TimeoutExpired):
                 self._process.wait(_KILL_TIMEOUT_SECONDS)
         finally:

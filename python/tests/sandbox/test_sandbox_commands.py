@@ -121,6 +121,14 @@ def test_a_killed_command_takes_along_all_that_it_has_started_and_nothing_else(b
     assert box.exec(f"kill {other}").ok
 
 
+def test_an_alarm_kills_exec_as_it_does_any_program(box, home):
+    with box.spawn(holder("alarm")) as process:
+        assert process.read().text == "locked\n"
+        (pid,) = (pid for pid, words in processes(home).items() if f" exec {box.name} " in words)
+        os.kill(pid, signal.SIGALRM)
+        assert process.wait().exit_code == 128 + signal.SIGALRM
+
+
 def test_a_background_process_can_go_on_printing(box):
     script = "(read _ </tmp/go; seq 100000 && seq 100000 >&2; echo $? >/tmp/printed) &"
     box.exec(f"mkfifo /tmp/go /tmp/printed; {script}").check()
