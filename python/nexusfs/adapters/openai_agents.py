@@ -9,7 +9,9 @@ import re
 import shlex
 import uuid
 import warnings
+from collections import deque
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Literal
 
@@ -40,8 +42,10 @@ from nexusfs.sandbox import AsyncProcess, AsyncSandbox, Sandbox, SandboxWarning
 
 __all__ = ["NexusSandboxClient"]
 
-# What the model gets of a running command in one call. Earlier output is dropped, with a notice.
-_MAX_UPDATE_BYTES = 1 << 20
+# What the model gets of a running command in one call. The rest waits for the next.
+_MAX_UPDATE_CHARACTERS = 1 << 20
+# Beyond this, the oldest output that the model has not read is dropped, with a notice.
+_MAX_UNREAD_CHARACTERS = 16 << 20
 _DEFAULT_YIELD_SECONDS = 10.0
 
 
@@ -49,8 +53,6 @@ class NexusSessionState(SandboxSessionState):
     """Holds no rules, so a stored state cannot widen them."""
 
     type: Literal["nexus"] = "nexus"
-    sandbox_name: str | None = None
-    """The sandbox in which the session has last been started."""
 
 
 class NexusSandboxClient(BaseSandboxClient[None]):
@@ -59,7 +61,7 @@ class NexusSandboxClient(BaseSandboxClient[None]):
     Args:
         exposed_ports: Ports that `resolve_exposed_port` publishes, besides those of the sandbox's `publish`.
         prefer: Whose version of a file stays if the project differs from the snapshot of a resumed session. By default
-            it is the project's in the sandbox that has made the snapshot, and an error in any other.
+            it is the snapshot's, after a checkpoint, and an error in a sandbox that has no checkpoints.
     """
 
     backend_id = "nexus"
@@ -128,32 +130,49 @@ class _Command:
 
     def __init__(self, process: AsyncProcess) -> None:
         self.process = process
-        self._unread = bytearray()
-        self._dropped_bytes = 0
+        self._unread: deque[str] = deque()
+        self._unread_characters = 0
+        self._dropped_characters = 0
+        self._start_reader()
+
+    def _start_reader(self) -> None:
+        self._has_update = asyncio.Event()
         self._reader = asyncio.create_task(self._read_all())
+        self._reader.add_done_callback(lambda _: self._has_update.set())
 
     async def _read_all(self) -> int:
         async for output in self.process:
-            self._unread += output.text.encode()
-            self._dropped_bytes += max(len(self._unread) - _MAX_UPDATE_BYTES, 0)
-            del self._unread[:-_MAX_UPDATE_BYTES]
+            self._unread.append(output.text)
+            self._unread_characters += len(output.text)
+            while self._unread_characters > _MAX_UNREAD_CHARACTERS:
+                self._dropped_characters += len(self._take_piece())
+            if self._unread_characters >= _MAX_UPDATE_CHARACTERS:
+                self._has_update.set()
         return (await self.process.wait()).exit_code
 
-    async def wait(self, seconds: float) -> int | None:
-        """Returns the exit code, unless the command is still running after this time."""
+    def _take_piece(self) -> str:
+        piece = self._unread.popleft()
+        self._unread_characters -= len(piece)
+        return piece
+
+    async def take_output(self, seconds: float) -> str:
+        """Waits this long for the command's end, or for as much output as one call returns."""
         # The event loop of an earlier call may have ended.
         if self._reader.cancelled():
-            self._reader = asyncio.create_task(self._read_all())
-        if not self._reader.done():
-            await asyncio.wait([self._reader], timeout=seconds)
-        return self._reader.result() if self._reader.done() else None
-
-    def take_output(self) -> str:
-        notice = f"[{self._dropped_bytes} bytes of output were dropped]\n" if self._dropped_bytes else ""
-        text = notice + self._unread.decode(errors="ignore")
-        self._unread.clear()
-        self._dropped_bytes = 0
+            self._start_reader()
+        if not self._reader.done() and self._unread_characters < _MAX_UPDATE_CHARACTERS:
+            self._has_update.clear()
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._has_update.wait(), seconds)
+        text = f"[{self._dropped_characters} characters of output were dropped]\n" if self._dropped_characters else ""
+        self._dropped_characters = 0
+        while self._unread and len(text) < _MAX_UPDATE_CHARACTERS:
+            text += self._take_piece()
         return text
+
+    def exit_code(self) -> int | None:
+        """There is none until the command has ended and all its output has been taken."""
+        return self._reader.result() if self._reader.done() and not self._unread else None
 
     async def close(self) -> None:
         self.process.close()
@@ -174,7 +193,6 @@ class _Session(BaseSandboxSession):
 
     async def _after_start(self) -> None:
         self._is_running = True
-        self.state.sandbox_name = self._sandbox.name
 
     async def _after_shutdown(self) -> None:
         self._is_running = False
@@ -274,10 +292,11 @@ class _Session(BaseSandboxSession):
         wait_ms = pty_types.clamp_pty_yield_time_ms(
             int((_DEFAULT_YIELD_SECONDS if seconds is None else seconds) * 1000)
         )
-        exit_code = await command.wait(wait_ms / 1000)
+        text = await command.take_output(wait_ms / 1000)
+        exit_code = command.exit_code()
         if exit_code is not None:
             self._processes.pop(process_id, None)
-        text, token_count = pty_types.truncate_text_by_tokens(command.take_output(), max_tokens)
+        text, token_count = pty_types.truncate_text_by_tokens(text, max_tokens)
         return pty_types.PtyExecUpdate(process_id if exit_code is None else None, text.encode(), exit_code, token_count)
 
     async def pty_terminate_all(self) -> None:
@@ -317,19 +336,40 @@ class _Session(BaseSandboxSession):
         with await self.state.snapshot.restore(dependencies=self.dependencies) as file:
             saved = file.read()
         found = _archives.compare(saved, (await self.persist_workspace()).read())
-        if found.changed and self._prefer != "snapshot":
+        if found.changed and self._prefer == "project":
             # Adding only the missing files would mix two states, such as a database with an old journal.
-            problem = f"the project differs from the session's snapshot at {_first_paths(found.changed)}"
-            if self._prefer is None and self.state.sandbox_name != self._sandbox.name:
-                message = f"{problem}, and was left as it is: give NexusSandboxClient prefer='project' or 'snapshot'"
-                raise errors.WorkspaceArchiveWriteError(path=Path(self._sandbox.project), message=message)
-            warnings.warn(f"{problem}, so nothing is restored", SandboxWarning, stacklevel=1)
-        elif paths := found.changed + found.missing:
-            notice = f"restoring {_first_paths(paths)} from the session's snapshot"
-            if self._sandbox.run is not None:
-                notice += f": undo(to={await self._sandbox.checkpoint()}) takes that back"
-            warnings.warn(notice, SandboxWarning, stacklevel=1)
+            warnings.warn(f"{_difference(found)}, so nothing is restored", SandboxWarning, stacklevel=1)
+        elif found.changed or found.missing:
+            await self._restore(saved, found)
+
+    async def _restore(self, saved: bytes, found: _archives.Differences) -> None:
+        paths = found.changed + found.missing
+        checkpoint = await self._checkpoint_before(found)
+        notice = f"restoring {_first_paths(paths)} from the session's snapshot"
+        if checkpoint is not None:
+            notice += f": undo(to={checkpoint}) takes that back, and prefer='project' keeps later edits"
+        warnings.warn(notice, SandboxWarning, stacklevel=1)
+        try:
             await self.hydrate_workspace(_archives.select(saved, set(paths)))
+            if found.stale_journals:
+                (await self._sandbox.exec(["rm", "-f", "--", *found.stale_journals])).check()
+        except BaseException:
+            if checkpoint is not None:
+                await self._sandbox.undo(to=checkpoint)
+            raise
+
+    async def _checkpoint_before(self, found: _archives.Differences) -> int | None:
+        """Without a checkpoint, the project's own versions would be lost for good, so the caller has to ask for that."""
+        try:
+            return await self._sandbox.checkpoint("restore the session's snapshot")
+        except NexusError as error:
+            if not found.changed or self._prefer == "snapshot":
+                return None
+            message = (
+                f"{_difference(found)}, and was left as it is, because restoring could not be undone: "
+                "give NexusSandboxClient prefer='project' or 'snapshot'"
+            )
+            raise errors.WorkspaceArchiveWriteError(path=Path(self._sandbox.project), message=message) from error
 
     async def persist_workspace(self) -> io.IOBase:
         excludes = " ".join(tar_workspace.workspace_tar_exclude_args(self))
@@ -351,6 +391,10 @@ class _Session(BaseSandboxSession):
         result = await self._sandbox.exec(["tar", "--no-same-owner", "-xf", "-"], input=archive)
         if not result.ok:
             raise errors.WorkspaceArchiveWriteError(path=Path(self._sandbox.project), message=result.stderr)
+
+
+def _difference(found: _archives.Differences) -> str:
+    return f"the project differs from the session's snapshot at {_first_paths(found.changed)}"
 
 
 def _first_paths(paths: Sequence[PurePosixPath], count: int = 5) -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from sandbox_support import DAEMON, environment, make_project, processes, wait_for_exit
+from sandbox_support import DAEMON, environment, make_project, processes, serving, wait_for_exit
 
 import nexusfs
 
@@ -58,3 +58,15 @@ def box(home, own_environment):
         project = make_project(Path(directory, "a project's $name"))
         with nexusfs.Sandbox(project, hide="**/.env", read_only="config.toml", network=False) as box:
             yield box
+
+
+@pytest.fixture(scope="module")
+def server(home, own_environment):
+    with tempfile.TemporaryDirectory(dir=home) as directory, serving(Path(directory, "data")) as server:
+        yield server
+
+
+@pytest.fixture
+def hub(server):
+    with nexusfs.connect(server.address, server.token) as hub:
+        yield hub

@@ -1,4 +1,4 @@
-"""What the tests of sandboxes share: projects, the guide's examples, and a view of the processes that they start."""
+"""What the tests of sandboxes share: projects, servers, the guide's examples, and the processes that they start."""
 
 import contextlib
 import io
@@ -8,6 +8,10 @@ import select
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
+
+from nexusfs import Sandbox
+from nexusfs.sandbox._command import find_program
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 GUIDE = REPOSITORY / "docs/guide/python-sandbox.md"
@@ -56,6 +60,32 @@ def processes(home: Path) -> dict[int, str]:
 def wait_for_exit(pid: int) -> None:
     with contextlib.suppress(ProcessLookupError), io.FileIO(os.pidfd_open(pid)) as notice:
         assert select.select([notice], [], [], PATIENCE_SECONDS)[0], f"process {pid} is still running"
+
+
+@contextlib.contextmanager
+def serving(data: Path):
+    """A server on loopback, with an ordinary user who may edit everything."""
+
+    def command(*words):
+        return subprocess.check_output([find_program(), *words, "--mount", data], text=True).strip()
+
+    serve = [find_program(), "serve", "--listen", "127.0.0.1:0", "--data", data, "--log", "warn"]
+    with subprocess.Popen(serve, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            address = process.stdout.readline().split()[-1]
+            token = command("token", "create", "user:ann")
+            command("grant", "ann", "editor", "/")
+            yield SimpleNamespace(address=address, token=token, command=command)
+        finally:
+            process.kill()
+
+
+def fork(hub, server, name, **limits):
+    """Returns a workspace of the directory `name`, and a sandbox for it."""
+    hub.makedirs(name, exist_ok=True)
+    workspace = hub.create_workspace(name, name, **limits)
+    token = workspace.create_token(name)
+    return workspace, Sandbox(server=server.address, token=token, options="delegate", network=False)
 
 
 def examples() -> dict[str, tuple[str, str]]:

@@ -17,7 +17,7 @@ from agents.sandbox.snapshot_defaults import resolve_default_local_snapshot_spec
 from agents.sandbox.types import User
 from agents.testing import ScriptedModel, assistant_message, function_call
 from openai.types.responses import ResponseCustomToolCall
-from sandbox_support import CONFIG, run_example
+from sandbox_support import CONFIG, fork, run_example
 
 from nexusfs import Sandbox, SandboxWarning
 from nexusfs.adapters.openai_agents import NexusSandboxClient
@@ -113,10 +113,15 @@ def test_a_long_script_runs_and_unread_output_does_not_pause_it(box):
             update = await session.pty_exec_start(text, shell=["bash", "-c"], tty=True, yield_time_s=30)
             assert update.output.strip() == b"ran"
         await session.exec("mkfifo /tmp/start /tmp/end")
-        update = await session.pty_exec_start("cat /tmp/start; seq 300000; : >/tmp/end", yield_time_s=0)
-        await session.exec(": >/tmp/start; cat /tmp/end", timeout=60)
-        update = await session.pty_write_stdin(session_id=update.process_id, chars="", yield_time_s=30)
-        assert b"were dropped]" in update.output and update.output.endswith(b"\n300000\n")
+        for size, is_whole in (3 << 20, True), (20 << 20, False):
+            script = f"cat /tmp/start; head -c {size} /dev/zero; : >/tmp/end"
+            update = await session.pty_exec_start(script, yield_time_s=0)
+            await session.exec(": >/tmp/start; cat /tmp/end", timeout=60)
+            output = b""
+            while update.exit_code is None:
+                update = await session.pty_write_stdin(session_id=update.process_id, chars="", yield_time_s=30)
+                output += update.output
+            assert (len(output) == size, b"were dropped]" not in output) == (is_whole, is_whole)
 
     in_session(box, use)
 
@@ -177,26 +182,52 @@ def test_resuming_without_a_configured_snapshot_finds_the_project_as_it_is(proje
         assert resume(box, stored) == b"owner"
 
 
-def test_resuming_keeps_the_owners_later_work(project, scratch):
+def test_resuming_loses_none_of_the_owners_later_work(project, scratch):
     (project / "python").symlink_to("/usr/bin/python3")
     commit(project, "first")
     with Sandbox(project, preset="shell") as box:
         stored = save(box, LocalSnapshotSpec(base_path=scratch))
         (project / "note").write_text("owner")
         with pytest.warns(SandboxWarning, match="'note', so nothing is restored"):
-            assert resume(box, stored) == b"owner"
+            assert resume(box, stored, prefer="project") == b"owner"
     for name in "note", "new":
         (project / name).write_text("later")
     commit(project, "second")
     with Sandbox(project, preset="shell") as box:
-        with pytest.raises(errors.WorkspaceArchiveWriteError, match="left as it is"):
-            resume(box, stored)
         with pytest.warns(SandboxWarning, match=r"undo\(to=1\)"):
-            assert resume(box, stored, prefer="snapshot") == b"owner"
+            assert resume(box, stored) == b"owner"
         assert sorted(os.listdir(project)) == [".env", ".git", "config.toml", "new", "note", "python"]
         assert commit(project, "third") == ["third", "second", "first"]
         box.undo(to=1)
     assert (project / "note").read_text() == "later"
+
+
+@pytest.mark.filterwarnings("ignore:restoring")
+def test_a_restore_mixes_no_two_states(project, scratch):
+    (project / "db").write_text("SQLite format 3\0")
+    with Sandbox(project, read_only="config.toml") as box:
+        stored = save(box, LocalSnapshotSpec(base_path=scratch))
+        names = "db", "db-wal", "note", "note-journal", "config.toml"
+        for name in names:
+            (project / name).write_text("later")
+        with pytest.raises(errors.WorkspaceArchiveWriteError, match="config.toml"):
+            resume(box, stored)
+        assert {(project / name).read_text() for name in names} == {"later"}
+        (project / "config.toml").write_text(CONFIG)
+        assert resume(box, stored) == b"agent"
+    assert [name for name in names if not (project / name).exists()] == ["db-wal"]
+
+
+def test_in_a_workspace_a_restore_replaces_files_only_on_request(hub, server, scratch):
+    _, box = fork(hub, server, "resumed")
+    with box:
+        stored = save(box, LocalSnapshotSpec(base_path=scratch))
+        assert resume(box, stored) == b"agent"
+        box.write_text("note", "later")
+        with pytest.raises(errors.WorkspaceArchiveWriteError, match="left as it is"):
+            resume(box, stored)
+        with pytest.warns(SandboxWarning, match="restoring 'note'"):
+            assert resume(box, stored, prefer="snapshot") == b"agent"
 
 
 def test_only_a_whole_snapshot_fills_an_empty_project(project, scratch):

@@ -8,41 +8,14 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from types import SimpleNamespace
 
 import pytest
-from sandbox_support import PATIENCE_SECONDS, REPOSITORY, processes, wait_for_exit
+from sandbox_support import PATIENCE_SECONDS, REPOSITORY, fork, processes, wait_for_exit
 
 import nexusfs
 from nexusfs import NexusError, Sandbox
-from nexusfs.sandbox._command import find_program
 
 GIT = "git -c user.name=Ann -c user.email=ann@example.invalid"
-
-
-@pytest.fixture(scope="module")
-def server(home, own_environment):
-    """A server on loopback, with an ordinary user who may edit everything."""
-    data = home / "server"
-
-    def command(*words):
-        return subprocess.check_output([find_program(), *words, "--mount", data], text=True).strip()
-
-    serve = [find_program(), "serve", "--listen", "127.0.0.1:0", "--data", data, "--log", "warn"]
-    with subprocess.Popen(serve, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            address = process.stdout.readline().split()[-1]
-            token = command("token", "create", "user:ann")
-            command("grant", "ann", "editor", "/")
-            yield SimpleNamespace(address=address, token=token, command=command)
-        finally:
-            process.kill()
-
-
-@pytest.fixture
-def hub(server):
-    with nexusfs.connect(server.address, server.token) as hub:
-        yield hub
 
 
 def wait_until(condition):
@@ -50,14 +23,6 @@ def wait_until(condition):
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.2)
-
-
-def fork(hub, server, name, **limits):
-    """Returns a workspace of the directory `name`, and a sandbox for it."""
-    hub.makedirs(name, exist_ok=True)
-    workspace = hub.create_workspace(name, name, **limits)
-    token = workspace.create_token(name)
-    return workspace, Sandbox(server=server.address, token=token, options="delegate", network=False)
 
 
 def test_the_guide_prints_what_it_shows(hub, server, project):
