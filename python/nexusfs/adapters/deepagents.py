@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
-from typing import Any
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import deepagents
 from deepagents.backends import CompositeBackend
@@ -14,11 +15,15 @@ from deepagents.backends.protocol import (
     FileUploadResponse,
     GlobResult,
     GrepResult,
+    LsResult,
 )
 from deepagents.backends.sandbox import BaseSandbox
 
 from nexusfs.sandbox import AsyncSandbox, Sandbox
 from nexusfs.sandbox._waiting import run_blocking
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 __all__ = ["NexusBackend", "create_backend"]
 
@@ -26,6 +31,9 @@ DEFAULT_TIMEOUT_SECONDS = 120
 
 # From release 0.7, a pattern matches at any depth unless it starts with this.
 _ANCHOR = "" if deepagents.__version__.startswith("0.6.") else "/"
+
+# What deepagents makes of the model's `.`.
+_DOT = "/."
 
 _FILE_ERRORS: dict[int | None, str] = {
     errno.ENOENT: "file_not_found",
@@ -36,6 +44,35 @@ _FILE_ERRORS: dict[int | None, str] = {
     errno.ENOTDIR: "invalid_path",
     errno.EINVAL: "invalid_path",
 }
+
+_Result = TypeVar("_Result", GlobResult, GrepResult, LsResult)
+
+
+class _Search:
+    """Watches the command of a search, since deepagents takes the output of a failed one for all matches."""
+
+    def __init__(self) -> None:
+        self.response: ExecuteResponse | None = None
+
+    def __enter__(self) -> Self:
+        self._token = _CURRENT_SEARCH.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _CURRENT_SEARCH.reset(self._token)
+
+    def checked(self, result: _Result) -> _Result:
+        if self.response is None or result.error:
+            return result
+        if self.response.truncated:
+            return type(result)(error="There are too many results. Narrow the search.")
+        if self.response.exit_code:
+            last_line = self.response.output.strip().rpartition("\n")[2]
+            return type(result)(error=f"The search failed with status {self.response.exit_code}. {last_line}")
+        return result
+
+
+_CURRENT_SEARCH: ContextVar[_Search | None] = ContextVar("search", default=None)
 
 
 def create_backend(sandbox: Sandbox | AsyncSandbox, *, timeout: int = DEFAULT_TIMEOUT_SECONDS) -> CompositeBackend:
@@ -66,26 +103,37 @@ class NexusBackend(BaseSandbox):
     def download_files(self, paths: list[str]) -> list[FileDownloadResponse]:
         return run_blocking(self.adownload_files(paths))
 
+    def ls(self, path: str) -> LsResult:
+        with _Search() as search:
+            return search.checked(super().ls(self._sandbox.project if path == _DOT else path))
+
+    async def als(self, path: str) -> LsResult:
+        with _Search() as search:
+            return search.checked(await super().als(self._sandbox.project if path == _DOT else path))
+
     # Without a path, deepagents' `glob` searches the whole machine, and its `grep` returns paths that no tool takes.
     def glob(self, pattern: str, path: str | None = None) -> GlobResult:
         pattern, root = self._glob_arguments(pattern, path)
-        found = super().glob(pattern, root)
+        with _Search() as search:
+            found = search.checked(super().glob(pattern, root))
         return found if root == path else _with_absolute_paths(found, root)
 
     async def aglob(self, pattern: str, path: str | None = None) -> GlobResult:
         pattern, root = self._glob_arguments(pattern, path)
-        found = await super().aglob(pattern, root)
+        with _Search() as search:
+            found = search.checked(await super().aglob(pattern, root))
         return found if root == path else _with_absolute_paths(found, root)
 
     def grep(self, pattern: str, path: str | None = None, glob: str | None = None, **options: Any) -> GrepResult:
-        return super().grep(pattern, self._search_root(path), glob, **options)
+        with _Search() as search:
+            return search.checked(super().grep(pattern, self._search_root(path), glob, **options))
 
     async def agrep(self, pattern: str, path: str | None = None, glob: str | None = None, **options: Any) -> GrepResult:
-        return await super().agrep(pattern, self._search_root(path), glob, **options)
+        with _Search() as search:
+            return search.checked(await super().agrep(pattern, self._search_root(path), glob, **options))
 
     def _search_root(self, path: str | None) -> str:
-        # deepagents turns the model's `.` into `/.`.
-        if not path or path in (".", "/."):
+        if not path or path in (".", _DOT):
             return self._sandbox.project
         return os.path.join(self._sandbox.project, path)
 
@@ -100,7 +148,10 @@ class NexusBackend(BaseSandbox):
         # In deepagents, a timeout of 0 stands for none.
         result = await self._sandbox.exec(command, timeout=seconds or None, combine_output=True)
         notice = f"\nThe command was killed at its timeout of {seconds} s." if result.timed_out else ""
-        return ExecuteResponse(result.stdout + notice, exit_code=result.exit_code, truncated=result.truncated)
+        response = ExecuteResponse(result.stdout + notice, exit_code=result.exit_code, truncated=result.truncated)
+        if search := _CURRENT_SEARCH.get():
+            search.response = response
+        return response
 
     async def aupload_files(self, files: list[tuple[str, bytes]]) -> list[FileUploadResponse]:
         return [await self._upload(path, content) for path, content in files]

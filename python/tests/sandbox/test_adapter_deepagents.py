@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import os
 import shutil
 
 import deepagents
@@ -15,6 +16,18 @@ from sandbox_support import CONFIG, make_project, run_example
 from nexusfs import Sandbox
 from nexusfs.adapters.deepagents import NexusBackend, create_backend
 
+IS_0_6 = deepagents.__version__.startswith("0.6.")
+
+
+class WithRelativeMatches(NexusBackend):
+    """LangChain's suite expects the relative paths of deepagents 0.6."""
+
+    def glob(self, pattern, path=None):
+        found = super().glob(pattern, path)
+        for match in found.matches or ():
+            match["path"] = os.path.relpath(match["path"], path)
+        return found
+
 
 class TestLangChainSuite(SandboxIntegrationTests):
     @pytest.fixture(scope="class")
@@ -24,7 +37,7 @@ class TestLangChainSuite(SandboxIntegrationTests):
         with Sandbox(project, network=False, env={"PATH": "/tmp:/usr/bin:/bin"}) as box:
             # The suite also calls Python by this name.
             box.exec("ln -s /usr/bin/python3 /tmp/python").check()
-            yield NexusBackend(box)
+            yield NexusBackend(box) if IS_0_6 else WithRelativeMatches(box)
         shutil.rmtree(project)
 
 
@@ -32,18 +45,19 @@ class TestLangChainSuite(SandboxIntegrationTests):
 for _, case in inspect.getmembers(TestLangChainSuite, inspect.iscoroutinefunction):
     pytest.mark.asyncio(case)
 
-if not deepagents.__version__.startswith("0.6."):
-    for name in (
-        "glob",
-        "glob_basic_pattern",
-        "glob_hidden_files_explicitly",
-        "glob_with_character_class",
-        "glob_with_directories",
-        "glob_with_question_mark",
-        "write_existing_file_fails",
-    ):
-        reason = "the suite expects the relative paths and the refusal to overwrite of deepagents 0.6"
-        pytest.mark.xfail(reason=reason, strict=True)(getattr(TestLangChainSuite, f"test_{name}"))
+if not IS_0_6:
+    for name in "test_glob_with_directories", "test_write_existing_file_fails":
+        reason = "deepagents 0.7 has changed this, and test_write_and_glob_follow_the_release covers it"
+        pytest.mark.xfail(reason=reason, strict=True)(getattr(TestLangChainSuite, name))
+
+
+def test_write_and_glob_follow_the_release(box):
+    backend = NexusBackend(box)
+    box.exec("mkdir -p /tmp/release/dir; printf old >/tmp/release/file").check()
+    backend.write("/tmp/release/file", "new")
+    found = sorted(match["path"] for match in backend.glob("*", "/tmp/release").matches)
+    expected = ("old", ["dir", "file"]) if IS_0_6 else ("new", ["/tmp/release/file"])
+    assert (box.read_text("/tmp/release/file"), found) == expected
 
 
 class ScriptedModel(GenericFakeChatModel):
@@ -108,3 +122,17 @@ def test_searches_start_in_the_project_and_return_absolute_paths(box):
     blocking, asynchronous = (create_deep_agent(scripted(*calls), backend=create_backend(box)) for _ in range(2))
     for state in blocking.invoke({"messages": ["Find"]}), asyncio.run(asynchronous.ainvoke({"messages": ["Find"]})):
         assert [found.strip('["]') for found in tool_results(state)] == [f"{box.project}/config.toml"] * len(calls)
+
+
+def test_a_dot_lists_the_project(box):
+    agent = create_deep_agent(scripted(("ls", {"path": "."})), backend=create_backend(box))
+    assert "config.toml" in tool_results(agent.invoke({"messages": ["List"]}))[0]
+
+
+def test_a_failed_search_is_no_shorter_result(project):
+    with Sandbox(project, env={"PATH": "/tmp:/usr/bin:/bin"}) as box:
+        box.exec("ln -s /bin/false /tmp/python3; yes $(seq 9999) | head -c 20M >/tmp/large").check()
+        backend = NexusBackend(box)
+        for result in backend.ls("/tmp"), backend.glob("*"), asyncio.run(backend.aglob("*")):
+            assert result.error
+        assert "too many" in (backend.grep("1", "/tmp/large").error or "")
