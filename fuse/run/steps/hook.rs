@@ -11,6 +11,8 @@ use super::socket::{self, PromptReply};
 
 /// Where the sandbox has this executable, and so its `argv[0]`. Commands cannot change `/dev`.
 pub const PATH: &str = "/dev/nexus-prompt";
+/// Set to 0 by a program that begins the step of each prompt itself.
+const STEPS_VARIABLE: &str = "NEXUS_PROMPT_STEPS";
 
 pub fn main() -> io::Result<()> {
     // Agents show this message to the user, but may hide the standard error of a hook that fails.
@@ -25,7 +27,12 @@ fn respond() -> CodedResult<Value> {
     io::stdin().read_to_end(&mut input)?;
     let event = super::json::parse(&input).map_err(io::Error::from).context("cannot parse the hook's input")?;
     let text = |key: &str| event.get(key).and_then(Value::as_str).unwrap_or_default();
-    let PromptReply { warning, note } = socket::report_prompt(without_context(text("prompt")), text("session_id"))?;
+    let has_step = std::env::var_os(STEPS_VARIABLE).is_some_and(|value| value == "0");
+    let PromptReply { warning, note } = if has_step {
+        socket::fetch_note(text("session_id"))?
+    } else {
+        socket::report_prompt(without_context(text("prompt")), text("session_id"))?
+    };
     let mut output = Map::new();
     if let Some(warning) = warning {
         output.insert("systemMessage".into(), message(&warning).into());

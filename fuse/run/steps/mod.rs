@@ -117,6 +117,13 @@ impl<'a> Steps<'a> {
         }
     }
 
+    /// A note asks the daemon too, so it counts as a prompt. Beyond the rate it waits for the next one.
+    fn note_for_hook(&self, conversation: &str) -> PromptReply {
+        self.state.lock().missed.has_hook_run = true;
+        let is_allowed = self.state.lock().prompts.take(Instant::now()).is_ok();
+        PromptReply { warning: None, note: if is_allowed { self.take_note(conversation) } else { None } }
+    }
+
     /// Begins a step. A failure does not hold up the prompt, and may give a warning.
     fn prompt(&self, text: &str) -> Option<String> {
         let error = self.number().and_then(|run| add_step(self.volume, run, StepCause::Prompt, text, true)).err()?;

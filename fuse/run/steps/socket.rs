@@ -33,6 +33,9 @@ enum Request {
         #[serde(default)]
         conversation: String,
     },
+    Note {
+        conversation: String,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -56,6 +59,11 @@ pub fn add_own_checkpoint(label: &str) -> CodedResult<AddedCheckpoint> {
 
 pub(super) fn report_prompt(text: &str, conversation: &str) -> CodedResult<PromptReply> {
     ask(&Request::Prompt { label: super::label(text), conversation: super::label(conversation) })
+}
+
+/// Gets the note for a prompt whose step somebody else begins.
+pub(super) fn fetch_note(conversation: &str) -> CodedResult<PromptReply> {
+    ask(&Request::Note { conversation: super::label(conversation) })
 }
 
 fn ask<T: DeserializeOwned>(request: &Request) -> CodedResult<T> {
@@ -85,6 +93,7 @@ fn answer(mut stream: UnixStream, steps: &Steps<'_>) -> io::Result<()> {
         Ok(Request::Prompt { label, conversation }) => {
             serde_json::to_vec(&CodedResult::Ok(steps.prompt_from_hook(&label, &conversation)))
         }
+        Ok(Request::Note { conversation }) => serde_json::to_vec(&CodedResult::Ok(steps.note_for_hook(&conversation))),
         Err(_) => serde_json::to_vec(&CodedResult::<()>::Err(error!(Protocol, "a command can only add a step"))),
     };
     stream.set_write_timeout(Some(CLIENT_TIMEOUT))?;

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import re
 import shlex
 import shutil
+from contextlib import suppress
 from io import FileIO
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,6 +23,10 @@ from claude_agent_sdk import (
     HookInput,
     HookJSONOutput,
     HookMatcher,
+    SessionKey,
+    SessionListSubkeysKey,
+    SessionStore,
+    SessionStoreEntry,
 )
 
 from nexusfs.errors import from_code
@@ -47,7 +53,7 @@ if [ -n "$CLAUDE_CONFIG_DIR" ]; then
     case $CLAUDE_CONFIG_DIR in
     */claude-resume-*) tar -C "$CLAUDE_CONFIG_DIR" -cf - projects ;;
     *) tar -cf - -T /dev/null ;;
-    esac | {exec} -- sh -ec {script} "$CLAUDE_CONFIG_DIR" {own} >&2 || {{
+    esac | {exec} -- sh -ec {script} "$CLAUDE_CONFIG_DIR" {arguments} >&2 || {{
         echo "cannot create $CLAUDE_CONFIG_DIR in the sandbox: set TMPDIR to /tmp, or add its parent to write" >&2
         exit 125
     }}
@@ -58,6 +64,9 @@ if [ -w "$0" ]; then exec cat >/dev/null; fi
 mkdir -p "$0/projects"
 cd "$0"
 tar --no-same-owner -xf -
+for stored in projects/*; do
+    if [ -n "$2" ] && [ -d "$stored" ] && [ ! -e "projects/$2" ]; then mv "$stored" "projects/$2"; fi
+done
 for entry in "${1:-$HOME/.claude}"/*; do
     if [ -e "$entry" ] && [ ! -e "${entry##*/}" ]; then ln -s "$entry" .; fi
 done
@@ -72,6 +81,32 @@ class Prompt:
     text: str
     session_id: str
     checkpoint: int
+
+
+def _project_key(directory: str) -> str:
+    """Claude Code's name for a directory of the sandbox. The SDK's own function would follow this machine's links."""
+    return re.sub("[^A-Za-z0-9]", "-", os.path.normpath(directory))
+
+
+class _StoreOfProject(SessionStore):
+    """Finds sessions under the directory in which Claude Code works. The SDK asks for them by a local one."""
+
+    def __init__(self, store: SessionStore, project_key: str) -> None:
+        self._store = store
+        self._project_key = project_key
+
+    async def append(self, key: SessionKey, entries: list[SessionStoreEntry]) -> None:
+        await self._store.append(key, entries)
+
+    async def load(self, key: SessionKey) -> list[SessionStoreEntry] | None:
+        return await self._store.load({**key, "project_key": self._project_key})
+
+    async def list_subkeys(self, key: SessionListSubkeysKey) -> list[str]:
+        # A store need not have this method.
+        if hasattr(self._store, "list_subkeys"):
+            with suppress(NotImplementedError):
+                return await self._store.list_subkeys({**key, "project_key": self._project_key})
+        return []
 
 
 class ClaudeSandbox(AsyncSandbox):
@@ -94,21 +129,26 @@ class ClaudeSandbox(AsyncSandbox):
         options = options or ClaudeAgentOptions()
         if options.cli_path is not None:
             raise ValueError("give cli_path to ClaudeSandbox, which must show that program to the sandbox")
-        if self._top and options.session_store is not None:
-            raise ValueError(
-                "the SDK finds stored sessions by a local directory, so session_store needs a local project"
-            )
         hooks = dict(options.hooks or {})
         # A workspace of a server has no checkpoints.
         if self.run is not None:
             hooks["UserPromptSubmit"] = [HookMatcher(hooks=[self._before_prompt]), *hooks.get("UserPromptSubmit", [])]
         cwd = self._inside(options.cwd) if options.cwd else self.project
-        launcher = self._launcher(options, cwd)
-        return dataclasses.replace(options, cli_path=launcher, cwd=None if self._top else cwd, hooks=hooks)
+        options = dataclasses.replace(options, cli_path=self._launcher(options, cwd), cwd=cwd, hooks=hooks)
+        if self._top is None:
+            return options
+        # The SDK starts the launcher in `cwd`, which this machine lacks.
+        options.cwd = None
+        if options.session_store is not None:
+            if options.continue_conversation and options.resume is None:
+                raise ValueError(f"the store's last session in {cwd} may be another workspace's: name one with resume")
+            options.session_store = _StoreOfProject(options.session_store, _project_key(cwd))
+        return options
 
     def _launcher(self, options: ClaudeAgentOptions, cwd: str) -> str:
         """The SDK takes a program without arguments. This one is in memory, so no crash can leave it behind."""
-        flags = [f"--dir={cwd}", *(f"--env={name}" for name in options.env)]
+        # The preset's own hook would begin a second step at each prompt.
+        flags = [f"--dir={cwd}", "--env=NEXUS_PROMPT_STEPS=0", *(f"--env={name}" for name in options.env)]
         start = shlex.join([self._command.program, "exec", self._started_name(), *flags])
         prepare = ""
         if options.session_store is not None:
@@ -116,7 +156,8 @@ class ClaudeSandbox(AsyncSandbox):
             # An empty value selects the login in the sandbox's home directory.
             login = "" if own or "CLAUDE_SECURESTORAGE_CONFIG_DIR" in options.env else "="
             inner = shlex.quote(_MAKE_CONFIG_DIR)
-            prepare = _PREPARE_FOR_STORE.format(exec=start, script=inner, own=shlex.quote(own), login=login)
+            arguments = shlex.join([own, _project_key(cwd) if self._top else ""])
+            prepare = _PREPARE_FOR_STORE.format(exec=start, script=inner, arguments=arguments, login=login)
         script = _LAUNCHER.format(prepare=prepare, exec=start, cli=shlex.quote(self._cli))
         if script not in self._launchers:
             with FileIO(os.memfd_create("claude"), "w") as file:

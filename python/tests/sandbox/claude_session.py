@@ -15,7 +15,7 @@ from claude_agent_sdk import (
     InMemorySessionStore,
 )
 
-from nexusfs import NexusError
+from nexusfs import NexusError, connect
 from nexusfs.adapters.claude import ClaudeSandbox
 
 sys.path.append(str(support.REPOSITORY / "integration/suites/agents"))
@@ -69,6 +69,10 @@ async def options_are_kept_and_a_failed_checkpoint_blocks_the_prompt(project, mo
         assert "it's $me" in model.results()[0], model.results()
         assert [(prompt.text, prompt.checkpoint) for prompt in box.prompts] == [("Greet", 1)]
         assert seen == ["Greet"]
+        steps = await box.timeline()
+        assert [step.cause for step in steps if step.label] == ["checkpoint"], steps
+        await ask(client, "Go on")
+        assert "has denied" in json.dumps(model.turns[-1]), "the preset's hook still tells the model about .env"
 
         model.turns.clear()
         box.checkpoint = fail
@@ -93,6 +97,33 @@ async def a_session_is_resumed_from_a_store_and_goes_on_there(project, model):
     assert [prompt for prompt in prompts if prompt in json.dumps(model.turns[-1])] == prompts
 
 
+async def a_session_works_in_a_workspace_and_is_resumed_from_a_store(model):
+    store = InMemorySessionStore()
+    session = None
+    with support.serving(Path.home() / "server") as server, connect(server.address, server.token) as hub:
+        hub.mkdir("app")
+        workspace = hub.create_workspace("app", "task")
+        rules = {"server": server.address, "token": workspace.create_token("worker")}
+        for prompt in "Remember apples", "Remember pears":
+            options = ClaudeAgentOptions(allowed_tools=["Bash"], session_store=store, resume=session)
+            async with ClaudeSandbox(**rules) as box:
+                await box.exec("rm -rf ~/.claude/projects/*/*")
+                async with ClaudeSDKClient(box.options(options)) as client:
+                    session = (await ask(client, prompt))[-1].session_id
+            assert "no step" not in str(box.summary.notes), box.summary
+        stored = await store.load({"project_key": "-work", "session_id": session})
+        for seen in json.dumps(stored), json.dumps(model.turns[-1]):
+            assert "apples" in seen and "pears" in seen
+        assert "+port = 80" in str(workspace.diff())
+
+        async with ClaudeSandbox("app", server=server.address, token=server.token) as box:
+            async with ClaudeSDKClient(box.options(ClaudeAgentOptions(allowed_tools=["Bash"]))) as client:
+                await ask(client, "Change the live files")
+            assert hub.listdir("app") == ["config.toml"]
+            await box.undo(to=box.prompts[0].checkpoint)
+        assert hub.listdir("app") == []
+
+
 def main() -> None:
     project = support.make_project(Path.home() / "src/app")
     model = Model(ANTHROPIC, [])
@@ -100,6 +131,9 @@ def main() -> None:
     preset = Path.home() / ".config/nexus/presets/claude.toml"
     preset.parent.mkdir(parents=True)
     preset.write_text(f"allow_local = [{model.server_port}]\n")
+    if sys.argv[1:] == ["server"]:
+        asyncio.run(a_session_works_in_a_workspace_and_is_resumed_from_a_store(model))
+        return
     the_guides_second_prompt_is_undone(project, model)
     asyncio.run(options_are_kept_and_a_failed_checkpoint_blocks_the_prompt(project, model))
     asyncio.run(a_session_is_resumed_from_a_store_and_goes_on_there(project, model))

@@ -108,10 +108,11 @@ def run_example(heading: str, **names: object) -> dict:
     return names
 
 
-def run_isolated(script: str, home: Path) -> None:
+def run_isolated(script: str, home: Path, *arguments: str) -> None:
     """Runs a script of this folder with nothing but its own loopback, mounts and processes, which end with it."""
     namespaces = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
     start = ["sh", "-c", 'ip link set lo up && exec "$@"', "sh", sys.executable, Path(__file__).with_name(script)]
     env = {**os.environ, "HOME": str(home)}
-    done = subprocess.run([*namespaces, *start], env=env, capture_output=True, text=True, timeout=180, check=False)
+    argv = [*namespaces, *start, *arguments]
+    done = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=180, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
