@@ -4,7 +4,8 @@
 //! its sandbox listens on `NAME.sock`.
 //!
 //! With the files of a server, only the keeper has the token and knows whether all changes have arrived. So it records
-//! that and its warnings, and `stop` asks no server.
+//! that and its warnings, and `stop` asks no server. `NAME.warning` has the current warning of the server, such as that
+//! the branch is about to expire.
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File, TryLockError};
@@ -32,6 +33,7 @@ use crate::site::Site;
 
 /// The `argv[0]` of a keeper. Its arguments are those of the `run` that has started it.
 const PROCESS_NAME: &str = "nexus-sandbox";
+const WARNING: &str = "warning";
 const MAX_NAME_BYTES: usize = 64;
 /// How much of a keeper's last output `stop` prints.
 const MAX_OUTPUT_BYTES: u64 = 64 << 10;
@@ -89,6 +91,10 @@ pub struct Place {
 pub struct Description {
     pub running: bool,
     pub run: Option<u64>,
+    /// The current warning of its server.
+    pub warning: Option<String>,
+    /// The file that has this warning while there is one, for a program that polls.
+    pub warning_file: RawPath,
     #[serde(flatten)]
     pub place: Place,
 }
@@ -113,6 +119,7 @@ fn remove_old_records(dir: &Path) {
             && is_old(&record)
             && record.try_lock().is_ok()
         {
+            let _ = std::fs::remove_file(path.with_extension(WARNING));
             let _ = std::fs::remove_file(&path);
         }
     }
@@ -139,7 +146,9 @@ pub fn describe(name: &str) -> CodedResult<Description> {
     let Record { address, place, .. } = Record::read(name)?;
     // Connecting would count as a use, and put off its expiry.
     let running = matches!(File::open(path_of(name, "json")?)?.try_lock_shared(), Err(TryLockError::WouldBlock));
-    Ok(Description { running, run: address.map(|address| address.run), place })
+    let file = path_of(name, WARNING)?;
+    let warning = if running { std::fs::read_to_string(&file).ok() } else { None };
+    Ok(Description { running, run: address.map(|address| address.run), warning, warning_file: RawPath(file), place })
 }
 
 /// The background process of a sandbox.
@@ -211,6 +220,7 @@ impl Keeper {
     /// Creates the sandbox's socket.
     pub fn listen(&self) -> CodedResult<Detached> {
         let _ = std::fs::remove_file(&self.socket);
+        let _ = std::fs::remove_file(self.socket.with_extension(WARNING));
         Detached::listen(&self.socket, self.expiry)
             .map(Detached::with_transfers)
             .with_context(|| format!("cannot listen on {}", self.socket.display()))
@@ -220,6 +230,15 @@ impl Keeper {
     pub(crate) fn record_limits(&self, limits_hit: &[&str]) -> std::io::Result<()> {
         let limits_hit = limits_hit.iter().map(|limit| (*limit).to_owned()).collect();
         self.write(&Record { limits_hit, ..self.read()? })
+    }
+
+    /// Shows the server's warning to other processes, or takes it back.
+    pub(crate) fn record_warning(&self, warning: Option<&str>) -> std::io::Result<()> {
+        let path = self.socket.with_extension(WARNING);
+        let Some(warning) = warning else { return std::fs::remove_file(path) };
+        let temporary = path.with_extension("new");
+        std::fs::write(&temporary, warning)?;
+        std::fs::rename(temporary, path)
     }
 
     /// Records what `stop` reports.
@@ -286,6 +305,7 @@ impl Keeper {
 impl Drop for Keeper {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.socket);
+        let _ = std::fs::remove_file(self.socket.with_extension(WARNING));
     }
 }
 

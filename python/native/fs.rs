@@ -121,6 +121,15 @@ impl NativeFs {
         self.handle.is_inherited()
     }
 
+    /// The server's warning, which may be empty, if this is an open branch or snapshot of a server.
+    fn workspace_warning(&self) -> Option<String> {
+        self.handle.peek(|fs| {
+            let connection = fs.connection()?;
+            connection.workspace()?;
+            Some(connection.warning().unwrap_or_default())
+        })
+    }
+
     fn open(&self, py: Python<'_>, path: PathArgument, arguments: OpenArguments) -> PyResult<NativeFile> {
         let OpenArguments { read, write, append, truncate, create, create_new } = arguments;
         let mut options = OpenOptions::new();

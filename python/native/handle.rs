@@ -89,6 +89,15 @@ impl<T: Resource> Handle<T> {
         run(py, length, opened, |opened| work(&opened.resource))?.map_err(|error| exception(py, error, paths))
     }
 
+    /// Runs `look`, which must not wait, unless the resource is closed. It keeps the GIL, so that a background thread
+    /// can neither delay `close` nor be inside the call when the interpreter exits.
+    pub fn peek<R>(&self, look: impl FnOnce(&T) -> Option<R>) -> Option<R> {
+        if self.is_inherited() {
+            return None;
+        }
+        look(&self.opened.lock().as_ref()?.resource)
+    }
+
     /// Opens another resource of the same volume or connection.
     pub fn open<R: Resource>(
         &self,

@@ -32,6 +32,10 @@ class UnmergedBranchWarning(UserWarning):
     """A `with` block has ended, and its branch is kept because it may have work that is not merged."""
 
 
+class ExpiryWarning(UserWarning):
+    """A workspace that is in use is about to expire, or has expired. `Workspace.set_limits` gives it more time."""
+
+
 class NexusFileNotFoundError(NexusError, FileNotFoundError): ...
 
 

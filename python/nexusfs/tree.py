@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Iterator
 from typing import IO, TYPE_CHECKING, Any, Literal, Protocol, TypeVar, overload
 
-from nexusfs import _native
+from nexusfs import _expiry, _native
 from nexusfs.file import RawFile, open_arguments, raw_mode
 from nexusfs.results import DirEntry, Stat
 
@@ -89,6 +89,10 @@ class Tree:
         self._is_closed = False
         (_OF_PROCESS if parent is None else parent._dependents).add(self)
         _close_at_exit_of_worker(os.getpid())
+        _expiry.watch(self._workspace_warning)
+
+    def _workspace_warning(self) -> str | None:
+        return self._native.workspace_warning()
 
     def __enter__(self) -> Self:
         return self

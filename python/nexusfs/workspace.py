@@ -29,6 +29,8 @@ class WorkspaceStatus:
     """What it is a branch of, unless that is in a zone that is not open."""
     created: datetime
     expires: datetime | None
+    expired: bool
+    """Its tokens are refused. For three days it can still be merged, or brought back with `set_limits`."""
     incomplete: str | None
     """Why it may lack changes that its client has reported as done. A merge then needs `accept_incomplete`."""
 
@@ -85,6 +87,8 @@ class Workspace:
                     directory=_path(branch["parent"]["directory"]) if branch["parent"] else None,
                     created=datetime.fromtimestamp(branch["created"], timezone.utc),
                     expires=None if expires is None else datetime.fromtimestamp(expires, timezone.utc),
+                    # The server's clock decides.
+                    expired=expires is not None and expires <= branch["created"] + branch["age_sec"],
                     incomplete=branch["incomplete"],
                 )
         raise from_code("not_found", f"there is no workspace {self.name}")

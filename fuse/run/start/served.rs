@@ -12,6 +12,7 @@ use nexus_mount::mounting;
 use nexus_remote::{ConnectOptions, RemoteFs};
 use nix::sys::signal::SigSet;
 
+use crate::detached::Keeper;
 use crate::site::remote::Remote;
 
 /// How long the threads of a finished request may take to exit.
@@ -26,7 +27,12 @@ pub struct ServedFiles {
 
 impl ServedFiles {
     /// Opens the command's session, and serves it on `device`.
-    pub fn start(remote: &Remote, confinement: &Confinement, device: OwnedFd) -> CodedResult<ServedFiles> {
+    pub fn start(
+        remote: &Remote,
+        confinement: &Confinement,
+        device: OwnedFd,
+        keeper: Option<&Keeper>,
+    ) -> CodedResult<ServedFiles> {
         let confinement = serde_json::to_vec(confinement).map_err(std::io::Error::from)?;
         let options = ConnectOptions { confinement, ..remote.options.clone() };
         let start = || -> CodedResult<ServedFiles> {
@@ -40,7 +46,7 @@ impl ServedFiles {
         };
         let joined = std::thread::scope(|scope| scope.spawn(start).join());
         let mut served = joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        served.pass_on_warning();
+        served.pass_on_warning(keeper);
         if let Some(delegation) = served.fs.delegation()
             && !delegation.is_held
             && let Some(refusal) = delegation.refusal
@@ -51,12 +57,19 @@ impl ServedFiles {
     }
 
     /// Prints the server's warning, if it is new.
-    pub fn pass_on_warning(&mut self) {
+    pub fn pass_on_warning(&mut self, keeper: Option<&Keeper>) {
         let current = self.fs.warning();
-        if let Some(text) = &current
-            && current != self.warning
-        {
+        if current == self.warning {
+            return;
+        }
+        if let Some(text) = &current {
             warn(text);
+        }
+        // Nobody reads what a keeper prints before its end.
+        if let Some(keeper) = keeper
+            && let Err(error) = keeper.record_warning(current.as_deref())
+        {
+            warn(&format!("cannot record the server's warning: {error}"));
         }
         self.warning = current;
     }

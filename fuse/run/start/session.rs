@@ -118,7 +118,7 @@ impl<'a> Session<'a> {
     }
 
     fn serve(&self, remote: &Remote, confinement: &Confinement, device: OwnedFd) -> CodedResult<()> {
-        let served = ServedFiles::start(remote, confinement, device)?;
+        let served = ServedFiles::start(remote, confinement, device, self.keeper)?;
         self.state.lock().served = Some(served);
         Ok(())
     }
@@ -158,7 +158,7 @@ impl<'a> Session<'a> {
         let state = &mut *self.state.lock();
         state.limits_hit = monitor.limits_hit();
         if let Some(served) = &mut state.served {
-            served.pass_on_warning();
+            served.pass_on_warning(self.keeper);
         }
         if let Some(number) = number {
             let pauses = state.pauses.get_or_insert_with(|| Pauses::start(monitor, self.site, number));
@@ -252,7 +252,7 @@ impl<'a> Session<'a> {
         let mut has_kept_files = true;
         // The server must have all changes before the end of the run counts them.
         if let Some(served) = &mut state.served {
-            served.pass_on_warning();
+            served.pass_on_warning(self.keeper);
             let branch = served.branch();
             if let Err(problem) = served.finish() {
                 warn(&problem.to_string());

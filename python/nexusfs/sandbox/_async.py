@@ -5,18 +5,22 @@ from __future__ import annotations
 import math
 import os
 import time
+import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from nexusfs import _expiry
 from nexusfs.errors import from_code
 from nexusfs.sandbox import _review, _transfer
 from nexusfs.sandbox._command import Command, server_environment
-from nexusfs.sandbox._keeper import Keeper
+from nexusfs.sandbox._keeper import Keeper, SandboxWarning
 from nexusfs.sandbox._process import FAILED, AsyncProcess
 from nexusfs.sandbox._results import (
     ExecResult,
+    Json,
     LogEvent,
     RunDiff,
     RunMerge,
@@ -46,6 +50,10 @@ MAX_OUTPUT_BYTES = 16 << 20
 # Linux's limit on one argument of a program, with its final NUL.
 _MAX_ARGUMENT_BYTES = 128 << 10
 _DEFAULT_TOP = "/work"
+
+
+async def _describe(command: Command, name: str) -> Json:
+    return dict((await command.call("runs", "--json", f"--sandbox={name}")).json())
 
 
 class AsyncSandbox:
@@ -80,6 +88,7 @@ class AsyncSandbox:
         self._has_started = False
         self._is_detached = False
         self._keeper: Keeper | None = None
+        self._warning_file: str | None = None
 
     def __repr__(self) -> str:
         return f"<sandbox {self.name} in {self.project}>"
@@ -94,6 +103,11 @@ class AsyncSandbox:
         keeper = self._keeper = Keeper(self._command, self.name, self._flags, cwd, self._env_holders)
         try:
             self.run = await keeper.started()
+            if self.run is None:
+                self._watch_workspace(await _describe(self._command, self.name))
+            for note in keeper.notes:
+                if note != self._workspace_warning():
+                    warnings.warn(note, SandboxWarning, stacklevel=1)
         except BaseException:
             self._keeper = None
             await keeper.end(must_stop=True)
@@ -101,13 +115,26 @@ class AsyncSandbox:
         self._has_started = True
         return self
 
+    def _watch_workspace(self, description: Json) -> None:
+        self.branch = description["branch"]
+        self._warning_file = _optional_path(description["warning_file"])
+        _expiry.watch(self._workspace_warning)
+
+    def _workspace_warning(self) -> str | None:
+        if self._warning_file is None or not (self._keeper or self._is_detached):
+            return None
+        try:
+            return Path(self._warning_file).read_text("utf-8")
+        except FileNotFoundError:
+            return ""
+
     async def detach(self) -> None:
         """Lets the sandbox outlive its `with` block and this program, until `close`, `lifetime` or `expire` ends it."""
         self._started_name()
         keeper = self._keeper
         if keeper is not None and keeper.owner == os.getpid():
-            self._keeper = None
             self._is_detached = True
+            self._keeper = None
             await keeper.end(must_stop=False)
         if not self._is_detached:
             raise from_code("invalid_state", "the sandbox is closed, or was started before this process was forked")
@@ -120,7 +147,7 @@ class AsyncSandbox:
 
         Commands and files need no token. It is for the calls that ask a server, such as `diff`.
         """
-        found = (await Command().call("runs", "--json", f"--sandbox={name}")).json()
+        found = await _describe(Command(), name)
         project = _optional_path(found["project"])
         if not found["running"] or project is None:
             raise from_code("invalid_state", f"the sandbox {name} has ended, or is of an earlier release")
@@ -130,6 +157,8 @@ class AsyncSandbox:
         sandbox.name = name
         sandbox.run = found["run"]
         sandbox._has_started = sandbox._is_detached = True
+        if sandbox.run is None:
+            sandbox._watch_workspace(found)
         return sandbox
 
     async def close(self) -> None:

@@ -129,6 +129,7 @@ class Sandbox(_Blocking[AsyncSandbox]):
     def start(self) -> Self:
         """Starts the sandbox. Doubtful rules are reported as a `SandboxWarning`."""
         run_blocking(self.aio.start())
+        self.branch = self.aio.branch
         return self
 
     def __enter__(self) -> Self:

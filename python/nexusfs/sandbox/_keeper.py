@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from io import FileIO
@@ -40,6 +39,8 @@ class Keeper:
 
     def __init__(self, command: Command, name: str, flags: Sequence[str], cwd: str, env: Mapping[str, str]) -> None:
         self.owner = os.getpid()
+        self.notes: tuple[str, ...] = ()
+        """The warnings of the start."""
         self._stdout = FileIO(os.memfd_create("stdout"), "r+")
         self._stderr = FileIO(os.memfd_create("stderr"), "r+")
         read_end, self._lifeline = private_pipe()
@@ -64,7 +65,7 @@ class Keeper:
             status_end.close()
 
     async def started(self) -> int | None:
-        """Waits for the sandbox, issues its warnings, and returns the number of its run, if it has one."""
+        """Waits for the sandbox, and returns the number of its run, if it has one."""
         while not await ready([self._status.fileno()]):
             pass
         status = self._status.read(16)
@@ -73,8 +74,7 @@ class Keeper:
         self._stdout.seek(0)
         self._stderr.seek(0)
         reply = Reply(int(status), self._stdout.readall(), self._stderr.readall()).check()
-        for note in reply.notes:
-            warnings.warn(note, SandboxWarning, stacklevel=1)
+        self.notes = reply.notes
         if reply.stdout.endswith(b" is running\n"):
             return None
         number = re.search(rb"is run (\d+)$", reply.stdout)

@@ -121,5 +121,6 @@ pub fn describe(name: &str, format: Format) -> CommandResult {
     lines.extend(place.project.iter().map(|path| field("Project", printable(&path.0).to_string())));
     lines.extend(place.server.iter().map(|server| field("Server", server)));
     lines.extend(place.branch.iter().map(|branch| field("Branch", branch)));
+    lines.extend(found.warning.iter().map(|warning| field("Warning", warning)));
     format.print(&lines, &found)
 }
