@@ -1,7 +1,12 @@
 """Nexus from Python: files with snapshots and branches, in a data directory or on a server, and sandboxes."""
 
 from nexusfs._native import VERSION as __version__
-from nexusfs.errors import ExpiryWarning, MergeConflictError, NexusError, UnmergedBranchWarning
+from nexusfs.errors import (
+    ExpiryWarning,
+    MergeConflictError,
+    NexusError,
+    UnmergedBranchWarning,
+)
 from nexusfs.file import RawFile, fsync
 from nexusfs.fs import Branch, Fs, connect, open
 from nexusfs.results import Change, Changes, Conflict, DirEntry, Restored, Saved, Stat

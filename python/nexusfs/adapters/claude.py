@@ -7,6 +7,7 @@ also covers what Bash and sub-agents change.
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import os
 import re
 import shlex
@@ -14,7 +15,7 @@ import shutil
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import claude_agent_sdk
 from claude_agent_sdk import (
@@ -88,7 +89,7 @@ def _project_key(directory: str) -> str:
     return re.sub("[^A-Za-z0-9]", "-", os.path.normpath(directory))
 
 
-class _StoreOfProject(SessionStore):
+class _StoreOfProject:
     """Finds sessions under the directory in which Claude Code works. The SDK asks for them by a local one."""
 
     def __init__(self, store: SessionStore, project_key: str) -> None:
@@ -142,7 +143,7 @@ class ClaudeSandbox(AsyncSandbox):
         if options.session_store is not None:
             if options.continue_conversation and options.resume is None:
                 raise ValueError(f"the store's last session in {cwd} may be another workspace's: name one with resume")
-            options.session_store = _StoreOfProject(options.session_store, _project_key(cwd))
+            options.session_store = cast(SessionStore, _StoreOfProject(options.session_store, _project_key(cwd)))
         return options
 
     def _launcher(self, options: ClaudeAgentOptions, cwd: str) -> str:
@@ -169,7 +170,9 @@ class ClaudeSandbox(AsyncSandbox):
     async def _before_prompt(self, event: HookInput, _tool_use: str | None, _context: HookContext) -> HookJSONOutput:
         if event["hook_event_name"] == "UserPromptSubmit":
             try:
-                checkpoint = await self.checkpoint(event["prompt"])
+                # A subclass that was written for release 0.2.0 takes no label.
+                labels = [event["prompt"]] if inspect.signature(self.checkpoint).parameters else []
+                checkpoint = await self.checkpoint(*labels)
                 self.prompts.append(Prompt(event["prompt"], event["session_id"], checkpoint))
             except OSError as error:
                 # After an exception, Claude Code would go on with a prompt that cannot be undone by itself.

@@ -9,7 +9,14 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from sandbox_support import DAEMON, environment, make_project, processes, serving, wait_for_exit
+from sandbox_support import (
+    DAEMON,
+    environment,
+    make_project,
+    processes,
+    serving,
+    wait_for_exit,
+)
 
 import nexusfs
 

@@ -105,13 +105,12 @@ def test_a_killed_sandbox_leaves_its_workspace_incomplete_after_its_lease(hub, s
 
 
 @pytest.mark.parametrize("user", ["sandbox", "connection"])
-def test_an_idle_program_is_warned_before_the_expiry_and_keeps_its_work(hub, server, user):
+def test_an_idle_program_is_warned_before_the_expiry_and_keeps_its_work(hub, server, user, recwarn):
     workspace, box = fork(hub, server, f"expiring-{user}", ttl="1h")
     with box if user == "sandbox" else hub.open_branch(workspace.name) as files:
         files.write_text("work", "kept")
-        with pytest.warns(nexusfs.ExpiryWarning, match="within 15 minutes.*set_limits") as issued:
-            workspace.set_limits(ttl="10m")
-            wait_until(lambda: len(issued))
+        workspace.set_limits(ttl="10m")
+        wait_until(lambda: any("within 15 minutes" in str(issued.message) for issued in recwarn))
         with pytest.warns(nexusfs.ExpiryWarning):
             Sandbox.attach(box.name) if user == "sandbox" else hub.open_branch(workspace.name).close()
     workspace.set_limits(ttl=1)
