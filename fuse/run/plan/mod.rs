@@ -283,9 +283,13 @@ impl Inputs {
             if let Some(value) = value {
                 env.insert(name.into(), value.into());
             } else if let Some(prefix) = name.strip_suffix('*') {
-                let matching =
-                    self.machine.env.iter().filter(|(name, _)| name.as_bytes().starts_with(prefix.as_bytes()));
-                env.extend(matching.map(|(name, value)| (name.clone(), value.clone())));
+                for (name, value) in &self.machine.env {
+                    // With the run's own token, the command could reach its files past the rules.
+                    let is_own_token = self.site.remote().is_some() && name == nexus_control::TOKEN_VARIABLE;
+                    if name.as_bytes().starts_with(prefix.as_bytes()) && !is_own_token {
+                        env.insert(name.clone(), value.clone());
+                    }
+                }
             } else if let Some(value) = self.machine.variable(name) {
                 env.insert(name.into(), value.clone());
             }

@@ -85,7 +85,7 @@ def fork(hub, server, name, **limits):
     hub.makedirs(name, exist_ok=True)
     workspace = hub.create_workspace(name, name, **limits)
     token = workspace.create_token(name)
-    return workspace, Sandbox(server=server.address, token=token, options="delegate", network=False)
+    return workspace, Sandbox(server=server.address, token=token, options="delegate", network=False, pass_env="N*")
 
 
 def examples() -> dict[str, tuple[str, str]]:
