@@ -269,7 +269,10 @@ class AsyncSandbox:
             return
         # A sandbox without network rules has the machine's own ports.
         network = "/proc/self/ns/net"
-        if (await self.exec(["readlink", network])).stdout.strip() != os.readlink(network):
+        if (await self.exec(["readlink", network])).check().stdout.strip() != os.readlink(network):
+            if self.run is None:
+                hint = f"start the sandbox with publish=[{port}]"
+                raise from_code("unsupported", "the network rules of a sandbox in a workspace cannot change", hint)
             (await self._command.call("allow", "--json", f"--publish={port}", self._started_name())).check()
         self._published.append(port)
 
@@ -318,17 +321,18 @@ class AsyncSandbox:
             self._refuse_same(source, path)
             await self._write(path, iter(partial(file.read, _transfer.CHUNK_BYTES), b""))
 
-    async def upload_tree(self, source: StrPath, path: StrPath = ".") -> None:
+    async def upload_tree(self, source: StrPath, path: StrPath = ".", *, exclude: Texts = ()) -> None:
         """Copies what is in the host's directory `source` into `path`, with modes, times and symbolic links.
 
         Files of the same names are replaced, and others stay. It needs `tar`, and a failure can leave a part behind.
+        `exclude` takes patterns of `fnmatch`: for a name at any depth, or with a slash for a path from `source`.
         """
         self._refuse_same(source, path)
-        archive = _transfer.archive(host_path(source))
+        archive = _transfer.archive(host_path(source), as_list(exclude))
         with closing(await self.spawn(_transfer.extract_command(self._inside(path)))) as process:
             process.write(archive)
             process.close_input()
-            _transfer.check(await process.wait(), os.fspath(path))
+            _transfer.check_extraction(await process.wait(), os.fspath(path))
 
     async def download(self, path: StrPath, destination: StrPath) -> None:
         """Copies the content of `path` in the sandbox to the host's file `destination`, which only success replaces."""

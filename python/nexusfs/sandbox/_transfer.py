@@ -7,10 +7,11 @@ what it may see.
 from __future__ import annotations
 
 import errno
+import fnmatch
 import json
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import BinaryIO
 
@@ -19,6 +20,7 @@ from nexusfs.sandbox._results import ExecResult
 
 CHUNK_BYTES = 1 << 20
 _PROGRAM = "/dev/nexus-transfer"
+_EXCLUDE = "exclude leaves files out"
 
 _CODES = {
     errno.ENOENT: "not_found",
@@ -50,10 +52,19 @@ def write_command(path: str) -> list[str]:
 
 def extract_command(path: str) -> list[str]:
     """Extracts the archive on its input into a directory, which it creates."""
-    return ["sh", "-c", 'mkdir -p "$0" && cd "$0" && exec tar --no-same-owner -xpf -', path]
+    return ["sh", "-c", 'export LC_ALL=C; mkdir -p "$0" && cd "$0" && exec tar --no-same-owner -xpf -', path]
 
 
-def archive(top: str) -> Iterator[bytes]:
+def _is_excluded(path: str, patterns: Sequence[str]) -> bool:
+    for pattern in patterns:
+        subject = path if "/" in pattern.rstrip("/") else os.path.basename(path)
+        wanted = os.path.normpath(pattern).lstrip("/")
+        if fnmatch.fnmatchcase(subject, wanted) or fnmatch.fnmatchcase(subject, wanted.removeprefix("**/")):
+            return True
+    return False
+
+
+def archive(top: str, exclude: Sequence[str]) -> Iterator[bytes]:
     """Returns a tar archive of a host's directory in pieces. It is listed at once, since the copy may land inside it."""
     names = []
     pending = [""]
@@ -61,11 +72,14 @@ def archive(top: str) -> Iterator[bytes]:
         directory = pending.pop()
         with os.scandir(os.path.join(top, directory)) as entries:
             for entry in entries:
-                names.append(os.path.join(directory, entry.name))
+                name = os.path.join(directory, entry.name)
+                if _is_excluded(name, exclude):
+                    continue
+                names.append(name)
                 if entry.is_dir(follow_symlinks=False):
-                    pending.append(names[-1])
+                    pending.append(name)
                 elif not entry.is_symlink() and not entry.is_file():
-                    raise from_code("unsupported", "a special file cannot be uploaded", filename=entry.path)
+                    raise from_code("unsupported", "a special file cannot be uploaded", _EXCLUDE, filename=entry.path)
     # tar sets a directory's mode and time when it leaves it.
     return _archive_pieces(top, sorted(names, key=lambda name: name.split("/")))
 
@@ -112,6 +126,18 @@ def check(result: ExecResult, path: str) -> None:
     except (IndexError, KeyError, TypeError, ValueError):
         raise from_code("io", said or f"the transfer ended with status {result.exit_code}", filename=path) from None
     raise _error(number, path)
+
+
+def check_extraction(result: ExecResult, path: str) -> None:
+    """Raises tar's first error. It prints a further one for each file in a directory that it could not create."""
+    if result.ok:
+        return
+    for line in result.stderr.splitlines():
+        for number, code in _CODES.items():
+            if line.endswith(f": {os.strerror(number)}"):
+                message = f"the upload is incomplete: {line.removeprefix('tar: ')}"
+                raise from_code(code, message, _EXCLUDE, errno=number, filename=path)
+    check(result, path)
 
 
 def _error(number: int, path: str) -> NexusError:

@@ -144,7 +144,9 @@ def test_a_tree_is_uploaded_with_modes_and_links_under_the_rules(box, scratch):
     assert (box.read_bytes(f"{top}/{odd}"), os.stat(f"{top}/{odd}").st_mode & 0o777) == (data, 0o751)
     assert (os.readlink(f"{top}/link"), os.listdir(f"{top}/dir/empty")) == ("/missing", [])
     (scratch / ".env").touch()
-    with pytest.raises(OSError, match=".env"):
+    with pytest.raises(PermissionError, match=".env.*exclude"):
         box.upload_tree(scratch, "new/tree")
+    box.upload_tree(scratch, "part", exclude=["**/.env", "empty/", "./dir/-*"])
+    assert box.exec("find part | sort").stdout.split() == ["part", "part/dir", "part/link"]
     with pytest.raises(FileNotFoundError):
         box.upload_tree(scratch / "missing")
