@@ -60,6 +60,8 @@ class Workspace:
         self._command = command
         self.name = name
         """The name of its branch."""
+        # Once it has expired or is removed, a new workspace can take the name.
+        self._created: int | None = None
 
     def __repr__(self) -> str:
         return f"<workspace {self.name}>"
@@ -68,7 +70,13 @@ class Workspace:
         return run_blocking(self._command.call(*arguments, "--json")).json()
 
     def _create(self, directory: StrPath, ttl: float | str | None, quota: int | str | None) -> None:
-        self._call("branch", "create", os.path.join("/", directory), self.name, *_limits(ttl, quota))
+        branch = self._call("branch", "create", os.path.join("/", directory), self.name, *_limits(ttl, quota))
+        self._created = branch["created"]
+
+    def _own_name(self) -> str:
+        """Returns the name, unless it stands for another workspace by now."""
+        self.status()
+        return self.name
 
     def create_token(self, agent: str, *, ttl: float | str | None = None) -> str:
         """Returns a token that opens this workspace and nothing else, for `Sandbox` or `connect`.
@@ -76,12 +84,16 @@ class Workspace:
         The agent's rules apply. If it does not exist, it is created with the right to change this directory.
         """
         principal = f"agent:{agent.removeprefix('agent:')}"
-        return str(self._call("token", "create", principal, f"--branch={self.name}", *_limits(ttl))["secret"])
+        return str(self._call("token", "create", principal, f"--branch={self._own_name()}", *_limits(ttl))["secret"])
 
     def status(self) -> WorkspaceStatus:
         """Returns when it expires, and whether it is incomplete."""
         for branch in self._call("branch", "ls"):
             if branch["name"] == self.name:
+                if self._created not in (None, branch["created"]):
+                    hint = f"if this one has expired, Fs.branches lists it as {self.name}.expired-TIME"
+                    raise from_code("not_found", f"a new workspace has taken the name {self.name}", hint)
+                self._created = branch["created"]
                 expires = branch["expires"]
                 return WorkspaceStatus(
                     directory=_path(branch["parent"]["directory"]) if branch["parent"] else None,
@@ -97,11 +109,11 @@ class Workspace:
         """Sets how long it lasts from now, or how much it may grow in all. The string `none` lifts a limit."""
         if ttl is None and quota is None:
             raise ValueError("pass ttl or quota")
-        self._call("branch", "set", self.name, *_limits(ttl, quota))
+        self._call("branch", "set", self._own_name(), *_limits(ttl, quota))
 
     def _selection(self, paths: Paths | None, exclude: Texts, all: bool) -> list[str]:
-        # The command would take `app/x` in a workspace of /app for `x`.
-        top = None if paths is None else self.status().directory
+        # The command would take `app/x` in a workspace of /app for `x`. Asking also checks that the name is still ours.
+        top = self.status().directory
 
         def absolute(path: StrPath) -> str:
             if not os.fspath(path):
@@ -151,14 +163,17 @@ class Workspace:
     def merge_commits(self, *, dry_run: bool = False, accept_incomplete: bool = False) -> list[MergedRef]:
         """Copies its git commits to `refs/nexus/NAME` in its directory. No working file changes."""
         options = _review.switches(dry_run=dry_run, accept_incomplete=accept_incomplete)
-        refs = self._call("merge", self.name, "--commits", *options)["commits"]
+        refs = self._call("merge", self._own_name(), "--commits", *options)["commits"]
         return [MergedRef(_path(ref["repository"]), ref["ref"], ref["commit"]) for ref in refs]
 
     def remove(self, *, discard: bool = False) -> None:
         """Removes it, and ends its tokens. Without `discard`, unmerged files or commits are an error."""
         options = _review.switches(if_merged=not discard)
-        reply = run_blocking(self._command.call("branch", "rm", "--json", self.name, *options))
+        reply = run_blocking(self._command.call("branch", "rm", "--json", self._own_name(), *options))
         if reply.status != 0 and "unmerged" in json.loads(reply.stdout or b"{}"):
             # The last note is advice for the command line.
             raise from_code("invalid_state", "; ".join(reply.notes[:-1]), "merge that work, or pass discard=True")
+        if reply.status != 0 and reply.error().code == "busy":
+            hint = "close its sandboxes and connections. A client that has died keeps it until its lease ends"
+            raise from_code("busy", f"the workspace {self.name} is in use", hint)
         reply.check()

@@ -51,7 +51,8 @@ class Reply:
             error = json.loads(self.stdout.splitlines()[-1])["error"]
         except (IndexError, KeyError, TypeError, ValueError):
             return from_code("command_failed", "\n".join(self.notes) or f"{_NAME} exited with status {self.status}")
-        return from_code(error["code"], error["message"], error["hint"])
+        hint = error["hint"] and error["hint"].replace("--accept-incomplete", "accept_incomplete=True")
+        return from_code(error["code"], error["message"], hint)
 
     def check(self) -> Reply:
         """Raises the error of a call that has failed."""

@@ -98,7 +98,7 @@ def test_a_killed_sandbox_leaves_its_workspace_incomplete_after_its_lease(hub, s
     with pytest.raises(NexusError, match="may be lost"):
         box.close()
     wait_until(lambda: workspace.status().incomplete)
-    with pytest.raises(NexusError, match="incomplete"):
+    with pytest.raises(NexusError, match="accept_incomplete=True"):
         workspace.merge()
     workspace.merge(accept_incomplete=True)
     assert hub.read_text("killed/kept") == "work\n"
@@ -118,6 +118,17 @@ def test_an_idle_program_is_warned_before_the_expiry_and_keeps_its_work(hub, ser
     assert "+kept" in str(workspace.diff())
     workspace.set_limits(ttl="none")
     assert not workspace.status().expired
+
+
+def test_a_workspace_is_not_mistaken_for_a_new_one_of_its_name(hub, server):
+    old, _ = fork(hub, server, "retried")
+    old.set_limits(ttl=1)
+    wait_until(lambda: old.status().expired)
+    new = hub.create_workspace("retried", "retried")
+    for call in old.diff, old.log, old.merge, old.merge_commits, old.remove, lambda: old.create_token("retried"):
+        with pytest.raises(FileNotFoundError, match="taken the name"):
+            call()
+    new.remove()
 
 
 def test_a_token_without_a_server_is_refused(project):
