@@ -12,6 +12,9 @@ const NO_PLUGINS: &str = "--disable-plugin-autoload";
 const WORKSPACES: &str = "sandbox/test_workspaces.py";
 /// Leaves out the tests of the long cases.
 const NOT_LONG: &str = "not test_pip_compiles and not (glob_edge_cases and remote)";
+/// Of the last two, one expects a long script to fail, and the other reads a private table.
+const STILL_PROMISED: &str =
+    "not glob_edge_cases and not learns_why_a_command_was_ended and not every_rule_is_a_flag_of_run";
 
 /// The cases of this suite. Together they run every test.
 pub fn cases() -> Vec<Case> {
@@ -34,6 +37,9 @@ pub fn cases() -> Vec<Case> {
         .long(),
         case("the newest supported libraries", 900, &["versions/newest.txt", "sandbox/test_adapter_deepagents.py"])
             .long(),
+        case("the tests of release 0.2.0", 900, &["released/4ab2dbd9", "files", "sandbox", "-k", STILL_PROMISED])
+            .requires(needs_history)
+            .long(),
         case("pip compiles it from a git URL", 7200, &["packaging", "-k", "test_pip_compiles", NO_PLUGINS]).long(),
     ]
 }
@@ -43,6 +49,11 @@ fn needs_module(lab: &Lab) -> Check {
         true => Ok(()),
         false => Err(Stop::Skipped("needs cargo build --workspace".to_owned())),
     }
+}
+
+fn needs_history(_: &Lab) -> Check {
+    let found = Tool::new("git").args(["-C", env!("CARGO_MANIFEST_DIR"), "cat-file", "-e", "4ab2dbd9"]).run()?;
+    found.check().map_err(|_| Stop::Skipped("needs commit 4ab2dbd9".to_owned()))
 }
 
 fn run(lab: &Lab, arguments: &[&str], timeout_s: u64) -> Check {
