@@ -350,12 +350,13 @@ class _Session(BaseSandboxSession):
             notice += f": undo(to={checkpoint}) takes that back, and prefer='project' keeps later edits"
         warnings.warn(notice, SandboxWarning, stacklevel=1)
         try:
-            await self.hydrate_workspace(_archives.select(saved, set(paths)))
+            # These go first, because an undo leaves a database alone that has somebody else's journal.
             if found.stale_journals:
                 (await self._sandbox.exec(["rm", "-f", "--", *found.stale_journals])).check()
+            await self.hydrate_workspace(_archives.select(saved, set(paths)))
         except BaseException:
-            if checkpoint is not None:
-                await self._sandbox.undo(to=checkpoint)
+            if checkpoint is not None and (kept := (await self._sandbox.undo(to=checkpoint)).kept):
+                warnings.warn(f"the failed restore is not undone at {_first_paths(kept)}", SandboxWarning, stacklevel=1)
             raise
 
     async def _checkpoint_before(self, found: _archives.Differences) -> int | None:
@@ -397,7 +398,7 @@ def _difference(found: _archives.Differences) -> str:
     return f"the project differs from the session's snapshot at {_first_paths(found.changed)}"
 
 
-def _first_paths(paths: Sequence[PurePosixPath], count: int = 5) -> str:
+def _first_paths(paths: Sequence[PurePosixPath | str], count: int = 5) -> str:
     first = ", ".join(repr(str(path)) for path in paths[:count])
     return f"{first} and {len(paths) - count} more" if len(paths) > count else first
 

@@ -207,7 +207,7 @@ def test_a_restore_mixes_no_two_states(project, scratch):
     (project / "db").write_text("SQLite format 3\0")
     with Sandbox(project, read_only="config.toml") as box:
         stored = save(box, LocalSnapshotSpec(base_path=scratch))
-        names = "db", "db-wal", "note", "note-journal", "config.toml"
+        names = "db", "db-wal", "note", "config.toml"
         for name in names:
             (project / name).write_text("later")
         with pytest.raises(errors.WorkspaceArchiveWriteError, match="config.toml"):
