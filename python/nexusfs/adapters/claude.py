@@ -32,12 +32,16 @@ from claude_agent_sdk import (
 
 from nexusfs.errors import from_code
 from nexusfs.sandbox import AsyncSandbox, Rules
+from nexusfs.sandbox._async import DEFAULT_TOP
 from nexusfs.sandbox._rules import StrPath, as_list, host_path
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 __all__ = ["ClaudeSandbox", "Prompt"]
+
+# Where a server's files go if they would hide Claude Code itself.
+_OTHER_TOP = "/workspace"
 
 # The SDK tells Claude Code about the session through variables of its own. Only names go on the command line.
 _LAUNCHER = r"""#!/bin/sh
@@ -120,7 +124,11 @@ class ClaudeSandbox(AsyncSandbox):
         self._cli = os.path.realpath(host_path(cli_path or _find_cli()))
         rules.setdefault("preset", "claude")
         rules["read"] = [*as_list(rules.get("read") or ()), self._cli]
+        if rules.get("server") and not rules.get("at") and Path(self._cli).is_relative_to(DEFAULT_TOP):
+            rules["at"] = _OTHER_TOP
         super().__init__(project, **rules)
+        if self._top and Path(self._cli).is_relative_to(self._top):
+            raise ValueError(f"the server's files at {self._top} would hide {self._cli}: give another path as at")
         self.prompts: list[Prompt] = []
         """The prompts so far, oldest first."""
         self._launchers: dict[str, FileIO] = {}

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 MAX_OUTPUT_BYTES = 16 << 20
 # Linux's limit on one argument of a program, with its final NUL.
 _MAX_ARGUMENT_BYTES = 128 << 10
-_DEFAULT_TOP = "/work"
+DEFAULT_TOP = "/work"
 
 
 async def _describe(command: Command, name: str) -> Json:
@@ -67,7 +67,7 @@ class AsyncSandbox:
     def __init__(self, project: StrPath = ".", **rules: Unpack[Rules]) -> None:
         server = rules.get("server")
         # Where commands see the files of the server, if there is one.
-        self._top = os.path.normpath(rules.get("at") or _DEFAULT_TOP) if server else None
+        self._top = os.path.normpath(rules.get("at") or DEFAULT_TOP) if server else None
         typed = os.path.normpath(os.path.join(self._top, project)) if self._top else host_path(project)
         self.project = typed if server else os.path.realpath(typed)
         """The project's path. Without a server, it is the same inside and outside."""

@@ -111,7 +111,7 @@ async def a_session_works_in_a_workspace_and_is_resumed_from_a_store(model):
                 async with ClaudeSDKClient(box.options(options)) as client:
                     session = (await ask(client, prompt))[-1].session_id
             assert "no step" not in str(box.summary.notes), box.summary
-        stored = await store.load({"project_key": "-work", "session_id": session})
+        stored = await store.load({"project_key": box.project.replace("/", "-"), "session_id": session})
         for seen in json.dumps(stored), json.dumps(model.turns[-1]):
             assert "apples" in seen and "pears" in seen
         assert "+port = 80" in str(workspace.diff())
