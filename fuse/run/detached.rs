@@ -91,10 +91,6 @@ pub struct Place {
 pub struct Description {
     pub running: bool,
     pub run: Option<u64>,
-    /// The current warning of its server.
-    pub warning: Option<String>,
-    /// The file that has this warning while there is one, for a program that polls.
-    pub warning_file: RawPath,
     #[serde(flatten)]
     pub place: Place,
 }
@@ -146,9 +142,12 @@ pub fn describe(name: &str) -> CodedResult<Description> {
     let Record { address, place, .. } = Record::read(name)?;
     // Connecting would count as a use, and put off its expiry.
     let running = matches!(File::open(path_of(name, "json")?)?.try_lock_shared(), Err(TryLockError::WouldBlock));
-    let file = path_of(name, WARNING)?;
-    let warning = if running { std::fs::read_to_string(&file).ok() } else { None };
-    Ok(Description { running, run: address.map(|address| address.run), warning, warning_file: RawPath(file), place })
+    Ok(Description { running, run: address.map(|address| address.run), place })
+}
+
+/// The file that has the warning of a running sandbox's server, while there is one.
+pub fn warning_file(name: &str) -> CodedResult<PathBuf> {
+    path_of(name, WARNING)
 }
 
 /// The background process of a sandbox.

@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use clap::Args;
 use nexus_client::values::ttl;
+use nexus_control::RawPath;
 use nexus_errors::error;
 use nexus_kernel::util::text::printable;
 use nexus_run::detached::{self, EndedRun, Stopped, connect, sandbox_name};
 use nexus_run::rules::Variable;
 use nexus_run::start::summary;
 use nexus_sandbox::{Error, Exec};
+use serde::Serialize;
 use serde_json::json;
 
 use crate::commands::run::exit_code;
@@ -112,6 +114,16 @@ pub fn stop(args: &StopArgs) -> CommandResult {
     }
 }
 
+#[derive(Serialize)]
+struct Described {
+    #[serde(flatten)]
+    sandbox: detached::Description,
+    /// Such as that its branch is about to expire.
+    warning: Option<String>,
+    /// For a program that polls the warning.
+    warning_file: RawPath,
+}
+
 /// Runs `runs --sandbox`.
 pub fn describe(name: &str, format: Format) -> CommandResult {
     let found = detached::describe(name)?;
@@ -121,6 +133,8 @@ pub fn describe(name: &str, format: Format) -> CommandResult {
     lines.extend(place.project.iter().map(|path| field("Project", printable(&path.0).to_string())));
     lines.extend(place.server.iter().map(|server| field("Server", server)));
     lines.extend(place.branch.iter().map(|branch| field("Branch", branch)));
-    lines.extend(found.warning.iter().map(|warning| field("Warning", warning)));
-    format.print(&lines, &found)
+    let file = detached::warning_file(name)?;
+    let warning = if found.running { std::fs::read_to_string(&file).ok() } else { None };
+    lines.extend(warning.iter().map(|warning| field("Warning", warning)));
+    format.print(&lines, &Described { sandbox: found, warning, warning_file: RawPath(file) })
 }
