@@ -121,13 +121,13 @@ impl NativeFs {
         self.handle.is_inherited()
     }
 
-    /// The server's warning, which may be empty, if this is an open branch or snapshot of a server.
-    fn workspace_warning(&self) -> Option<String> {
-        self.handle.peek(|fs| {
-            let connection = fs.connection()?;
-            connection.workspace()?;
-            Some(connection.warning().unwrap_or_default())
-        })
+    /// The name of the branch, if this is an open one of a server. The protocol gives it as `branch NAME`.
+    fn server_branch(&self) -> Option<String> {
+        self.handle.peek(|fs| Some(fs.connection()?.workspace()?.strip_prefix("branch ")?.to_owned()))
+    }
+
+    fn server_warning(&self) -> Option<String> {
+        self.handle.peek(|fs| fs.connection()?.warning())
     }
 
     fn open(&self, py: Python<'_>, path: PathArgument, arguments: OpenArguments) -> PyResult<NativeFile> {

@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal
 
-from nexusfs import _native
+from nexusfs import _cached_branches, _native
 from nexusfs.errors import MergeConflictError, UnmergedBranchWarning, from_code
 from nexusfs.results import Changes, Restored, Saved
 from nexusfs.sandbox._command import Command, server_environment
@@ -126,6 +126,7 @@ class Fs(Tree):
 
     def remove_branch(self, name: str) -> None:
         """Removes a branch that is not open, with all its changes that have not been merged."""
+        _cached_branches.release(name)
         self._native.remove_branch(name)
 
     def create_workspace(

@@ -8,6 +8,7 @@ import fnmatch
 import glob
 import os
 import posixpath
+import re
 import shutil
 import threading
 import warnings
@@ -16,6 +17,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
 from functools import partial
+from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from fsspec import AbstractFileSystem
@@ -23,7 +25,7 @@ from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import stringify_path
 
 import nexusfs
-from nexusfs import _mapping, _native
+from nexusfs import _cached_branches, _mapping, _native
 from nexusfs._moving import Move, PendingFile, move_all
 from nexusfs.errors import from_code
 from nexusfs.results import Stat
@@ -38,14 +40,37 @@ _COMMON_OPTIONS = {"asynchronous", "listings_expiry_time", "loop", "max_paths", 
 
 
 @dataclass(frozen=True)
-class _Location:
-    """Where the files are, and how to reach them."""
+class _Login:
+    """The options for a server, completed from the environment. Another token may stand for another workspace."""
 
-    data_dir: StrOrBytesPath | None
     address: str | None
     token: str | None = field(repr=False)
     token_file: StrOrBytesPath | None
     tls_ca: StrOrBytesPath | None
+    token_in_file: bytes | None = field(default=None, repr=False)
+
+    def completed(self) -> _Login:
+        """Fills in what the environment and the token's file say at this moment."""
+        token = self.token
+        file = self.token_file
+        if token is None and file is None:
+            token = os.environ.get("NEXUS_TOKEN") or None
+            file = None if token else os.environ.get("NEXUS_TOKEN_FILE") or None
+        content = None
+        if file is not None:
+            file = Path(os.fsdecode(file)).absolute()
+            # A pipe can be read only once. Connecting reports the errors.
+            with contextlib.suppress(OSError):
+                content = file.read_bytes() if file.is_file() else None
+        return _Login(self.address or os.environ.get("NEXUS_SERVER") or None, token, file, self.tls_ca, content)
+
+
+@dataclass(frozen=True)
+class _Location:
+    """Where the files are, and how to reach them."""
+
+    data_dir: StrOrBytesPath | None
+    login: _Login | None
     timeout: float | None
     fs: Tree | None
     read_only: bool
@@ -55,21 +80,27 @@ class _Location:
     @property
     def whole(self) -> _Location:
         """The volume or connection itself. Only a server knows `read_only`, and a volume opens only once."""
-        is_server = self.data_dir is None and self.fs is None
-        return replace(self, branch=None, snapshot=None, read_only=self.read_only and is_server)
+        return replace(self, branch=None, snapshot=None, read_only=self.read_only and self.login is not None)
 
     def open(self) -> Tree:
+        tree = self._open()
+        if tree is not self.fs and (branch := self.branch or tree._native.server_branch()):
+            _cached_branches.add(tree, branch)
+        return tree
+
+    def _open(self) -> Tree:
         if self != self.whole:
             return self._open_in(_SHARED.get(self.whole))
         if self.fs is not None:
             return self.fs
         if self.data_dir is not None:
             return nexusfs.open(self.data_dir)
+        assert self.login is not None
         return nexusfs.connect(
-            self.address,
-            self.token,
-            token_file=self.token_file,
-            tls_ca=self.tls_ca,
+            self.login.address,
+            self.login.token,
+            token_file=self.login.token_file,
+            tls_ca=self.login.tls_ca,
             read_only=self.read_only,
             timeout=self.timeout,
         )
@@ -114,6 +145,8 @@ def _address_in(path: str) -> str:
     address = path.removeprefix(_SCHEME).partition("/")[0] if path.startswith(_SCHEME) else ""
     if "@" in address:
         raise ValueError("a nexus:// URL takes no user or token: pass the option token, or set NEXUS_TOKEN")
+    if path.startswith(_SCHEME) and (option := re.search(r"\?(?:.*&)?(branch|snapshot|read_only)=", path)):
+        raise ValueError(f"a nexus:// URL has no query: pass {option[1]} as a storage option")
     return address
 
 
@@ -150,16 +183,20 @@ def _local_source(path: Any) -> str:
     return glob.escape(local)
 
 
-class _CachedByRealPath(type(AbstractFileSystem)):  # type: ignore[misc]  # fsspec's metaclass has no public name.
-    """fsspec caches and pickles an instance by its options, so they must not depend on the working directory."""
+class _CachedByTarget(type(AbstractFileSystem)):  # type: ignore[misc]  # fsspec's metaclass has no public name.
+    """fsspec caches and pickles an instance by its options, whose meaning depends on the directory and environment."""
 
     def __call__(cls, *arguments: Any, **options: Any) -> Any:
         if options.get("data_dir"):
             options["data_dir"] = os.path.realpath(os.path.expanduser(os.fsdecode(options["data_dir"])))
-        return super().__call__(*arguments, **options)
+        instance = super().__call__(*arguments, **options)
+        if instance._has_outdated_login():
+            cls._cache.pop(instance._fs_token, None)
+            instance = super().__call__(*arguments, **options)
+        return instance
 
 
-class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
+class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByTarget):
     """The files of a server, as `nexus://HOST:PORT/PATH`, or of a volume or open tree, as `nexus:///PATH`.
 
     Args:
@@ -204,12 +241,11 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
             warnings.warn(f"this nexus:// file system ignores the options {', '.join(sorted(unused))}", stacklevel=4)
         super().__init__(**options)
         self.auto_mkdir = auto_mkdir
+        self._given = _Login(address, token, token_file, tls_ca)
+        login = self._given.completed() if fs is None and data_dir is None else None
         self._location = _Location(
             data_dir=data_dir,
-            address=address,
-            token=token,
-            token_file=token_file,
-            tls_ca=tls_ca,
+            login=login,
             timeout=timeout,
             fs=fs,
             read_only=bool(read_only),
@@ -217,14 +253,15 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
             snapshot=snapshot,
         )
         self._files = _SHARED.get(self._location)
-        server = (address or os.environ.get("NEXUS_SERVER")) if fs is None and data_dir is None else None
         # Every path passes through this method, which fsspec also calls without an instance.
-        vars(self)["_strip_protocol"] = partial(_path_on, server)
+        vars(self)["_strip_protocol"] = partial(_path_on, login.address if login else None)
 
     @property
     def files(self) -> Tree:
         """The tree below this file system. Unless it was passed as `fs`, it is opened again after `close` or a fork."""
         if self._files.closed:
+            if self._location.login:
+                self._location = replace(self._location, login=self._location.login.completed())
             self._files = _SHARED.get(self._location)
         return self._files
 
@@ -235,6 +272,20 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
         """
         if self._files is not self._location.fs:
             self._files.close()
+
+    def to_dict(self, *, include_password: bool = True) -> dict[str, Any]:
+        """The token counts as a password."""
+        described = super().to_dict(include_password=include_password)
+        if not include_password:
+            described.pop("token", None)
+        return described
+
+    def _has_outdated_login(self) -> bool:
+        if self._location.login is None:
+            return False
+        current = self._given.completed()
+        # A program may remove the token once it has connected.
+        return bool(current.token or current.token_in_file) and current != self._location.login
 
     def _check_options(self, options: dict[str, Any]) -> None:
         """fsspec's calls take any option, and ignoring one of these would use the wrong files."""
@@ -264,7 +315,7 @@ class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
         return {"address": address} if address else {}
 
     def unstrip_protocol(self, name: str) -> str:
-        return f"{_SCHEME}{self._location.address or ''}{self._strip_protocol(name)}"
+        return f"{_SCHEME}{self._given.address or ''}{self._strip_protocol(name)}"
 
     def info(self, path: str, **options: Any) -> dict[str, Any]:
         self._check_options(options)

@@ -44,6 +44,10 @@ class _Dependents:
         self._members[next(self._keys)] = member
         return member
 
+    def has_open_file(self) -> bool:
+        members = (reference() for reference in self._members.valuerefs())
+        return any(isinstance(member, RawFile) and not member.closed for member in members)
+
     def close(self) -> None:
         """Closes all, even if some fail. The newest is first, so a buffer is flushed before its raw file is closed."""
         with contextlib.ExitStack() as stack:
@@ -92,7 +96,9 @@ class Tree:
         _expiry.watch(self._workspace_warning)
 
     def _workspace_warning(self) -> str | None:
-        return self._native.workspace_warning()
+        if self._native.server_branch() is None:
+            return None
+        return self._native.server_warning() or ""
 
     def __enter__(self) -> Self:
         return self

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import datetime, timezone
 from typing import Any, Literal
 
+from nexusfs import _cached_branches
 from nexusfs.errors import from_code
 from nexusfs.sandbox import _review
 from nexusfs.sandbox._command import Command
@@ -168,8 +169,10 @@ class Workspace:
 
     def remove(self, *, discard: bool = False) -> None:
         """Removes it, and ends its tokens. Without `discard`, unmerged files or commits are an error."""
+        name = self._own_name()
+        _cached_branches.release(name)
         options = _review.switches(if_merged=not discard)
-        reply = run_blocking(self._command.call("branch", "rm", "--json", self._own_name(), *options))
+        reply = run_blocking(self._command.call("branch", "rm", "--json", name, *options))
         if reply.status != 0 and "unmerged" in json.loads(reply.stdout or b"{}"):
             # The last note is advice for the command line.
             raise from_code("invalid_state", "; ".join(reply.notes[:-1]), "merge that work, or pass discard=True")

@@ -287,12 +287,36 @@ def test_a_branch_a_snapshot_and_read_only_leave_the_live_files_alone(nexus, opt
     nexus.files.remove_snapshot("fsspec-old")
 
 
+@pytest.mark.parametrize("way", ["variable", "file"])
+def test_each_task_of_a_worker_gets_the_workspace_of_its_token(server, tmp_path, monkeypatch, way):
+    options = {"token_file": tmp_path / "token"} if way == "file" else {}
+    with server.connect() as hub:
+        hub.mkdir(way)
+        workspaces = [hub.create_workspace(way, f"{way}{number}") for number in range(2)]
+        for workspace in workspaces:
+            token = workspace.create_token(way)
+            monkeypatch.setenv("NEXUS_TOKEN", token)
+            (tmp_path / "token").write_text(token)
+            with fsspec.open(f"nexus://{server.address}/result", "w", **options) as file:
+                file.write(workspace.name)
+        for workspace in workspaces:
+            url = f"nexus://{server.address}/result"
+            with fsspec.open(url, "r", token=server.token, branch=workspace.name) as file:
+                with pytest.raises(OSError, match="in use"):
+                    workspace.remove(discard=True)
+                assert file.read() == workspace.name
+            workspace.remove(discard=True)
+
+
 def test_no_option_is_ignored_silently(nexus, options, top):
     with pytest.warns(UserWarning, match="ignores the options brnach"):
         fsspec.filesystem("nexus", brnach="try", **options)
     for wrong in {"branch": ""}, {"branch": "a", "snapshot": "b"}, {"branch": "missing"}:
         with pytest.raises((ValueError, OSError)):
             fsspec.filesystem("nexus", **wrong, **options)
+    with pytest.raises(ValueError, match="no query"):
+        fsspec.open(f"nexus://{top}/file?branch=try", "wb", **options)
+    assert "nxs" not in nexus.to_json(include_password=False)
     with pytest.raises(TypeError, match="option of the file system"):
         nexus.pipe_file(f"{top}/file", b"", branch="try")
 
