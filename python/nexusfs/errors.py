@@ -99,6 +99,9 @@ def from_code(
     filename2: str | None = None,
 ) -> NexusError:
     """Returns the exception for an error's code, message and hint, as `nexus-fuse --json` prints them."""
+    if hint:
+        hint = hint.replace("with --accept-incomplete", "with Workspace.merge(accept_incomplete=True)")
+        hint = hint.replace("with --exclude", "with exclude=[...]")
     text = f"{message}: {hint}" if hint else message
     if errno is None:
         errno = _ERRNO_OF_CODE.get(code)

@@ -63,6 +63,7 @@ class Workspace:
         """The name of its branch."""
         # Once it has expired or is removed, a new workspace can take the name.
         self._created: int | None = None
+        self._is_removed = False
 
     def __repr__(self) -> str:
         return f"<workspace {self.name}>"
@@ -89,7 +90,7 @@ class Workspace:
 
     def status(self) -> WorkspaceStatus:
         """Returns when it expires, and whether it is incomplete."""
-        for branch in self._call("branch", "ls"):
+        for branch in [] if self._is_removed else self._call("branch", "ls"):
             if branch["name"] == self.name:
                 if self._created not in (None, branch["created"]):
                     hint = f"if this one has expired, Fs.branches lists it as {self.name}.expired-TIME"
@@ -180,3 +181,4 @@ class Workspace:
             hint = "close its sandboxes and connections. A client that has died keeps it until its lease ends"
             raise from_code("busy", f"the workspace {self.name} is in use", hint)
         reply.check()
+        self._is_removed = True

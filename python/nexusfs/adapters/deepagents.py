@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shlex
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -51,7 +52,9 @@ _Result = TypeVar("_Result", GlobResult, GrepResult, LsResult)
 class _Search:
     """Watches the command of a search, since deepagents takes the output of a failed one for all matches."""
 
-    def __init__(self) -> None:
+    def __init__(self, root: str | None = None) -> None:
+        # deepagents finds no matches, and no error, below a path that cannot be read.
+        self.root_check = "" if root is None else f"find -H {shlex.quote(root)} -maxdepth 1 >/dev/null || exit\n"
         self.response: ExecuteResponse | None = None
 
     def __enter__(self) -> Self:
@@ -114,23 +117,25 @@ class NexusBackend(BaseSandbox):
     # Without a path, deepagents' `glob` searches the whole machine, and its `grep` returns paths that no tool takes.
     def glob(self, pattern: str, path: str | None = None) -> GlobResult:
         pattern, root = self._glob_arguments(pattern, path)
-        with _Search() as search:
+        with _Search(root) as search:
             found = search.checked(super().glob(pattern, root))
         return found if root == path else _with_absolute_paths(found, root)
 
     async def aglob(self, pattern: str, path: str | None = None) -> GlobResult:
         pattern, root = self._glob_arguments(pattern, path)
-        with _Search() as search:
+        with _Search(root) as search:
             found = search.checked(await super().aglob(pattern, root))
         return found if root == path else _with_absolute_paths(found, root)
 
     def grep(self, pattern: str, path: str | None = None, glob: str | None = None, **options: Any) -> GrepResult:
-        with _Search() as search:
-            return search.checked(super().grep(pattern, self._search_root(path), glob, **options))
+        root = self._search_root(path)
+        with _Search(root) as search:
+            return search.checked(super().grep(pattern, root, glob, **options))
 
     async def agrep(self, pattern: str, path: str | None = None, glob: str | None = None, **options: Any) -> GrepResult:
-        with _Search() as search:
-            return search.checked(await super().agrep(pattern, self._search_root(path), glob, **options))
+        root = self._search_root(path)
+        with _Search(root) as search:
+            return search.checked(await super().agrep(pattern, root, glob, **options))
 
     def _search_root(self, path: str | None) -> str:
         if not path or path in (".", _DOT):
@@ -144,12 +149,14 @@ class NexusBackend(BaseSandbox):
         return pattern, "/" if not path and pattern.startswith("/") else self._search_root(path)
 
     async def aexecute(self, command: str, *, timeout: int | None = None) -> ExecuteResponse:
+        if search := _CURRENT_SEARCH.get():
+            command = search.root_check + command
         seconds = self._timeout if timeout is None else timeout
         # In deepagents, a timeout of 0 stands for none.
         result = await self._sandbox.exec(command, timeout=seconds or None, combine_output=True)
         notice = f"\nThe command was killed at its timeout of {seconds} s." if result.timed_out else ""
         response = ExecuteResponse(result.stdout + notice, exit_code=result.exit_code, truncated=result.truncated)
-        if search := _CURRENT_SEARCH.get():
+        if search:
             search.response = response
         return response
 

@@ -348,6 +348,8 @@ class _Session(BaseSandboxSession):
         notice = f"restoring {_first_paths(paths)} from the session's snapshot"
         if checkpoint is not None:
             notice += f": undo(to={checkpoint}) takes that back, and prefer='project' keeps later edits"
+        elif found.changed:
+            notice += ": this sandbox has no checkpoints, so the replaced versions are lost"
         warnings.warn(notice, SandboxWarning, stacklevel=1)
         try:
             # These go first, because an undo leaves a database alone that has somebody else's journal.

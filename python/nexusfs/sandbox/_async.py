@@ -171,13 +171,17 @@ class AsyncSandbox:
             return
         arguments = ("stop", "--json", self._started_name())
         self._keeper = None
+        has_stopped = False
         try:
             reply = await self._command.call(*arguments)
             self._is_detached = False
+            if self._top and reply.status != 0:
+                self.summary = RunSummary(state="interrupted", changed_files=None, notes=(str(reply.error()),))
             self.summary = RunSummary.from_json(reply.json(), reply.notes)
+            has_stopped = True
         finally:
             if keeper:
-                await keeper.end(must_stop=self.summary is None)
+                await keeper.end(must_stop=not has_stopped)
 
     async def __aenter__(self) -> Self:
         return self if self._is_detached else await self.start()

@@ -51,8 +51,7 @@ class Reply:
             error = json.loads(self.stdout.splitlines()[-1])["error"]
         except (IndexError, KeyError, TypeError, ValueError):
             return from_code("command_failed", "\n".join(self.notes) or f"{_NAME} exited with status {self.status}")
-        hint = error["hint"] and error["hint"].replace("--accept-incomplete", "accept_incomplete=True")
-        return from_code(error["code"], error["message"], hint)
+        return from_code(error["code"], error["message"], error["hint"])
 
     def check(self) -> Reply:
         """Raises the error of a call that has failed."""

@@ -249,7 +249,7 @@ class RunSummary:
     """How a sandbox has ended."""
 
     state: str
-    """Usually `finished`. It is `interrupted` if the daemon died."""
+    """Usually `finished`. It is `interrupted` if the daemon died, or if a server may lack some changes."""
     changed_files: int | None
     notes: tuple[str, ...]
     """The hosts that were denied and the limits that were hit, in words."""

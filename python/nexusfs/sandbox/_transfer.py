@@ -88,6 +88,7 @@ def _archive_pieces(top: str, names: list[str]) -> Iterator[bytes]:
     # Importing it takes longer than running a command.
     import tarfile
 
+    last_headers = []
     for name in names:
         path = os.path.join(top, name)
         found = os.lstat(path)
@@ -99,6 +100,10 @@ def _archive_pieces(top: str, names: list[str]) -> Iterator[bytes]:
             member.linkname = os.readlink(path)
         elif stat.S_ISDIR(found.st_mode):
             member.type = tarfile.DIRTYPE
+            # As root, tar expects to write into any directory, but a sandbox has no capabilities.
+            if member.mode & stat.S_IRWXU != stat.S_IRWXU:
+                last_headers.append(member.tobuf())
+                member.mode |= stat.S_IRWXU
         if not member.isfile():
             yield member.tobuf()
             continue
@@ -112,6 +117,7 @@ def _archive_pieces(top: str, names: list[str]) -> Iterator[bytes]:
                 left -= len(chunk)
                 yield chunk
         yield bytes(-member.size % tarfile.BLOCKSIZE)
+    yield from reversed(last_headers)
     yield bytes(2 * tarfile.BLOCKSIZE)
 
 

@@ -135,4 +135,6 @@ def test_a_failed_search_is_no_shorter_result(project):
         backend = NexusBackend(box)
         for result in backend.ls("/tmp"), backend.glob("*"), asyncio.run(backend.aglob("*")):
             assert result.error
+        for result in backend.grep("1", "/missing"), backend.glob("*", "/missing"):
+            assert "No such file" in result.error
         assert "too many" in (backend.grep("1", "/tmp/large").error or "")

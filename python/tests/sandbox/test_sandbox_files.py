@@ -132,6 +132,15 @@ def test_a_malformed_write_changes_nothing(box):
     assert box.read_text("precious") == "content" and not Path(box.project, "unmade").exists()
 
 
+def test_a_tree_can_have_read_only_directories(box, scratch):
+    (scratch / "a/b").mkdir(parents=True)
+    (scratch / "a/b/file").write_text("content")
+    for name in "a", "a/b":
+        (scratch / name).chmod(0o555)
+    box.upload_tree(scratch, "modules")
+    assert box.exec("stat -c %a a a/b; cat a/b/file", cwd="modules").stdout == "555\n555\ncontent"
+
+
 def test_a_tree_is_uploaded_with_modes_and_links_under_the_rules(box, scratch):
     (scratch / "dir/empty").mkdir(parents=True)
     odd = "dir/" + os.fsdecode(b"-\xff\n" + b"n" * 200)

@@ -87,6 +87,7 @@ def test_close_reports_that_the_files_were_lost(hub, server):
     wait_until(lambda: "agent:revoked" not in server.command("status") and not box.exec("sync /work", cwd="/").ok)
     with pytest.raises(NexusError, match="lost"):
         box.close()
+    assert box.summary.state == "interrupted" and "lost" in box.summary.notes[0]
 
 
 def test_a_killed_sandbox_leaves_its_workspace_incomplete_after_its_lease(hub, server, home):
@@ -129,6 +130,9 @@ def test_a_workspace_is_not_mistaken_for_a_new_one_of_its_name(hub, server):
         with pytest.raises(FileNotFoundError, match="taken the name"):
             call()
     new.remove()
+    hub.create_workspace("retried", "retried")
+    with pytest.raises(FileNotFoundError):
+        new.remove(discard=True)
 
 
 def test_a_token_without_a_server_is_refused(project):
