@@ -104,7 +104,7 @@ impl Tree {
 
     /// Decides whether the server should look up one name, in place of listing a large directory for it.
     pub fn take_single_lookup(&mut self, dir: FileId) -> bool {
-        if self.knows(dir, true) || self.nodes.get(&dir).is_none_or(|node| node.attr.size() <= LARGE_DIRECTORY) {
+        if self.knows(dir, true) || self.nodes.get(&dir).is_none_or(|node| node.attr.inode.size <= LARGE_DIRECTORY) {
             return false;
         }
         let count = self.single_lookups.entry(dir).or_default();
