@@ -53,7 +53,7 @@ pub use runs::{
 #[doc(hidden)]
 pub use runs::{Choice, FileSides, PauseStatus, PickedHunks, RevertScope, RunPart, StepFile, StepStatus, Timeline};
 #[doc(hidden)]
-pub use runs::{Decision, Granted, HeldBy, HeldOutcome, PortGrant, PortOutcome, WorkspaceOrigin};
+pub use runs::{Decision, Granted, HeldBy, HeldOutcome, HoldReport, HoldStep, PortGrant, PortOutcome, WorkspaceOrigin};
 pub use server::{ControlSocket, DENIED, Incoming, Peer, Responder, answer_line, denial};
 pub use socket::Listener;
 pub use status::{

@@ -58,9 +58,6 @@ impl Request {
                 Level::Admin
             }
             Runs { ask: RunRequest::AllowPort { .. } | RunRequest::Lift { .. } } => Level::Admin,
-            Runs { ask: RunRequest::HeldNotices { .. } | RunRequest::DiffHeld { .. } | RunRequest::Accept { .. } } => {
-                Level::Admin
-            }
             Runs { ask: RunRequest::SetProcesses { .. } | RunRequest::DiffNamedSides { .. } } => Level::Admin,
             Runs { .. } => Level::Agent,
             Ui { .. } => Level::Agent,

@@ -84,6 +84,8 @@ pub struct Place {
     pub server: Option<String>,
     /// Where the commands see the server's files.
     pub at: Option<RawPath>,
+    /// The project's path from the root of the server's volume.
+    pub project_on_server: Option<RawPath>,
 }
 
 /// What another program needs to know to use a sandbox.
@@ -278,6 +280,7 @@ impl Keeper {
             branch,
             server: site.remote().map(|remote| remote.servers.clone()),
             at: site.remote().map(|remote| RawPath(remote.top.clone())),
+            project_on_server: site.remote().map(|remote| RawPath(remote.project_on_server())),
         };
         let address = run.map(|run| RunAddress::new(site.volume(), run));
         self.has_announced.store(true, Ordering::Relaxed);

@@ -15,6 +15,7 @@ mod machine;
 mod plan;
 mod policy;
 mod prepare;
+mod remote_paths;
 mod secrets;
 mod site;
 mod status;

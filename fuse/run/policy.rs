@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use nexus_client::connect::server_flags;
 use nexus_client::values::agent_name;
 use nexus_errors::{CodedResult, error};
 use nexus_mount::confine::secrets::SecretSources;
@@ -10,8 +11,9 @@ use nexus_services::api::SecretRules;
 
 use crate::machine::Machine;
 use crate::preset::{Preset, Settings};
+use crate::remote_paths::DEFAULT_TOP;
 use crate::rules::{GIT_RULE, Rules, covers};
-use crate::saved::Grants;
+use crate::saved::{Grants, is_pattern};
 
 const DEFAULT_AGENT: &str = "run";
 
@@ -28,47 +30,13 @@ pub struct Options {
     pub detach: Option<String>,
     /// The volume to work in.
     pub mount: Option<PathBuf>,
-    /// Where the command sees the files of a server.
-    pub at: Option<PathBuf>,
-    /// The mount options for the files of a server.
-    pub mount_options: Vec<String>,
-}
-
-pub struct Policy {
-    pub command: Vec<OsString>,
-    /// The flags, over the profile, over the preset.
-    pub rules: Rules,
-    /// The project's saved grants, once they have been added to `rules`.
-    pub saved: Grants,
-    /// The flags over the profile, without the preset.
-    pub own_rules: Rules,
-    /// The agent's name, by default that of the preset.
-    pub agent: String,
-    pub detach: Option<String>,
-    pub acp: Option<bool>,
-    /// What the preset has besides rules.
-    pub preset: Option<Settings>,
-    /// The patterns that the user has not asked for, and that come from the preset alone.
-    pub preset_patterns: Vec<String>,
-    /// The preset's writable directories that do not exist yet, each as it is written and as a canonical path.
-    pub missing_dirs: Vec<PathBuf>,
-    /// The values that `--lift` takes.
-    pub liftable: Vec<String>,
-    /// Those that would change anything: no flag lifts or repeats them.
-    pub worth_lifting: Vec<String>,
-    /// The flags alone.
-    pub flags: Rules,
-    /// Empty until the project has been read.
-    pub secrets: RunSecrets,
-}
-
-/// What follows from `--secret`, `--allow-push` and `--mask`.
-#[derive(Default)]
-pub struct RunSecrets {
-    pub rules: SecretRules,
-    pub(crate) sources: SecretSources,
-    /// The canonical paths of the files that the daemon masks.
-    pub masked: Vec<PathBuf>,
+    impl Options {
+    /// Where the command would see its project on a server. Without a project, its first path there counts.
+    pub(crate) fn remote_directory(&self, rules: &Rules) -> PathBuf {
+        let top = self.at.as_deref().unwrap_or(DEFAULT_TOP.as_ref());
+        let mut paths = rules.project.iter().chain(&rules.write).chain(&rules.read);
+        paths.find(|path| path.starts_with(top)).map_or(top, PathBuf::as_path).components().collect()
+    }
 }
 
 impl Policy {
@@ -103,7 +71,11 @@ impl Policy {
         }
         let mut flags = options.rules.clone();
         for rule in flags.lift.iter_mut().filter(|rule| !liftable.contains(rule)) {
-            let file = lifted_file(rule, machine)
+            let mut path = PathBuf::from(&rule);
+            if !server_flags().server.is_empty() {
+                path = options.remote_directory(&own_rules).join(path);
+            }
+            let file = lifted_file(&path.to_string_lossy(), machine)
                 .filter(|file| preset_patterns.iter().any(|pattern| covers(pattern, file.as_ref())));
             *rule = file.ok_or_else(|| {
                 error!(InvalidInput, "there is no pattern '{rule}' to lift").hint("--explain lists the patterns")
@@ -147,7 +119,7 @@ fn patterns(rules: &Rules) -> Vec<String> {
 
 /// The absolute path of a value of `--lift`, unless that has wildcards. It need not exist, and a link stands for itself.
 pub(crate) fn lifted_file(rule: &str, machine: &Machine) -> Option<String> {
-    if rule == GIT_RULE || rule.contains(['*', '?', '{']) {
+    if is_pattern(rule) {
         return None;
     }
     let typed = machine.absolute(rule.as_ref()).ok()?;
@@ -160,3 +132,4 @@ pub(crate) fn lifted_file(rule: &str, machine: &Machine) -> Option<String> {
 pub fn resolve_lift(rule: &str) -> String {
     lifted_file(rule, &Machine::of_process()).unwrap_or_else(|| rule.to_owned())
 }
+

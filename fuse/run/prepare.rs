@@ -49,9 +49,18 @@ pub(crate) fn prepare(options: &Options, purpose: Purpose) -> CodedResult<Plan> 
 /// Returns the warnings about those that are left out.
 fn add_saved_grants(inputs: &mut Inputs, options: &Options) -> CodedResult<Vec<String>> {
     let mut warnings = Vec::new();
-    let Some(file) = inputs.directory().and_then(|dir| GrantFile::of(&dir)) else { return Ok(warnings) };
+    let project = inputs.directory().unwrap_or_else(|| inputs.site.project_identity());
+    let Some(file) = GrantFile::of(&project) else { return Ok(warnings) };
     let policy = &mut inputs.policy;
-    policy.saved = file.read()?.applicable(&options.rules, &policy.rules);
+    let mut saved = file.read()?;
+    if let Some(remote) = inputs.site.remote() {
+        for rule in &mut saved.lift {
+            if let Some(path) = remote.seen(rule.as_ref()) {
+                *rule = path.display().to_string();
+            }
+        }
+    }
+    policy.saved = saved.applicable(&options.rules, &policy.rules);
     // Usually another run of the project has the port, which must not keep this one from starting.
     for port in policy.saved.publish.extract_if(.., |port| !is_free(port.get())) {
         warnings

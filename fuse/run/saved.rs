@@ -14,8 +14,9 @@ use nexus_kernel::util::text::printable;
 use serde::{Deserialize, Serialize};
 
 use crate::creation::Creation;
+use crate::remote_paths::remote_identity;
 use crate::rules::toml_file::TomlFile;
-use crate::rules::{HostRule, Rules};
+use crate::rules::{GIT_RULE, HostRule, Rules};
 
 /// The keys of a profile that can be granted.
 #[derive(Serialize, Deserialize, Debug, Clone, Default, PartialEq)]
@@ -40,6 +41,13 @@ impl Grants {
         flags
     }
 
+    /// Has the relative paths of lifted files start at a project on a server.
+    pub fn resolve_in(&mut self, project: &Path) {
+        for rule in self.lift.iter_mut().filter(|rule| !is_pattern(rule)) {
+            *rule = project.join(&rule).components().collect::<PathBuf>().display().to_string();
+        }
+    }
+
     fn without(mut self, other: &Grants) -> Grants {
         self.allow_host.retain(|host| !other.allow_host.contains(host));
         self.allow_local.retain(|port| !other.allow_local.contains(port));
@@ -52,7 +60,7 @@ impl Grants {
     pub(crate) fn applicable(mut self, flags: &Rules, rules: &Rules) -> Grants {
         self.lift.retain(|rule| !flags.hide.contains(rule) && !flags.read_only.contains(rule));
         if flags.protect_git {
-            self.lift.retain(|rule| rule != crate::rules::GIT_RULE);
+            self.lift.retain(|rule| rule != GIT_RULE);
         }
         if !rules.containment.takes_further_hosts() && rules.secrets.secret.is_empty() {
             return Grants { lift: self.lift, ..Grants::default() };
@@ -73,6 +81,11 @@ impl Grants {
     }
 }
 
+/// Whether a value of `--lift` is not the path of a file.
+pub(crate) fn is_pattern(rule: &str) -> bool {
+    rule == GIT_RULE || rule.contains(['*', '?', '{'])
+}
+
 /// The folder of all saved grants. No sandbox shows the configuration around it.
 pub(crate) fn folder() -> Option<PathBuf> {
     Some(Environment { root: false, ..Environment::of_process() }.config_file()?.with_file_name("projects"))
@@ -88,6 +101,11 @@ impl GrantFile {
     /// `project` is canonical. Without a home directory, there is no file.
     pub fn of(project: &Path) -> Option<GrantFile> {
         Some(GrantFile { project: project.to_owned(), folder: folder()? })
+    }
+
+    /// The file of a server's project, whose path starts at the root of the volume.
+    pub fn of_server(servers: &str, project: &Path) -> Option<GrantFile> {
+        GrantFile::of(&remote_identity(servers, project))
     }
 
     pub fn path(&self) -> PathBuf {

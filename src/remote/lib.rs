@@ -18,7 +18,7 @@ pub use server::{
     ServerStats, WorkspaceExport, WorkspaceRequest,
 };
 #[doc(hidden)]
-pub use server::{Observer, fuzz};
+pub use server::{ClientCache, Observer, fuzz};
 pub use workspace::Workspace;
 
 /// The port on which a server listens unless it is given another.

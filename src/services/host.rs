@@ -268,7 +268,8 @@ impl MountMap {
         MountMap::new([("/".into(), PathBuf::new())])
     }
 
-    pub(crate) fn to_volume(&self, path: &Path) -> Result<PathBuf> {
+    #[doc(hidden)]
+    pub fn to_volume(&self, path: &Path) -> Result<PathBuf> {
         let inside = self.0.iter().filter_map(|(point, dir)| Some((dir, path.strip_prefix(point).ok()?)));
         match inside.min_by_key(|(_, rest)| rest.as_os_str().len()) {
             Some((dir, rest)) if rest.components().all(|part| matches!(part, Component::Normal(_))) => {

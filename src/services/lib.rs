@@ -82,7 +82,7 @@ mod util;
 pub mod holding {
     pub use crate::agents::git_config;
     pub use crate::namespaces::git_guard::GitPlace;
-    pub use crate::namespaces::guard::{Effect, Holder, PathRules, ViewGuard};
+    pub use crate::namespaces::guard::{Effect, Holder, PathRules, Room, ViewGuard};
 }
 
 /// Internals for the fuzz targets. Not a stable API.

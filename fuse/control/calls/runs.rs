@@ -70,5 +70,8 @@ calls! {
     #[doc(hidden)]
     find_workspace = FindWorkspace { branch: Option<String>, snapshot: Option<String> }
         -> crate::WorkspaceOrigin, RunReply::Workspace(it) => it;
+    #[doc(hidden)]
+    hold = Hold { branch: Option<String>, snapshot: Option<String>, step: crate::HoldStep }
+        -> crate::HoldReport, RunReply::Hold(it) => it;
     limit_saved_versions = Limit { limit_bytes: Option<u64> } -> SavedSpace, RunReply::Space(it) => it;
 }

@@ -42,3 +42,27 @@ pub struct HeldOutcome {
     /// Why it stays held, if it does.
     pub obstacle: Option<String>,
 }
+
+/// What the client of a run in a branch or snapshot asks for. Such a run has a number only for its held changes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HoldStep {
+    /// Gives it a number, for the [`Confinement`](crate::Confinement) of its session.
+    Start,
+    /// Tells which changes of earlier runs it does not see.
+    Notices(u64),
+    /// Applies its safe changes, and tells what stays held.
+    End(u64),
+}
+
+/// The answer to a [`HoldStep`].
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HoldReport {
+    /// The run's number.
+    pub number: u64,
+    /// Sentences for its user.
+    pub notices: Vec<String>,
+    /// The secrets that it has looked for, from its project.
+    pub withheld: Vec<RawPath>,
+}

@@ -10,7 +10,7 @@ use nexus_services::api::{Connection, Containment, Scope, UndoInfo};
 use serde::{Deserialize, Serialize};
 
 pub use self::grants::{Granted, PortGrant, PortOutcome};
-pub use self::held::{Decision, HeldBy, HeldOutcome};
+pub use self::held::{Decision, HeldBy, HeldOutcome, HoldReport, HoldStep};
 pub use self::private_folder::PrivateFolder;
 pub use self::steps::{AddedStep, StepCause, UndoRecord};
 pub use self::timeline::{
@@ -59,6 +59,9 @@ pub enum RunRequest {
     /// Returns [`RunReply::Workspace`] to the client of a server. A branch's token needs no name.
     #[doc(hidden)]
     FindWorkspace { branch: Option<String>, snapshot: Option<String> },
+    /// Returns [`RunReply::Hold`] to the client of a server. A branch's token needs no name.
+    #[doc(hidden)]
+    Hold { branch: Option<String>, snapshot: Option<String>, step: HoldStep },
     /// Sets how much a branch may grow. `u64::MAX` lifts the limit.
     #[doc(hidden)]
     LimitBranch { name: String, quota_bytes: u64 },
@@ -135,9 +138,10 @@ pub struct WorkspaceOrigin {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Confinement {
-    /// The run whose view the session shows. It ends with the session.
+    /// The run whose view the session shows. It ends with the session. In a branch or snapshot, the number under
+    /// which changes are held.
     pub run: Option<u64>,
-    /// Without a run, what narrows the view of a branch or snapshot. Its paths start at the top of that.
+    /// What narrows the view of a branch or snapshot. Its paths start at the top of that.
     pub scope: Scope,
     /// The most bytes that the session may add.
     pub quota_bytes: Option<u64>,
@@ -208,6 +212,8 @@ pub enum RunReply {
     Inherited(Vec<Containment>),
     #[doc(hidden)]
     Workspace(WorkspaceOrigin),
+    #[doc(hidden)]
+    Hold(HoldReport),
     Started {
         run: Box<RunStatus>,
         warnings: Vec<String>,

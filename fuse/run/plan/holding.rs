@@ -16,14 +16,12 @@ use crate::rules::{covers, git_patterns};
 impl Inputs {
     /// Says why a preset's guards refuse what they should hold, if they do.
     pub(super) fn cannot_hold(&self) -> Option<String> {
-        let cause = match self.site.remote() {
-            _ if self.policy.preset.is_none() => return None,
-            Some(_) => "a server holds no changes",
-            None if self.answers.cannot_hold => "the running daemon is too old to hold changes",
-            None => return None,
-        };
+        if self.policy.preset.is_none() || !self.answers.cannot_hold {
+            return None;
+        }
+        let holder = if self.site.remote().is_some() { "server" } else { "running daemon" };
         Some(format!(
-            "{cause}, so git cannot rebase, clone or change its settings, and secrets are hidden by name only: a token in .git/config or .npmrc is readable"
+            "the {holder} is too old to hold changes, so git cannot rebase, clone or change its settings, and secrets are hidden by name only: a token in .git/config or .npmrc is readable"
         ))
     }
 

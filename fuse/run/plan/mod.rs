@@ -188,7 +188,7 @@ impl Inputs {
             let planner = LastingPlanner { settings, branch, flags: &flags, machine };
             lasting = Some(planner.plan(home.files, &mut sandbox, &mut tools.extras)?);
         }
-        if scope.holding.git {
+        if scope.holding.git && site.remote().is_none() {
             scope.holding.untrusted = holding::untrusted_paths(&sandbox, &self);
         }
         let containment = self.containment();

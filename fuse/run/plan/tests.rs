@@ -63,6 +63,7 @@ fn site(kind: Kind) -> Site {
         options: ConnectOptions::default(),
         top: "/work".into(),
         project: Some(project("/work")),
+        directory: "/work/app".into(),
         origin: None,
     };
     match kind {

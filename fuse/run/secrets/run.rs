@@ -50,24 +50,15 @@ pub fn add_to_policy(inputs: &mut Inputs) -> CodedResult<Vec<String>> {
         inputs.policy.secrets.sources.insert(flag.name.clone(), source);
     }
 
-    let mut variables = Vec::new();
     for file in files {
         check_can_mask(inputs, &file.path).with_context(|| format!("cannot mask {}", printable(&file.path)))?;
         hide(inputs, &file.path);
-        if project.server.is_some() {
-            warnings.push(file.notice("with --server"));
-            variables
-                .extend(file.variables(&args.unmask).map(|one| Variable { name: one.name, value: Some(one.value) }));
-        } else {
-            inputs.policy.secrets.masked.push(file.path);
-        }
+        inputs.policy.secrets.masked.push(file.path);
     }
     // The last value of a variable counts.
-    variables.append(&mut inputs.policy.rules.env);
     for SecretFlag { name, .. } in flags {
-        variables.push(Variable { value: Some(SecretRules::stand_in(&name)), name });
+        inputs.policy.rules.env.push(Variable { value: Some(SecretRules::stand_in(&name)), name });
     }
-    inputs.policy.rules.env = variables;
 
     if rules.push.is_some() {
         if inputs.policy.rules.lift.iter().any(|rule| rule == GIT_RULE) {

@@ -51,7 +51,7 @@ impl Answers {
                 answer => answer?,
             }
         }
-        if site.remote().is_none() && (policy.preset.is_some() || !policy.rules.secrets.mask.is_empty()) {
+        if policy.preset.is_some() || !policy.rules.secrets.mask.is_empty() {
             match volume.call(calls::held_notices(None)) {
                 Err(error) if find::is_unknown_request(&error) => answers.cannot_hold = true,
                 answer => drop(answer?),

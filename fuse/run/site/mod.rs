@@ -15,6 +15,7 @@ use self::remote::Remote;
 use crate::baseline::Baseline;
 use crate::machine::Machine;
 use crate::policy::{Options, Policy};
+use crate::remote_paths::remote_identity;
 
 /// The directories that a sandbox needs as they are, or replaces.
 const SYSTEM_DIRS: [&str; 14] = [
@@ -102,7 +103,8 @@ impl Site {
     /// The path under which this machine keeps the project's caches, conversations and home directory.
     pub(crate) fn project_identity(&self) -> PathBuf {
         let project = self.project_or_top();
-        self.remote().map_or_else(|| project.to_owned(), |remote| remote.identity_of(project))
+        self.remote()
+            .map_or_else(|| project.to_owned(), |remote| remote_identity(&remote.servers, &remote.project_on_server()))
     }
 
     /// The name of a server's branch or snapshot, also if only the token says which.

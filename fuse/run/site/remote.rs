@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 use nexus_client::connect::server_flags;
 use nexus_client::find::{self, Volume};
 use nexus_client::notice::shell_word;
-use nexus_control::{PrivateFolder, RawPath, WorkspaceOrigin, calls};
+use nexus_control::{HoldReport, HoldStep, PrivateFolder, RawPath, WorkspaceOrigin, calls};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::mounting::MountOptions;
@@ -16,10 +16,8 @@ use nexus_services::escape_pattern;
 
 use super::{KERNEL_DIRS, Project, SYSTEM_DIRS, Site};
 use crate::policy::Options;
+use crate::remote_paths::DEFAULT_TOP;
 use crate::rules::Rules;
-
-/// Where the command sees the files, unless `--at` says otherwise.
-const DEFAULT_TOP: &str = "/work";
 
 /// The files of a server.
 pub struct Remote {
@@ -30,20 +28,35 @@ pub struct Remote {
     /// Where the command sees the files.
     pub top: PathBuf,
     pub project: Option<Project>,
+    /// The project, or without one the first path that the command is given.
+    pub(crate) directory: PathBuf,
     /// Set for a branch or snapshot.
     pub(crate) origin: Option<WorkspaceOrigin>,
 }
 
 impl Remote {
-    /// Returns a path that stands for a directory below `top` on this machine, which has no such path. It is the same
-    /// wherever the command sees that directory, and in all its branches.
-    pub(super) fn identity_of(&self, dir: &Path) -> PathBuf {
-        let origin = self.origin.as_ref().map_or(Path::new("/"), |origin| &origin.directory.0);
-        let mut identity = Path::new("/nonexistent").join(&self.servers);
-        for part in [Path::new(DEFAULT_TOP), origin, dir.strip_prefix(&self.top).unwrap_or(dir)] {
-            identity.extend(part.components().filter(|name| matches!(name, Component::Normal(_))));
-        }
-        identity
+    /// The directory at `top`, from the root of the server's volume.
+    fn top_on_server(&self) -> &Path {
+        self.origin.as_ref().map_or(Path::new("/"), |origin| &origin.directory.0)
+    }
+
+    /// The project's path from the root of the server's volume.
+    pub(crate) fn project_on_server(&self) -> PathBuf {
+        self.top_on_server().iter().chain(self.directory.strip_prefix(&self.top).unwrap_or(Path::new(""))).collect()
+    }
+
+    /// Where the command sees a path from the root of the server's volume, if it is below `top`.
+    pub(crate) fn seen(&self, path: &Path) -> Option<PathBuf> {
+        Some(self.top.iter().chain(path.strip_prefix(self.top_on_server()).ok()?).collect())
+    }
+
+    /// Asks about the changes that a run in a branch or snapshot holds.
+    pub(crate) fn hold(&self, step: HoldStep) -> CodedResult<HoldReport> {
+        Volume::OF_SERVER.call(match self.options.workspace.clone() {
+            Some(Workspace::Branch(name)) => calls::hold(Some(name), None, step),
+            Some(Workspace::Snapshot(name)) => calls::hold(None, Some(name), step),
+            None => calls::hold(None, None, step),
+        })
     }
 }
 
@@ -70,6 +83,7 @@ pub(super) fn choose(rules: &Rules, options: &Options) -> CodedResult<Site> {
     if SYSTEM_DIRS.iter().any(|dir| top == Path::new(dir)) || KERNEL_DIRS.iter().any(|dir| top.starts_with(dir)) {
         return Err(error!(InvalidInput, "the sandbox needs {} as it is", top.display()).hint("give another --at"));
     }
+    let directory = options.remote_directory(rules);
     let given = mount_options(&options.mount_options.join(","), rules)?;
     let endpoint = server_flags().endpoint()?;
     let has_branch_token =
@@ -82,7 +96,8 @@ pub(super) fn choose(rules: &Rules, options: &Options) -> CodedResult<Site> {
     }
     let project = project(rules, &top, is_workspace)?.map(|path| Project { typed: path.clone(), path });
     let origin = is_workspace.then(|| find_origin(&endpoint, options.workspace.as_ref())).transpose()?;
-    let remote = Remote { servers: server_flags().server.join(","), endpoint, options, top, project, origin };
+    let remote =
+        Remote { servers: server_flags().server.join(","), endpoint, options, top, project, directory, origin };
     Ok(if is_workspace { Site::Workspace(remote) } else { Site::Server(remote) })
 }
 
@@ -141,17 +156,19 @@ pub fn inner_path(typed: &Path) -> CodedResult<PathBuf> {
 
 /// Turns the paths that the command sees below `top` into those of the server.
 pub fn for_server(mut scope: DecodedScope, top: &Path) -> DecodedScope {
-    for RawPath(path) in scope.read.iter_mut().chain(&mut scope.write) {
+    for RawPath(path) in scope.read.iter_mut().chain(&mut scope.write).chain(&mut scope.holding.masked) {
         *path = Path::new("/").iter().chain(path.strip_prefix(top).unwrap_or(path)).collect();
     }
     let prefixes = [escape_pattern(top), top.to_string_lossy().into_owned()];
+    let from_top = |pattern: &str| match prefixes.iter().find_map(|prefix| pattern.strip_prefix(prefix)) {
+        Some("") => "/".to_owned(),
+        Some(rest) if rest.starts_with('/') => rest.to_owned(),
+        _ => pattern.to_owned(),
+    };
     for pattern in scope.hide.iter_mut().chain(&mut scope.read_only) {
-        match prefixes.iter().find_map(|prefix| pattern.strip_prefix(prefix)) {
-            Some("") => "/".clone_into(pattern),
-            Some(rest) if rest.starts_with('/') => *pattern = rest.to_owned(),
-            _ => {}
-        }
+        *pattern = from_top(pattern);
     }
+    scope.holding.roles = scope.holding.roles.iter().map(|(pattern, role)| (from_top(pattern), *role)).collect();
     scope
 }
 

@@ -183,8 +183,14 @@ fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, mut prompts: Prompts, au
     let run = session.number().map(|number| Located { volume: site.volume().clone(), number });
     let wants_summary = result.is_ok() && matches!(audience, Audience::Person);
     let contacted = session.contacted();
-    let has_kept_files =
-        session.end(wants_summary, summary::Advice { liftable: &liftable, has_failed: !matches!(result, Ok(0)) });
+    let has_kept_files = session.end(
+        wants_summary,
+        summary::Advice {
+            liftable: &liftable,
+            remote_project: site.remote().map(|remote| &*remote.directory),
+            has_failed: !matches!(result, Ok(0)),
+        },
+    );
     let has_kept_editor = prompts.finish(run.as_ref(), &mut notices);
     for notice in &notices {
         warn(notice);

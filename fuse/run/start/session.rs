@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use nexus_client::find::{self, STEP_TIMEOUT};
 use nexus_client::notice::warn;
 use nexus_control::format::count;
-use nexus_control::{Confinement, Granted, NewRun, PortGrant, PortOutcome, Request, RunState, RunStatus, calls};
+use nexus_control::{
+    Confinement, Granted, HoldStep, NewRun, PortGrant, PortOutcome, Request, RunState, RunStatus, calls,
+};
 use nexus_errors::{CodedError, CodedResult};
 use nexus_mount::confine::take_connections;
 use nexus_sandbox::Monitor;
@@ -45,6 +47,8 @@ struct State {
     started: Option<Started>,
     /// The files of a server, which this process serves.
     served: Option<ServedFiles>,
+    /// The number under which a run in a workspace holds changes.
+    holds_as: Option<u64>,
     has_announced: bool,
     pauses: Option<Pauses>,
     unreported: Vec<Connection>,
@@ -78,8 +82,7 @@ impl<'a> Session<'a> {
     pub fn start(&self, mut warnings: Warnings, quota_bytes: Option<u64>, device: OwnedFd) -> CodedResult<()> {
         if let Site::Workspace(remote) = self.site {
             warnings.print();
-            let confinement = Confinement { run: None, scope: self.new.scope.clone(), quota_bytes };
-            return self.serve(remote, &confinement, device).map_err(|error| self.explain_inner_paths(error));
+            return self.start_in_workspace(remote, quota_bytes, device);
         }
         let started = self.start_run(&mut warnings)?;
         // From here on the run has to be ended, also if its view cannot be served.
@@ -87,12 +90,28 @@ impl<'a> Session<'a> {
         warnings.print();
         let Started { agent, generation, number } = started;
         if let Site::Server(remote) = self.site {
-            return self.serve(remote, &Confinement { run: number, scope: api::Scope::default(), quota_bytes }, device);
+            self.serve(remote, &Confinement { run: number, scope: api::Scope::default(), quota_bytes }, device)?;
+        } else {
+            let request = Request::ServeRun { agent, generation, replaces: self.site.top().to_owned(), quota_bytes };
+            self.site.volume().client()?.ask_with_fd(&request, device.as_fd(), STEP_TIMEOUT)?;
         }
-        let request = Request::ServeRun { agent, generation, replaces: self.site.top().to_owned(), quota_bytes };
-        self.site.volume().client()?.ask_with_fd(&request, device.as_fd(), STEP_TIMEOUT)?;
         if self.new.scope.decode().holding.needs_overlay() {
             for notice in self.site.volume().call(calls::held_notices(number))? {
+                warn(&notice);
+            }
+        }
+        Ok(())
+    }
+
+    fn start_in_workspace(&self, remote: &Remote, quota_bytes: Option<u64>, device: OwnedFd) -> CodedResult<()> {
+        let mut confinement = Confinement { run: None, scope: self.new.scope.clone(), quota_bytes };
+        if self.new.scope.decode().holding.needs_overlay() {
+            confinement.run = Some(remote.hold(HoldStep::Start)?.number);
+        }
+        self.serve(remote, &confinement, device).map_err(|error| self.explain_inner_paths(error))?;
+        self.state.lock().holds_as = confinement.run;
+        if let Some(number) = confinement.run {
+            for notice in remote.hold(HoldStep::Notices(number))?.notices {
                 warn(&notice);
             }
         }
@@ -262,6 +281,14 @@ impl<'a> Session<'a> {
                 eprintln!(
                     "the changes are in branch {name}. On the server, see `nexus-fuse diff` and `merge` with that name"
                 );
+            }
+        }
+        if let (Some(remote), Some(number)) = (self.site.remote(), state.holds_as) {
+            match remote.hold(HoldStep::End(number)) {
+                Ok(report) => summary::print_held(report, wants_summary, advice),
+                Err(problem) => warn(&format!(
+                    "cannot tell what the run holds ({problem}). On the server, see `nexus-fuse diff --held --run {number}`"
+                )),
             }
         }
         match state.started.clone() {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use nexus_client::find::Volume;
 use nexus_client::notice::{shell_word, warn};
 use nexus_control::format::count;
-use nexus_control::{ChangeCounts, RunState, RunStatus, calls};
+use nexus_control::{ChangeCounts, HoldReport, RawPath, RunState, RunStatus, calls};
 use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{Connection, Event, LogFilter};
@@ -25,6 +25,8 @@ const MAX_NAMED: usize = 5;
 pub struct Advice<'a> {
     /// The values for `--lift`.
     pub liftable: &'a [String],
+    /// Where the command sees its project, if that is on a server.
+    pub remote_project: Option<&'a Path>,
     pub has_failed: bool,
 }
 
@@ -48,8 +50,11 @@ impl Advice<'_> {
                 .and_then(|name| name.to_str())
                 .is_some_and(|name| name.split('.').any(|part| ["env", "vars", "tfvars"].contains(&part)))
         };
-        let here = std::env::current_dir().unwrap_or_default();
-        for path in by_rule.into_values().filter(has_variables).take(MAX_NAMED).map(|path| run.directory.0.join(path)) {
+        // The flags take the files of a server only by their whole paths.
+        let here =
+            if self.remote_project.is_some() { PathBuf::new() } else { std::env::current_dir().unwrap_or_default() };
+        let project = self.remote_project.unwrap_or(&run.directory.0);
+        for path in by_rule.into_values().filter(has_variables).take(MAX_NAMED).map(|path| project.join(path)) {
             let path = shell_word(path.strip_prefix(&here).unwrap_or(&path));
             warn(&format!(
                 "the command went on without your {path}. If its result needs that file, --read {path} would show it"
@@ -77,6 +82,18 @@ pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, advice: Advice<'
             "{} failed, because the old version could not be saved: free some space, or raise `nexus-fuse runs --expire-above`",
             count(run.refused, "change")
         ));
+    }
+}
+
+/// Says what a run in a workspace holds, and with `is_wanted`, which secrets it has missed.
+pub(super) fn print_held(report: HoldReport, is_wanted: bool, advice: Advice<'_>) {
+    if is_wanted && let Some(project) = advice.remote_project {
+        let mut run = RunStatus::default();
+        run.directory = RawPath(project.to_owned());
+        advice.print(&run, &report.withheld.into_iter().map(|path| path.0).collect());
+    }
+    for notice in &report.notices {
+        warn(notice);
     }
 }
 

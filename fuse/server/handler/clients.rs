@@ -28,6 +28,7 @@ use super::session::{Origin, SavedLogin, Shown, export};
 use super::tickets::TicketLogin;
 use super::workspaces::{BranchObserver, Opening};
 use crate::gate;
+use crate::runs::WorkspaceClient;
 use crate::settings::ServerSettings;
 
 /// The error of a request that arrives while the daemon shuts down.
@@ -347,7 +348,10 @@ impl Login for Client {
             let is_about_itself = matches!(
                 request,
                 Request::Services { ask: api::Request::WhoAmI }
-                    | Request::Runs { ask: RunRequest::Own { .. } | RunRequest::FindWorkspace { .. } }
+                    | Request::Runs {
+                        ask: RunRequest::Own { .. } | RunRequest::FindWorkspace { .. } | RunRequest::Hold { .. }
+                    }
+                    | Request::Runs { ask: RunRequest::HeldNotices { number: None } }
             );
             if self.branch().is_some() && !is_about_itself {
                 return Err(denial("a branch's token opens its files, and allows no command"));
@@ -359,7 +363,9 @@ impl Login for Client {
                 return Err(denial("the token's branch has been removed, or is on another server"));
             }
             // Only here is it known which branch the token stands for.
-            if let Request::Runs { ask: RunRequest::FindWorkspace { branch, snapshot } } = &request {
+            if let Request::Runs { ask } = &request
+                && let RunRequest::FindWorkspace { branch, snapshot } | RunRequest::Hold { branch, snapshot, .. } = ask
+            {
                 let source = match (self.branch(), branch, snapshot) {
                     (Some(id), ..) => WorkspaceSource::TokenBranch(id),
                     (None, Some(name), None) => WorkspaceSource::Branch(name),
@@ -367,6 +373,12 @@ impl Login for Client {
                     _ => return Err(error!(InvalidInput, "name either a branch or a snapshot")),
                 };
                 let (name, directory) = server.volume().service_manager().find_workspace(&caller, source)?;
+                if let RunRequest::Hold { step, .. } = ask {
+                    let _no_restart = gate::enter().ok_or_else(gate::restarting)?;
+                    let volume = &server.served().volume;
+                    let client = WorkspaceClient { runs: &server.runs, volume, caller: &caller, name: &name };
+                    return Ok(Reply::Runs { answer: RunReply::Hold(client.answer(*step)?) });
+                }
                 let origin = WorkspaceOrigin { name, directory: RawPath(directory) };
                 return Ok(Reply::Runs { answer: RunReply::Workspace(origin) });
             }

@@ -74,6 +74,7 @@ pub(super) fn export(
         Shown::View { view, .. } => view.wrap(table.clone(), dir).map_err(|error| Refusal::Denied(error.to_string())),
         Shown::Whole { top } => Ok((exports.guard(table.clone()), top)),
     };
+    let is_top = dir == top;
     let (all, top) = wrap(top)?;
     // Through the view, so that a hidden directory looks like a missing one.
     let root = find_below(&*all, top, subdir).map_err(|error| {
@@ -81,7 +82,8 @@ pub(super) fn export(
         if matches!(error, Error::Unavailable(_)) { Refusal::Unavailable(message) } else { Refusal::Denied(message) }
     })?;
     let mut guard = exports.add_session(&own, root, view);
-    let (tree, _) = wrap(dir)?;
+    // The overlay of a run can be made only once.
+    let tree = if is_top { all } else { wrap(dir)?.0 };
     guard.coherence = Some(mounts.add_session(dir).map_err(|error| Refusal::Unavailable(error.to_string()))?);
     Ok(Export { fs: tree, volume: fs.clone(), root, guard: Box::new(guard) })
 }

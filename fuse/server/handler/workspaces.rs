@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use super::VolumeServer;
 use super::clients::refusal;
 use super::session::{SavedLogin, Shown, export};
-use crate::runs::Runs;
+use crate::runs::{Runs, SessionFiles, WorkspaceClient};
 
 /// How often a session reads when its branch expires.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,6 +57,11 @@ fn holding(export: Export, more: impl Send + Sync + 'static) -> Export {
     Export { guard: Box::new((export.guard, more)), ..export }
 }
 
+/// Drops `end` when the session has ended, while other mounts still hear of the changes that this makes.
+fn ending_with(export: Export, end: impl Send + Sync + 'static) -> Export {
+    Export { guard: Box::new((end, export.guard)), ..export }
+}
+
 impl Opening<'_> {
     /// Returns `None` for a client that wants the live view of its token.
     pub fn open(&self) -> Result<Option<WorkspaceExport>, Refusal> {
@@ -71,9 +76,6 @@ impl Opening<'_> {
             (None, None) if self.request.confinement.is_empty() => return Ok(None),
             (None, None) => return self.open_run(&confinement).map(Some),
         };
-        if confinement.run.is_some() {
-            return Err(denied("a numbered run has no branch or snapshot"));
-        }
         match &self.request.workspace {
             Some(workspace) if self.caller.principal.is_none() && self.request.confinement.is_empty() => {
                 self.open_for_owner(workspace).map(Some)
@@ -110,7 +112,31 @@ impl Opening<'_> {
         let has_expired = volume.snapshots().notes().kept_until(opened.branch_id).is_some();
         let is_review = has_expired && self.token_branch.is_none() && (is_new || self.request.read_only);
         let read_only = self.request.read_only || is_review || matches!(workspace, Workspace::Snapshot(_));
+        let watch = Watch {
+            volume: volume.clone(),
+            caller: self.caller.clone(),
+            branch: opened.branch_id,
+            is_review,
+            readable: self.token_branch.is_none().then_some(opened.dir),
+            last: Mutex::default(),
+        };
+        watch.check_expiry()?;
+        let mut overlay_end = None;
+        if let Some(number) = confinement.run {
+            let (Workspace::Branch(name) | Workspace::Snapshot(name)) = &workspace;
+            let client = WorkspaceClient { runs: &self.server.runs, volume, caller: self.caller, name };
+            let first = confinement.scope.write.iter().chain(&confinement.scope.read).next();
+            let project = first.map_or(Path::new("/"), |path| &path.0);
+            let files =
+                SessionFiles { branch_id: opened.branch_id, top: &opened.path, project, is_read_only: read_only };
+            let (view, end) = client.with_overlay(opened.view, number, &files).map_err(explain)?;
+            opened.view = view;
+            overlay_end = Some(end);
+        }
         let export = self.export(Shown::View { view: &opened.view, top: &opened.path }, read_only)?;
+        if let Some(number) = confinement.run {
+            self.server.runs.follow_in_client(number, self.request.cache.clone());
+        }
         let delegator = self.request.client.map(|client| -> Result<Box<dyn Delegator>, Refusal> {
             let principal = self.caller.principal.as_deref().unwrap_or("owner");
             let changes =
@@ -121,20 +147,11 @@ impl Opening<'_> {
                 !read_only && confinement.quota_bytes.is_none() && zone.owners().map_err(explain)?.is_none();
             Ok(Box::new(BranchDelegator { changes, rights: services.delegated_rights(&opened.view), may_write }))
         });
-        let watch = Watch {
-            volume: volume.clone(),
-            caller: self.caller.clone(),
-            branch: opened.branch_id,
-            is_review,
-            readable: self.token_branch.is_none().then_some(opened.dir),
-            last: Mutex::default(),
-        };
-        watch.check_expiry()?;
         Ok(WorkspaceExport {
             fork: Some(Fork { id: id.to_be_bytes(), description: workspace.to_string(), forked: opened.forked }),
             delegator: delegator.transpose()?,
             check: Box::new(move |revision| watch.check(revision)),
-            export: holding(export, opened.closer),
+            export: holding(ending_with(export, overlay_end), opened.closer),
         })
     }
 
@@ -168,8 +185,16 @@ impl Opening<'_> {
             agent: run.agent,
             generation: run.generation,
         };
-        let export = self.export(Shown::View { view: &view, top: Path::new("/") }, self.request.read_only)?;
-        Ok(WorkspaceExport { export: holding(export, end), fork: None, delegator: None, check: Box::new(|_| Ok(())) })
+        let top = Path::new("/");
+        let view = runs.with_overlay(view, &end.agent, end.generation, top).map_err(explain)?;
+        let export = self.export(Shown::View { view: &view, top }, self.request.read_only)?;
+        runs.follow_in_client(number, self.request.cache.clone());
+        Ok(WorkspaceExport {
+            export: ending_with(export, end),
+            fork: None,
+            delegator: None,
+            check: Box::new(|_| Ok(())),
+        })
     }
 }
 
@@ -189,6 +214,7 @@ struct RunEnd {
 
 impl Drop for RunEnd {
     fn drop(&mut self) {
+        self.runs.finish_overlay(&self.agent, self.generation);
         self.close_view.get_mut().take().into_iter().for_each(|close| close());
         self.runs.view_closed(&self.agent, self.generation);
     }

@@ -8,11 +8,12 @@ use nexus::remote::messages::status_name;
 use nexus_control::{Decision, DiffDetail, HeldBy, HeldOutcome, Parts, PathArgument, RawPath, RunState, RunStatus};
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_history::ChangeStatus;
-use nexus_hostfs::held::{Action, Origin, Outcome, PathFs, Selection, Which};
+use nexus_hostfs::held::{Action, ClientOrigin, Origin, Outcome, OverlayChange, PathFs, Selection, Which};
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::Invalidation;
 use nexus_kernel::{Error, FileId};
-use nexus_services::api::UndoInfo;
+use nexus_remote::ClientCache;
+use nexus_services::api::{Holding, UndoInfo};
 use nexus_services::{UndoAction, UndoChange, View, undo_summary};
 
 use super::diffs::{Changes, RunDiff};
@@ -34,6 +35,8 @@ impl Runs {
             return Ok(view);
         }
         let run = self.ledger.get(number)?;
+        let client =
+            run.from_root.then(|| ClientOrigin { principal: run.lineage.first().cloned(), ..ClientOrigin::default() });
         let origin = Origin {
             run: number,
             directory: run.directory,
@@ -42,9 +45,8 @@ impl Runs {
             birth_ns: run.identity.map(|identity| identity.birth_ns),
             repository: run.repository,
             branch: run.branch,
-            untrusted: holding.untrusted,
-            masked: holding.masked,
-            unmasked: holding.unmasked,
+            client,
+            ..origin_with(holding)
         };
         Ok(view.with_holder(self.held.holder(origin)))
     }
@@ -60,6 +62,15 @@ impl Runs {
         if let Some(number) = self.number_of(agent, generation) {
             self.held.set_listener(number, listener);
         }
+    }
+
+    /// Keeps the cache of a run's client in step with its overlay.
+    pub(crate) fn follow_in_client(&self, number: u64, cache: ClientCache) {
+        self.held.set_client_listener(number, move |change| match change {
+            // A delegation would expect the call to have had its ordinary effect.
+            OverlayChange::ByRun => cache.recall(),
+            OverlayChange::Renewed => cache.revoke_all(),
+        });
     }
 
     /// Whether an id of a view is that of a held file.
@@ -90,6 +101,11 @@ impl Runs {
     }
 }
 
+/// The part of an origin that follows from the rules of its run.
+pub(super) fn origin_with(holding: Holding) -> Origin {
+    Origin { untrusted: holding.untrusted, masked: holding.masked, unmasked: holding.unmasked, ..Origin::default() }
+}
+
 /// Calls `act` with a way to the real files.
 fn with_action<T>(
     context: &Context<'_>,
@@ -102,6 +118,14 @@ fn with_action<T>(
     let open = |dir: &Path| {
         // The volume's own mount drops what it has cached only while there is a session.
         sessions.borrow_mut().push(mounts.add_session(dir).map_err(|error| Error::Unavailable(error.to_string()))?);
+        if !context.caller.is_admin() {
+            // Through its own view, the caller can do no more than by writing the files itself.
+            let services = context.served.volume.service_manager();
+            let view = services.open_own_view(context.caller).map_err(|_| Error::AccessDenied)?;
+            let wrapped = view.wrap(mounts.exports().own_tree(Some(&view)).table, dir);
+            let (tree, root) = wrapped.map_err(|_| Error::AccessDenied)?;
+            return Ok(PathFs::new(tree, root));
+        }
         let tree = mounts.exports().guard(mounts.exports().own_tree(None).table);
         let root = find_root(&*tree, dir)?;
         Ok(PathFs::new(tree, root))
@@ -114,23 +138,59 @@ fn with_action<T>(
 }
 
 /// Calls `act` with the changes that a request means.
-fn with_selection<T>(by: &HeldBy, paths: &[RawPath], act: impl FnOnce(&Selection<'_>) -> T) -> T {
-    let is_chosen = |origin: &Origin| match by {
-        HeldBy::Project(RawPath(dir)) => {
+fn with_selection<T>(
+    context: &Context<'_>,
+    by: &HeldBy,
+    paths: &[RawPath],
+    act: impl FnOnce(&Selection<'_>) -> CodedResult<T>,
+) -> CodedResult<T> {
+    let volume = &context.served.volume;
+    let from_root = |path: &RawPath| context.mounts.to_volume(&path.0).ok();
+    let mut branch_id = None;
+    let mut places = Vec::from_iter(paths.iter().filter_map(from_root));
+    let paths: Vec<_> = paths.iter().map(|path| path.0.clone()).chain(places.clone()).collect();
+    match by {
+        HeldBy::Branch(name) => {
+            branch_id = volume.snapshots().branch_ids()?.into_iter().find(|(other, _)| other == name).map(|(_, id)| id);
+        }
+        // The current directory of a server's client says nothing, so it means the project of its last run.
+        HeldBy::Project(dir) if context.served.paths_from_root => {
+            places.extend(context.runs_in(dir).pop().map(|run| run.directory.0));
+            if places.is_empty() && !context.runs.is_private() {
+                return Err(error!(NotFound, "you have had no run in the live files").hint("give --run, or a path"));
+            }
+        }
+        HeldBy::Project(dir) => places.extend(from_root(dir)),
+        HeldBy::Run(_) => {}
+    }
+    let is_chosen = |origin: &Origin| match (by, &origin.client) {
+        (HeldBy::Project(_), Some(_)) => {
+            origin.branch.is_none() && places.iter().any(|place| place.starts_with(&origin.directory.0))
+        }
+        (HeldBy::Project(RawPath(dir)), None) => {
             let is_same = |birth_ns| tracked::identity(&origin.directory.0).is_some_and(|now| now.birth_ns == birth_ns);
             origin.branch.is_none() && dir.starts_with(&origin.directory.0) && origin.birth_ns.is_none_or(is_same)
         }
-        HeldBy::Branch(name) => origin.branch.as_ref() == Some(name),
-        HeldBy::Run(_) => false,
+        (HeldBy::Branch(_), Some(client)) => branch_id.is_some() && client.branch_id == branch_id,
+        (HeldBy::Branch(name), None) => origin.branch.as_ref() == Some(name),
+        (HeldBy::Run(_), _) => false,
+    };
+    let rights =
+        if context.caller.is_admin() { None } else { Some(volume.service_manager().write_rights(context.caller)?) };
+    let is_allowed = |origin: &Origin, path: &Path| match &rights {
+        Some(rights) => {
+            origin.client.is_some() && rights.may_change_path(FileId::ROOT, path.strip_prefix("/").unwrap_or(path))
+        }
+        None => true,
     };
     let which = if let HeldBy::Run(run) = *by { Which::Run { run, since: 0 } } else { Which::Pending(&is_chosen) };
-    act(&Selection { which, paths: &Vec::from_iter(paths.iter().map(|path| path.0.clone())) })
+    act(&Selection { which, paths: &paths, is_allowed: &is_allowed })
 }
 
 /// Removes the records that have expired, and drops what was held on an earlier branch of a new one's name.
 pub(super) fn prepare_start(context: &Context<'_>, run: &RunStatus) -> CodedResult<()> {
     let Runs { held, ledger, branches, .. } = context.runs;
-    held.remove_expired(|number| !ledger.get(number).is_ok_and(|run| run.state != RunState::Expired))?;
+    held.remove_expired(|number| !ledger.is_kept(number))?;
     let Some(name) = &run.branch else { return Ok(()) };
     let exists = if run.tracked {
         branches.tree(name).is_ok()
@@ -150,17 +210,27 @@ pub(super) fn diff(
     detail: DiffDetail,
     parts: &mut Parts<'_>,
 ) -> CodedResult<()> {
-    tracked::send_diff(with_selection(by, paths, |selection| context.runs.held.diff(selection))?, detail, parts)
+    let diff = with_selection(context, by, paths, |selection| Ok(context.runs.held.diff(selection)?))?;
+    tracked::send_diff(diff, detail, parts)
+}
+
+/// An absolute path of the sender as a run's held changes have it.
+fn path_in_run(context: &Context<'_>, run: &RunStatus, path: &Path) -> PathBuf {
+    match context.mounts.to_volume(path) {
+        Ok(from_root) if run.from_root => from_root,
+        _ => path.to_owned(),
+    }
 }
 
 /// Outside a run's directory, a relative path starts there.
-fn absolute_paths(run: &RunStatus, paths: &[PathArgument]) -> Vec<PathBuf> {
+fn absolute_paths(context: &Context<'_>, run: &RunStatus, paths: &[PathArgument]) -> Vec<PathBuf> {
     let mut all = Vec::new();
     for path in paths {
-        all.extend(path.absolute.as_ref().map(|path| path.0.clone()));
-        if !path.absolute.as_ref().is_some_and(|path| path.0.starts_with(&run.directory.0)) {
+        let absolute = path.absolute.as_ref().map(|path| path_in_run(context, run, &path.0));
+        if !absolute.as_ref().is_some_and(|path| path.starts_with(&run.directory.0)) {
             all.push(run.directory.0.join(&path.typed.0));
         }
+        all.extend(absolute);
     }
     all
 }
@@ -172,7 +242,7 @@ pub(super) fn diff_of_run(
     extent: Extent<'_>,
     paths: &[PathArgument],
 ) -> CodedResult<RunDiff> {
-    let diff = context.runs.held.diff_of_span(run.number, extent.span(), &absolute_paths(run, paths))?;
+    let diff = context.runs.held.diff_of_span(run.number, extent.span(), &absolute_paths(context, run, paths))?;
     Ok(RunDiff { changes: Changes::OnHost(Box::new(diff)), top: run.directory.0.clone(), notice: None })
 }
 
@@ -184,7 +254,11 @@ pub(super) fn decide(
     dry_run: bool,
 ) -> CodedResult<Vec<HeldOutcome>> {
     let held = &context.runs.held;
-    let outcomes = with_selection(by, paths, |selection| {
+    let outcomes = with_selection(context, by, paths, |selection| {
+        // A decision renews the overlays of its runs, which a stranger to them must not cause.
+        if !context.caller.is_admin() && held.diff(selection)?.changes.is_empty() {
+            return Ok(Vec::new());
+        }
         with_action(context, decision == Decision::Force, dry_run, |action| match decision {
             Decision::Accept | Decision::Force => held.accept(selection, action),
             Decision::Discard => held.discard(selection, action),
@@ -192,12 +266,13 @@ pub(super) fn decide(
     })?;
     if let HeldBy::Run(number) = by
         && outcomes.is_empty()
+        && !(context.caller.is_admin() && context.runs.ledger.is_kept(*number))
     {
-        context.runs.ledger.get(*number)?;
+        context.run(*number)?;
     }
-    let convert = |Outcome { run, path, key, status, obstacle }| HeldOutcome {
+    let convert = |Outcome { run, path, is_from_root, key, status, obstacle }| HeldOutcome {
         run,
-        path: RawPath(path),
+        path: if is_from_root { context.mounts.show(&path) } else { RawPath(path) },
         key,
         status: status_name(status).to_owned(),
         obstacle: obstacle.map(|obstacle| obstacle.to_string()),
@@ -212,14 +287,15 @@ pub(super) fn undo(context: &Context<'_>, run: &RunStatus, options: UndoOptions<
     if !run.tracked && run.branch.is_some() {
         return Ok(info);
     }
-    let paths = absolute_paths(run, options.paths);
+    let paths = absolute_paths(context, run, options.paths);
     let span = StepLog::read(&context.runs.ledger, run)?.extent(options.part)?.span();
     let outcomes = with_action(context, options.force, options.dry_run, |action| {
         context.runs.held.undo(run.number, span, &paths, action)
     })?;
     let mut seen = BTreeSet::new();
     let mut changes = Vec::new();
-    for Outcome { path, status, obstacle, .. } in outcomes {
+    for Outcome { path, is_from_root, status, obstacle, .. } in outcomes {
+        let path = if is_from_root { context.mounts.show(&path).0 } else { path };
         if obstacle.is_some() {
             info.kept.push(RawPath(path));
         } else if seen.insert(path.clone()) {
@@ -261,7 +337,8 @@ pub(super) fn renew(context: &Context<'_>, run: &RunStatus) {
 pub(super) fn lift(context: &Context<'_>, run: &RunStatus, rules: &[String]) -> CodedResult<()> {
     let held = &context.runs.held;
     let is_file = |rule: &&String| rule.starts_with('/') && !rule.contains(['*', '?', '{']);
-    let files: Vec<_> = rules.iter().filter(is_file).map(|rule| RawPath(rule.into())).collect();
+    let files: Vec<_> =
+        rules.iter().filter(is_file).map(|rule| RawPath(path_in_run(context, run, rule.as_ref()))).collect();
     for file in &files {
         if held.is_guarded(run.number, file) == Some(false) {
             return Err(error!(NotFound, "no pattern of run {} applies to {}", run.number, printable(&file.0)));

@@ -27,6 +27,9 @@ const RESERVE: &str = "reserve";
 const RESERVE_BYTES: u64 = 16 << 20;
 const DEFAULT_LIMIT_BYTES: u64 = 20 << 30;
 
+/// For how long after the start of a daemon the client of an unlisted run can go on with it, at least.
+const RETURN_SEC: i64 = 3600;
+
 type Statuses = Mutex<BTreeMap<u64, RunStatus>>;
 
 pub(super) struct Ledger {
@@ -48,6 +51,11 @@ fn read_all(dir: &Path) -> BTreeMap<u64, RunStatus> {
         let mut lost = RunStatus::default();
         (lost.number, lost.state) = (number, RunState::Expired);
         let mut run: RunStatus = stored.unwrap_or(lost);
+        // The client of an unlisted run may come back, or may be gone for good.
+        if run.started == 0 && run.state == RunState::Running {
+            run.state = RunState::Finished;
+            run.expires = run.expires.max(now_sec() + RETURN_SEC);
+        }
         // Release 0.2.0 named the branch only in the command.
         if run.kind == RunKind::Merge && run.merged_branch.is_none() && !run.command.ends_with(" --commits") {
             run.merged_branch = run.command.strip_prefix("merge ").map(str::to_owned);
@@ -126,9 +134,24 @@ impl Ledger {
 
     /// Gives a run its number, and stores it.
     pub fn add(&self, mut run: RunStatus, is_durable: bool) -> CodedResult<RunStatus> {
+        run.started = now_sec();
+        self.add_unlisted(run, is_durable)
+    }
+
+    /// Returns a run that has no time of its start. Such a run is in no list.
+    pub fn get_unlisted(&self, number: u64) -> Option<RunStatus> {
+        self.runs.lock().get(&number).filter(|run| run.started == 0).cloned()
+    }
+
+    /// Whether a run, listed or not, has yet to expire.
+    pub fn is_kept(&self, number: u64) -> bool {
+        self.runs.lock().get(&number).is_some_and(|run| run.state != RunState::Expired)
+    }
+
+    /// Gives a run its number, and stores it without setting the time of its start.
+    pub fn add_unlisted(&self, mut run: RunStatus, is_durable: bool) -> CodedResult<RunStatus> {
         let mut runs = self.runs.lock();
         run.number = runs.keys().last().map_or(1, |last| last + 1);
-        run.started = now_sec();
         let home = self.home(run.number);
         DirBuilder::new()
             .recursive(true)

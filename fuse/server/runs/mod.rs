@@ -16,6 +16,7 @@ mod tracked;
 mod undo;
 mod versions;
 mod volume_diff;
+mod workspaces;
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -37,6 +38,7 @@ pub use self::ledger::{release_reserve_if_full, saved_space};
 pub(crate) use self::requests::{answer, answer_for_tracked, check_containment};
 use self::steps::activity::Activity;
 use self::steps::log::StepLog;
+pub(crate) use self::workspaces::{SessionFiles, WorkspaceClient};
 use crate::Served;
 
 /// The runs of a volume on this node.
@@ -49,6 +51,7 @@ pub struct Runs {
     applied: Condvar,
     branches: branches::Branches,
     held: Arc<HeldStore>,
+    sessions: workspaces::Sessions,
     /// Held while a run starts, since that chooses its agent's name.
     starting: Mutex<()>,
     /// Held while a run ends, so that a second caller waits for the first.
@@ -129,6 +132,7 @@ impl Runs {
             applied: Condvar::new(),
             branches: branches::Branches::new(data),
             held: HeldStore::new(data),
+            sessions: Arc::default(),
             starting: Mutex::default(),
             ending: Mutex::default(),
             is_recovered: Mutex::default(),

@@ -93,8 +93,9 @@ pub(crate) fn answer(
             context.history(&context.run(number)?).drop_versions()?;
             Ok(RunReply::Space(runs.ledger.space()))
         }
-        RunRequest::HeldNotices { number } => {
-            Ok(RunReply::Notices(number.map(|number| runs.held.take_notices(number)).unwrap_or_default()))
+        RunRequest::HeldNotices { number: None } => Ok(RunReply::Notices(Vec::new())),
+        RunRequest::HeldNotices { number: Some(number) } => {
+            Ok(RunReply::Notices(runs.held.take_notices(context.run(number)?.number)))
         }
         RunRequest::DiffHeld { by, paths, detail } => {
             held::diff(context, &by, &paths, detail, parts).map(|()| RunReply::Done)

@@ -12,6 +12,7 @@ use super::blobs::{Blobs, MAX_PARSED_BYTES};
 use super::change::{Change, Content, Edit, Original, Version};
 use super::config::{Config, Key, Value};
 use super::path_fs::PathFs;
+use super::store::Origin;
 use crate::credentials::without_credentials;
 use crate::disk::{OwnerAccess, split};
 
@@ -56,6 +57,8 @@ pub struct Applier<'a> {
     /// Replaces what others have written. That becomes the base, so that an undo brings it back.
     pub force: bool,
     pub dry_run: bool,
+    /// Gives a file the owner of the one that it replaces, or else of its directory.
+    inherits_owners: bool,
     unsynced: BTreeSet<Vec<u8>>,
     _access: OwnerAccess,
 }
@@ -70,8 +73,16 @@ pub fn sort_for_applying<T>(items: &mut [T], change: impl Fn(&T) -> &Change) {
 }
 
 impl<'a> Applier<'a> {
-    pub fn new(real: &'a PathFs) -> Applier<'a> {
-        Applier { real, force: false, dry_run: false, unsynced: BTreeSet::new(), _access: OwnerAccess::begin() }
+    pub fn new(real: &'a PathFs, origin: &Origin) -> Applier<'a> {
+        let inherits_owners = origin.client.is_some();
+        Applier {
+            real,
+            force: false,
+            dry_run: false,
+            inherits_owners,
+            unsynced: BTreeSet::new(),
+            _access: OwnerAccess::begin(),
+        }
     }
 
     /// Repeating it is harmless.
@@ -120,7 +131,8 @@ impl<'a> Applier<'a> {
         if current != *base {
             *base = self.real.version(path, Some(blobs))?;
         }
-        match (current, new) {
+        let new = new.map(|new| self.with_owner(path, new)).transpose()?;
+        match (current, &new) {
             _ if is_done => {}
             (_, None) => self.real.remove(path)?,
             (Some(old), Some(new)) if !old.is_dir() && !new.is_dir() => {
@@ -136,6 +148,17 @@ impl<'a> Applier<'a> {
             }
         }
         Ok(())
+    }
+
+    fn with_owner(&self, path: &[u8], version: &Version) -> Result<Version, Error> {
+        if self.inherits_owners {
+            for above in lineage(path).into_iter().rev() {
+                if let Some(inode) = self.real.inode(above)? {
+                    return Ok(Version { uid: inode.uid, gid: inode.gid, ..version.clone() });
+                }
+            }
+        }
+        Ok(version.clone())
     }
 
     fn provide_directory(&self, dir: &[u8], like: &Version, blobs: &Blobs) -> Result<(), Obstacle> {

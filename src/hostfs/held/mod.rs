@@ -25,6 +25,6 @@ mod safe;
 mod store;
 
 pub use apply::Obstacle;
-pub use overlay::is_held_file;
+pub use overlay::{OverlayChange, is_held_file};
 pub use path_fs::PathFs;
-pub use store::{Action, HeldStore, Origin, Outcome, Report, Selection, Which};
+pub use store::{Action, ClientOrigin, HeldStore, Origin, Outcome, Report, Selection, Which};

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use nexus_kernel::{FileId, FileSystem, NexusFs, Timestamp};
 
+use super::client_cache::ClientCache;
 use crate::Workspace;
 
 /// Identifies clients. Calls may block.
@@ -121,6 +122,9 @@ pub struct WorkspaceRequest {
     pub client: Option<u128>,
     /// The [`Fork::id`] of its last session, if it has had one.
     pub previous_id: Option<[u8; 16]>,
+    /// What it caches of the result.
+    #[doc(hidden)]
+    pub cache: ClientCache,
 }
 
 /// The files of a session that does not show the live view of its token.

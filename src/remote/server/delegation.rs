@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use nexus_kernel::fs::{Attr, DirEntry};
 use nexus_kernel::model::FileKind;
+use nexus_kernel::vfs::CachePolicy;
 use nexus_kernel::{Clock, Error, FileId, FileSystem, RequestContext, Result, SystemClock};
 use parking_lot::Mutex;
 
@@ -101,6 +102,10 @@ impl Delegation {
     /// Describes files and lists directories, breadth first.
     pub fn describe(&self, files: &Files, request: &pb::Describe) -> Result<pb::Reply> {
         let first = files.resolve(*request.files.first().ok_or(Error::Invalid)?)?;
+        // Such an id stands for a held file by now. The client leaves its calls to the server.
+        if files.is_of_run() && files.fs().cache().policy(first) == CachePolicy::UNCACHED {
+            return Err(Error::NotSupported);
+        }
         let attr = files.fs().getattr(ROOT, first, None)?;
         let mut walk = Walk {
             files,
@@ -170,12 +175,20 @@ impl Walk<'_> {
         let parent = entries.iter().find(|entry| entry.name == "..").map(|entry| entry.node);
         let parent = parent.filter(|_| dir != self.files.export.root).unwrap_or(dir);
         entries.retain(|entry| entry.name != "." && entry.name != "..");
-        if entries.len() as u64 != size && !self.hides_only_ruled_names(dir, &entries)? {
+        // An entry that a layer adds can make up for a hidden one.
+        let may_hide = entries.len() as u64 != size || entries.iter().any(|entry| !self.is_in_branch(entry.node));
+        if may_hide && !self.hides_only_ruled_names(dir, &entries)? {
             return Ok(0);
         }
         let to_client = |file| self.files.zones.to_client(file);
         let mut listing = pb::Listing { dir: to_client(dir)?, parent: to_client(parent)?, entries: Vec::new() };
         for DirEntry { node, kind, name, attr, .. } in entries {
+            // A lookup of a substitute would count as the client's attempt to read the secret.
+            if !self.is_in_branch(node) && attr.is_none() {
+                let file = self.files.zones.to_client(node)?;
+                listing.entries.push(pb::DirEntry { cookie: 0, file, kind: kind.mode_bits(), name });
+                continue;
+            }
             // A zone or bucket may be shown in its place, which the client then looks up on the server.
             let found = attr.map_or_else(|| fs.lookup(ROOT, dir, &name), Ok);
             let node = found.as_ref().map_or(node, |attr| attr.node);

@@ -11,6 +11,7 @@ use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result, ZoneIndex}
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::client_cache::ClientCache;
 use super::delegation::Delegation;
 use super::outbox::Outbox;
 use super::zones::{SavedZones, ZoneMap};
@@ -65,6 +66,8 @@ pub struct Scope {
     client: Option<[u8; 16]>,
     #[serde(skip)]
     previous_id: Option<[u8; 16]>,
+    #[serde(skip)]
+    cache: ClientCache,
 }
 
 impl Scope {
@@ -75,7 +78,15 @@ impl Scope {
         let workspace = (!snapshot.is_empty()).then_some(Workspace::Snapshot(snapshot)).or(branch);
         let client = <[u8; 16]>::try_from(&*client).ok();
         let previous_id = <[u8; 16]>::try_from(&*id).ok();
-        Scope { subdir, read_only: hello.read_only, workspace, confinement: confinement.to_vec(), client, previous_id }
+        Scope {
+            subdir,
+            read_only: hello.read_only,
+            workspace,
+            confinement: confinement.to_vec(),
+            client,
+            previous_id,
+            cache: ClientCache::default(),
+        }
     }
 
     /// Returns the files that a client with this scope gets.
@@ -87,6 +98,7 @@ impl Scope {
             confinement: self.confinement.clone(),
             client: self.client.map(u128::from_be_bytes),
             previous_id: self.previous_id,
+            cache: self.cache.clone(),
         };
         let opened = login.export_workspace(&request)?;
         if request.client.is_some() && opened.as_ref().is_none_or(|opened| opened.delegator.is_none()) {
@@ -130,9 +142,16 @@ pub struct Access {
 }
 
 impl Files {
-    pub fn new(opened: WorkspaceExport, run: [u8; 16], hello: &pb::Hello, max_handles: usize) -> Result<Files> {
+    pub fn new(
+        opened: WorkspaceExport,
+        scope: Scope,
+        run: [u8; 16],
+        hello: &pb::Hello,
+        max_handles: usize,
+    ) -> Result<Files> {
         let WorkspaceExport { export, fork, delegator, check } = opened;
         let outbox = Arc::new(Mutex::new(Outbox::new(hello.moves)));
+        scope.cache.connect(&outbox, delegator.is_some());
         let zones = ZoneMap::new(export.volume.clone(), export.root, run, &hello.zones, outbox.clone());
         let files = Files {
             zones: zones.of_fork(fork.as_ref().map(|fork| fork.id)),
@@ -140,7 +159,7 @@ impl Files {
             handles: Mutex::default(),
             max_handles,
             owner_key: super::random().map_err(|error| Error::from_io("start a session", &error))?,
-            scope: Scope::of(hello),
+            scope,
             fork,
             delegation: delegator.map(|delegator| Delegation::new(delegator, false)),
             observer: None,
@@ -229,6 +248,7 @@ impl Files {
             return Err(Error::Stale);
         }
         let outbox = Arc::new(Mutex::new(Outbox::new(saved.moves)));
+        saved.scope.cache.connect(&outbox, delegator.is_some());
         let zones = ZoneMap::new(export.volume.clone(), export.root, saved.zones.run, &[], outbox.clone());
         let files = Files {
             zones: zones.of_fork(fork.as_ref().map(|fork| fork.id)).restore(&saved.zones),

@@ -14,6 +14,7 @@
 //! ```
 
 mod backend;
+mod client_cache;
 mod connection;
 mod delegation;
 mod execute;
@@ -48,6 +49,7 @@ use crate::tls::Identity;
 pub use backend::{
     Backend, Delegator, Export, FileRights, Fork, Login, Observer, Refusal, WorkspaceExport, WorkspaceRequest,
 };
+pub use client_cache::ClientCache;
 use connection::Connection;
 use quota::{Quota, Ticket};
 pub use saved::SavedSession;

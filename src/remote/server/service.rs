@@ -98,13 +98,15 @@ pub fn start(
     let refusal = || Status::resource_exhausted(server.session_quota.explain(login.principal(), "sessions"));
     let quota = server.session_quota.take(login.principal());
     let quota = quota.or_else(|| server.evict_session(login.principal())).ok_or_else(refusal)?;
-    let export = Scope::of(hello).open(&*login).map_err(status_of)?;
+    let scope = Scope::of(hello);
+    let export = scope.open(&*login).map_err(status_of)?;
     let expected = hello.workspace.as_ref().map(|workspace| &workspace.id).filter(|id| !id.is_empty());
     if expected.is_some_and(|id| export.fork.as_ref().is_none_or(|fork| fork.id != **id)) {
         return Err(Status::permission_denied("the client's branch or snapshot has been replaced by another"));
     }
     let unavailable = |error: &dyn std::fmt::Display| Status::unavailable(error.to_string());
-    let files = Files::new(export, server.run, hello, server.limits.handles).map_err(|error| unavailable(&error))?;
+    let files =
+        Files::new(export, scope, server.run, hello, server.limits.handles).map_err(|error| unavailable(&error))?;
     if files.is_empty_substitute(hello) {
         let principal = login.principal();
         return Err(unavailable(&format!(

@@ -11,6 +11,7 @@ use nexus_kernel::{Error, FileId, FileSystem, Result};
 
 use super::git_guard::GitPlace;
 use super::quota::QuotaLayer;
+pub use super::quota::Room;
 use super::viewpoint::{Place, Viewpoint};
 use super::{View, ViewSession};
 use crate::api::Holding;

@@ -140,8 +140,16 @@ impl View {
     #[doc(hidden)]
     pub fn holding(&self) -> Result<crate::api::Holding> {
         let viewpoint = self.session.viewpoint()?;
-        let limits = viewpoint.policy.agents.first().and_then(|agent| agent.record.run.as_ref()?.limits.as_ref());
-        Ok(limits.map(|limits| limits.holding.clone()).unwrap_or_default())
+        let limits = match &self.session.task {
+            Some(task) => task.limits.last(),
+            None => viewpoint.policy.agents.first().and_then(|agent| agent.record.run.as_ref()?.limits.as_ref()),
+        };
+        let mut holding = limits.map(|limits| limits.holding.clone()).unwrap_or_default();
+        // A mask shows a part of its file, which the run above this one may hide.
+        if viewpoint.policy.rules.is_nested {
+            holding.masked.clear();
+        }
+        Ok(holding)
     }
 
     /// The file system below the view must be a handle of this author's, from

@@ -33,10 +33,40 @@ impl Layer for QuotaLayer {
     }
 }
 
+type Limit = Arc<dyn Fn() -> u64 + Send + Sync>;
+
+/// Limits files that lie outside the volume to the room that one of its directories has left.
+pub struct Room {
+    limit_bytes: Limit,
+    ledger: Arc<Mutex<Ledger>>,
+}
+
+impl Room {
+    pub fn of(fs: Arc<dyn FileSystem>, dir: FileId) -> Room {
+        let available = move || fs.statfs(&RequestContext::ROOT, dir).map_or(0, |stats| stats.available_bytes);
+        Room { limit_bytes: Arc::new(available), ledger: Arc::default() }
+    }
+
+    /// Has what is added to `fs` count.
+    pub fn wrap(&self, fs: Arc<dyn FileSystem>) -> Arc<dyn FileSystem> {
+        let limit_bytes = self.limit_bytes.clone();
+        Arc::new(RunQuota { limit_bytes, ledger: self.ledger.clone(), ..RunQuota::new(fs, 0) })
+    }
+
+    /// Starts to count anew. No call may be in flight.
+    pub fn reset(&self, used_bytes: u64) {
+        *self.ledger.lock() = Ledger { used_bytes, ..Ledger::default() };
+    }
+
+    pub fn available_bytes(&self) -> u64 {
+        (self.limit_bytes)().saturating_sub(self.ledger.lock().used_bytes)
+    }
+}
+
 /// A file system that fails with EDQUOT when a call could take the run beyond its limit.
 pub(super) struct RunQuota {
     inner: Arc<dyn FileSystem>,
-    limit_bytes: u64,
+    limit_bytes: Limit,
     ledger: Arc<Mutex<Ledger>>,
     /// Growth is measured around a call, so calls on one file must not overlap.
     file_locks: [Mutex<()>; FILE_LOCKS],
@@ -88,12 +118,14 @@ impl Drop for Reservation<'_> {
 
 impl RunQuota {
     pub fn new(inner: Arc<dyn FileSystem>, limit_bytes: u64) -> RunQuota {
+        let limit_bytes = Arc::new(move || limit_bytes);
         RunQuota { inner, limit_bytes, ledger: Arc::default(), file_locks: [const { Mutex::new(()) }; FILE_LOCKS] }
     }
 
     fn reserve(&self, bytes: u64) -> Result<Reservation<'_>> {
+        let limit_bytes = (self.limit_bytes)();
         let mut ledger = self.ledger.lock();
-        if bytes > self.limit_bytes.saturating_sub(ledger.used_bytes) {
+        if bytes > limit_bytes.saturating_sub(ledger.used_bytes) {
             return Err(Error::QuotaExceeded);
         }
         ledger.used_bytes += bytes;
@@ -249,6 +281,6 @@ impl FileSystem for RunQuota {
     }
 
     fn statfs(&self, ctx: &RequestContext, file: FileId) -> Result<FsStats> {
-        Ok(self.inner.statfs(ctx, file)?.limited_to(self.limit_bytes, self.ledger.lock().used_bytes))
+        Ok(self.inner.statfs(ctx, file)?.limited_to((self.limit_bytes)(), self.ledger.lock().used_bytes))
     }
 }

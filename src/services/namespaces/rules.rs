@@ -89,6 +89,8 @@ pub struct Rules {
     protects_git: bool,
     /// Some limits protect git without holding.
     pub(super) refuses_git: bool,
+    /// Several limits have rules that are not firm.
+    pub(super) is_nested: bool,
 }
 
 /// A pattern that a name has advanced.
@@ -148,12 +150,13 @@ impl Rules {
     pub fn of(all: &[&Limits]) -> Result<Rules> {
         let mut rules: Vec<_> = all.iter().flat_map(|limits| &limits.rules).cloned().collect();
         // An exception must not reach the rules of other limits, such as those of the agent that has started this one.
-        if all.iter().filter(|limits| limits.rules.iter().any(|rule| !rule.role.is_firm())).count() > 1 {
+        let is_nested = all.iter().filter(|limits| limits.rules.iter().any(|rule| !rule.role.is_firm())).count() > 1;
+        if is_nested {
             for rule in rules.iter_mut().filter(|rule| matches!(rule.role, RuleRole::Lifted | RuleRole::Uninspected)) {
                 rule.role = RuleRole::Dropped;
             }
         }
-        let mut compiled = Rules::compile(&rules)?;
+        let mut compiled = Rules { is_nested, ..Rules::compile(&rules)? };
         for limits in all {
             limits.check_known()?;
             compiled.protects_git |= limits.protects_git;

@@ -5,6 +5,7 @@ use nexus_client::find::is_unknown_request;
 use nexus_control::{PathSample, SnapshotRequest, UnmergedStatus, calls};
 use serde_json::json;
 
+use crate::commands::undo::accept::holding_runs;
 use crate::exit::CommandResult;
 use crate::output::{check_status, count, warn};
 use crate::progress::Progress;
@@ -41,6 +42,7 @@ pub fn run(args: &RmArgs) -> CommandResult {
     let excludes_file =
         |name: &String| (name.clone(), excludes::for_directory(&volume, || branch_directory(&volume, name)));
     let excludes_files = names.iter().map(excludes_file).collect();
+    let holding: Vec<_> = names.iter().flat_map(|name| holding_runs(&volume, name)).collect();
     let call = calls::discard_branches(names.clone(), args.if_merged, excludes_files);
     let (removed, unmerged) = match Progress::during("removing", || volume.call(call)) {
         Ok(calls::Discarded { removed, unmerged }) => (removed, unmerged),
@@ -55,7 +57,13 @@ pub fn run(args: &RmArgs) -> CommandResult {
     let lines: Vec<_> = names.iter().map(|name| format!("removed branch {name}")).collect();
     args.common.format.print(&lines, &json!({ "removed": names, "unmerged": unmerged }))?;
     unmerged.iter().for_each(|status| warn_of_unmerged(status, removed));
-    if !removed {
+    if removed {
+        for run in holding {
+            warn(&format!(
+                "run {run} holds changes that no merge has taken. While that run is kept, `nexus-fuse accept --run {run}` applies them"
+            ));
+        }
+    } else {
         if unmerged.iter().any(|status| status.refs.count > 0) {
             warn("`merge --commits` copies git branches: to keep a stash or a tag, put a git branch on it first");
         }

@@ -23,7 +23,7 @@ use patch::{Color, PatchPrinter};
 use serde_json::json;
 
 use super::runs::{RunName, Selected, explain_old_daemon, select};
-use super::undo::accept::{held_by, warn_of_held};
+use super::undo::accept::{held_by, notes_of_held};
 use super::undo::timeline::explain_no_steps;
 use crate::exit::CommandResult;
 use crate::output::{count, warn};
@@ -180,7 +180,7 @@ pub fn run(args: &DiffArgs) -> CommandResult {
         };
         progress.follow(|| ask_for_report(&volume, request, print))
     };
-    let report = match ask(detail) {
+    let mut report = match ask(detail) {
         Err(error) if args.step.is_some() => return Err(explain_no_steps(error)),
         Err(error) if matches!(subject, Subject::Runs(_)) => return Err(explain_old_daemon(error)),
         Err(error) if is_unknown_request(&error) => {
@@ -191,7 +191,7 @@ pub fn run(args: &DiffArgs) -> CommandResult {
     };
     printer.finish()?;
     if let Subject::Named { from, to: None } = &subject {
-        warn_of_held(&volume, &from.name);
+        report.notes.extend(notes_of_held(&volume, &from.name));
     }
     InnerZones::below(&volume, &directory).near(&selection.paths).warn_not_compared();
     if format.json {

@@ -10,6 +10,7 @@ use nexus_kernel::util::text::printable;
 use serde_json::json;
 
 use super::diff::summary::name_status;
+use super::undo::accept::notes_of_held;
 use crate::exit::CommandResult;
 use crate::output::{check_status, count, shell_word, warn};
 use crate::progress::Progress;
@@ -83,6 +84,9 @@ pub fn run(args: &MergeArgs) -> CommandResult {
         why.into_iter().for_each(|why| warn(&format!("taking {} as it is, although {why}", args.name)));
     }
     if args.commits {
+        for note in notes_of_held(&volume, &args.name) {
+            warn(&note);
+        }
         return commits::run(&volume, &args.name, args.dry_run, args.common.format);
     }
     write_back_mappings(&volume);
@@ -95,7 +99,8 @@ pub fn run(args: &MergeArgs) -> CommandResult {
         false => SnapshotRequest::Merge { name, selection, prefer, dry_run, again },
     };
     let report = Progress::during("merging", || ask_for_report(&volume, request, |_| Ok(())));
-    let report = report.map_err(|error| explain_unknown(error, "--markers"))?;
+    let mut report = report.map_err(|error| explain_unknown(error, "--markers"))?;
+    report.notes.extend(notes_of_held(&volume, &args.name));
     let ChangeReport { changes, conflicts, resolved, left_out, marked, conflict_lines, undo, notes, .. } = &report;
     if args.common.format.json {
         let json = json!({
@@ -113,7 +118,6 @@ pub fn run(args: &MergeArgs) -> CommandResult {
             conflicts.is_empty() && !args.dry_run && !changes.is_empty(),
         );
     }
-    super::undo::accept::warn_of_held(&volume, &args.name);
     Ok(check_status(conflicts.is_empty() && marked.is_empty()))
 }
 

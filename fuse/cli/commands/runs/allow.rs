@@ -1,22 +1,24 @@
 //! `nexus-fuse allow`: grants more to a running sandbox, and to the later runs of its project.
 
 use std::num::NonZeroU16;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
+use nexus_client::connect::server_flags;
 use nexus_client::find;
-use nexus_control::{PortGrant, RunRequest, RunState};
+use nexus_control::{PortGrant, RawPath, RunRequest, RunState};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_run::Located;
+use nexus_run::detached::{self, Description};
 use nexus_run::rules::HostRule;
 use nexus_run::saved::{GrantFile, Grants};
 use serde_json::json;
 
 use super::{RunName, explain_old_daemon, status};
 use crate::exit::CommandResult;
-use crate::output::{Format, field, print_line, print_lines};
+use crate::output::{Format, field, print_line, print_lines, warn};
 
 /// Grant a running sandbox further hosts, ports or files
 #[derive(Args, Debug, Clone)]
@@ -25,6 +27,7 @@ Examples:
   nexus-fuse allow 7 docs.rs
   nexus-fuse allow box @npm db.example.com:5432
   nexus-fuse allow 7 --publish 8000 --allow-local 5432 --save
+  nexus-fuse allow /app --server hub docs.rs --save
   nexus-fuse allow . --list
   nexus-fuse allow . --forget --publish 8000
 
@@ -78,56 +81,102 @@ impl FromStr for Grantee {
 /// Runs `allow`.
 pub fn allow(args: &AllowArgs) -> CommandResult {
     let AllowArgs { hosts, allow_local, publish, lift, .. } = args.clone();
-    let lift = lift.iter().map(|rule| nexus_run::resolve_lift(rule)).collect();
-    let grants = Grants { allow_host: hosts, allow_local, publish, lift };
+    let mut grants = Grants { allow_host: hosts, allow_local, publish, lift };
     let is_about_saved = args.save || args.forget || args.list;
-    match &args.run {
-        Grantee::Run(name) if !is_about_saved => grant(&name.locate([])?, &grants),
-        Grantee::Run(name) => {
-            let located = name.locate([])?;
-            let run = status(&located)?;
-            if run.from_root || located.volume.is_on_server() || !run.directory.0.is_absolute() {
-                return Err(error!(
-                    Unsupported,
-                    "run {} has no project on this machine to save grants for", run.number
-                )
-                .hint("put the flags into a preset or profile"));
-            }
-            let exit_code = manage_saved(args, &run.directory.0, &grants)?;
-            if args.save && run.state == RunState::Running {
-                return grant(&located, &grants);
-            }
-            Ok(exit_code)
-        }
+    let name = match &args.run {
+        Grantee::Run(name) => name,
         Grantee::Project(_) if !is_about_saved => {
-            Err(error!(InvalidInput, "a path needs --save, --forget or --list")
-                .hint("`nexus-fuse runs` lists the runs"))
+            return Err(error!(InvalidInput, "a path needs --save, --forget or --list")
+                .hint("`nexus-fuse runs` lists the runs"));
         }
-        Grantee::Project(typed) => {
-            let project = match typed.join(".").canonicalize() {
-                // The grants of a deleted project can still be removed.
-                Err(_) if !args.save => std::path::absolute(typed)?.components().collect(),
-                found => found.with_context(|| format!("cannot access {}", typed.display()))?,
-            };
-            manage_saved(args, &project, &grants)
+        Grantee::Project(typed) => return manage_saved(args, &Project::at(typed, args.save)?, grants),
+    };
+    if let RunName::Sandbox(name) = name
+        && let Description { run: None, running, place } = detached::describe(name)?
+        && let Some(RawPath(path)) = place.project_on_server
+    {
+        let limit = format!("the sandbox {name} is in a workspace, where nothing can be granted while it runs");
+        if !is_about_saved {
+            return Err(error!(Unsupported, "{limit}").hint("add --save, and start it again"));
+        }
+        if args.save && running {
+            warn(&format!("{limit}: start it again"));
+        }
+        return manage_saved(args, &Project { servers: place.server, path }, grants);
+    }
+    let located = name.locate([])?;
+    let run = status(&located)?;
+    let is_on_server = located.volume.is_on_server();
+    let project = Project { servers: is_on_server.then(servers).transpose()?, path: run.directory.0 };
+    if is_about_saved {
+        if run.from_root != is_on_server || !project.path.is_absolute() {
+            return Err(error!(Unsupported, "run {} has no project on this machine to save grants for", run.number)
+                .hint("save them on the machine that runs the command, with the same --server"));
+        }
+        let exit_code = manage_saved(args, &project, grants.clone())?;
+        if !args.save || run.state != RunState::Running {
+            return Ok(exit_code);
+        }
+    }
+    project.resolve(&mut grants);
+    grant(&located, &grants)
+}
+
+struct Project {
+    /// The addresses of its server, if it is on one. Its path then starts at the root of the volume.
+    servers: Option<String>,
+    path: PathBuf,
+}
+
+impl Project {
+    fn at(typed: &Path, must_exist: bool) -> CodedResult<Project> {
+        // As for `run`, only the flag counts.
+        if !server_flags().server.is_empty() {
+            if !typed.is_absolute() || typed.components().any(|part| part == Component::ParentDir) {
+                return Err(error!(InvalidInput, "with --server, give the project's path on the server, such as /app"));
+            }
+            return Ok(Project { servers: Some(servers()?), path: typed.components().collect() });
+        }
+        let path = match typed.join(".").canonicalize() {
+            // The grants of a deleted project can still be removed.
+            Err(_) if !must_exist => std::path::absolute(typed)?.components().collect(),
+            found => found.with_context(|| format!("cannot access {}", typed.display()))?,
+        };
+        Ok(Project { servers: None, path })
+    }
+
+    /// Gives the lifted files their absolute paths.
+    fn resolve(&self, grants: &mut Grants) {
+        if self.servers.is_some() {
+            grants.resolve_in(&self.path);
+        } else {
+            grants.lift = grants.lift.iter().map(|rule| nexus_run::resolve_lift(rule)).collect();
         }
     }
 }
 
-fn manage_saved(args: &AllowArgs, project: &Path, grants: &Grants) -> CommandResult {
+fn servers() -> CodedResult<String> {
+    Ok(server_flags().addresses()?.join(","))
+}
+
+fn manage_saved(args: &AllowArgs, project: &Project, mut grants: Grants) -> CommandResult {
+    project.resolve(&mut grants);
     // There, the file would go to the sandbox's own home directory, which no later run reads.
     if std::env::var_os(nexus_run::SANDBOX_VARIABLE).is_some() {
         return Err(error!(PermissionDenied, "saved grants are out of reach in a sandbox").hint("run this outside"));
     }
-    let file = GrantFile::of(project)
-        .ok_or_else(|| error!(NotFound, "there is no home directory for saved grants").hint("set HOME"))?;
-    let project = project.display().to_string();
+    let file = match &project.servers {
+        Some(servers) => GrantFile::of_server(servers, &project.path),
+        None => GrantFile::of(&project.path),
+    };
+    let file = file.ok_or_else(|| error!(NotFound, "there is no home directory for saved grants").hint("set HOME"))?;
+    let project = project.path.display().to_string();
     if args.save {
-        file.add(grants)?;
+        file.add(&grants)?;
         return print_line(&format!("later runs in {project} get {}", grants.flags().join(" ")));
     }
     if args.forget {
-        file.remove(grants)?;
+        file.remove(&grants)?;
         return print_line(&format!("later runs in {project} no longer get {}", grants.flags().join(" ")));
     }
     let saved = file.read()?;

@@ -117,16 +117,18 @@ fn describe(outcome: &HeldOutcome) -> String {
     line
 }
 
-/// Names the runs on a branch that hold changes, which its diff and its merge leave out.
-pub fn warn_of_held(volume: &Volume, branch: &str) {
-    // A server holds none, and would log the request of a client that is no admin as denied.
-    if volume.is_on_server() {
-        return;
-    }
+/// The runs on a branch that hold changes.
+pub fn holding_runs(volume: &Volume, branch: &str) -> BTreeSet<u64> {
     let held = volume.call(calls::accept(HeldBy::Branch(branch.to_owned()), Vec::new(), Decision::Discard, true));
-    for run in BTreeSet::from_iter(held.unwrap_or_default().iter().map(|outcome| outcome.run)) {
-        warn(&format!(
+    held.unwrap_or_default().iter().map(|outcome| outcome.run).collect()
+}
+
+/// Names the runs on a branch that hold changes, which its diff and its merge leave out.
+pub fn notes_of_held(volume: &Volume, branch: &str) -> Vec<String> {
+    let note = |run| {
+        format!(
             "left out what run {run} holds: see `nexus-fuse diff --held --run {run}`, and `nexus-fuse accept --run {run}`"
-        ));
-    }
+        )
+    };
+    holding_runs(volume, branch).into_iter().map(note).collect()
 }

@@ -18,7 +18,7 @@ use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result};
 use nexus_services::holding::{Effect, PathRules, ViewGuard};
 use parking_lot::{Mutex, ReentrantMutexGuard, RwLock};
 
-use super::overlay::{Cover, Overlay, is_held_file};
+use super::overlay::{Cover, Overlay, OverlayChange, is_held_file};
 use super::path_fs::{CTX, Stream};
 use crate::disk::{split, unless_absent};
 
@@ -107,6 +107,7 @@ impl HoldingFs {
             dropped.extend(redirects.files.remove(&oldest));
         }
         drop(redirects);
+        self.overlay.tell_client(OverlayChange::ByRun);
         dropped.into_iter().for_each(|file| self.forget(file, 1));
     }
 
@@ -175,6 +176,11 @@ impl HoldingFs {
             if total_bytes > MAX_HOLE_BYTES {
                 return Err(Error::FileTooLarge);
             }
+            if total_bytes > *hole_bytes
+                && self.overlay.room.as_ref().is_some_and(|room| total_bytes > room.available_bytes())
+            {
+                return Err(Error::QuotaExceeded);
+            }
             *hole_bytes = total_bytes;
         }
         Ok(())
@@ -182,6 +188,9 @@ impl HoldingFs {
 
     /// Checks and logs a change of the overlay.
     fn admit(&self, thread: u32, rules: &PathRules, op: &str) -> Result<()> {
+        if self.overlay.project.origin.client.as_ref().is_some_and(|client| client.is_read_only) {
+            return Err(Error::ReadOnly);
+        }
         if rules.on_write() == Effect::Refused {
             self.guard().record_denial(rules, op);
             return Err(Error::AccessDenied);

@@ -11,7 +11,7 @@ use nexus_services::holding::{Effect, PathRules};
 use super::HoldingFs;
 use crate::disk::{OwnerAccess, unless_absent};
 use crate::held::change::{Original, Version};
-use crate::held::overlay::{Cover, is_held_file};
+use crate::held::overlay::{Cover, OverlayChange, is_held_file};
 use crate::held::path_fs::{CTX, Stream, list_names};
 
 /// The most levels of directories that are moved by copying.
@@ -62,12 +62,12 @@ impl HoldingFs {
         match self.overlay.cover(at.dir, &at.rules)? {
             Cover::Real => in_view(),
             Cover::Withheld => {
-                self.guard().record_denial(&at.rules, "lookup");
+                self.overlay.note_withheld(&at.rules, "lookup");
                 Err(Error::NotFound)
             }
             Cover::Claimed(claim) => {
                 if claim.substitute_of.is_some() && claim.original == Original::Secret {
-                    self.guard().record_denial(&at.rules, "substituted");
+                    self.overlay.note_withheld(&at.rules, "substituted");
                 }
                 self.overlay.counted.lookup(ctx, self.overlay.files.root, claim.slot.as_bytes())
             }
@@ -115,6 +115,7 @@ impl HoldingFs {
             && self.overlay.project.real.child(at.dir, at.name)?.is_some_and(|real| real.attr.inode.is_dir());
         if is_removed_directory {
             self.overlay.claims.write().remove(&path)?;
+            self.overlay.tell_client(OverlayChange::ByRun);
         }
         Ok(is_removed_directory)
     }

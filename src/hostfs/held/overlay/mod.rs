@@ -4,7 +4,7 @@ pub mod claims;
 mod load;
 mod secrets;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,7 +15,7 @@ use nexus_history::rules::path::{below, file_name, join, names};
 use nexus_kernel::vfs::{AttachedFileSystems, Handle, Invalidation, Resolved};
 use nexus_kernel::{Error, FileId, FileSystem, Ino, Result, ZoneIndex};
 use nexus_services::TrackedFiles;
-use nexus_services::holding::{Effect, PathRules, ViewGuard};
+use nexus_services::holding::{Effect, PathRules, Room, ViewGuard};
 use parking_lot::{Condvar, Mutex, ReentrantMutex, ReentrantMutexGuard, RwLock};
 
 use self::claims::{Claim, Claims, FILES};
@@ -35,6 +35,7 @@ const INDEXES: std::ops::Range<u16> = 0xFE00..0xFF00;
 /// The number of indexes of attached file systems below those.
 const INDEXES_BELOW: usize = 0x3E00;
 const WRITER_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_WITHHELD: usize = 100;
 pub const SCRATCH: &str = "scratch";
 
 /// Whether an id of a view is that of a file in its overlay.
@@ -43,6 +44,15 @@ pub fn is_held_file(file: FileId) -> bool {
 }
 
 pub type Listener = Box<dyn Fn(&Invalidation<'_>) + Send + Sync>;
+
+/// Why names of a run lead to other files than the client of a server would expect.
+#[derive(Clone, Copy)]
+pub enum OverlayChange {
+    /// The call in progress has moved a name into or out of the overlay.
+    ByRun,
+    /// The overlay has been made anew.
+    Renewed,
+}
 
 /// The real files of a run, and its rules.
 pub struct Project {
@@ -58,6 +68,8 @@ pub struct Overlay {
     pub files: PathFs,
     /// The same under the run's quota.
     pub counted: Arc<dyn FileSystem>,
+    /// A client must not get around the quota of its branch or project.
+    pub room: Option<Room>,
     host_fs: Arc<HostFs>,
     pub claims: RwLock<Claims>,
     pub secrets: Mutex<Secrets>,
@@ -71,6 +83,11 @@ pub struct Overlay {
     /// When the run last changed a held file of a working tree, as a checkout does.
     pub work_tree_changed: Mutex<Option<Instant>>,
     pub listener: OnceLock<Listener>,
+    pub client_listener: OnceLock<Box<dyn Fn(OverlayChange) + Send + Sync>>,
+    /// Whether safe changes are applied.
+    pub may_apply: AtomicBool,
+    /// The secrets that the run has looked for.
+    pub withheld: Mutex<BTreeSet<Vec<u8>>>,
 }
 
 /// What a name in a real directory leads to.
@@ -117,8 +134,15 @@ impl Overlay {
         attached.continue_after(INDEXES_BELOW + restarts % INDEXES.len());
         let root = attached.attach(FileId::ROOT, host_fs.clone())?;
         let table = project.guard.table(attached);
+        let mut counted = project.guard.with_quota(table.clone());
+        let mut room = None;
+        if project.origin.client.is_some() {
+            let dir = project.real.find(&project.origin.project())?.map_or(project.real.root, |dir| dir.id());
+            counted = room.insert(Room::of(project.real.fs.clone(), dir)).wrap(counted);
+        }
         Ok(Overlay {
-            counted: project.guard.with_quota(table.clone()),
+            counted,
+            room,
             files: PathFs::new(table, root),
             blobs: Blobs::of(home),
             project,
@@ -131,6 +155,9 @@ impl Overlay {
             has_ended: AtomicBool::new(false),
             work_tree_changed: Mutex::default(),
             listener: OnceLock::new(),
+            client_listener: OnceLock::new(),
+            may_apply: AtomicBool::new(true),
+            withheld: Mutex::default(),
         })
     }
 
@@ -267,6 +294,7 @@ impl Overlay {
             self.claims.write().insert(claim.clone())?;
         }
         let result = change(&claim);
+        self.tell_client(OverlayChange::ByRun);
         if is_new && result.is_err() || claim.base.is_none() && !self.has_content(&claim)? {
             self.claims.write().remove(bytes(&claim.path))?;
         }
@@ -310,8 +338,24 @@ impl Overlay {
         cached
     }
 
+    /// Logs that the run has got a substitute for a secret, or nothing.
+    pub fn note_withheld(&self, rules: &PathRules, op: &str) {
+        self.project.guard.record_denial(rules, op);
+        let mut withheld = self.withheld.lock();
+        if withheld.len() < MAX_WITHHELD {
+            withheld.insert(rules.path());
+        }
+    }
+
+    pub fn tell_client(&self, change: OverlayChange) {
+        if let Some(listener) = self.client_listener.get() {
+            listener(change);
+        }
+    }
+
     /// The caller must not have the lock, for which a call in one of these directories may be waiting.
     pub fn invalidate(&self, names: &[CachedName]) {
+        self.tell_client(OverlayChange::Renewed);
         let Some(listener) = self.listener.get() else { return };
         for CachedName { dir, name, file } in names {
             listener(&Invalidation::Entry { dir: *dir, name, previous: *file });

@@ -77,7 +77,12 @@ impl<'a> Review<'a> {
         let Review { project, changes, mut safe, .. } = self;
         safe.retain(|index| {
             changes.get(*index).is_some_and(|change| {
-                project.rules_at(change.path()).is_ok_and(|rules| rules.on_write() != Effect::Refused)
+                // A client chooses its own patterns, and must not get a link past those of its token.
+                let is_clients_link =
+                    project.origin.client.is_some() && change.result().is_some_and(Version::is_symlink);
+                project.rules_at(change.path()).is_ok_and(|rules| {
+                    rules.on_write() != Effect::Refused && !(is_clients_link && rules.leads_to_guarded())
+                })
             })
         });
         safe

@@ -135,7 +135,7 @@ impl Review<'_> {
     fn is_safe_url(&self, url: &str) -> bool {
         let origin = &self.project.origin;
         let typed = Path::new(url.strip_prefix("file://").unwrap_or(url));
-        if !typed.is_absolute() || url.contains('%') {
+        if !typed.is_absolute() || url.contains('%') || origin.client.is_some() {
             return is_network_url(url);
         }
         // Git stores `clone ../lib` as PROJECT/../lib.

@@ -24,7 +24,7 @@ use nexus_kernel::util::atomic_file::SyncScope;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-pub use self::origin::Origin;
+pub use self::origin::{ClientOrigin, Origin};
 pub use self::report::Report;
 pub use self::review::{Action, Outcome, Selection, Which};
 use super::blobs::Blobs;
@@ -129,6 +129,17 @@ impl HeldStore {
             store.is_read = true;
         }
         Ok(store)
+    }
+
+    /// Removes the records of some runs that have ended, with all that they hold.
+    pub fn remove_where(&self, is_chosen: impl Fn(&Origin) -> bool) -> Result<()> {
+        let mut store = self.lock()?;
+        for run in Vec::from_iter(store.records.keys().copied()) {
+            if !store.overlays.contains_key(&run) && is_chosen(&store.record(run)?.origin) {
+                store.remove(run)?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes the records of the runs that can no longer be undone, unless they hold anything.
@@ -245,6 +256,13 @@ impl Store {
         self.records.remove(&run);
         fs::remove_file(self.home(run).join(json::RECORD)).or_error()?;
         fs::remove_dir_all(self.home(run)).or_error()
+    }
+
+    /// The size of the files that are held where a run works, also of those that later runs have replaced.
+    fn held_bytes(&self, origin: &Origin) -> u64 {
+        let records = self.records.values().filter(|record| record.origin.is_like(origin));
+        let held = records.flat_map(|record| &record.changes).filter(|change| change.is_pending());
+        held.filter_map(|change| Some(change.result()?.blob()?.size_bytes)).sum()
     }
 
     /// The changes that wait for `accept` where a run works.

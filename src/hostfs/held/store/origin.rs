@@ -28,6 +28,8 @@ pub struct Origin {
     pub repository: Option<RawPath>,
     /// The branch that it works on.
     pub branch: Option<String>,
+    /// Set if it runs on another machine. Its paths here then start at the volume's root.
+    pub client: Option<ClientOrigin>,
     /// The paths outside its view at which a run may have prepared a repository.
     #[serde(skip)]
     pub untrusted: Vec<RawPath>,
@@ -39,6 +41,22 @@ pub struct Origin {
     pub unmasked: Vec<String>,
 }
 
+/// The client of a server that has a run.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClientOrigin {
+    /// In the live files, who has started the run. Only that principal's later runs see what it holds.
+    pub principal: Option<String>,
+    /// Tells its branch from a later one of that name.
+    pub branch_id: Option<u64>,
+    /// It gets substitutes, and can change nothing.
+    #[serde(skip)]
+    pub is_read_only: bool,
+    /// The number of its session, if it can have several in the life of one daemon.
+    #[serde(skip)]
+    pub session: Option<usize>,
+}
+
 impl Origin {
     /// Whether the runs work on the same files.
     pub(super) fn is_like(&self, other: &Origin) -> bool {
@@ -46,6 +64,18 @@ impl Origin {
             && self.top == other.top
             && self.birth_ns == other.birth_ns
             && self.branch == other.branch
+            && match (&self.client, &other.client) {
+                (Some(own), Some(other)) => own.principal == other.principal && own.branch_id == other.branch_id,
+                (own, other) => own.is_none() && other.is_none(),
+            }
+    }
+
+    /// An absolute path in a form that is the same for all mounts and clients of a volume.
+    pub(super) fn canonical(&self, absolute: &Path) -> PathBuf {
+        match (&self.in_volume, absolute.strip_prefix(&self.top.0)) {
+            (Some(RawPath(top)), Ok(rest)) => top.iter().chain(rest).collect(),
+            _ => absolute.to_owned(),
+        }
     }
 
     /// The project's path in the view.
@@ -64,7 +94,7 @@ impl Origin {
         absolute.strip_prefix(&self.directory.0).unwrap_or(&absolute).to_owned()
     }
 
-    fn inner(&self, absolute: &Path) -> Option<Vec<u8>> {
+    pub(super) fn inner(&self, absolute: &Path) -> Option<Vec<u8>> {
         if let Ok(rest) = absolute.strip_prefix(&self.top.0) {
             // The host has another directory at that path, or none.
             let holder = crate::disk::split(LINKED_GIT_DIR).0;
@@ -76,12 +106,16 @@ impl Origin {
     /// Where a path leads from a directory of the view, if that is in the view too. Only its start may have `..`, since a
     /// name before that could be a symbolic link.
     pub(crate) fn follow(&self, dir: &[u8], path: &[u8]) -> Option<Vec<u8>> {
-        if path.iter().any(u8::is_ascii_control) {
+        // A path of the client's machine leads elsewhere on the owner's.
+        if path.iter().any(u8::is_ascii_control) || self.client.is_some() && path.starts_with(b"/") {
             return None;
         }
         let mut absolute = self.absolute(dir);
         let mut parts = Path::new(OsStr::from_bytes(path)).components().peekable();
         while parts.next_if_eq(&Component::ParentDir).is_some() {
+            if self.client.is_some() && absolute == self.top.0 {
+                return None;
+            }
             absolute.pop();
         }
         absolute.extend(parts);

@@ -1,6 +1,7 @@
 //! What a run's owner is told about held changes, at its start and at its end.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 use nexus_history::rules::path::{ancestors, file_name};
 use nexus_kernel::Result;
@@ -18,6 +19,8 @@ pub struct Report {
     pub held_count: u64,
     /// Sentences for its summary.
     pub notices: Vec<String>,
+    /// The secrets that it has looked for, from its project.
+    pub withheld: Vec<PathBuf>,
 }
 
 /// The changes of earlier runs that a run does not see.
@@ -101,11 +104,16 @@ impl Store {
     ) -> Result<Report> {
         let changes = self.records.get(&origin.run).map_or(&[][..], |record| &record.changes);
         let held = names(origin, changes.iter().filter(|change| change.is_pending()));
-        let mut report = Report { held_count: held.len() as u64, notices: Vec::new() };
-        let flag = if origin.branch.is_some() { format!(" --run {}", origin.run) } else { String::new() };
+        let mut report = Report { held_count: held.len() as u64, ..Report::default() };
+        let place = if origin.client.is_some() { " on the server, or with --server" } else { "" };
+        let flag = if origin.branch.is_some() || origin.client.is_some() {
+            format!(" --run {}", origin.run)
+        } else {
+            String::new()
+        };
         if !held.is_empty() {
             report.notices.push(format!(
-                "held, and not in your project yet: {}. Review with `nexus-fuse diff --held{flag}`, and apply with `nexus-fuse accept{flag}`",
+                "held, and not in your project yet: {}. Review with `nexus-fuse diff --held{flag}`, and apply with `nexus-fuse accept{flag}`{place}",
                 first(held)
             ));
         }
@@ -117,6 +125,13 @@ impl Store {
             {
                 report.notices.push(format!("an unfinished {operation} is held: the next run can go on with it, and your own git after `nexus-fuse accept{flag}`"));
             }
+        }
+        let is_pointer =
+            |change: &Change| change.is_pending() && !change.is_removal() && file_name(change.path()) == b"gitdir";
+        if origin.client.is_some() && changes.iter().any(is_pointer) {
+            report.notices.push(
+                "a new worktree is held, because git has recorded the sandbox's paths in it. Later runs can use it, and your own git after `accept` and `git worktree repair PATH`".to_owned(),
+            );
         }
         // A run that has seen the earlier version, or has repeated it, has lost nothing of it.
         let continued = ChangeSet::new(changes.iter().filter(|change| change.state != State::Undone));

@@ -27,6 +27,8 @@ pub struct Selection<'a> {
     pub which: Which<'a>,
     /// Absolute paths. Without any, all.
     pub paths: &'a [PathBuf],
+    /// Whether the caller may know of a run's change at an absolute path.
+    pub is_allowed: &'a dyn Fn(&Origin, &Path) -> bool,
 }
 
 /// Whose changes are meant.
@@ -60,6 +62,8 @@ pub struct Outcome {
     pub run: u64,
     /// Its absolute path.
     pub path: PathBuf,
+    /// Whether that starts at the volume's root.
+    pub is_from_root: bool,
     /// The key, if it is a setting of git.
     pub key: Option<String>,
     /// What it does.
@@ -78,6 +82,7 @@ impl Outcome {
         Outcome {
             run: origin.run,
             path: origin.absolute(change.path()),
+            is_from_root: origin.client.is_some(),
             key: change.key().map(ToString::to_string),
             status,
             obstacle,
@@ -116,7 +121,11 @@ impl HeldStore {
     /// Returns what a part of a run has held, as [`HeldStore::diff`] does.
     pub fn diff_of_span(&self, run: u64, span: Span, paths: &[PathBuf]) -> Result<Diff> {
         let Span { since, until: Some(until) } = span else {
-            return self.diff(&Selection { which: Which::Run { run, since: span.since }, paths });
+            return self.diff(&Selection {
+                which: Which::Run { run, since: span.since },
+                paths,
+                is_allowed: &|_, _| true,
+            });
         };
         let mut store = self.lock()?;
         store.refresh(run)?;
@@ -147,7 +156,7 @@ impl HeldStore {
                     continue;
                 };
                 let real = store.open_real(&record.origin, action)?;
-                let mut applier = action.applier(&real);
+                let mut applier = action.applier(&real, &record.origin);
                 for (position, change) in of_run {
                     if change.state == State::Accepted || record.origin.branch.is_some() && is_operation(change) {
                         continue;
@@ -216,7 +225,7 @@ impl HeldStore {
             }
             if !accepted.is_empty() {
                 let real = store.open_real(origin, action)?;
-                let mut applier = action.applier(&real);
+                let mut applier = action.applier(&real, origin);
                 sort_for_applying(&mut accepted, |(reversed, _)| reversed);
                 for (mut reversed, change) in accepted {
                     let obstacle = applier.apply(&mut reversed, &store.blobs(run)).err();
@@ -248,8 +257,8 @@ impl HeldStore {
 }
 
 impl Action<'_> {
-    fn applier<'a>(&self, real: &'a PathFs) -> Applier<'a> {
-        let mut applier = Applier::new(real);
+    fn applier<'a>(&self, real: &'a PathFs, origin: &Origin) -> Applier<'a> {
+        let mut applier = Applier::new(real, origin);
         applier.force = self.force;
         applier.dry_run = self.dry_run;
         applier
@@ -299,7 +308,10 @@ impl Store {
                     change.adds_directory()
                         && selection.paths.iter().any(|path| path.starts_with(origin.absolute(change.path())))
                 };
-                if is_meant && (is_at(selection.paths, origin, change) || with_parents && is_parent()) {
+                if is_meant
+                    && (is_at(selection.paths, origin, change) || with_parents && is_parent())
+                    && (selection.is_allowed)(origin, &origin.absolute(change.path()))
+                {
                     indexes.insert(change.target(), index);
                 }
             }

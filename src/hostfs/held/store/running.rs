@@ -17,10 +17,10 @@ use nexus_services::holding::{Effect, Holder, ViewGuard};
 use super::report::{LeftOut, Report};
 use super::{HeldStore, Origin, Position, Record, Store, checkouts, is_stale_lock, json};
 use crate::held::apply::{Applier, sort_for_applying};
-use crate::held::change::{Change, ChangeSet, Original, State, bytes};
+use crate::held::change::{Change, ChangeSet, Original, State};
 use crate::held::config::is_config_path;
 use crate::held::layer::HoldingLayer;
-use crate::held::overlay::{CachedName, Loaded, Overlay, Project};
+use crate::held::overlay::{CachedName, Loaded, Overlay, OverlayChange, Project};
 use crate::held::repository::{Repository, Tips};
 use crate::held::safe::Review;
 use crate::held::safe::provenance::{HEAD, Provenance, Trust};
@@ -69,6 +69,20 @@ impl HeldStore {
         }
     }
 
+    /// Sets who is told when a client's cached view of a run is outdated.
+    pub fn set_client_listener(&self, run: u64, listener: impl Fn(OverlayChange) + Send + Sync + 'static) {
+        if let Some(overlay) = self.0.lock().overlays.get(&run) {
+            let _ = overlay.client_listener.set(Box::new(listener));
+        }
+    }
+
+    /// Keeps a run's overlay from applying anything further by itself.
+    pub fn stop_applying(&self, run: u64) {
+        if let Some(overlay) = self.0.lock().overlays.get(&run) {
+            overlay.may_apply.store(false, Ordering::SeqCst);
+        }
+    }
+
     /// Says, once, which changes of earlier runs a new one does not see.
     pub fn take_notices(&self, run: u64) -> Vec<String> {
         self.0.lock().notices.remove(&run).unwrap_or_default()
@@ -103,13 +117,14 @@ impl HeldStore {
                 printable(&overlay.project.origin.shown(&path))
             ));
         }
+        report.withheld = overlay.withheld.lock().iter().map(|path| overlay.project.origin.shown(path)).collect();
         Ok(Some(report))
     }
 
     /// Whether a run's patterns or git's guard apply at an absolute path, if it has an overlay.
     pub fn is_guarded(&self, run: u64, path: &RawPath) -> Option<bool> {
         let overlay = self.0.lock().overlays.get(&run).cloned()?;
-        let path = overlay.project.origin.follow(b"", bytes(path))?;
+        let path = overlay.project.origin.inner(&path.0)?;
         let rules = overlay.project.rules_at(&path).ok()?;
         // Lifting a configuration of git shows its credentials, and its changes are still held.
         let is_protected = rules.is_guarded() || rules.git().is_read_only();
@@ -161,12 +176,13 @@ impl Store {
     fn provenance_file(&self, origin: &Origin, repository: Option<&Repository>) -> PathBuf {
         let git_dir =
             repository.map_or_else(|| origin.directory.0.join(".git"), |found| origin.absolute(&found.common_dir));
-        self.provenance_of(&git_dir)
+        self.provenance_of(&origin.canonical(&git_dir))
     }
 
     /// Whether a run has had this repository inside its project, where nobody examines its commits.
     fn was_nested(&self, origin: &Origin, own_file: &Path) -> bool {
-        let mut above = origin.directory.0.ancestors().map(|dir| self.provenance_of(&dir.join(".git")));
+        let directory = origin.canonical(&origin.directory.0);
+        let mut above = directory.ancestors().map(|dir| self.provenance_of(&dir.join(".git")));
         above.any(|file| file != own_file && file.exists())
     }
 
@@ -185,16 +201,12 @@ impl Store {
         self.create(&self.blobs(run).dir)?;
         let provenance = self.examine_other_runs(&project, repository.as_ref(), &tips)?;
         let provenance_file = Some(RawPath(self.provenance_file(&origin, repository.as_ref())));
-        let new = Record {
-            origin,
-            checked_out: tips.get(HEAD).cloned(),
-            tips: Some(tips),
-            provenance_file,
-            ..Record::default()
-        };
+        let new = Record { origin, checked_out: tips.get(HEAD).cloned(), provenance_file, ..Record::default() };
         let record = self.records.entry(run).or_insert(new);
         record.overlay_count += 1;
-        let restarts = record.overlay_count - 1;
+        record.tips.get_or_insert(tips);
+        let session = project.origin.client.as_ref().and_then(|client| client.session);
+        let restarts = session.unwrap_or(record.overlay_count - 1);
         let overlay = Arc::new(Overlay::new(project, &self.home(run), restarts)?);
         overlay.secrets.lock().written = provenance.written;
         let left_out = self.fill(&overlay)?;
@@ -296,6 +308,9 @@ impl Store {
         }
         record.has_overlay = true;
         self.save(record)?;
+        if let Some(room) = &overlay.room {
+            room.reset(self.held_bytes(origin));
+        }
         Ok(left_out)
     }
 
@@ -357,7 +372,7 @@ impl Store {
         }
         let mut settled = Settled::default();
         // A run that has been fenced changes nothing any more.
-        if project.guard.check_open().is_ok() {
+        if project.guard.check_open().is_ok() && overlay.may_apply.load(Ordering::SeqCst) {
             let (repository, now) = read_tips(project).unwrap_or_default();
             let file = self.provenance_file(&project.origin, repository.as_ref());
             let stored: Provenance = json::read(&file)?.unwrap_or_default();
@@ -406,7 +421,7 @@ fn apply_safe(overlay: &Overlay, changes: &mut Vec<Change>, safe: &BTreeSet<usiz
         changes.iter_mut().enumerate().filter(|(index, _)| safe.contains(index)).map(|(_, change)| change).collect();
     let cached = overlay.cached_names(chosen.iter().map(|change| change.path()));
     sort_for_applying(&mut chosen, |change| change);
-    let mut applier = Applier::new(&project.real);
+    let mut applier = Applier::new(&project.real, &project.origin);
     for change in chosen {
         if applier.apply(change, &overlay.blobs).is_ok() {
             change.state = State::Accepted;

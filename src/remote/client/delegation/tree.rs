@@ -204,6 +204,7 @@ impl Tree {
         let answer = wire::attr_from_wire(reply.attr.as_ref()).ok().filter(|_| reply.error.is_none());
         let entry = answer.map(|attr| Entry { file: attr.node, kind: attr.inode.kind });
         match (&request.operation, entry) {
+            (Some(Operation::Write(_) | Operation::Setattr(_) | Operation::Open(_)), _) if !is_in_branch(file) => {}
             // A zone or skill below the branch can make directories appear in it.
             _ if !is_in_branch(file) => return false,
             _ if reply.error.is_some() => {}
