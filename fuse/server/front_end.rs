@@ -131,6 +131,12 @@ pub trait HistoryMounts: Send + Sync {
         Ok(())
     }
 
+    /// The files of a branch that are open for writing in its mounts and runs.
+    #[doc(hidden)]
+    fn written_files(&self, _branch: ZoneIndex) -> Vec<FileId> {
+        Vec::new()
+    }
+
     /// Calls `commit`, which changes files of `zone` through no mount, and keeps Linux's caches coherent with that.
     fn apply(
         &self,

@@ -26,6 +26,7 @@ use crate::clients::BranchClients;
 use crate::clients::fence::{self, NO_ANSWER, Records, TRY_AGAIN};
 use crate::clients::ids::Owner;
 use crate::clients::note::write_note;
+use crate::clients::open_files::Writer;
 use crate::clients::record::{Failure, Record, State};
 use crate::error::{Error, Result};
 use crate::names::subject;
@@ -174,7 +175,7 @@ pub struct ClientSession {
     clients: Arc<BranchClients>,
     branch: BranchId,
     index: ZoneIndex,
-    client: Option<u128>,
+    writer: Writer,
     /// The slot of each handle that is open for writing.
     slots: Mutex<HashMap<u64, usize>>,
 }
@@ -188,7 +189,7 @@ impl ClientSession {
     /// Calls `open`, which returns the file that it has opened for writing as `handle`.
     pub fn open(&self, handle: u64, open: &mut dyn FnMut() -> Option<FileId>) {
         let in_branch = || open().filter(|file| file.zone() == self.index).map(FileId::ino);
-        if let Some(slot) = self.clients.open_files.open(self.client, in_branch)
+        if let Some(slot) = self.clients.open_files.open(self.writer.clone(), in_branch)
             && let Some(replaced) = self.slots.lock().insert(handle, slot)
         {
             self.clients.open_files.close(replaced);
@@ -201,6 +202,13 @@ impl ClientSession {
         self.clients.open_files.supersede(|index, slot| {
             FileId::new(self.index, slot.ino) == file && !own.values().any(|own| *own == index)
         });
+    }
+
+    /// Records that a program was killed while it had a handle.
+    pub fn killed(&self, handle: u64) {
+        if let Some(slot) = self.slots.lock().get(&handle) {
+            self.clients.open_files.note_killed(*slot);
+        }
     }
 
     /// Records that a handle is closed.
@@ -265,7 +273,7 @@ impl Catalog {
     }
 
     fn lost_changes(&self, branch: BranchId) -> Option<String> {
-        let (_, Record { principal, failure, .. }) = self.clients_of(branch).records.abandoned().into_iter().next()?;
+        let Record { principal, failure, .. } = self.clients_of(branch).records.abandoned().into_values().next()?;
         Some(match failure {
             Some(Failure::Lost(reason)) => {
                 format!("changes of {principal} were lost after their calls had returned ({reason})")
@@ -308,22 +316,25 @@ impl Notes<'_> {
         })
     }
 
-    /// Follows a session that shows the directory `root`, if that is in a branch.
+    /// Follows a session that shows the directory `root`, if that is in a branch. The open files of a session
+    /// with a `principal` do not keep that one from merging.
     #[doc(hidden)]
-    pub fn client_session(&self, root: FileId, client: Option<u128>) -> Option<ClientSession> {
+    pub fn client_session(&self, root: FileId, client: Option<u128>, principal: Option<&str>) -> Option<ClientSession> {
         let branch = self.0.catalog.timeline_of(root).ok()?.branch?.0.id;
         let clients = self.0.catalog.clients_of(branch);
         if client.is_some() {
             // It opens again what it has not closed.
-            clients.open_files.supersede(|_, slot| slot.client == client);
+            clients.open_files.supersede(|_, slot| slot.writer.client == client);
         }
-        Some(ClientSession { clients, branch, index: root.zone(), client, slots: Mutex::default() })
+        let writer = Writer { client, principal: principal.map(Arc::from) };
+        Some(ClientSession { clients, branch, index: root.zone(), writer, slots: Mutex::default() })
     }
 
-    /// Names those of a branch's changes whose files a client has open for writing.
+    /// Names those of a branch's changes that may be half written.
     #[doc(hidden)]
-    pub fn open_files_warning(&self, name: &str, changes: &[PathChange]) -> Option<String> {
-        half_written::describe_open(&self.0.catalog, &self.0.find_branch(name).ok()?.0, changes)
+    pub fn open_files_warning(&self, name: &str, changes: &[PathChange]) -> Vec<String> {
+        let Ok((branch, ..)) = self.0.find_branch(name) else { return Vec::new() };
+        half_written::warnings(&self.0.catalog, &branch, changes)
     }
 
     /// Makes the changes fail that clients other than `except` have not sent yet. If such a client is still connected, it
@@ -351,7 +362,7 @@ impl Notes<'_> {
         let why = self.0.catalog.incompleteness(branch);
         let clients = self.0.catalog.clients_of(branch);
         clients.open_files.accept();
-        let removed = clients.records.abandoned().iter().try_for_each(|(client, _)| clients.records.remove(*client));
+        let removed = clients.records.abandoned().into_keys().try_for_each(|client| clients.records.remove(client));
         removed.map(|()| why).map_err(|error| self.0.catalog.error("accept the branch", error))
     }
 }

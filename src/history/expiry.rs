@@ -22,9 +22,20 @@ const MAX_KEPT: usize = 1024;
 const USED: &str = "used";
 const USED_INTERVAL_SEC: i64 = 600;
 /// How long before the expiry clients are warned.
-const WARNINGS: [(i64, &str); 2] = [(60, "a minute"), (15 * 60, "15 minutes")];
+const WARNINGS: [Notice; 2] = [Notice { sec: 60, text: "a minute" }, Notice { sec: 15 * 60, text: "15 minutes" }];
 /// Leaves room in a name for the mark of an expired branch.
 const MAX_STEM_BYTES: usize = 64;
+
+struct Notice {
+    sec: i64,
+    text: &'static str,
+}
+
+/// An expired branch that nobody has open.
+struct Unused {
+    id: u64,
+    until: i64,
+}
 
 impl Notes<'_> {
     fn now_sec(&self) -> i64 {
@@ -44,7 +55,7 @@ impl Notes<'_> {
     pub fn expiry_warning(&self, id: u64) -> Option<String> {
         let expires = self.branch_expiry(id)?;
         let left_sec = expires.saturating_sub(self.now_sec());
-        let (_, within) = WARNINGS.into_iter().find(|(sec, _)| left_sec <= *sec)?;
+        let within = WARNINGS.into_iter().find(|notice| left_sec <= notice.sec)?.text;
         let time = |sec| DateTime::from_timestamp(sec, 0).unwrap_or_default().format("%Y-%m-%d %H:%M:%S UTC");
         let state = match self.kept_until(id) {
             Some(until) => format!("has expired, and its files are kept until {}", time(until)),
@@ -87,15 +98,15 @@ impl Notes<'_> {
             let Ok(id) = u64::from_str_radix(&dir.file_name().to_string_lossy(), 16) else { continue };
             let Some(until) = self.kept_until(id) else { continue };
             if !catalog.users.lock().contains_key(&BranchId(id)) {
-                unused.push((until, id));
+                unused.push(Unused { id, until });
             } else if until < now + KEEP_SEC - USED_INTERVAL_SEC
                 && let Err(error) = write_note(&dir.path().join(USED), &now.to_string(), true)
             {
                 tracing::warn!("cannot record that an expired branch is in use: {error}");
             }
         }
-        unused.sort_by_key(|(until, _)| Reverse(*until));
-        for (newer, (until, id)) in unused.into_iter().enumerate() {
+        unused.sort_by_key(|branch| Reverse(branch.until));
+        for (newer, Unused { id, until }) in unused.into_iter().enumerate() {
             if until <= now || newer >= MAX_KEPT {
                 self.remove_if_expired(id);
             }

@@ -112,6 +112,13 @@ pub trait FrontEnd: Send + Sync {
         Vec::new()
     }
 
+    /// Returns the files of a branch that are open for writing in its mounts and runs.
+    #[doc(hidden)]
+    fn written_files(&self, branch: ZoneIndex) -> Vec<FileId> {
+        let _ = branch;
+        Vec::new()
+    }
+
     /// Returns whether a command is running under `nexus-fuse run`.
     fn has_runs(&self) -> bool {
         false

@@ -81,7 +81,12 @@ pub(super) enum VolumeState {
         zone_stores: ZoneStoreMap,
     },
     /// A remote mount, as its own daemon reports it.
-    Remote { name: String, client: Info },
+    Remote {
+        name: String,
+        client: Info,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        warning: Option<String>,
+    },
     /// The volume is not mounted.
     NotMounted { name: String },
     /// The volume belongs to another user.
@@ -187,7 +192,8 @@ fn query(volume: &find::Volume) -> CodedResult<VolumeState> {
         return Ok(VolumeState::Foreign { name: volume.name() });
     }
     if let Some(remote) = volume.remote() {
-        let state = remote.info().map(|client| VolumeState::Remote { name: volume.name(), client });
+        let state =
+            remote.info().map(|client| VolumeState::Remote { name: volume.name(), client, warning: remote.warning() });
         return Ok(state.unwrap_or_else(|problem| unresponsive(volume, problem.to_string())));
     }
     let problem = match volume.try_call(calls::status(), TIMEOUT) {
@@ -231,7 +237,7 @@ fn describe(state: &VolumeState, verbose: bool) -> Vec<String> {
             [summary(status, zone_stores), internals(status)].concat()
         }
         VolumeState::Running { status, zone_stores } => summary(status, zone_stores),
-        VolumeState::Remote { name, client } => {
+        VolumeState::Remote { name, client, warning } => {
             let state = match (&client.problem, lost_changes(client)) {
                 (Some(_), _) => "DISCONNECTED",
                 (None, Some(_)) => "UNHEALTHY",
@@ -239,6 +245,7 @@ fn describe(state: &VolumeState, verbose: bool) -> Vec<String> {
             };
             let mut lines = vec![format!("{name}: {state}")];
             lines.extend(client.problem.iter().map(|problem| field("Error", problem)));
+            lines.extend(warning.iter().map(|warning| field("Warning", warning)));
             lines.push(field("Server", format!("{}, as {}", client.server, client.principal)));
             lines.extend(lost_changes(client).map(|why| field("Error", format!("changes are lost: {why}"))));
             lines.extend(client.workspace.iter().map(|workspace| field("Shows", workspace)));

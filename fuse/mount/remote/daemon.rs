@@ -95,6 +95,9 @@ struct Daemon<'a> {
 
 impl<'a> Daemon<'a> {
     fn start(plan: &'a Plan, watch: Watch, mounted: Mounted, fs: Arc<RemoteFs>) -> Result<Daemon<'a>, Failure> {
+        if let Ok(processes) = std::fs::File::open("/proc") {
+            fs.watch_processes(processes.into());
+        }
         let mounted = Arc::new(mounted);
         let watched = mounted.clone();
         let events = watch.events.clone();

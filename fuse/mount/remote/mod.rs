@@ -110,6 +110,12 @@ impl RemoteMount {
         self.ask(relay::INFO_REQUEST, |line, _| Ok(serde_json::from_slice(line)?))
     }
 
+    /// What the server wants the user to know, such as that the branch is about to expire.
+    #[doc(hidden)]
+    pub fn warning(&self) -> Option<String> {
+        self.ask(relay::INFO_REQUEST, |line, _| Ok(serde_json::from_slice::<relay::InfoReply>(line)?)).ok()?.warning
+    }
+
     /// Has the client daemon report how it ends.
     pub fn farewell(&self) -> CodedResult<Farewell> {
         self.ask(relay::FAREWELL_REQUEST, |_, rest| Ok(Farewell(rest)))

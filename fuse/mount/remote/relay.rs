@@ -13,7 +13,7 @@ use nexus_errors::{CodedError, CodedResult, error};
 use nexus_remote::RemoteFs;
 use nexus_remote::lines::ReplyLine;
 use parking_lot::Mutex;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::Info;
@@ -37,6 +37,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The pause after a failed accept, which would fail again at once.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The answer to [`INFO_REQUEST`].
+#[derive(Serialize, Deserialize)]
+pub struct InfoReply {
+    #[serde(flatten)]
+    info: Info,
+    pub warning: Option<String>,
+}
 
 /// What the socket answers with.
 pub struct Relay {
@@ -88,7 +96,8 @@ impl Relay {
             return send(b"");
         }
         if line == INFO_REQUEST {
-            return send(&serde_json::to_vec(&(self.info)())?);
+            let warning = self.fs.upgrade().and_then(|fs| fs.warning());
+            return send(&serde_json::to_vec(&(self.info)().map(|info| InfoReply { info, warning }))?);
         }
         if line == SEND_REQUEST {
             return send(&serde_json::to_vec(&self.send_changes())?);

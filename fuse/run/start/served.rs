@@ -10,6 +10,7 @@ use nexus_errors::{CodedResult, Context, error};
 use nexus_mount::adapter::Ownership;
 use nexus_mount::mounting;
 use nexus_remote::{ConnectOptions, RemoteFs};
+use nexus_sandbox::Monitor;
 use nix::sys::signal::SigSet;
 
 use crate::detached::Keeper;
@@ -22,6 +23,7 @@ pub struct ServedFiles {
     fs: Arc<RemoteFs>,
     /// The last warning of the server that was printed.
     warning: Option<String>,
+    knows_processes: bool,
     _session: Box<nexus_fuse_transport::Session>,
 }
 
@@ -42,7 +44,12 @@ impl ServedFiles {
             // The user's id on this machine says nothing about who owns files on the server.
             let uid = Some(rustix::process::geteuid().as_raw());
             let owner = Ownership { uid, gid: Some(rustix::process::getegid().as_raw()) };
-            Ok(ServedFiles { _session: mounting::serve_remote_on(device, owner, fs.clone())?, fs, warning: None })
+            Ok(ServedFiles {
+                _session: mounting::serve_remote_on(device, owner, fs.clone())?,
+                fs,
+                warning: None,
+                knows_processes: false,
+            })
         };
         let joined = std::thread::scope(|scope| scope.spawn(start).join());
         let mut served = joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
@@ -54,6 +61,16 @@ impl ServedFiles {
             warn(&format!("the run has no delegation for now, and waits for the server: {refusal}"));
         }
         Ok(served)
+    }
+
+    /// Lets the session tell which of the sandbox's programs are killed.
+    pub fn watch_processes(&mut self, monitor: &Monitor) {
+        if !self.knows_processes
+            && let Some(Ok(dir)) = monitor.processes().map(OwnedFd::try_clone)
+        {
+            self.fs.watch_processes(dir);
+            self.knows_processes = true;
+        }
     }
 
     /// Prints the server's warning, if it is new.

@@ -177,6 +177,7 @@ impl<'a> Session<'a> {
         let state = &mut *self.state.lock();
         state.limits_hit = monitor.limits_hit();
         if let Some(served) = &mut state.served {
+            served.watch_processes(monitor);
             served.pass_on_warning(self.keeper);
         }
         if let Some(number) = number {

@@ -324,9 +324,11 @@ impl Login for Client {
         Opening { server, caller, request, token_branch: self.branch(), saved: self.saved.as_ref() }.open()
     }
 
-    fn observer(&self, export: &Export, client: Option<u128>) -> Option<Box<dyn Observer>> {
+    fn observer(&self, export: &Export, client: Option<u128>, is_of_run: bool) -> Option<Box<dyn Observer>> {
         let volume = self.handler.upgrade()?.served().volume.clone();
-        let session = volume.snapshots().notes().client_session(export.root, client)?;
+        // Whoever merges knows of its own open files, but not of those of a command that it has confined.
+        let principal = if is_of_run || self.branch().is_some() { None } else { Some(&*self.principal) };
+        let session = volume.snapshots().notes().client_session(export.root, client, principal)?;
         Some(Box::new(BranchObserver { volume, session, is_remote: matches!(self.origin, Origin::Remote { .. }) }))
     }
 

@@ -278,6 +278,10 @@ impl Observer for BranchObserver {
         self.session.take_over(file);
     }
 
+    fn killed(&self, handle: u64) {
+        self.session.killed(handle);
+    }
+
     fn close(&self, handle: u64) {
         self.session.close(handle);
     }

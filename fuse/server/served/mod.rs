@@ -71,6 +71,10 @@ impl FrontEnd for WeakServed {
         open_files::all().into_iter().filter_map(|file| served.file_on(file.device, file.inode)).collect()
     }
 
+    fn written_files(&self, branch: ZoneIndex) -> Vec<FileId> {
+        self.0.upgrade().map(|served| served.history.written_files(branch)).unwrap_or_default()
+    }
+
     fn has_runs(&self) -> bool {
         self.0.upgrade().is_some_and(|served| served.mounts.has_runs())
     }

@@ -174,7 +174,8 @@ pub fn merge(
     send(parts, merged.marked.into_iter().map(RawPath), |report| &mut report.marked)?;
     send(parts, merged.conflict_lines.into_iter().map(conflict_lines), |report| &mut report.conflict_lines)?;
     let refusal = options.dry_run.then(|| missing_changes(served, name)).flatten();
-    let open_files = options.dry_run.then(|| manager.notes().open_files_warning(name, &merged.changes)).flatten();
+    let open_files =
+        if options.dry_run { manager.notes().open_files_warning(name, &merged.changes) } else { Vec::new() };
     send(parts, merged.notes.into_iter().chain(refusal).chain(open_files), |report| &mut report.notes)?;
     if merged.undo.is_some() {
         let report = ChangeReport { undo: merged.undo, ..ChangeReport::default() };

@@ -65,14 +65,10 @@ def test_a_merged_branch_is_removed_after_its_block(whole, name, tree):
     assert branch.closed and not has_branch(whole, name)
 
 
-def test_unmerged_work_is_kept_even_if_it_is_still_buffered(whole, name, request):
+def test_unmerged_work_is_kept_even_if_it_is_still_buffered(whole, name):
     with kept_branch(whole, name) as branch:
         file = branch.open("late", "w")
-        if request.node.callspec.params["whole"] == "remote":
-            with pytest.raises(NexusError, match="half written"):
-                branch.merge()
-        else:
-            branch.merge()
+        branch.merge()
         file.write("work")
     with whole.open_branch(name) as branch:
         assert branch.read_text("late") == "work"

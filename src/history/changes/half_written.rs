@@ -1,11 +1,11 @@
-//! Finds the files of a branch that a client has not finished writing, so that no merge takes them unnoticed.
+//! Finds the files of a branch that a program has not finished writing, so that no merge takes them unnoticed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use nexus_kernel::model::Inode;
-use nexus_kernel::{Ino, Result};
+use nexus_kernel::{FileId, Ino, Result};
 
 use super::path;
 use super::tree::Tree;
@@ -30,6 +30,9 @@ fn paths_of(view: &View, files: &BTreeSet<Ino>) -> Result<Paths> {
 }
 
 fn changed_paths_of(view: &View, files: &BTreeSet<Ino>, changes: &[PathChange]) -> Result<Paths> {
+    if files.is_empty() {
+        return Ok(Paths::new());
+    }
     let mut all = paths_of(view, files)?;
     Ok(changes.iter().filter_map(|change| all.remove_entry(&change.path)).collect())
 }
@@ -62,11 +65,54 @@ pub fn describe_abandoned(catalog: &Catalog, branch: &Timeline, mut files: BTree
     Some(format!("{names} may be half written: open for writing when a client's session was lost"))
 }
 
-/// Names those of `changes` whose files are open now.
-pub fn describe_open(catalog: &Catalog, branch: &Timeline, changes: &[PathChange]) -> Option<String> {
-    let open_files = &catalog.clients_of(branch.branch.as_ref()?.0.id).open_files;
-    let files = &open_files.all() - &open_files.abandoned();
-    being_written(&changed_paths_of(&live_view(catalog, branch), &files, changes).ok()?)
+/// Names those of `changes` that may be half written now.
+pub fn warnings(catalog: &Catalog, branch: &Timeline, changes: &[PathChange]) -> Vec<String> {
+    let Some((record, _)) = &branch.branch else { return Vec::new() };
+    let table = &catalog.clients_of(record.id).open_files;
+    let view = live_view(catalog, branch);
+    let open = changed_paths_of(&view, &(&table.all() - &table.abandoned()), changes).unwrap_or_default();
+    let suspects = Suspects::find(catalog, branch, table).among(&view, changes);
+    being_written(&open).into_iter().chain(suspects.warnings).collect()
+}
+
+/// The files that a merge takes with a warning. Most are logs, for which scripts do not expect a refusal.
+pub struct Suspects {
+    killed: BTreeSet<Ino>,
+    /// Open for writing in a mount or run on this machine.
+    local: BTreeSet<Ino>,
+}
+
+/// The suspects among some changes.
+pub struct Taken {
+    pub warnings: Vec<String>,
+    pub killed: BTreeSet<Ino>,
+}
+
+impl Suspects {
+    pub fn find(catalog: &Catalog, branch: &Timeline, table: &OpenFiles) -> Suspects {
+        let local = catalog.front_end().written_files(branch.index).into_iter().map(FileId::ino).collect();
+        Suspects { killed: table.killed(), local }
+    }
+
+    pub fn among(&self, view: &View, changes: &[PathChange]) -> Taken {
+        let killed = changed_paths_of(view, &self.killed, changes).unwrap_or_default();
+        let local = changed_paths_of(view, &self.local, changes).unwrap_or_default();
+        let mut warnings = Vec::new();
+        if let Some(names) = list(&killed) {
+            warnings.push(format!("{names} may be half written: open for writing in a program that was killed"));
+        }
+        if let Some(names) = list(&local) {
+            warnings.push(format!("{names} may be half written: open for writing in a mount or run"));
+        }
+        Taken { warnings, killed: killed.into_values().collect() }
+    }
+}
+
+/// The files of a merge that clients are writing.
+pub struct Unfinished {
+    pub description: String,
+    /// Only the principal that merges has them open.
+    pub are_own: bool,
 }
 
 /// The files that were open while the snapshot of a merge was taken.
@@ -78,7 +124,8 @@ pub struct OpenAtSnapshot<'a> {
 
 impl OpenAtSnapshot<'_> {
     /// Names those of `changes` that the snapshot may have only a part of. A file is whole if it was closed as it is there.
-    pub fn describe(&self, snapshot: &View, changes: &[PathChange]) -> Result<Option<String>> {
+    pub fn describe(&self, snapshot: &View, changes: &[PathChange], principal: &str) -> Result<Option<Unfinished>> {
+        let own = self.table.only_of(principal);
         let taken = changed_paths_of(snapshot, &self.files, changes)?;
         let still_open = self.table.await_close(&taken.values().copied().collect());
         let version = |inode: Option<Inode>| inode.map(|inode| (inode.size, inode.mtime));
@@ -88,6 +135,7 @@ impl OpenAtSnapshot<'_> {
                 unfinished.insert(path, ino);
             }
         }
-        Ok(being_written(&unfinished))
+        let are_own = unfinished.values().all(|ino| own.contains(ino));
+        Ok(being_written(&unfinished).map(|description| Unfinished { description, are_own }))
     }
 }

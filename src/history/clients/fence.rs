@@ -4,7 +4,7 @@
 //! and the first that changes a file for somebody else marks such records as failed. Opening and reading cost nothing.
 
 use std::cell::Cell;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -78,7 +78,7 @@ impl Records {
     }
 
     /// The records whose changes have failed, or whose clients are gone.
-    pub fn abandoned(&self) -> Vec<(u128, Record)> {
+    pub fn abandoned(&self) -> BTreeMap<u128, Record> {
         let load = |entry: fs::DirEntry| {
             let client = u128::from_str_radix(entry.file_name().to_str()?.strip_suffix(SUFFIX)?, 16).ok()?;
             // First, because a client that leaves in order removes its record before its session ends.

@@ -2,12 +2,14 @@
 //!
 //! Each such handle has a *slot*: a line of a fixed width in a note, with the inode number and the client's id, which is
 //! blanked at the close. A slot that outlives its session, or the server, is *abandoned*: its file may be half written for
-//! good. The note is not synced, and costs one write at each open and close.
+//! good. So may that of a *killed* slot, whose program did not close it by itself. The note is not synced,
+//! and costs one write at each open and close.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use nexus_kernel::{Error, Ino, Result};
@@ -17,13 +19,24 @@ use super::note::write_note;
 
 const NOTE: &str = "open-files";
 const LINE_BYTES: usize = 64;
+/// Has the place of the client's id in the line of a killed slot.
+const KILLED: &str = "killed";
+const MAX_KILLED: usize = 1024;
 /// How long a merge waits for an open or close that is on its way.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-pub struct Slot {
-    pub ino: Ino,
+/// The session that has a file open.
+#[derive(Clone, Default)]
+pub struct Writer {
     /// Only a client that asks for delegations has an id.
     pub client: Option<u128>,
+    /// Its user or agent, if that can merge the branch itself.
+    pub principal: Option<Arc<str>>,
+}
+
+pub struct Slot {
+    pub ino: Ino,
+    pub writer: Writer,
     state: SlotState,
 }
 
@@ -33,13 +46,16 @@ enum SlotState {
     /// Open, but another handle has taken the file over.
     Superseded,
     Abandoned,
+    Killed,
 }
 
 impl Slot {
     fn parse(line: &str) -> Option<Slot> {
         let mut words = line.split_whitespace();
         let ino = Ino(words.next()?.parse().ok()?);
-        Some(Slot { ino, client: words.next().and_then(|id| id.parse().ok()), state: SlotState::Abandoned })
+        let word = words.next().unwrap_or_default();
+        let state = if word == KILLED { SlotState::Killed } else { SlotState::Abandoned };
+        Some(Slot { ino, writer: Writer { client: word.parse().ok(), principal: None }, state })
     }
 }
 
@@ -60,7 +76,8 @@ struct Table {
 impl Table {
     fn line(&self, index: usize) -> String {
         let text = match self.slots.get(&index) {
-            Some(Slot { ino, client: Some(client), .. }) => format!("{} {client}", ino.0),
+            Some(Slot { ino, state: SlotState::Killed, .. }) => format!("{} {KILLED}", ino.0),
+            Some(Slot { ino, writer: Writer { client: Some(client), .. }, .. }) => format!("{} {client}", ino.0),
             Some(Slot { ino, .. }) => ino.0.to_string(),
             None => String::new(),
         };
@@ -95,7 +112,18 @@ impl Table {
     }
 
     fn files(&self) -> BTreeSet<Ino> {
-        self.slots.values().map(|slot| slot.ino).collect()
+        self.files_with(|slot| slot.state != SlotState::Killed)
+    }
+
+    fn files_with(&self, is_chosen: impl Fn(&Slot) -> bool) -> BTreeSet<Ino> {
+        self.slots.values().filter(|slot| is_chosen(slot)).map(|slot| slot.ino).collect()
+    }
+
+    fn insert(&mut self, slot: Slot) -> usize {
+        let index = self.free.pop().unwrap_or(self.slots.len());
+        self.slots.insert(index, slot);
+        self.save(index);
+        index
     }
 }
 
@@ -116,14 +144,38 @@ impl OpenFiles {
     }
 
     /// Calls `open`, and returns the index of a slot for the file that it returns.
-    pub fn open(&self, client: Option<u128>, open: impl FnOnce() -> Option<Ino>) -> Option<usize> {
+    pub fn open(&self, writer: Writer, open: impl FnOnce() -> Option<Ino>) -> Option<usize> {
         let _opening = self.opening.read();
-        let slot = Slot { ino: open()?, client, state: SlotState::Open };
+        let slot = Slot { ino: open()?, writer, state: SlotState::Open };
+        Some(self.table.lock().insert(slot))
+    }
+
+    /// Records that a program was killed while it had the handle of a slot.
+    pub fn note_killed(&self, index: usize) {
         let mut table = self.table.lock();
-        let index = table.free.pop().unwrap_or(table.slots.len());
-        table.slots.insert(index, slot);
-        table.save(index);
-        Some(index)
+        let killed = table.files_with(|slot| slot.state == SlotState::Killed);
+        if let Some(&Slot { ino, .. }) = table.slots.get(&index)
+            && !killed.contains(&ino)
+            && killed.len() < MAX_KILLED
+        {
+            table.insert(Slot { ino, writer: Writer::default(), state: SlotState::Killed });
+        }
+    }
+
+    pub fn killed(&self) -> BTreeSet<Ino> {
+        self.table.lock().files_with(|slot| slot.state == SlotState::Killed)
+    }
+
+    pub fn forget_killed(&self, files: &BTreeSet<Ino>) {
+        self.supersede(|_, slot| slot.state == SlotState::Killed && files.contains(&slot.ino));
+    }
+
+    /// The files that only this principal has open.
+    pub fn only_of(&self, principal: &str) -> BTreeSet<Ino> {
+        let table = self.table.lock();
+        let is_foreign =
+            |slot: &Slot| slot.state != SlotState::Killed && slot.writer.principal.as_deref() != Some(principal);
+        &table.files() - &table.files_with(is_foreign)
     }
 
     pub fn close(&self, index: usize) {
@@ -144,7 +196,7 @@ impl OpenFiles {
         let mut table = self.table.lock();
         let mut abandoned = Vec::new();
         for (index, slot) in table.slots.iter_mut().filter(|(index, slot)| is_chosen(**index, slot)) {
-            if slot.state == SlotState::Abandoned {
+            if matches!(slot.state, SlotState::Abandoned | SlotState::Killed) {
                 abandoned.push(*index);
             }
             slot.state = SlotState::Superseded;
@@ -159,13 +211,7 @@ impl OpenFiles {
     }
 
     pub fn abandoned(&self) -> BTreeSet<Ino> {
-        self.table
-            .lock()
-            .slots
-            .values()
-            .filter(|slot| slot.state == SlotState::Abandoned)
-            .map(|slot| slot.ino)
-            .collect()
+        self.table.lock().files_with(|slot| slot.state == SlotState::Abandoned)
     }
 
     /// Forgets the abandoned files, and lets the next merge take the open ones.

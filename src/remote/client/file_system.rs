@@ -400,7 +400,14 @@ impl FileSystem for RemoteFs {
         if !state.handles.needs_flush(handle.0) {
             return Ok(());
         }
-        if state.is_delegated(file) && !state.handles.has_locks(file) && !state.writes.is_dirty(file) {
+        if self.processes.lock().as_mut().is_some_and(|processes| processes.was_killed(ctx.pid)) {
+            let operation = Some(Operation::Flush(lock_owner));
+            let report =
+                pb::Request { operation, ordered: true, was_killed: true, ..request(&state, ctx, file, handle) };
+            state.send_batch(file);
+            // The flush below follows it, so the server knows before the program is gone.
+            state.submit(report, Audience::Nobody);
+        } else if state.is_delegated(file) && !state.handles.has_locks(file) && !state.writes.is_dirty(file) {
             state.send_predicted_batch();
             return state.handles.close_locally(handle.0);
         }

@@ -19,6 +19,7 @@ mod file_system;
 mod handles;
 mod link;
 mod prefetch;
+mod processes;
 mod saved;
 mod state;
 mod writes;
@@ -122,6 +123,7 @@ pub struct RemoteFs {
     /// Locked after the link's state.
     readers: Mutex<HashMap<Handle, Reader>>,
     prefetched_bytes: Arc<AtomicU64>,
+    processes: Mutex<Option<processes::Processes>>,
 }
 
 /// What has been fetched for a handle.
@@ -178,6 +180,7 @@ impl RemoteFs {
             next_handle: AtomicU64::new(1),
             readers: Mutex::default(),
             prefetched_bytes: Arc::default(),
+            processes: Mutex::default(),
         })
     }
 
@@ -190,6 +193,14 @@ impl RemoteFs {
     #[doc(hidden)]
     pub fn warning(&self) -> Option<String> {
         self.link.state().warning.clone()
+    }
+
+    /// Takes a descriptor of the callers' /proc, so that a branch learns which files' writers are killed.
+    #[doc(hidden)]
+    pub fn watch_processes(&self, dir: std::os::fd::OwnedFd) {
+        if self.workspace().is_some() {
+            *self.processes.lock() = Some(processes::Processes::new(dir));
+        }
     }
 
     /// Returns the state of the delegation, if one was asked for.

@@ -58,7 +58,7 @@ pub trait Login: Send + Sync {
 
     /// Returns who follows the session of a branch. `client` is [`WorkspaceRequest::client`].
     #[doc(hidden)]
-    fn observer(&self, _export: &Export, _client: Option<u128>) -> Option<Box<dyn Observer>> {
+    fn observer(&self, _export: &Export, _client: Option<u128>, _is_of_run: bool) -> Option<Box<dyn Observer>> {
         None
     }
 
@@ -84,6 +84,9 @@ pub trait Observer: Send + Sync {
 
     /// The client has emptied a file, or goes on writing one that its last session had open.
     fn take_over(&self, file: FileId);
+
+    /// A program was killed while it had a handle.
+    fn killed(&self, handle: u64);
 
     /// The client has closed a handle, or has left in order.
     fn close(&self, handle: u64);

@@ -107,6 +107,9 @@ impl Execution<'_> {
     fn observe(&mut self, ctx: RequestContext<'_>, operation: &Operation) -> Result<()> {
         let files = self.files;
         let Some(observer) = &files.observer else { return self.run(ctx, operation) };
+        if self.request.was_killed {
+            observer.killed(self.request.handle);
+        }
         let opens_for_writing = match operation {
             Operation::Open(pb::Open { flags, .. }) | Operation::Create(pb::Create { flags, .. }) => {
                 wire::flags_from_wire(*flags)?.write

@@ -175,7 +175,8 @@ impl Files {
     /// Gives the session of a branch its observer, once it has the handles of its predecessor.
     pub fn observed(mut self, login: &dyn Login) -> Files {
         if self.fork.is_some()
-            && let Some(observer) = login.observer(&self.export, self.scope.client.map(u128::from_be_bytes))
+            && let Some(observer) =
+                login.observer(&self.export, self.scope.client.map(u128::from_be_bytes), self.is_of_run())
         {
             for (number, open) in self.handles.get_mut() {
                 if open.flags.is_some_and(|flags| flags.write) {

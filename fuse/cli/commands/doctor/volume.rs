@@ -31,7 +31,7 @@ pub fn check(target: Option<&Path>) -> CodedResult<Vec<Finding>> {
                 (name.to_string_lossy().into_owned(), running(&status))
             }
             VolumeState::NotMounted { name } => (name, not_mounted(target)),
-            VolumeState::Remote { name, client } => {
+            VolumeState::Remote { name, client, .. } => {
                 let fix = "check the network, the token, and `nexus-fuse status` on the server";
                 let failed = |problem| Finding::new(Level::Error, "server", problem, fix);
                 let connected = || Finding::ok("server", format!("connected to {}", client.server));

@@ -106,6 +106,12 @@ fn cached_writers(handler: &FuseHandler, zone: Option<ZoneIndex>) -> BTreeSet<u6
     open.iter().map(|(_, open)| handler.view.fuse_id(open.file)).collect()
 }
 
+/// The files of a zone that are open for writing.
+pub(crate) fn written_files(handler: &FuseHandler, zone: ZoneIndex) -> Vec<nexus_kernel::FileId> {
+    let all = handler.handles.all().into_iter().map(|(_, open)| open);
+    all.filter(|open| open.flags.write && open.file.zone() == zone).map(|open| open.file).collect()
+}
+
 /// Waits for the WRITE requests that syncfs(2) has started. They are done for certain once the mount has no unanswered
 /// request at all. On a mount that is never idle, a pause has to do: Linux holds most of them back until earlier ones are
 /// answered, so they arrive without one until the last. Returns `false` if there is no such pause in time.

@@ -17,7 +17,7 @@ use super::review::{Review, guard_of, review};
 use super::rights::{MergeRights, check_patch, check_paths};
 use crate::catalog::Timeline;
 use crate::changes::delta::{Change, Delta, Purpose};
-use crate::changes::half_written::OpenAtSnapshot;
+use crate::changes::half_written::{OpenAtSnapshot, Suspects, Unfinished};
 use crate::changes::plan::{CarriedGrants, Goal, Plan, Sides, Staging};
 use crate::changes::tree::Tree;
 use crate::changes::types::{DiffRequest, MergeOptions, MergeOrigin, MergeReport, PathFilter, Side, UnmergedWork};
@@ -82,6 +82,7 @@ impl SnapshotManager {
         // Programs may go on writing to the branch.
         let timeline = fork.branch.clone();
         let table = &catalog.clients_of(fork.id().map_err(|error| catalog.error(&merge.action, error))?).open_files;
+        let suspects = Suspects::find(catalog, &timeline, table);
         let (theirs, files) = table.during(|| catalog.take_internal(&timeline, timeline.top, None));
         let theirs = theirs?;
         let remove_snapshot = || {
@@ -105,13 +106,24 @@ impl SnapshotManager {
             Review::Approved(approval) => self.commit(&mut fork, &merge, &theirs, approval.detail.as_deref()),
             Review::Conflicts(report) => Ok(report),
         });
+        let mut taken = None;
+        if let (Ok(report), Ok(view)) = (&report, self.snapshot_view(&timeline, &theirs)) {
+            taken = Some(suspects.among(&view, &report.changes));
+        }
         remove_snapshot();
         let mut report = report?;
+        if let Some(taken) = taken {
+            report.notes.extend(taken.warnings);
+            if report.conflicts.is_empty() {
+                table.forget_killed(&taken.killed);
+            }
+        }
         report.notes.extend(warning);
         Ok(report)
     }
 
-    /// Fails if a merge would take a file that a client is writing. Returns a warning if somebody has accepted that.
+    /// Fails if a merge would take a file that a client is writing. Returns a warning if somebody has accepted that,
+    /// or if the client is the one who merges.
     fn check_open_files(
         &self,
         fork: &Fork,
@@ -123,17 +135,18 @@ impl SnapshotManager {
         if open.files.is_empty() {
             return Ok(None);
         }
-        let warning = self.catalog.retry(&merge.action, || {
+        let principal = merge.origin.principal.as_deref().unwrap_or("owner");
+        let unfinished = self.catalog.retry(&merge.action, || {
             let planned = self.try_merge(fork, merge, Stage::Plan(Some(theirs)))?;
-            Ok(open.describe(&self.snapshot_view(&fork.branch, theirs)?, &planned.changes)?)
+            Ok(open.describe(&self.snapshot_view(&fork.branch, theirs)?, &planned.changes, principal)?)
         })?;
-        match warning {
-            Some(why) if !is_accepted => {
+        match unfinished {
+            Some(Unfinished { description: why, are_own: false }) if !is_accepted => {
                 Err(merge.refusal(error!(Busy, "{why}").hint(
                     "try again later, leave that out with --exclude, or take it as it is with --accept-incomplete",
                 )))
             }
-            warning => Ok(warning),
+            unfinished => Ok(unfinished.map(|files| files.description)),
         }
     }
 
