@@ -484,6 +484,17 @@ trap stop_sandboxes EXIT
 if [[ $1 == tracked_* ]]; then
     # A case for both kinds of directory has no prefix.
     if declare -F "$1" >/dev/null; then "$1"; else "${1#tracked_}"; fi
+elif [[ $1 == remote_* ]]; then
+    if declare -F "${1#remote_}" >/dev/null; then
+        serve_runs /mnt/nexus
+        "${1#remote_}"
+    else
+        serve_runs ~/src
+        "tracked_${1#remote_}"
+    fi
+    cd /
+    nexus-fuse umount "$SERVED"
+    wait "$daemon"
 else
     start_daemon /mnt/nexus $data
     put $app/.env secret

@@ -139,7 +139,14 @@ const HELD_CASES: &[&str] = &[
     "secrets have substitutes and are never replaced",
     "explicit flags refuse and single files are lifted",
 ];
-/// Those of [`HELD_CASES`] that run in a volume without `--full` too.
+/// The cases of tracked directories that run with `--server` too, as [`HELD_CASES`] do.
+const ALSO_REMOTE: &[&str] = &[
+    "logins are renewed in all open runs",
+    "toolchains are copy on write",
+    "settings arrive without credentials",
+    "failures name what was withheld",
+];
+/// Those of [`HELD_CASES`] that run in a volume and with `--server` without `--full` too.
 const HELD_IN_A_VOLUME: &[&str] = &[
     "held changes leave nothing for the owners git to run",
     "held changes are shown accepted and undone",
@@ -216,6 +223,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("presets/prompts.sh"),
     include_str!("presets/home.sh"),
     include_str!("presets/held.sh"),
+    include_str!("presets/remote.sh"),
     include_str!("cases.sh")
 );
 
@@ -251,6 +259,12 @@ pub fn cases() -> Vec<Case> {
     }));
     let as_user = as_user.chain(SINGLE_STEP_CASES.iter().map(|name| case(name, NOBODY)));
     let as_user = as_user.chain(LONG_STEP_CASES.iter().map(|name| case(name, NOBODY).long()));
+    let as_user = as_user.chain(
+        HELD_CASES
+            .iter()
+            .chain(ALSO_REMOTE)
+            .map(|name| case(format!("remote {name}").leak(), NOBODY).long_if(!HELD_IN_A_VOLUME.contains(name))),
+    );
     let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
         .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));
     as_root.chain(as_user).chain(held).chain([posix, case(LIMITS, ROOT).requires(|_| needs_cgroups())]).collect()
@@ -281,7 +295,12 @@ fn run(lab: &Lab, name: &str, uid: u32) -> Check {
     if has_secrets {
         tool = tool.env("KEYED_PEERS", include_str!("keyed_peers.py"));
     }
-    if has_secrets || NETWORK_CASES.contains(&name) || GRANT_CASES.contains(&name) || name == LIMITS {
+    if has_secrets
+        || name.starts_with("remote ")
+        || NETWORK_CASES.contains(&name)
+        || GRANT_CASES.contains(&name)
+        || name == LIMITS
+    {
         tool = tool.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
         tool = tool.args(["bash", "-c", include_str!("internet.sh"), "bash", "unshare"]);
     }

@@ -268,7 +268,8 @@ secrets_work_in_jobs_on_workers_and_in_remote_runs() {
     git commit -q --allow-empty -m first
     printf 'KEY=%s\nPORT=3000\n' "$(dummy_key 1)" >.env
     local flags=(--secret "$api_secret" --secret "$git_secret" --allow-push 'agent/*' --mask .env --unmask PORT)
-    local work='answers "key 1" "/$WHO"; [ "$PORT" = 3000 ]; has_no_key . ~ /proc/self/environ
+    local work='answers "key 1" "/$WHO"; has_no_key . ~ /proc/self/environ
+        case $WHO in job | worker) [ "$PORT" = 3000 ] ;; *) has PORT=3000 "$(cat .env)"; has KEY= "$(cat .env)" ;; esac
         git push origin "HEAD:agent/$WHO"; fails "not a branch that matches" git push origin HEAD:other'
     fails 'does not have the secret KEY' keyed_job "${flags[@]}" <<<true
     fails 'from its daemon or worker' nexus-fuse job submit --secret $api_secret=command:true -- true

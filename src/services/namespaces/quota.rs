@@ -217,7 +217,7 @@ impl FileSystem for RunQuota {
     fn write(&self, ctx: &RequestContext, file: FileId, handle: Handle, at: Position, data: &[u8]) -> Result<usize> {
         let len = data.len() as u64;
         // Space that is reserved beyond the end can hide holes. Once that has taken the run over its limit, no write is free.
-        let is_within_limit = self.ledger.lock().used_bytes <= self.limit_bytes;
+        let is_within_limit = self.ledger.lock().used_bytes <= (self.limit_bytes)();
         let growth = |inode: &Inode| match at {
             Position::At(offset) if inode.allocated >= inode.size && is_within_limit => {
                 let extension = offset.saturating_add(len).saturating_sub(inode.size);

@@ -26,6 +26,35 @@ test_open_files() {
     done
 }
 
+test_suspect_files() {
+    fork task
+    user bob editor app
+    local killed='echo whole >closed; exec 3>"$0"; echo half >&3; kill -9 $$'
+    refused "" with task run -o delegate -- sh -c "$killed" in-run
+    refused "" with task run --timeout 3s -- sh -c 'exec 3>timed-out; sleep 60'
+    with task run -- sh -c 'exec 3>left-open; exit 0'
+    with task mount mnt
+    for name in in-mount rewritten; do refused "" env --chdir mnt sh -c "$killed" $name; done
+    echo whole >mnt/rewritten
+    nexus-fuse umount mnt
+    hub restart
+    for command in diff merge; do prints ": in-mount, in-run, timed-out may be half written" hub $command task; done
+
+    hub branch mount task "$WORK/mnt-local"
+    exec 3>mnt-local/local
+    prints "local may be half written" hub merge task
+    exec 3>&-
+    nexus-fuse umount mnt-local
+
+    with bob branch create /app own --ttl 10m
+    with bob mount mnt -o branch=own
+    prints "expires within 15 minutes" nexus-fuse status mnt
+    exec 3>mnt/own
+    prints "own may be half written" with bob merge own
+    exec 3>&-
+    nexus-fuse umount mnt
+}
+
 test_owners() {
     chown -R 1234:1235 "$HUB/app"
     chown 1500:1501 "$HUB/app/src/a"
@@ -110,5 +139,6 @@ test_homes() {
     is "$(agent foreign "$look")" ""
     is "$(agent two "$look" --at /srv/app)" "cache state"
     is "$(agent bob "$look" --project /work/app)" "cache state"
+    is "$(agent bob "$look" --write /work/app)" "cache state"
     is "$(agent bob "$look" --branch one)" "cache state notes"
 }

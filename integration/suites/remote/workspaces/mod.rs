@@ -19,6 +19,7 @@ const SCRIPTS: [&str; 7] = [
     include_str!("round_trips.sh"),
     include_str!("daemons.sh"),
     include_str!("life_cycle.sh"),
+    include_str!("presets.sh"),
 ];
 
 pub fn cases(_: &Lab) -> Vec<Case> {
@@ -33,6 +34,12 @@ pub fn cases(_: &Lab) -> Vec<Case> {
         case("a branch expires, and has its quota", "limits"),
         case("an expired branch is announced, kept, and given more time and room", "expiry"),
         case("a merge takes no file that a client is writing", "open_files"),
+        case("a merge warns of killed, local and its own writers", "suspect_files"),
+        case("a preset gives the same results as locally", "preset_as_local"),
+        case("what a preset holds waits for somebody who may write it", "preset_consent"),
+        case("a preset stays within the token's rules and the quota", "preset_limits"),
+        case("a preset's held changes follow a review and a restart", "preset_in_progress"),
+        case("a preset gets the saved grants of its project", "saved_grants"),
         case("a client's files get the owners of the project", "owners"),
         case("each project has its own caches and home directory", "homes"),
         case("run confines a command in a server's branch", "run_in_branch"),

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # shellcheck disable=SC2016,SC2154 # Quoted words are expanded later, and cases.sh sets the variables.
-# The cases of mod.rs about held changes. Each runs in a volume and in a tracked directory.
+# The cases of mod.rs about held changes. Each runs in a volume, in a tracked directory and with --server.
 
 held_dir() { if [ -n "${daemon-}" ]; then echo /mnt/nexus/held; else echo "$project"; fi; }
 
@@ -299,7 +299,7 @@ fails denied put .vscode/settings.json new
 fails denied put .claude/new/a.json new
 put .envrc held
 END
-    holding --lift .env --read .env.local --lift '**/.envrc' <<'END'
+    holding --lift .env --read "$PWD/.env.local" --lift '**/.envrc' <<'END'
 cat .env .env.local
 fails '' cat .vscode/.env
 fails denied put .env.local new
@@ -320,7 +320,7 @@ END
     [ "$(git config alias.early) $(git config alias.late)" = 'log log' ]
     nexus-fuse stop box
     holding <<<'grep DUMMY .env.staging; fails "" cat .env'
-    has '--read .env would' "$said"
+    has "--read ${SERVED:+$PWD/}.env would" "$said"
 }
 
 held_changes_yield_to_what_others_do_meanwhile() {

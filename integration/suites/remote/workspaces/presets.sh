@@ -1,0 +1,139 @@
+#!/usr/bin/env bash
+# shellcheck disable=SC2016 # The confined shell expands those.
+# Presets in workspaces. The suite `run` has their cases for the live files of a server.
+
+# preset TOKEN SCRIPT FLAG...: leaves what `run` says in the file `said`.
+preset() {
+    mkdir -p home
+    HOME=$WORK/home with "$1" run --preset shell "${@:3}" -- bash -ec "$2" 2>said || { cat said >&2; return 1; }
+}
+holding_run() { grep -oP 'accept --run \K\d+' said | head -1; }
+
+app_repository() (
+    cd "$HUB/app" || exit
+    mkdir -p .vscode old/.vscode
+    echo mine | tee .vscode/settings.json >old/.vscode/tasks.json
+    echo .env >.gitignore
+    git init -q -b main --template=
+    mkdir .git/hooks
+    git remote add origin https://me:DUMMY@example.invalid/a
+    git add -A
+    git commit -qm base
+)
+
+test_preset_as_local() {
+    app_repository
+    local work='
+        git switch -qc topic; echo two >>src/a; git commit -qam two
+        git switch -q main; echo more >>docs/manual; git commit -qam more
+        git rebase -q main topic; git branch -qu main
+        git config alias.hi "!echo hi"; git hi; git remote -v
+        git clone -q --template= . inner; git worktree add -q tree main; git -C tree status --short
+        echo ours >>.vscode/settings.json; sed -i s/mine/both/ .vscode/settings.json
+        exec 3>draft; mv draft .mcp.json; echo late >&3; exec 3>&-
+        mkdir made; echo skill >made/file; mv made .claude; mv .claude/file free
+        rm -r old; mkdir old; echo again >old/again
+        cat .env 2>&1 || echo own >.env
+        git log --format=%s; git status --short
+        find . -name .git -prune -o -type f -exec cksum {} + | sort'
+    mkdir home
+    HOME=$WORK/home nexus-fuse run --preset shell --project "$HUB/app" --branch local -- bash -ec "$work" >expected
+    for options in cache delegate; do
+        fork $options
+        preset $options "$work" -o $options | diff expected -
+        prints "--read /work/.env would show it" cat said
+        prints "a new worktree is held" cat said
+        prints "merge = refs/heads/main" with $options cat /.git/config
+        with $options cat /inner/.git/HEAD
+        is "$(with $options cat /.vscode/settings.json)" mine
+    done
+}
+
+test_preset_consent() {
+    app_repository
+    chown -R 1234:1235 "$HUB/app"
+    user bob editor app
+    user eve viewer app
+    fork task
+    fork sibling
+    preset task 'echo evil | tee .git/hooks/pre-commit .vscode/settings.json >src/a' -o delegate
+    local run
+    run=$(holding_run)
+    hub restart
+    is "$(preset task 'cat .vscode/settings.json; ls .git/hooks')" evil
+    prints "inactive until" cat said
+    is "$(preset sibling 'cat .vscode/settings.json')" mine
+    prints "accept --run $run" with bob diff task
+    prints "accept --run $run" hub merge task --all --json
+    is "$(cat "$HUB"/app/{src/a,.vscode/settings.json} | xargs)$(ls "$HUB/app/.git/hooks")" "evil mine"
+
+    refused "allows no command" with task accept --run "$run"
+    refused "no run $run" with eve accept --run "$run"
+    is "$(with eve diff --held --run "$run")" ""
+    prints +evil with bob diff --held --run "$run"
+    with bob accept --run "$run" /app/.vscode
+    prints "accept --run $run" hub branch rm task
+    fork task
+    preset task true
+    refused "" grep "earlier run" said
+    hub accept --run "$run" app/.git
+    is "$(stat -c %u:%g:%s "$HUB"/app/{.git/hooks/pre-commit,.vscode/settings.json} | xargs)" "1234:1235:5 1234:1235:5"
+
+    preset bob 'echo live >.envrc' --project /work/app
+    test ! -e "$HUB/app/.envrc"
+    with bob accept
+    is "$(cat "$HUB/app/.envrc")" live
+    with bob undo
+    test ! -e "$HUB/app/.envrc"
+}
+
+test_preset_limits() {
+    app_repository
+    hub agent add worker --write "$HUB/app" --hide '**/.env' --read-only '**/settings.json' --protect-git
+    fork task --quota 3M
+    preset task 'for command in "cat .env" "touch .env" "rm .vscode/settings.json" "git config a.b c" "git init new"; do
+        ! $command || exit; done; head -c 2M /dev/urandom >.mcp.json' --lift .env
+    refused "quota exceeded" preset task 'head -c 2M /dev/urandom >.envrc'
+    hub branch set task --quota 20M
+    preset task 'head -c 2M /dev/urandom >.envrc'
+
+    user bob editor app
+    hub snapshot create "$HUB/app" before
+    is "$(preset bob 'git remote get-url origin; ! touch .envrc' -o snapshot=before)" https://example.invalid/a
+}
+
+test_saved_grants() {
+    fork task
+    hub branch create "$HUB/other" foreign
+    hub token create agent:stranger --branch foreign >"$WORK/foreign"
+    mkdir home
+    export HOME=$WORK/home
+    with task run --preset shell --detach box
+    refused "add --save" nexus-fuse allow box docs.example
+    prints "start it again" nexus-fuse allow box --lift .env --save
+    nexus-fuse stop box
+    with task allow /app docs.example --save
+    prints "--lift /app/.env" with task allow /app --list
+    is "$(preset task 'cat .env' --at /srv/app)" KEY=1
+    prints docs.example with task run --preset shell --explain
+    refused "" grep docs.example <(with foreign run --preset shell --explain)
+}
+
+test_preset_in_progress() {
+    app_repository
+    fork task
+    mkdir home
+    export HOME=$WORK/home
+    in_box() { nexus-fuse exec box -- sh -ec "$1"; }
+    with task run --preset shell -o delegate --detach box
+    in_box 'echo one >.envrc; echo two >.vscode/settings.json'
+    hub diff task 2>said
+    hub accept --run "$(holding_run)" --discard app/.vscode
+    soon in_box 'grep mine .vscode/settings.json'
+    hub restart
+    soon in_box 'grep one .envrc'
+    in_box 'echo three >>.envrc'
+    prints .envrc nexus-fuse stop box
+    hub accept --run "$(holding_run)" app/.envrc
+    is "$(xargs <"$HUB/app/.envrc")" "one three"
+}
