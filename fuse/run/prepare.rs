@@ -49,8 +49,11 @@ pub(crate) fn prepare(options: &Options, purpose: Purpose) -> CodedResult<Plan> 
 /// Returns the warnings about those that are left out.
 fn add_saved_grants(inputs: &mut Inputs, options: &Options) -> CodedResult<Vec<String>> {
     let mut warnings = Vec::new();
-    let project = inputs.directory().unwrap_or_else(|| inputs.site.project_identity());
-    let Some(file) = GrantFile::of(&project) else { return Ok(warnings) };
+    let file = match inputs.site.remote() {
+        Some(remote) => GrantFile::of_server(&remote.servers, &remote.project_on_server()),
+        None => inputs.directory().and_then(|dir| GrantFile::of(&dir)),
+    };
+    let Some(file) = file else { return Ok(warnings) };
     let policy = &mut inputs.policy;
     let mut saved = file.read()?;
     if let Some(remote) = inputs.site.remote() {

@@ -204,10 +204,10 @@ impl ClientSession {
         });
     }
 
-    /// Records that a program was killed while it had a handle.
-    pub fn killed(&self, handle: u64) {
+    /// Records that a program was killed while it had a handle, or that a write through it has failed.
+    pub fn interrupted(&self, handle: u64) {
         if let Some(slot) = self.slots.lock().get(&handle) {
-            self.clients.open_files.note_killed(*slot);
+            self.clients.open_files.note_interrupted(*slot);
         }
     }
 

@@ -63,7 +63,9 @@ impl Notes<'_> {
         };
         let (name, _) = self.0.branch_ids().ok()?.into_iter().find(|(_, other)| *other == id)?;
         let branch = names::subject("branch", &name);
-        Some(format!("{branch} {state}. On the server, `nexus-fuse branch set NAME --ttl 1h` gives it more time"))
+        let is_one_word = name.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-".contains(letter));
+        let word = if is_one_word { &name } else { "NAME" };
+        Some(format!("{branch} {state}. On the server, `nexus-fuse branch set {word} --ttl 1h` gives it more time"))
     }
 
     /// Renames an expired branch that has the name of a new one, unless it is in use. The caller has begun a change.

@@ -132,6 +132,8 @@ pub struct WorkspaceOrigin {
     pub name: String,
     /// The directory that it was made of, from the volume's root.
     pub directory: RawPath,
+    /// Differs between users, and between directories that have had that path on any server.
+    pub project_id: String,
 }
 
 /// What a client of a server asks of the session in which it runs a command.

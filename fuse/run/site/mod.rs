@@ -8,14 +8,16 @@ use std::path::{Path, PathBuf};
 
 use nexus_client::connect;
 use nexus_client::find::Volume;
+use nexus_control::PrivateFolder;
 use nexus_errors::{CodedResult, error};
 
-pub(crate) use self::answers::Answers;
 use self::remote::Remote;
 use crate::baseline::Baseline;
 use crate::machine::Machine;
 use crate::policy::{Options, Policy};
 use crate::remote_paths::remote_identity;
+
+pub(crate) use self::answers::Answers;
 
 /// The directories that a sandbox needs as they are, or replaces.
 const SYSTEM_DIRS: [&str; 14] = [
@@ -102,9 +104,12 @@ impl Site {
 
     /// The path under which this machine keeps the project's caches, conversations and home directory.
     pub(crate) fn project_identity(&self) -> PathBuf {
-        let project = self.project_or_top();
-        self.remote()
-            .map_or_else(|| project.to_owned(), |remote| remote_identity(&remote.servers, &remote.project_on_server()))
+        let Some(remote) = self.remote() else { return self.project_or_top().to_owned() };
+        let mut identity = remote_identity(&remote.servers, &remote.project_on_server());
+        if let Some(origin) = &remote.origin {
+            identity.push(PrivateFolder::key(origin.project_id.as_ref()));
+        }
+        identity
     }
 
     /// The name of a server's branch or snapshot, also if only the token says which.

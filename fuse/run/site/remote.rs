@@ -72,7 +72,7 @@ fn find_origin(endpoint: &Endpoint, workspace: Option<&Workspace>) -> CodedResul
             let token = if let Endpoint::Servers { token, .. } = endpoint { token } else { "" };
             let name = workspace.map(Workspace::to_string).unwrap_or_default();
             let key = PrivateFolder::key(format!("{token} {name}").as_ref());
-            Ok(WorkspaceOrigin { name, directory: RawPath(key.into()) })
+            Ok(WorkspaceOrigin { name, directory: RawPath(key.into()), project_id: String::new() })
         }
         answer => answer,
     }

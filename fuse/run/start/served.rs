@@ -94,9 +94,13 @@ impl ServedFiles {
     /// Ends the session. Fails unless the server has all the command's changes.
     pub fn finish(&self) -> CodedResult<()> {
         // Only a problem from before the end has affected the command.
-        let problem = self.fs.state().problem;
+        let before = self.fs.state();
         let finished = self.fs.finish().context("some of the command's changes are lost");
-        let Some(problem) = problem else { return finished };
+        let Some(problem) = before.problem else { return finished };
+        // The connection has come back, and the calls that waited for it have gone on.
+        if self.fs.state().reconnects > before.reconnects {
+            return finished;
+        }
         if let Err(error) = finished {
             warn(&error.to_string());
         }

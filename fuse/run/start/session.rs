@@ -148,7 +148,7 @@ impl<'a> Session<'a> {
             return error;
         }
         let top = self.site.top().display();
-        error.reword(|error| format!("{error}. Note that {top} is the top of the branch or snapshot"))
+        error.reword(|error| format!("{error}. Note that {top} is the top of the branch or snapshot. If you mean this machine's {top}, show the server's files elsewhere with --at"))
     }
 
     pub fn number(&self) -> Option<u64> {

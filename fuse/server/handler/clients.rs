@@ -374,14 +374,18 @@ impl Login for Client {
                     (None, None, Some(name)) => WorkspaceSource::Snapshot(name),
                     _ => return Err(error!(InvalidInput, "name either a branch or a snapshot")),
                 };
-                let (name, directory) = server.volume().service_manager().find_workspace(&caller, source)?;
+                let found = server.volume().service_manager().find_workspace(&caller, source)?;
                 if let RunRequest::Hold { step, .. } = ask {
                     let _no_restart = gate::enter().ok_or_else(gate::restarting)?;
                     let volume = &server.served().volume;
-                    let client = WorkspaceClient { runs: &server.runs, volume, caller: &caller, name: &name };
+                    let client = WorkspaceClient { runs: &server.runs, volume, caller: &caller, name: &found.name };
                     return Ok(Reply::Runs { answer: RunReply::Hold(client.answer(*step)?) });
                 }
-                let origin = WorkspaceOrigin { name, directory: RawPath(directory) };
+                let origin = WorkspaceOrigin {
+                    name: found.name,
+                    directory: RawPath(found.directory),
+                    project_id: found.project_id,
+                };
                 return Ok(Reply::Runs { answer: RunReply::Workspace(origin) });
             }
             server.serve_client(&caller, request, parts)

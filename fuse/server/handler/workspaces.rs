@@ -278,8 +278,8 @@ impl Observer for BranchObserver {
         self.session.take_over(file);
     }
 
-    fn killed(&self, handle: u64) {
-        self.session.killed(handle);
+    fn interrupted(&self, handle: u64) {
+        self.session.interrupted(handle);
     }
 
     fn close(&self, handle: u64) {

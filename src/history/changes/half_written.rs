@@ -77,7 +77,7 @@ pub fn warnings(catalog: &Catalog, branch: &Timeline, changes: &[PathChange]) ->
 
 /// The files that a merge takes with a warning. Most are logs, for which scripts do not expect a refusal.
 pub struct Suspects {
-    killed: BTreeSet<Ino>,
+    interrupted: BTreeSet<Ino>,
     /// Open for writing in a mount or run on this machine.
     local: BTreeSet<Ino>,
 }
@@ -85,26 +85,26 @@ pub struct Suspects {
 /// The suspects among some changes.
 pub struct Taken {
     pub warnings: Vec<String>,
-    pub killed: BTreeSet<Ino>,
+    pub interrupted: BTreeSet<Ino>,
 }
 
 impl Suspects {
     pub fn find(catalog: &Catalog, branch: &Timeline, table: &OpenFiles) -> Suspects {
         let local = catalog.front_end().written_files(branch.index).into_iter().map(FileId::ino).collect();
-        Suspects { killed: table.killed(), local }
+        Suspects { interrupted: table.interrupted(), local }
     }
 
     pub fn among(&self, view: &View, changes: &[PathChange]) -> Taken {
-        let killed = changed_paths_of(view, &self.killed, changes).unwrap_or_default();
+        let interrupted = changed_paths_of(view, &self.interrupted, changes).unwrap_or_default();
         let local = changed_paths_of(view, &self.local, changes).unwrap_or_default();
         let mut warnings = Vec::new();
-        if let Some(names) = list(&killed) {
-            warnings.push(format!("{names} may be half written: open for writing in a program that was killed"));
+        if let Some(names) = list(&interrupted) {
+            warnings.push(format!("{names} may be half written: the writer was killed, or a write has failed"));
         }
         if let Some(names) = list(&local) {
             warnings.push(format!("{names} may be half written: open for writing in a mount or run"));
         }
-        Taken { warnings, killed: killed.into_values().collect() }
+        Taken { warnings, interrupted: interrupted.into_values().collect() }
     }
 }
 

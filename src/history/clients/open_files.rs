@@ -2,7 +2,7 @@
 //!
 //! Each such handle has a *slot*: a line of a fixed width in a note, with the inode number and the client's id, which is
 //! blanked at the close. A slot that outlives its session, or the server, is *abandoned*: its file may be half written for
-//! good. So may that of a *killed* slot, whose program did not close it by itself. The note is not synced,
+//! good. So may that of an *interrupted* slot, whose program was killed or could not write. The note is not synced,
 //! and costs one write at each open and close.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,9 +19,9 @@ use super::note::write_note;
 
 const NOTE: &str = "open-files";
 const LINE_BYTES: usize = 64;
-/// Has the place of the client's id in the line of a killed slot.
-const KILLED: &str = "killed";
-const MAX_KILLED: usize = 1024;
+/// Has the place of the client's id in the line of an interrupted slot.
+const INTERRUPTED: &str = "interrupted";
+const MAX_INTERRUPTED: usize = 1024;
 /// How long a merge waits for an open or close that is on its way.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -46,7 +46,7 @@ enum SlotState {
     /// Open, but another handle has taken the file over.
     Superseded,
     Abandoned,
-    Killed,
+    Interrupted,
 }
 
 impl Slot {
@@ -54,7 +54,7 @@ impl Slot {
         let mut words = line.split_whitespace();
         let ino = Ino(words.next()?.parse().ok()?);
         let word = words.next().unwrap_or_default();
-        let state = if word == KILLED { SlotState::Killed } else { SlotState::Abandoned };
+        let state = if word == INTERRUPTED { SlotState::Interrupted } else { SlotState::Abandoned };
         Some(Slot { ino, writer: Writer { client: word.parse().ok(), principal: None }, state })
     }
 }
@@ -76,7 +76,7 @@ struct Table {
 impl Table {
     fn line(&self, index: usize) -> String {
         let text = match self.slots.get(&index) {
-            Some(Slot { ino, state: SlotState::Killed, .. }) => format!("{} {KILLED}", ino.0),
+            Some(Slot { ino, state: SlotState::Interrupted, .. }) => format!("{} {INTERRUPTED}", ino.0),
             Some(Slot { ino, writer: Writer { client: Some(client), .. }, .. }) => format!("{} {client}", ino.0),
             Some(Slot { ino, .. }) => ino.0.to_string(),
             None => String::new(),
@@ -112,7 +112,7 @@ impl Table {
     }
 
     fn files(&self) -> BTreeSet<Ino> {
-        self.files_with(|slot| slot.state != SlotState::Killed)
+        self.files_with(|slot| slot.state != SlotState::Interrupted)
     }
 
     fn files_with(&self, is_chosen: impl Fn(&Slot) -> bool) -> BTreeSet<Ino> {
@@ -150,31 +150,31 @@ impl OpenFiles {
         Some(self.table.lock().insert(slot))
     }
 
-    /// Records that a program was killed while it had the handle of a slot.
-    pub fn note_killed(&self, index: usize) {
+    /// Records that the writing through the handle of a slot was interrupted.
+    pub fn note_interrupted(&self, index: usize) {
         let mut table = self.table.lock();
-        let killed = table.files_with(|slot| slot.state == SlotState::Killed);
+        let interrupted = table.files_with(|slot| slot.state == SlotState::Interrupted);
         if let Some(&Slot { ino, .. }) = table.slots.get(&index)
-            && !killed.contains(&ino)
-            && killed.len() < MAX_KILLED
+            && !interrupted.contains(&ino)
+            && interrupted.len() < MAX_INTERRUPTED
         {
-            table.insert(Slot { ino, writer: Writer::default(), state: SlotState::Killed });
+            table.insert(Slot { ino, writer: Writer::default(), state: SlotState::Interrupted });
         }
     }
 
-    pub fn killed(&self) -> BTreeSet<Ino> {
-        self.table.lock().files_with(|slot| slot.state == SlotState::Killed)
+    pub fn interrupted(&self) -> BTreeSet<Ino> {
+        self.table.lock().files_with(|slot| slot.state == SlotState::Interrupted)
     }
 
-    pub fn forget_killed(&self, files: &BTreeSet<Ino>) {
-        self.supersede(|_, slot| slot.state == SlotState::Killed && files.contains(&slot.ino));
+    pub fn forget_interrupted(&self, files: &BTreeSet<Ino>) {
+        self.supersede(|_, slot| slot.state == SlotState::Interrupted && files.contains(&slot.ino));
     }
 
     /// The files that only this principal has open.
     pub fn only_of(&self, principal: &str) -> BTreeSet<Ino> {
         let table = self.table.lock();
         let is_foreign =
-            |slot: &Slot| slot.state != SlotState::Killed && slot.writer.principal.as_deref() != Some(principal);
+            |slot: &Slot| slot.state != SlotState::Interrupted && slot.writer.principal.as_deref() != Some(principal);
         &table.files() - &table.files_with(is_foreign)
     }
 
@@ -196,7 +196,7 @@ impl OpenFiles {
         let mut table = self.table.lock();
         let mut abandoned = Vec::new();
         for (index, slot) in table.slots.iter_mut().filter(|(index, slot)| is_chosen(**index, slot)) {
-            if matches!(slot.state, SlotState::Abandoned | SlotState::Killed) {
+            if matches!(slot.state, SlotState::Abandoned | SlotState::Interrupted) {
                 abandoned.push(*index);
             }
             slot.state = SlotState::Superseded;

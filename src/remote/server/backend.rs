@@ -85,8 +85,8 @@ pub trait Observer: Send + Sync {
     /// The client has emptied a file, or goes on writing one that its last session had open.
     fn take_over(&self, file: FileId);
 
-    /// A program was killed while it had a handle.
-    fn killed(&self, handle: u64);
+    /// A program was killed while it had a handle, or a write through that has failed.
+    fn interrupted(&self, handle: u64);
 
     /// The client has closed a handle, or has left in order.
     fn close(&self, handle: u64);

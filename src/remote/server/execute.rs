@@ -108,7 +108,7 @@ impl Execution<'_> {
         let files = self.files;
         let Some(observer) = &files.observer else { return self.run(ctx, operation) };
         if self.request.was_killed {
-            observer.killed(self.request.handle);
+            observer.interrupted(self.request.handle);
         }
         let opens_for_writing = match operation {
             Operation::Open(pb::Open { flags, .. }) | Operation::Create(pb::Create { flags, .. }) => {
@@ -124,8 +124,13 @@ impl Execution<'_> {
                 opened.as_ref().ok().map(|open| open.file)
             });
             opened?;
-        } else {
-            self.run(ctx, operation)?;
+        } else if let Err(error) = self.run(ctx, operation) {
+            // After any other failure of a copy, its program falls back to writing.
+            let lacks_room = matches!(error, Error::NoSpace | Error::QuotaExceeded);
+            if matches!(operation, Operation::Write(_)) || lacks_room && matches!(operation, Operation::Copy(_)) {
+                observer.interrupted(self.request.handle);
+            }
+            return Err(error);
         }
         let has_emptied = match operation {
             Operation::Open(open) => wire::flags_from_wire(open.flags)?.truncate,

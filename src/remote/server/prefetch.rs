@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use nexus_kernel::model::FileKind;
+use nexus_kernel::vfs::CachePolicy;
 use nexus_kernel::{Clock, Error, RequestContext, Result, SystemClock};
 
 use super::Delegator;
@@ -42,6 +43,10 @@ fn read_whole(files: &Files, host: &dyn Delegator, id: u64, limit_bytes: u64) ->
     let file = files.zones.to_server(id)?;
     if file.zone() != files.export.root.zone() || !host.rights(file).read {
         return Err(Error::AccessDenied);
+    }
+    // The id stands for a held copy by now, whose content is not in the volume.
+    if files.is_of_run() && files.fs().cache().policy(file) == CachePolicy::UNCACHED {
+        return Err(Error::Stale);
     }
     let inode = files.fs().getattr(&RequestContext::ROOT, file, None)?.inode;
     if inode.kind != FileKind::Regular || inode.nlink == 0 || inode.size > limit_bytes {

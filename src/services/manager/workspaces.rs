@@ -15,6 +15,7 @@ use crate::host::MountMap;
 use crate::namespaces::{Namespaces, View, ViewSession, Viewpoint};
 use crate::principal::{Caller, Principal};
 use crate::tasks::{Identity, Task, TempBranch, is_temporary_branch};
+use crate::tree::FileKey;
 
 /// What a client wants to see in place of the live files.
 #[derive(Clone, Copy, Debug)]
@@ -25,6 +26,16 @@ pub enum WorkspaceSource<'a> {
     Snapshot(&'a str),
     /// The branch with this id, which the caller's token stands for.
     TokenBranch(u64),
+}
+
+/// The result of [`Services::find_workspace`].
+#[doc(hidden)]
+pub struct FoundWorkspace {
+    pub name: String,
+    /// From the volume's root.
+    pub directory: PathBuf,
+    /// Stands for that very directory, and for the user that the caller is or works for.
+    pub project_id: String,
 }
 
 /// The view of a branch or snapshot.
@@ -162,11 +173,14 @@ impl Services {
         Ok(WorkspaceView { view, dir, path, branch, branch_id, forked, closer })
     }
 
-    /// Returns the name of a branch or snapshot that the caller may open, and the path of its directory.
+    /// Describes a branch or snapshot that the caller may open.
     #[doc(hidden)]
-    pub fn find_workspace(&self, caller: &Caller, source: WorkspaceSource<'_>) -> Result<(String, PathBuf)> {
+    pub fn find_workspace(&self, caller: &Caller, source: WorkspaceSource<'_>) -> Result<FoundWorkspace> {
         let (name, dir) = self.name_and_directory(caller, source)?;
-        Ok((name, self.tree.path(dir)?))
+        let FileKey { zone, ino } = self.tree.key(dir)?;
+        let user = self.lineage(caller)?.pop().filter(|top| top.starts_with("user:")).unwrap_or_default();
+        let project_id = format!("{:x}-{ino} {user}", u128::from_be_bytes(zone));
+        Ok(FoundWorkspace { name, directory: self.tree.path(dir)?, project_id })
     }
 
     fn name_and_directory(&self, caller: &Caller, source: WorkspaceSource<'_>) -> Result<(String, FileId)> {
@@ -240,7 +254,7 @@ impl Services {
                 PermissionDenied,
                 "{principal} may see nothing of the directory of branch {branch:?}"
             )
-            .hint("a branch's token adds no rights: give it some there first"));
+            .hint("a branch's token adds no rights: give it some there first with `nexus-fuse grant`, or name a new agent"));
         }
         let found = self.host.branch_ids()?.into_iter().find(|(name, _)| name == branch);
         let (_, id) = found.ok_or_else(|| refused!(NotFound, "branch {branch:?} has been removed"))?;

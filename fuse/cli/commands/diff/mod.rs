@@ -148,7 +148,9 @@ pub fn run(args: &DiffArgs) -> CommandResult {
             Subject::Named { from, to } => {
                 InnerZones::below(&volume, &directory).near(&selection.paths).warn_not_compared();
                 if to.is_none() {
-                    warn_of_held(&volume, &from.name);
+                    for note in notes_of_held(&volume, &from.name) {
+                        warn(&note);
+                    }
                 }
                 RunRequest::DiffNamedSides { from, to, selection }
             }

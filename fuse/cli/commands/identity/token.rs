@@ -5,7 +5,6 @@ use nexus_client::find::Volume;
 use nexus_client::values::ttl;
 use nexus_control::{BranchStatus, calls};
 use nexus_errors::{CodedResult, ErrorCode, error};
-use nexus_kernel::{Clock, SystemClock};
 use nexus_services::api::{Level, Request, Scope, TokenInfo};
 use serde_json::json;
 
@@ -94,8 +93,7 @@ pub fn run(args: &TokenArgs) -> CommandResult {
                 Some(branch) => {
                     let found = find_branch(&volume, &branch)?;
                     add_missing_agent(&volume, &principal, &found)?;
-                    let left = found.expires.map(|expires| (expires - SystemClock.now().sec).max(1).unsigned_abs());
-                    let ttl = left.map_or(ttl, |left| left.min(ttl));
+                    // The server refuses it while the branch is expired, whose time can still be raised.
                     let created = volume.call(calls::create_branch_token(principal, ttl, label, branch));
                     created.map_err(|error| explain_unknown(error, "--branch"))?
                 }

@@ -97,7 +97,7 @@ pub fn allow(args: &AllowArgs) -> CommandResult {
     {
         let limit = format!("the sandbox {name} is in a workspace, where nothing can be granted while it runs");
         if !is_about_saved {
-            return Err(error!(Unsupported, "{limit}").hint("add --save, and start it again"));
+            return Err(error!(Unsupported, "{limit}").hint("add --save and start it again, or give the flag to `run`"));
         }
         if args.save && running {
             warn(&format!("{limit}: start it again"));

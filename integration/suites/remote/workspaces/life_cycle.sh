@@ -27,7 +27,7 @@ test_open_files() {
 }
 
 test_suspect_files() {
-    fork task
+    fork task --quota 1M
     user bob editor app
     local killed='echo whole >closed; exec 3>"$0"; echo half >&3; kill -9 $$'
     refused "" with task run -o delegate -- sh -c "$killed" in-run
@@ -36,9 +36,11 @@ test_suspect_files() {
     with task mount mnt
     for name in in-mount rewritten; do refused "" env --chdir mnt sh -c "$killed" $name; done
     echo whole >mnt/rewritten
+    refused "quota exceeded" dd if=/dev/zero of=mnt/cut bs=256K count=8
     nexus-fuse umount mnt
+    hub branch set task --quota none
     hub restart
-    for command in diff merge; do prints ": in-mount, in-run, timed-out may be half written" hub $command task; done
+    for command in diff merge; do prints ": cut, in-mount, in-run, timed-out may be half written" hub $command task; done
 
     hub branch mount task "$WORK/mnt-local"
     exec 3>mnt-local/local
@@ -82,7 +84,10 @@ test_owners() {
 }
 
 test_expiry() {
-    fork task --ttl 1d --quota 1M
+    # The token is made when the branch has no time left.
+    fork task --ttl 1s --quota 1M
+    soon refused "has expired" with task ls /
+    hub branch set task --ttl 1d
     user bob editor app
     mkfifo go
     exec 3<>go
@@ -138,7 +143,13 @@ test_homes() {
     agent one 'mkdir -p ~/.cache/pip; echo cache >~/.cache/pip/built; echo state >~/.toolrc; echo notes >~/notes'
     is "$(agent foreign "$look")" ""
     is "$(agent two "$look" --at /srv/app)" "cache state"
-    is "$(agent bob "$look" --project /work/app)" "cache state"
-    is "$(agent bob "$look" --write /work/app)" "cache state"
-    is "$(agent bob "$look" --branch one)" "cache state notes"
+    is "$(agent one "$look")" "cache state notes"
+    is "$(agent bob "$look" --branch one)" ""
+    agent bob 'echo live >~/.toolrc' --project /work/app
+    is "$(agent bob "$look" --write /work/app)" live
+    mv "$HUB/app" "$HUB/former"
+    mkdir "$HUB/app"
+    hub branch create "$HUB/app" anew
+    hub token create agent:successor --branch anew >"$WORK/anew"
+    is "$(agent anew "$look")" ""
 }

@@ -115,7 +115,7 @@ impl SnapshotManager {
         if let Some(taken) = taken {
             report.notes.extend(taken.warnings);
             if report.conflicts.is_empty() {
-                table.forget_killed(&taken.killed);
+                table.forget_interrupted(&taken.interrupted);
             }
         }
         report.notes.extend(warning);
