@@ -11,7 +11,7 @@ use nexus_harness::remote::Server;
 use nexus_harness::tool::Tool;
 use nexus_harness::transport::Transport;
 
-const SCRIPTS: [&str; 7] = [
+const SCRIPTS: [&str; 8] = [
     include_str!("prelude.sh"),
     include_str!("rights.sh"),
     include_str!("runs.sh"),
