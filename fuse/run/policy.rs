@@ -71,6 +71,10 @@ pub struct RunSecrets {
     pub(crate) sources: SecretSources,
     /// The canonical paths of the files that the daemon masks.
     pub masked: Vec<PathBuf>,
+    /// The files that are hidden in the view, since they are masked or are sources.
+    pub(crate) hidden: Vec<PathBuf>,
+    /// What the masked files show as it is.
+    pub(crate) unmasked: Vec<nexus_services::dotenv::Assignment>,
 }
 
 impl Options {

@@ -20,6 +20,7 @@ pub enum DotenvError {
     BadQuotes(usize),
 }
 
+#[derive(Clone)]
 pub struct Assignment {
     pub name: String,
     pub value: String,
@@ -115,10 +116,13 @@ pub fn is_unmasked(name: &str, unmasked: &[String]) -> bool {
     unmasked.iter().any(|pattern| pattern.strip_suffix('*').map_or(pattern == name, |start| name.starts_with(start)))
 }
 
-/// Replaces each value with its stand-in, unless it is empty or `unmasked`.
-pub fn mask(mut all: Vec<Assignment>, unmasked: &[String]) -> Vec<Assignment> {
+/// Replaces each value with its stand-in, unless it is empty, or is `unmasked` and lacks the values of `secrets`.
+pub fn mask(mut all: Vec<Assignment>, unmasked: &[String], secrets: &[String]) -> Vec<Assignment> {
+    let is_secret = |one: &&Assignment| secrets.contains(&one.name) && one.value.len() >= SecretRules::MIN_VALUE_BYTES;
+    let values: Vec<_> = all.iter().filter(is_secret).map(|one| one.value.trim().to_owned()).collect();
     for assignment in &mut all {
-        if !assignment.value.is_empty() && !is_unmasked(&assignment.name, unmasked) {
+        let has_secret = values.iter().any(|value| assignment.value.contains(value));
+        if has_secret || !assignment.value.is_empty() && !is_unmasked(&assignment.name, unmasked) {
             assignment.value = SecretRules::stand_in(&assignment.name);
             assignment.written.clone_from(&assignment.value);
         }
@@ -141,7 +145,7 @@ mod tests {
     #[test]
     fn a_masked_file_has_only_names_and_unmasked_values() {
         let text = "\u{feff}# old\r\nexport A = 'x\r\nB=y' # old\r\n\r\nEMPTY= # none\rP1=\"a \\\" b\"\nP2=80#1 # old";
-        let masked = write(&mask(parse(text.as_bytes()).unwrap(), &["P*".to_owned()]));
+        let masked = write(&mask(parse(text.as_bytes()).unwrap(), &["P*".to_owned()], &[]));
         assert_eq!(masked, format!("export A={}\nEMPTY=\nP1=\"a \\\" b\"\nP2=80#1\n", SecretRules::stand_in("A")));
     }
 

@@ -5,17 +5,16 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::process::ExitCode;
 
 use nexus_control::socket;
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
-use nexus_sandbox::{Extras, Files, FuseMount, Monitor, Sandbox, User};
+use nexus_sandbox::{Extras, FuseMount, Monitor, Sandbox, User};
 use nexus_services::api::{HostUser, Launch};
 use rustix::fs::{MemfdFlags, Mode};
 use rustix::process::{Resource, Rlimit, Signal};
 
-use super::{Notice, Order, contain, effective_user, secrets, take_connections, write_bundle};
+use super::{Notice, Order, contain, effective_user, secrets, take_connections};
 use crate::mounting::FS_TYPE;
 
 /// The usual soft limit on open files. The daemon has raised its own, which would break select(2).
@@ -69,17 +68,13 @@ fn run(mut parent: &UnixStream, new_sandbox: impl FnOnce(Vec<OsString>) -> Coded
         sandbox.switch_to(user);
     }
     sandbox.hide.extend(hide.into_iter().map(|path| path.0));
-    sandbox.env.extend(env.into_iter().map(|(name, value)| (name.into(), value.0.into())));
+    sandbox.env.extend(env.iter().map(|(name, value)| (name.into(), value.0.clone().into())));
     sandbox.working_dirs = working_dirs.into_iter().map(|dir| dir.0).collect();
     sandbox.fuse = Some(FuseMount { target: mount_point.0, fs_type: FS_TYPE.to_owned(), source: "nexus".to_owned() });
     sandbox.is_killed_by_sigterm = true;
     contain(&mut sandbox, &containment);
     // The parent keeps the time.
     sandbox.timeout = None;
-    if !files.0.is_empty() {
-        let write = move |dir: &Path| write_bundle(&files, dir).map_err(|error| error.to_string());
-        sandbox.files = Some(Files { dir: Launch::FILES.into(), write: Box::new(write) });
-    }
     set_input(&input.0).map_err(failed)?;
     let mut extras = Extras::default();
     // The variables have the secrets of other jobs too.
@@ -88,6 +83,15 @@ fn run(mut parent: &UnixStream, new_sandbox: impl FnOnce(Vec<OsString>) -> Coded
     }
     if let Some(rules) = secret_rules {
         secrets::equip(&mut sandbox, &mut extras, rules, secrets::sources_of_job(rules)?)?;
+    }
+    // A stand-in would conceal that the job's record has the value.
+    for (name, value) in &env {
+        let place = format!("the job's variable {name:?}");
+        secrets::check_lacks_values(&extras, place, value.0.as_os_str().as_encoded_bytes())?;
+    }
+    secrets::check_lacks_values(&extras, "its input", &input.0)?;
+    if !files.0.is_empty() {
+        secrets::add_bundle(&mut sandbox, &extras, Launch::FILES.into(), files)?;
     }
 
     let to_parent = parent;

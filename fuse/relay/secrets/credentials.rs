@@ -4,7 +4,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hyper::header::HeaderName;
+use hyper::header::{AUTHORIZATION, HeaderName};
 use hyper::http::request::Parts;
 
 use super::denial::Denial;
@@ -30,8 +30,8 @@ const CREDENTIAL_NAMES: [&str; 12] = [
 const POSSIBLE_NAMES: [&str; 4] = ["token", "secret", "accesskey", "applicationkey"];
 /// The passwords that services ask for when the user's name is the key.
 const FILLERS: [&str; 4] = ["", "x", "X", "x-oauth-basic"];
-/// GitHub takes a token in place of the user's name too. Its tokens are longer than this, and its names are not.
-const MAX_FORGE_USER_BYTES: usize = 39;
+/// Many services take a key in place of the user's name. Most keys are longer than this, and GitHub's names are not.
+const MAX_USER_BYTES: usize = 39;
 
 /// A header in which a secret's value is to replace its stand-in.
 pub(super) struct Swap<'a> {
@@ -68,6 +68,14 @@ impl<'a> HostSecrets<'a> {
                 && !header.as_str().contains("-meta-");
             if takes_stand_in && let Some(swap) = self.swap(header, &text) {
                 swaps.push(swap);
+            } else if header == AUTHORIZATION
+                && text.contains("********")
+                && request.uri.path().contains("/info/lfs/objects/")
+                && let Some(secret) = self.secrets.last()
+            {
+                // Gitea tells Git LFS to repeat its login for a download, and that response was redacted.
+                let text = format!("x-access-token:{}", secret.stand_in);
+                swaps.push(Swap { header: header.clone(), secret, text, is_basic: true });
             } else if is_credential && !text.is_empty() {
                 return Err(Denial::OtherCredential(format!("the header {header}")));
             } else if self.has_stand_in(&text) {
@@ -114,7 +122,7 @@ impl<'a> HostSecrets<'a> {
         let (user, password) = login.split_once(':')?;
         let secret = if FILLERS.contains(&password) || user == password {
             self.secret_of(user)?
-        } else if self.has_stand_in(user) || self.is_forge && user.len() > MAX_FORGE_USER_BYTES {
+        } else if self.has_stand_in(user) || user.len() > MAX_USER_BYTES && !user.contains('@') {
             return None;
         } else {
             self.secret_of(password)?

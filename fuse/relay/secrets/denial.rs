@@ -12,6 +12,8 @@ pub(super) enum Denial {
     MisplacedStandIn(String),
     #[error("a forge takes its secret only for reads, new pull requests and the pushes of --allow-push")]
     ForgeWrite,
+    #[error("this host serves git, but its API is not limited as a forge's. Start the secret's name with GIT_")]
+    UnknownForge,
     #[error("cannot tell what the request would change, because {0}")]
     Unclassified(&'static str),
     #[error("a push needs --allow-push BRANCH")]

@@ -166,7 +166,12 @@ impl Exchange<'_> {
         let settings = &self.interceptor.settings;
         let has_host = |hosts: &[String]| hosts.iter().any(|other| other == host);
         let secrets = settings.secrets.iter().filter(|secret| has_host(&secret.hosts)).collect();
-        let swaps = HostSecrets { host, secrets, is_forge: has_host(&settings.forges) }.swaps(head)?;
+        let is_forge = has_host(&settings.forges);
+        let swaps = HostSecrets { host, secrets, is_forge }.swaps(head)?;
+        // A fetch that works would let the user believe that the token cannot write.
+        if !is_forge && !swaps.is_empty() && head.uri.query() == Some("service=git-upload-pack") {
+            return Err(Denial::UnknownForge);
+        }
         match forge::classify(head, host, settings)? {
             BodyCheck::None => {}
             BodyCheck::GraphQl => graphql::check(body.inspect_all().await?)?,
@@ -270,8 +275,7 @@ impl Exchange<'_> {
 
     /// Makes a text of the command or the server short, printable and free of values.
     fn for_log(&self, text: &str) -> String {
-        let mut bytes = text.as_bytes().to_vec();
-        self.interceptor.redactor().redact(&mut bytes);
+        let mut bytes = self.interceptor.redacted(text.as_bytes());
         bytes.truncate(MAX_LOGGED_BYTES);
         bytes.into_iter().map(|byte| if (b' '..=b'~').contains(&byte) { byte.into() } else { '?' }).collect()
     }

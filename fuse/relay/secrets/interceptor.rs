@@ -15,6 +15,8 @@ use crate::rules::{Policy, split_port};
 
 /// The most values that are redacted for each secret. A rotated one may still be valid.
 const MAX_KNOWN_VALUES: usize = 8;
+/// How the names start under which a forge takes pushes and uploads too, with any credential.
+const FORGE_ENTRANCES: [&str; 3] = ["ssh.", "altssh.", "uploads."];
 
 pub struct Interceptor {
     pub(super) settings: Settings,
@@ -36,10 +38,24 @@ impl Interceptor {
         let names: BTreeSet<_> = hosts.map(|host| split_port(host).0.to_owned()).collect();
         let interceptor =
             Interceptor { tls: Tls::new(Vec::from_iter(names), roots)?, settings, known: Mutex::default() };
-        for secret in &interceptor.settings.secrets {
-            interceptor.value_of(secret)?;
-        }
+        interceptor.read_values()?;
         Ok(interceptor)
+    }
+
+    /// Learns of rotations without waiting for a request.
+    pub fn read_values(&self) -> io::Result<()> {
+        self.settings.secrets.iter().try_for_each(|secret| self.value_of(secret).map(drop))
+    }
+
+    /// Overwrites the known values, in each of their encodings.
+    pub fn redacted(&self, content: &[u8]) -> Vec<u8> {
+        let mut content = content.to_vec();
+        self.redactor().redact(&mut content);
+        content
+    }
+
+    pub fn finds_value(&self, content: &[u8]) -> bool {
+        self.redacted(content) != content
     }
 
     /// The certificate that the command has to trust.
@@ -69,7 +85,9 @@ impl Interceptor {
         if self.hosts().any(|host| *host == wanted) {
             return Ok(true);
         }
-        match self.hosts().find(|host| split_port(host).0 == name) {
+        let site = FORGE_ENTRANCES.iter().find_map(|start| name.strip_prefix(start));
+        let forge = self.settings.forges.iter().find(|host| Some(split_port(host).0) == site);
+        match self.hosts().find(|host| split_port(host).0 == name).or(forge) {
             Some(host) => Err(Refusal::Denied(format!("it has a secret, so only https://{host} is allowed"))),
             None => Ok(false),
         }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use nexus_errors::{CodedResult, error};
 use nexus_sandbox::relay::secrets::canonical_host;
+use nexus_services::api::SecretRules;
 use serde_json::Value;
 
 use crate::machine::Machine;
@@ -91,19 +92,35 @@ pub fn host_of_secret(
 ) -> CodedResult<Option<String>> {
     let Some(preset) = &policy.preset else { return Ok(None) };
     let writable = writable_paths(&policy.rules.write, preset, top, machine)?;
-    for setting in preset.secret_hosts.get(name).into_iter().flatten() {
+    let Some(own) = preset.secret_hosts.get(name) else { return Ok(None) };
+    // The key may belong to any of the providers that the user has added.
+    let providers = preset.base_urls.iter().filter(|url| url.contains('*') && !SecretRules::is_forge_token(name));
+    for setting in providers.chain(own) {
+        let unknown = |reason: &str| {
+            error!(InvalidInput, "cannot take the host of the secret {name} from {setting}: {reason}")
+                .hint(format!("write {name}@HOST"))
+        };
         let url = match setting.rsplit_once('#') {
             Some((file, key)) => {
-                read_key(&absolute(file.as_ref(), machine)?, key, &writable, machine).unwrap_or_default().pop()
+                let file = absolute(file.as_ref(), machine)?;
+                match read_key(&file, key, &writable, machine) {
+                    None if machine.exists(&file) => {
+                        return Err(unknown("the file is invalid, or the run can change it"));
+                    }
+                    Some(urls) if key.contains('*') && !urls.is_empty() => {
+                        return Err(unknown("it may be any provider's"));
+                    }
+                    urls => urls.unwrap_or_default().pop(),
+                }
             }
             None if setting.contains("://") => Some(setting.clone()),
             None => env.get(OsStr::new(setting)).map(|value| value.to_string_lossy().into_owned()),
         };
         let Some(url) = url.filter(|url| !url.is_empty()) else { continue };
         let authority = url.trim().strip_prefix("https://").and_then(|rest| rest.split(['/', '?', '#']).next());
-        return canonical_host(authority.unwrap_or_default()).map(Some).map_err(|_| {
-            error!(InvalidInput, "the secret {name} needs an HTTPS server with a name, and {setting} gives none")
-        });
+        return canonical_host(authority.unwrap_or_default())
+            .map(Some)
+            .map_err(|_| unknown("it names no HTTPS server"));
     }
     Ok(None)
 }

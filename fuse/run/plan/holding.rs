@@ -82,6 +82,10 @@ impl Inputs {
         }
         if !holding.masked.is_empty() {
             holding.unmasked.clone_from(&self.policy.rules.secrets.unmask);
+            holding.secrets.extend(self.policy.secrets.rules.hosts.keys().cloned());
+        }
+        if !self.answers.cannot_hold {
+            holding.unliftable.extend(self.policy.secrets.hidden.iter().cloned().map(RawPath));
         }
         Ok(())
     }

@@ -89,7 +89,7 @@ impl FromStr for SecretFlag {
         let (target, source) = text.split_once('=').map_or((text, None), |(target, source)| (target, Some(source)));
         let source = match source.map(|source| source.trim().split_once(':')) {
             None => None,
-            Some(Some(("env", name))) if SecretRules::is_name(name) => Some(NamedSource::Variable(name.to_owned())),
+            Some(Some(("env", name))) if is_name(name) => Some(NamedSource::Variable(name.to_owned())),
             Some(Some(("file", path))) => {
                 Some(NamedSource::File(input::path(&PathBuf::from(path)).or_code(ErrorCode::InvalidInput)?))
             }
@@ -98,15 +98,20 @@ impl FromStr for SecretFlag {
         };
         let mut parts = target.splitn(2, '@');
         let name = input::clean(parts.next().unwrap_or_default());
-        // `--secret $TOKEN` would put the value into messages and a job's record.
-        let is_value = name.contains(char::is_lowercase) && std::env::vars_os().any(|(_, value)| value == name);
-        if is_value || !SecretRules::is_name(name) {
+        if !is_name(name) {
             return Err(invalid());
         }
         let hosts = parts.flat_map(|list| list.split(',')).map(|host| canonical_host(input::clean(host)));
         let hosts = hosts.collect::<Result<_, _>>().or_code(ErrorCode::InvalidInput)?;
         Ok(SecretFlag { name: name.to_owned(), hosts, source })
     }
+}
+
+/// `--secret $TOKEN` or `--secret $(gh auth token)` would put the value into messages and a job's record.
+fn is_name(text: &str) -> bool {
+    let is_random = |word: &str| word.len() > 30 || word.len() >= 20 && word.contains(char::is_numeric);
+    let is_value = text.contains(char::is_lowercase) && std::env::vars_os().any(|(_, value)| value == text);
+    SecretRules::is_name(text) && !is_value && !text.split('_').any(is_random)
 }
 
 /// A valid value of `--allow-push`.

@@ -10,8 +10,6 @@ use crate::rules::secrets::{BranchPattern, SecretFlag};
 const FORGES: [&str; 6] = ["github.com", "gitlab.com", "bitbucket.org", "codeberg.org", "gitea.com", "dev.azure.com"];
 /// Those whose API has a host of its own, which gets the secret too.
 const WITH_API_HOST: [&str; 2] = ["github.com", "bitbucket.org"];
-/// How the names of their tokens start.
-const TOKEN_NAMES: [&str; 7] = ["GH_", "GITHUB_", "GITLAB_", "GL_", "GITEA_", "FORGEJO_", "BITBUCKET_"];
 
 /// One URL of a remote of the project.
 pub struct GitRemote {
@@ -80,7 +78,7 @@ pub fn rules(flags: &[SecretFlag], branches: &[BranchPattern], remotes: &[GitRem
                 ["api.", "uploads.", "www."].iter().find_map(|start| server.strip_prefix(start)).unwrap_or(server);
             if FORGES.contains(&site)
                 || urls().any(|url| [site, server].contains(&name_of(&url.host)))
-                || TOKEN_NAMES.iter().any(|start| name.starts_with(start))
+                || SecretRules::is_forge_token(name)
             {
                 rules.forges.push(host.clone());
             }
@@ -103,6 +101,11 @@ pub fn rules(flags: &[SecretFlag], branches: &[BranchPattern], remotes: &[GitRem
         rules.push = Some(AllowedPush { host, repository: url.repository.clone(), branches });
     }
     Ok(rules)
+}
+
+/// Whether a command that changes the remotes would change what the same flags allow the next one.
+pub fn depend_on_remotes(found: &SecretRules, flags: &[SecretFlag]) -> CodedResult<bool> {
+    Ok(found.push.is_some() || found.forges != rules(flags, &[], &[])?.forges)
 }
 
 fn push_url(remotes: &[GitRemote]) -> CodedResult<&RemoteUrl> {

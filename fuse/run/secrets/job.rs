@@ -10,11 +10,14 @@ use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::confine::secrets::HostEnvironment;
 use nexus_remote::{ConnectOptions, Endpoint};
+use nexus_services::api::SecretRules;
 use nexus_services::api::jobs::JobSpec;
+use nexus_services::dotenv::Assignment;
 use nexus_services::escape_pattern;
 
 use super::forges;
 use super::project::{ProjectFiles, ServerFiles};
+use crate::rules::add_patterns;
 use crate::rules::secrets::SecretArgs;
 
 /// `endpoint` leads to the volume, if the job's paths are not those of a mount on this machine.
@@ -34,15 +37,6 @@ pub fn add_to_job(args: &SecretArgs, job: &mut JobSpec, endpoint: fn() -> CodedR
                 "put it in secrets/{name} beside that one's config.toml, or in its variable NEXUS_SECRET_{name}"
             )));
         }
-        for variable in [name.clone(), format!("NEXUS_SECRET_{name}")] {
-            let value = std::env::var(variable).unwrap_or_default();
-            let words = job.command.argv.iter().map(|word| word.0.to_string_lossy());
-            let mut texts = words.chain(job.command.env.values().map(Into::into));
-            if !value.is_empty() && texts.any(|text| text.contains(&value)) {
-                return Err(error!(InvalidInput, "the job's record would have the value of the secret {name}")
-                    .hint(format!("let a shell in the sandbox expand it, as in sh -c '... ${name}'")));
-            }
-        }
     }
     let mut scope = job.rights.scope.decode();
     let dir = scope.write.iter().chain(&job.rights.dir).chain(&scope.read).next();
@@ -60,18 +54,28 @@ pub fn add_to_job(args: &SecretArgs, job: &mut JobSpec, endpoint: fn() -> CodedR
     }
 
     let mut variables = BTreeMap::new();
+    let mut assignments = Vec::new();
     for file in project.dotenv_files(args, &flags)? {
         if project.server.is_none() && find::around(&file.path).is_none() {
             return Err(error!(InvalidInput, "cannot mask {}: it is outside the volume", printable(&file.path)));
         }
         warn(&file.notice("in a job"));
         scope.hide.push(escape_pattern(&file.path));
+        assignments.extend(file.assignments.clone());
         variables.extend(file.variables(&args.unmask).map(|one| (one.name, one.value)));
     }
     variables.append(&mut job.command.env);
     job.command.env = variables;
+    for flag in &flags {
+        check_record(job, &flag.name, &assignments)?;
+    }
 
     let rules = forges::rules(&flags, &args.allow_push, &project.remotes()?)?;
+    if !scope.protects_git && forges::depend_on_remotes(&rules, &flags)? {
+        scope.protects_git = true;
+        let dir = if scope.write.is_empty() { job.rights.dir.as_ref() } else { None };
+        add_patterns(&mut scope, dir.map(|dir| dir.0.as_path()))?;
+    }
     if !flags.is_empty() {
         let mut own = scope.containment.pop().unwrap_or_default();
         own.network.get_or_insert_default().allow_host.extend(forges::host_rules(&rules));
@@ -79,5 +83,21 @@ pub fn add_to_job(args: &SecretArgs, job: &mut JobSpec, endpoint: fn() -> CodedR
         scope.containment.push(own);
     }
     job.rights.scope = scope.encode();
+    Ok(())
+}
+
+/// Searches a job for the values that its submitter has for a secret. The worker would find one only once it is stored.
+fn check_record(job: &JobSpec, name: &str, masked: &[Assignment]) -> CodedResult<()> {
+    let mut values: Vec<_> = masked.iter().filter(|one| one.name == name).map(|one| one.value.clone()).collect();
+    values.extend([name, &format!("NEXUS_SECRET_{name}")].into_iter().flat_map(std::env::var));
+    values.retain(|value| value.trim().len() >= SecretRules::MIN_VALUE_BYTES);
+    let mut texts: Vec<_> = job.command.argv.iter().map(|word| word.0.to_string_lossy()).collect();
+    texts.extend(job.command.env.values().map(Into::into));
+    texts.extend(job.command.script.iter().map(|(_, script)| String::from_utf8_lossy(&script.0)));
+    texts.push(serde_json::to_string(&job.context).unwrap_or_default().into());
+    if texts.iter().any(|text| values.iter().any(|value| text.contains(value.trim()))) {
+        return Err(error!(InvalidInput, "the job's record would have the value of the secret {name}")
+            .hint(format!("keep it out of arguments, scripts, --env and --unmask, and use ${name} in the sandbox")));
+    }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! [`ProjectFiles`]: reads a project's remotes and dotenv files before its command starts, with the user's rights.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::MetadataExt;
@@ -64,22 +65,23 @@ impl ProjectFiles {
         command
     }
 
-    /// Git takes a damaged repository for none, so an earlier command could make its remotes and index disappear.
-    fn check_repository(&self) -> CodedResult<()> {
+    /// Runs git in the repository around a path of this machine. The output is empty without one, or without git.
+    fn read_repository(&self, path: &Path, arguments: &[&OsStr]) -> CodedResult<Vec<u8>> {
+        // Git's own search skips a damaged repository, so an earlier command could make its remotes and index disappear.
         let has_repository = |dir: &&Path| dir.join(".git/config").exists() || dir.join(".git").is_file();
-        if self.server.is_none()
-            && let Some(top) = self.dir.ancestors().find(has_repository)
-            && let Ok(output) = self.git(top).args(["--git-dir=.git", "config", "--local", "--list"]).output()
-            && !output.status.success()
-        {
-            return Err(error!(InvalidState, "git cannot read the repository in {}", printable(top))
-                .hint("repair it first, since its remotes decide what a secret may be used for"));
+        let Some(top) = path.ancestors().find(has_repository) else { return Ok(Vec::new()) };
+        match self.git(top).args(["--git-dir=.git", "--work-tree=."]).args(arguments).output() {
+            Ok(output) if output.status.success() => Ok(output.stdout),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            _ => Err(error!(InvalidState, "git cannot read the repository in {}", printable(top))
+                .hint("repair it first, since its remotes and index decide how secrets are protected")),
         }
-        Ok(())
     }
 
     pub fn remotes(&self) -> CodedResult<Vec<GitRemote>> {
-        self.check_repository()?;
+        if self.server.is_none() {
+            self.read_repository(&self.dir, &["config", "--local", "--list"].map(OsStr::new))?;
+        }
         let mut git = self.git(if self.server.is_some() { Path::new("/") } else { &self.dir });
         git.arg("config");
         if self.server.is_some() {
@@ -121,8 +123,7 @@ impl ProjectFiles {
         if path.metadata()?.nlink() > 1 {
             return Err(error!(InvalidInput, "it has another hard link").hint("replace it with a copy"));
         }
-        let mut git = self.git(path.parent().unwrap_or(path));
-        if git.args(["ls-files", "--"]).arg(path).output().is_ok_and(|output| !output.stdout.is_empty()) {
+        if !self.read_repository(path, &["ls-files".as_ref(), path.as_ref()])?.is_empty() {
             return Err(error!(
                 InvalidInput,
                 "git tracks it, so the command could read it there or commit its stand-ins"
@@ -141,15 +142,8 @@ impl ProjectFiles {
         for typed in &args.mask {
             files.push(self.dotenv_file(typed).with_context(|| format!("cannot mask {}", printable(typed)))?);
         }
-        let all = || files.iter().flat_map(|file| &file.assignments);
-        for SecretFlag { name, .. } in flags {
-            let values: Vec<_> = all().filter(|one| one.name == *name && !one.value.is_empty()).collect();
-            let mut shown = all().filter(|one| dotenv::is_unmasked(&one.name, &args.unmask));
-            if dotenv::is_unmasked(name, &args.unmask)
-                || shown.any(|one| values.iter().any(|secret| one.value.contains(&secret.value)))
-            {
-                return Err(error!(InvalidInput, "--unmask would show the value of the secret {name}"));
-            }
+        if let Some(flag) = flags.iter().find(|flag| dotenv::is_unmasked(&flag.name, &args.unmask)) {
+            return Err(error!(InvalidInput, "--unmask would show the value of the secret {}", flag.name));
         }
         Ok(files)
     }
@@ -188,7 +182,7 @@ impl DotenvFile {
     /// The masked variables. As with dotenv's loaders, they do not replace those that every command has.
     pub fn variables(self, unmasked: &[String]) -> impl Iterator<Item = Assignment> + use<> {
         let usual = nexus_sandbox::Sandbox::new(Vec::new()).env;
-        let masked = dotenv::mask(self.assignments, unmasked);
-        masked.into_iter().filter(move |one| !usual.contains_key(std::ffi::OsStr::new(&one.name)))
+        let masked = dotenv::mask(self.assignments, unmasked, &[]);
+        masked.into_iter().filter(move |one| !usual.contains_key(OsStr::new(&one.name)))
     }
 }

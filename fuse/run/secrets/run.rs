@@ -6,15 +6,14 @@ use nexus::Fs;
 use nexus_client::find;
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
-use nexus_mount::confine::secrets::{HostEnvironment, SecretSource};
+use nexus_mount::confine::secrets::{HostEnvironment, SecretSource, shell_words};
 use nexus_remote::ConnectOptions;
 use nexus_sandbox::Extras;
 use nexus_services::api::SecretRules;
-use nexus_services::escape_pattern;
+use nexus_services::{dotenv, escape_pattern};
 
 use super::forges;
 use super::project::{DotenvFile, ProjectFiles, ServerFiles};
-use crate::machine::Machine;
 use crate::plan::Inputs;
 use crate::rules::secrets::{NamedSource, SecretArgs, SecretFlag};
 use crate::rules::{GIT_RULE, HostRule, Variable};
@@ -50,19 +49,22 @@ pub fn add_to_policy(inputs: &mut Inputs) -> CodedResult<Vec<String>> {
         inputs.policy.secrets.sources.insert(flag.name.clone(), source);
     }
 
+    let all = files.iter().flat_map(|file| &file.assignments);
+    inputs.policy.secrets.unmasked = all.filter(|one| dotenv::is_unmasked(&one.name, &args.unmask)).cloned().collect();
+
     for file in files {
         check_can_mask(inputs, &file.path).with_context(|| format!("cannot mask {}", printable(&file.path)))?;
         hide(inputs, &file.path);
         inputs.policy.secrets.masked.push(file.path);
     }
     // The last value of a variable counts.
-    for SecretFlag { name, .. } in flags {
-        inputs.policy.rules.env.push(Variable { value: Some(SecretRules::stand_in(&name)), name });
+    for SecretFlag { name, .. } in &flags {
+        inputs.policy.rules.env.push(Variable { value: Some(SecretRules::stand_in(name)), name: name.clone() });
     }
 
-    if rules.push.is_some() {
+    if forges::depend_on_remotes(&rules, &flags)? {
         if inputs.policy.rules.lift.iter().any(|rule| rule == GIT_RULE) {
-            warnings.push("protect-git is lifted, so the command can change the remote that later runs push to".into());
+            warnings.push("protect-git is lifted, so the command can change the remote that limits later runs".into());
         } else {
             inputs.policy.rules.protect_git = true;
         }
@@ -107,8 +109,12 @@ fn source_of(
     let variable = match &flag.source {
         Some(NamedSource::File(path)) => return Ok(SecretSource::File(machine.absolute(path)?)),
         Some(NamedSource::Command(line)) => {
-            let mut files = named_paths(line, machine);
-            if let Some(path) = files.iter().find(|path| is_writable(inputs, path)) {
+            let words = shell_words(line).map(|word| machine.expand_pattern(word).unwrap_or_else(|| word.to_owned()));
+            let mut files: Vec<_> = words.map(PathBuf::from).filter(|path| path.is_absolute()).collect();
+            // A program on PATH may be a link into the project, as after `npm link`.
+            let programs: Vec<_> =
+                shell_words(line).filter_map(|word| project.environment.find_program(word)).collect();
+            if let Some(path) = files.iter().chain(&programs).find(|path| is_writable(inputs, path)) {
                 return Err(error!(InvalidInput, "its command uses {}, which the run can change", printable(path)));
             }
             let is_program = |path: &Path| machine.host.stat(path).is_some_and(|stat| stat.mode & 0o111 != 0);
@@ -135,14 +141,6 @@ fn source_of(
         .hint("export it, --mask a dotenv file that has it, or add =file:PATH or =command:LINE"))
 }
 
-/// The absolute paths among the words of a shell's line, and among its quoted parts.
-fn named_paths(line: &str, machine: &Machine) -> Vec<PathBuf> {
-    let words = line.split(|letter: char| letter.is_whitespace() || "\"'`<>|&;()=".contains(letter));
-    let words = words.chain(line.split(['"', '\'']).skip(1).step_by(2));
-    let paths = words.map(|word| PathBuf::from(machine.expand_pattern(word).unwrap_or_else(|| word.to_owned())));
-    paths.filter(|path| path.is_absolute()).collect()
-}
-
 fn check_can_mask(inputs: &Inputs, path: &Path) -> CodedResult<()> {
     if !path.starts_with(inputs.site.top()) {
         return Err(
@@ -162,6 +160,7 @@ fn check_can_mask(inputs: &Inputs, path: &Path) -> CodedResult<()> {
 fn hide(inputs: &mut Inputs, path: &Path) {
     inputs.policy.rules.hide.push(escape_pattern(path));
     inputs.policy.flags.hide.push(escape_pattern(path));
+    inputs.policy.secrets.hidden.push(path.to_owned());
 }
 
 fn allow_hosts(inputs: &mut Inputs, secrets: &SecretRules) -> CodedResult<()> {

@@ -156,7 +156,8 @@ pub fn inner_path(typed: &Path) -> CodedResult<PathBuf> {
 
 /// Turns the paths that the command sees below `top` into those of the server.
 pub fn for_server(mut scope: DecodedScope, top: &Path) -> DecodedScope {
-    for RawPath(path) in scope.read.iter_mut().chain(&mut scope.write).chain(&mut scope.holding.masked) {
+    let of_secrets = scope.holding.masked.iter_mut().chain(&mut scope.holding.unliftable);
+    for RawPath(path) in scope.read.iter_mut().chain(&mut scope.write).chain(of_secrets) {
         *path = Path::new("/").iter().chain(path.strip_prefix(top).unwrap_or(path)).collect();
     }
     let prefixes = [escape_pattern(top), top.to_string_lossy().into_owned()];

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use nexus_client::notice::{shell_word, warn};
 use nexus_control::format::size;
 use nexus_errors::{CodedResult, Context};
+use nexus_sandbox::relay::secrets::Interceptor;
 use nexus_sandbox::{Extras, Monitor};
 
 use super::logins::Logins;
@@ -49,8 +50,8 @@ impl OpenHome {
         Ok(())
     }
 
-    pub fn follow(&mut self, monitor: &Monitor) {
-        self.logins.follow(monitor);
+    pub fn follow(&mut self, monitor: &Monitor, interceptor: Option<&Interceptor>) {
+        self.logins.follow(monitor, interceptor);
         for file in &mut self.plan.answers {
             if let Some(content) = monitor.home_file(&file.path)
                 && let Err(error) = file.follow(content)

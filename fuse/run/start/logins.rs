@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use nexus_sandbox::Monitor;
+use nexus_sandbox::relay::secrets::Interceptor;
 
 use super::renewal::{Parts, Refusal, Renewals};
 use crate::home::{document, store};
@@ -51,9 +52,9 @@ impl Logins {
         Logins { files: files.into_iter().map(login).collect(), lock }
     }
 
-    pub fn follow(&mut self, monitor: &Monitor) {
+    pub fn follow(&mut self, monitor: &Monitor, interceptor: Option<&Interceptor>) {
         for login in &mut self.files {
-            login.error = login.follow(monitor, &self.lock).err();
+            login.error = login.follow(monitor, interceptor, &self.lock).err();
         }
     }
 
@@ -61,7 +62,7 @@ impl Logins {
     pub fn finish(self) -> Vec<String> {
         let mut notices = Vec::new();
         for mut login in self.files {
-            let result = if login.is_settled { Ok(()) } else { login.settle(None, &self.lock) };
+            let result = if login.is_settled { Ok(()) } else { login.settle(None, None, &self.lock) };
             let path = login.file.path.display();
             if let Some(error) = result.err().or(login.error) {
                 notices.push(format!("cannot keep {path} in step with the run's copy: {error}"));
@@ -72,6 +73,8 @@ impl Logins {
                     .push(format!("the command cleared its copy of {path}, but yours stays: log out outside the run"));
             } else if login.refusal == Some(Refusal::Outdated) {
                 notices.push(format!("{path} was renewed elsewhere, so the command's version was not saved"));
+            } else if login.refusal == Some(Refusal::StandIn) {
+                notices.push(format!("the command's version of {path} has a stand-in, so it was not saved"));
             }
         }
         notices
@@ -79,7 +82,7 @@ impl Logins {
 }
 
 impl Login {
-    fn follow(&mut self, monitor: &Monitor, lock: &Path) -> io::Result<()> {
+    fn follow(&mut self, monitor: &Monitor, interceptor: Option<&Interceptor>, lock: &Path) -> io::Result<()> {
         let path = &self.file.path;
         let now = Contents { owners: read(path)?, runs: monitor.home_file(path).unwrap_or_default() };
         // A file may be half written, unless it is a JSON object or has stayed the same since the last look.
@@ -89,10 +92,10 @@ impl Login {
         let are_whole = is_whole(&now.owners, &self.seen.owners) && is_whole(&now.runs, &self.seen.runs);
         self.is_settled &= now == self.seen;
         self.seen = now;
-        if are_whole && !self.is_settled { self.settle(Some(monitor), lock) } else { Ok(()) }
+        if are_whole && !self.is_settled { self.settle(Some(monitor), interceptor, lock) } else { Ok(()) }
     }
 
-    fn settle(&mut self, monitor: Option<&Monitor>, lock: &Path) -> io::Result<()> {
+    fn settle(&mut self, monitor: Option<&Monitor>, interceptor: Option<&Interceptor>, lock: &Path) -> io::Result<()> {
         let _lock = store::lock(lock)?;
         let path = &self.file.path;
         let content = read(path)?;
@@ -113,7 +116,11 @@ impl Login {
         if decision.updates_run
             && let Some(monitor) = monitor
         {
-            monitor.replace_home_file(path, &with_parts(&self.file, &self.seen.runs, &decision.login)?)?;
+            let renewed = with_parts(&self.file, &self.seen.runs, &decision.login)?;
+            if interceptor.is_some_and(|interceptor| has_secret(interceptor, &renewed)) {
+                return Err(io::Error::other("it has the value of a secret"));
+            }
+            monitor.replace_home_file(path, &renewed)?;
         }
         // Only now, so that the next look tries again after a failure.
         self.renewals = renewals;
@@ -121,6 +128,14 @@ impl Login {
         self.is_settled = true;
         Ok(())
     }
+}
+
+fn has_secret(interceptor: &Interceptor, login: &[u8]) -> bool {
+    if !interceptor.finds_value(login) {
+        // A new login often follows a rotation. The next request reports a source that fails.
+        let _ = interceptor.read_values();
+    }
+    interceptor.finds_value(login)
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {

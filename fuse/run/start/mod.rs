@@ -15,13 +15,11 @@ mod servers;
 mod session;
 pub mod summary;
 
-use std::path::Path;
-
 use nexus_client::notice::{shell_word, warn};
 use nexus_control::calls;
 use nexus_errors::{CodedError, CodedResult, error};
-use nexus_mount::confine::{secrets, write_bundle};
-use nexus_sandbox::{Error, Extras, Files, Monitor};
+use nexus_mount::confine::secrets;
+use nexus_sandbox::{Error, Extras, Monitor};
 use parking_lot::Mutex;
 
 use self::advisor::Advisor;
@@ -124,15 +122,16 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
     check_rules(&mut plan)?;
     let _lock = layers::claim(&plan.layers, &mut plan.extras.overlays, &mut plan.warnings.0)?;
     plan.warnings.0.extend(warning_about_daemon(&plan));
-    if let Some(PlannedContext { manifest, reader, dir }) = plan.context.take() {
-        let call = calls::resolve_context(read_manifest(&manifest)?, reader, None, Default::default());
-        let files = plan.site.volume().call(call)?;
-        let write = move |dir: &Path| write_bundle(&files, dir).map_err(|error| error.to_string());
-        plan.sandbox.files = Some(Files { dir, write: Box::new(write) });
-    }
     let sources = std::mem::take(&mut plan.secrets.sources);
     if !sources.is_empty() {
         secrets::equip(&mut plan.sandbox, &mut plan.extras, &plan.secrets.rules, sources)?;
+    }
+    for one in &plan.secrets.unmasked {
+        secrets::check_lacks_values(&plan.extras, format!("{}, which --unmask shows", one.name), one.value.as_bytes())?;
+    }
+    if let Some(PlannedContext { manifest, reader, dir }) = plan.context.take() {
+        let call = calls::resolve_context(read_manifest(&manifest)?, reader, None, Default::default());
+        secrets::add_bundle(&mut plan.sandbox, &plan.extras, dir, plan.site.volume().call(call)?)?;
     }
     // Each request to a server has had threads, so this comes after the last one.
     if plan.site.remote().is_some() {
@@ -169,9 +168,11 @@ fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, mut prompts: Prompts, au
         refusal = Some(error.clone());
         Err(error.to_string())
     };
+    let interceptor = extras.interceptor.as_deref();
+    prompts.interceptor.clone_from(&extras.interceptor);
     let mut watch = |monitor: &Monitor| {
         if let Some(home) = &home {
-            home.lock().follow(monitor);
+            home.lock().follow(monitor, interceptor);
         }
         session.watch(monitor);
     };

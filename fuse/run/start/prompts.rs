@@ -2,12 +2,14 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use nexus_client::notice::warn;
 use nexus_control::{RunSelector, calls};
 use nexus_errors::CodedResult;
 use nexus_sandbox::Monitor;
+use nexus_sandbox::relay::secrets::Interceptor;
 
 use super::session::Session;
 use crate::located::Located;
@@ -21,6 +23,7 @@ const NO_HOOK: &str = "the agent has reported no prompt, so steps began only aft
 
 #[derive(Default)]
 pub struct Prompts {
+    pub interceptor: Option<Arc<Interceptor>>,
     filter: Option<Filter>,
     /// The thread that passes the command's output to the editor.
     output: Option<io::Result<JoinHandle<io::Result<()>>>>,
@@ -41,7 +44,8 @@ impl Prompts {
     /// Returns once `ended` is readable.
     pub fn serve(&mut self, site: &Site, session: &Session<'_>, monitor: &Monitor, ended: BorrowedFd<'_>) {
         let take_denials = || session.take_denials(monitor);
-        let steps = Steps::new(site.volume(), session.run(), &take_denials);
+        let mut steps = Steps::new(site.volume(), session.run(), &take_denials);
+        steps.interceptor = self.interceptor.as_deref();
         let serve_socket = || {
             if let Some(listener) = monitor.listener()
                 && let Err(error) = socket::serve(listener, &steps, ended)

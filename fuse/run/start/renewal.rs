@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use nexus_services::api::SecretRules;
 use serde_json::Value;
 
 use crate::home::document::{self, Text};
@@ -40,6 +41,7 @@ pub struct Decision {
 pub enum Refusal {
     Blanked,
     Outdated,
+    StandIn,
 }
 
 impl Parts {
@@ -113,6 +115,9 @@ impl Renewals {
     }
 
     fn judge(&self, proposed: &Parts) -> Option<Refusal> {
+        if proposed.texts().iter().any(|text| text.value.contains(SecretRules::STAND_IN_PREFIX)) {
+            return Some(Refusal::StandIn);
+        }
         if proposed.blanks(&self.owners) {
             return Some(Refusal::Blanked);
         }

@@ -23,6 +23,7 @@ use nexus_client::find::{self, Volume};
 use nexus_control::format::count;
 use nexus_control::{AddedStep, RunStatus, StepCause, calls};
 use nexus_errors::{CodedError, CodedResult, error};
+use nexus_sandbox::relay::secrets::Interceptor;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags};
 
@@ -46,6 +47,7 @@ pub(crate) struct Steps<'a> {
     /// Returns the denials since its last call.
     take_denials: &'a (dyn Fn() -> Vec<Denial> + Sync),
     state: Mutex<State>,
+    pub interceptor: Option<&'a Interceptor>,
 }
 
 struct State {
@@ -86,7 +88,7 @@ impl<'a> Steps<'a> {
             prompts: RateLimit::new(MAX_PROMPTS, now),
             missed: MissedPrompts::default(),
         };
-        Steps { volume, run, take_denials, state: Mutex::new(state) }
+        Steps { volume, run, take_denials, state: Mutex::new(state), interceptor: None }
     }
 
     pub fn finish(self) -> MissedPrompts {
@@ -101,10 +103,16 @@ impl<'a> Steps<'a> {
         }
     }
 
+    /// A user may paste the value of a secret into a prompt.
+    fn redacted(&self, text: &str) -> String {
+        let Some(interceptor) = self.interceptor else { return text.to_owned() };
+        String::from_utf8_lossy(&interceptor.redacted(text.as_bytes())).into_owned()
+    }
+
     fn checkpoint(&self, label: &str) -> CodedResult<AddedCheckpoint> {
         let run = self.number()?;
         self.state.lock().checkpoints.take(Instant::now())?;
-        add_labelled_checkpoint(self.volume, run, label, true)
+        add_labelled_checkpoint(self.volume, run, &self.redacted(label), true)
     }
 
     /// Any process of the sandbox can claim that there was a prompt, so the rate is limited.
@@ -126,7 +134,10 @@ impl<'a> Steps<'a> {
 
     /// Begins a step. A failure does not hold up the prompt, and may give a warning.
     fn prompt(&self, text: &str) -> Option<String> {
-        let error = self.number().and_then(|run| add_step(self.volume, run, StepCause::Prompt, text, true)).err()?;
+        let error = self
+            .number()
+            .and_then(|run| add_step(self.volume, run, StepCause::Prompt, &self.redacted(text), true))
+            .err()?;
         self.state.lock().missed.add(&error)
     }
 

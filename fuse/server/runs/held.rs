@@ -103,7 +103,8 @@ impl Runs {
 
 /// The part of an origin that follows from the rules of its run.
 pub(super) fn origin_with(holding: Holding) -> Origin {
-    Origin { untrusted: holding.untrusted, masked: holding.masked, unmasked: holding.unmasked, ..Origin::default() }
+    let Holding { untrusted, masked, unmasked, secrets, .. } = holding;
+    Origin { untrusted, masked, unmasked, secrets, ..Origin::default() }
 }
 
 /// Calls `act` with a way to the real files.

@@ -198,6 +198,8 @@ const SECRET_CASES: &[&str] = &[
     "tracked secrets work in python node and their installers",
     "tracked secrets let git fetch and push only what is allowed",
     "tracked secrets follow their sources and refuse exposed ones",
+    "tracked secrets stay out of logins and labels",
+    "tracked masking starts no program of the repository",
     "tracked secrets in the project are masked or hidden",
     "secrets in the project are masked or hidden",
     "secrets work in jobs on workers and in remote runs",

@@ -48,6 +48,8 @@ fails 'curl: (' call /cut
 answers 'cannot be redacted' /gzip
 
 answers 'not the stand-in' /refused -H 'x-api-key: somebody-elses'
+has 'not the stand-in' "$(get -u "$(printf %040d 1):$KEY" https://api.example.test/refused)"
+has 'key 1' "$(get -u "$(printf %040d 1)@example.test:$KEY" https://api.example.test)"
 answers 'only in an authentication header' "/refused?k=$KEY"
 answers 'another host' /refused -H 'Host: other.example.test'
 answers 'method is not allowed' /refused -X TRACE
@@ -151,7 +153,10 @@ tracked_secrets_let_git_fetch_and_push_only_what_is_allowed() {
     enter_keyed_project
     local -x TOKEN
     TOKEN=$(dummy_key 1)
-    keyed --preset shell --secret $git_secret <<'END'
+    keyed --preset shell --secret $git_secret --allow-host '*.example.test' <<'END'
+fails 'curl: (' get --insecure https://ssh.git.example.test
+login=$(get -u "x-access-token:$TOKEN" https://git.example.test/echo | grep -i ^authorization)
+has 'key 1' "$(get -H "$login" https://git.example.test/app.git/info/lfs/objects/1)"
 git pull origin main
 git clone --depth 1 https://git.example.test/me/other.git /tmp/other
 fails 'a push needs --allow-push' git push origin HEAD:agent/a
@@ -182,6 +187,11 @@ END
     holds /mnt/peers/git/me/app.git/refs/heads/agent/a "$(git rev-parse HEAD)"
     holds /mnt/peers/git/me/app.git/refs/heads/main "$(git rev-parse HEAD~)"
     run_refuses 'give --secret NAME@git.example.test' --allow-push main
+    keyed --project . --secret $git_secret <<<'fails "" git remote set-url origin /elsewhere'
+    git remote remove origin
+    local list=(-- git ls-remote https://git.example.test/me/app.git)
+    fails "Start the secret's name with GIT_" nexus-fuse run --project . --secret $git_secret "${list[@]}"
+    nexus-fuse run --project . --secret GIT_$git_secret=env:TOKEN "${list[@]}"
     echo damaged >.git/HEAD
     run_refuses 'git cannot read the repository' --secret $git_secret
 }
@@ -191,6 +201,13 @@ tracked_secrets_follow_their_sources_and_refuse_exposed_ones() {
     dummy_key 1 >~/key
     keyed --preset shell --secret "$api_secret=file:~/key" <<<'answers "key 1" /; has_no_key ~'
     HOOK="--require $PWD/hook.js" run_refuses 'its command failed' --secret "$api_secret=command:printenv HOOK"
+    HOOK="/bin/sh '$PWD/hook'" run_refuses 'its command failed' --secret "$api_secret=command:printenv HOOK"
+    install /bin/echo tool
+    ln -s "$PWD/tool" ~/linked-tool
+    PATH=~:$PATH run_refuses 'which the run can change' --secret "$api_secret=command:true; linked-tool 12345678"
+    ln ~/key second-name
+    run_refuses 'another hard link' --secret "$api_secret=file:~/key"
+    rm second-name
     dummy_key 0 >~/output
     nexus-fuse run --project . --detach box --secret "$api_secret=file:~/key" --secret 'OTHER@api.example.test=command:cat ~/output'
     keyed_exec <<<'answers "key 1" /; KEY=$OTHER answers "no key" /'
@@ -212,30 +229,90 @@ tracked_secrets_follow_their_sources_and_refuse_exposed_ones() {
     run_refuses 'its command failed' --secret $api_secret=command:false
     run_refuses 'KEY is not set' --secret $api_secret
     run_refuses 'never its value' --secret "$api_secret=$(dummy_key 1)"
+    run_refuses 'never its value' --secret "dummy_$(printf %036d 1)"
+    run_refuses 'never its value' --secret "$api_secret=env:dummy_$(printf %036d 1)"
     run_refuses 'one HTTPS server' --secret 'KEY@*.example.test'
     local -x KEY ANTHROPIC_BASE_URL=
     KEY=$(dummy_key 1)
     run_refuses 'write KEY@HOST' --secret KEY
     run_refuses 'works through network rules' --secret $api_secret --open-network
     fails 'arguments have the value' nexus-fuse run --project . --secret $api_secret -- echo "$KEY"
+    run_refuses 'in the variable LOGIN' --secret $api_secret --env "LOGIN=$(base64 <<<"me:$KEY")"
+    cp /mnt/peers/tls.pem ca.pem
+    SSL_CERT_FILE=ca.pem run_refuses 'could add a trusted authority' --secret $api_secret
+    run_refuses 'could add a trusted authority' --secret $api_secret --env "NODE_EXTRA_CA_CERTS=$PWD/ca.pem"
 
     local claude=(nexus-fuse run --preset claude --secret ANTHROPIC_API_KEY=env:KEY)
     has 'ANTHROPIC_API_KEY at api.anthropic.com' "$("${claude[@]}" --explain)"
     ANTHROPIC_BASE_URL=https://api.example.test:8443/v1
     has 'ANTHROPIC_API_KEY at api.example.test:8443' "$("${claude[@]}" --explain)"
     put ~/.claude.json "{\"primaryApiKey\": \"$KEY\"}"
-    fails 'could read the secret ANTHROPIC_API_KEY in' "${claude[@]}" -- true
+    fails "value of a secret in $HOME/.claude.json" "${claude[@]}" -- true
+    put ~/.claude/settings.json '{"env": '
+    fails 'write ANTHROPIC_API_KEY@HOST' "${claude[@]}" --explain
+    put ~/.codex/config.toml 'model_providers.own.base_url = "https://api.example.test"'
+    fails 'write OPENAI_API_KEY@HOST' nexus-fuse run --preset codex --secret OPENAI_API_KEY=env:KEY --explain
+    has 'GH_TOKEN at' "$(nexus-fuse run --preset codex --secret GH_TOKEN=env:KEY --explain)"
+}
+
+tracked_secrets_stay_out_of_logins_and_labels() {
+    enter_keyed_project
+    dummy_key 1 >~/key
+    put ~/.first '{"key": "own"}'
+    put ~/.second '{"key": "own"}'
+    put ~/.config/nexus/presets/two.toml $'extends = "shell"\nkeep = ["~/.first", "~/.second"]'
+    local flags=(--preset two --secret "$api_secret=file:~/key")
+    keyed "${flags[@]}" <<<'echo "{\"key\": \"$KEY\"}" >~/.first'
+    has own "$(cat ~/.first)"
+    has 'has a stand-in, so it was not saved' "$said"
+
+    nexus-fuse run --detach box "${flags[@]}"
+    dummy_key 2 >~/key
+    put ~/.first "{\"key\": \"$(dummy_key 2)\"}"
+    # After two renewals of the second file, Nexus has looked at the first.
+    for round in one two; do
+        put ~/.second "{\"key\": \"$round\"}"
+        keyed_exec <<<"soon grep $round ~/.second"
+    done
+    keyed_exec <<<'has_no_key ~'
+    dummy_key 1 | nexus-fuse exec box -- sh -c 'nexus-fuse checkpoint --label "use $(cat)" && touch new'
+    has 'use ****' "$(nexus-fuse timeline)"
+    has 'it has the value of a secret' "$(nexus-fuse stop box 2>&1)"
+}
+
+tracked_masking_starts_no_program_of_the_repository() {
+    enter_keyed_project
+    put dir/file text
+    git add dir
+    git commit -qm first
+    git sparse-checkout set --sparse-index other
+    rm -f ".git/objects/$(git rev-parse HEAD:dir | sed 's|..|&/|')"
+    git remote set-url origin "$PWD"
+    git config remote.origin.promisor true
+    git config remote.origin.uploadpack 'touch /tmp/started; false'
+    put .env PORT=1
+    nexus-fuse run --project . --mask .env --explain || true
+    [ ! -e /tmp/started ]
+    git ls-files || true
+    [ -e /tmp/started ]
+    echo damaged >.git/index
+    run_refuses 'git cannot read the repository' --mask .env
 }
 
 secrets_in_the_project_are_masked_or_hidden() {
     enter_keyed_project
     printf '# was %s\nexport KEY="%s"\nPORT=3000\nDATABASE=%s\n' "$(dummy_key 0)" "$(dummy_key 1)" "$(dummy_key 9)" >.env
     put keys/other "$(dummy_key 5)"
-    local flags=(--mask .env --unmask PORT --secret "$api_secret" --secret OTHER@api.example.test=file:keys/other)
+    local flags=(--mask .env --unmask 'PORT,PUBLIC_*' --secret "$api_secret" --secret OTHER@api.example.test=file:keys/other)
     nexus-fuse run --project . --detach box "${flags[@]}"
     keyed_exec <<<'unset KEY; . ./.env; [ "$PORT" = 3000 ]; has stand-in "$DATABASE"; answers "key 1" /; has_no_key .'
     sed -i.bak 's/key-1/key-2/; s/3000/4000/' .env
     keyed_exec <<<'soon grep 4000 .env; answers "key 2" /; has_no_key .'
+    echo "PUBLIC_KEY=$(dummy_key 2)" >>.env
+    keyed_exec <<<'soon grep PUBLIC_KEY .env; has_no_key .'
+    sed -i /PUBLIC_KEY/d .env
+    fails 'the source of a secret' nexus-fuse allow box --lift .env
+    fails 'the source of a secret' nexus-fuse allow box --lift keys/other
     nexus-fuse stop box
 
     cp .env /tmp/original
@@ -256,6 +333,11 @@ END
     cmp .env /tmp/original
 
     run_refuses 'would show the value of the secret KEY' "${flags[@]}" --unmask 'K*'
+    KEY=$(dummy_key 9) run_refuses 'in DATABASE, which --unmask shows' "${flags[@]}" --unmask DATABASE
+    nexus-fuse run --preset shell --detach lifted "${flags[@]}"
+    nexus-fuse allow lifted --lift '**/.env'
+    lacks real "$(nexus-fuse exec lifted -- cat .env)"
+    nexus-fuse stop lifted
     run_refuses 'shows it' --preset shell --mask .env --lift .env
     run_refuses 'line 1 is not of the form' --mask keys/other
     run_refuses 'outside the project' --mask /tmp/original
@@ -274,9 +356,18 @@ secrets_work_in_jobs_on_workers_and_in_remote_runs() {
     fails 'does not have the secret KEY' keyed_job "${flags[@]}" <<<true
     fails 'from its daemon or worker' nexus-fuse job submit --secret $api_secret=command:true -- true
     KEY=$(dummy_key 1) fails 'record would have' nexus-fuse job submit --secret $api_secret -- echo "$(dummy_key 1)"
+    put ~/job.sh "#!/bin/sh"$'\n'"echo $(dummy_key 1)"
+    fails 'record would have' nexus-fuse job submit "${flags[@]}" -- sh ~/job.sh
     put ~/.config/nexus/secrets/KEY "$(dummy_key 1)"
     put ~/.config/nexus/secrets/TOKEN "$(dummy_key 1)"
     keyed_job "${flags[@]}" --env WHO=job <<<"$work"
+    keyed_job --secret $git_secret <<<'fails "" git remote set-url origin /elsewhere'
+    fails "in the job's variable" keyed_job --secret $api_secret --env "COPY=$(dummy_key 1)" <<<true
+    dummy_key 1 >notes
+    put context.toml $'[[source]]\nname = "notes"\nfiles = ["notes"]'
+    fails 'secret in /run/nexus/context' keyed_job --secret $api_secret --context context.toml <<<true
+    run_refuses 'secret in /run/nexus/context' --secret $api_secret --mask .env --context context.toml
+    rm notes
     fails 'encoded rules' nexus-fuse job submit --wait -- '{containment {}' true
     nexus-fuse agent add narrow --write . --allow-host other.example.test
     run_refuses "the agent's network rules deny it" --agent narrow --secret $api_secret --mask .env

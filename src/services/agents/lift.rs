@@ -23,6 +23,14 @@ impl Agents {
                 if text == Holding::GIT_RULE && must_protect_git {
                     return Err(refused!(InvalidState, "agent {name} was registered with --protect-git"));
                 }
+                let in_volume = |path: &Path| mounts.to_volume(path).unwrap_or_else(|_| path.to_owned());
+                let is_meant = |path: &Path| escape(path) == *text || in_volume(path) == in_volume(text.as_ref());
+                if limits.holding.unliftable.iter().any(|path| is_meant(&path.0)) {
+                    return Err(refused!(
+                        InvalidState,
+                        "cannot lift {text:?}: it is masked, or the source of a secret"
+                    ));
+                }
                 if lift_pattern(limits, text) {
                     continue;
                 }

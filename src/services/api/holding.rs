@@ -22,6 +22,12 @@ pub struct Holding {
     /// The values of `--unmask`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unmasked: Vec<String>,
+    /// The names of `--secret`, whose values no unmasked variable may repeat.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
+    /// The masked files and the sources of secrets, written like the scope's paths.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unliftable: Vec<RawPath>,
 }
 
 /// What a pattern does to the paths that it matches.

@@ -26,6 +26,15 @@ pub struct AllowedPush {
 }
 
 impl SecretRules {
+    pub const STAND_IN_PREFIX: &str = "nexus-stand-in-";
+    /// Redacting a shorter value would damage texts that have it by chance.
+    pub const MIN_VALUE_BYTES: usize = 8;
+
+    pub fn is_forge_token(name: &str) -> bool {
+        let starts = ["GIT_", "GH_", "GITHUB_", "GITLAB_", "GL_", "GITEA_", "FORGEJO_", "BITBUCKET_"];
+        starts.iter().any(|start| name.starts_with(start))
+    }
+
     pub fn is_name(text: &str) -> bool {
         text.starts_with(|first: char| !first.is_ascii_digit())
             && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
@@ -34,6 +43,6 @@ impl SecretRules {
     /// What a command has in place of a value. It is the same in every run, since programs store it and ask the user
     /// about a new key. The zeros satisfy those that demand 32 characters.
     pub fn stand_in(name: &str) -> String {
-        format!("nexus-stand-in-{name}-0000000000000000")
+        format!("{}{name}-0000000000000000", Self::STAND_IN_PREFIX)
     }
 }

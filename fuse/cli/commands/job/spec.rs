@@ -45,15 +45,12 @@ pub struct SpecArgs {
 impl SpecArgs {
     /// Resolves the paths, and reads the script and the manifest.
     pub fn spec(&self) -> CodedResult<JobSpec> {
-        let mut rights = self.rights.clone();
-        if rights.containment.no_network && !self.secrets.secret.is_empty() {
+        if self.rights.containment.no_network && !self.secrets.secret.is_empty() {
             return Err(error!(InvalidInput, "--secret needs its host, which --no-network denies"));
         }
-        // Otherwise the job could change the remote that later ones push to.
-        rights.protect_git |= !self.secrets.allow_push.is_empty();
         let mut job = JobSpec {
             command: self.env.command(&self.command)?,
-            rights: rights.spec()?,
+            rights: self.rights.spec()?,
             context: self.context.as_deref().map(read_manifest).transpose()?,
             priority: self.priority,
             timeout_sec: self.timeout,

@@ -5,18 +5,21 @@ mod tools;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::path::Path;
+use std::fmt::Display;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nexus::config::Environment;
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
-use nexus_sandbox::relay::secrets::{Interceptor, PushRule, Secret, SecretValue, Settings};
-use nexus_sandbox::{Extras, Sandbox, Shown};
-use nexus_services::api::{AllowedPush, SecretRules};
+use nexus_sandbox::relay::secrets::{Interceptor, PushRule, Roots, Secret, SecretValue, Settings};
+use nexus_sandbox::{Extras, Files, Sandbox, Shown};
+use nexus_services::api::{AllowedPush, Bundle, SecretRules};
 
 use self::source::Reader;
-pub use self::source::{HostEnvironment, SecretSource};
+pub use self::source::{HostEnvironment, SecretSource, shell_words};
 
 /// Starts the variables in which a daemon or worker has the secrets of its jobs.
 pub(super) const VARIABLE_PREFIX: &str = "NEXUS_SECRET_";
@@ -24,7 +27,7 @@ pub(super) const VARIABLE_PREFIX: &str = "NEXUS_SECRET_";
 /// By the name of the secret.
 pub type SecretSources = BTreeMap<String, SecretSource>;
 
-/// Reads the values. This comes last, since it checks all that the command gets.
+/// Reads the values. This comes last, since it checks what the sandbox shows.
 pub fn equip(
     sandbox: &mut Sandbox,
     extras: &mut Extras,
@@ -47,7 +50,8 @@ pub fn equip(
         let hosts = rules.hosts.get(&name).cloned().unwrap_or_default();
         settings.secrets.push(Secret { stand_in: SecretRules::stand_in(&name), name, hosts, value: Box::new(reader) });
     }
-    let roots = tools::roots(sandbox);
+    let root_paths = tools::root_paths(sandbox);
+    let roots = Roots::load(&root_paths);
     let interceptor = Interceptor::new(settings, &roots).context("cannot prepare the relay for secrets")?;
     tools::trust(sandbox, &roots, interceptor.authority_pem());
     tools::configure_git(sandbox, rules);
@@ -62,6 +66,17 @@ pub fn equip(
     let shown_at = |path: &Path| path.ancestors().find_map(|dir| shown.get(dir));
     if shown_at(tools::BUNDLE.as_ref()) != Some(&Shown::Copy) {
         return Err(error!(InvalidInput, "a secret needs the sandbox's own /run").hint("give only paths below /run"));
+    }
+    let is_writable = |path: &Path| {
+        shown_at(path) == Some(&Shown::View)
+            || shown.values().any(|one| matches!(one, Shown::Writable(source) if path.starts_with(source)))
+    };
+    for path in root_paths {
+        let found = nexus_sandbox::resolve(&path)?;
+        if is_writable(&found.path) || found.links.iter().any(|(link, _)| is_writable(link)) {
+            return Err(error!(InvalidInput, "the command could add a trusted authority to {}", printable(&path))
+                .hint("with --secret, keep the certificates that your variables name where the command cannot write"));
+        }
     }
     for file in files {
         let found = nexus_sandbox::resolve(&file).with_context(|| format!("cannot access {}", printable(&file)))?;
@@ -80,11 +95,41 @@ pub fn equip(
             return Err(error!(InvalidInput, "the command could change where {} leads", printable(&file))
                 .hint("name the secret's file itself"));
         }
+        if found.path.metadata()?.nlink() > 1 {
+            return Err(error!(InvalidInput, "{}, the source of a secret, has another hard link", printable(&file))
+                .hint("replace it with a copy"));
+        }
+    }
+    for (name, value) in &sandbox.env {
+        check_lacks_values(extras, format!("the variable {}", printable(name)), value.as_bytes())?;
+    }
+    // A stand-in in a copy could be written back over the user's login.
+    for copy in sandbox.copies.iter().chain(&extras.added_files) {
+        check_lacks_values(extras, printable(&copy.path), &copy.content)?;
     }
     Ok(())
 }
 
-/// Puts the stand-in into every variable that has the value, and fails if the command would get that in another way.
+/// Checks something that the command gets. This comes after [`equip`].
+pub fn check_lacks_values(extras: &Extras, place: impl Display, content: &[u8]) -> CodedResult<()> {
+    if extras.interceptor.as_ref().is_some_and(|interceptor| interceptor.finds_value(content)) {
+        return Err(error!(InvalidInput, "the command could read the value of a secret in {place}")
+            .hint("remove it there, or keep that from the command"));
+    }
+    Ok(())
+}
+
+/// Gives the command a script or context in `dir`, unless that has a value. This comes after [`equip`].
+pub fn add_bundle(sandbox: &mut Sandbox, extras: &Extras, dir: PathBuf, bundle: Bundle) -> CodedResult<()> {
+    for file in &bundle.0 {
+        check_lacks_values(extras, printable(&dir.join(&file.path.0)), &file.content.0)?;
+    }
+    let write = move |dir: &Path| super::write_bundle(&bundle, dir).map_err(|error| error.to_string());
+    sandbox.files = Some(Files { dir, write: Box::new(write) });
+    Ok(())
+}
+
+/// Puts the stand-in into every variable that has the value, and fails if an argument has that.
 fn replace_value(sandbox: &mut Sandbox, name: &str, value: &str) -> CodedResult<()> {
     let stand_in = SecretRules::stand_in(name);
     let has_value = |text: &OsStr| text.to_string_lossy().contains(value);
@@ -95,11 +140,6 @@ fn replace_value(sandbox: &mut Sandbox, name: &str, value: &str) -> CodedResult<
     if sandbox.command.iter().any(|word| has_value(word)) {
         return Err(error!(InvalidInput, "the command's arguments have the value of the secret {name}")
             .hint(format!("let a shell in the sandbox expand it, as in sh -c '... ${name}'")));
-    }
-    // A stand-in in a copy could be written back over the user's login.
-    if let Some(copy) = sandbox.copies.iter().find(|copy| String::from_utf8_lossy(&copy.content).contains(value)) {
-        return Err(error!(InvalidInput, "the command could read the secret {name} in {}", printable(&copy.path))
-            .hint("remove it there, or --hide that file"));
     }
     Ok(())
 }

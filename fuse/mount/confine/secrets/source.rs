@@ -1,7 +1,7 @@
 //! Reads the value of a secret, and follows its rotation.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use nexus_kernel::util::text::printable;
 use nexus_sandbox::relay::secrets::SecretValue;
+use nexus_services::api::SecretRules;
 use nexus_services::dotenv::{self, DotenvError};
 use parking_lot::Mutex;
 use rustix::fs::MemfdFlags;
 
-/// Redacting a shorter value would damage responses that have it by chance.
-const MIN_VALUE_BYTES: usize = 8;
+const MIN_VALUE_BYTES: usize = SecretRules::MIN_VALUE_BYTES;
 const MAX_VALUE_BYTES: usize = 16 << 10;
 /// How long a command's output is used.
 const OUTPUT_LIFETIME: Duration = Duration::from_secs(60);
@@ -62,7 +62,7 @@ impl HostEnvironment {
             // As in `NODE_OPTIONS=--require /project/hook.js` or `PERL5OPT=-I/project/lib`.
             let has_path =
                 |word: &str| word.split_once('/').is_some_and(|(_, rest)| is_writable(&Path::new("/").join(rest)));
-            parts.retain(|part| part.is_absolute() || !part.to_string_lossy().split_whitespace().any(has_path));
+            parts.retain(|part| !shell_words(&part.to_string_lossy()).any(has_path));
             if !parts.is_empty()
                 && let Ok(value) = std::env::join_paths(parts)
             {
@@ -72,12 +72,24 @@ impl HostEnvironment {
         HostEnvironment(variables)
     }
 
+    /// The file that a shell would start for this word.
+    pub fn find_program(&self, word: &str) -> Option<PathBuf> {
+        let dirs = std::env::split_paths(self.0.get(OsStr::new("PATH"))?);
+        dirs.map(|dir| Path::new("/").join(dir).join(word)).find(|path| path.is_file())
+    }
+
     /// It starts in `/`, because programs read settings and code from their directory.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command.env_clear().envs(&self.0).current_dir("/").stdin(Stdio::null()).stderr(Stdio::null());
         command
     }
+}
+
+/// The words of a shell's line, and its quoted parts.
+pub fn shell_words(line: &str) -> impl Iterator<Item = &str> {
+    let words = line.split(|letter: char| letter.is_whitespace() || "\"'`<>|&;()=".contains(letter));
+    words.chain(line.split(['"', '\'']).skip(1).step_by(2))
 }
 
 /// The command and the log get this text, so it quotes neither a value nor a command's line or output.

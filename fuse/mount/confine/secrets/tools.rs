@@ -30,11 +30,16 @@ const SYSTEM_BUNDLES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-pub fn roots(sandbox: &Sandbox) -> Roots {
+/// Where the certificates are that the relay trusts.
+pub fn root_paths(sandbox: &Sandbox) -> BTreeSet<PathBuf> {
     let variables = ALWAYS_SET.iter().chain(&REPLACED_IF_SET).filter_map(|name| sandbox.env.get(OsStr::new(name)));
     let mut files: BTreeSet<_> = variables.map(PathBuf::from).collect();
     files.extend(SYSTEM_BUNDLES.map(PathBuf::from));
-    Roots::load(&files)
+    for own in ["SSL_CERT_FILE", "SSL_CERT_DIR"].into_iter().filter_map(std::env::var_os) {
+        files.extend(std::env::split_paths(&own));
+    }
+    files.retain(|path| path.exists());
+    files
 }
 
 pub fn trust(sandbox: &mut Sandbox, roots: &Roots, authority_pem: &str) {

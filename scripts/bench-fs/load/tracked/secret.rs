@@ -35,7 +35,11 @@ pub fn measure(bench: &Bench<'_>, outcome: &mut Outcome) -> Result<(), Failure> 
     Ok(())
 }
 
-fn compare(bench: &Bench<'_>, project: &Path, port: &str) -> Result<Report, Failure> {
+fn compare(bench: &Bench<'_>, dir: &Path, port: &str) -> Result<Report, Failure> {
+    // A run with a secret must not be able to change the certificate.
+    let certificate = dir.join("server.pem");
+    let scratch = bench.scratch()?;
+    let project = scratch.path();
     let server = format!("{NAME}:{port}");
     let flags = ["--env=KEY".to_owned(), format!("--secret=KEY@{server}")];
     let mut report = Report::new(vec![bench.column("env", Role::Local), bench.column("secret", Role::Nexus)]);
@@ -46,7 +50,7 @@ fn compare(bench: &Bench<'_>, project: &Path, port: &str) -> Result<Report, Fail
             let run = |words: &[&str]| {
                 user.wait_until_idle();
                 let mut command = user.run(project);
-                command.env("KEY", KEY).env("SSL_CERT_FILE", project.join("server.pem")).arg(flag);
+                command.env("KEY", KEY).env("SSL_CERT_FILE", &certificate).arg(flag).arg("--read").arg(&certificate);
                 command.args([
                     "--env=SSL_CERT_FILE",
                     "--allow-host",

@@ -130,7 +130,7 @@ fn masked(project: &Project, path: &[u8], file: &Attr) -> Result<Option<String>>
         return Ok(None);
     }
     let Ok(assignments) = dotenv::parse(&read(project, file.node)?) else { return Ok(None) };
-    Ok(Some(dotenv::write(&dotenv::mask(assignments, &origin.unmasked))))
+    Ok(Some(dotenv::write(&dotenv::mask(assignments, &origin.unmasked, &origin.secrets))))
 }
 
 fn stamp(project: &Project, file: &Inode, index: Option<&[u8]>) -> Result<u64> {

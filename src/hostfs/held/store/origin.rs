@@ -39,6 +39,9 @@ pub struct Origin {
     /// The values of `--unmask`.
     #[serde(skip)]
     pub unmasked: Vec<String>,
+    /// The names of `--secret`.
+    #[serde(skip)]
+    pub secrets: Vec<String>,
 }
 
 /// The client of a server that has a run.
