@@ -19,6 +19,7 @@ use crate::events::{Connection, Events, NOT_ALLOWED};
 use crate::monitor::Monitor;
 use crate::proxy::Endpoint;
 use crate::rules::{Policy, Rule, is_host_name};
+use crate::secrets::Interceptor;
 use crate::services::Services;
 use crate::stand_in::{self, Family, RESOLVER, StandIns};
 
@@ -69,6 +70,7 @@ pub(crate) struct Gateway {
     services: Services,
     pub epoll: OwnedFd,
     pub events: Events,
+    pub interceptor: Option<Arc<Interceptor>>,
 }
 
 impl Gateway {
@@ -92,6 +94,7 @@ impl Gateway {
             services: Services::default(),
             epoll: epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|errno| Error::Start(errno.into()))?,
             events: Events::default(),
+            interceptor: None,
         };
         gateway.open_resolver().map_err(|source| Error::Listen { address: RESOLVER, source })?;
         gateway.listen(RESOLVER)?;
@@ -346,6 +349,11 @@ impl Gateway {
 
     /// Callers advise a rule for [`NOT_ALLOWED`], so a destination that no rule should name gets another reason.
     fn report_denial(&self, host: &str, port: Option<u16>, reason: &str) {
+        if let (NOT_ALLOWED, Some(interceptor), Some(port)) = (reason, &self.interceptor, port)
+            && let Err(Refusal::Denied(reason)) = interceptor.applies(host, port)
+        {
+            return self.events.deny(host, Some(port), &reason);
+        }
         let Some(kind) = self.bypass_kind(host, port) else { return self.events.deny(host, port, reason) };
         if reason != NOT_ALLOWED {
             return self.events.deny(host, port, reason);

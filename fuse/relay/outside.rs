@@ -84,7 +84,8 @@ fn usable_addresses(
         match found.class {
             Some(class) if !is_allowed(address) => {
                 let may_advise = class == PRIVATE && bypass::kind_of(&found.address.to_string(), Some(port)).is_none();
-                let advice = if may_advise { ", which needs a rule of its own" } else { "" };
+                let advice =
+                    if may_advise { format!(", which needs --allow-host {address} too") } else { String::new() };
                 reason.get_or_insert_with(|| format!("resolves to {}, {class}{advice}", found.address));
             }
             _ => usable.push(address),
@@ -162,8 +163,9 @@ mod tests {
         let resolved = [[10, 0, 0, 1], [203, 0, 113, 1]]
             .map(IpAddr::from)
             .map(|address| Resolved { address, class: internal_class(address, &[]) });
-        let denied =
-            Err(Refusal::Denied("resolves to 10.0.0.1, a private address, which needs a rule of its own".into()));
+        let denied = Err(Refusal::Denied(
+            "resolves to 10.0.0.1, a private address, which needs --allow-host 10.0.0.1:80 too".into(),
+        ));
         assert_eq!(usable_addresses(&resolved[..1], 80, false, |_| false), denied);
         assert_eq!(usable_addresses(&resolved, 80, true, |_| false), denied);
         assert_eq!(usable_addresses(&resolved, 80, false, |_| false), Ok(vec!["203.0.113.1:80".parse().unwrap()]));

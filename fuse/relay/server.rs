@@ -63,23 +63,19 @@ impl Relay {
         let limit = rustix::process::getrlimit(Resource::Nofile);
         let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
         let proxies = Proxies::new(|name| std::env::var(name).ok());
-        let gateway = Gateway::open(policy, proxies.endpoints(), inside)?;
-        Self::serve(gateway, Outside::new(proxies), monitor, interceptor).map_err(Error::Start)
+        let mut gateway = Gateway::open(policy, proxies.endpoints(), inside)?;
+        gateway.interceptor = interceptor;
+        Self::serve(gateway, Outside::new(proxies), monitor).map_err(Error::Start)
     }
 
-    fn serve(
-        gateway: Gateway,
-        outside: Outside,
-        monitor: Option<OwnedFd>,
-        interceptor: Option<Arc<Interceptor>>,
-    ) -> io::Result<Self> {
+    fn serve(gateway: Gateway, outside: Outside, monitor: Option<OwnedFd>) -> io::Result<Self> {
         for monitor in monitor.map(Monitor::unpack).transpose()?.unwrap_or_default() {
             gateway.add(Source::Monitor(monitor))?;
         }
         let ending = Ending::new()?;
         // No source has this key. The signal only wakes the thread.
         epoll::add(&gateway.epoll, &ending.signal, epoll::EventData::new_u64(u64::MAX), epoll::EventFlags::IN)?;
-        let shared = Arc::new(Shared { gateway, outside, ending, interceptor });
+        let shared = Arc::new(Shared { gateway, outside, ending });
         let for_thread = shared.clone();
         let thread = thread::Builder::new().name("relay".into()).spawn(move || run(&for_thread))?;
         Ok(Self { shared, thread: Mutex::new(Some(thread)) })

@@ -34,7 +34,6 @@ pub(crate) struct Shared {
     pub gateway: Gateway,
     pub outside: Outside,
     pub ending: Ending,
-    pub interceptor: Option<Arc<Interceptor>>,
 }
 
 /// `request` is what the client has sent to the stand-in for the user's proxy, unless it has asked for a tunnel.
@@ -85,7 +84,7 @@ impl Session {
                 Ok(result?)
             }
             Route::Name { name, port } => {
-                if let Some(interceptor) = &self.shared.interceptor
+                if let Some(interceptor) = &gateway.interceptor
                     && interceptor.applies(&name, port)?
                 {
                     return self.intercept(interceptor, &name, port);

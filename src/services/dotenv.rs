@@ -49,7 +49,7 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<Assignment>, DotenvError> {
         let (left, right) = line.split_once('=').ok_or(DotenvError::NoAssignment(number))?;
         let words: Vec<_> = left.split_whitespace().collect();
         let (&["export", name] | &[name]) = words.as_slice() else { return Err(DotenvError::NoAssignment(number)) };
-        if !SecretRules::is_name(&name.replace(['.', '-'], "_")) || is_end_of_base64(name, right) {
+        if !SecretRules::is_name(&name.replace(['.', '-'], "_")) || is_end_of_base64(name, right, all.last()) {
             return Err(DotenvError::NoAssignment(number));
         }
         let mut written = right.trim_start().to_owned();
@@ -72,6 +72,10 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<Assignment>, DotenvError> {
             _ => {
                 let end = [" #", "\t#"].iter().filter_map(|comment| right.find(comment)).min();
                 written = right.split_at(end.unwrap_or(right.len())).0.trim().to_owned();
+                // A shell continues the value on the next line.
+                if written.ends_with('\\') {
+                    return Err(DotenvError::NoAssignment(number));
+                }
                 written.clone()
             }
         };
@@ -85,9 +89,12 @@ fn is_blank(text: &str) -> bool {
 }
 
 /// The last line of a wrapped key looks like a name without a value, and would be shown as one.
-fn is_end_of_base64(name: &str, right: &str) -> bool {
-    let is_mixed = name.contains(char::is_lowercase) && name.contains(char::is_uppercase) && !name.contains(['_', '.']);
-    matches!(right, "" | "=") && is_mixed && name.len() > 16
+fn is_end_of_base64(name: &str, right: &str, previous: Option<&Assignment>) -> bool {
+    let is_mixed = name.contains(char::is_lowercase) && name.contains(char::is_uppercase);
+    let is_long = name.len() > 16 && !name.contains(['_', '.']);
+    // Encoders wrap at 60 to 76 letters, and pad to a multiple of four.
+    let continues = name.len() % 4 == 3 && previous.is_some_and(|one| (60..=76).contains(&one.written.len()));
+    right == "=" || right.is_empty() && is_mixed && (is_long || continues)
 }
 
 fn closing_quote(line: &str, quote: char) -> Option<usize> {
@@ -122,7 +129,11 @@ pub fn mask(mut all: Vec<Assignment>, unmasked: &[String], secrets: &[String]) -
     let values: Vec<_> = all.iter().filter(is_secret).map(|one| one.value.trim().to_owned()).collect();
     for assignment in &mut all {
         let has_secret = values.iter().any(|value| assignment.value.contains(value));
-        if has_secret || !assignment.value.is_empty() && !is_unmasked(&assignment.name, unmasked) {
+        // For a shell, `PORT=1 KEY=value` has two assignments.
+        let mut further = assignment.value.split_whitespace().skip(1).filter_map(|word| word.split_once('='));
+        let has_masked = assignment.written == assignment.value
+            && further.any(|(name, _)| SecretRules::is_name(name) && !is_unmasked(name, unmasked));
+        if has_secret || has_masked || !assignment.value.is_empty() && !is_unmasked(&assignment.name, unmasked) {
             assignment.value = SecretRules::stand_in(&assignment.name);
             assignment.written.clone_from(&assignment.value);
         }

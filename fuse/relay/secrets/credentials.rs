@@ -12,7 +12,7 @@ use super::settings::Secret;
 use crate::proxy::percent_decode;
 
 /// How the names of headers and parameters with a credential end, without punctuation.
-const CREDENTIAL_NAMES: [&str; 12] = [
+const CREDENTIAL_NAMES: [&str; 15] = [
     "authorization",
     "apikey",
     "authkey",
@@ -25,6 +25,9 @@ const CREDENTIAL_NAMES: [&str; 12] = [
     "jobtoken",
     "privatetoken",
     "clientsecret",
+    "fastlykey",
+    "jfrogartapi",
+    "honeycombteam",
 ];
 /// Headers that end like this take a stand-in too. Other values pass there, as that of `X-CSRF-Token` must.
 const POSSIBLE_NAMES: [&str; 4] = ["token", "secret", "accesskey", "applicationkey"];

@@ -278,7 +278,7 @@ impl Inputs {
     }
 
     /// Adds the variables of `--env` to the default ones.
-    fn variables(&self, mut env: BTreeMap<OsString, OsString>) -> BTreeMap<OsString, OsString> {
+    pub fn variables(&self, mut env: BTreeMap<OsString, OsString>) -> BTreeMap<OsString, OsString> {
         for Variable { name, value } in &self.policy.rules.env {
             if let Some(value) = value {
                 env.insert(name.into(), value.into());

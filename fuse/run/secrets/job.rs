@@ -1,6 +1,6 @@
 //! Adds secrets and masked files to a job when it is submitted. Its record gets names and hosts, and no secret's value.
 
-use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use nexus::Fs;
@@ -12,7 +12,7 @@ use nexus_mount::confine::secrets::HostEnvironment;
 use nexus_remote::{ConnectOptions, Endpoint};
 use nexus_services::api::SecretRules;
 use nexus_services::api::jobs::JobSpec;
-use nexus_services::dotenv::Assignment;
+use nexus_services::dotenv::{self, Assignment};
 use nexus_services::escape_pattern;
 
 use super::forges;
@@ -53,19 +53,26 @@ pub fn add_to_job(args: &SecretArgs, job: &mut JobSpec, endpoint: fn() -> CodedR
         project.dir.pop();
     }
 
-    let mut variables = BTreeMap::new();
     let mut assignments = Vec::new();
     for file in project.dotenv_files(args, &flags)? {
         if project.server.is_none() && find::around(&file.path).is_none() {
             return Err(error!(InvalidInput, "cannot mask {}: it is outside the volume", printable(&file.path)));
         }
-        warn(&file.notice("in a job"));
+        // A job has no overlay that could show a substitute.
+        warn(&format!(
+            "in a job, {} is hidden, and the command gets its masked values as variables",
+            printable(&file.path)
+        ));
         scope.hide.push(escape_pattern(&file.path));
-        assignments.extend(file.assignments.clone());
-        variables.extend(file.variables(&args.unmask).map(|one| (one.name, one.value)));
+        assignments.extend(file.assignments);
     }
-    variables.append(&mut job.command.env);
-    job.command.env = variables;
+    // As with dotenv's loaders, the last assignment counts, and none replaces a variable that is set.
+    let usual = nexus_sandbox::Sandbox::new(Vec::new()).env;
+    for one in dotenv::mask(assignments.clone(), &args.unmask, &[]).into_iter().rev() {
+        if !usual.contains_key(OsStr::new(&one.name)) {
+            job.command.env.entry(one.name).or_insert(one.value);
+        }
+    }
     for flag in &flags {
         check_record(job, &flag.name, &assignments)?;
     }

@@ -172,17 +172,3 @@ impl ProjectFiles {
         Ok(DotenvFile { path, assignments })
     }
 }
-
-impl DotenvFile {
-    /// What to say where no overlay can show a substitute.
-    pub fn notice(&self, place: &str) -> String {
-        format!("{place}, {} is hidden, and the command gets its masked values as variables", printable(&self.path))
-    }
-
-    /// The masked variables. As with dotenv's loaders, they do not replace those that every command has.
-    pub fn variables(self, unmasked: &[String]) -> impl Iterator<Item = Assignment> + use<> {
-        let usual = nexus_sandbox::Sandbox::new(Vec::new()).env;
-        let masked = dotenv::mask(self.assignments, unmasked, &[]);
-        masked.into_iter().filter(move |one| !usual.contains_key(OsStr::new(&one.name)))
-    }
-}

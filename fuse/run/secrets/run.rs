@@ -49,8 +49,20 @@ pub fn add_to_policy(inputs: &mut Inputs) -> CodedResult<Vec<String>> {
         inputs.policy.secrets.sources.insert(flag.name.clone(), source);
     }
 
-    let all = files.iter().flat_map(|file| &file.assignments);
-    inputs.policy.secrets.unmasked = all.filter(|one| dotenv::is_unmasked(&one.name, &args.unmask)).cloned().collect();
+    let passed = inputs.variables(Default::default());
+    for one in files.iter().flat_map(|file| &file.assignments) {
+        if dotenv::is_unmasked(&one.name, &args.unmask) {
+            inputs.policy.secrets.unmasked.push(one.clone());
+        } else if one.value.len() >= SecretRules::MIN_VALUE_BYTES
+            && !rules.hosts.contains_key(&one.name)
+            && passed.values().any(|value| *value == *one.value)
+        {
+            let name = &one.name;
+            warnings.push(format!(
+                "{name} is masked, but the command gets its value as a variable: give --secret {name}@HOST"
+            ));
+        }
+    }
 
     for file in files {
         check_can_mask(inputs, &file.path).with_context(|| format!("cannot mask {}", printable(&file.path)))?;

@@ -32,6 +32,7 @@ tracked_secrets_are_used_but_never_seen() {
         --secret $api_secret,wrong.name.example.test --allow-host '*.example.test' <<'END'
 answers 'key 1' '/v1/a%2fb?query=private'
 has 'key 1' "$(get -H "x-api-key: $KEY" https://api.example.test)"
+has 'Fastly-Key: ****' "$(call /echo -H "Fastly-Key: $KEY")"
 has 'key 1key 1key 1' "$(get -u "me:$KEY" https://api.example.test/{close,a,b})"
 has 'no key' "$(get https://api.example.test)"
 has 'no key' "$(get -H "x-api-key: $KEY" https://other.example.test)"
@@ -187,7 +188,11 @@ END
     holds /mnt/peers/git/me/app.git/refs/heads/agent/a "$(git rev-parse HEAD)"
     holds /mnt/peers/git/me/app.git/refs/heads/main "$(git rev-parse HEAD~)"
     run_refuses 'give --secret NAME@git.example.test' --allow-push main
-    keyed --project . --secret $git_secret <<<'fails "" git remote set-url origin /elsewhere'
+    git remote set-url origin https://git.example.test/me/app.git
+    git config url.git@git.example.test:.pushInsteadOf https://git.example.test/
+    keyed --project . --secret $git_secret --allow-push 'agent/*' <<<'git push origin HEAD:agent/b'
+    keyed --project . --secret $git_secret <<<'is_refused tcp git.example.test 22; fails "" git remote set-url origin /elsewhere'
+    has 'git.example.test:22: it has a secret' "$said"
     git remote remove origin
     local list=(-- git ls-remote https://git.example.test/me/app.git)
     fails "Start the secret's name with GIT_" nexus-fuse run --project . --secret $git_secret "${list[@]}"
@@ -227,6 +232,7 @@ tracked_secrets_follow_their_sources_and_refuse_exposed_ones() {
     run_refuses 'could change where' --secret $api_secret=file:link
     run_refuses 'which the run can change' --secret "$api_secret=command:sh $PWD/get-key"
     run_refuses 'its command failed' --secret $api_secret=command:false
+    run_refuses 'head -n 1' --secret "$api_secret=command:seq 2"
     run_refuses 'KEY is not set' --secret $api_secret
     run_refuses 'never its value' --secret "$api_secret=$(dummy_key 1)"
     run_refuses 'never its value' --secret "dummy_$(printf %036d 1)"
@@ -326,7 +332,14 @@ answers 'key 2' /
 KEY=$OTHER answers 'key 5' /
 has_no_key .
 END
-    nexus-fuse diff >/tmp/shown
+    lacks 'apply with' "$said"
+    has 'accept --discard' "$said"
+    DATABASE=$(dummy_key 9) keyed --preset shell --mask .env --env DATABASE <<<'grep PORT .env'
+    lacks denied "$said"
+    lacks 'went on without' "$said"
+    has 'a run has changed its masked' "$said"
+    has 'DATABASE is masked, but' "$said"
+    nexus-fuse diff --run 2 >/tmp/shown
     nexus-fuse log --json >>/tmp/shown
     has_no_key /tmp/shown ~/.local ~/.cache
     nexus-fuse accept --force || true
@@ -340,6 +353,12 @@ END
     nexus-fuse stop lifted
     run_refuses 'shows it' --preset shell --mask .env --lift .env
     run_refuses 'line 1 is not of the form' --mask keys/other
+    for text in $'A=a\nbC==' $'A=a\\\nb=' "$(printf 'A=%076d\nbCd=' 1)"; do
+        put wrapped "$text"
+        run_refuses 'several lines needs quotes' --mask wrapped
+    done
+    put joined 'PORT=1 A=private'
+    has PORT=nexus-stand-in "$(nexus-fuse run --project . --mask joined --unmask PORT -- cat joined)"
     run_refuses 'outside the project' --mask /tmp/original
     git add .env
     run_refuses 'git tracks it' --mask .env
@@ -378,6 +397,9 @@ secrets_work_in_jobs_on_workers_and_in_remote_runs() {
     local server=(--server 127.0.0.1:7421 --token-file ~/worker.token) who
     keyed_job "${server[@]}" --write /app "${flags[@]}" --env WHO=worker <<<"$work"
     TOKEN=$(dummy_key 1) keyed "${server[@]}" --project /work/app "${flags[@]}" --env WHO=remote <<<"$work"
+    nexus-fuse run "${server[@]}" --project /work/app --detach far --mask .env
+    fails 'it is masked' nexus-fuse allow "${server[@]}" far --lift /app/.env
+    nexus-fuse stop "${server[@]}" far
     nexus-fuse branch create "$app" try
     TOKEN=$(dummy_key 1) keyed "${server[@]}" --branch try "${flags[@]}" --env WHO=workspace <<<"$work"
     for who in job worker remote workspace; do

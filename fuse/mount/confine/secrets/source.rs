@@ -103,6 +103,8 @@ enum Problem {
     NotRegular,
     #[error("it has neither one line with the value, nor an assignment to that name")]
     NotFound,
+    #[error("it has several lines, and none with that name. If the first is the value, use a command with `head -n 1`")]
+    SeveralLines,
     #[error("its value refers to another variable. Write the value itself")]
     Reference,
     #[error("its value must have {MIN_VALUE_BYTES} to {MAX_VALUE_BYTES} characters")]
@@ -158,6 +160,7 @@ impl Reader {
             |line: &str| line.trim_end_matches('=').contains('=') || line.contains(&format!("{}=", self.name));
         match lines.as_slice() {
             [line] if !is_assignment(line) => Ok(line.trim_matches(['"', '\'']).to_owned()),
+            [_, _, ..] if !text.contains(&self.name) => Err(Problem::SeveralLines),
             _ => self.assigned_in(content),
         }
     }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use nexus_sandbox::relay::secrets::Roots;
 use nexus_sandbox::{FileCopy, Sandbox};
-use nexus_services::api::SecretRules;
+use nexus_services::api::{AllowedPush, SecretRules};
 
 /// All that the user trusts, and the relay's authority.
 pub const BUNDLE: &str = "/run/nexus-trust/bundle.pem";
@@ -74,6 +74,10 @@ pub fn configure_git(sandbox: &mut Sandbox, rules: &SecretRules) {
     }
     for (prefix, host) in &rules.ssh_prefixes {
         settings.push(format!("url.https://{host}/.insteadOf={prefix}"));
+    }
+    // The longest match wins, so this overrides a user's rule that sends all pushes over SSH.
+    if let Some(AllowedPush { host, repository, .. }) = &rules.push {
+        settings.push(format!("url.https://{host}/{repository}.pushInsteadOf=https://{host}/{repository}"));
     }
     // Not GIT_CONFIG_KEY_0: agents keep variables with KEY in their names from their commands.
     let parameters = sandbox.env.entry("GIT_CONFIG_PARAMETERS".into()).or_default();

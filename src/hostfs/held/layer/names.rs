@@ -66,7 +66,8 @@ impl HoldingFs {
                 Err(Error::NotFound)
             }
             Cover::Claimed(claim) => {
-                if claim.substitute_of.is_some() && claim.original == Original::Secret {
+                let is_filtered = claim.substitute_of.is_some() && claim.original == Original::Secret;
+                if is_filtered && !self.overlay.project.origin.is_masked(&at.rules.path()) {
                     self.overlay.note_withheld(&at.rules, "substituted");
                 }
                 self.overlay.counted.lookup(ctx, self.overlay.files.root, claim.slot.as_bytes())

@@ -126,7 +126,7 @@ fn read(project: &Project, file: FileId) -> Result<Vec<u8>> {
 /// The text of a file of `--mask`. It is hidden while its owner's edit leaves it unreadable.
 fn masked(project: &Project, path: &[u8], file: &Attr) -> Result<Option<String>> {
     let origin = &project.origin;
-    if file.inode.kind != FileKind::Regular || !origin.masked.iter().any(|masked| masked.0 == origin.absolute(path)) {
+    if file.inode.kind != FileKind::Regular || !origin.is_masked(path) {
         return Ok(None);
     }
     let Ok(assignments) = dotenv::parse(&read(project, file.node)?) else { return Ok(None) };

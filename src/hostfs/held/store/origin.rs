@@ -61,6 +61,10 @@ pub struct ClientOrigin {
 }
 
 impl Origin {
+    pub(crate) fn is_masked(&self, path: &[u8]) -> bool {
+        self.masked.iter().any(|masked| masked.0 == self.absolute(path))
+    }
+
     /// Whether the runs work on the same files.
     pub(super) fn is_like(&self, other: &Origin) -> bool {
         self.directory == other.directory

@@ -28,11 +28,12 @@ pub struct Report {
 pub struct LeftOut {
     pub inactive: Vec<Change>,
     pub displaced: Vec<Change>,
+    pub masked: Vec<Change>,
 }
 
 impl LeftOut {
     pub fn notices(&self, origin: &Origin) -> Vec<String> {
-        let mut notices = Vec::new();
+        let mut notices = Vec::from_iter(about_masked(origin, &self.masked, ""));
         if !self.inactive.is_empty() {
             notices.push(format!(
                 "held from earlier runs, and inactive until `nexus-fuse accept`: {}. The command sees your versions, and `git commit -a` records those",
@@ -47,6 +48,14 @@ impl LeftOut {
         }
         notices
     }
+}
+
+fn about_masked(origin: &Origin, changes: &[Change], flag: &str) -> Option<String> {
+    let masked = names(origin, changes.iter().filter(|change| change.is_pending() && origin.is_masked(change.path())));
+    (!masked.is_empty()).then(|| format!(
+        "a run has changed its masked {}, which reaches neither your file nor later runs. `nexus-fuse diff --held{flag}` shows the change, and `nexus-fuse accept{flag} --discard PATH` drops it",
+        first(masked)
+    ))
 }
 
 fn first(mut names: Vec<String>) -> String {
@@ -103,7 +112,8 @@ impl Store {
         committed: &BTreeSet<Vec<u8>>,
     ) -> Result<Report> {
         let changes = self.records.get(&origin.run).map_or(&[][..], |record| &record.changes);
-        let held = names(origin, changes.iter().filter(|change| change.is_pending()));
+        let held =
+            names(origin, changes.iter().filter(|change| change.is_pending() && !origin.is_masked(change.path())));
         let mut report = Report { held_count: held.len() as u64, ..Report::default() };
         let place = if origin.client.is_some() { " on the server, or with --server" } else { "" };
         let flag = if origin.branch.is_some() || origin.client.is_some() {
@@ -117,6 +127,7 @@ impl Store {
                 first(held)
             ));
         }
+        report.notices.extend(about_masked(origin, changes, &flag));
         let pending = self.pending(origin);
         for position in &pending {
             let change = self.change(*position)?;

@@ -284,6 +284,10 @@ impl Store {
             }
             let is_in_place = change.key().is_none()
                 && overlay.project.real.version(change.path(), None).is_ok_and(|real| real.as_ref() == change.result());
+            if !is_in_place && origin.is_masked(change.path()) {
+                left_out.masked.push(change);
+                continue;
+            }
             if !is_in_place && is_inactive(&overlay.project, &change).unwrap_or(true) {
                 left_out.inactive.push(change);
                 continue;
