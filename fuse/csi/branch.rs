@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use nexus::remote::messages::{BranchStatus, FileRef, NameRef};
-use nexus_control::{Client, calls};
-use nexus_errors::{CodedResult, ErrorCode, error};
+use nexus_control::{Client, ControlError, calls};
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{Clock, SystemClock};
 use nexus_remote::Endpoint;
@@ -17,14 +17,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Creates the branch, or finishes what an earlier call has begun.
 pub fn ensure(server: Endpoint, wanted: &NewBranch) -> CodedResult<()> {
     let client = Client::of_endpoint(server);
-    let dir = Some(FileRef::by_path(&wanted.directory));
-    let from = wanted.snapshot.clone().map(|name| NameRef { name, dir: None });
-    let create = calls::create_branch(dir, wanted.name.clone(), from, None, wanted.quota_bytes);
-    let branch = match client.call(create, TIMEOUT).map_err(nexus_errors::CodedError::from) {
-        Ok(branch) => branch,
-        Err(error) if matches!(error.code(), ErrorCode::Unavailable | ErrorCode::TimedOut) => return Err(error),
-        // The server may name another reason first, such as the limit on branches that this very one has reached.
-        Err(error) => find_own(&client, wanted)?.ok_or(error)?,
+    // Looking comes first, because creating would put a new branch in the place of an expired one with the pod's work.
+    let branch = match find_own(&client, wanted)? {
+        Some(branch) => branch,
+        None => create(&client, wanted)?,
     };
     match (branch.expires, wanted.ttl_sec) {
         (Some(expires), _) if expires <= SystemClock.now().sec => {
@@ -35,6 +31,16 @@ pub fn ensure(server: Endpoint, wanted: &NewBranch) -> CodedResult<()> {
             Ok(())
         }
         _ => Ok(()),
+    }
+}
+
+fn create(client: &Client, wanted: &NewBranch) -> CodedResult<BranchStatus> {
+    let dir = Some(FileRef::by_path(&wanted.directory));
+    let from = wanted.snapshot.clone().map(|name| NameRef { name, dir: None });
+    match client.call(calls::create_branch(dir, wanted.name.clone(), from, None, wanted.quota_bytes), TIMEOUT) {
+        // Another pod may just have created it.
+        Err(ControlError::Refused(error)) => find_own(client, wanted)?.ok_or(error),
+        result => Ok(result?),
     }
 }
 

@@ -81,7 +81,7 @@ impl Node {
 
     fn mount(&self, dir: &VolumeDir, volume: &Volume, token: &Token) -> CodedResult<()> {
         if let Some(wanted) = &volume.new_branch {
-            branch::ensure(self.settings.server.endpoint_with(token)?, wanted).context("cannot create its branch")?;
+            branch::ensure(self.settings.server.endpoint_with(token)?, wanted).context("cannot prepare its branch")?;
         }
         dir.create(volume)?;
         dir.set_token(token)?;

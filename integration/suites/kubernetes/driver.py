@@ -150,7 +150,7 @@ def test_tokens(_: Server) -> None:
     pod.run(f"! cat {state}/token")
     Pod("pod", pod.attributes).publish().expect()
     nexus(f"token revoke {first['token']['id']}")
-    wait_until(lambda: pod.run("cat base || true") == "base")
+    wait_until(lambda: pod.can_read("base"))
     Pod("other", TASK, secret).publish().expect(Code.PERMISSION_DENIED, "revoked")
     seen = [*kubelet.processes("cmdline").values(), *kubelet.processes("environ").values()]
     seen += [path.read_bytes() for path in (Path("driver.log"), Path("/proc/mounts"), *state.iterdir())]
@@ -210,12 +210,21 @@ def test_crashes(_: Server) -> None:
     shutil.rmtree(kubelet.STATE)
     assert len(list(Path("/run/nexus-remote").iterdir())) == 2
     shutil.rmtree("/run/nexus-remote")
-    kubelet.start_driver()
+    driver = kubelet.start_driver()
     deleted.unpublish().expect()
     pod.publish().expect()
     assert pod.run("cat file") == "kept" and len(branches()) == 1
     kill_daemons()
     pod.unpublish().expect()
+
+    # An administrator removes a volume while no driver runs.
+    pod.publish().expect()
+    driver.kill()
+    driver.wait()
+    kubelet.output("umount", "--internal-only", "--lazy", str(pod.target))
+    pod.target.rmdir()
+    wait_until(lambda: not kubelet.daemons())
+    kubelet.start_driver()
 
 
 def write_unsent(pod: Pod, server: Server) -> None:
@@ -283,7 +292,7 @@ def test_rights_end(_: Server) -> None:
     nexus(f"token revoke {token['token']['id']}")
     nexus("branch set task --ttl 1s")
     for pod in revoked, expired:
-        wait_until(lambda pod=pod: not kubelet.output("sh", "-c", f"cat {pod.target}/file 2>&- || true"))
+        wait_until(lambda pod=pod: not pod.can_read("file"))
         pod.unpublish().expect()
     expired.publish().expect(Code.FAILED_PRECONDITION, "expired")
 

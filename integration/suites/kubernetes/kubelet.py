@@ -177,3 +177,6 @@ class Pod:
     def run(self, script: str) -> str:
         user = ["setpriv", "--reuid=1000", "--regid=1000", "--clear-groups"]
         return output(*user, "sh", "-ec", f"cd {self.target}; {script}")
+
+    def can_read(self, name: str) -> bool:
+        return subprocess.run(["cat", self.target / name], capture_output=True, check=False).returncode == 0

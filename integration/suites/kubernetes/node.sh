@@ -125,7 +125,8 @@ start_kubernetes() {
 
 show_failure() {
     set +e
-    tail -n 8 /var/log/*.log /var/log/pods/*/*/*.log /run/nexus-csi/*/log | cut -c -400
+    trap - ERR
+    { tail -n 3 /var/log/*.log; tail -n 12 /var/log/pods/*/*/*.log /run/nexus-csi/*/log; } | cut -c -400
     kubectl get pods --all-namespaces
     kubectl get events --all-namespaces --field-selector type=Warning
 }

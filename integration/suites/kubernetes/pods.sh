@@ -13,7 +13,7 @@ apiVersion: v1
 kind: Pod
 metadata: {name: $1}
 spec:
-  restartPolicy: Never
+  restartPolicy: ${restart:-Never}
   securityContext: {runAsUser: 1000, runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
   volumes: [{name: work, $2}, {name: test, $(inline 'directory: /test')}]
   containers:
@@ -27,10 +27,9 @@ END
 
 inline() { echo "csi: {driver: csi.nexusfs, nodePublishSecretRef: {name: nexus-token}, volumeAttributes: {uid: '1000', $1}}"; }
 
-is_clean() {
-    ! grep fuse.nexus /proc/mounts && ! grep -ls -- '--daemo[n]' /proc/[0-9]*/cmdline | grep . &&
-        ! find /run/nexus-csi /run/nexus-remote -mindepth 1 | grep .
-}
+daemons() { { grep -ls -- '--daemo[n]' /proc/[0-9]*/cmdline || true; } | cut -d / -f 3; }
+
+is_clean() { ! grep . <(grep fuse.nexus /proc/mounts; daemons; find /run/nexus-csi /run/nexus-remote -mindepth 1); }
 
 start_stores() {
     local as_nobody=(setpriv --reuid 65534 --regid 65534 --clear-groups)
@@ -47,7 +46,7 @@ start_stores() {
 }
 
 install_chart() {
-    install -d -o 10001 -g 10001 /var/lib/claim
+    mkdir /var/lib/claim
     kubectl create -f - <<END
 apiVersion: v1
 kind: PersistentVolume
@@ -101,6 +100,15 @@ other_kinds_work() {
     [ "$(nexus cat /app/file)" = work ]
 }
 
+a_dead_mount_returns() {
+    restart=OnFailure pod revived "$(inline 'branchOf: /app, delegate: "false"')" \
+        'if [ ! -e first ]; then touch first /test/waiting; while ls >/dev/null; do sleep 1; done; exit 1; fi'
+    await nexus cat /test/waiting
+    daemons | xargs kill -KILL
+    await in_phase revived Succeeded
+    await is_clean
+}
+
 rounds() { cat /var/log/pods/default_"$1"_*/main/0.log | grep -c 'A-OK' || true; }
 has_more_rounds() { [ "$(rounds "$1")" -gt "$2" ] || in_phase "$1" Failed; }
 
@@ -152,7 +160,7 @@ stores_and_metrics_work() {
     curl -fsS "http://$(kubectl get -n nexus pod nexus-server-0 -o 'jsonpath={.status.podIP}'):9742/metrics" | grep -c ^nexus_server_
 }
 
-for step in start_stores install_chart two_jobs_merge other_kinds_work fsx_survives stores_and_metrics_work; do
+for step in start_stores install_chart two_jobs_merge other_kinds_work a_dead_mount_returns fsx_survives stores_and_metrics_work; do
     say "$step"
     $step
 done
