@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -257,6 +258,46 @@ def test_outage(server: Server) -> None:
     assert metric("losses_total") == 0
     nexus("merge task")
     assert nexus("cat /app/file") == "sent unsent"
+
+
+def test_server_stops(server: Server) -> None:
+    kubelet.start_driver()
+    pods = [Pod("branch", TASK), Pod("shared", {"directory": "/app"})]
+    rounds = {pod.name: 0 for pod in pods}
+    done = threading.Event()
+
+    def work(pod: Pod) -> None:
+        """Makes changes that must not be made twice."""
+        while not done.is_set():
+            (pod.target / "dir").mkdir()
+            (pod.target / "dir").rename(pod.target / "docs/dir")
+            (pod.target / "docs/dir").rmdir()
+            with open(pod.target / "log", "ab") as log:
+                log.write(b"x")
+            rounds[pod.name] += 1
+
+    def await_progress() -> None:
+        before = dict(rounds)
+        wait_until(lambda: all(rounds[name] > before[name] + 1 for name in rounds) or any(w.done() for w in workers))
+
+    for pod in pods:
+        pod.publish().expect()
+    with ThreadPoolExecutor() as pool:
+        workers = [pool.submit(work, pod) for pod in pods]
+        try:
+            for _ in range(3):
+                await_progress()
+                server.terminate()
+                server.wait()
+                server = kubelet.start_server()
+            await_progress()
+        finally:
+            done.set()
+    for pod, worker in zip(pods, workers, strict=True):
+        worker.result()
+        assert pod.run("cat log") == "x" * rounds[pod.name]
+        pod.unpublish().expect()
+    assert not branches()["task"]["incomplete"]
 
 
 def test_losses(server: Server) -> None:

@@ -29,6 +29,7 @@ pub fn cases() -> Vec<Case> {
             .requires(|_| needs_feature("cgroup v2", "test -w \"$(findmnt -nft cgroup2 -o TARGET)\"")),
         driver("a dead daemon and a reboot leave nothing", "crashes"),
         driver("unsent changes wait for the server", "outage"),
+        driver("no call fails while the server is replaced", "server_stops"),
         driver("changes that are given up are reported", "losses"),
         driver("a revoked token or an expired branch does not keep a volume", "rights_end"),
         driver("a copy of the mount does not keep its daemon", "copies").long(),

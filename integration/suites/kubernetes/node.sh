@@ -135,7 +135,7 @@ enter_root
 export HOME=/root KUBECONFIG=/test/kubeconfig GOGC=400
 set -E
 trap 'echo "failed at line $LINENO: $BASH_COMMAND" >&2' ERR
-trap show_failure EXIT
+trap 'show_failure >&2' EXIT
 configure
 make_pause_image
 start_kubernetes

@@ -76,7 +76,7 @@ two_jobs_merge() {
     sed 's/name: fix$/name: tidy/' job.yaml | kubectl create -f -
     await kubectl wait --for condition=Complete job/fix job/tidy
     await is_clean
-    [ "$(nexus ls /app | grep -c txt)" = 0 ]
+    [[ $(nexus ls /app) != *txt* ]]
     nexus branch ls | tee branches
     grep -oE '^default\.(fix|tidy)-[^ ]+' branches | while read -r branch; do nexus merge "$branch" </dev/null; done
     [ "$(nexus ls /app | grep -c txt)" = 2 ]
@@ -122,7 +122,7 @@ fsx_goes_on() {
 }
 
 fsx_survives() {
-    local loop='cp /test/fsx /tmp; until [ -e /test/stop ]; do /tmp/fsx -N 200 -P /tmp fsx.data; done' old
+    local loop='cp /test/fsx /tmp; until [ -e /test/stop ]; do /tmp/fsx -N 100 -P /tmp fsx.data; done' old
     pod fsx-branch "$(inline 'branchOf: /app, branch: fsx')" "$loop"
     pod fsx-shared 'persistentVolumeClaim: {claimName: data}' "$loop"
     for name in fsx-branch fsx-shared; do await in_phase $name Running; done

@@ -354,7 +354,7 @@ impl Shared {
                     continue;
                 }
             };
-            let message = match message {
+            let mut message = match message {
                 Ok(Some(message)) => message,
                 Ok(None) => return ConnectError::unreachable(&name, "it has ended the session"),
                 Err(status) => return ConnectError::of_status(&name, &status),
@@ -362,7 +362,12 @@ impl Shared {
             let renewed = renewals.iter().find(|(number, _)| *number == message.renewed).map(|(_, sent)| *sent);
             let starts_timer = message.recall || message.reply.as_ref().is_some_and(|reply| reply.delegation.is_some());
             let mut state = self.state.lock();
+            let stop = message.welcome.take();
             state.receive(message);
+            if let Some(stop) = stop {
+                state.reached_at_stop = stop.reached;
+                return ConnectError::unreachable(&name, "the server is stopping");
+            }
             if starts_timer || renewed.is_some() && state.delegation.is_wanted() {
                 self.new_batch.notify_one();
             }

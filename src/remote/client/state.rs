@@ -106,6 +106,8 @@ pub struct State {
     unsent: VecDeque<u64>,
     free_slots: Vec<u32>,
     pub session: Bytes,
+    /// The last request in each slot that the session has run, if its server has said so as it stopped.
+    pub reached_at_stop: Vec<u64>,
     pub storage_epoch: Bytes,
     pub zones: HashMap<u32, Bytes>,
 }
@@ -378,6 +380,7 @@ impl State {
                 self.lose_changes(Error::Io("the server has lost track of the changes in progress".to_owned()));
             }
             sent.iter().rev().for_each(|ticket| self.restart(*ticket, welcome));
+            self.reached_at_stop.clear();
         }
         if welcome.applied.is_some() {
             self.delegation.finish_again();
@@ -405,7 +408,8 @@ impl State {
     fn restart(&mut self, ticket: pb::Ticket, welcome: &pb::Welcome) {
         let sequence = ticket.sequence;
         let Some(call) = self.calls.get_mut(&sequence) else { return };
-        let had_no_effect = welcome.reached.get(ticket.slot as usize).is_some_and(|last| *last < sequence);
+        let reached = if welcome.reached.is_empty() { &self.reached_at_stop } else { &welcome.reached };
+        let had_no_effect = reached.get(ticket.slot as usize).is_some_and(|last| *last < sequence);
         // A write at an offset can be made twice.
         let is_repeatable = matches!(&call.request.operation, Some(Operation::Write(write)) if write.offset.is_some());
         let is_wanted = call.audience != Audience::Nobody;

@@ -63,6 +63,8 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_ENDED_SESSIONS: usize = 1024;
 /// How long requests get to finish when the server stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a stopping server waits for its clients to take its last message. Those of earlier releases never hang up.
+const HANG_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most connections without a valid token, in all and from one address. Further ones are closed at once.
 const MAX_ANONYMOUS: (usize, usize) = (256, 64);
 /// The most requests that wait for a lock, in all and of one principal. Each occupies a thread.
@@ -279,6 +281,7 @@ impl Server {
     pub fn stop(&self) {
         let Some(runtime) = self.runtime.lock().take() else { return };
         self.shared.is_stopping.store(true, Ordering::SeqCst);
+        drain(&self.shared.all());
         for session in self.shared.all() {
             self.shared.end(&session, Status::unavailable("the server is stopping"));
         }
@@ -337,6 +340,23 @@ impl Shared {
     fn count_refusal(&self) {
         self.refusals.fetch_add(1, Ordering::Relaxed);
     }
+}
+
+/// Answers the requests that have arrived, and tells each client which those were. It can then send all others to the
+/// next server, instead of failing them as changes that may have been made.
+fn drain(sessions: &[Arc<ClientSession>]) {
+    let await_all = |timeout: Duration, is_done: fn(&ClientSession) -> bool| {
+        let deadline = Instant::now() + timeout;
+        while !sessions.iter().all(|session| is_done(session)) && Instant::now() < deadline {
+            std::thread::sleep(DRAIN_INTERVAL);
+        }
+    };
+    let reached: Vec<_> = sessions.iter().map(|session| session.seal()).collect();
+    await_all(STOP_TIMEOUT, ClientSession::is_drained);
+    for (session, reached) in sessions.iter().zip(reached) {
+        session.announce_stop(reached);
+    }
+    await_all(HANG_UP_TIMEOUT, |session| session.outbox.lock().connection() == 0);
 }
 
 /// Ends the sessions whose lease or token has ended.

@@ -74,6 +74,9 @@ pub fn start(
     if server.is_paused.load(Ordering::SeqCst) {
         return Err(restarting());
     }
+    if server.is_stopping.load(Ordering::SeqCst) {
+        return Err(Status::unavailable("the server is stopping"));
+    }
     let connection = server.next_connection.fetch_add(1, Ordering::Relaxed);
     let welcome = |secret: &[u8], files: &Files, lost_handles| pb::Welcome {
         session: Bytes::copy_from_slice(secret),

@@ -197,6 +197,19 @@ impl ClientSession {
         state.files.is_none() || state.slots.iter().all(|slot| slot.cancel.is_none())
     }
 
+    /// Whether all requests have been answered, except those that wait for a lock.
+    pub fn is_drained(&self) -> bool {
+        self.state.lock().running.is_empty()
+    }
+
+    /// Sends the result of [`ClientSession::seal`] after all replies, as a second welcome.
+    pub fn announce_stop(&self, reached: Vec<u64>) {
+        self.outbox.lock().amend(|message| {
+            // A first welcome that has not gone out yet must stay as it is.
+            message.welcome.get_or_insert(pb::Welcome { reached, ..Default::default() });
+        });
+    }
+
     pub fn save_slots(&self) -> Vec<SavedSlot> {
         let save = |slot: &Slot| SavedSlot {
             sequence: slot.sequence,
@@ -301,6 +314,10 @@ impl ClientSession {
         }
         let mut state = self.state.lock();
         if state.is_sealed {
+            // An error would end the connection, and drop the replies that a stopping server still owes.
+            if server.is_stopping.load(Ordering::SeqCst) {
+                return Ok(());
+            }
             return Err(Status::aborted("the session has ended"));
         }
         if server.is_paused.load(Ordering::SeqCst) {
