@@ -65,9 +65,11 @@ test_prefetch_rights() {
 
     with task mount mnt -o delegate
     cat mnt/src/f{1..4}
-    hub agent add worker --write "$HUB/app/src" --hide '**/f9'
+    hub agent suspend worker
     soon refused "" stat mnt/src/f9
     refused "" cat mnt/src/f9
+    hub agent resume worker
+    soon cat mnt/src/f9
     nexus-fuse umount mnt
 }
 
