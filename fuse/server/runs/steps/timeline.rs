@@ -73,6 +73,8 @@ pub fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) ->
             timeline.steps.push(status);
         }
     }
+    // It holds a lock that counting a run needs.
+    drop(reader);
     if timeline.steps.iter().all(|step| step.changes.is_some_and(|counts| counts.files == 0)) {
         timeline.notes.extend(run_before_note(context, selector));
     }

@@ -51,6 +51,23 @@ pub fn pick_lines(scratch: &Scratch<'_>, before: &Tree, top: &Path, pick: PickTe
     Ok(())
 }
 
+/// Returns the other paths that some files have had. Hunks are chosen by a file's current path.
+pub fn earlier_paths(live: &Tree, paths: &[Vec<u8>], boundaries: &[Boundary]) -> Result<BTreeSet<Vec<u8>>> {
+    let mut found = BTreeSet::new();
+    // A file that the run itself has renamed is offered under its old path.
+    for boundary in boundaries.iter().skip(1) {
+        let then = Tree::new(boundary.view.clone(), live.filter.clone())?;
+        for path in paths {
+            if let Some(file) = live.view.find(live.root.ino, path)?
+                && then.view.find(then.root.ino, path)?.is_none()
+            {
+                found.extend(then.entries_of(file.ino)?.into_iter().map(|entry| entry.path.clone()));
+            }
+        }
+    }
+    Ok(found)
+}
+
 /// Begins a new interval in a directory. The state machine takes a revert for a change of the owner's, and so keeps no
 /// version between the two. After a failure, a later undo finds two authors in one interval, and reports their files.
 pub fn add_boundary(catalog: &Catalog, timeline: &Timeline, dir: Ino) {

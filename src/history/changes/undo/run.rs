@@ -11,7 +11,7 @@ use nexus_kernel::{Error as KernelError, FileId, Ino, Result as KernelResult};
 use nexus_services::{UndoAction, UndoChange, UndoNote};
 
 use super::intervals::{self, AsFound, Authors, Boundary, ReadLog};
-use super::revert::{RevertOptions, add_boundary, has_reverts, join_intervals, keep_whole, pick_lines};
+use super::revert::{RevertOptions, add_boundary, earlier_paths, has_reverts, join_intervals, keep_whole, pick_lines};
 use super::scratch::Scratch;
 use super::three_way::{Outcome, Reverter, is_as_at_start};
 use super::{Footprint, Selection, Touched, Undo, action_of, in_zone};
@@ -270,13 +270,17 @@ impl RunUndo<'_> {
             None => vec![Authors::of_whole_run(agent, others.clone())],
         };
         let remainder = if self.details.is_remainder { self.paths_below(context.top, &[])? } else { None };
+        let mut paths = context.paths.to_vec();
+        if self.part.is_some_and(|part| part.pick.is_some()) {
+            paths.extend(earlier_paths(live, context.paths, &boundaries)?);
+        }
         let mut reverter = Reverter {
             zone: &*timeline.zone,
             scratch: &scratch,
             filter: live.filter.clone(),
             start: saved,
             others: &context.footprint(&others),
-            paths: context.paths,
+            paths: &paths,
             finished: context.finished,
             exact_paths: remainder.as_deref().unwrap_or(context.paths),
             force: self.force,
