@@ -79,7 +79,8 @@ fn apply_landlock<'a>(writable: impl Iterator<Item = &'a Path>, status_dir: Opti
         .handle_access(AccessFs::from_all(NEWEST))?
         .scope(Scope::from_all(NEWEST))?
         .create()?
-        .add_rules(path_beneath_rules(["/"], AccessFs::from_read(NEWEST)))?
+        // Init may execute itself again, and its program is not beneath a root that was made for the sandbox.
+        .add_rules(path_beneath_rules(["/", "/proc/self/exe"], AccessFs::from_read(NEWEST)))?
         .add_rules(path_beneath_rules(writable, AccessFs::from_all(NEWEST)))?
         // For the supervisor's socket. `ReadFile` keeps the rule from being empty where Linux lacks the other right.
         .add_rules(path_beneath_rules(status_dir, AccessFs::ResolveUnix | AccessFs::ReadFile))?;
