@@ -40,19 +40,21 @@ test_suspect_files() {
     nexus-fuse umount mnt
     hub branch set task --quota none
     hub restart
-    for command in diff merge; do prints ": cut, in-mount, in-run, timed-out may be half written" hub $command task; done
+    for command in diff merge; do prints ': "cut", "in-mount", "in-run", "timed-out" may be half written' hub $command task; done
 
-    hub branch mount task "$WORK/mnt-local"
-    exec 3>mnt-local/local
-    prints "local may be half written" hub merge task
-    exec 3>&-
-    nexus-fuse umount mnt-local
+    mkfifo go
+    exec 3<>go
+    hub run --project app --branch task -- sh -c 'exec 4>local; echo ready; read -r _' <go >out &
+    soon grep ready out
+    prints '"local" may be half written' hub merge task
+    echo >&3
+    wait $!
 
     with bob branch create /app own --ttl 10m
     with bob mount mnt -o branch=own
     prints "expires within 15 minutes" nexus-fuse status mnt
     exec 3>mnt/own
-    prints "own may be half written" with bob merge own
+    prints '"own" may be half written' with bob merge own
     exec 3>&-
     nexus-fuse umount mnt
 }

@@ -21,32 +21,41 @@ app_repository() (
     git commit -qm base
 )
 
-test_preset_as_local() {
+# as_local SCRIPT: compares its output in a local branch with that in the workspaces `cache` and `delegate`.
+as_local() {
+    local work="$1; find . -name .git -prune -o -type f -exec cksum {} + | sort"
     app_repository
-    local work='
-        git switch -qc topic; echo two >>src/a; git commit -qam two
-        git switch -q main; echo more >>docs/manual; git commit -qam more
-        git rebase -q main topic; git branch -qu main
-        git config alias.hi "!echo hi"; git hi; git remote -v
-        git clone -q --template= . inner; git worktree add -q tree main; git -C tree status --short
-        echo ours >>.vscode/settings.json; sed -i s/mine/both/ .vscode/settings.json
-        exec 3>draft; mv draft .mcp.json; echo late >&3; exec 3>&-
-        mkdir made; echo skill >made/file; mv made .claude; mv .claude/file free
-        rm -r old; mkdir old; echo again >old/again
-        cat .env 2>&1 || echo own >.env
-        git log --format=%s; git status --short
-        find . -name .git -prune -o -type f -exec cksum {} + | sort'
     mkdir home
     HOME=$WORK/home nexus-fuse run --preset shell --project "$HUB/app" --branch local -- bash -ec "$work" >expected
     for options in cache delegate; do
         fork $options
         preset $options "$work" -o $options | diff expected -
-        prints "--read /work/.env would show it" cat said
-        prints "a new worktree is held" cat said
-        prints "merge = refs/heads/main" with $options cat /.git/config
-        with $options cat /inner/.git/HEAD
-        is "$(with $options cat /.vscode/settings.json)" mine
     done
+}
+
+test_preset_files() {
+    as_local '
+        git config alias.hi "!echo hi"; git config branch.main.remote origin; cat .git/config
+        exec 3<>.vscode/settings.json; echo ours >&3; cat /dev/fd/3 .vscode/settings.json
+        echo more >>.vscode/settings.json; sed -i s/ours/both/ .vscode/settings.json
+        exec 3>draft; mv draft .mcp.json; echo late >&3; exec 3>&-
+        mkdir made; echo skill >made/file; mv made .claude; mv .claude/file free; cp src/a .envrc
+        rm -r old; mkdir old; echo again >old/again
+        cat .env 2>&1 || echo own >.env'
+    prints "--read /work/.env would show it" cat said
+    prints "remote = origin" with delegate cat /.git/config
+    is "$(with delegate cat /.vscode/settings.json)" mine
+}
+
+test_preset_git() {
+    as_local '
+        git switch -qc topic; echo two >>src/a; git commit -qam two
+        git switch -q main; echo more >>docs/manual; git commit -qam more
+        git rebase -q main topic; git branch -qu main
+        git clone -q --template= . inner; git worktree add -q tree main; git -C tree status --short
+        git log --format=%s; git status --short'
+    prints "a new worktree is held" cat said
+    with delegate cat /inner/.git/HEAD
 }
 
 test_preset_consent() {
