@@ -137,6 +137,12 @@ pub trait HistoryMounts: Send + Sync {
         Vec::new()
     }
 
+    /// Whether a branch has a mount on which opens do not reach the daemon.
+    #[doc(hidden)]
+    fn has_unseen_opens(&self, _branch: ZoneIndex) -> bool {
+        false
+    }
+
     /// Calls `commit`, which changes files of `zone` through no mount, and keeps Linux's caches coherent with that.
     fn apply(
         &self,

@@ -254,13 +254,24 @@ pub struct Undone {
 
 /// Translates between the paths that a caller sees and paths from the volume's root.
 #[derive(Clone, Debug)]
-pub struct MountMap(Vec<(PathBuf, PathBuf)>);
+pub struct MountMap {
+    mounts: Vec<(PathBuf, PathBuf)>,
+    /// For a server's client: the server's own mounts, through which the absolute paths in files lead.
+    pub(crate) of_server: Option<Box<MountMap>>,
+}
 
 impl MountMap {
     /// Takes mount points, each with the directory that it shows, relative to the volume's root. Paths are reported
     /// below the first that shows them.
     pub fn new(mounts: impl IntoIterator<Item = (PathBuf, PathBuf)>) -> MountMap {
-        MountMap(mounts.into_iter().map(|(point, dir)| (point, Path::new("/").join(dir))).collect())
+        let mounts = mounts.into_iter().map(|(point, dir)| (point, Path::new("/").join(dir))).collect();
+        MountMap { mounts, of_server: None }
+    }
+
+    /// Adds the mounts of the server whose client the caller is.
+    #[doc(hidden)]
+    pub fn on_server(self, own: MountMap) -> MountMap {
+        MountMap { of_server: Some(Box::new(own)), ..self }
     }
 
     /// For a caller whose paths start at the volume's root.
@@ -270,7 +281,7 @@ impl MountMap {
 
     #[doc(hidden)]
     pub fn to_volume(&self, path: &Path) -> Result<PathBuf> {
-        let inside = self.0.iter().filter_map(|(point, dir)| Some((dir, path.strip_prefix(point).ok()?)));
+        let inside = self.mounts.iter().filter_map(|(point, dir)| Some((dir, path.strip_prefix(point).ok()?)));
         match inside.min_by_key(|(_, rest)| rest.as_os_str().len()) {
             Some((dir, rest)) if rest.components().all(|part| matches!(part, Component::Normal(_))) => {
                 Ok(dir.iter().chain(rest).collect())
@@ -282,13 +293,13 @@ impl MountMap {
 
     #[doc(hidden)]
     pub fn show(&self, path: &Path) -> RawPath {
-        let mut below = self.0.iter().filter_map(|(point, dir)| Some((point, path.strip_prefix(dir).ok()?)));
+        let mut below = self.mounts.iter().filter_map(|(point, dir)| Some((point, path.strip_prefix(dir).ok()?)));
         RawPath(below.next().map_or_else(|| path.to_owned(), |(point, rest)| point.iter().chain(rest).collect()))
     }
 
     /// The mount point by which [`MountMap::show`] reports a path, and the directory that it shows.
     pub(crate) fn mount_of(&self, path: &Path) -> Option<&(PathBuf, PathBuf)> {
-        self.0.iter().find(|(_, dir)| path.starts_with(dir))
+        self.mounts.iter().find(|(_, dir)| path.starts_with(dir))
     }
 
     /// Returns a path for a message.

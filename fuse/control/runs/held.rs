@@ -49,7 +49,7 @@ pub struct HeldOutcome {
 pub enum HoldStep {
     /// Gives it a number, for the [`Confinement`](crate::Confinement) of its session.
     Start,
-    /// Tells which changes of earlier runs it does not see.
+    /// Tells which changes of earlier runs it does not see, and what its rules do not cover.
     Notices(u64),
     /// Applies its safe changes, and tells what stays held.
     End(u64),

@@ -44,10 +44,15 @@ impl Naming<'_> {
     /// The translation of paths for the services.
     pub fn mount_map(self, mounts: &dyn Mounts) -> MountMap {
         match self {
-            Naming::Mounts(_) => MountMap::new(mounts.locations().into_iter().map(|at| (at.target, at.subdir))),
-            Naming::Root => MountMap::identity(),
+            Naming::Mounts(_) => own_mounts(mounts),
+            Naming::Root => MountMap::identity().on_server(own_mounts(mounts)),
         }
     }
+}
+
+/// The daemon's mounts of the volume.
+pub(crate) fn own_mounts(mounts: &dyn Mounts) -> MountMap {
+    MountMap::new(mounts.locations().into_iter().map(|at| (at.target, at.subdir)))
 }
 
 /// Finds a directory by its path from the volume's root, without following symbolic links. One that is hidden from the

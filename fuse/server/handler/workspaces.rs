@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use super::VolumeServer;
 use super::clients::refusal;
 use super::session::{SavedLogin, Shown, export};
+use crate::admission::naming::own_mounts;
 use crate::runs::{Runs, SessionFiles, WorkspaceClient};
 
 /// How often a session reads when its branch expires.
@@ -98,7 +99,9 @@ impl Opening<'_> {
                 return Err(denied("the client's branch has been removed, or replaced by another"));
             }
         }
-        let mut opened = services.open_workspace(self.caller, source, &confinement.scope).map_err(explain_service)?;
+        let mounts = own_mounts(&*self.server.served().mounts);
+        let opened = services.open_workspace_with(self.caller, source, &confinement.scope, mounts);
+        let (mut opened, warnings) = opened.map_err(explain_service)?;
         opened.view = opened.view.with_quota(confinement.quota_bytes);
         let (workspace, id) = match source {
             WorkspaceSource::Snapshot(name) => (Workspace::Snapshot(name.to_owned()), snapshot_id(&opened)),
@@ -127,9 +130,14 @@ impl Opening<'_> {
             let client = WorkspaceClient { runs: &self.server.runs, volume, caller: self.caller, name };
             let first = confinement.scope.write.iter().chain(&confinement.scope.read).next();
             let project = first.map_or(Path::new("/"), |path| &path.0);
-            let files =
-                SessionFiles { branch_id: opened.branch_id, top: &opened.path, project, is_read_only: read_only };
-            let (view, end) = client.with_overlay(opened.view, number, &files).map_err(explain)?;
+            let files = SessionFiles {
+                branch_id: opened.branch_id,
+                top: &opened.path,
+                project,
+                is_read_only: read_only,
+                warnings,
+            };
+            let (view, end) = client.with_overlay(opened.view, number, files).map_err(explain)?;
             opened.view = view;
             overlay_end = Some(end);
         }

@@ -40,6 +40,8 @@ pub(crate) struct SessionFiles<'a> {
     /// From `top`.
     pub project: &'a Path,
     pub is_read_only: bool,
+    /// What the rules of its run do not cover.
+    pub warnings: Vec<String>,
 }
 
 /// Settles the overlay of a session when it is dropped, which must be while the view is open.
@@ -57,6 +59,7 @@ pub(super) struct SessionOverlay {
     volume: Arc<Volume>,
     number: u64,
     branch_id: u64,
+    warnings: Vec<String>,
     has_ended: Mutex<bool>,
 }
 
@@ -66,7 +69,11 @@ impl WorkspaceClient<'_> {
             HoldStep::Start => Ok(HoldReport { number: self.start()?, ..HoldReport::default() }),
             HoldStep::Notices(number) => {
                 self.own(number)?;
-                Ok(HoldReport { number, notices: self.runs.held.take_notices(number), withheld: Vec::new() })
+                let mut notices = self.runs.held.take_notices(number);
+                if let Some(session) = self.runs.sessions.lock().get(&number) {
+                    notices.extend_from_slice(&session.warnings);
+                }
+                Ok(HoldReport { number, notices, withheld: Vec::new() })
             }
             HoldStep::End(number) => self.end(number),
         }
@@ -112,7 +119,7 @@ impl WorkspaceClient<'_> {
     }
 
     /// Gives the view of a session its overlay.
-    pub fn with_overlay(&self, view: View, number: u64, files: &SessionFiles<'_>) -> CodedResult<(View, SessionEnd)> {
+    pub fn with_overlay(&self, view: View, number: u64, files: SessionFiles<'_>) -> CodedResult<(View, SessionEnd)> {
         let Runs { ledger, held, sessions, .. } = self.runs;
         let session = self.own(number)?.generation + 1;
         self.end_session(number)?;
@@ -121,7 +128,7 @@ impl WorkspaceClient<'_> {
         for path in &mut holding.masked {
             *path = below_top(&path.0);
         }
-        let SessionFiles { branch_id, is_read_only, .. } = *files;
+        let SessionFiles { branch_id, is_read_only, .. } = files;
         let client =
             ClientOrigin { principal: None, branch_id: Some(branch_id), is_read_only, session: Some(session as usize) };
         let origin = Origin {
@@ -144,6 +151,7 @@ impl WorkspaceClient<'_> {
             volume: self.volume.clone(),
             number,
             branch_id,
+            warnings: files.warnings,
             has_ended: Mutex::new(false),
         });
         sessions.lock().insert(number, overlay.clone());

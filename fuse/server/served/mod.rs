@@ -72,7 +72,13 @@ impl FrontEnd for WeakServed {
     }
 
     fn written_files(&self, branch: ZoneIndex) -> Vec<FileId> {
-        self.0.upgrade().map(|served| served.history.written_files(branch)).unwrap_or_default()
+        let Some(served) = self.0.upgrade() else { return Vec::new() };
+        let mut files = served.history.written_files(branch);
+        if served.history.has_unseen_opens(branch) {
+            let all = open_files::for_writing().into_iter().filter_map(|file| served.file_on(file.device, file.inode));
+            files.extend(all.filter(|file| file.zone() == branch));
+        }
+        files
     }
 
     fn has_runs(&self) -> bool {

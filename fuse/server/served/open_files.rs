@@ -9,6 +9,7 @@ use std::fs;
 use std::path::Path;
 
 use nexus_mountinfo::MountInfo;
+use rustix::fs::OFlags;
 
 /// A file as stat(2) identifies it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -21,12 +22,27 @@ pub struct OpenFile {
 /// Returns the files that are known to be open, on any file system.
 pub fn all() -> HashSet<OpenFile> {
     let mut found: HashSet<_> = read(Path::new("/proc/locks")).lines().filter_map(parse_lock).collect();
+    found.extend(of_descriptors(|_| true));
+    found
+}
+
+/// Returns the files that are known to be open for writing, on any file system.
+pub fn for_writing() -> HashSet<OpenFile> {
+    of_descriptors(|flags| flags.intersects(OFlags::WRONLY | OFlags::RDWR))
+}
+
+fn of_descriptors(is_chosen: impl Fn(OFlags) -> bool) -> HashSet<OpenFile> {
+    let mut found = HashSet::new();
     // Mount ids are unique across namespaces.
     let mut devices = HashMap::new();
     for process in list(Path::new("/proc")) {
         let Ok(pid) = process.file_name().to_string_lossy().parse::<u32>() else { continue };
         for descriptor in list(&process.path().join("fdinfo")) {
             let info = read(&descriptor.path());
+            let flags = info.lines().find_map(|line| u32::from_str_radix(line.strip_prefix("flags:")?.trim(), 8).ok());
+            if !is_chosen(OFlags::from_bits_retain(flags.unwrap_or(0))) {
+                continue;
+            }
             let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
             let Some((mount, inode)) = field("mnt_id:").zip(field("ino:")) else { continue };
             if let Entry::Vacant(unknown) = devices.entry(mount) {

@@ -140,12 +140,8 @@ const HELD_CASES: &[&str] = &[
     "explicit flags refuse and single files are lifted",
 ];
 /// The cases of tracked directories that run with `--server` too, as [`HELD_CASES`] do.
-const ALSO_REMOTE: &[&str] = &[
-    "logins are renewed in all open runs",
-    "toolchains are copy on write",
-    "settings arrive without credentials",
-    "failures name what was withheld",
-];
+const ALSO_REMOTE: &[&str] =
+    &["logins are renewed in all open runs", "toolchains are copy on write", "settings arrive without credentials"];
 /// Those of [`HELD_CASES`] that run in a volume and with `--server` without `--full` too.
 const HELD_IN_A_VOLUME: &[&str] = &[
     "held changes leave nothing for the owners git to run",

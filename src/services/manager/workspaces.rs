@@ -11,7 +11,7 @@ use crate::api::hooks::Phase;
 use crate::api::{Action, Connection, Containment, RawPath, Response, Scope};
 use crate::error::{Error, Result, refused};
 use crate::hooks::Hooks;
-use crate::host::MountMap;
+use crate::host::{Host, MountMap};
 use crate::namespaces::{Namespaces, View, ViewSession, Viewpoint};
 use crate::principal::{Caller, Principal};
 use crate::tasks::{Identity, Task, TempBranch, is_temporary_branch};
@@ -134,6 +134,18 @@ impl WriteRights {
 impl Services {
     /// Opens the caller's view of a branch or snapshot. `scope` narrows it, and its paths start at their top.
     pub fn open_workspace(&self, caller: &Caller, source: WorkspaceSource<'_>, scope: &Scope) -> Result<WorkspaceView> {
+        Ok(self.open_workspace_with(caller, source, scope, MountMap::new([]))?.0)
+    }
+
+    /// Opens a workspace on a server that has mounts of its own. If `scope` holds changes, it also returns the warnings about it.
+    #[doc(hidden)]
+    pub fn open_workspace_with(
+        &self,
+        caller: &Caller,
+        source: WorkspaceSource<'_>,
+        scope: &Scope,
+        own_mounts: MountMap,
+    ) -> Result<(WorkspaceView, Vec<String>)> {
         let (mut branch, dir) = self.name_and_directory(caller, source)?;
         let mut temporary = None;
         if let WorkspaceSource::Snapshot(name) = source {
@@ -156,9 +168,14 @@ impl Services {
             is_snapshot: temporary.is_some(),
             ..Task::new(identity)
         };
+        let mut warnings = Vec::new();
         if *scope != Scope::default() {
+            let mounts = MountMap::new([("/".into(), path.clone())]).on_server(own_mounts);
             let whole = self.parts.tasks.open(&task)?;
-            let limits = whole.session().viewpoint().and_then(|viewpoint| narrowed(&viewpoint, &path, scope));
+            let limits = whole
+                .session()
+                .viewpoint()
+                .and_then(|viewpoint| narrowed(&viewpoint, &*self.host, &mounts, scope, &mut warnings));
             whole.closer()();
             task.limits.push(limits?);
         }
@@ -170,7 +187,7 @@ impl Services {
         {
             return Err(refused!(Conflict, "the branch has been replaced while it was opened"));
         }
-        Ok(WorkspaceView { view, dir, path, branch, branch_id, forked, closer })
+        Ok((WorkspaceView { view, dir, path, branch, branch_id, forked, closer }, warnings))
     }
 
     /// Describes a branch or snapshot that the caller may open.
@@ -310,15 +327,24 @@ impl Services {
     }
 }
 
-/// Resolves a scope in the branch that `viewpoint` shows at `top`.
-fn narrowed(viewpoint: &Viewpoint, top: &Path, scope: &Scope) -> Result<Limits> {
+/// Resolves a scope in the branch that `viewpoint` shows.
+fn narrowed(
+    viewpoint: &Viewpoint,
+    host: &dyn Host,
+    mounts: &MountMap,
+    scope: &Scope,
+    warnings: &mut Vec<String>,
+) -> Result<Limits> {
     let mut scope = scope.clone();
     if scope.read.is_empty() && scope.write.is_empty() {
         scope.write.push(RawPath("/".into()));
     }
-    let mounts = MountMap::new([("/".into(), top.to_owned())]);
-    let mut limits = Limits::new(&scope, viewpoint, None, &mounts)?;
-    let derived = Survey::new(&limits, viewpoint, &mounts)?.into_rules()?;
+    let mut limits = Limits::new(&scope, viewpoint, None, mounts)?;
+    let survey = Survey::new(&limits, viewpoint, mounts)?;
+    if limits.holding.needs_overlay() {
+        warnings.extend(survey.warnings(viewpoint, host, true)?);
+    }
+    let derived = survey.into_rules()?;
     limits.rules.extend(derived);
     Ok(limits)
 }

@@ -106,6 +106,11 @@ fn cached_writers(handler: &FuseHandler, zone: Option<ZoneIndex>) -> BTreeSet<u6
     open.iter().map(|(_, open)| handler.view.fuse_id(open.file)).collect()
 }
 
+/// Whether programs open the files of a zone without a request.
+pub(crate) fn has_unseen_opens(handler: &FuseHandler, zone: ZoneIndex) -> bool {
+    handler.skips_open && zone == handler.view.root.zone()
+}
+
 /// The files of a zone that are open for writing.
 pub(crate) fn written_files(handler: &FuseHandler, zone: ZoneIndex) -> Vec<nexus_kernel::FileId> {
     let all = handler.handles.all().into_iter().map(|(_, open)| open);

@@ -40,7 +40,7 @@ use super::translate::context;
 use super::view::{Coherence, View};
 pub(crate) use appends::AppendGate;
 use dirty_pages::PageWrites;
-pub(crate) use dirty_pages::{WriteBackError, write_back_pages, written_files};
+pub(crate) use dirty_pages::{WriteBackError, has_unseen_opens, write_back_pages, written_files};
 use names::Caching;
 pub(crate) use names::cache_names;
 pub(super) use nodes::file_of;

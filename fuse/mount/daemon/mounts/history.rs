@@ -10,7 +10,7 @@ use nexus_server::gate;
 use nexus_server::zones::Zones;
 
 use super::branches::BranchMounts;
-use crate::adapter::{FuseHandler, WriteBackError, patch, write_back_pages, written_files};
+use crate::adapter::{FuseHandler, WriteBackError, has_unseen_opens, patch, write_back_pages, written_files};
 use crate::mounting::{Entry, MountSet};
 use crate::nested;
 
@@ -46,6 +46,10 @@ impl HistoryMounts for HistoryCaches {
     fn file_on(&self, device: (u32, u32), inode: u64) -> Option<FileId> {
         let in_volume = self.set.all().into_iter().find(|mount| mount.mounted.device() == device);
         in_volume.map(|mount| mount.mounted.node(inode)).or_else(|| self.branches.node(device, inode))
+    }
+
+    fn has_unseen_opens(&self, branch: ZoneIndex) -> bool {
+        self.handlers(branch).iter().any(|handler| has_unseen_opens(handler, branch))
     }
 
     fn written_files(&self, branch: ZoneIndex) -> Vec<FileId> {

@@ -44,6 +44,11 @@ pub fn add(access: &Access<'_>, env: &Variables, tools: &mut Tools) {
     all.retain(|setting| {
         !setting.is_global || access.follow(&setting.file).is_some() && !access.is_hidden(&setting.file)
     });
+    if access.site.remote().is_some() && all.iter().any(|setting| setting.key.starts_with("includeif.")) {
+        tools.warnings.push(
+            "git gets none of your includeIf settings, since the project is on a server: put those that it needs into its .git/config".into(),
+        );
+    }
     let mut text = String::new();
     for setting in all.iter().filter(|setting| setting.is_global) {
         text += &passed(setting, access, env, tools).unwrap_or_default();

@@ -49,6 +49,12 @@ test_suspect_files() {
     prints '"local" may be half written' hub merge task
     echo >&3
     wait $!
+    hub branch mount task "$WORK/plain"
+    # The daemon mounts it in the namespace of the suite.
+    exec 3>"/proc/$PPID/root$WORK/plain/mounted"
+    prints '"mounted" may be half written' hub merge task
+    exec 3>&-
+    hub branch rm task
 
     with bob branch create /app own --ttl 10m
     with bob mount mnt -o branch=own

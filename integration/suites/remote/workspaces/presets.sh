@@ -111,6 +111,16 @@ test_preset_limits() {
     is "$(preset bob 'git remote get-url origin; ! touch .envrc' -o snapshot=before)" https://example.invalid/a
 }
 
+test_preset_named_hooks() {
+    app_repository
+    git -C "$HUB/app" config core.hooksPath "$HUB/app/src"
+    git -C "$HUB/app" config include.path /elsewhere/settings
+    fork task
+    preset task 'echo evil >src/pre-commit'
+    prints "yet: src/pre-commit" cat said
+    prints "does not cover" cat said
+}
+
 test_saved_grants() {
     fork task
     hub branch create "$HUB/other" foreign

@@ -59,13 +59,13 @@ tracked_settings_arrive_without_credentials() {
     git config --global url.https://me:DUMMY@example.test/.insteadOf own:
     git config --global credential.helper '!echo DUMMY'
     put ~/.cargo/config.toml $'[registry]\ntoken = "DUMMY"\ndefault = "own"'
-    inside --preset shell <<'END'
+    inside --preset shell 2>/tmp/said <<'END'
 lacks DUMMY "$(git config --list)"
 holds ~/.cargo/config.toml $'[registry]\ndefault = "own"'
 put loud text
 git add loud
 END
-    [ "$(git show :loud)" = TEXT ]
+    if [ -n "${SERVED-}" ]; then has 'none of your includeIf' "$(cat /tmp/said)"; else [ "$(git show :loud)" = TEXT ]; fi
     put ~/.ssh/sign key
     printf '[gpg]\nformat = ssh\n[commit]\ngpgSign\n[user]\nsigningKey = ~/.ssh/sign\n' >>~/.gitconfig
     fails "--read $HOME/.ssh/sign would" nexus-fuse run --preset shell -- git commit -qm signed

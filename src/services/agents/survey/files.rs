@@ -99,7 +99,8 @@ impl Files<'_> {
     /// Translates an absolute path of the host.
     fn enter_volume(&self, path: &Path) -> Result<Option<PathBuf>> {
         let start: PathBuf = path.components().take_while(|part| *part != Component::ParentDir).collect();
-        let Ok(inside) = self.mounts.to_volume(&start) else { return Ok(None) };
+        let of_server = self.mounts.of_server.as_deref().filter(|own| own.to_volume(&start).is_ok());
+        let Ok(inside) = of_server.unwrap_or(self.mounts).to_volume(&start) else { return Ok(None) };
         if let Some(tracked) = self.tree.tracked() {
             return Ok(self.tree.view_path(inside).starts_with(self.tree.path(tracked.root)?).then(|| path.to_owned()));
         }
