@@ -26,7 +26,12 @@ pub fn cases() -> Vec<Case> {
     vec![
         case("files, fsspec and installers", 900, &["--ignore=sandbox", "-k", NOT_LONG, NO_PLUGINS]),
         case("fsspec's patterns on a server", 900, &["files", "-k", "glob_edge_cases and remote", NO_PLUGINS]).long(),
-        case("sandboxes and agent frameworks", 900, &["sandbox", "-k", "not thirty and not after_its_lease"]),
+        case(
+            "sandboxes and agent frameworks",
+            900,
+            &["sandbox", "-k", "not (thirty or after_its_lease or (claude and server))"],
+        ),
+        case("Claude Code on the files of a server", 900, &["sandbox/test_adapter_claude.py", "-k", "server"]).long(),
         case("thirty workspaces at once, and a killed one", 900, &[WORKSPACES, "-k", "thirty or after_its_lease"])
             .long(),
         case(
