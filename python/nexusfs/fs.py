@@ -145,7 +145,7 @@ class Fs(Tree):
     def workspace(self, name: str) -> Workspace:
         """Returns an existing branch of a server as a workspace."""
         workspace = self._workspace(name)
-        workspace.status()
+        workspace._listed()
         return workspace
 
     def _workspace(self, name: str) -> Workspace:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timezone
 from typing import Any, Literal
 
@@ -20,6 +20,8 @@ __all__ = ["MergedRef", "Workspace", "WorkspaceStatus"]
 
 # The events that stand for events which the log lacks.
 _LOSSES = ("dropped", "gap", "missed")
+# The end of the warning of `diff`.
+_NO_ANSWER = "its client does not answer"
 
 
 @dataclass(frozen=True)
@@ -33,7 +35,7 @@ class WorkspaceStatus:
     expired: bool
     """Its tokens are refused. For three days it can still be merged, or brought back with `set_limits`."""
     incomplete: str | None
-    """Why it may lack changes that its client has reported as done. A merge then needs `accept_incomplete`."""
+    """Why it may lack changes that its client has reported as done. A merge then refuses it."""
 
 
 @dataclass(frozen=True)
@@ -77,7 +79,7 @@ class Workspace:
 
     def _own_name(self) -> str:
         """Returns the name, unless it stands for another workspace by now."""
-        self.status()
+        self._listed()
         return self.name
 
     def create_token(self, agent: str, *, ttl: float | str | None = None) -> str:
@@ -89,7 +91,17 @@ class Workspace:
         return str(self._call("token", "create", principal, f"--branch={self._own_name()}", *_limits(ttl))["secret"])
 
     def status(self) -> WorkspaceStatus:
-        """Returns when it expires, and whether it is incomplete."""
+        """Returns when it expires, and whether it is incomplete. It first asks the agent's client to send its changes."""
+        # Only a comparison finds out that a client does not answer before its lease has ended.
+        reply = run_blocking(self._command.call("diff", "--exclude=*", self.name))
+        status = self._listed()
+        if status.incomplete is None and reply.status != 0:
+            return replace(status, incomplete=f"it cannot be checked: {reply.error()}")
+        if status.incomplete is None and any(note.endswith(_NO_ANSWER) for note in reply.notes):
+            return replace(status, incomplete=_NO_ANSWER)
+        return status
+
+    def _listed(self) -> WorkspaceStatus:
         for branch in [] if self._is_removed else self._call("branch", "ls"):
             if branch["name"] == self.name:
                 if self._created not in (None, branch["created"]):
@@ -115,7 +127,7 @@ class Workspace:
 
     def _selection(self, paths: Paths | None, exclude: Texts, all: bool) -> list[str]:
         # The command would take `app/x` in a workspace of /app for `x`. Asking also checks that the name is still ours.
-        top = self.status().directory
+        top = self._listed().directory
 
         def absolute(path: StrPath) -> str:
             if not os.fspath(path):
@@ -134,7 +146,7 @@ class Workspace:
 
         With `agent`, it returns only that agent's, together with its connections, which belong to no workspace.
         """
-        options = [f"--since={self.status().created:%Y-%m-%dT%H:%M:%SZ}"]
+        options = [f"--since={self._listed().created:%Y-%m-%dT%H:%M:%SZ}"]
         if agent is not None:
             options.append(f"--agent={agent}")
         return [

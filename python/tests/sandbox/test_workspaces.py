@@ -98,7 +98,8 @@ def test_a_killed_sandbox_leaves_its_workspace_incomplete_after_its_lease(hub, s
     wait_for_exit(keeper)
     with pytest.raises(NexusError, match="may be lost"):
         box.close()
-    wait_until(lambda: workspace.status().incomplete)
+    assert workspace.status().incomplete
+    wait_until(lambda: "does not answer" not in workspace.status().incomplete)
     with pytest.raises(NexusError, match="accept_incomplete=True"):
         workspace.merge()
     workspace.merge(accept_incomplete=True)
