@@ -332,8 +332,8 @@ def test_rights_end(_: Server) -> None:
         nexus(f"diff {name}")
     nexus(f"token revoke {token['token']['id']}")
     nexus("branch set task --ttl 1s")
+    wait_until(lambda: not revoked.can_read("file") and not expired.can_read("file"))
     for pod in revoked, expired:
-        wait_until(lambda pod=pod: not pod.can_read("file"))
         pod.unpublish().expect()
     expired.publish().expect(Code.FAILED_PRECONDITION, "expired")
 
