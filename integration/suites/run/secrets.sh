@@ -399,7 +399,7 @@ secrets_work_in_jobs_on_workers_and_in_remote_runs() {
     TOKEN=$(dummy_key 1) keyed "${server[@]}" --project /work/app "${flags[@]}" --env WHO=remote <<<"$work"
     nexus-fuse run "${server[@]}" --project /work/app --detach far --mask .env
     fails 'it is masked' nexus-fuse allow "${server[@]}" far --lift /app/.env
-    nexus-fuse stop "${server[@]}" far
+    nexus-fuse stop far
     nexus-fuse branch create "$app" try
     TOKEN=$(dummy_key 1) keyed "${server[@]}" --branch try "${flags[@]}" --env WHO=workspace <<<"$work"
     for who in job worker remote workspace; do
