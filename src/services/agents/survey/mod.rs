@@ -85,7 +85,10 @@ impl<'a> Survey<'a> {
         let tree = caller.tree();
         let mut scope = BTreeMap::new();
         for anchor in &limits.anchors {
-            let Some(dir) = tree.candidates(&anchor.dir).pop().and_then(|dir| tree.path(dir).ok()) else { continue };
+            // In the view of a branch, the live directory has no path.
+            let Some(dir) = tree.candidates(&anchor.dir).into_iter().rev().find_map(|dir| tree.path(dir).ok()) else {
+                continue;
+            };
             *scope.entry(join(&dir, anchor.name.as_deref().unwrap_or_default())).or_default() |= anchor.is_writable;
         }
         let mut survey = Survey {
