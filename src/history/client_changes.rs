@@ -200,8 +200,18 @@ impl ClientSession {
     pub fn take_over(&self, file: FileId) {
         let own = self.slots.lock();
         self.clients.open_files.supersede(|index, slot| {
-            FileId::new(self.index, slot.ino) == file && !own.values().any(|own| *own == index)
+            FileId::new(self.index, slot.ino) == file
+                && !slot.is_interrupted()
+                && !own.values().any(|own| *own == index)
         });
+    }
+
+    /// Records that the client has emptied a file, so that nothing is left of earlier writers.
+    pub fn emptied(&self, file: FileId) {
+        self.take_over(file);
+        if file.zone() == self.index {
+            self.clients.open_files.forget_interrupted(&[file.ino()].into());
+        }
     }
 
     /// Records that a program was killed while it had a handle, or that a write through it has failed.

@@ -95,10 +95,11 @@ impl ServedFiles {
     pub fn finish(&self) -> CodedResult<()> {
         // Only a problem from before the end has affected the command.
         let before = self.fs.state();
+        let had_timed_out = self.fs.has_timed_out();
         let finished = self.fs.finish().context("some of the command's changes are lost");
         let Some(problem) = before.problem else { return finished };
         // The connection has come back, and the calls that waited for it have gone on.
-        if self.fs.state().reconnects > before.reconnects {
+        if !had_timed_out && self.fs.state().reconnects > before.reconnects {
             return finished;
         }
         if let Err(error) = finished {

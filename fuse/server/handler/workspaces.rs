@@ -282,6 +282,10 @@ impl Observer for BranchObserver {
         self.session.open(handle, open);
     }
 
+    fn emptied(&self, file: FileId) {
+        self.session.emptied(file);
+    }
+
     fn take_over(&self, file: FileId) {
         self.session.take_over(file);
     }

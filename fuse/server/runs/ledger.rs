@@ -143,6 +143,15 @@ impl Ledger {
         self.runs.lock().get(&number).filter(|run| run.started == 0).cloned()
     }
 
+    /// The number of a sender's unlisted runs that have had no session.
+    pub fn count_unused(&self, lineage: &[String]) -> usize {
+        self.runs
+            .lock()
+            .values()
+            .filter(|run| run.started == 0 && run.generation == 0 && run.lineage == lineage)
+            .count()
+    }
+
     /// Whether a run, listed or not, has yet to expire.
     pub fn is_kept(&self, number: u64) -> bool {
         self.runs.lock().get(&number).is_some_and(|run| run.state != RunState::Expired)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use nexus::Volume;
 use nexus_control::{HoldReport, HoldStep, RawPath, RunState, RunStatus};
-use nexus_errors::CodedResult;
+use nexus_errors::{CodedResult, error};
 use nexus_hostfs::held::{ClientOrigin, HeldStore, Origin};
 use nexus_services::{Caller, View};
 use parking_lot::Mutex;
@@ -21,6 +21,8 @@ use super::{Runs, held, now_sec};
 const KEEP_SEC: i64 = 7 * 24 * 3600;
 /// How long a number waits for its first session.
 const START_SEC: i64 = 3600;
+/// The most numbers of one sender that wait for it.
+const MAX_UNUSED: usize = 1024;
 /// The file with the [`HoldReport`] of a run's last session.
 const REPORT: &str = "held.json";
 
@@ -84,6 +86,13 @@ impl WorkspaceClient<'_> {
         ledger.remove_expired();
         held.remove_expired(|number| !ledger.is_kept(number))?;
         let branches = self.volume.snapshots().branch_ids()?;
+        let notes = self.volume.snapshots().notes();
+        if let Some((_, id)) = branches.iter().find(|(name, _)| name == self.name)
+            && notes.kept_until(*id).is_some()
+            && let Some(why) = notes.expiry_warning(*id)
+        {
+            return Err(error!(PermissionDenied, "{why}"));
+        }
         held.remove_where(|origin| {
             let branch = origin.client.as_ref().and_then(|client| client.branch_id);
             !ledger.is_kept(origin.run) && branch.is_some_and(|own| branches.iter().all(|(_, id)| *id != own))
@@ -91,6 +100,10 @@ impl WorkspaceClient<'_> {
         let mut run = RunStatus::default();
         run.state = RunState::Finished;
         run.lineage = self.volume.service_manager().lineage(self.caller)?;
+        if ledger.count_unused(&run.lineage) >= MAX_UNUSED {
+            return Err(error!(LimitExceeded, "{MAX_UNUSED} of your runs have failed to start within an hour")
+                .hint("try again later"));
+        }
         run.branch = Some(self.name.to_owned());
         run.expires = now_sec() + START_SEC;
         // After a power cut, another run must not get the number of held changes.

@@ -94,6 +94,11 @@ impl Suspects {
         Suspects { interrupted: table.interrupted(), local }
     }
 
+    pub fn add(&mut self, more: Suspects) {
+        self.interrupted.extend(more.interrupted);
+        self.local.extend(more.local);
+    }
+
     pub fn among(&self, view: &View, changes: &[PathChange]) -> Taken {
         let interrupted = changed_paths_of(view, &self.interrupted, changes).unwrap_or_default();
         let local = changed_paths_of(view, &self.local, changes).unwrap_or_default();

@@ -50,6 +50,10 @@ enum SlotState {
 }
 
 impl Slot {
+    pub fn is_interrupted(&self) -> bool {
+        self.state == SlotState::Interrupted
+    }
+
     fn parse(line: &str) -> Option<Slot> {
         let mut words = line.split_whitespace();
         let ino = Ino(words.next()?.parse().ok()?);
@@ -112,7 +116,7 @@ impl Table {
     }
 
     fn files(&self) -> BTreeSet<Ino> {
-        self.files_with(|slot| slot.state != SlotState::Interrupted)
+        self.files_with(|slot| !slot.is_interrupted())
     }
 
     fn files_with(&self, is_chosen: impl Fn(&Slot) -> bool) -> BTreeSet<Ino> {
@@ -153,7 +157,7 @@ impl OpenFiles {
     /// Records that the writing through the handle of a slot was interrupted.
     pub fn note_interrupted(&self, index: usize) {
         let mut table = self.table.lock();
-        let interrupted = table.files_with(|slot| slot.state == SlotState::Interrupted);
+        let interrupted = table.files_with(|slot| slot.is_interrupted());
         if let Some(&Slot { ino, .. }) = table.slots.get(&index)
             && !interrupted.contains(&ino)
             && interrupted.len() < MAX_INTERRUPTED
@@ -163,18 +167,17 @@ impl OpenFiles {
     }
 
     pub fn interrupted(&self) -> BTreeSet<Ino> {
-        self.table.lock().files_with(|slot| slot.state == SlotState::Interrupted)
+        self.table.lock().files_with(|slot| slot.is_interrupted())
     }
 
     pub fn forget_interrupted(&self, files: &BTreeSet<Ino>) {
-        self.supersede(|_, slot| slot.state == SlotState::Interrupted && files.contains(&slot.ino));
+        self.supersede(|_, slot| slot.is_interrupted() && files.contains(&slot.ino));
     }
 
     /// The files that only this principal has open.
     pub fn only_of(&self, principal: &str) -> BTreeSet<Ino> {
         let table = self.table.lock();
-        let is_foreign =
-            |slot: &Slot| slot.state != SlotState::Interrupted && slot.writer.principal.as_deref() != Some(principal);
+        let is_foreign = |slot: &Slot| !slot.is_interrupted() && slot.writer.principal.as_deref() != Some(principal);
         &table.files() - &table.files_with(is_foreign)
     }
 

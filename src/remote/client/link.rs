@@ -178,6 +178,10 @@ impl Link {
         if is_idle && MutexGuard::unlocked(state, || ctx.is_cancelled()) { Err(Error::Interrupted) } else { Ok(()) }
     }
 
+    pub fn has_timed_out(&self) -> bool {
+        self.state().check_outage(None, self.timeout).is_err()
+    }
+
     /// Ends the session, which closes its handles.
     pub fn close(&self) {
         let mut state = self.state();

@@ -203,6 +203,12 @@ impl RemoteFs {
         }
     }
 
+    /// Whether calls no longer just wait for the connection to come back, but fail.
+    #[doc(hidden)]
+    pub fn has_timed_out(&self) -> bool {
+        self.link.has_timed_out()
+    }
+
     /// Returns the state of the delegation, if one was asked for.
     pub fn delegation(&self) -> Option<DelegationStatus> {
         self.link.state().delegation_status(self.link.round_trips())

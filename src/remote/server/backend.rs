@@ -82,7 +82,10 @@ pub trait Observer: Send + Sync {
     /// Calls `open` once, which returns the file that it has opened for writing.
     fn open(&self, handle: u64, open: &mut dyn FnMut() -> Option<FileId>);
 
-    /// The client has emptied a file, or goes on writing one that its last session had open.
+    /// The client has emptied a file.
+    fn emptied(&self, file: FileId);
+
+    /// The client goes on writing a file that its last session had open.
     fn take_over(&self, file: FileId);
 
     /// A program was killed while it had a handle, or a write through that has failed.

@@ -138,7 +138,7 @@ impl Execution<'_> {
             _ => false,
         };
         if has_emptied {
-            observer.take_over(files.zones.to_server(self.request.file)?);
+            observer.emptied(files.zones.to_server(self.request.file)?);
         }
         if creates_file(operation) {
             observer.created_as(ctx.uid, ctx.gid);

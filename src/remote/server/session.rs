@@ -409,6 +409,9 @@ impl ClientSession {
                 {
                     tracing::error!("cannot record that a client's change has failed: {error}");
                 }
+                if is_change && let Some(observer) = &files.observer {
+                    observer.interrupted(job.request.handle);
+                }
                 self.fail(job, &error);
             }
             _ => {

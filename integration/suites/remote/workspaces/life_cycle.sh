@@ -37,9 +37,11 @@ test_suspect_files() {
     for name in in-mount rewritten; do refused "" env --chdir mnt sh -c "$killed" $name; done
     echo whole >mnt/rewritten
     refused "quota exceeded" dd if=/dev/zero of=mnt/cut bs=256K count=8
-    nexus-fuse umount mnt
+    exec 3>>mnt/in-mount
     hub branch set task --quota none
     hub restart
+    exec 3>&-
+    nexus-fuse umount mnt
     for command in diff merge; do prints ': "cut", "in-mount", "in-run", "timed-out" may be half written' hub $command task; done
 
     mkfifo go

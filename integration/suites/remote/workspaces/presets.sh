@@ -102,7 +102,7 @@ test_preset_limits() {
     fork task --quota 3M
     preset task 'for command in "cat .env" "touch .env" "rm .vscode/settings.json" "git config a.b c" "git init new"; do
         ! $command || exit; done; head -c 2M /dev/urandom >.mcp.json' --lift .env
-    refused "quota exceeded" preset task 'head -c 2M /dev/urandom >.envrc'
+    refused "quota exceeded" preset task 'head -c 2M /dev/urandom >.envrc' --project /work/src
     hub branch set task --quota 20M
     preset task 'head -c 2M /dev/urandom >.envrc'
 

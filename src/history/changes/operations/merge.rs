@@ -82,7 +82,7 @@ impl SnapshotManager {
         // Programs may go on writing to the branch.
         let timeline = fork.branch.clone();
         let table = &catalog.clients_of(fork.id().map_err(|error| catalog.error(&merge.action, error))?).open_files;
-        let suspects = Suspects::find(catalog, &timeline, table);
+        let mut suspects = Suspects::find(catalog, &timeline, table);
         let (theirs, files) = table.during(|| catalog.take_internal(&timeline, timeline.top, None));
         let theirs = theirs?;
         let remove_snapshot = || {
@@ -93,6 +93,8 @@ impl SnapshotManager {
         };
         let open = OpenAtSnapshot { files, table, branch: &timeline };
         let warning = self.check_open_files(&fork, &merge, &theirs, &open).inspect_err(|_| remove_snapshot())?;
+        // A writer may have begun just before the snapshot, or have been killed during the wait for its close.
+        suspects.add(Suspects::find(catalog, &timeline, table));
         // A merge into a branch changes no live file.
         let review = guard.as_deref().filter(|_| fork.parent.branch.is_none()).map(|guard| {
             catalog.set_in_review(timeline.id, true);

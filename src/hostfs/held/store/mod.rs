@@ -258,9 +258,9 @@ impl Store {
         fs::remove_dir_all(self.home(run)).or_error()
     }
 
-    /// The size of the files that are held where a run works, also of those that later runs have replaced.
+    /// The size of the files that are held in a client's workspace or by its principal, also of those that later runs have replaced.
     fn held_bytes(&self, origin: &Origin) -> u64 {
-        let records = self.records.values().filter(|record| record.origin.is_like(origin));
+        let records = self.records.values().filter(|record| record.origin.has_client_like(origin));
         let held = records.flat_map(|record| &record.changes).filter(|change| change.is_pending());
         held.filter_map(|change| Some(change.result()?.blob()?.size_bytes)).sum()
     }

@@ -71,10 +71,15 @@ impl Origin {
             && self.top == other.top
             && self.birth_ns == other.birth_ns
             && self.branch == other.branch
-            && match (&self.client, &other.client) {
-                (Some(own), Some(other)) => own.principal == other.principal && own.branch_id == other.branch_id,
-                (own, other) => own.is_none() && other.is_none(),
-            }
+            && self.has_client_like(other)
+    }
+
+    /// Whether both runs are local, or in one workspace, or of one principal in the live files.
+    pub(super) fn has_client_like(&self, other: &Origin) -> bool {
+        match (&self.client, &other.client) {
+            (Some(own), Some(other)) => own.principal == other.principal && own.branch_id == other.branch_id,
+            (own, other) => own.is_none() && other.is_none(),
+        }
     }
 
     /// An absolute path in a form that is the same for all mounts and clients of a volume.
