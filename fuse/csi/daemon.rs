@@ -1,5 +1,6 @@
 //! Starts, runs and stops the process that serves one volume's remote mount.
 
+use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -8,8 +9,10 @@ use std::time::{Duration, Instant};
 
 use nexus_control::Token;
 use nexus_errors::{CodedResult, error};
+use nexus_kernel::util::text::printable;
 use nexus_mount::daemon::{Ready, Reporter, logger, spawn};
-use nexus_mount::remote::{self, Plan, RemoteOptions};
+use nexus_mount::mounting::{table, through_parent};
+use nexus_mount::remote::{self, Plan, RemoteMount, RemoteOptions};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
@@ -21,6 +24,7 @@ use crate::state::VolumeDir;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 
 /// Starts the daemon with this process's own arguments, and waits until its mount responds.
 pub fn start(dir: &VolumeDir) -> CodedResult<Ready> {
@@ -51,18 +55,24 @@ fn serve(settings: &Settings, dir: &VolumeDir, reporter: &Reporter) -> CodedResu
     if let Some(root) = &settings.cgroups {
         cgroup::leave(root)?;
     }
+    // The plugin's score would have Linux kill every pod of the node before a daemon of any size.
+    if fs::read_to_string(OOM_SCORE)?.starts_with('-') {
+        fs::write(OOM_SCORE, "0")?;
+    }
     let plan = plan(settings, dir)?;
     // Without a delegation, `close` tells each program whether the server has its changes.
     if plan.options.delegate {
         dir.set_loss("the mount's daemon has died")?;
     }
     let mut was_mounted = false;
-    let result = remote::run(&plan, &mut |ready| {
+    let result = remote::run_leaving_mount(&plan, &mut |ready| {
         was_mounted = true;
         reporter.ready(ready);
     });
     match &result {
         Err(error) if was_mounted && plan.options.delegate => dir.set_loss(&error.to_string())?,
+        // The pod may have been writing to the end.
+        Ok(()) if mount_at(&plan.target)?.is_some() => {}
         _ => drop(dir.take_loss()?),
     }
     result
@@ -109,4 +119,14 @@ fn exits_within(dir: &VolumeDir, timeout: Duration) -> CodedResult<bool> {
         thread::sleep(POLL_INTERVAL);
     }
     Ok(true)
+}
+
+/// The mount on a target, whether or not its daemon runs.
+pub fn mount_at(target: &Path) -> CodedResult<Option<RemoteMount>> {
+    let Some(target) = through_parent(target) else { return Ok(None) };
+    match table::mount_at(&target)? {
+        Some(entry) if entry.is_remote() => Ok(Some(RemoteMount { entry })),
+        Some(_) => Err(error!(InvalidState, "another file system is mounted on {}", printable(&target))),
+        None => Ok(None),
+    }
 }

@@ -18,7 +18,10 @@ use tonic::server::{Grpc, UnaryService};
 use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 
-use crate::messages::{GetPluginInfoResponse, NodeGetInfoResponse, PluginInfo, RegistrationStatus};
+use crate::messages::{
+    GetPluginInfoResponse, NodeGetCapabilitiesResponse, NodeGetInfoResponse, NodeServiceCapability, PluginInfo,
+    RegistrationStatus, Rpc,
+};
 use crate::node::Node;
 use crate::settings::DRIVER_NAME;
 
@@ -63,9 +66,10 @@ impl Services {
             "/pluginregistration.Registration/NotifyRegistrationStatus" => self.answer(request, Self::registered).await,
             "/csi.v1.Identity/GetPluginInfo" => self.answer(request, Self::plugin_info).await,
             // The empty replies say that the plugin is ready, and has no optional capability.
-            "/csi.v1.Identity/Probe"
-            | "/csi.v1.Identity/GetPluginCapabilities"
-            | "/csi.v1.Node/NodeGetCapabilities" => self.answer(request, |_, (): ()| Ok(())).await,
+            "/csi.v1.Identity/Probe" | "/csi.v1.Identity/GetPluginCapabilities" => {
+                self.answer(request, |_, (): ()| Ok(())).await
+            }
+            "/csi.v1.Node/NodeGetCapabilities" => self.answer(request, Self::node_capabilities).await,
             "/csi.v1.Node/NodeGetInfo" => self.answer(request, Self::node_info).await,
             "/csi.v1.Node/NodePublishVolume" => self.answer(request, |this, call| this.node.publish(&call)).await,
             "/csi.v1.Node/NodeUnpublishVolume" => self.answer(request, |this, call| this.node.unpublish(&call)).await,
@@ -101,6 +105,11 @@ impl Services {
 
     fn plugin_info(&self, (): ()) -> CodedResult<GetPluginInfoResponse> {
         Ok(GetPluginInfoResponse { name: DRIVER_NAME.to_owned(), vendor_version: env!("CARGO_PKG_VERSION").to_owned() })
+    }
+
+    fn node_capabilities(&self, (): ()) -> CodedResult<NodeGetCapabilitiesResponse> {
+        let mount_group = NodeServiceCapability { rpc: Some(Rpc::VOLUME_MOUNT_GROUP) };
+        Ok(NodeGetCapabilitiesResponse { capabilities: vec![mount_group] })
     }
 
     fn node_info(&self, (): ()) -> CodedResult<NodeGetInfoResponse> {

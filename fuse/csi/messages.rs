@@ -38,6 +38,29 @@ pub struct NodeGetInfoResponse {
     pub node_id: String,
 }
 
+#[derive(Message)]
+pub struct NodeGetCapabilitiesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub capabilities: Vec<NodeServiceCapability>,
+}
+
+#[derive(Message)]
+pub struct NodeServiceCapability {
+    #[prost(message, optional, tag = "1")]
+    pub rpc: Option<Rpc>,
+}
+
+#[derive(Message)]
+pub struct Rpc {
+    #[prost(int32, tag = "1")]
+    pub kind: i32,
+}
+
+impl Rpc {
+    /// The kubelet leaves `fsGroup` to the driver.
+    pub const VOLUME_MOUNT_GROUP: Rpc = Rpc { kind: 6 };
+}
+
 /// It has no `Debug` form, which would show the token.
 #[derive(Message)]
 #[prost(skip_debug)]
@@ -69,6 +92,9 @@ pub struct VolumeCapability {
 pub struct MountVolume {
     #[prost(string, repeated, tag = "2")]
     pub mount_flags: Vec<String>,
+    /// The pod's `fsGroup`, or empty.
+    #[prost(string, tag = "3")]
+    pub volume_mount_group: String,
 }
 
 #[derive(Message)]

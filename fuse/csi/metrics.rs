@@ -20,9 +20,12 @@ pub struct Metrics {
 impl Metrics {
     /// The counters and the state of the volumes, in Prometheus' text format.
     pub fn render(&self, state_dir: &Path) -> CodedResult<String> {
-        let [volumes, dead, draining]: [Gauge; 3] = Default::default();
+        let [volumes, dead, draining, warned]: [Gauge; 4] = Default::default();
         for dir in VolumeDir::all(state_dir)? {
             volumes.inc();
+            if dir.warning()?.is_some() {
+                warned.inc();
+            }
             if dir.daemon()?.is_none() {
                 dead.inc();
             } else if dir.is_draining() {
@@ -33,6 +36,7 @@ impl Metrics {
         registry.register("volumes", "Published volumes", volumes);
         registry.register("dead_volumes", "Volumes without a daemon", dead);
         registry.register("draining_volumes", "Volumes of ended pods whose changes wait for the server", draining);
+        registry.register("warned_volumes", "Volumes with a warning of the server, as before an expiry", warned);
         registry.register("failed_calls", "Calls of the kubelet that have failed", self.failures.clone());
         registry.register("losses", "Mounts that have ended without all changes confirmed", self.losses.clone());
         let mut text = String::new();

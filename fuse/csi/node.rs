@@ -5,17 +5,18 @@
 
 use std::collections::HashSet;
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use nexus_control::Token;
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
-use nexus_mount::mounting::{table, through_parent};
 use nexus_mount::remote::RemoteMount;
 use parking_lot::Mutex;
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::Signal;
 
+use crate::daemon::mount_at;
 use crate::messages::{NodePublishVolumeRequest, NodeUnpublishVolumeRequest};
 use crate::metrics::Metrics;
 use crate::settings::Settings;
@@ -29,6 +30,8 @@ pub struct Node {
     pub metrics: Metrics,
     /// The targets of the calls in flight.
     busy: Mutex<HashSet<PathBuf>>,
+    /// Held from counting the volumes to adding one.
+    admission: Mutex<()>,
 }
 
 /// One call's exclusive use of a target.
@@ -46,7 +49,7 @@ impl Drop for Claim<'_> {
 
 impl Node {
     pub fn new(settings: Settings) -> Node {
-        Node { settings, metrics: Metrics::default(), busy: Mutex::default() }
+        Node { settings, metrics: Metrics::default(), busy: Mutex::default(), admission: Mutex::default() }
     }
 
     /// Mounts a volume. For one that is mounted, it only passes on the token, and needs no server.
@@ -60,7 +63,16 @@ impl Node {
         }
         let found = mount_at(&volume.target)?;
         match (dir.daemon()?, &found) {
-            (Some(_), Some(_)) => return Ok(dir.set_token(&token)?),
+            (Some(_), Some(mount)) => {
+                if let Err(error) = report_warning(dir, &volume, mount) {
+                    tracing::warn!("cannot record the server's warning for {volume}: {error}");
+                }
+                // The plugin that mounted it may have been killed before this step.
+                if !dir.was_published() {
+                    dir.set_published()?;
+                }
+                return Ok(dir.set_token(&token)?);
+            }
             (Some(_), None) => return Err(error!(Busy, "the mount's daemon is still starting or exiting")),
             (None, Some(dead)) => {
                 tracing::error!("the daemon of {volume} has died: its containers need a restart");
@@ -73,20 +85,43 @@ impl Node {
         }
         let mounted = self.mount(dir, &volume, &token);
         // The kubelet does not unpublish a volume that has failed for good.
-        if mounted.is_err() && found.is_none() && dir.daemon()?.is_none() {
-            clear(&claim)?;
+        if mounted.is_err()
+            && found.is_none()
+            && !dir.was_published()
+            && dir.daemon()?.is_none()
+            && let Err(error) = self.clear(&claim)
+        {
+            tracing::error!("{volume}: {error}");
         }
         mounted.context(&volume)
     }
 
     fn mount(&self, dir: &VolumeDir, volume: &Volume, token: &Token) -> CodedResult<()> {
-        if let Some(wanted) = &volume.new_branch {
+        self.check_room(dir)?;
+        // If the branch has been removed, the pod must not go on in a new one without its work.
+        if !dir.was_published()
+            && let Some(wanted) = &volume.new_branch
+        {
             branch::ensure(self.settings.server.endpoint_with(token)?, wanted).context("cannot prepare its branch")?;
         }
-        dir.create(volume)?;
+        {
+            let _admission = self.admission.lock();
+            self.check_room(dir)?;
+            dir.create(volume)?;
+        }
         dir.set_token(token)?;
         let notes = daemon::start(dir)?.notes.join("; ");
+        dir.set_published()?;
         tracing::info!("published {volume}, with its log in {}: {}", printable(&dir.log_file()), printable(&notes));
+        Ok(())
+    }
+
+    fn check_room(&self, dir: &VolumeDir) -> CodedResult<()> {
+        let limit = self.settings.max_volumes;
+        if dir.volume()?.is_none() && VolumeDir::all(&self.settings.state_dir)?.len() >= limit {
+            return Err(error!(LimitExceeded, "the node has reached its limit of {limit} volumes")
+                .hint("raise --max-volumes, which is driver.maxVolumes in the chart"));
+        }
         Ok(())
     }
 
@@ -111,8 +146,27 @@ impl Node {
         detach(claim)?;
         daemon::await_exit(&claim.dir)?;
         let complete = self.check_loss(&claim.dir);
-        let cleared = clear(claim);
+        let cleared = self.clear(claim);
         complete.and(cleared)
+    }
+
+    /// Removes all that is left of a volume without a daemon.
+    fn clear(&self, claim: &Claim<'_>) -> CodedResult<()> {
+        detach(claim)?;
+        let was_published = claim.dir.was_published();
+        remove_state(&claim.dir)?;
+        let target = printable(&claim.target);
+        // Never recursively: files in it exist nowhere else.
+        match if_present(fs::remove_dir(&claim.target)) {
+            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
+                if was_published {
+                    self.metrics.losses.inc();
+                }
+                Err(error!(Damaged, "{target} has files that were written while nothing was mounted")
+                    .hint("the server does not have them: on the node, move them elsewhere"))
+            }
+            result => result.map(drop).with_context(|| format!("cannot remove {target}")),
+        }
     }
 
     /// Has the daemon send its changes while it is still mounted, since it gives them up soon after an unmount.
@@ -153,7 +207,7 @@ impl Node {
                 if let Err(loss) = self.check_loss(&dir) {
                     tracing::error!("{volume}: {loss}");
                 }
-                dir.remove()?;
+                remove_state(&dir)?;
             }
         }
         Ok(())
@@ -184,15 +238,6 @@ fn token_of(request: &NodePublishVolumeRequest) -> CodedResult<Token> {
     Token::presented(token).context("the Secret's key `token`")
 }
 
-fn mount_at(target: &Path) -> CodedResult<Option<RemoteMount>> {
-    let Some(target) = through_parent(target) else { return Ok(None) };
-    match table::mount_at(&target)? {
-        Some(entry) if entry.is_remote() => Ok(Some(RemoteMount { entry })),
-        Some(_) => Err(error!(InvalidState, "another file system is mounted on {}", printable(&target))),
-        None => Ok(None),
-    }
-}
-
 /// Unmounts even if a process of the node, such as a scanner, has a file open. The pod's own have ended.
 fn detach(claim: &Claim<'_>) -> CodedResult<()> {
     let target = &claim.target;
@@ -211,11 +256,24 @@ fn remove_socket(mount: &RemoteMount) -> CodedResult<()> {
     Ok(())
 }
 
-/// Removes all that is left of a volume without a daemon.
-fn clear(claim: &Claim<'_>) -> CodedResult<()> {
-    detach(claim)?;
-    claim.dir.remove()?;
-    // Never recursively: files in it were written while nothing was mounted, and exist nowhere else.
-    if_present(fs::remove_dir(&claim.target)).with_context(|| format!("cannot remove {}", printable(&claim.target)))?;
+/// Logs each warning of the server once.
+fn report_warning(dir: &VolumeDir, volume: &Volume, mount: &RemoteMount) -> CodedResult<()> {
+    let warning = mount.warning();
+    if warning != dir.warning()? {
+        if let Some(text) = &warning {
+            tracing::warn!("{volume}: {}", printable(text));
+        }
+        dir.set_warning(warning.as_deref())?;
+    }
     Ok(())
+}
+
+/// Keeps the problems from the daemon's log in the plugin's, since they may say why a pod has failed.
+fn remove_state(dir: &VolumeDir) -> CodedResult<()> {
+    if let Some(volume) = dir.volume()? {
+        for line in dir.logged_problems() {
+            tracing::warn!("{volume} has logged: {line}");
+        }
+    }
+    Ok(dir.remove()?)
 }

@@ -20,6 +20,7 @@ pub struct Settings {
     pub cgroups: Option<PathBuf>,
     pub server_timeout: Duration,
     pub drain_timeout: Duration,
+    pub max_volumes: usize,
     pub http: Option<SocketAddr>,
     pub log: log::LevelFilter,
 }

@@ -24,6 +24,11 @@ const LOCK: &str = "lock";
 const LOSS: &str = "loss";
 /// Its time is that of the first failure to send the last changes.
 const DRAINING: &str = "draining";
+/// It exists once a pod may have used the volume.
+const PUBLISHED: &str = "published";
+/// The server's current warning.
+const WARNING: &str = "warning";
+const MAX_PROBLEMS: usize = 20;
 
 /// The directory of one target, which need not exist.
 pub struct VolumeDir(pub PathBuf);
@@ -61,6 +66,34 @@ impl VolumeDir {
 
     pub fn log_file(&self) -> PathBuf {
         self.0.join("log")
+    }
+
+    /// The last warnings and errors in the daemon's log.
+    pub fn logged_problems(&self) -> Vec<String> {
+        let log = fs::read_to_string(self.log_file()).unwrap_or_default();
+        let is_problem = |line: &&str| matches!(line.split(' ').nth(1), Some("WARN" | "ERROR"));
+        let mut problems: Vec<_> = log.lines().rev().filter(is_problem).take(MAX_PROBLEMS).map(str::to_owned).collect();
+        problems.reverse();
+        problems
+    }
+
+    pub fn set_published(&self) -> io::Result<()> {
+        self.write(PUBLISHED, "")
+    }
+
+    pub fn was_published(&self) -> bool {
+        self.0.join(PUBLISHED).exists()
+    }
+
+    pub fn warning(&self) -> io::Result<Option<String>> {
+        self.read(WARNING)
+    }
+
+    pub fn set_warning(&self, warning: Option<&str>) -> io::Result<()> {
+        match warning {
+            Some(text) => self.write(WARNING, text),
+            None => if_present(fs::remove_file(self.0.join(WARNING))).map(drop),
+        }
     }
 
     pub fn token_file(&self) -> PathBuf {

@@ -60,7 +60,7 @@ impl Volume {
         let attributes = Attributes::check(&request.volume_context)?;
         let new_branch = attributes.new_branch(&request.target_path)?;
         attributes.add_files(new_branch.as_ref(), &mut options)?;
-        attributes.add_owner(&mut options)?;
+        attributes.add_owner(&mount.volume_mount_group, &mut options)?;
         let pod = format!("{}/{}", attributes.of_pod("namespace"), attributes.of_pod("name"));
         Ok(Volume { id: request.volume_id.clone(), target, pod, options, new_branch })
     }
@@ -153,12 +153,15 @@ impl<'a> Attributes<'a> {
         Ok(())
     }
 
-    fn add_owner(&self, options: &mut Vec<String>) -> CodedResult<()> {
-        let uid = self.get("uid", id)?;
+    /// The kubelet does not name the pod's user, whose id is usually that of its `fsGroup`. Access through the group
+    /// would not be enough: `chmod`, `cp -p` and git need the owner.
+    fn add_owner(&self, fs_group: &str, options: &mut Vec<String>) -> CodedResult<()> {
+        let fs_group = if fs_group.is_empty() { None } else { Some(id(fs_group).context("fsGroup")?) };
+        let uid = self.get("uid", id)?.or(fs_group);
         if let Some(uid) = uid {
             options.push(format!("uid={uid}"));
         }
-        if let Some(gid) = self.get("gid", id)?.or(uid) {
+        if let Some(gid) = self.get("gid", id)?.or(fs_group).or(uid) {
             options.push(format!("gid={gid}"));
         }
         Ok(())

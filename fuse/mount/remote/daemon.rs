@@ -28,6 +28,24 @@ use crate::restart::send;
 
 /// Runs a client daemon in this process until its mount is gone. Calls `ready` once the mount responds.
 pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> CodedResult<()> {
+    mount_and_serve(plan, AtExit::Unmount, ready)
+}
+
+/// Runs a client daemon that never unmounts, so that no program can write into the directory below its mount. The
+/// process must exit afterwards.
+#[doc(hidden)]
+pub fn run_leaving_mount(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> CodedResult<()> {
+    mount_and_serve(plan, AtExit::LeaveMount, ready)
+}
+
+/// What a daemon does after a signal, or when its connection to Linux is aborted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AtExit {
+    Unmount,
+    LeaveMount,
+}
+
+fn mount_and_serve(plan: &Plan, at_exit: AtExit, ready: &mut dyn FnMut(&Ready)) -> CodedResult<()> {
     let options = plan.options.with_defaults();
     mounting::check_able(&options)?;
     let fs = Arc::new(RemoteFs::connect(&plan.endpoint, &plan.options.to_connect()?)?);
@@ -42,7 +60,7 @@ pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> CodedResult<()> {
         ready(&daemon.report(&point));
         Ok(daemon)
     };
-    start().map_err(CodedError::from).and_then(Daemon::serve).inspect_err(|failure| {
+    start().map_err(CodedError::from).and_then(|daemon| daemon.serve(at_exit)).inspect_err(|failure| {
         tracing::error!("{failure}");
         if point.created {
             // This removes the directory only if it is still empty.
@@ -58,7 +76,7 @@ pub fn take_over(plan: Plan) -> CodedResult<()> {
     let watch = takeover.require(Watch::start(&plan));
     let mut daemon = takeover.require(Daemon::start(&plan, watch, mounted, fs));
     takeover.finish(&daemon.mounted, std::mem::take(&mut daemon.watch.notes));
-    daemon.serve().inspect_err(|failure| tracing::error!("{failure}"))
+    daemon.serve(AtExit::Unmount).inspect_err(|failure| tracing::error!("{failure}"))
 }
 
 /// The log, and the events of the process.
@@ -174,8 +192,8 @@ impl<'a> Daemon<'a> {
         Ready { pid: std::process::id(), target, data, made: false, throwaway: false, notes }
     }
 
-    fn serve(self) -> CodedResult<()> {
-        let ended = self.await_end();
+    fn serve(self, at_exit: AtExit) -> CodedResult<()> {
+        let ended = self.await_end(at_exit);
         if matches!(ended, Err(Failure::Panicked)) {
             drop(self.listener);
             std::process::exit(panics::EXIT_STATUS);
@@ -205,8 +223,8 @@ impl<'a> Daemon<'a> {
         })
     }
 
-    /// Waits until the mount is gone, and unmounts it when a signal asks for it.
-    fn await_end(&self) -> Result<(), Failure> {
+    /// Waits until the mount is gone, or a signal ends it.
+    fn await_end(&self, at_exit: AtExit) -> Result<(), Failure> {
         let events = &self.watch.receiver;
         let mut event = loop {
             match events.recv().ok() {
@@ -214,6 +232,13 @@ impl<'a> Daemon<'a> {
                 other => break other,
             }
         };
+        if at_exit == AtExit::LeaveMount {
+            // Dropping the last reference would unmount.
+            std::mem::forget(self.mounted.clone());
+            if matches!(event, Some(Event::Terminate)) {
+                return Ok(());
+            }
+        }
         // After a panic the mount stays, so that programs get errors instead of writing into the directory below it.
         if !matches!(event, Some(Event::Ended(_) | Event::Panicked)) {
             self.mounted.unmount(Unmount::Lazy)?;
@@ -223,7 +248,9 @@ impl<'a> Daemon<'a> {
         }
         match event {
             Some(Event::Ended(result)) => {
-                self.mounted.clear_if_dead();
+                if at_exit == AtExit::Unmount {
+                    self.mounted.clear_if_dead();
+                }
                 result.map_err(|problem| Failure::System("serve the mount", std::io::Error::other(problem)))
             }
             Some(Event::Panicked) => Err(Failure::Panicked),

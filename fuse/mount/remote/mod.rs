@@ -19,6 +19,8 @@ use nexus_remote::DelegationStatus;
 use serde::{Deserialize, Serialize};
 
 use crate::mounting::table::{self, Entry};
+#[doc(hidden)]
+pub use daemon::run_leaving_mount;
 pub use daemon::{run, take_over};
 pub use launch::{command, supervise};
 pub use options::RemoteOptions;

@@ -27,8 +27,9 @@ def test_registration(_: Server) -> None:
     assert info == encode(1, "CSIPlugin") + encode(2, name) + encode(3, str(kubelet.SOCKET)) + encode(4, "1.0.0")
     assert call("csi.v1.Identity/GetPluginInfo").expect().startswith(encode(1, name))
     assert call("csi.v1.Node/NodeGetInfo").expect() == encode(1, "one")
-    for method in "Identity/Probe", "Identity/GetPluginCapabilities", "Node/NodeGetCapabilities":
+    for method in "Identity/Probe", "Identity/GetPluginCapabilities":
         assert call(f"csi.v1.{method}").expect() == b""
+    assert call("csi.v1.Node/NodeGetCapabilities").expect() == encode(1, encode(1, encode(1, 6)))
     call("csi.v1.Controller/CreateVolume").expect(Code.UNIMPLEMENTED)
     call("pluginregistration.Registration/NotifyRegistrationStatus", encode(2, "no such node")).expect()
     wait_until(lambda: "no such node" in Path("driver.log").read_text())
@@ -185,9 +186,9 @@ def test_cgroup(_: Server) -> None:
         kubelet.output("find", str(top), "-depth", "-type", "d", "-delete")
 
 
-def kill_daemons() -> None:
+def kill_daemons(how: signal.Signals = signal.SIGKILL) -> None:
     for pid in kubelet.daemons():
-        os.kill(pid, signal.SIGKILL)
+        os.kill(pid, how)
     wait_until(lambda: metric("dead_volumes") == metric("volumes"))
 
 
@@ -226,6 +227,67 @@ def test_crashes(_: Server) -> None:
     pod.target.rmdir()
     wait_until(lambda: not kubelet.daemons())
     kubelet.start_driver()
+
+
+def test_bare_target(_: Server) -> None:
+    kubelet.start_driver()
+    pod = Pod("pod", TASK)
+    pod.publish().expect()
+    pod.run("echo kept >file")
+    kill_daemons(signal.SIGTERM)
+    kubelet.output("sh", "-c", f"! touch {pod.target}/stray")
+    pod.publish().expect()
+    assert pod.run("cat file") == "kept" and metric("losses_total") == 1
+
+    kubelet.output("umount", "--internal-only", "--lazy", str(pod.target))
+    wait_until(lambda: metric("dead_volumes"))
+    (pod.target / "stray").touch()
+    assert "not empty" in pod.publish().message
+    for _attempt in range(2):
+        pod.unpublish().expect(Code.DATA_LOSS, "move them")
+    assert metric("losses_total") == 2
+    (pod.target / "stray").unlink()
+    pod.unpublish().expect()
+
+
+def test_removed_branch(_: Server) -> None:
+    kubelet.start_driver()
+    pod = Pod("pod", TASK | {"delegate": "false"})
+    pod.publish().expect()
+    kill_daemons(signal.SIGTERM)
+    nexus("branch rm task")
+    for _attempt in range(2):
+        pod.publish().expect(Code.NOT_FOUND)
+    assert not branches()
+    pod.unpublish().expect()
+
+
+def test_settings(_: Server) -> None:
+    kubelet.start_driver("--max-volumes", "1")
+    for ids, fs_group, owner in ({}, "7", "7:7"), ({"uid": "5"}, "7", "5:7"), ({"uid": "5"}, "", "5:5"):
+        pod = Pod("pod", TASK | {"ttl": "10m"} | ids)
+        for _attempt in range(2):
+            pod.publish(encode(5, encode(2, encode(3, fs_group)))).expect()
+        assert pod.run("stat -c %u:%g base") == owner and metric("warned_volumes") == 1
+        Pod("more", {"branchOf": "/app"}).publish().expect(Code.RESOURCE_EXHAUSTED, "--max-volumes")
+        pod.unpublish().expect()
+    assert len(branches()) == 1 and "has logged" in Path("driver.log").read_text()
+
+
+def test_unconfirmed_end(server: Server) -> None:
+    kubelet.start_driver("--server-timeout", "1s")
+    pod = Pod("pod", TASK)
+    pod.publish().expect()
+    (pod.target / "dir").mkdir()
+    # This waits for the server, which then has all changes, but does not know that for another second.
+    os.setxattr(pod.target / "dir", "user.note", b"")
+    server.kill()
+    server.wait()
+    first = pod.unpublish()
+    pod.unpublish().expect(first.code)
+    kubelet.start_server()
+    wait_until(lambda: pod.unpublish().code == Code.OK)
+    nexus("merge task")
 
 
 def write_unsent(pod: Pod, server: Server) -> None:

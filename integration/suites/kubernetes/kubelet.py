@@ -27,6 +27,7 @@ class Code(enum.IntEnum):
     NOT_FOUND = 5
     ALREADY_EXISTS = 6
     PERMISSION_DENIED = 7
+    RESOURCE_EXHAUSTED = 8
     FAILED_PRECONDITION = 9
     ABORTED = 10
     UNIMPLEMENTED = 12
@@ -153,7 +154,7 @@ def set_up() -> subprocess.Popen[bytes]:
 
 @dataclass
 class Pod:
-    """A pod of user 1000 with one volume."""
+    """A pod with one volume, whose user and fsGroup are 1000."""
 
     name: str
     attributes: dict[str, str]
@@ -166,8 +167,9 @@ class Pod:
     def publish(self, more: bytes = b"") -> Reply:
         """The fields in `more` replace the usual ones, or are merged with them."""
         self.target.parent.mkdir(parents=True, exist_ok=True)
-        context = {"csi.storage.k8s.io/pod.name": self.name, "csi.storage.k8s.io/pod.namespace": "team", "uid": "1000"}
-        request = encode(1, "volume") + encode(4, str(self.target)) + encode(5, encode(2, b"") + encode(3, encode(1, 1)))
+        context = {"csi.storage.k8s.io/pod.name": self.name, "csi.storage.k8s.io/pod.namespace": "team"}
+        capability = encode(2, encode(3, "1000")) + encode(3, encode(1, 1))
+        request = encode(1, "volume") + encode(4, str(self.target)) + encode(5, capability)
         request += encode(7, {"token": self.token} if self.token else {}) + encode(8, context | self.attributes)
         return call("csi.v1.Node/NodePublishVolume", request + more)
 

@@ -28,6 +28,10 @@ pub fn cases() -> Vec<Case> {
         driver("mounts outlive the driver's cgroup", "cgroup")
             .requires(|_| needs_feature("cgroup v2", "test -w \"$(findmnt -nft cgroup2 -o TARGET)\"")),
         driver("a dead daemon and a reboot leave nothing", "crashes"),
+        driver("no work goes to the node's disk unnoticed", "bare_target"),
+        driver("a remount does not replace a removed branch", "removed_branch"),
+        driver("fsGroup owns the files, an expiry is announced, and volumes are limited", "settings"),
+        driver("a volume waits until the server knows that its branch is complete", "unconfirmed_end"),
         driver("unsent changes wait for the server", "outage"),
         driver("no call fails while the server is replaced", "server_stops"),
         driver("changes that are given up are reported", "losses"),

@@ -270,9 +270,12 @@ impl RemoteFs {
             }
         }
         // The end of the session would overtake it.
-        let finish = state.delegation.last_finish.take();
+        let Some(finish) = state.delegation.last_finish.clone() else { return Ok(()) };
         drop(state);
-        finish.map_or(Ok(()), |finish| self.link.watch(ctx, &finish).flatten().map(drop))
+        // Until it is answered, every other caller must wait for it too.
+        let answer = self.link.watch(ctx, &finish)?;
+        self.link.state().delegation.last_finish.take_if(|last| last.sequence == finish.sequence);
+        answer.map(drop)
     }
 
     /// Sends a call. It runs after the file's pending changes.

@@ -44,6 +44,9 @@ pub struct CsiArgs {
     /// How long the unsent changes of a pod that has ended wait for the server, before they are given up
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = ttl)]
     drain_timeout: u64,
+    /// Refuse further volumes while the node has this many
+    #[arg(long, value_name = "N", default_value_t = 128)]
+    max_volumes: usize,
     /// Serve /metrics, /healthz and /readyz on this address, without authentication. A bare port is on 127.0.0.1
     #[arg(long, value_name = "ADDRESS", value_parser = nexus_dashboard::http::parse_address)]
     http: Option<SocketAddr>,
@@ -65,6 +68,7 @@ pub fn run(args: &CsiArgs) -> CommandResult {
         cgroups: args.cgroups.as_ref().map(absolute).transpose()?,
         server_timeout: Duration::from_secs(args.server_timeout),
         drain_timeout: Duration::from_secs(args.drain_timeout),
+        max_volumes: args.max_volumes,
         http: args.http,
         log: args.log,
     };
