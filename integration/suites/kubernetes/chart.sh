@@ -35,6 +35,10 @@ render --set server.enabled=false,driver.server=hub:7421,driver.kubeletDir=/data
 has --server=hub:7421 /data/kubelet/pods
 lacks 'StatefulSet|/var/lib/kubelet'
 
+render --set 'server.env[0].name=EXTRA,server.extraVolumes[0].name=tls,server.extraVolumeMounts[0].mountPath=/tls' \
+    --set server.priorityClassName=high,server.podAnnotations.team=a,metrics.podMonitor=true,metrics.labels.release=stack
+has '"EXTRA"' '"tls"' '"/tls"' '"high"' '"team":"a"' safe-to-evict 'release: stack'
+
 render --set driver.enabled=false
 lacks 'DaemonSet|CSIDriver|privileged'
 

@@ -54,8 +54,11 @@ metadata: {name: server}
 spec: {capacity: {storage: 20Gi}, accessModes: [ReadWriteOnce], local: {path: /var/lib/claim},
   nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/os, operator: Exists}]}]}}}
 END
-    helm install nexus chart --namespace nexus --create-namespace --wait=legacy >/dev/null --set server.postgres.secret=db \
+    helm install nexus chart --namespace nexus --create-namespace >/dev/null --set server.postgres.secret=wrong \
         --set "server.bucket.url=s3://bucket/team,server.bucket.endpoint=http://$NODE:9001,server.bucket.secret=keys,server.bucket.region=test"
+    # An upgrade must repair a server that has never been ready.
+    await kubectl get -n nexus pod nexus-server-0
+    helm upgrade nexus chart --namespace nexus --reuse-values --wait=legacy --set server.postgres.secret=db >/dev/null
     await kubectl wait -n nexus --for condition=Ready pods --all
     # In the place of the cluster's DNS.
     start dnsmasq --no-daemon --no-resolv --local=/local/ --bind-interfaces --listen-address "$NODE" \
@@ -104,7 +107,7 @@ a_dead_mount_returns() {
     restart=OnFailure pod revived "$(inline 'branchOf: /app, delegate: "false"')" \
         'if [ ! -e first ]; then touch first /test/waiting; while ls >/dev/null; do sleep 1; done; exit 1; fi'
     await nexus cat /test/waiting
-    daemons | xargs kill -KILL
+    daemons | xargs kill -TERM
     await in_phase revived Succeeded
     await is_clean
 }

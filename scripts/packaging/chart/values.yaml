@@ -9,7 +9,7 @@ image:
 
 server:
   enabled: true
-  # The claim for the data directory. It outlasts `helm uninstall`.
+  # The claim for the data directory. It outlasts `helm uninstall`. These values cannot change: to grow it, edit the claim.
   storage:
     size: 20Gi
     # The default is the cluster's.
@@ -29,6 +29,16 @@ server:
   serviceAccountName: ""
   # Further flags of `nexus-fuse serve`, such as [--memory=1G, --max-branches=500].
   args: []
+  # As in a pod, such as for the files of --tls-cert and --tls-key.
+  env: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  priorityClassName: ""
+  podAnnotations:
+    prometheus.io/scrape: "true"
+    prometheus.io/port: "9742"
+    # A scale-down must not take the server away while nodes send their last changes.
+    cluster-autoscaler.kubernetes.io/safe-to-evict: "false"
   resources:
     requests: {cpu: 100m, memory: 384Mi}
   nodeSelector: {}
@@ -38,7 +48,8 @@ driver:
   enabled: true
   # HOST:PORT of the server. The default is the one of this release.
   server: ""
-  # A ConfigMap whose key `ca.crt` verifies the server for tokens without a pin.
+  # A ConfigMap whose key `ca.crt` verifies the server for tokens without a pin. It is read when the driver starts, and a
+  # mount keeps it: add a new authority, restart the driver and replace the pods before the server's certificate changes.
   caConfigMap: ""
   # The kubelet's --root-dir.
   kubeletDir: /var/lib/kubelet
@@ -46,6 +57,8 @@ driver:
   serverTimeout: 5m
   # How long the unsent changes of a pod that has ended wait for an unreachable server, before they are given up.
   drainTimeout: 1h
+  # The most volumes on one node. Each has a daemon, which no pod's limits cover.
+  maxVolumes: 128
   # The port of the probes and metrics, on each node's address.
   httpPort: 9743
   priorityClassName: system-node-critical
@@ -58,3 +71,5 @@ driver:
 metrics:
   # Adds a PodMonitor for the Prometheus operator. The pods always have prometheus.io annotations.
   podMonitor: false
+  # Further labels of the PodMonitor, such as {release: kube-prometheus-stack}.
+  labels: {}

@@ -15,7 +15,7 @@ spec:
   podInfoOnMount: true
   # Brings a Secret's new token to running pods.
   requiresRepublish: true
-  # The kubelet would change the group and mode of every file.
+  # The driver applies fsGroup itself. The kubelet would change the group and mode of every file.
   fsGroupPolicy: None
 ---
 apiVersion: apps/v1
@@ -56,6 +56,7 @@ spec:
             - --cgroups=/run/cgroups
             - --server-timeout={{ $driver.serverTimeout }}
             - --drain-timeout={{ $driver.drainTimeout }}
+            - --max-volumes={{ int $driver.maxVolumes }}
             {{- if $driver.caConfigMap }}
             - --tls-ca=/etc/nexus-ca/ca.crt
             {{- end }}

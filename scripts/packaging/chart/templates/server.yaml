@@ -23,6 +23,8 @@ metadata:
 spec:
   # A second replica would be another volume.
   replicas: 1
+  # Otherwise an upgrade never replaces a pod that is not ready.
+  podManagementPolicy: Parallel
   serviceName: {{ .Release.Name }}-server
   selector:
     matchLabels: {{- include "nexus.labels" . | nindent 6 }}
@@ -31,13 +33,14 @@ spec:
     metadata:
       labels: {{- include "nexus.labels" . | nindent 8 }}
         app.kubernetes.io/component: server
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9742"}
+      annotations: {{ toJson $server.podAnnotations }}
     spec:
       serviceAccountName: {{ $server.serviceAccountName | default "default" | quote }}
       automountServiceAccountToken: false
       # Their variables can start with NEXUS_, like the settings.
       enableServiceLinks: false
       terminationGracePeriodSeconds: 60
+      priorityClassName: {{ $server.priorityClassName | quote }}
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       nodeSelector: {{ toJson $server.nodeSelector }}
       tolerations: {{ toJson $server.tolerations }}
@@ -59,6 +62,9 @@ spec:
             - {{ quote . }}
             {{- end }}
           env:
+            {{- range $server.env }}
+            - {{ toJson . }}
+            {{- end }}
             {{- with $server.postgres.secret }}
             - name: NEXUS_RECORD_STORE
               valueFrom:
@@ -86,9 +92,15 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/nexus}
             - {name: tmp, mountPath: /tmp}
+            {{- range $server.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - name: tmp
           emptyDir: {}
+        {{- range $server.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
