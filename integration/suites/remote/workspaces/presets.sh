@@ -23,13 +23,13 @@ app_repository() (
 
 # as_local SCRIPT: compares its output in a local branch with that in the workspaces `cache` and `delegate`.
 as_local() {
-    local work="$1; find . -name .git -prune -o -type f -exec cksum {} + | sort"
+    local script="$1; find . -name .git -prune -o -type f -exec cksum {} + | sort"
     app_repository
     mkdir home
-    HOME=$WORK/home nexus-fuse run --preset shell --project "$HUB/app" --branch local -- bash -ec "$work" >expected
+    HOME=$WORK/home nexus-fuse run --preset shell --project "$HUB/app" --branch local -- bash -ec "$script" >expected
     for options in cache delegate; do
         fork $options
-        preset $options "$work" -o $options | diff expected -
+        preset $options "$script" -o $options | diff expected -
     done
 }
 
@@ -114,7 +114,8 @@ test_preset_limits() {
 test_preset_named_hooks() {
     app_repository
     git -C "$HUB/app" config core.hooksPath "$HUB/app/src"
-    git -C "$HUB/app" config include.path /elsewhere/settings
+    git init -q "$HUB/app/inner"
+    git -C "$HUB/app/inner" config core.hooksPath /elsewhere/hooks
     fork task
     preset task 'echo evil >src/pre-commit'
     prints "yet: src/pre-commit" cat said
