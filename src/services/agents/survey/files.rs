@@ -100,13 +100,14 @@ impl Files<'_> {
     fn enter_volume(&self, path: &Path) -> Result<Option<PathBuf>> {
         let start: PathBuf = path.components().take_while(|part| *part != Component::ParentDir).collect();
         let of_server = self.mounts.of_server.as_deref().filter(|own| own.to_volume(&start).is_ok());
-        let Ok(inside) = of_server.unwrap_or(self.mounts).to_volume(&start) else { return Ok(None) };
+        let mounts = of_server.unwrap_or(self.mounts);
+        let Ok(inside) = mounts.to_volume(&start) else { return Ok(None) };
         if let Some(tracked) = self.tree.tracked() {
             return Ok(self.tree.view_path(inside).starts_with(self.tree.path(tracked.root)?).then(|| path.to_owned()));
         }
         // The paths of a server's client start at the root, which does not tell where that is mounted.
-        let is_unmapped = self.mounts.mount_of(&inside).is_some_and(|(point, _)| point == Path::new("/"));
-        if is_unmapped && self.find(&inside.components().take(2).collect::<PathBuf>())?.is_none() {
+        let is_unmapped = mounts.mount_of(&inside).is_some_and(|(point, _)| point == Path::new("/"));
+        if is_unmapped && self.find(&mounts.to_volume(&start.components().take(2).collect::<PathBuf>())?)?.is_none() {
             return Ok(None);
         }
         Ok(Some(inside.components().chain(path.components().skip(start.components().count())).collect()))
