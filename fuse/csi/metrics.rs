@@ -15,6 +15,7 @@ use crate::state::VolumeDir;
 pub struct Metrics {
     pub failures: Counter,
     pub losses: Counter,
+    pub remounts: Counter,
 }
 
 impl Metrics {
@@ -39,10 +40,11 @@ impl Metrics {
         registry.register("warned_volumes", "Volumes with a warning of the server, as before an expiry", warned);
         registry.register("failed_calls", "Calls of the kubelet that have failed", self.failures.clone());
         registry.register("losses", "Mounts that have ended without all changes confirmed", self.losses.clone());
+        registry.register("remounts", "Dead mounts that have been replaced", self.remounts.clone());
         let mut text = String::new();
         encode(&mut text, &registry).or_code(ErrorCode::Io)?;
         // The library names a counter's family as OpenMetrics does, without the suffix of its sample.
-        for counter in ["nexus_csi_failed_calls", "nexus_csi_losses"] {
+        for counter in ["nexus_csi_failed_calls", "nexus_csi_losses", "nexus_csi_remounts"] {
             text = text.replace(&format!("{counter} "), &format!("{counter}_total "));
         }
         Ok(text)

@@ -9,7 +9,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use nexus_control::Token;
-use nexus_errors::{CodedResult, Context, error};
+use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::remote::RemoteMount;
 use parking_lot::Mutex;
@@ -110,7 +110,10 @@ impl Node {
             dir.create(volume)?;
         }
         dir.set_token(token)?;
-        let notes = daemon::start(dir)?.notes.join("; ");
+        let notes = daemon::start(dir).map_err(explain_subdir)?.notes.join("; ");
+        if dir.was_published() {
+            self.metrics.remounts.inc();
+        }
         dir.set_published()?;
         tracing::info!("published {volume}, with its log in {}: {}", printable(&dir.log_file()), printable(&notes));
         Ok(())
@@ -228,6 +231,14 @@ impl Node {
         }
         Ok(Claim { busy: &self.busy, dir: VolumeDir::of(&self.settings.state_dir, &target), target })
     }
+}
+
+/// The server's refusal names the mount option, and does not tell a hidden directory from a missing one.
+fn explain_subdir(error: CodedError) -> CodedError {
+    if !error.to_string().contains("refused: subdir=") {
+        return error;
+    }
+    error.hint("the token needs a grant for `directory`, and in a branch or snapshot that path starts at its top")
 }
 
 fn token_of(request: &NodePublishVolumeRequest) -> CodedResult<Token> {

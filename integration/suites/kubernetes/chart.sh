@@ -44,3 +44,6 @@ lacks 'DaemonSet|CSIDriver|privileged'
 
 helm template team "$chart" --set server.enabled=false >rendered 2>&1 && exit 1
 has 'set driver.server'
+
+helm template team "$chart" --set driver.draintimeout=2h >rendered 2>&1 && exit 1
+has draintimeout

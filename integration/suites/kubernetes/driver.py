@@ -116,6 +116,7 @@ def test_refusals(_: Server) -> None:
     for attributes in {"branchOf": "/private"}, {"directory": "/private"}, {"branch": "none"}, {"snapshot": "none"}:
         reply = Pod("pod", attributes).publish()
         assert reply.code in (Code.NOT_FOUND, Code.PERMISSION_DENIED), (attributes, reply)
+    Pod("pod", {"directory": "/private"}).publish().expect(Code.PERMISSION_DENIED, "needs a grant")
     assert not branches()
     nexus("branch create /app task")
     pod.publish().expect(Code.FAILED_PRECONDITION, "the name is taken")
@@ -200,7 +201,7 @@ def test_crashes(_: Server) -> None:
     kill_daemons()
     pod.publish().expect()
     assert pod.run("cat file") == "kept" and len(kubelet.mounts()) == 1
-    assert "has died" in Path("driver.log").read_text()
+    assert "has died" in Path("driver.log").read_text() and metric("remounts_total") == 1
 
     deleted = Pod("deleted", {"directory": "/app"})
     deleted.publish().expect()
@@ -257,8 +258,8 @@ def test_removed_branch(_: Server) -> None:
     kill_daemons(signal.SIGTERM)
     nexus("branch rm task")
     for _attempt in range(2):
-        pod.publish().expect(Code.NOT_FOUND)
-    assert not branches()
+        pod.publish().expect(Code.PERMISSION_DENIED, "no branch")
+    assert not branches() and metric("remounts_total") == 0
     pod.unpublish().expect()
 
 
@@ -271,7 +272,7 @@ def test_settings(_: Server) -> None:
         assert pod.run("stat -c %u:%g base") == owner and metric("warned_volumes") == 1
         Pod("more", {"branchOf": "/app"}).publish().expect(Code.RESOURCE_EXHAUSTED, "--max-volumes")
         pod.unpublish().expect()
-    assert len(branches()) == 1 and "has logged" in Path("driver.log").read_text()
+    assert len(branches()) == 1
 
 
 def test_unconfirmed_end(server: Server) -> None:
@@ -376,7 +377,7 @@ def test_losses(server: Server) -> None:
         pass
     reply.expect(Code.DATA_LOSS, "--drain-timeout")
     pod.unpublish().expect()
-    assert metric("losses_total") == 2
+    assert metric("losses_total") == 2 and "has logged" in Path("driver.log").read_text()
     kubelet.start_server()
     wait_until(lambda: branches()["task"]["incomplete"])
 
