@@ -8,6 +8,7 @@ use nexus::remote::messages::status_name;
 use nexus_control::{Decision, DiffDetail, HeldBy, HeldOutcome, Parts, PathArgument, RawPath, RunState, RunStatus};
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_history::ChangeStatus;
+use nexus_hostfs::Span;
 use nexus_hostfs::held::{Action, ClientOrigin, Origin, Outcome, OverlayChange, PathFs, Selection, Which};
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::Invalidation;
@@ -18,6 +19,7 @@ use nexus_services::{UndoAction, UndoChange, View, undo_summary};
 
 use super::diffs::{Changes, RunDiff};
 use super::history::UndoOptions;
+use super::ledger::no_such_run;
 use super::steps::log::{Extent, StepLog};
 use super::{Context, Runs, tracked};
 use crate::exports::find_root;
@@ -283,15 +285,42 @@ pub(super) fn decide(
 
 /// Takes back what a run has held. That comes before the rest of its undo, which may remove the directories around it.
 pub(super) fn undo(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>) -> CodedResult<UndoInfo> {
-    let mut info = UndoInfo::default();
     // A volume's branch is not undone.
     if !run.tracked && run.branch.is_some() {
-        return Ok(info);
+        return Ok(UndoInfo::default());
     }
     let paths = absolute_paths(context, run, options.paths);
     let span = StepLog::read(&context.runs.ledger, run)?.extent(options.part)?.span();
+    undo_span(context, run.number, span, &paths, options)
+}
+
+/// Takes back what a run in a workspace has held, for a caller who could have accepted all of that.
+pub(super) fn undo_of_workspace(context: &Context<'_>, number: u64, options: UndoOptions<'_>) -> CodedResult<UndoInfo> {
+    let held = &context.runs.held;
+    let paths: Vec<_> =
+        options.paths.iter().map(|path| path.absolute.as_ref().unwrap_or(&path.typed).clone()).collect();
+    let mut info = with_selection(context, &HeldBy::Run(number), &paths, |selection| {
+        let allowed = held.diff(selection)?.changes.len();
+        if allowed == 0 || allowed < held.diff_of_span(number, Span::since(0), selection.paths)?.changes.len() {
+            return Err(no_such_run(number));
+        }
+        undo_span(context, number, Span::since(0), selection.paths, options)
+    })?;
+    info.runs = 1;
+    info.notes.push("the run worked in a workspace, so only its held changes are undone".to_owned());
+    Ok(info)
+}
+
+fn undo_span(
+    context: &Context<'_>,
+    number: u64,
+    span: Span,
+    paths: &[PathBuf],
+    options: UndoOptions<'_>,
+) -> CodedResult<UndoInfo> {
+    let mut info = UndoInfo::default();
     let outcomes = with_action(context, options.force, options.dry_run, |action| {
-        context.runs.held.undo(run.number, span, &paths, action)
+        context.runs.held.undo(number, span, paths, action)
     })?;
     let mut seen = BTreeSet::new();
     let mut changes = Vec::new();
@@ -318,8 +347,7 @@ pub(super) fn undo(context: &Context<'_>, run: &RunStatus, options: UndoOptions<
     info.restored_count = changes.len() as u64;
     if !changes.is_empty() && !options.dry_run {
         info.notes.push(format!(
-            "that includes held changes, which were in your project only if you had accepted them. `nexus-fuse accept --run {}` can still apply them",
-            run.number
+            "that includes held changes, which were in your project only if you had accepted them. `nexus-fuse accept --run {number}` can still apply them"
         ));
     }
     info.restored = changes.into_iter().take(MAX_REPORTED).map(|change| RawPath(change.path)).collect();

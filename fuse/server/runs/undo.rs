@@ -13,6 +13,13 @@ use super::steps::revert;
 use super::{Context, held};
 
 pub(super) fn answer(context: &Context<'_>, selector: &RunSelector, options: UndoOptions<'_>) -> CodedResult<RunReply> {
+    if let RunSelector::Number(number) = *selector
+        && options.checkpoint() == Some(0)
+        && context.runs.ledger.get_unlisted(number).is_some_and(|run| run.branch.is_some())
+    {
+        let info = Box::new(held::undo_of_workspace(context, number, options)?);
+        return Ok(RunReply::Undone { runs: vec![number], info });
+    }
     let runs = find(context, selector)?.iter().map(|run| run.number).collect();
     Ok(RunReply::Undone { runs, info: Box::new(undo(context, selector, options)?) })
 }

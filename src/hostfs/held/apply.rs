@@ -45,7 +45,7 @@ impl fmt::Display for Obstacle {
             Obstacle::Changed => "it has changed since; --force replaces it",
             Obstacle::Secret => "yours has secrets that the run did not see, and is never replaced; copy what you need from `nexus-fuse diff --held`",
             Obstacle::RemovesSecret => "it has the name of a secret; --force removes it",
-            Obstacle::NoDirectory => "its directory is gone; --force creates that",
+            Obstacle::NoDirectory => "its directory is gone, or not merged yet; --force creates that",
             Obstacle::Locked => "git has locked the file",
             Obstacle::Failed(error) => return error.fmt(f),
         })

@@ -138,6 +138,17 @@ impl Change {
         Change { state: State::Ended, ..self }
     }
 
+    /// This change, starting from the result of an earlier one of its target.
+    pub fn after(&self, earlier: &Change) -> Change {
+        let mut change = self.clone();
+        match (&mut change.edit, &earlier.edit) {
+            (Edit::File { base, .. }, Edit::File { new, .. }) => base.clone_from(new),
+            (Edit::Setting { base, .. }, Edit::Setting { new, .. }) => base.clone_from(new),
+            _ => {}
+        }
+        change
+    }
+
     /// The change that takes this one back.
     pub fn reversed(&self) -> Change {
         let edit = match self.edit.clone() {

@@ -80,7 +80,9 @@ pub fn run(args: &AcceptArgs) -> CommandResult {
     };
     let mut lines = Vec::new();
     if outcomes.is_empty() && paths.is_empty() {
-        lines.push("nothing is held".to_owned());
+        let scope =
+            if args.run.is_some() { "" } else { " for the live files; `diff BRANCH` names what a branch holds" };
+        lines.push(format!("nothing is held{scope}"));
     }
     for (heading, list) in [(verb, &done), ("cannot accept", &left)] {
         if !list.is_empty() {

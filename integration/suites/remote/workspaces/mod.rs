@@ -40,6 +40,7 @@ pub fn cases(_: &Lab) -> Vec<Case> {
         case("what a preset holds waits for somebody who may write it", "preset_consent"),
         case("a preset stays within the token's rules and the quota", "preset_limits"),
         case("a preset's held changes follow a review and a restart", "preset_in_progress"),
+        case("an accepted change stays in its workspace, and can be undone", "preset_after_accept"),
         case("a preset guards the hooks that git names by the server's paths", "preset_named_hooks"),
         case("a preset gets the saved grants of its project", "saved_grants"),
         case("a client's files get the owners of the project", "owners"),

@@ -157,3 +157,30 @@ test_preset_in_progress() {
     hub accept --run "$(holding_run)" app/.envrc
     is "$(xargs <"$HUB/app/.envrc")" "one three"
 }
+
+test_preset_after_accept() {
+    local first second settings=$HUB/app/.vscode/settings.json
+    app_repository
+    user eve viewer app
+    fork task
+    preset task 'echo one >>.vscode/settings.json; git config alias.st status; mkdir .husky; echo a >.husky/pre-commit'
+    hub accept --run "$(holding_run)"
+    is "$(preset task 'git config alias.st; cat .husky/pre-commit; echo two >>.vscode/settings.json' | xargs)" "status a"
+    first=$(holding_run)
+    preset task 'echo three >>.vscode/settings.json'
+    second=$((first + 1))
+    hub accept --run "$first"
+    hub accept --run "$second"
+    is "$(xargs <"$settings")" "mine one two three"
+    is "$(preset task 'xargs <.vscode/settings.json')" "mine one two three"
+    refused "" grep accept said
+
+    refused "no run" with eve undo --run "$second"
+    hub undo --run "$second"
+    is "$(xargs <"$settings")" "mine one two"
+    echo edited >"$settings"
+    refused "" hub accept --run "$second"
+    hub accept --run "$second" --force
+    hub undo --run "$second"
+    is "$(cat "$settings")" edited
+}

@@ -55,6 +55,8 @@ struct Record {
     changes: Vec<Change>,
     /// The changes of earlier runs that its overlay was filled with.
     inherited: Vec<Change>,
+    /// In a workspace, the accepted changes as they apply to its files. In the list, they have the project's as their base.
+    accepted: Vec<Change>,
     /// The list at each checkpoint at which it differs from the one before.
     points: BTreeMap<u32, Vec<Change>>,
     /// Its overlay is complete, and may be newer than the list.
@@ -97,6 +99,7 @@ impl Record {
     fn digests(&self) -> BTreeSet<&str> {
         self.changes
             .iter()
+            .chain(&self.accepted)
             .chain(self.points.values().flatten())
             .flat_map(Change::blobs)
             .map(|blob| &*blob.digest)
@@ -151,6 +154,11 @@ impl HeldStore {
             }
             let Record { origin, tips, .. } = store.record(run)?.clone();
             let pending = store.pending(&origin);
+            // A workspace shows what was accepted for as long as it exists, or until a later run has ended that.
+            let has_accepted = |record: &Record| !record.accepted.is_empty() && record.origin.is_like(&origin);
+            if origin.is_in_workspace() && store.records.values().any(has_accepted) {
+                continue;
+            }
             if tips.is_some() || pending.iter().any(|position| position.run == run) {
                 continue;
             }
@@ -267,6 +275,11 @@ impl Store {
 
     /// The changes that wait for `accept` where a run works.
     fn pending(&self, origin: &Origin) -> BTreeSet<Position> {
+        self.latest(origin, Change::is_pending)
+    }
+
+    /// The chosen changes that are the latest of their targets where a run works.
+    fn latest(&self, origin: &Origin, is_chosen: impl Fn(&Change) -> bool) -> BTreeSet<Position> {
         let mut all = Vec::new();
         for (run, record) in self.records.iter().filter(|(_, record)| record.origin.is_like(origin)) {
             all.extend(
@@ -276,7 +289,7 @@ impl Store {
         all.sort_by_key(|(_, change)| (change.listed, change.state == State::Ended));
         let mut latest = BTreeMap::new();
         for (position, change) in all {
-            if change.is_pending() {
+            if is_chosen(change) {
                 latest.insert(change.target(), position);
             } else if change.state != State::Undone {
                 latest.remove(&change.target());

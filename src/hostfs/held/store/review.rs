@@ -16,6 +16,7 @@ use super::{HeldStore, Origin, Position, Record, Store};
 use crate::changes::file::{File, Source};
 use crate::disk::Root;
 use crate::held::apply::{Applier, Obstacle, sort_for_applying};
+use crate::held::blobs::Blobs;
 use crate::held::change::{Change, ChangeSet, Content, Edit, Original, State, Version, bytes};
 use crate::held::overlay::SCRATCH;
 use crate::held::path_fs::{self, PathFs};
@@ -164,7 +165,7 @@ impl HeldStore {
                     let obstacle = if change.is_removal() && change.original == Original::Committed && !action.force {
                         Some(Obstacle::RemovesSecret)
                     } else {
-                        applier.apply(change, &store.blobs(position.run)).err()
+                        record.apply(&mut applier, change, &store.blobs(position.run)).err()
                     };
                     if obstacle.is_none()
                         && let Some(listed) = record.changes.get_mut(position.index)
@@ -256,6 +257,32 @@ impl HeldStore {
     }
 }
 
+impl Record {
+    /// Applies one of its changes, also if the real file has an earlier run's version from which this run went on.
+    fn apply(
+        &mut self,
+        applier: &mut Applier<'_>,
+        change: &mut Change,
+        blobs: &Blobs,
+    ) -> std::result::Result<(), Obstacle> {
+        let as_held = change.clone();
+        let mut result = applier.apply(change, blobs);
+        let is_earlier = |other: &&Change| other.state == State::Ended && other.target() == as_held.target();
+        if result == Err(Obstacle::Changed)
+            && let Some(earlier) = self.changes.iter().rfind(is_earlier)
+        {
+            *change = change.after(earlier);
+            result = applier.apply(change, blobs);
+        }
+        // An undone change can have the project's version as its base.
+        let is_known = |other: &Change| other.target() == as_held.target() && other.listed == as_held.listed;
+        if result.is_ok() && self.origin.is_in_workspace() && !self.accepted.iter().any(is_known) {
+            self.accepted.push(as_held);
+        }
+        result
+    }
+}
+
 impl Action<'_> {
     fn applier<'a>(&self, real: &'a PathFs, origin: &Origin) -> Applier<'a> {
         let mut applier = Applier::new(real, origin);
@@ -277,7 +304,9 @@ impl Store {
         }
         changes.retain(|change| change.is_pending());
         if !changes.is_empty() {
-            diff.notes.push(format!("held by run {run} until `nexus-fuse accept`: {}", describe(origin, changes)));
+            let flag = if origin.branch.is_some() { format!(" --run {run}") } else { String::new() };
+            diff.notes
+                .push(format!("held by run {run} until `nexus-fuse accept{flag}`: {}", describe(origin, changes)));
         }
         Ok(())
     }

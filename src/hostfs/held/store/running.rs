@@ -261,12 +261,19 @@ impl Store {
                 .filter(|(_, change)| change.is_pending())
                 .map(|(index, _)| Position { run: origin.run, index }),
         );
+        if origin.is_in_workspace() {
+            positions.extend(self.latest(origin, |change| change.state == State::Accepted));
+        }
         let mut positions = Vec::from_iter(positions);
         positions.sort_by_key(|position| self.change(*position).map(Change::path).ok());
         record.inherited.clear();
         let mut left_out = LeftOut::default();
         for position in positions {
             let change = self.change(position)?.clone();
+            if change.state == State::Accepted {
+                record.inherited.extend(self.load_accepted(overlay, position.run, &change));
+                continue;
+            }
             let load = || {
                 overlay
                     .load(&change)
@@ -316,6 +323,24 @@ impl Store {
             room.reset(self.held_bytes(origin));
         }
         Ok(left_out)
+    }
+
+    /// Shows a change that `accept` has written to the project, but not to its workspace, whose next commit would revert
+    /// it. Returns it as it is shown, unless the workspace's own file has changed.
+    fn load_accepted(&self, overlay: &Overlay, run: u64, listed: &Change) -> Option<Change> {
+        let change = self.records.get(&run)?.accepted.iter().rfind(|change| change.target() == listed.target())?;
+        let project = &overlay.project;
+        if project.origin.is_masked(change.path())
+            || project.rules_at(change.path()).ok()?.on_write() == Effect::Refused
+        {
+            return None;
+        }
+        for blob in change.blobs() {
+            let _ = overlay.blobs.take(&self.blobs(run), blob);
+        }
+        let loaded = overlay.load(change);
+        let loaded = loaded.inspect_err(|error| tracing::warn!("cannot show an accepted change of run {run}: {error}"));
+        (loaded == Ok(Loaded::Shown)).then(|| change.clone())
     }
 
     /// Stores a run's list, and makes its overlay anew from that. The caller has the overlay's lock.
