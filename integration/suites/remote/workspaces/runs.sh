@@ -48,8 +48,8 @@ test_steps_from_inside() {
     hub agent add worker --write "$HUB/app"
     fork task
     refused "a workspace has no steps" with task run --read "$WORK/bin" -- nexus-fuse checkpoint
-    with task run --acp -- cat <<<"$prompt" >out 2>said
-    prints "by the editor" cat out
+    with task run --acp -- sh -c 'cat >&2' <<<"$prompt" >out 2>said
+    prints "by the editor" cat said
     prints "no step began at 1 prompt" cat said
 }
 
