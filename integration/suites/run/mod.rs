@@ -303,8 +303,9 @@ fn run(lab: &Lab, name: &str, uid: u32) -> Check {
         tool = tool.args(["bash", "-c", include_str!("internet.sh"), "bash", "unshare"]);
     }
     if name.ends_with(" zone") {
-        // The daemon listens on its default port.
-        tool = tool.args(["--net", "bash", "-c", "ip link set lo up && exec \"$@\"", "bash", "unshare"]);
+        // The daemon listens on its default port, and `share` must not see other cases' processes at the same path.
+        tool = tool.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
+        tool = tool.args(["bash", "-c", "ip link set lo up && exec \"$@\"", "bash", "unshare"]);
     }
     tool.args(["--mount", "--propagation", "private", "bash", "-c", include_str!("machine.sh"), "bash"])
         .args([uid.to_string(), name.replace(' ', "_")])
