@@ -38,7 +38,7 @@ impl Process<'_> {
         let mut last_use = Instant::now();
         let mut accepted = 0;
         loop {
-            let deadline = last_use.checked_add(self.task.expiry).filter(|_| clients.is_empty());
+            let deadline = if clients.is_empty() { last_use.checked_add(self.task.expiry) } else { None };
             let mut fds = vec![self.channel.as_fd(), children.as_fd()];
             fds.extend(clients.iter().map(|client| client.channel.as_fd()));
             fds.extend((clients.len() < MAX_CLIENTS).then_some(listener));

@@ -167,7 +167,9 @@ impl Process<'_> {
                 if pid.as_raw_pid() != command.as_raw() {
                     continue;
                 }
-                if let Some(signal) = status.stopping_signal().filter(|_| self.task.has_job_control) {
+                if self.task.has_job_control
+                    && let Some(signal) = status.stopping_signal()
+                {
                     is_suspended = true;
                     self.channel.send(&Message::Stopped(signal), &[])?;
                 } else if let Some(status) = exit_status(status) {

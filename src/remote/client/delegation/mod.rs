@@ -231,8 +231,10 @@ impl State {
     /// Reads what the client has written or prefetched, if it has kept that.
     pub fn read_kept(&mut self, file: FileId, offset: u64, out: &mut [u8]) -> Option<usize> {
         self.delegation.note_read(file);
-        let content =
-            self.delegation.contents.get(file).filter(|_| self.is_delegated(file) && !self.writes.is_dirty(file))?;
+        if !self.is_delegated(file) || self.writes.is_dirty(file) {
+            return None;
+        }
+        let content = self.delegation.contents.get(file)?;
         let rest = content.get(usize::try_from(offset).ok()?..).unwrap_or_default();
         let length = rest.len().min(out.len());
         out.get_mut(..length)?.copy_from_slice(rest.get(..length)?);
