@@ -348,6 +348,7 @@ class _Session(BaseSandboxSession):
         notice = f"restoring {_first_paths(paths)} from the session's snapshot"
         if checkpoint is not None:
             notice += f": undo(to={checkpoint}) takes that back, and prefer='project' keeps later edits"
+            notice += ". An undo does not cover `plain` paths"
         elif found.changed:
             notice += ": this sandbox has no checkpoints, so the replaced versions are lost"
         warnings.warn(notice, SandboxWarning, stacklevel=1)
