@@ -159,9 +159,10 @@ await_background() {
     done
 }
 
-# The nexus-fuse of each release, built once from git history into target/released/COMMIT.
+# The nexus-fuse of each release, built once from git history into target/released/COMMIT. They are not optimised, and
+# share the dependencies that they have in common.
 need_released() {
-    local commit dir
+    local commit dir build=$PWD/target/released/build
     for commit in "${RELEASED_COMMITS[@]}"; do
         dir=$PWD/target/released/$commit
         [ ! -x "$dir/nexus-fuse" ] || continue
@@ -171,12 +172,15 @@ need_released() {
         fi
         echo "building $commit"
         mkdir -p "$dir/source"
-        git archive "$commit" | tar -x -C "$dir/source"
-        (cd "$dir/source" && cargo build --locked --target-dir target -p nexus-fuse) >"$LOGS/released.log" 2>&1 ||
+        # With the commit's timestamps, cargo would take the previous release's crates for up to date.
+        git archive "$commit" | tar -x --touch -C "$dir/source"
+        env -C "$dir/source" CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=0 MALLOC_CONF="$HUGE_PAGES" \
+            cargo build --locked --target-dir "$build" -p nexus-fuse >"$LOGS/released.log" 2>&1 ||
             { tail -20 "$LOGS/released.log" >&2; die "cannot build $commit"; }
-        mv "$dir/source/target/debug/nexus-fuse" "$dir/"
+        cp "$build/debug/nexus-fuse" "$dir/"
         rm -rf "$dir/source"
     done
+    rm -rf "$build"
 }
 
 # Azurite, into target/tools/azurite. It needs node and npm.
