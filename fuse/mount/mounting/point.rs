@@ -42,21 +42,32 @@ pub enum Liveness {
 /// Prepares `target` for mounting: creates it if needed, and detaches dead Nexus mounts. Rejects files, live Nexus
 /// mounts, and non-empty directories unless `nonempty` is set.
 pub fn prepare(target: &Path, nonempty: bool) -> Result<MountPoint, MountError> {
-    examine(target, nonempty, false)
+    examine(locate(target, IfMissing::Create)?, nonempty, false)
 }
 
 /// Prepares `target` as [`prepare`] does, but leaves the last dead mount for the new one to replace. Programs thus go on
 /// getting errors, and cannot write into the directory below it. [`MountPoint::cleared`] includes that mount.
 pub(crate) fn reserve(target: &Path, nonempty: bool) -> Result<MountPoint, MountError> {
+    reserve_or(IfMissing::Create, target, nonempty)
+}
+
+/// What to do about a mount point that does not exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfMissing {
+    Create,
+    Fail,
+}
+
+/// Like [`reserve`], which creates a missing mount point.
+pub(super) fn reserve_or(if_missing: IfMissing, target: &Path, nonempty: bool) -> Result<MountPoint, MountError> {
     if link::is_held(target) {
         return Ok(MountPoint { target: target.to_owned(), created: false, cleared: 1 });
     }
-    examine(target, nonempty, true)
+    examine(locate(target, if_missing)?, nonempty, true)
 }
 
-fn examine(target: &Path, nonempty: bool, keeps_last: bool) -> Result<MountPoint, MountError> {
-    let (target, created) = locate(target)?;
-    let mut cleared = 0;
+fn examine(point: MountPoint, nonempty: bool, keeps_last: bool) -> Result<MountPoint, MountError> {
+    let MountPoint { target, created, mut cleared } = point;
     loop {
         let mut stack = mounts().map_err(|error| unusable(&target, error))?;
         stack.retain(|entry| entry.target == target);
@@ -163,18 +174,19 @@ fn retry_cancelled(call: impl Fn() -> rustix::io::Result<()>) -> rustix::io::Res
     }
 }
 
-/// Returns the canonical path, and whether the directory had to be created.
-fn locate(target: &Path) -> Result<(PathBuf, bool), MountError> {
+/// Finds the canonical path of a mount point.
+fn locate(target: &Path, if_missing: IfMissing) -> Result<MountPoint, MountError> {
+    let existing = |target| MountPoint { target, created: false, cleared: 0 };
     match target.canonicalize() {
-        Ok(target) => Ok((target, false)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+        Ok(target) => Ok(existing(target)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && if_missing == IfMissing::Create => {
             let failed = |error| MountError::CannotCreate { target: target.to_owned(), error };
             std::fs::create_dir_all(target).map_err(failed)?;
-            Ok((target.canonicalize().map_err(failed)?, true))
+            Ok(MountPoint { target: target.canonicalize().map_err(failed)?, created: true, cleared: 0 })
         }
         // The root of a dead mount cannot be resolved, but its parent can.
         Err(error) if is_disconnected(&error) => {
-            Ok((through_parent(target).ok_or_else(|| unusable(target, error))?, false))
+            through_parent(target).map(existing).ok_or_else(|| unusable(target, error))
         }
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
             Err(MountError::CannotCreate { target: target.to_owned(), error })

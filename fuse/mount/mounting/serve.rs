@@ -22,7 +22,7 @@ use super::connection::{Connection, SavedConnection};
 use super::error::MountError;
 use super::helper::{Helper, Target};
 use super::options::MountOptions;
-use super::point::{MountPoint, detach_if_dead, reserve};
+use super::point::{IfMissing, MountPoint, detach_if_dead, reserve, reserve_or};
 use super::table::{Entry, mount_at};
 use super::{BRANCH_TYPE, Unmount, ZONE_TYPE, attach};
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
@@ -271,7 +271,10 @@ pub(super) fn start_on(
     volume: Arc<NexusFs>,
     (root, first_mount_root): (FileId, Option<FileId>),
 ) -> Result<(Mounted, Arc<FuseHandler>), MountError> {
-    let (options, point) = (&spec.options, reserve(&spec.target, spec.options.nonempty)?);
+    // A zone's directory is missing if it has just been moved, or the mount around it unmounted. Creating it would leave
+    // directories in the volume, or in the directory that the volume was mounted on.
+    let if_missing = if spec.fs_type == super::ZONE_TYPE { IfMissing::Fail } else { IfMissing::Create };
+    let (options, point) = (&spec.options, reserve_or(if_missing, &spec.target, spec.options.nonempty)?);
     let (handler, view) = new_handler(&spec, (fs, volume), (root, first_mount_root), false, None);
     let numbering = View { root: first_mount_root.unwrap_or(root), ..view };
     let observed = Observed::new(handler.clone(), view, (&point.target, options.principal.clone()), false);

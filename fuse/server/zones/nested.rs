@@ -64,6 +64,11 @@ impl Zones {
             return;
         }
         let Some(plain) = self.plain() else { return };
+        // A refresh that began before the suspension must not make the outer mount busy again.
+        if self.stale.lock().suspended {
+            self.failed.lock().insert(path, "the volume is being unmounted".to_owned());
+            return;
+        }
         match self.mounts.mount_zone(&path, plain.fs, index) {
             Ok(mount) => {
                 tracing::info!("zone {index} is mounted at {}", path.display());

@@ -67,6 +67,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a quiescent zone uses no CPU, and wakes", quiescence::quiescent).long().alone(),
         Case::new("without a quorum changes fail and nothing hangs", no_quorum).long(),
         Case::new("the quorum timeout and errno are mount options", options::without_quorum),
+        Case::new("a zone is not mounted again once the mount around it is gone", lifecycle::outer_mount_gone),
         Case::new("mount options apply to zones", options::within),
         Case::new("members leave, and are removed", leaving),
         Case::new("a lost disk loses nothing that was synced", replication::disk_lost),

@@ -188,3 +188,21 @@ pub fn concurrent_mounts(lab: &Lab) -> Check {
     ensure!(mounts == 64 + 1, "the volume and 64 mount points were mounted {mounts} times");
     node.stop()
 }
+
+/// At shutdown the system unmounts a zone and then the volume, while the daemon may be about to mount the zone again.
+pub fn outer_mount_gone(lab: &Lab) -> Check {
+    let mut nodes = Nodes::customised(lab, 1, |mount| mount)?;
+    let mount = &mut nodes.at_mut(0)?.mount;
+    // The open file keeps the daemon running.
+    let open = fs::File::create(mount.point().join("open"))?;
+    rustix::mount::unmount(mount.point(), rustix::mount::UnmountFlags::DETACH)?;
+    wait_until("the daemon has tried to mount the zone", TIMEOUT, || {
+        let has_tried = mount.log()?.contains("cannot mount zone");
+        ensure!(fs::read_dir(mount.point())?.next().is_none(), "the daemon wrote into the bare mount point");
+        Ok(has_tried)
+    })?;
+    drop(open);
+    mount.ended()?;
+    mount.start()?;
+    nodes.finish()
+}
