@@ -61,7 +61,7 @@ const HELP: &str = "\
 Examples:
   scripts/bench                                  nexus, the floor (a minimal FUSE file system) and ext4; an hour
   scripts/bench --quick --groups files,sync      a smoke test; its numbers are meaningless
-  scripts/bench --page [SECTION...]              rewrite the tables of docs/performance.md; a quarter of an hour
+  scripts/bench --page --help                    write the tables of docs/performance.md and the README
   scripts/bench --peers                          also bindfs and JuiceFS
   scripts/bench --store s3 --peers               content in S3, against JuiceFS, s3fs and rclone
   scripts/bench --cluster --peers                three daemons, against GlusterFS and MooseFS
@@ -253,20 +253,20 @@ impl Run {
         }
         if let Some(parts) = &self.tracked {
             let parts = if parts.is_empty() { tracked::Part::value_variants() } else { parts };
-            let sizes = if self.quick { tracked::Sizes::QUICK } else { tracked::Sizes::FULL };
+            let sizes = self.size(tracked::Sizes::QUICK, tracked::Sizes::MEDIUM, tracked::Sizes::FULL);
             return self
                 .run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| tracked::run(bench, parts));
         }
         if let Some(parts) = &self.zone_store {
             let parts = if parts.is_empty() { zone_store::Part::value_variants() } else { parts };
-            let mut sizes = if self.quick { zone_store::Sizes::QUICK } else { zone_store::Sizes::FULL };
+            let mut sizes = self.size(zone_store::Sizes::QUICK, zone_store::Sizes::MEDIUM, zone_store::Sizes::FULL);
             sizes.content_mb = self.content_mb.unwrap_or(sizes.content_mb);
             sizes.large_mib = self.large_mib.unwrap_or(sizes.large_mib).max(1);
             return self
                 .run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| zone_store::run(bench, parts));
         }
         if self.python {
-            let sizes = if self.quick { python::Sizes::QUICK } else { python::Sizes::FULL };
+            let sizes = self.size(python::Sizes::QUICK, python::Sizes::MEDIUM, python::Sizes::FULL);
             return self.run_scenario(directory.path(), runs, load, &interrupt, sizes, python::run);
         }
         if let Some(parts) = &self.production {

@@ -93,6 +93,7 @@ impl Bench<'_> {
         record(WRITE_SYNCED, self.workers(&[&directory], Task::SyncBlocks, sizes.synced_writes, Cache::AsIs)?);
 
         let directory = make(here, "small")?;
+        small::preload(archive, self.interrupt)?;
         Cache::AsIs.prepare()?;
         record(UNTAR, time_program(self.interrupt, &mut small::unpack(archive, &directory))?.0);
         Cache::Nothing.prepare()?;

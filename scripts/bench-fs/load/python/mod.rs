@@ -27,8 +27,10 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// The default sizes, which are also those of docs/performance.md.
+    /// The default sizes.
     pub const FULL: Sizes = Sizes { commands: 20, small_files: 10_000, large_mib: 1024 };
+    /// The sizes of docs/performance.md, which states them.
+    pub const MEDIUM: Sizes = Sizes { commands: 3, small_files: 5_000, large_mib: 256 };
     /// The sizes of a smoke test.
     pub const QUICK: Sizes = Sizes { commands: 3, small_files: 200, large_mib: 16 };
 }

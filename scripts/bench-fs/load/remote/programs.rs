@@ -68,6 +68,7 @@ fn steps(
         work.git_status(&clone)?;
         record("git status", Unit::Seconds, work.git_status(&clone)?);
     }
+    rustix::fs::sync();
     record("sequential write+fsync", Unit::Bytes(mib << 20), large(&root, Task::WriteBig)?);
     drop(mounted);
 

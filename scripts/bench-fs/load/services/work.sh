@@ -5,6 +5,8 @@ set -euo pipefail
 cd "$1"
 
 measure() {
+    # The writeback of one step must not slow the next.
+    sync
     local start=${EPOCHREALTIME/[.,]/}
     "$@" >/dev/null
     echo "$((${EPOCHREALTIME/[.,]/} - start)) $step"

@@ -1,6 +1,4 @@
 //! Times other ways to get a copy of a tree: `cp -a`, `git worktree add`, `juicefs clone` and a btrfs snapshot.
-//!
-//! The first three take seconds, and run once.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -58,8 +56,11 @@ fn cp_and_git(bench: &Bench<'_>, tree: Tree, record: &mut Record<'_>) -> Result<
     let (directory, local) = (bench.scratch()?, bench.options.local_name());
     let source = directory.path().join("source");
     tree.populate(&source, bench.interrupt)?;
-    let time = time_copy(bench, tree, program("cp").arg("-a").arg(&source), &directory.path().join("copy"))?;
-    record(&format!("cp -a on {local} (one run)"), Unit::Seconds, time);
+    for run in 0..bench.runs {
+        let copy = directory.path().join(format!("copy-{run}"));
+        let time = time_copy(bench, tree, program("cp").arg("-a").arg(&source), &copy)?;
+        record(&format!("cp -a on {local}"), Unit::Seconds, time);
+    }
 
     let git = |arguments: &[&str]| {
         let mut command = program("git");
@@ -72,9 +73,11 @@ fn cp_and_git(bench: &Bench<'_>, tree: Tree, record: &mut Record<'_>) -> Result<
     for arguments in [&["init", "--quiet"][..], &["add", "."], &["commit", "--quiet", "--message", "Add the tree"]] {
         time_program(bench.interrupt, &mut git(arguments))?;
     }
-    let worktree = directory.path().join("worktree");
-    let time = time_copy(bench, tree, &mut git(&["worktree", "add", "--quiet"]), &worktree)?;
-    record(&format!("git worktree add on {local} (one run)"), Unit::Seconds, time);
+    for run in 0..bench.runs {
+        let worktree = directory.path().join(format!("worktree-{run}"));
+        let time = time_copy(bench, tree, &mut git(&["worktree", "add", "--quiet"]), &worktree)?;
+        record(&format!("git worktree add on {local}"), Unit::Seconds, time);
+    }
     Ok(())
 }
 

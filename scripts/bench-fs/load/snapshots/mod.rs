@@ -72,12 +72,17 @@ impl Sizes {
         },
     };
     /// The sizes of docs/performance.md, which states them.
-    pub const MEDIUM: Sizes =
-        Sizes { trees: [1_000, 10_000, 100_000], repeats: 2, workloads: workloads::Sizes::MEDIUM, ..Sizes::FULL };
+    pub const MEDIUM: Sizes = Sizes {
+        trees: [1_000, 10_000, 100_000],
+        changes: [5_000, 50_000],
+        repeats: 2,
+        workloads: workloads::Sizes::MEDIUM,
+        ..Sizes::FULL
+    };
     /// The sizes of a smoke test.
     pub const QUICK: Sizes = Sizes {
         trees: [200, 1_000, 4_000],
-        changes: [2_000, 20_000],
+        changes: [200, 2_000],
         repeats: 2,
         idle_branches: 10,
         snapshots: 10,

@@ -20,6 +20,9 @@ pub struct Peer {
 
 /// bindfs, a FUSE passthrough to a local directory.
 pub const BINDFS: Peer = Peer { name: "bindfs", programs: &["bindfs"], version: ("bindfs", "--version") };
+/// fuse-overlayfs, which keeps the changes to a directory in another one.
+const FUSE_OVERLAYFS: Peer =
+    Peer { name: "fuse-overlayfs", programs: &["fuse-overlayfs"], version: ("fuse-overlayfs", "--version") };
 /// JuiceFS.
 pub const JUICEFS: Peer = Peer { name: "juicefs", programs: &["juicefs"], version: ("juicefs", "--version") };
 /// btrfs, on a loop device.
@@ -74,7 +77,8 @@ impl Peer {
 
 /// Returns the versions of the peers whose names start one of the `columns`.
 pub fn versions<'a>(columns: impl Iterator<Item = &'a str>) -> Vec<(String, String)> {
-    const ALL: [&Peer; 8] = [&BINDFS, &SSHFS, &JUICEFS, &S3FS, &RCLONE, &GLUSTERFS, &MOOSEFS, &SYNCTHING];
+    const ALL: [&Peer; 9] =
+        [&BINDFS, &FUSE_OVERLAYFS, &SSHFS, &JUICEFS, &S3FS, &RCLONE, &GLUSTERFS, &MOOSEFS, &SYNCTHING];
     let columns: Vec<&str> = columns.collect();
     let measured = ALL.into_iter().filter(|peer| columns.iter().any(|column| column.starts_with(peer.name)));
     measured.filter_map(|peer| Some((peer.name.to_owned(), peer.version()?))).collect()

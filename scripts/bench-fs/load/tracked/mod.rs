@@ -66,7 +66,7 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// The default sizes, which are also those of docs/performance.md.
+    /// The default sizes.
     pub const FULL: Sizes = Sizes {
         repeats: 7,
         large_files: 500_000,
@@ -78,6 +78,17 @@ impl Sizes {
         saved_mib: 2048,
         repository_files: 10_000,
         steps: 1_000,
+    };
+    /// The sizes of docs/performance.md, which states them.
+    pub const MEDIUM: Sizes = Sizes {
+        repeats: 5,
+        large_files: 50_000,
+        tree_files: 2_000,
+        crates: CrateTree { libraries: 1, modules: 1 },
+        connections: 200,
+        download_mib: 512,
+        steps: 200,
+        ..Sizes::FULL
     };
     /// The sizes of a smoke test.
     pub const QUICK: Sizes = Sizes {

@@ -112,6 +112,7 @@ impl Bench {
             record(name, Unit::Seconds, time);
             Ok(output.stdout)
         };
+        small::preload(&self.inputs.archive, &self.interrupt)?;
         step("untar", Cache::AsIs, &["tar", "-xf", &archive])?;
         step("cp -r", Cache::AsIs, &["cp", "-r", "tree", "copy"])?;
         for (name, cache) in [("grep -r cold", Cache::Nothing), ("grep -r warm", Cache::AsIs)] {
@@ -151,6 +152,7 @@ impl Bench {
     /// Times untar in `root`, and the build of the generated crates in its directory `crates`. Removes what both wrote.
     pub fn untar_and_build(&self, root: &Path, record: &mut Record<'_>) -> Result<(), Failure> {
         let remove = |path: &str| fs::remove_dir_all(root.join(path)).during(|| format!("removing {path}"));
+        small::preload(&self.inputs.archive, &self.interrupt)?;
         Cache::AsIs.prepare()?;
         record(
             "untar",

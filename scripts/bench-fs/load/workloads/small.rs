@@ -59,3 +59,9 @@ pub fn unpack(archive: &Path, directory: &Path) -> Command {
     tar.arg("-xf").arg(archive).arg("-C").arg(directory);
     tar
 }
+
+/// Reads tar and `archive` into the page cache. After a cold step, unpacking would otherwise wait for the disk.
+pub fn preload(archive: &Path, interrupt: &Interrupt) -> Result<(), Failure> {
+    fs::read(archive).during(|| format!("reading {}", archive.display()))?;
+    time_program(interrupt, Command::new("tar").arg("--version")).map(drop)
+}

@@ -36,6 +36,8 @@ pub struct Sizes {
 impl Sizes {
     /// The default sizes.
     pub const FULL: Sizes = Sizes { content_mb: 5_000, large_mib: 128, tree_files: 500 };
+    /// The sizes of docs/performance.md, which states them.
+    pub const MEDIUM: Sizes = Sizes { large_mib: 64, tree_files: 200, ..Sizes::FULL };
     /// The sizes of a smoke test.
     pub const QUICK: Sizes = Sizes { content_mb: 20, large_mib: 4, tree_files: 30 };
 }

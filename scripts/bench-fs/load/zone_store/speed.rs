@@ -100,6 +100,8 @@ fn rows(
     let files = Unit::Operations(bench.sizes.tree_files as u64);
     let dir = site.writer.join("small");
     fs::create_dir(&dir).during(|| format!("creating {}", dir.display()))?;
+    small::preload(archive, bench.interrupt)?;
+    Cache::AsIs.prepare()?;
     let started = Instant::now();
     record("small files: untar", files, time_program(bench.interrupt, &mut small::unpack(archive, &dir))?.0);
     (site.flush)()?;
