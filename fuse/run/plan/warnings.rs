@@ -79,7 +79,8 @@ impl Review<'_> {
         let kind = if self.site.is_tracked() { "tracked directory" } else { "volume at" };
         let mut line = format!("{} is outside the {kind} {}: {consequence}", path.display(), top.display());
         if self.machine.is_dir(path) && !self.site.is_tracked() && !top.starts_with(path) {
-            line += &format!(". --project {} would track it", shell_word(path));
+            // A run has either a volume or a tracked directory, so adding the flag to this one may be refused.
+            line += &format!(". A separate run with --project {} would track it", shell_word(path));
         }
         line
     }

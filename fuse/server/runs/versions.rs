@@ -46,7 +46,8 @@ pub(super) fn send(
     let version =
         version.ok_or_else(|| error!(NotFound, "run {} has no {subject}", run.number).hint("--list shows them"))?;
     if !version.status.is_saved {
-        return Err(error!(NotFound, "run {} has not kept the content of {subject}", run.number));
+        return Err(error!(NotFound, "run {} has not kept the content of {subject}", run.number)
+            .hint("if an undo has restored that version, it was moved back into the project"));
     }
     let mut out = changes::patch_sender(parts);
     (version.send)(&mut out)?;

@@ -24,6 +24,7 @@ paths_outside_the_volume_are_warned_of() {
     warns '/mnt/home/project is outside the volume at /mnt/nexus: changes there are not logged' --write ~/project
     warns "no effect there: --hide '**/.env', --protect-git, --branch" \
         --write ~/project --write "$app" --hide '**/.env' --protect-git --branch try
+    warns 'A separate run with --project /mnt/home/project would track it' --write ~/project --write "$app"
     warns "the command can read it, and these have no effect there: --hide '.env'" --read ~/project --hide .env
     (cd /mnt/host/project && warns '/mnt/host/project is outside the volume' --write "$app" --hide .env)
     printf '%s\n' 'write = ["~/project"]' 'read_only = ["*.lock"]' >~/profile.toml

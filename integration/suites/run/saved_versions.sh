@@ -130,6 +130,12 @@ tracked_renames_move_back_whole_and_leave_no_links() {
     nexus-fuse show aside >large
     [ "$(fingerprint)" = "$before" ]
 
+    inside --project . <<<'rm large'
+    nexus-fuse undo
+    put large junk
+    fails 'moved back into the project' nexus-fuse show large
+    cp /tmp/large large
+
     inside --project . <<<'echo more >>src/auth.rs; mv src code'
     nexus-fuse undo code/auth.rs
     lacks more "$(cat code/auth.rs)"
