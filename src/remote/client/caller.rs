@@ -22,6 +22,11 @@ const RETRYING: &[c_long] = &[
     libc::SYS_unlink,
     #[cfg(target_arch = "x86_64")]
     libc::SYS_rename,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_renameat,
+    // renameat(2), which rename(3) calls there. The libc crate has no name for it.
+    #[cfg(target_arch = "aarch64")]
+    38,
 ];
 
 /// Identifies the thread that resolves a path: the caller of a FUSE request, or else this one.

@@ -19,6 +19,7 @@ pub fn cases() -> Vec<Case> {
             .long(),
         Case::new("new names can be made while another client moves directories", |lab| in_all_pairs(lab, make)),
         Case::new("a file that is replaced by rename is never missing", |lab| in_all_pairs(lab, replace)),
+        Case::new("a rename finds its source in a directory that was just replaced", |lab| in_all_pairs(lab, rename)),
     ]
 }
 
@@ -95,6 +96,18 @@ fn make(mover: &mut Program, maker: &mut Program) -> Check {
         maker.run(call)?;
     }
     Ok(())
+}
+
+/// With a descriptor, Python calls renameat(2), as it always does on ARM64.
+fn rename(mover: &mut Program, renamer: &mut Program) -> Check {
+    renamer.run("os.mkdir('d'); here = os.open('.', os.O_RDONLY)")?;
+    for call in ["os.rename('d/f', 'f')", "os.rename('d/f', 'f', src_dir_fd=here)"] {
+        mover.run("os.mkdir('e'); write('e/f', '')")?;
+        renamer.run("assert os.listdir('d') == []")?;
+        mover.run("os.rename('d', 'old'); os.rename('e', 'd')")?;
+        renamer.run(call)?;
+    }
+    renamer.run("os.close(here)")
 }
 
 fn replace(writer: &mut Program, reader: &mut Program) -> Check {
