@@ -63,8 +63,9 @@ def stage(built: Built, notices: str | None, directory: Path) -> None:
         shutil.copytree(notices, documents, dirs_exist_ok=True)
     scripts = directory / "wheel-data/scripts"
     scripts.mkdir()
-    subprocess.check_call(["strip", "-o", scripts / "nexus-fuse", built.program])
-    subprocess.check_call(["strip", "-o", directory / "libnexusfs.so", built.module])
+    strip = os.environ.get("STRIP", "strip")
+    subprocess.check_call([strip, "-o", scripts / "nexus-fuse", built.program])
+    subprocess.check_call([strip, "-o", directory / "libnexusfs.so", built.module])
 
 
 def build_wheel(

@@ -136,4 +136,8 @@ fn the_package_script_rejects_bad_arguments() {
     run(&["--binary"]).failed(2, &["usage: scripts/package"]);
     run(&["--format", "rpm"]).failed(2, &["usage: scripts/package"]);
     run(&["--binary", "missing"]).failed(1, &["missing is not an executable file"]);
+    run(&["--target", "aarch64-apple-darwin"]).failed(1, &["cannot build for aarch64-apple-darwin"]);
+    if cfg!(target_arch = "x86_64") {
+        run(&["--target", "aarch64-unknown-linux-gnu", "--binary", PROGRAM]).failed(1, &["X86-64, not for aarch64"]);
+    }
 }
