@@ -31,6 +31,8 @@ STRICTYAML_VERSION=1.7.3
 NEXTEST_VERSION=0.9.143
 # Checks the dependencies against deny.toml, from conda-forge or else from crates.io.
 CARGO_DENY_VERSION=0.19.0
+# Builds for ARM64, from conda-forge, where rustup cannot add that target.
+ARM64_RUST_VERSION=1.94.0
 # The releases that this build must work with.
 RELEASED_COMMITS=(de83ad5 cdc5c94e 4ab2dbd9)
 # Compiles the workspace's crates and lints them in the same pass. `cargo clippy` would check every dependency again.
@@ -244,6 +246,37 @@ need_guest() {
     echo "building the guest's disk"
     scripts/lib/guest-image target/tools/guest >"$LOGS/guest.log" 2>&1 ||
         { tail -20 "$LOGS/guest.log" >&2; rm -rf target/tools/guest; die "cannot build the guest's disk"; }
+}
+
+# QEMU, and the ARM64 machine of the guest suite in target/tools/guest-arm64.
+need_arm64_guest() {
+    local there=target/tools/guest-arm64
+    need qemu-system-aarch64:qemu-system-arm mmdebstrap:mmdebstrap depmod:kmod cpio:cpio skopeo:skopeo umoci:umoci
+    [ $there/root.img -nt scripts/lib/guest-image-arm64 ] && return 0
+    echo "building the ARM64 guest's disk"
+    scripts/lib/guest-image-arm64 $there >"$LOGS/guest-arm64.log" 2>&1 ||
+        { tail -20 "$LOGS/guest-arm64.log" >&2; rm -rf $there; die "cannot build the ARM64 guest's disk"; }
+}
+
+# The ARM64 packages of this checkout's release build, into target/tools/packages-arm64.
+need_arm64_packages() {
+    local triple=aarch64-unknown-linux-gnu there=target/tools/packages-arm64 rust=$PWD/target/tools/rust-arm64
+    local path=$PATH log=$LOGS/packages-arm64.log
+    rm -rf $there
+    [ "$(uname -m)" = aarch64 ] ||
+        need aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu /usr/aarch64-linux-gnu/include/stdio.h:libc6-dev-arm64-cross qemu-aarch64:qemu-user
+    if compgen -G "$rust/conda-meta/rust-std-$triple-$ARM64_RUST_VERSION-*" >/dev/null; then
+        path=$rust/bin:$PATH
+    elif [ ! -d "$(rustc --print target-libdir --target $triple)" ] && ! rustup target add $triple >"$log" 2>&1; then
+        echo "installing Rust $ARM64_RUST_VERSION for ARM64"
+        rm -rf "$rust"
+        micromamba create -y -q -p "$rust" -c conda-forge {rust,rust-std-$triple}="$ARM64_RUST_VERSION" >>"$log" 2>&1 ||
+            { tail -20 "$log" >&2; die "neither rustup nor micromamba can install Rust's library for $triple"; }
+        path=$rust/bin:$PATH
+    fi
+    echo "building the ARM64 packages"
+    PATH=$path MALLOC_CONF=$HUGE_PAGES scripts/package --target $triple --out $there >"$log" 2>&1 ||
+        { tail -20 "$log" >&2; rm -rf $there; die "cannot build the ARM64 packages"; }
 }
 
 # Helm, into target/tools/helm, where micromamba can install it.

@@ -1,6 +1,8 @@
 //! The package on a Debian 12 machine with systemd, under the kernels of Debian 12 and 11. QEMU emulates the machine,
 //! which has no network device. `scripts/lib/guest-image` builds its disk.
 
+mod arm64;
+
 use std::fs;
 
 use nexus_harness::case::Case;
@@ -24,13 +26,15 @@ pub fn cases() -> Vec<Case> {
     let case = |name, kernel: &'static str, checks: &'static str| {
         Case::new(name, move |lab| boot(lab, kernel, checks)).requires(|lab| lab.needs_tool("guest/root.img"))
     };
-    vec![
+    let mut cases = vec![
         case("the unit, fstab and automount work on Debian 12", "bookworm", "unit fstab automount kernel"),
         case("the tour works on Debian 12", "bookworm", "tour"),
         case("resource limits hold under cgroup v2", "bookworm", "limits"),
         case("runs outlive other units and use automounts", "bookworm", "other_units automounted_tools"),
         case("mounts work on the kernel of Debian 11", "bullseye", "kernel"),
-    ]
+    ];
+    cases.extend(arm64::cases());
+    cases
 }
 
 /// Runs functions of `checks.sh` in a machine that has just installed the package.
@@ -41,7 +45,8 @@ fn boot(lab: &Lab, kernel: &str, checks: &str) -> Check {
     FILES.iter().try_for_each(|(name, text)| fs::write(files.join(name), text))?;
     fs::write(files.join("test"), format!("S3_KEY={} bash /opt/checks.sh {checks}", s3::KEYS.0))?;
     fs::copy(lab.binary.with_file_name("nexus-s3-server"), files.join("nexus-s3-server"))?;
-    Tool::new(PACKAGE_SCRIPT).arg("--binary").arg(&lab.binary).arg("--out").arg(&files).timeout_s(600).ok()?;
+    let package = Tool::new(PACKAGE_SCRIPT).env("DPKG_DEB_COMPRESSOR_TYPE", "none");
+    package.arg("--binary").arg(&lab.binary).arg("--out").arg(&files).timeout_s(600).ok()?;
     Tool::shell("rm files/*.tar*; mkfs.ext4 -q -L test -d files test.img 1G").within(scratch.path()).ok()?;
     let machine = format!(
         "qemu-system-x86_64 -accel tcg -cpu max -smp 2 -m 2G -nic none -display none -no-reboot -snapshot \
