@@ -498,7 +498,14 @@ impl Zones {
         } else {
             format!("some content has no copy left: {list}")
         };
-        Ok(Reply::Text { text: format!("recovered (remaining members: {}); {content}", plan.membership.members.len()) })
+        let mut text = format!("recovered (remaining members: {}); {content}", plan.membership.members.len());
+        if self.volume.zone_manager().stores().is_out_of_reach(&self.named(name)?) {
+            text.push_str(
+                ". This member cannot use the zone's store, which is not fenced until a remaining member can: keep the \
+                 lost members stopped, and see `nexus-fuse zone store`",
+            );
+        }
+        Ok(Reply::Text { text })
     }
 
     /// Deletes zones that another member has destroyed, once all members know or the grace period is over.

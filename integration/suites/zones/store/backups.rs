@@ -140,7 +140,7 @@ pub fn recovered(lab: &Lab) -> Check {
     old.0.iter_mut().try_for_each(|node| node.mount.kill())?;
     wait_until("the quorum is lost", TIMEOUT, || Ok(!alice.status()?.has_quorum))?;
     let output = alice.ok("zone recover zone --yes")?;
-    ensure!(output.contains("no content was lost"), "{output}");
+    ensure!(output.ends_with("no content was lost"), "{output}");
     // The command itself must have fenced them, and they must not learn of it from this member.
     alice.mount.kill()?;
 
@@ -155,4 +155,46 @@ pub fn recovered(lab: &Lab) -> Check {
     flush(&alice)?;
     Nodes(vec![alice]).finish()?;
     verify_all(&bucket.restore("")?, &files)
+}
+
+pub fn interrupted_recovery(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let nodes = ["alice", "bob", "carol", "dave"].iter().map(|name| bucket.node(name));
+    let mut nodes = bucket.share(nodes.collect::<Check<_>>()?, "")?;
+    let mut files = vec![write(nodes.at(0)?, "before")?];
+    flush(nodes.at(0)?)?;
+    nodes.agree()?;
+    let old_claim = bucket.claim()?;
+    let command = nodes.at(0)?.command(&format!("zone recover zone --yes --keep {}", nodes.at(1)?.member()?));
+    nodes.0.iter_mut().skip(1).try_for_each(|node| node.mount.kill())?;
+    nodes.0.truncate(2);
+    let alice = nodes.at_mut(0)?;
+    wait_until("the quorum is lost", TIMEOUT, || Ok(!alice.status()?.has_quorum))?;
+    // The command waits for the member that it keeps.
+    std::thread::scope(|scope| {
+        scope.spawn(|| command.run());
+        wait_until("the recovery has begun", TIMEOUT, || Ok(alice.status().is_ok_and(|zone| zone.members.len() == 2)))?;
+        alice.mount.kill()
+    })?;
+    nodes.0.iter_mut().try_for_each(start_again)?;
+    wait_until("the store is fenced", TIMEOUT, || Ok(bucket.claim()? != old_claim))?;
+    files.push(write(nodes.at(1)?, "after")?);
+    flush(nodes.at(1)?)?;
+    nodes.finish()?;
+    verify_all(&bucket.restore("")?, &files)
+}
+
+pub fn recovered_without_access(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let mut old = bucket.zone(1, "")?;
+    let bob = bucket.node("bob")?;
+    join(old.at(0)?, &bob, "--no-store")?;
+    let old_claim = bucket.claim()?;
+    old.at_mut(0)?.mount.kill()?;
+    wait_until("the quorum is lost", TIMEOUT, || Ok(!bob.status()?.has_quorum))?;
+    let output = bob.ok("zone recover zone --yes")?;
+    ensure!(output.contains("not fenced"), "{output}");
+    bob.ok(&format!("zone store zone --approve {}", bucket.endpoint_flag()))?;
+    ensure!(bucket.claim()? != old_claim, "the approval has not fenced the store");
+    Ok(())
 }

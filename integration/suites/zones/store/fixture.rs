@@ -90,6 +90,12 @@ impl Bucket {
         Ok(serde_json::from_value(listed.get("backups").cloned().unwrap_or_default())?)
     }
 
+    /// The object that names the store's owner and its fencing token.
+    pub fn claim(&self) -> Check<String> {
+        let path = self.server.dir().join(self.url().trim_start_matches("s3://")).join("NEXUS");
+        Ok(fs::read_to_string(path)?)
+    }
+
     /// The files of the objects that hold content.
     pub fn objects(&self) -> Check<Vec<PathBuf>> {
         self.server.blobs(PREFIX)

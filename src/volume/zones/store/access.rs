@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use nexus_drivers::object_store::{Predecessor, TransformStore};
 use nexus_errors::CodedResult;
 use nexus_kernel::{ContentStore, Error, Result};
-use nexus_zone::cluster::store::records::{Generation, MEMBERS, MemberAccess, Setting};
+use nexus_zone::cluster::store::records::{Generation, MEMBERS, MemberAccess, RECOVERY_TOKEN, SETTING, Setting};
 use parking_lot::Mutex;
 
-use super::approval;
 use super::bucket::{Bucket, Claim};
 use super::zone_store::ZoneStore;
+use super::{approval, restore, upload};
 
 /// How often a store that works is checked.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -129,6 +129,9 @@ pub fn not_approved() -> Error {
 
 /// Whether this node can write to the current store, as far as it knows.
 pub fn is_usable(store: &ZoneStore) -> Result<bool> {
+    if pending_token(store)?.is_some() {
+        return Ok(false);
+    }
     let current = store.setting()?.current.generation;
     Ok(store.access.problem(current).is_none() && matches!(connection(store, current), Ok(Some(_))))
 }
@@ -146,6 +149,7 @@ pub fn check_if_due(store: &ZoneStore) -> Result<()> {
 fn check_unless_within(store: &ZoneStore, interval: Duration) -> Result<()> {
     let access = &store.access;
     let mut last = access.last_check.lock();
+    finish_recovery(store)?;
     let setting = store.setting()?;
     if last.as_ref().is_some_and(|last| last.setting == setting && last.ended.elapsed() < interval) {
         return Ok(());
@@ -182,6 +186,27 @@ fn check_unless_within(store: &ZoneStore, interval: Duration) -> Result<()> {
     {
         *last = Some(Check { ended: Instant::now(), setting });
     }
+    Ok(())
+}
+
+/// The token of a recovery that the setting does not have yet.
+fn pending_token(store: &ZoneStore) -> Result<Option<String>> {
+    let current = store.setting()?.token;
+    Ok(store.read(|state| RECOVERY_TOKEN.get(state))?.filter(|token| *token != current))
+}
+
+/// Gives up the object ids and the token that the members lost in a recovery may use. Any member can do so, at any time.
+fn finish_recovery(store: &ZoneStore) -> Result<()> {
+    let Some(token) = pending_token(store)? else { return Ok(()) };
+    // The token comes last, so that both steps are repeated after a crash.
+    upload::fence(store, restore::UNKNOWN_IDS)?;
+    store.update(&SETTING, |old| {
+        let mut setting = old.ok_or(Error::NoStore)?;
+        if setting.token != token {
+            setting.revoked_tokens.push(std::mem::replace(&mut setting.token, token.clone()));
+        }
+        Ok(setting)
+    })?;
     Ok(())
 }
 

@@ -167,15 +167,13 @@ impl ZoneStores<'_> {
         if joined.store_writer().is_none() {
             return Ok(());
         }
-        self.with_store(joined, |store| {
-            upload::fence(store, restore::UNKNOWN_IDS)?;
-            store.update(&SETTING, |old| {
-                let mut setting = old.ok_or(nexus_kernel::Error::NoStore)?;
-                setting.revoked_tokens.push(std::mem::replace(&mut setting.token, bucket::new_token()?));
-                Ok(setting)
-            })?;
-            Ok(access::check(store)?)
-        })
+        self.with_store(joined, |store| Ok(access::check(store)?))
+    }
+
+    /// Whether a zone has a store that this node cannot write to at present.
+    pub fn is_out_of_reach(&self, joined: &Arc<JoinedZone>) -> bool {
+        joined.store_writer().is_some()
+            && self.registry().of_zone(joined).and_then(|store| access::is_usable(&store)) != Ok(true)
     }
 
     fn registry(&self) -> &Registry {

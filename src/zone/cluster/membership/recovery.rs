@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::{Command, Error, ReadSet, Result, Zone};
+use nexus_kernel::{Command, Error, ReadSet, Result, Zone, model};
 
 use super::reconciler::revoke_invitations;
 use super::records::revoke_member;
@@ -14,6 +14,7 @@ use crate::cluster::node::JoinedZone;
 use crate::cluster::node::ZoneNode;
 use crate::cluster::pki::proofs::Secrets;
 use crate::cluster::raft::{Batch, Entry, MemberId, Membership, Payload, Position, Vote};
+use crate::cluster::store::records::RECOVERY_TOKEN;
 use crate::numbering::numbers_to_skip;
 
 /// How long the survivors may take to elect a leader.
@@ -92,7 +93,7 @@ impl ZoneNode {
         self.start_with(index, &files, log)
     }
 
-    /// Revokes the lost members, and skips the inode numbers that they may have given out.
+    /// Revokes the lost members and their fencing token, and skips the inode numbers that they may have given out.
     fn recovery_commands(&self, joined: &JoinedZone, plan: &RecoveryPlan, skipped_inos: u64) -> Result<Payload> {
         let mut all = vec![Secrets::here(joined.zone().replica())?.renewed()?];
         all.extend(revoke_invitations(joined)?);
@@ -100,9 +101,13 @@ impl ZoneNode {
             all.extend(revoke_member(*id)?);
         }
         all.push(Command::ReserveInos { count: skipped_inos });
+        // Also in a zone without a store, since an entry that is not applied yet may set one.
+        let session = self.session()?;
+        let token = model::encode(&format!("{}{session:016x}", joined.member()))?;
+        all.push(Command::SetSys { key: RECOVERY_TOKEN.key.into(), value: Some(token.to_vec()) });
         let numbered = (0..).zip(&all).map(|(seq, command)| Ok((seq, command.encode()?.into())));
         let (me, commands) = (joined.member(), numbered.collect::<Result<_>>()?);
-        Ok(Payload::Proposals(Batch { member: me, session: self.session()?, floor: 0, commands }.encode()?))
+        Ok(Payload::Proposals(Batch { member: me, session, floor: 0, commands }.encode()?))
     }
 }
 

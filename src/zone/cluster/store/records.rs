@@ -23,6 +23,8 @@ pub const HORIZON: Single<u64> = Single::at("store/horizon");
 pub const CHANGED: Single<bool> = Single::at("store/changed");
 /// Somebody waits for a backup with a higher number than this.
 pub const BACKUP_WANTED: Single<u64> = Single::at("store/wanted");
+/// The fencing token that the last `zone recover` has chosen. The store is not used until the setting has it too.
+pub const RECOVERY_TOKEN: Single<String> = Single::at("store/recovery-token");
 
 /// By the object's id.
 pub const OBJECTS: Numbered<Object> = Numbered::at("store/object/");
