@@ -356,7 +356,7 @@ fn refusals(lab: &Lab) -> Check {
 }
 
 /// The path of libfaketime, which shifts a program's clock.
-fn faketime() -> Check<String> {
+pub fn faketime() -> Check<String> {
     let path = |entry: fs::DirEntry| entry.path().join("faketime/libfaketime.so.1");
     match fs::read_dir("/usr/lib")?.flatten().map(path).find(|path| path.exists()) {
         Some(path) => Ok(path.to_string_lossy().into_owned()),

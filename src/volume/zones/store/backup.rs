@@ -17,8 +17,8 @@ use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Error, Ino, MetaRead, ReadSet, Result, Table, Zone, machine};
 use nexus_zone::backup::{Changes, Header};
 use nexus_zone::cluster::store::records::{
-    self, BACKUP_WANTED, BACKUPS, Backup, CHANGED, Forward, Forwards, Generation, HORIZON, OBJECTS, Object, RETIRED,
-    SETTING, Setting,
+    self, BACKUP_WANTED, BACKUPS, Backup, CHANGED, Forward, Forwards, Generation, HORIZON, MEMBER_HORIZONS, OBJECTS,
+    Object, RETIRED, SETTING, Setting,
 };
 use nexus_zone::or_tiny;
 use serde::{Deserialize, Serialize};
@@ -135,13 +135,39 @@ pub fn is_due(store: &ZoneStore) -> Result<bool> {
     })
 }
 
-/// The oldest backup that must be kept beside a new one with this number: the complete one that was the newest when the
-/// retention time began.
+/// The oldest backup that must be kept beside a new one with this number. A second full member must agree, if there is
+/// one, so that one clock that is ahead expires nothing.
 fn horizon_at(store: &ZoneStore, number: u64) -> Result<u64> {
     let keep_s = store.setting()?.keep_s;
     if keep_s == 0 {
         return Ok(number);
     }
+    let mut others = Vec::new();
+    for (id, about) in store.zone().group().status().membership.members {
+        if id != store.joined.member() && !about.witness {
+            others.push(store.read(|state| MEMBER_HORIZONS.get(state, id.0))?.unwrap_or(0));
+        }
+    }
+    Ok(own_horizon(store, keep_s)?.min(others.into_iter().max().unwrap_or(u64::MAX)))
+}
+
+/// Tells the other members which backups have expired according to this node's clock.
+pub fn publish_horizon(store: &ZoneStore) -> Result<()> {
+    let keep_s = store.setting()?.keep_s;
+    if keep_s == 0 {
+        return Ok(());
+    }
+    let member = store.joined.member().0;
+    let published = store.read(|state| MEMBER_HORIZONS.get(state, member))?;
+    let horizon = own_horizon(store, keep_s)?;
+    if horizon != published.unwrap_or(0) {
+        store.try_commit(&MEMBER_HORIZONS.swap(member, published.as_ref(), Some(&horizon))?)?;
+    }
+    Ok(())
+}
+
+/// The complete backup that was the newest `keep_s` ago, according to this node's clock.
+fn own_horizon(store: &ZoneStore, keep_s: u64) -> Result<u64> {
     let end = store.resources.now_s().saturating_sub(keep_s);
     let is_complete = |backup: &Backup| matches!(backup, Backup::Stored { missing_bytes: 0, .. });
     Ok(store.read(|state| BACKUPS.last(state, end, is_complete))?.unwrap_or(0))

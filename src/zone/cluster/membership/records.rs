@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::reconciler::{JOINING, LEAVING};
 use crate::cluster::pki::{Fingerprint, TokenHash};
 use crate::cluster::raft::{MemberId, Session, holder_key, recall_key, version_key};
-use crate::cluster::store::records::MEMBERS;
+use crate::cluster::store::records::{MEMBER_HORIZONS, MEMBERS};
 
 /// The CA's certificate and key, as PEM. Every member has them, so any member can admit others.
 pub const CA_KEY: &str = "zone/ca";
@@ -109,6 +109,7 @@ pub fn revoke_member(id: MemberId) -> Result<Vec<Command>> {
         holder_key(id),
         recall_key(id),
         MEMBERS.key(id.0),
+        MEMBER_HORIZONS.key(id.0),
         record_store_key(id),
     ];
     let marks = [JOINING, LEAVING].map(|mark| format!("{mark}{id}"));

@@ -36,6 +36,8 @@ pub const DAMAGED: Numbered<Vec<Range<u64>>> = Numbered::at("store/damaged/");
 pub const BACKUPS: Numbered<Backup> = Numbered::at("store/backup/");
 /// By the member's id.
 pub const MEMBERS: Numbered<MemberAccess> = Numbered::at("store/member/");
+/// The oldest backup that must be kept according to a member's clock, by that member's id.
+pub const MEMBER_HORIZONS: Numbered<u64> = Numbered::at("store/member-horizon/");
 /// By the source blob, the object and the offset in that.
 pub(super) const FORWARDS: Numbered<Vec<Forward>> = Numbered::at("store/forward/");
 
