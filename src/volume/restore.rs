@@ -224,6 +224,12 @@ fn restore_into(
         fs::remove_dir_all(layout.zone_images()).map_err(|error| Error::io("remove the zones' images", error))?;
     }
     notes.extend(missing_zones(&volume).map_err(failed)?);
+    for branch in volume.snapshots().branches()?.iter().filter(|branch| branch.parent.is_none()) {
+        notes.push(format!(
+            "branch {} cannot be opened, because its zone's snapshots are not restored",
+            printable(&branch.name)
+        ));
+    }
     // The store is fenced now, so no other process can add a backup.
     if repository.numbers().map_err(failed)?.last() != Some(newest) {
         notes.push("another daemon still had the volume open: its most recent changes are not restored".to_owned());
@@ -270,7 +276,8 @@ fn missing_zones(volume: &Volume) -> nexus_kernel::Result<Vec<String>> {
             let place = if *index == ZoneIndex(0) { format!(" at /{}", Printable(&path)) } else { String::new() };
             format!(
                 "the files of zone {}{place} are not restored, because the backup lacks them: join it again, if it has \
-                 another member, or use `nexus-fuse zone restore URL DIR` if it has a store",
+                 another member, or use `nexus-fuse zone unmount DIR` and `nexus-fuse zone restore URL DIR` if it has \
+                 a store",
                 printable(&mount.target.name)
             )
         }));

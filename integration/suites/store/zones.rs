@@ -205,8 +205,11 @@ fn joined(lab: &Lab) -> Check {
     choose(&pair, &[])?;
 
     let expected = tree::read(&here)?;
+    pair.far.mount.program().args(["branch", "create"]).arg(&here).arg("work").ok()?;
+    flush(&pair.far.mount).ok()?;
     pair.other.kill()?;
-    pair.restore()?;
+    let said = pair.restore()?;
+    ensure!(said.contains("branch work cannot be opened") && said.contains("schedules"), "{said}");
     is_as(&expected, &here)?;
 
     choose(&pair, &["--no"])?;

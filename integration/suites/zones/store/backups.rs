@@ -229,3 +229,24 @@ pub fn clock_ahead(lab: &Lab) -> Check {
     restored.ok(&format!("zone restore {url} zone --at @{time}"))?;
     deleted.verify(&restored.zone)
 }
+
+/// A restored volume or parent zone has such mount points too.
+pub fn onto_mount_point(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let nodes = Nodes(vec![bucket.node("alice")?, bucket.node("bob")?]);
+    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    fs::create_dir_all(alice.path("inner"))?;
+    alice.ok("share zone")?;
+    alice.ok(&format!("share zone/inner --store {}", bucket.location()))?;
+    join(alice, bob, "")?;
+    let file = write(alice, "inner/file")?;
+    flush(alice)?;
+    let claim = bucket.claim()?;
+    let restore = format!("zone restore {} zone/inner {}", bucket.url(), bucket.endpoint_flag());
+    let refused = bob.command(&restore).run()?;
+    ensure!(bucket.claim()? == claim, "a refused restore has fenced the zone: {refused:?}");
+    ensure!(refused.code == 1 && refused.err.contains("zone unmount"), "{refused:?}");
+    bob.ok("zone unmount zone/inner")?;
+    bob.ok(&restore)?;
+    file.verify(&bob.zone)
+}

@@ -171,8 +171,8 @@ pub(in crate::volume::zones) fn unused_name(zones: &ZoneManager, wanted: &str) -
 /// Says what is new about a restored zone.
 pub(in crate::volume::zones) fn new_zone_note(name: &str) -> String {
     format!(
-        "zone {} is a new zone, with this node as its only member: invite the others again. Its snapshots, and the \
-         grants on its files, are not restored",
+        "zone {} is a new zone, with this node as its only member: invite the others again. Its snapshots, their \
+         schedules and the grants on its files are not restored",
         nexus_kernel::util::text::printable(name)
     )
 }

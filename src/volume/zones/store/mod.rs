@@ -151,12 +151,19 @@ impl ZoneStores<'_> {
         if inode.kind != FileKind::Directory || inode.size > 0 || dir.ino() == Ino::ROOT {
             return Err(Error::refused("zone restore", error!(InvalidInput, "the zone needs an empty directory")));
         }
-        if self.zones.engine.fs.router().zone(dir.zone()).map_err(failed)?.may_go_offline() {
+        if let Some(target) = self.zones.engine.fs.mounted_at(dir).map_err(failed)? {
+            let problem = error!(Busy, "the directory is a mount point of zone {}", printable(&target.name))
+                .hint("free it with `nexus-fuse zone unmount DIR`, or give another one");
+            return Err(Error::refused("zone restore", problem));
+        }
+        let enclosing = self.zones.engine.fs.router().zone(dir.zone()).map_err(failed)?;
+        if enclosing.may_go_offline() {
             return Err(Error::refused(
                 "zone restore",
                 error!(InvalidInput, "an eventual zone cannot contain other zones"),
             ));
         }
+        enclosing.confirm_quorum().map_err(failed)?;
         // The new zone is unfinished for a while, and must not be taken for an interrupted share.
         let _sharing = self.zones.share_lock.lock();
         self.archive(location).and_then(|archive| archive.restore(self.zones, at, dir)).map_err(in_store(location))

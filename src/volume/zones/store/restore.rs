@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use nexus_drivers::object_store::Predecessor;
-use nexus_errors::{CodedResult, ErrorCode, error};
+use nexus_errors::{CodedError, CodedResult, ErrorCode, error};
 use nexus_kernel::model::{self, Blob, BlobState, Extent, keys};
 use nexus_kernel::ports::metastore::Durability;
 use nexus_kernel::util::failpoint::reach;
@@ -109,7 +109,10 @@ impl Archive {
             }
             self.continue_after(&*zones.deps.stores.of_zone(&joined)?, &kept_now)?;
             zones.drivers.attach(&joined)?;
-            zones.lifecycle().mount(&joined, dir)?;
+            zones.lifecycle().mount(&joined, dir).map_err(|error| {
+                CodedError::from(error)
+                    .hint("the old zone is fenced by now, so repeat the command with another directory")
+            })?;
             Ok(kept_now.last() != kept.last())
         });
         if filled.is_err()
