@@ -1,11 +1,14 @@
 //! Applies a distro when the daemon starts: checks the servers of `cloud`, and loads the chosen services.
 
+use std::path::Path;
 use std::process::Command;
 
 use nexus::config::{Composition, Distro, RecordStoreLocation, ServiceStoreConfig, StoreLocation};
 use nexus::data_dir::{DataDir, Found};
 use nexus::{Config, Volume};
 use nexus_errors::{CodedError, CodedResult, error};
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
+use nexus_kernel::util::text::printable;
 
 /// Passes the services on to a background daemon. It gets no distro, because the command has run [`check`] already.
 pub fn pass_on(composition: &Composition, daemon: &mut Command) {
@@ -77,8 +80,8 @@ pub fn load_services(
     stores: &ServiceStoreConfig,
     composition: &Composition,
 ) -> nexus::Result<Vec<String>> {
-    let Some(services) = &composition.services else { return Ok(Vec::new()) };
-    let mut notes = Vec::new();
+    let mut notes = Vec::from_iter(track_record_store(volume.path(), &stores.record_store));
+    let Some(services) = &composition.services else { return Ok(notes) };
     if services.names().is_empty() {
         let mut kept = volume.services().list();
         // It runs in every daemon.
@@ -94,21 +97,40 @@ pub fn load_services(
             error.reword(|error| format!("{error}; --services none starts without it"))
         })?;
     }
-    let embedded = volume.path().join("services/records.db");
-    if stores.record_store != RecordStoreLocation::Sqlite && embedded.exists() {
-        notes.push(format!(
-            "the users, grants and audit log in {} are not used: the record store is {}",
-            embedded.display(),
-            stores.record_store
+    Ok(notes)
+}
+
+/// Remembers a record store that is a server. Returns a note if the volume has records that `current` lacks.
+fn track_record_store(data: &Path, current: &RecordStoreLocation) -> Option<String> {
+    let file = data.join("record-store");
+    let earlier = std::fs::read_to_string(&file).ok();
+    if *current == RecordStoreLocation::Sqlite {
+        return Some(format!(
+            "the users, grants, hooks and audit log in {} are not used: the record store is SQLite. Start again with \
+             --record-store, or delete {} to accept that",
+            printable(&earlier?),
+            file.display()
         ));
     }
-    Ok(notes)
+    // This form has no credentials.
+    let address = current.to_string();
+    if earlier.as_ref() != Some(&address)
+        && let Err(error) = AtomicFile::new(&file).write(address.as_bytes(), SyncScope::Full)
+    {
+        tracing::warn!("cannot write {}: {error}", file.display());
+    }
+    let embedded = data.join("services/records.db");
+    if !embedded.exists() {
+        return None;
+    }
+    Some(format!(
+        "the users, grants and audit log in {} are not used: the record store is {current}",
+        embedded.display()
+    ))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use nexus::config::Environment;
     use nexus::{Settings, VolumeBuilder};
 

@@ -24,6 +24,7 @@ pub fn cases(_: &Lab) -> Vec<Case> {
         Case::new("distro server fails if it cannot start the audit log", server_without_log),
         Case::new("distro cloud names all that is missing and creates nothing", cloud_unset),
         Case::new("distro cloud uses its servers, and names all that do not work", cloud),
+        Case::new("a start on another kind of record store says so", changed_record_store),
         Case::new("distro settings are printed with their sources by config", config),
     ]
     .into_iter()
@@ -156,6 +157,27 @@ fn cloud_unset(lab: &Lab) -> Check {
     shell.has_created_nothing()?;
     shell.mount("--record-store sqlite --cache-store none --object-store local")?;
     shell.unmount_with(ALL)
+}
+
+fn changed_record_store(lab: &Lab) -> Check {
+    let shell = Shell::new(lab, "")?;
+    let postgres = Postgres::start()?;
+    let flag = format!("--record-store {}", postgres.url());
+    let start = |flags: &str| -> Check<String> {
+        let printed = shell.mount(flags)?;
+        shell.ok("user ls --mount ./mnt")?;
+        shell.ok("umount ./mnt")?;
+        Ok(printed)
+    };
+    ensure!(!start(&flag)?.contains("not used"), "a new volume has a note");
+    for _ in 0..2 {
+        let printed = start("")?;
+        ensure!(printed.contains("the record store is SQLite") && !printed.contains(Postgres::PASSWORD), "{printed}");
+    }
+    ensure!(start(&flag)?.contains("records.db are not used"), "the records in SQLite are not mentioned");
+    fs::remove_file(shell.path("data/record-store"))?;
+    ensure!(!start("")?.contains("not used"), "following the note's advice does not end it");
+    Ok(())
 }
 
 fn cloud(lab: &Lab) -> Check {

@@ -51,7 +51,8 @@ use crate::volume::engine::Engine;
 use crate::volume::service_stores::ServiceStores;
 
 /// The configuration files of the data directory that each backup includes.
-const FILES: [&str; 6] = ["FORMAT", "stores", "attachments.json", "restored", "backup.kept", LOADED_SERVICES];
+const FILES: [&str; 7] =
+    ["FORMAT", "stores", "attachments.json", "restored", "backup.kept", "record-store", LOADED_SERVICES];
 /// The list of loaded services, the only one of those files that is in a subdirectory.
 pub(crate) const LOADED_SERVICES: &str = "services/loaded";
 /// The maximum number of states that one backup tries. A state is discarded if it refers to content that was deleted
