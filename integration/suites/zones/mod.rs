@@ -132,6 +132,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a zone that fails to open can be discarded", lifecycle::discarded),
         Case::new("a zone is recovered after losing its quorum for good", recover::without_quorum),
         Case::new("reports name paths, and listings are current", reports::paths),
+        Case::new("share logs no deletions", reports::share_in_audit_log),
         Case::new("reports show a lost quorum", reports::quorum_lost),
         Case::new("fsck checks zones", fsck::checks_zones),
     ];

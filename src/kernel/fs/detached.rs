@@ -2,12 +2,13 @@
 
 use super::ops::directory::entries;
 use super::{NexusFs, flush_if_behind};
-use crate::command::{Command, SmallBytes};
+use crate::command::{Command, Outcome, SmallBytes};
 use crate::error::{Error, Result};
 use crate::ids::{FileId, Ino, ZoneIndex};
 use crate::machine::DETACHED_PREFIX;
 use crate::model::{FileKind, Protection};
 use crate::ports::zone::Zone;
+use crate::query::history;
 use crate::query::scan::detached;
 
 /// The number of entries read at once.
@@ -85,11 +86,9 @@ impl NexusFs {
                         below = Some((dentry.ino, name));
                         break;
                     }
-                    _ => self.drop_name(
-                        index,
-                        zone,
-                        &Command::Unlink { parent: dir, name, keep: true, now: zone.now() },
-                    )?,
+                    _ => {
+                        self.drop_name(index, zone, Command::Unlink { parent: dir, name, keep: true, now: zone.now() })?
+                    }
                 }
                 removed += 1;
             }
@@ -100,7 +99,7 @@ impl NexusFs {
                     let name = path.pop().map(|(_, name)| name).unwrap_or_default();
                     let Some((parent, _)) = path.last() else { break };
                     let command = Command::RemoveDir { parent: *parent, name, keep: true, now: zone.now() };
-                    self.drop_name(index, zone, &command)?;
+                    self.drop_name(index, zone, command)?;
                     removed += 1;
                 }
             }
@@ -108,8 +107,8 @@ impl NexusFs {
         Ok(removed)
     }
 
-    fn drop_name(&self, index: ZoneIndex, zone: &dyn Zone, command: &Command) -> Result<()> {
-        match zone.propose(command) {
+    fn drop_name(&self, index: ZoneIndex, zone: &dyn Zone, command: Command) -> Result<()> {
+        match propose_unrecorded(zone, command) {
             Ok(outcome) => {
                 self.after_removal(index, zone, &outcome);
                 self.sinks.removed(index, &outcome);
@@ -127,12 +126,21 @@ impl NexusFs {
     }
 }
 
+/// Proposes a command that the journal leaves out, since the files still exist in the new zone.
+fn propose_unrecorded(zone: &dyn Zone, command: Command) -> Result<Outcome> {
+    // A zone without a journal may have members that do not know the wrapper.
+    if !history::read(zone, history::head)?.is_some_and(|head| head.has_journal) {
+        return zone.propose(&command);
+    }
+    zone.propose(&Command::Authored { command: Box::new(command), author: None })
+}
+
 /// Clears the protection of an inode that is about to be removed. Its copy in the new zone keeps it.
 fn unprotect(zone: &dyn Zone, ino: Ino) -> Result<()> {
     if !zone.inode(ino)?.is_some_and(|inode| inode.protection().is_set()) {
         return Ok(());
     }
-    match zone.propose(&Command::SetProtection { ino, protection: Protection::default(), now: zone.now() }) {
+    match propose_unrecorded(zone, Command::SetProtection { ino, protection: Protection::default(), now: zone.now() }) {
         // Stale: another member has removed it already.
         Ok(_) | Err(Error::Stale) => Ok(()),
         Err(error) => Err(error),

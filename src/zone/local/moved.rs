@@ -46,6 +46,10 @@ impl Moved {
     pub fn check(&self, command: &Command, seen: u64) -> Result<()> {
         let count = self.count();
         let has_waited = seen != count;
+        let command = match command {
+            Command::Authored { command, author: None } => command,
+            command => command,
+        };
         let passes = match command {
             // After a move, these commands clean up the old copy.
             Command::Unlink { .. } | Command::RemoveDir { .. } | Command::UnmountZone { .. } => !has_waited,

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use crate::zones::write_behind::entries;
-use crate::zones::{Nodes, TIMEOUT};
+use crate::zones::{Node, Nodes, TIMEOUT};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::status::{Zone, parse};
@@ -72,4 +72,22 @@ pub fn quorum_lost(lab: &Lab) -> Check {
     nodes.at_mut(1)?.mount.start()?;
     wait_until("the zone is healthy again", TIMEOUT, || Ok(status(&nodes, &["status"])?.code == 0))?;
     nodes.finish()
+}
+
+/// `share` removes the old copy of a directory, in the volume or in a zone, which is no deletion of its files.
+pub fn share_in_audit_log(lab: &Lab) -> Check {
+    let node = Node::new(lab, "alice")?;
+    node.ok("service load event-log")?;
+    fs::create_dir_all(node.path("inner/dir"))?;
+    fs::write(node.path("inner/dir/file"), "content")?;
+    node.ok("share zone")?;
+    wait_until("the zone's changes are logged", TIMEOUT, || {
+        fs::write(node.path("deleted"), "content")?;
+        Ok(node.ok("log")?.contains("zone/deleted"))
+    })?;
+    node.ok("share zone/inner")?;
+    fs::remove_file(node.path("deleted"))?;
+    let log = node.ok("log --op unlink,rmdir")?;
+    ensure!(log.lines().count() == 1 && log.contains("zone/deleted"), "{log}");
+    node.ok("fsck .").map(drop)
 }

@@ -80,7 +80,7 @@ pub(super) fn record(txn: &mut Txn<'_>, command: &Command) -> Result<()> {
         return Ok(());
     }
     let Some(entry) = describe::command(txn.before(), txn.hash_seed()?, command)? else { return Ok(()) };
-    // Such as the clean-up of a directory that has become a zone.
+    // Such as a write to a file that has no name left.
     if author.is_none() && entry.path.is_empty() {
         return Ok(());
     }
