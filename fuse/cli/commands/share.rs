@@ -17,6 +17,8 @@ use nexus_kernel::Timestamp;
 use nexus_kernel::util::text::printable;
 use nexus_mount::daemon::logger::rfc3339;
 use nexus_mount::mounting::MountOptions;
+use nexus_mount::mounting::table::Entry;
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde_json::json;
 
 use super::zone::store::{NewStoreFlags, show};
@@ -202,7 +204,7 @@ fn prepare(volume: &find::Volume, path: &Path, progress: &Progress) -> CodedResu
         combinations::check(Operation::Share, Situation::BucketBelow).context(format!("{what} is mounted at {at}"))?;
     }
     let paths = in_every_mount(volume, path)?;
-    let users = processes_using(&paths);
+    let users = processes_using(&paths, &mounts);
     if let Some(user) = users.first() {
         return Err(error!(
             Busy,
@@ -255,7 +257,7 @@ fn in_every_mount(volume: &find::Volume, path: &Path) -> CodedResult<Vec<PathBuf
 }
 
 /// The processes, visible to this user, that have an open file or their working directory at or below one of `paths`.
-fn processes_using(paths: &[PathBuf]) -> Vec<String> {
+fn processes_using(paths: &[PathBuf], mounts: &[Entry]) -> Vec<String> {
     let own = std::process::id().to_string();
     let mut found = Vec::new();
     for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -264,14 +266,28 @@ fn processes_using(paths: &[PathBuf]) -> Vec<String> {
             continue;
         }
         let links = std::fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
-        let links = links.map(|entry| entry.path()).chain([process.path().join("cwd")]);
-        if links
-            .filter_map(|link| std::fs::read_link(link).ok())
-            .any(|target| paths.iter().any(|path| target.starts_with(path)))
-        {
+        let mut links = links.map(|entry| entry.path()).chain([process.path().join("cwd")]);
+        if links.any(|link| leads_below(&link, paths, mounts)) {
             let name = std::fs::read_to_string(process.path().join("comm")).unwrap_or_default();
             found.push(format!("{} (process {pid})", name.trim()));
         }
     }
     found
+}
+
+/// Whether a link in /proc leads to a file at or below one of `paths`. In another mount namespace, the same path can be
+/// on another file system.
+fn leads_below(link: &Path, paths: &[PathBuf], mounts: &[Entry]) -> bool {
+    let Ok(target) = std::fs::read_link(link) else { return false };
+    if !paths.iter().any(|path| target.starts_with(path)) {
+        return false;
+    }
+    // With these flags, Linux does not ask that file system's daemon, which may not respond.
+    match statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()) {
+        Ok(file) => {
+            let device = (file.stx_dev_major, file.stx_dev_minor);
+            mounts.iter().any(|mount| mount.is_ours() && mount.device == device)
+        }
+        Err(error) => error != rustix::io::Errno::NOENT,
+    }
 }

@@ -133,6 +133,10 @@ pub fn cases() -> Vec<Case> {
         Case::new("a zone is recovered after losing its quorum for good", recover::without_quorum),
         Case::new("reports name paths, and listings are current", reports::paths),
         Case::new("share logs no deletions", reports::share_in_audit_log),
+        Case::new(
+            "share tells its directory from the same path in another namespace",
+            reports::users_in_other_namespaces,
+        ),
         Case::new("reports show a lost quorum", reports::quorum_lost),
         Case::new("fsck checks zones", fsck::checks_zones),
     ];

@@ -8,7 +8,7 @@ use crate::zones::{Node, Nodes, TIMEOUT};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::status::{Zone, parse};
-use nexus_harness::tool::wait_until;
+use nexus_harness::tool::{Tool, wait_until};
 use serde_json::Value;
 
 /// Zone commands take paths and print JSON, listings are current, and `watch` prints escaped paths.
@@ -90,4 +90,18 @@ pub fn share_in_audit_log(lab: &Lab) -> Check {
     let log = node.ok("log --op unlink,rmdir")?;
     ensure!(log.lines().count() == 1 && log.contains("zone/deleted"), "{log}");
     node.ok("fsck .").map(drop)
+}
+
+/// A shell in another mount namespace uses the directory only if its path leads to the same file system.
+pub fn users_in_other_namespaces(lab: &Lab) -> Check {
+    let node = Node::new(lab, "alice")?;
+    fs::create_dir(&node.zone)?;
+    let share_after = |prepare: &str| {
+        let script = format!(r#"{prepare} && cd "$1" && nsenter --mount --target "$2" "$0" share "$1"; exit $?"#);
+        let shell = Tool::new("unshare").args(["--mount", "sh", "-c", &script]);
+        shell.arg(fs::canonicalize(&lab.binary)?).arg(&node.zone).arg(std::process::id().to_string()).run()
+    };
+    let refused = share_after("true")?;
+    ensure!(refused.code == 1 && refused.err.contains("is in use by sh"), "{refused:?}");
+    share_after(r#"mount -t tmpfs other "$1/.." && mkdir "$1""#)?.check()
 }
