@@ -286,12 +286,8 @@ impl Zones {
             ZoneRequest::Destroy { name, here, user } => self.destroy(&name, here, user),
             ZoneRequest::Recover { name, keep, yes, user } => self.recover(&name, &keep, yes, user),
             ZoneRequest::Audit => Ok(Reply::Text { text: audit::read(self.volume.path())? }),
-            ZoneRequest::Leave { name } => self.leave(&name, LastCopies::Keep),
-            ZoneRequest::ForceLeave { name, user } => {
-                let id = self.named(&name)?.id();
-                audit::record(self.volume.path(), &format!("user {user}: zone {name} ({id}) is left by force"))?;
-                self.leave(&name, LastCopies::Delete)
-            }
+            ZoneRequest::Leave { name } => self.leave(&name, None),
+            ZoneRequest::ForceLeave { name, user } => self.leave(&name, Some(user)),
             ZoneRequest::Lost { name, skip } => lost_files(self, &*self.named(&name)?, skip),
             ZoneRequest::Repair { name, yes, user } => {
                 Repair { zones: self, joined: &*self.writable_zone(&name)?, is_confirmed: yes, user }.run()
@@ -322,7 +318,8 @@ impl Zones {
         Ok(joined)
     }
 
-    fn leave(&self, name: &str, last_copies: LastCopies) -> CodedResult<Reply> {
+    /// Leaves a zone. `forced_by` is the user who accepts that last copies are deleted.
+    fn leave(&self, name: &str, forced_by: Option<u32>) -> CodedResult<Reply> {
         let joined = self.named(name)?;
         let report = joined.report()?;
         if report.members.len() < 2 && report.group.role != Role::Stopped {
@@ -334,6 +331,11 @@ impl Zones {
         }
         self.volume.zone_manager().check_no_branches(&joined)?;
         self.take_down(joined.index())?;
+        if let Some(user) = forced_by {
+            let what = format!("user {user}: zone {name} ({}) is left by force", joined.id());
+            audit::record(self.volume.path(), &what).inspect_err(|_| self.refresh())?;
+        }
+        let last_copies = if forced_by.is_some() { LastCopies::Delete } else { LastCopies::Keep };
         let left = self.volume.zone_manager().membership().leave_with(&joined, last_copies);
         self.refresh();
         left?;
@@ -435,8 +437,8 @@ impl Zones {
                 "deleted on all members".to_owned()
             } else {
                 format!(
-                    "deleted, except on these unreachable members: {}. Run `nexus-fuse zone destroy {name} --here \
-                     --yes` on each of them",
+                    "deleted, except on unreachable members and those with offline changes: {}. Run `nexus-fuse zone \
+                     destroy {name} --here --yes` on each of them",
                     left.join(", ")
                 )
             },

@@ -137,6 +137,7 @@ pub fn cases() -> Vec<Case> {
             "share tells its directory from the same path in another namespace",
             reports::users_in_other_namespaces,
         ),
+        Case::new("leave and destroy report work that is not merged", reports::unmerged_work).long(),
         Case::new("reports show a lost quorum", reports::quorum_lost),
         Case::new("fsck checks zones", fsck::checks_zones),
     ];

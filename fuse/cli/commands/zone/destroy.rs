@@ -58,7 +58,8 @@ pub fn run(args: &DestroyArgs) -> CommandResult {
             };
             return Err(error!(
                 InvalidInput,
-                "this would permanently delete all files of zone {zone} on {scope}. To confirm, {confirm}"
+                "this would permanently delete all files of zone {zone} on {scope}, also those in its snapshots and \
+                 branches. To confirm, {confirm}"
             ));
         }
         let user = rustix::process::getuid().as_raw();

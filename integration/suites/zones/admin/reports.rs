@@ -105,3 +105,18 @@ pub fn users_in_other_namespaces(lab: &Lab) -> Check {
     ensure!(refused.code == 1 && refused.err.contains("is in use by sh"), "{refused:?}");
     share_after(r#"mount -t tmpfs other "$1/.." && mkdir "$1""#)?.check()
 }
+
+/// What `zone leave` and `zone destroy` report while a member has work of its own.
+pub fn unmerged_work(lab: &Lab) -> Check {
+    let nodes = Nodes::of(vec![Node::new(lab, "alice")?, Node::new(lab, "bob")?], &["--mode", "eventual"])?;
+    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    bob.ok("zone offline zone")?;
+    fs::write(bob.path("offline"), "work")?;
+    bob.refuses("zone leave zone --force", "offline")?;
+    ensure!(!bob.ok("zone audit")?.contains("left by force"), "a refused command is recorded as done");
+    alice.refuses("zone destroy zone", "branches")?;
+    let output = alice.ok("zone destroy zone --yes")?;
+    ensure!(output.contains("offline changes"), "{output}");
+    ensure!(fs::read(bob.path("offline"))? == b"work", "the offline work is gone");
+    Ok(())
+}
