@@ -192,6 +192,8 @@ impl Reclaimer {
         } else {
             match self.store.sealer.seal(id) {
                 Ok(len) => (len, Outcome::Sealed(len, self.store.stores.is_remote(id))),
+                // An fsync has uploaded it since it was listed. `finish_seals` records that.
+                Err(Error::NotFound) if !self.store.segments.contains(id) => return Ok(Outcome::Skipped),
                 Err(error) => return Ok(Outcome::Failed(error)),
             }
         };

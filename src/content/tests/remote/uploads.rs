@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,6 +26,7 @@ struct RemoteStore {
     blobs: MemoryStore,
     uploads: Mutex<Uploads>,
     begun: Condvar,
+    before_put: OnceLock<Box<dyn Fn(BlobId) + Send + Sync>>,
 }
 
 #[derive(Default)]
@@ -43,6 +44,9 @@ struct Uploads {
 
 impl ObjectStore for RemoteStore {
     fn put<'a>(&'a self, id: BlobId, source: &'a mut dyn BlobSource) -> BoxFuture<'a, Result<()>> {
+        if let Some(before_put) = self.before_put.get() {
+            before_put(id);
+        }
         let mut uploads = self.uploads.lock();
         uploads.tries += 1;
         if uploads.unreachable {
@@ -115,6 +119,28 @@ fn segments_are_uploaded_in_parallel() {
         assert_eq!(rig.read(ino).unwrap(), data);
     }
     rig.assert_consistent("sent");
+}
+
+#[test]
+fn a_pass_skips_a_segment_that_fsync_has_uploaded_meanwhile() {
+    let remote = Arc::new(RemoteStore::default());
+    remote.uploads.lock().max = 2;
+    let (rig, _) = volume(&remote);
+    // The last segment must wait for its turn.
+    while rig.store.segments.settled().len() <= crate::upload::concurrency::MAX_CONCURRENCY {
+        rig.write(rig.create().unwrap(), 0, &[7; 30_000]).unwrap();
+    }
+    let (last, _) = rig.store.segments.settled().pop().unwrap();
+    let store = Arc::downgrade(&rig.store);
+    let upload_last = move |id: BlobId| {
+        if id != last {
+            assert!(matches!(store.upgrade().unwrap().sealer.seal(last), Ok(_) | Err(Error::NotFound)));
+        }
+    };
+    assert!(remote.before_put.set(Box::new(upload_last)).is_ok());
+    rig.reclaimer.run_once().unwrap();
+    assert_eq!(rig.blobs()[&last].state, BlobState::Sealed);
+    rig.assert_consistent("sealed by both");
 }
 
 #[test]
