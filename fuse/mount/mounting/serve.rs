@@ -444,7 +444,11 @@ pub(crate) fn serve_bucket(
     let handler = FuseHandler::succeeding(tree, None, view, HandlerOptions::default(), previous);
     let observed = Observed::new(handler.clone(), view, (target, None), false);
     let mut mounted = match saved {
-        None => serve_attached(source, target, options, observed, &handler.settings())?,
+        None => {
+            let point = reserve_or(IfMissing::Fail, target, false)?;
+            let place = (point, View { root: FileId::ROOT, ..view });
+            start(super::ATTACHED_TYPE, source.to_owned(), options, place, observed, &handler.settings())?
+        }
         Some(saved) => {
             let device = saved.device;
             let session = adopt_session(&handler, observed, saved, pool_size(view, super::ATTACHED_TYPE));
