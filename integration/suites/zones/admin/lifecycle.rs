@@ -191,12 +191,17 @@ pub fn concurrent_mounts(lab: &Lab) -> Check {
 
 /// At shutdown the system unmounts a zone and then the volume, while the daemon may be about to mount the zone again.
 pub fn outer_mount_gone(lab: &Lab) -> Check {
-    let mut nodes = Nodes::customised(lab, 1, |mount| mount)?;
+    let mut nodes = Nodes::customised(lab, 2, |mount| mount)?;
+    let (mut name, mut other_name) = (nodes.at(1)?.path("a"), nodes.at(1)?.path("b"));
+    fs::create_dir(&name)?;
     let mount = &mut nodes.at_mut(0)?.mount;
     // The open file keeps the daemon running.
     let open = fs::File::create(mount.point().join("open"))?;
     rustix::mount::unmount(mount.point(), rustix::mount::UnmountFlags::DETACH)?;
     wait_until("the daemon has tried to mount the zone", TIMEOUT, || {
+        // Renaming a directory makes every member check its mounts.
+        fs::rename(&name, &other_name)?;
+        std::mem::swap(&mut name, &mut other_name);
         let has_tried = mount.log()?.contains("cannot mount zone");
         ensure!(fs::read_dir(mount.point())?.next().is_none(), "the daemon wrote into the bare mount point");
         Ok(has_tried)
