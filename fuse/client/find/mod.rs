@@ -170,6 +170,13 @@ impl Volume {
 
     /// Turns a failed request into a message for the user.
     pub fn explain(&self, error: ControlError) -> CodedError {
+        if let ControlError::Refused(refusal) = &error
+            && is_unknown_request(refusal)
+            && let Some(folder) = self.private_folder()
+        {
+            return error!(UnknownRequest, "your private daemon is too old for this command or one of its flags")
+                .hint(private::upgrade_advice(&folder));
+        }
         match error {
             ControlError::NobodyThere(_) if self.shared_socket().is_some() => {
                 CodedError::from(error).hint("check NEXUS_SOCKET, and that the volume is mounted with --shared-socket")

@@ -57,6 +57,11 @@ impl Answers {
                 answer => drop(answer?),
             }
         }
+        if answers.cannot_hold
+            && let Some(folder) = volume.private_folder()
+        {
+            find::private::warn_if_outdated(&folder);
+        }
         answers.inherited = inherited(site, &answers.agent, policy)?;
         Ok(answers)
     }

@@ -127,6 +127,8 @@ impl<'a> Session<'a> {
                 Ok(Started { agent: run.agent, generation: run.generation, number: Some(run.number) })
             }
             Err(error) if !find::is_unknown_request(&error) => Err(error),
+            // The request of 0.1.0 below has no tracked directory. Here a later daemon has refused one of the flags.
+            Err(error) if self.site.is_tracked() => Err(error),
             Err(_) if self.keeper.is_some() => Err(find::needs_newer_daemon("--detach")),
             Err(_) => {
                 let NewRun { agent, owner, scope, branch, keep_sec, .. } = self.new.clone();

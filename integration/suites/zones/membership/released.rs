@@ -17,6 +17,7 @@ use rustix::io::Errno;
 use crate::zones::{FAILOVER, Node, Nodes, TIMEOUT, expect, write_during};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/compat");
+const PRIVATE_DAEMON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/run/released_daemon.sh");
 /// The command version that `chattr` needs.
 const CHATTR_VERSION: u8 = 11;
 
@@ -85,6 +86,9 @@ pub fn cases() -> Vec<Case> {
     ] {
         cases.push(V0_2_0.case(name, move |lab| mixed_builds(lab, V0_2_0, script, first)));
     }
+    cases.push(V0_2_0.case("its private daemon serves the current commands, and is replaced", |lab| {
+        script("isolated").args(["bash", PRIVATE_DAEMON]).arg(V0_2_0.binary(lab)?).arg(&lab.binary).ok().map(drop)
+    }));
     cases
 }
 
