@@ -8,12 +8,15 @@ Settings, which pip takes as `--config-settings NAME=VALUE`:
     program, module: `nexus-fuse` and `libnexusfs.so`, if they are built already.
     compatibility: The platform tag, such as `manylinux_2_34`. The default, `linux`, is for this machine only.
     notices: A directory of licence texts to ship.
+
+The variable NEXUS_PYTHON_DISTRIBUTION gives the distribution another name. The package is imported as `nexusfs` regardless.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -25,6 +28,7 @@ from typing import NamedTuple
 BACKEND = Path(__file__).resolve().parent
 PACKAGE = BACKEND.parent
 ROOT = PACKAGE.parent
+DEFAULT_DISTRIBUTION = "nexusfs"
 
 
 class UnsupportedOperation(Exception):
@@ -34,6 +38,14 @@ class UnsupportedOperation(Exception):
 class Built(NamedTuple):
     program: Path
     module: Path
+
+
+def distribution_name() -> str:
+    # A workflow passes a variable that is not set as an empty one.
+    name = os.environ.get("NEXUS_PYTHON_DISTRIBUTION") or DEFAULT_DISTRIBUTION
+    if not re.fullmatch(r"[A-Za-z0-9]+([._-]+[A-Za-z0-9]+)*", name):
+        sys.exit(f"nexusfs: NEXUS_PYTHON_DISTRIBUTION is {name!r}: use letters and digits, joined by '-', '_' or '.'")
+    return name
 
 
 def find_cargo() -> str:
@@ -51,12 +63,14 @@ def compile_both(profile: str) -> Built:
     return Built(program=files["nexus-fuse"], module=files["libnexusfs.so"])
 
 
-def stage(built: Built, notices: str | None, directory: Path) -> None:
+def stage(built: Built, distribution: str, notices: str | None, directory: Path) -> None:
     """Lays out a project for maturin, so that nothing is written to the checkout."""
     shutil.copytree(PACKAGE / "nexusfs", directory / "nexusfs", ignore=shutil.ignore_patterns("__pycache__", "*.so"))
-    shutil.copy(PACKAGE / "pyproject.toml", directory)
+    project = (PACKAGE / "pyproject.toml").read_text()
+    project = project.replace(f'name = "{DEFAULT_DISTRIBUTION}"', f'name = "{distribution}"')
+    (directory / "pyproject.toml").write_text(project)
     (directory / "native").symlink_to(PACKAGE / "native")
-    documents = directory / "wheel-data/data/share/doc/nexusfs"
+    documents = directory / "wheel-data/data/share/doc" / distribution
     documents.mkdir(parents=True)
     shutil.copy(ROOT / "LICENSE", documents)
     if notices is not None:
@@ -72,6 +86,7 @@ def build_wheel(
     wheel_directory: str, config_settings: Mapping[str, str] | None = None, metadata_directory: str | None = None
 ) -> str:
     settings = config_settings or {}
+    distribution = distribution_name()
     profile = settings.get("profile", "release")
     if ("program" in settings) != ("module" in settings):
         sys.exit("nexusfs: give both of the settings program and module, or neither")
@@ -81,7 +96,7 @@ def build_wheel(
 
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
-        stage(built, settings.get("notices"), directory)
+        stage(built, distribution, settings.get("notices"), directory)
         command = ["maturin", "build", "--locked", "--out", "wheels", "--target-dir", "target"]
         command += ["--interpreter", sys.executable, "--compatibility", settings.get("compatibility", "linux")]
         if profile == "dev":

@@ -28,7 +28,7 @@ def find_program() -> str:
     for directory in (*beside, None):
         if found := shutil.which(_NAME, path=directory):
             return os.path.abspath(found)
-    raise from_code("not_found", f"{_NAME} is neither installed with nexusfs nor on PATH", "install nexusfs again")
+    raise from_code("not_found", f"{_NAME} is neither installed with this package nor on PATH", "reinstall its wheel")
 
 
 @dataclass(frozen=True)
