@@ -1,4 +1,4 @@
-//! The CSI driver through its socket, the Helm chart, and both on a real kubelet.
+//! The CSI driver through its socket, the Helm chart, and both on a real kubelet. Publishing the chart and the image.
 
 use std::path::Path;
 
@@ -39,6 +39,14 @@ pub fn cases() -> Vec<Case> {
         driver("a copy of the mount does not keep its daemon", "copies").long(),
         Case::new("the chart passes its lints, and renders each option", move |lab| run(lab, script("chart.sh")))
             .requires(|lab| lab.needs_tool("helm/bin/helm")),
+        Case::new("a release is assembled, and pushed to a registry", |lab| {
+            let isolated = Tool::new("unshare").args(["--mount", "--net", "--pid", "--mount-proc", "--kill-child"]);
+            run(lab, isolated.arg("bash").arg(Path::new(HERE).join("release.sh")))
+        })
+        .requires(|lab| {
+            lab.needs_tool("helm/bin/helm")?;
+            needs_feature("skopeo and docker-registry", "command -v skopeo && command -v docker-registry")
+        }),
         Case::new("the chart works on a kubelet", move |lab| {
             run(lab, script("cluster.sh").arg(Path::new(HERE).join("pods.sh")).timeout_s(1800))
         })
