@@ -149,7 +149,9 @@ run_confines_a_command() {
         start client --fuse $flag --entrypoint -- sh -euxc 'cd "$(mktemp -d ~/project.XXXXXX)"
             echo secret >.env
             nexus-fuse run --project . --hide .env -- sh -c "test ! -e .env && ! touch /etc/escaped && echo new >made"
-            test "$(cat made)" = new'
+            test "$(cat made)" = new
+            nexus-fuse undo
+            test ! -e made'
         wait "$running"
     done
 }

@@ -1,4 +1,4 @@
-//! Installs the .deb, the tarball and what `scripts/install` ships, and mounts a volume with each. Runs the image.
+//! Installs the .deb, the tarball and what `scripts/install` ships, and mounts and undoes a run with each. Runs the image.
 //!
 //! Each installation happens in a private mount namespace with overlays on the system directories, so the machine does
 //! not change. `NEXUS_PACKAGE_BINARY` names the program to ship; the default is the one under test.
@@ -42,6 +42,7 @@ const PRELUDE: &str = r#"
         "$program" mount m --data volume
         test "$(cat m/file)" = content
         "$program" umount m
+        TMPDIR=$PWD "$SCRIPTS/../integration/suites/cli/installed.sh" "$program"
     }
 "#;
 
@@ -104,6 +105,9 @@ fn the_deb_and_the_tarball_install_and_mount_and_the_image_runs() {
         tar -xf nexus-fuse-*.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir
         ln -sf /usr/local/sbin/*mount.fuse.nexus /sbin/
         check /usr/local
+        /usr/bin/python3 "$SCRIPTS/packaging/sbom.py" nexus-fuse-*.oci.tar > bill
+        grep pkg:cargo/redb@ bill
+        grep /libc6@ bill
         "#,
     );
     run_image(&sandbox);

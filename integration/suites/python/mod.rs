@@ -11,7 +11,7 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/python/run");
 const NO_PLUGINS: &str = "--disable-plugin-autoload";
 const WORKSPACES: &str = "sandbox/test_workspaces.py";
 /// Leaves out the tests of the long cases.
-const NOT_LONG: &str = "not test_pip_compiles and not (glob_edge_cases and remote)";
+const NOT_LONG: &str = "not from_a_git_url and not (glob_edge_cases and remote)";
 /// Of the last two, one expects a long script to fail, and the other reads a private table.
 const STILL_PROMISED: &str =
     "not glob_edge_cases and not learns_why_a_command_was_ended and not every_rule_is_a_flag_of_run";
@@ -45,7 +45,8 @@ pub fn cases() -> Vec<Case> {
         case("the tests of release 0.2.0", 900, &["released/4ab2dbd9", "files", "sandbox", "-k", STILL_PROMISED])
             .requires(needs_history)
             .long(),
-        case("pip compiles it from a git URL", 7200, &["packaging", "-k", "test_pip_compiles", NO_PLUGINS]).long(),
+        case("cargo and pip compile it from a git URL", 7200, &["packaging", "-k", "from_a_git_url", NO_PLUGINS])
+            .long(),
     ]
 }
 
