@@ -204,11 +204,10 @@ pub fn branch_directory(volume: &Volume, name: &str) -> Option<DirectoryStatus> 
 
 /// Explains such a refusal, if it is one, as that of a flag.
 pub fn explain_unknown(error: CodedError, flag: &str) -> CodedError {
-    match find::is_unknown_request(&error) {
-        true => error!(UnknownRequest, "{flag} needs version 0.2.0, and the daemon runs 0.1.0")
-            .hint("upgrade it. Nothing was changed"),
-        false => error,
+    if !find::is_unknown_request(&error) {
+        return error;
     }
+    error!(UnknownRequest, "the daemon is too old for {flag}").hint("upgrade it. Nothing was changed")
 }
 
 /// A directory as a table cell.

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use nexus::Fs;
-use nexus_client::find;
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::confine::secrets::{HostEnvironment, SecretSource, shell_words};
@@ -163,7 +162,7 @@ fn check_can_mask(inputs: &Inputs, path: &Path) -> CodedResult<()> {
         return Err(error!(InvalidInput, "--plain shows it as it is"));
     }
     if inputs.answers.cannot_hold {
-        return Err(find::needs_newer_daemon("--mask"));
+        return Err(error!(UnknownRequest, "--mask needs a daemon of version 0.3.0 or later").hint("upgrade it"));
     }
     Ok(())
 }

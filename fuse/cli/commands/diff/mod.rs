@@ -30,8 +30,8 @@ use crate::output::{count, warn};
 use crate::progress::Progress;
 use crate::snapshots::zones::InnerZones;
 use crate::snapshots::{
-    CommonArgs, FilterArgs, ask_for_report, branch_directory, first_paths, hints, name, snapshot_directory,
-    warn_of_left_out,
+    CommonArgs, FilterArgs, ask_for_report, branch_directory, explain_unknown, first_paths, hints, name,
+    snapshot_directory, warn_of_left_out,
 };
 
 const EXAMPLES: &str = "\
@@ -184,6 +184,7 @@ pub fn run(args: &DiffArgs) -> CommandResult {
     };
     let mut report = match ask(detail) {
         Err(error) if args.step.is_some() => return Err(explain_no_steps(error)),
+        Err(error) if args.held => return Err(explain_unknown(error, "--held")),
         Err(error) if matches!(subject, Subject::Runs(_)) => return Err(explain_old_daemon(error)),
         Err(error) if is_unknown_request(&error) => {
             warn("the daemon runs version 0.1.0, whose patches only name binary files in comments");

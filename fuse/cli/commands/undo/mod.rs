@@ -22,7 +22,7 @@ use crate::exit::CommandResult;
 use crate::output::{Format, count, print_line, shell_word};
 use crate::progress::Progress;
 use crate::services::MountFlag;
-use crate::snapshots::write_back_mappings;
+use crate::snapshots::{explain_unknown, write_back_mappings};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -124,7 +124,7 @@ fn undo_run(args: &UndoArgs, paths: &[RawPath]) -> CommandResult {
     }
     let call = if args.force { calls::force_undo } else { calls::undo_runs }(runs, since, paths, args.dry_run);
     let undone = Progress::during("undoing", || volume.call(call));
-    let explain = |error| if args.force { explain_no_steps(error) } else { explain_old_daemon(error) };
+    let explain = |error| if args.force { explain_unknown(error, "--force") } else { explain_old_daemon(error) };
     let calls::Undone { runs, info } = undone.map_err(explain)?;
     let lines = match &args.agent {
         Some(agent) => report(agent, &info, args.dry_run),

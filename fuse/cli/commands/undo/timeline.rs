@@ -53,7 +53,7 @@ pub fn run(args: &TimelineArgs) -> CommandResult {
     args.format.print(&lines, &timeline)
 }
 
-/// Explains the refusal of a daemon that knows neither steps nor `--force`.
+/// Explains the refusal of a daemon that knows no steps.
 pub fn explain_no_steps(problem: CodedError) -> CodedError {
     if !is_unknown_request(&problem) {
         return problem;
