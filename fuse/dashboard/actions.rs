@@ -59,7 +59,7 @@ fn undo(client: &Client, query: &Query) -> CodedResult<Markup> {
     let undone = client.undo(&query.name, query.last, false)?;
     Ok(html! {
         "Restored " (count(undone.restored_count, "path")) " from " (count(undone.runs, "run")) ". "
-        @if undone.kept_count > 0 { "Kept " (count(undone.kept_count, "path")) " that others changed too. " }
+        @if undone.kept_count > 0 { "Kept " (count(undone.kept_count, "path")) " that others changed too, or that cannot be restored. " }
         @for note in &undone.notes { "Note: " (text(note)) ". " }
         @for saved in &undone.snapshots { (previous_state(client, saved, "")) }
     })
@@ -84,7 +84,9 @@ fn revert(client: &Client, query: &Query) -> CodedResult<Markup> {
     let mut said = format!("Restored {} from step {step}. ", count(undone.restored_count, "path"));
     if undone.kept_count > 0 {
         let kept: Vec<_> = undone.kept.iter().take(MAX_NAMED).map(|path| text(&path.0)).collect();
-        said += &format!("Later changes are in the way at {}: {}. ", count(undone.kept_count, "path"), kept.join(", "));
+        let has_conflict = undone.summary.iter().any(|line| line.action == "kept");
+        let problem = if has_conflict { "Later changes are in the way at" } else { "Cannot restore" };
+        said += &format!("{problem} {}: {}. ", count(undone.kept_count, "path"), kept.join(", "));
     }
     said.extend(undone.notes.iter().map(|note| format!("Note: {}. ", text(note))));
     if undone.kept_count > 0 {

@@ -13,6 +13,7 @@ mod ledger;
 mod requests;
 mod steps;
 mod tracked;
+mod uncovered;
 mod undo;
 mod versions;
 mod volume_diff;

@@ -36,7 +36,7 @@ use crate::snapshots::{changes, relative};
 /// For how long an undo or merge can itself be undone.
 pub(super) const OWN_KEEP_SEC: i64 = 24 * 3600;
 /// The most paths and notes of each kind in the report of an undo.
-const MAX_REPORTED: usize = 1000;
+pub(super) const MAX_REPORTED: usize = 1000;
 const MAX_NOTES: usize = 50;
 
 /// A run whose changes are in its own record.

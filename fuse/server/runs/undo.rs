@@ -10,7 +10,7 @@ use nexus_services::api::{self, Response, UndoInfo};
 use super::history::UndoOptions;
 use super::requests::{Covered, counted, covered, find, run_before, since_for};
 use super::steps::revert;
-use super::{Context, held};
+use super::{Context, held, uncovered};
 
 pub(super) fn answer(context: &Context<'_>, selector: &RunSelector, options: UndoOptions<'_>) -> CodedResult<RunReply> {
     if let RunSelector::Number(number) = *selector
@@ -87,7 +87,10 @@ pub(super) fn undo_one(
     if !options.dry_run {
         held::renew(context, run);
     }
-    add_held(&mut info, of_held);
+    if !run.tracked {
+        uncovered::report(context, run, options, &mut info);
+    }
+    add_held(&mut info, of_held, options);
     revert::record(context, run, options, own_numbers.get(earlier..).unwrap_or_default(), &mut info);
     Ok(info)
 }
@@ -115,16 +118,22 @@ pub(super) fn of_agent_in_volume(context: &Context<'_>, request: &Request) -> Co
     }
     let mut answer = context.ask(ask.clone())?;
     if let Response::Undone(info) = &mut answer {
-        add_held(info, of_held);
+        // With several, the runs that earlier undos have dealt with would be reported again.
+        if let [run] = &runs[..] {
+            uncovered::report(context, run, options, info);
+        }
+        add_held(info, of_held, options);
         runs.iter().for_each(|run| revert::record(context, run, options, &[], info));
     }
     Ok(Some(Reply::Services { answer }))
 }
 
-fn add_held(info: &mut UndoInfo, of_held: UndoInfo) {
+fn add_held(info: &mut UndoInfo, of_held: UndoInfo, options: UndoOptions<'_>) {
     if of_held.restored_count > 0 && info.restored_count + info.kept_count == 0 {
-        // They would say that there was nothing to undo.
-        info.notes.clear();
+        if !options.paths.is_empty() {
+            // They would say that there was nothing to undo at those.
+            info.notes.clear();
+        }
         info.runs = info.runs.max(1);
     }
     add(info, of_held);

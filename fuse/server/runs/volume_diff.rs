@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use nexus::snapshots::{DiffRequest, PathChange, PathFilter, Selector, SnapshotInfo, SnapshotKind};
-use nexus_control::{PathSelection, RunStatus, denial};
+use nexus_control::{PathSelection, RawPath, RunStatus, denial};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::model::FileKind;
 use nexus_kernel::util::text::printable;
@@ -47,10 +47,14 @@ pub(super) fn diffs(
     }
     // A run that has changed nothing in a zone has lost its snapshot there.
     let own: Vec<_> = all.iter().filter(|snapshot| extent.from.snapshots.contains(&snapshot.name)).collect();
-    if own.is_empty() && !extent.is_step {
-        return Ok(Vec::new());
-    }
     let touched = Touched::read(context, run, extent)?;
+    if own.is_empty() && !extent.is_step {
+        if touched.paths_during(run).is_empty() {
+            return Ok(Vec::new());
+        }
+        let notice = Some(no_snapshot_notice(run));
+        return Ok(vec![RunDiff { changes: Changes::OnHost(Box::default()), top: run.directory.0.clone(), notice }]);
+    }
     if own.is_empty() && !touched.paths.is_empty() {
         return Err(error!(NotFound, "the snapshot of step {} is gone", extent.from.step));
     }
@@ -87,6 +91,14 @@ pub(super) fn diffs(
         }
     }
     Ok(diffs)
+}
+
+pub(super) fn no_snapshot_notice(run: &RunStatus) -> String {
+    format!(
+        "run {0} has changes that cannot be counted, shown or undone: its snapshot has expired, was removed, or never \
+         covered them. `nexus-fuse log --run {0}` lists them",
+        run.number
+    )
 }
 
 /// Two positions in [`Directory::snapshots`]. That after the last stands for the live files.
@@ -181,16 +193,18 @@ struct Times {
     is_mixed: bool,
     /// It is a name of a rename, and stands for all below it.
     is_renamed: bool,
+    /// Its zone was offline at one of the changes.
+    was_offline: bool,
 }
 
 /// The paths that a run has changed, as the sender sees them.
 #[derive(Default)]
-struct Touched {
+pub(super) struct Touched {
     paths: BTreeMap<PathBuf, Times>,
 }
 
 impl Touched {
-    fn read(context: &Context<'_>, run: &RunStatus, extent: Extent<'_>) -> CodedResult<Touched> {
+    pub fn read(context: &Context<'_>, run: &RunStatus, extent: Extent<'_>) -> CodedResult<Touched> {
         let principal = format!("agent:{}", run.agent);
         let mut touched = Touched::default();
         let mut own_events = BTreeSet::new();
@@ -204,6 +218,7 @@ impl Touched {
                 let times = touched.paths.entry(path.0.clone()).or_insert(first);
                 times.last_ns = event.time_ns;
                 times.is_renamed |= event.target.is_some();
+                times.was_offline |= event.was_offline();
             }
             true
         })?;
@@ -218,6 +233,19 @@ impl Touched {
             run.ended_ns.is_none_or(|ended_ns| event.time_ns < ended_ns)
         })?;
         Ok(touched)
+    }
+
+    /// Leaves out what the run's agent has changed only afterwards.
+    pub fn paths_during(&self, run: &RunStatus) -> Vec<RawPath> {
+        self.paths_where(|times| run.ended_ns.is_none_or(|ended_ns| times.first_ns <= ended_ns))
+    }
+
+    pub fn offline_paths(&self) -> Vec<RawPath> {
+        self.paths_where(|times| times.was_offline)
+    }
+
+    fn paths_where(&self, is_chosen: impl Fn(&Times) -> bool) -> Vec<RawPath> {
+        self.paths.iter().filter(|(_, times)| is_chosen(times)).map(|(path, _)| RawPath(path.clone())).collect()
     }
 
     fn add_foreign(&mut self, path: &Path, time_ns: i64) {

@@ -168,6 +168,7 @@ const SINGLE_STEP_CASES: &[&str] = &[
     "tracked an agent that runs no hook is reported",
     "tracked exec filters what an agent asks of its editor",
     "a step without its last snapshot takes no later change",
+    "a run without its snapshot is not reported as empty or undone",
     "steps work in a strong zone",
 ];
 const LONG_STEP_CASES: &[&str] =

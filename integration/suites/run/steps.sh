@@ -274,6 +274,17 @@ a_step_without_its_last_snapshot_takes_no_later_change() {
     grep three lines
 }
 
+a_run_without_its_snapshot_is_not_reported_as_empty_or_undone() {
+    stepped_project
+    in_box 'rm old; echo held >.envrc'
+    nexus-fuse snapshot rm "$(nexus-fuse snapshot ls | awk 'END { print $1 }')"
+    has 'cannot be counted' "$(nexus-fuse stop box 2>&1)"
+    has 'cannot be counted' "$(nexus-fuse diff 2>&1)"
+    for _ in 1 2; do has "is not saved:"$'\n'"  $PWD/old" "$(nexus-fuse undo)"; done
+    lacks undone "$(nexus-fuse runs)"
+    steps_have 'it["undone"]' False
+}
+
 steps_outlast_a_restart_and_a_crash() {
     stepped_project
     step 'sed -i s/1/one/ lines'
@@ -329,6 +340,9 @@ steps_work_in_an_eventual_zone() {
     in_box 'rm file'
     soon nexus-fuse timeline --step 3
     nexus-fuse stop box
+    said=$(nexus-fuse undo --step 2)
+    steps_have 'it["undone"]' 'True False'
+    has "was offline:"$'\n'"  $PWD/old" "$said"
     nexus-fuse umount /mnt/second
 }
 

@@ -176,7 +176,7 @@ class UndoResult:
     restored: tuple[str, ...]
     restored_count: int
     kept: tuple[str, ...]
-    """Paths that stay as they are, because somebody else has changed them too."""
+    """Paths that stay as they are, because somebody else has changed them too, or for a reason in `notes`."""
     kept_count: int
     notes: tuple[str, ...]
 

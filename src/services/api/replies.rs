@@ -178,7 +178,8 @@ pub struct UndoInfo {
 /// What an undo did to one path, or to many below a directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct UndoLine {
-    /// `brought_back`, `removed`, `moved_back`, `reverted`, `merged`, `kept`, `not_saved`, or `changed` for several of the first five.
+    /// `brought_back`, `removed`, `moved_back`, `reverted`, `merged`, `kept`, `not_saved`, `offline`, or `changed`
+    /// for several of the first five.
     pub action: String,
     /// The path.
     pub path: RawPath,
@@ -194,6 +195,9 @@ impl UndoLine {
     /// The action for a path that stays because its old version is gone.
     #[doc(hidden)]
     pub const NOT_SAVED: &str = "not_saved";
+    /// The action for a path that stays because it was changed while its zone was offline.
+    #[doc(hidden)]
+    pub const OFFLINE: &str = "offline";
 }
 
 /// An event of the audit log.

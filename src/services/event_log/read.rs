@@ -40,6 +40,14 @@ pub struct Selection<'a> {
     pub is_visible: Option<&'a IsVisible<'a>>,
 }
 
+impl Event {
+    /// Whether it is a change that a view has made in a zone that was offline.
+    #[doc(hidden)]
+    pub fn was_offline(&self) -> bool {
+        self.detail == super::OFFLINE
+    }
+}
+
 impl AuditLog {
     /// Returns the next selected events, and waits up to `wait` if there are none.
     pub fn read(

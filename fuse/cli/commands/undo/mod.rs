@@ -245,22 +245,31 @@ fn report_of(runs: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
         0 => format!("nothing to restore from {runs}"),
         paths => format!("{restored} {} from {runs}:", count(paths, "path")),
     }];
-    let (kept, changed): (Vec<_>, Vec<_>) = undone.summary.iter().partition(|line| line.action == "kept");
-    let (unsaved, changed): (Vec<_>, Vec<_>) = changed.into_iter().partition(|line| line.action == UndoLine::NOT_SAVED);
-    let unsaved_count: u64 = unsaved.iter().map(|line| line.below + u64::from(line.is_whole)).sum();
+    let (kept, mut changed): (Vec<_>, Vec<_>) = undone.summary.iter().partition(|line| line.action == "kept");
+    let mut unreachable = Vec::new();
+    let mut unreachable_count = 0;
+    for (action, reason) in [
+        (UndoLine::NOT_SAVED, "whose old version is not saved"),
+        (UndoLine::OFFLINE, "that changed while the zone was offline"),
+    ] {
+        let found: Vec<_> = changed.extract_if(.., |line| line.action == action).collect();
+        let paths: u64 = found.iter().map(|line| line.below + u64::from(line.is_whole)).sum();
+        if paths > 0 {
+            unreachable.push(format!("cannot restore {} {reason}:", count(paths, "path")));
+            unreachable.extend(found.into_iter().map(|line| format!("  {}", describe(line))));
+        }
+        unreachable_count += paths;
+    }
     if undone.summary.is_empty() {
         // A daemon of release 0.1.0 sends no summary.
         lines.extend(list(&undone.restored, undone.restored_count));
     }
     lines.extend(changed.into_iter().map(describe_action));
-    if unsaved_count > 0 {
-        lines.push(format!("cannot restore {} whose old version is not saved:", count(unsaved_count, "path")));
-        lines.extend(unsaved.into_iter().map(|line| format!("  {}", describe(line))));
-    }
-    if undone.kept_count > unsaved_count {
+    lines.extend(unreachable);
+    if undone.kept_count > unreachable_count {
         lines.push(format!(
             "{left} alone {} that others changed too:",
-            count(undone.kept_count - unsaved_count, "path")
+            count(undone.kept_count - unreachable_count, "path")
         ));
         if kept.is_empty() {
             lines.extend(list(&undone.kept, undone.kept_count));
