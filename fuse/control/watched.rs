@@ -8,7 +8,7 @@ use std::time::Duration;
 use nexus_errors::{CodedError, CodedResult, Context};
 use nexus_kernel::util::progress::Operation;
 
-use super::{Parts, Reply, Request, ZoneRequest};
+use super::{Parts, Reply, Request, RunRequest, ZoneRequest};
 
 /// How often the client gets the progress, and is checked for.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -30,6 +30,7 @@ fn may_take_long(request: &Request) -> bool {
     match request {
         Request::Snapshots { .. } => true,
         Request::Services { .. } => request.name().starts_with("services undo"),
+        Request::Runs { ask } => matches!(ask, RunRequest::Timeline { .. }),
         Request::Zone { ask } => {
             matches!(ask, ZoneRequest::Join { .. } | ZoneRequest::JoinByPath { .. } | ZoneRequest::Witness { .. })
         }

@@ -13,7 +13,7 @@ use nexus_errors::{CodedResult, error};
 use nexus_kernel::model::FileKind;
 use nexus_kernel::util::text::printable;
 use nexus_services::Caller;
-use nexus_services::api::{self, Action, Event, LogFilter, Response};
+use nexus_services::api::{Action, Event, LogFilter};
 
 use super::diffs::{Changes, RunDiff};
 use super::history::runnable_notice;
@@ -288,13 +288,12 @@ fn each_change(
     };
     let last = extent.to.map_or(u64::MAX, |to| to.last_event);
     let mut after = extent.from.after_event;
-    while let Response::Events(page) =
-        context.ask(api::Request::ReadLog { filter: filter.clone(), after: Some(after), wait_ms: 0 })?
-    {
-        if !page.events.into_iter().all(|event| event.seq <= last && visit(event)) || !page.more {
-            break;
+    let services = context.served.volume.service_manager();
+    loop {
+        let page = services.read_log_until(context.caller, &filter, after, last, context.mounts)?;
+        if !page.events.into_iter().all(&mut *visit) || !page.more {
+            return Ok(());
         }
         after = page.next;
     }
-    Ok(())
 }

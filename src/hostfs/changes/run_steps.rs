@@ -4,6 +4,7 @@
 //! *expanded* into a step for each of its paths. After `mv src old; cp -r old src` and an edit, the steps of `src/a` are then:
 //! remove the copy, and add what `old/a` had when it arrived. Together they just revert the edit.
 
+use std::cell::OnceCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 
@@ -38,25 +39,43 @@ pub struct RunVersions<'a> {
     record: &'a Record,
     /// For each blob that the run has found, the first path that it had.
     origins: HashMap<Blob, &'a [u8]>,
-    /// For each of those, the intervals that have left it, by path and position.
-    holders: HashMap<Blob, Vec<(&'a [u8], usize)>>,
+    /// See [`RunVersions::holders_of`]. Few comparisons need it, and a timeline makes one for each step.
+    holders: OnceCell<HashMap<Blob, Vec<Holder<'a>>>>,
+}
+
+/// An interval, by its path and position.
+struct Holder<'a> {
+    path: &'a [u8],
+    at: usize,
+}
+
+fn own_blob(version: Option<&Version>) -> Option<Blob> {
+    Some(version?.stored().filter(|stored| !stored.is_below_branch)?.blob)
 }
 
 impl<'a> RunVersions<'a> {
     pub fn new(tree: &'a Tree, store: &'a Store, record: &'a Record) -> RunVersions<'a> {
-        let intervals = || {
-            record.paths.iter().flat_map(|(path, all)| all.iter().enumerate().map(move |(at, one)| (&**path, at, one)))
-        };
-        let blob =
-            |version: &Option<Version>| Some(version.as_ref()?.stored().filter(|stored| !stored.is_below_branch)?.blob);
-        let origins: HashMap<_, _> = intervals().filter_map(|(path, _, one)| Some((blob(&one.found)?, path))).collect();
-        let mut holders = HashMap::<_, Vec<_>>::new();
-        for (path, at, one) in intervals() {
-            if let Some(blob) = blob(&one.left).filter(|blob| origins.contains_key(blob)) {
-                holders.entry(blob).or_default().push((path, at));
-            }
+        let mut origins = HashMap::with_capacity(record.paths.values().map(|all| all.len().saturating_sub(1)).sum());
+        for (path, all) in &record.paths {
+            origins.extend(all.iter().filter_map(|one| Some((own_blob(one.found.as_ref())?, &**path))));
         }
-        RunVersions { tree, store, record, origins, holders }
+        RunVersions { tree, store, record, origins, holders: OnceCell::new() }
+    }
+
+    /// Returns the intervals that have left a blob which the run has found.
+    fn holders_of(&self, blob: Blob) -> &[Holder<'a>] {
+        let holders = self.holders.get_or_init(|| {
+            let mut holders = HashMap::<_, Vec<_>>::new();
+            for (path, all) in &self.record.paths {
+                for (at, one) in all.iter().enumerate() {
+                    if let Some(blob) = own_blob(one.left.as_ref()).filter(|blob| self.origins.contains_key(blob)) {
+                        holders.entry(blob).or_default().push(Holder { path, at });
+                    }
+                }
+            }
+            holders
+        });
+        holders.get(&blob).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the steps that take back a part of the run. `move_back` is also asked about the moves after it.
@@ -187,11 +206,9 @@ impl<'a> RunVersions<'a> {
     /// Whether others have written to a file since the run moved it.
     fn is_edited(&self, blob: Blob, live: &File) -> bool {
         let mut left = self
-            .holders
-            .get(&blob)
-            .into_iter()
-            .flatten()
-            .filter_map(|(path, at)| self.record.paths.get(*path)?.get(*at)?.left.as_ref());
+            .holders_of(blob)
+            .iter()
+            .filter_map(|Holder { path, at }| self.record.paths.get(*path)?.get(*at)?.left.as_ref());
         !left.any(|left| left.mtime == live.version.mtime)
     }
 
@@ -200,7 +217,7 @@ impl<'a> RunVersions<'a> {
         // Each turn leads to a later blob.
         loop {
             let mut later = None;
-            for (path, at) in self.holders.get(&blob).into_iter().flatten() {
+            for Holder { path, at } in self.holders_of(blob) {
                 let Some(next) = self.record.paths.get(*path).and_then(|all| all.get(at + 1)) else {
                     match File::now(self.tree, path)? {
                         Some(now) if now.size().is_some() => return Ok(Some(now)),

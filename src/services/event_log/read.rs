@@ -34,6 +34,8 @@ pub struct Selection<'a> {
     pub principals: Vec<String>,
     pub ops: &'a [String],
     pub since_sec: Option<i64>,
+    /// The log counts as ending with this event.
+    pub last_event: u64,
     /// A path from the volume's root.
     pub below: Option<PathBuf>,
     /// For a reader with a view.
@@ -93,6 +95,7 @@ impl AuditLog {
         if after.is_some_and(|after| after > last) {
             return Err(refused!(InvalidState, "the cursor is beyond the end of the log, which is at {last}"));
         }
+        let last = std::cmp::min(last, selection.last_event);
         let mut query = Stored::after(after.unwrap_or(0));
         query.and_where(column("seq").lte(last));
         // Whatever else is selected, a gap may hide some of it.

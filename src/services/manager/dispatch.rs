@@ -261,9 +261,9 @@ impl Services {
                 agents.undo(&options, &authorize, mounts).map(Response::Undone)
             }
 
-            Request::ReadLog { filter, after, wait_ms } => {
-                self.read_log(caller, filter, *after, Duration::from_millis(*wait_ms), mounts).map(Response::Events)
-            }
+            Request::ReadLog { filter, after, wait_ms } => self
+                .read_log(caller, filter, *after, u64::MAX, Duration::from_millis(*wait_ms), mounts)
+                .map(Response::Events),
             Request::Hooks { ask } => hooks::answer(self, caller, ask, mounts).map(Box::new).map(Response::Hooks),
             Request::Jobs { ask } => jobs::answer(self, caller, ask, mounts).map(Box::new).map(Response::Jobs),
             Request::Triggers { ask } => {
@@ -292,11 +292,26 @@ impl Services {
         Ok(Tuple { object, relation: text.relation.clone(), user: parse_grantee(&text.user)?, condition })
     }
 
+    /// Returns a page as [`Request::ReadLog`] does, which any caller may send, but reads nothing beyond `last_event`.
+    #[doc(hidden)]
+    pub fn read_log_until(
+        &self,
+        caller: &Caller,
+        filter: &LogFilter,
+        after: u64,
+        last_event: u64,
+        mounts: &MountMap,
+    ) -> Result<EventPage> {
+        self.load_for(caller, AuditLog::NAME)?;
+        self.read_log(caller, filter, Some(after), last_event, Duration::ZERO, mounts)
+    }
+
     pub(super) fn read_log(
         &self,
         caller: &Caller,
         filter: &LogFilter,
         after: Option<u64>,
+        last_event: u64,
         wait: Duration,
         mounts: &MountMap,
     ) -> Result<EventPage> {
@@ -322,6 +337,7 @@ impl Services {
             principals: principals.iter().map(Principal::to_string).collect(),
             ops: &filter.ops,
             since_sec: filter.since_sec,
+            last_event,
             below: filter.path.as_ref().map(|path| mounts.to_volume(&path.0)).transpose()?,
             is_visible: view.is_some().then_some(&shows),
         };

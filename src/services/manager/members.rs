@@ -26,7 +26,7 @@ pub(super) fn answer(services: &Services, caller: &Caller, query: &MemberQuery, 
             services.load_for(caller, AuditLog::NAME)?;
             let mut found = members::of(&mut services.db.read()?, &events)?;
             if !found.is_empty() && !caller.is_admin() {
-                let page = services.read_log(caller, &filter, after, Duration::ZERO, mounts)?;
+                let page = services.read_log(caller, &filter, after, u64::MAX, Duration::ZERO, mounts)?;
                 let visible: BTreeSet<u64> = page.events.iter().map(|event| event.seq).collect();
                 found.retain(|seq, _| visible.contains(seq));
             }

@@ -1,12 +1,14 @@
 //! Shows a run's steps: as a list, and each with its files and its diff.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use nexus_control::{
     ChangeCounts, Parts, PathSelection, RawPath, RunPart, RunSelector, RunState, RunStatus, StepCause, StepFile,
     StepStatus, Timeline,
 };
 use nexus_errors::{CodedResult, error};
+use nexus_kernel::util::progress::{self, Operation, Progress};
 
 use super::log::{Entry, Extent, StepLog};
 use crate::runs::diffs::{Format, RunDiff};
@@ -40,14 +42,20 @@ pub fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) ->
     timeline.notes.extend(repeats_note(context, &run));
     let history = context.history(&run);
     let reader = history.reader()?;
+    // It takes the reports of each comparison, which would replace the total.
+    let comparison = Arc::<Operation>::default();
+    let mut found_files = 0;
     for step in only.map_or(1..=last, |step| step..=step) {
+        progress::check()?;
+        progress::report(Progress::Comparing(found_files));
         let extent = log.extent(RunPart::Step(step))?;
         let mut status = describe(context, &run, &log, step);
         if status.changes.is_none() || only.is_some() {
-            let diffs = reader(extent, &PathSelection::default()).and_then(|own| with_held(context, &run, extent, own));
-            match diffs {
+            let diffs = comparison.run(|| reader(extent, &PathSelection::default()));
+            match diffs.and_then(|own| with_held(context, &run, extent, own)) {
                 Ok(diffs) => {
                     let counts = RunDiff::count(&diffs);
+                    found_files += counts.files as usize;
                     if status.changes.replace(counts).is_none() && step < last {
                         // Without the entry, the step is only compared again.
                         let _ = log.append(&Entry::Counted { step, counts });
