@@ -58,6 +58,10 @@ impl Branches {
         })
     }
 
+    pub fn exists(&self, name: &str) -> bool {
+        self.read(name).is_ok()
+    }
+
     /// Creates the branch of a new run, unless that resumes it.
     pub fn prepare(&self, runs: &Runs, name: &str, run: &RunStatus, frozen: bool) -> CodedResult<()> {
         check_name(name)?;

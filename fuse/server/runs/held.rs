@@ -193,14 +193,13 @@ fn with_selection<T>(
 /// Removes the records that have expired, and drops what was held on an earlier branch of a new one's name.
 pub(super) fn prepare_start(context: &Context<'_>, run: &RunStatus) -> CodedResult<()> {
     let Runs { held, ledger, branches, .. } = context.runs;
+    let in_volume = context.served.volume.snapshots().branch_ids()?;
+    let exists = |name: &str| branches.exists(name) || in_volume.iter().any(|(other, _)| other == name);
+    held.forget_accepted(exists)?;
     held.remove_expired(|number| !ledger.is_kept(number))?;
-    let Some(name) = &run.branch else { return Ok(()) };
-    let exists = if run.tracked {
-        branches.tree(name).is_ok()
-    } else {
-        context.served.volume.snapshots().branch_ids()?.iter().any(|(other, _)| other == name)
-    };
-    if !exists {
+    if let Some(name) = &run.branch
+        && !exists(name)
+    {
         decide(context, &HeldBy::Branch(name.clone()), &[], Decision::Discard, false)?;
     }
     Ok(())

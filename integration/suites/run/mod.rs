@@ -158,6 +158,7 @@ const STEP_CASES: &[&str] = &[
     "declined hunks outlast a rename",
     "only what was shown and chosen is undone",
     "a tool compares a branch",
+    "a branch keeps showing what was accepted",
     "steps outlast a restart and a crash",
     RANDOM_STEPS,
 ];

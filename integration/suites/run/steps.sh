@@ -211,6 +211,21 @@ only_what_was_shown_and_chosen_is_undone() {
     holds app.db-wal new
 }
 
+a_branch_keeps_showing_what_was_accepted() {
+    held_project
+    holding --branch try --frozen <<<'put .vscode/settings.json one; git commit -qam one'
+    nexus-fuse accept --run 1
+    holding --branch try <<<'holds .vscode/settings.json one; git diff --exit-code'
+    lacks held "$said"
+    holding --branch try <<<'put .vscode/settings.json two'
+    nexus-fuse accept --run 3
+    holds .vscode/settings.json two
+    holding --branch try <<<'holds .vscode/settings.json two'
+    nexus-fuse branch rm try
+    git checkout .vscode
+    holding --branch try <<<'holds .vscode/settings.json mine'
+}
+
 a_tool_compares_a_branch() {
     held_project
     inside --project . --branch attempt <<<'put file changed'

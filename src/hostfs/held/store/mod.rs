@@ -55,7 +55,7 @@ struct Record {
     changes: Vec<Change>,
     /// The changes of earlier runs that its overlay was filled with.
     inherited: Vec<Change>,
-    /// In a workspace, the accepted changes as they apply to its files. In the list, they have the project's as their base.
+    /// On a branch, the accepted changes as they apply to its files. In the list, they have the project's as their base.
     accepted: Vec<Change>,
     /// The list at each checkpoint at which it differs from the one before.
     points: BTreeMap<u32, Vec<Change>>,
@@ -145,6 +145,20 @@ impl HeldStore {
         Ok(())
     }
 
+    /// Stops showing what was accepted from the local branches that are gone, whose names new ones may take.
+    pub fn forget_accepted(&self, branch_exists: impl Fn(&str) -> bool) -> Result<()> {
+        let mut store = self.lock()?;
+        let is_outdated = |record: &&Record| {
+            !record.accepted.is_empty()
+                && record.origin.client.is_none()
+                && !record.origin.branch.as_deref().is_some_and(&branch_exists)
+        };
+        for record in store.records.values().filter(is_outdated).cloned().collect::<Vec<_>>() {
+            store.save(Record { accepted: Vec::new(), ..record })?;
+        }
+        Ok(())
+    }
+
     /// Removes the records of the runs that can no longer be undone, unless they hold anything.
     pub fn remove_expired(&self, has_expired: impl Fn(u64) -> bool) -> Result<()> {
         let mut store = self.lock()?;
@@ -154,9 +168,9 @@ impl HeldStore {
             }
             let Record { origin, tips, .. } = store.record(run)?.clone();
             let pending = store.pending(&origin);
-            // A workspace shows what was accepted for as long as it exists, or until a later run has ended that.
+            // A branch shows what was accepted for as long as it exists, or until a later run has ended that.
             let has_accepted = |record: &Record| !record.accepted.is_empty() && record.origin.is_like(&origin);
-            if origin.is_in_workspace() && store.records.values().any(has_accepted) {
+            if origin.branch.is_some() && store.records.values().any(has_accepted) {
                 continue;
             }
             if tips.is_some() || pending.iter().any(|position| position.run == run) {

@@ -65,10 +65,6 @@ impl Origin {
         self.masked.iter().any(|masked| masked.0 == self.absolute(path))
     }
 
-    pub(super) fn is_in_workspace(&self) -> bool {
-        self.client.as_ref().is_some_and(|client| client.branch_id.is_some())
-    }
-
     /// Whether the runs work on the same files.
     pub(super) fn is_like(&self, other: &Origin) -> bool {
         self.directory == other.directory

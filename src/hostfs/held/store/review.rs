@@ -276,7 +276,7 @@ impl Record {
         }
         // An undone change can have the project's version as its base.
         let is_known = |other: &Change| other.target() == as_held.target() && other.listed == as_held.listed;
-        if result.is_ok() && self.origin.is_in_workspace() && !self.accepted.iter().any(is_known) {
+        if result.is_ok() && self.origin.branch.is_some() && !self.accepted.iter().any(is_known) {
             self.accepted.push(as_held);
         }
         result

@@ -261,7 +261,7 @@ impl Store {
                 .filter(|(_, change)| change.is_pending())
                 .map(|(index, _)| Position { run: origin.run, index }),
         );
-        if origin.is_in_workspace() {
+        if origin.branch.is_some() {
             positions.extend(self.latest(origin, |change| change.state == State::Accepted));
         }
         let mut positions = Vec::from_iter(positions);
@@ -325,8 +325,8 @@ impl Store {
         Ok(left_out)
     }
 
-    /// Shows a change that `accept` has written to the project, but not to its workspace, whose next commit would revert
-    /// it. Returns it as it is shown, unless the workspace's own file has changed.
+    /// Shows a change that `accept` has written to the project, but not to its branch, whose next commit would revert
+    /// it. Returns it as it is shown, unless the branch's own file has changed.
     fn load_accepted(&self, overlay: &Overlay, run: u64, listed: &Change) -> Option<Change> {
         let change = self.records.get(&run)?.accepted.iter().rfind(|change| change.target() == listed.target())?;
         let project = &overlay.project;
