@@ -236,7 +236,11 @@ impl Ledger {
 
     /// The most that one run should save for the sake of steps that nobody has asked for.
     pub fn spare_bytes(&self) -> u64 {
-        self.spare_disk_bytes().min(self.limit_bytes.load(Ordering::Relaxed) / 4)
+        self.spare_disk_bytes().min(self.share_bytes())
+    }
+
+    fn share_bytes(&self) -> u64 {
+        self.limit_bytes.load(Ordering::Relaxed) / 4
     }
 
     /// The part of the free disk space that steps may take.
@@ -365,6 +369,10 @@ impl Budget for RunBudget {
 
     fn take_spare(&self, bytes: u64) -> bool {
         self.take_after(bytes, Eviction::BuildOutput)
+    }
+
+    fn share_bytes(&self) -> u64 {
+        self.ledger.share_bytes()
     }
 
     fn give_back(&self, bytes: u64) {

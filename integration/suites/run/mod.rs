@@ -72,6 +72,7 @@ const TRACKED_CASES: &[&str] = &[
     "tracked undo works whatever the modes",
     "tracked undo cuts no file on a full disk",
     "tracked build output makes room first and expiry is reported",
+    "tracked new files let no earlier run expire",
     "tracked undo of several projects names them and is taken back at once",
     "tracked renames move back whole and leave no links",
     "tracked merges lose no staged excluded or undone work",

@@ -80,6 +80,19 @@ tracked_build_output_makes_room_first_and_expiry_is_reported() {
     cmp README /tmp/mine
 }
 
+tracked_new_files_let_no_earlier_run_expire() {
+    new_project
+    local before
+    before=$(fingerprint)
+    inside --project . <<<'rm README'
+    nexus-fuse runs --expire-above 1M
+    inside --project . <<<'for name in {1..300}; do echo "$name" >"new$name"; done'
+    inside --project . <<<'rm src/auth.rs'
+    lacks expired "$(nexus-fuse runs)"
+    nexus-fuse undo --run 1,2,3
+    [ "$(fingerprint)" = "$before" ]
+}
+
 tracked_undo_of_several_projects_names_them_and_is_taken_back_at_once() {
     local dir said
     for dir in ~/one ~/two; do

@@ -35,6 +35,11 @@ pub trait Budget: Send + Sync {
     fn take_spare(&self, bytes: u64) -> bool {
         self.take(bytes)
     }
+    /// The size beyond which one store takes no copies that it can do without.
+    #[doc(hidden)]
+    fn share_bytes(&self) -> u64 {
+        u64::MAX
+    }
 }
 
 /// What may be given up to save a blob.
@@ -179,6 +184,11 @@ impl Store {
         {
             self.refund(status.inode.allocated);
         }
+    }
+
+    /// Whether this much more would leave it within its share of the space.
+    pub fn is_within_share(&self, bytes: u64) -> bool {
+        self.used_bytes().saturating_add(bytes) <= self.budget.share_bytes()
     }
 
     /// Makes these blobs and all names durable.

@@ -229,7 +229,12 @@ impl Recording<'_> {
         if !self.is_git_state(path) && !self.state.worth.is_merge_base(path, known.size) {
             return;
         }
-        match self.read_left(path, |file| self.store.copy(known.blob, file, Room::Needed)) {
+        // A new file has destroyed nothing, so its copy must not cost an earlier run its undo.
+        let room = if self.is_git_state(path) || self.record().was_found(path) { Room::Needed } else { Room::Spare };
+        if room == Room::Spare && !self.store.is_within_share(known.size) {
+            return;
+        }
+        match self.read_left(path, |file| self.store.copy(known.blob, file, room)) {
             Some(((), status)) => self.mark_saved(&status, known.blob, Saved::AsCopy),
             None => self.store.remove(known.blob),
         }
