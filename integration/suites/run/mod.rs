@@ -156,6 +156,7 @@ const STEP_CASES: &[&str] = &[
     "pauses begin steps and leave the numbers of checkpoints",
     "hunks are chosen and diffs suit a terminal",
     "a step is not undone twice",
+    "a step follows a file that was renamed and replaced",
     "declined hunks outlast a rename",
     "only what was shown and chosen is undone",
     "a tool compares a branch",

@@ -176,6 +176,24 @@ a_step_is_not_undone_twice() {
     diff <(echo "$before") <(work_tree)
 }
 
+a_step_follows_a_file_that_was_renamed_and_replaced() {
+    stepped_project
+    step 'sed -i s/1/one/ lines'
+    step 'sed -i s/5/five/ lines'
+    step 'mv lines moved; sed -i s/five/FIVE/ moved'
+    lacks 'left alone' "$(nexus-fuse undo --step 1)"
+    reads moved '1 2 3 4 FIVE 6 7 8 9'
+    said=$(nexus-fuse undo --step 2)
+    has 'left alone 1 path' "$said"
+    reads moved '1 2 3 4 FIVE 6 7 8 9'
+    [[ $said =~ --force\ ([^\`]+) ]]
+    nexus-fuse undo --step 2 --force "${BASH_REMATCH[1]}"
+    grep -qsx 5 lines moved
+    nexus-fuse stop box
+    nexus-fuse undo
+    diff <(echo "$before") <(work_tree)
+}
+
 declined_hunks_outlast_a_rename() {
     stepped_project
     step 'sed -i "s/1/one/; s/5/five/" lines'

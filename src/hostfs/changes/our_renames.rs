@@ -180,8 +180,8 @@ impl Changes {
         if deleted.is_empty() {
             return Ok(renames);
         }
-        // Only a branch knows which files are new. To an undo, one that an editor has saved looks new too, and a similar
-        // neighbour would get the steps of a file that was deleted.
+        // Only a branch, or the record of later steps, knows which files are new. Otherwise one that an editor has saved
+        // looks new too, and a similar neighbour would get the steps of a file that was deleted.
         let mut new_files = Vec::new();
         for Found { path, status } in by_number.into_values() {
             let is_new = match branch {
@@ -192,7 +192,11 @@ impl Changes {
                 new_files.extend(File::now(tree, path)?.map(|file| (path, file)));
             }
         }
-        let added = new_files.iter().map(|(path, file)| Candidate { path, file, may_differ: branch.is_some() });
+        let added = new_files.iter().map(|(path, file)| Candidate {
+            path,
+            file,
+            may_differ: branch.is_some() || self.added_later.contains(*path),
+        });
         renames.extend(by_content(deleted, added.collect())?);
         Ok(renames)
     }

@@ -284,6 +284,7 @@ impl RunUndo<'_> {
             finished: context.finished,
             exact_paths: remainder.as_deref().unwrap_or(context.paths),
             force: self.force,
+            follows_content: self.part.is_some_and(|part| part.to.is_some() && part.pick.is_none()),
             outcome: Outcome::default(),
         };
         for (ends, authors) in boundaries.windows(2).zip(&authors).rev() {

@@ -50,6 +50,8 @@ pub struct Reverter<'a> {
     pub exact_paths: &'a [Vec<u8>],
     /// Where a change conflicts, take what the agent found.
     pub force: bool,
+    /// Also find the files that have been renamed and written anew since, by their content.
+    pub follows_content: bool,
     pub outcome: Outcome,
 }
 
@@ -80,7 +82,14 @@ impl Reverter<'_> {
         let now = self.tree(&self.scratch.view)?;
         let changed = changed_inodes(self.zone, from.snapshot.point.id, Some(to.snapshot.point.id))?;
         let delta = Delta::new(&left, &found, changed, Purpose::Restore)?;
-        let sides = Sides::new(Goal::Revert, &left, &now, &found);
+        let mut sides = Sides::new(Goal::Revert, &left, &now, &found);
+        if self.follows_content {
+            sides.follow_our_renames(&delta, || {
+                let mut since = changed_inodes(self.zone, to.snapshot.point.id, Some(self.scratch.start().point.id))?;
+                since.extend(self.scratch.changed_inodes()?);
+                Ok(since)
+            })?;
+        }
         let undo = Undo {
             live: &left,
             saved: &found,
@@ -154,7 +163,16 @@ impl Reverter<'_> {
     }
 
     fn keep(&mut self, change: &Change, sides: &Sides<'_>) -> Result<()> {
-        let now = entries(change).0.map_or(Ok(None), |left| sides.to_ours.new_of(left))?;
+        let mut now = entries(change).0.map_or(Ok(None), |left| sides.to_ours.new_of(left))?;
+        // `--force` knows a renamed file only by the name that it had in its step.
+        if self.follows_content
+            && let (Some(left), Some(_)) = entries(change)
+            && let Some(entry) = &now
+            && entry.ino != left.ino
+            && sides.to_ours.is_moved(left, entry)?
+        {
+            now = None;
+        }
         self.outcome.kept.insert(now.as_ref().unwrap_or(change.entry()).path.clone());
         Ok(())
     }

@@ -100,6 +100,13 @@ impl<'a> Selection<'a> {
         let mut changes =
             RunVersions::new(&run.tree, &run.store, record).reverting(self.span, &|moved| self.move_back(moved))?;
         changes.check_renames();
+        if let Some(until) = self.span.until {
+            for (path, intervals) in &record.paths {
+                if intervals.iter().find(|one| one.checkpoint >= until).is_some_and(|first| first.found.is_none()) {
+                    changes.added_later.insert(path.clone());
+                }
+            }
+        }
         let followed = changes.follow_our_renames(&run.tree, None)?;
         for moved in &self.moves {
             changes.moves.extend(self.forced.get(&moved.sequence).map(|now| Renamed::new(now, &moved.paths.from)));
