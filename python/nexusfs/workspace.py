@@ -180,10 +180,24 @@ class Workspace:
         refs = self._call("merge", self._own_name(), "--commits", *options)["commits"]
         return [MergedRef(_path(ref["repository"]), ref["ref"], ref["commit"]) for ref in refs]
 
-    def remove(self, *, discard: bool = False) -> None:
-        """Removes it, and ends its tokens. Without `discard`, unmerged files or commits are an error."""
+    def _check_ignored(self) -> None:
+        def changed(*options: str) -> set[str]:
+            listing = self._call("diff", self.name, "--name-status", *options)
+            return {_path(change["path"]) for change in listing["changes"] if change["status"] != "deleted"}
+
+        if ignored := changed("--all", "--exclude=.git") - changed():
+            message = f"the workspace {self.name} has unmerged files that git ignores, such as {min(ignored)!r}"
+            raise from_code("invalid_state", message, "name them in merge(paths=...), or pass discard_ignored=True")
+
+    def remove(self, *, discard: bool = False, discard_ignored: bool = False) -> None:
+        """Removes it, and ends its tokens.
+
+        Without `discard`, unmerged files or commits are an error. `discard_ignored` exempts the files that git ignores.
+        """
         name = self._own_name()
         _cached_branches.release(name)
+        if not discard and not discard_ignored:
+            self._check_ignored()
         options = _review.switches(if_merged=not discard)
         reply = run_blocking(self._command.call("branch", "rm", "--json", name, *options))
         if reply.status != 0 and "unmerged" in json.loads(reply.stdout or b"{}"):

@@ -160,6 +160,7 @@ const STEP_CASES: &[&str] = &[
     "declined hunks outlast a rename",
     "only what was shown and chosen is undone",
     "a tool compares a branch",
+    "a change that is only staged is unmerged",
     "a branch keeps showing what was accepted",
     "steps outlast a restart and a crash",
     RANDOM_STEPS,

@@ -244,6 +244,15 @@ a_branch_keeps_showing_what_was_accepted() {
     holding --branch try <<<'holds .vscode/settings.json mine'
 }
 
+a_change_that_is_only_staged_is_unmerged() {
+    held_project
+    inside --project . --branch try <<<'put file staged; git add file; git show HEAD:file >file'
+    fails .git/index nexus-fuse branch rm try --if-merged
+    inside --project . --branch try <<<'git checkout file; ln -s file link; git add link'
+    nexus-fuse merge try
+    nexus-fuse branch rm try --if-merged
+}
+
 a_tool_compares_a_branch() {
     held_project
     inside --project . --branch attempt <<<'put file changed'

@@ -79,6 +79,24 @@ def test_live_files_have_an_undo_and_commits_are_merged(hub, server):
     workspace.remove()
 
 
+def test_ignored_and_staged_content_is_not_removed_unasked(hub, server):
+    workspace, box = fork(hub, server, "ignoring")
+    with box:
+        box.exec("echo '*.csv' >.gitignore; echo 1 >result.csv").check()
+    workspace.merge()
+    with pytest.raises(NexusError, match="result.csv.*discard_ignored=True"):
+        workspace.remove()
+    workspace.merge(paths="result.csv")
+    workspace.remove()
+
+    workspace, box = fork(hub, server, "staging")
+    with box:
+        box.exec("git init -q --template= && echo 1 >draft && git add draft && rm draft").check()
+    with pytest.raises(NexusError, match="staged.*discard=True"):
+        workspace.remove(discard_ignored=True)
+    workspace.remove(discard=True)
+
+
 def test_close_reports_that_the_files_were_lost(hub, server):
     _, box = fork(hub, server, "revoked")
     box.start()

@@ -67,6 +67,9 @@ pub fn run(args: &RmArgs) -> CommandResult {
         if unmerged.iter().any(|status| status.refs.count > 0) {
             warn("`merge --commits` copies git branches: to keep a stash or a tag, put a git branch on it first");
         }
+        if unmerged.iter().flat_map(|status| &status.changes.paths).any(|path| path.0.ends_with(".git/index")) {
+            warn("git has staged content that no working file has: check it out or commit it in the branch first");
+        }
         warn("nothing was removed: merge that work first, or leave out --if-merged to drop it");
     }
     Ok(check_status(removed))

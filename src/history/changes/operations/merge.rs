@@ -26,7 +26,7 @@ use crate::changes::{job_conflicts, path};
 use crate::error::{Error, Result};
 use crate::manager::SnapshotManager;
 use crate::names;
-use crate::rules::git::unmerged::{Versions, unmerged_refs};
+use crate::rules::git::unmerged::{Versions, unmerged_index, unmerged_refs};
 
 impl SnapshotManager {
     /// Merges a branch into the directory that it was made from, durably and all or nothing. Conflicts are no error: the
@@ -219,10 +219,13 @@ impl SnapshotManager {
             let (repositories, ignored): (Vec<_>, _) =
                 report.left_out.into_iter().partition(|path| path.ends_with(".git"));
             let mut refs = Vec::new();
+            let mut indexes = Vec::new();
             for repository in repositories {
-                refs.extend(unmerged_refs(&versions, repository.as_os_str().as_encoded_bytes())?);
+                let git_dir = repository.as_os_str().as_encoded_bytes();
+                refs.extend(unmerged_refs(&versions, git_dir)?);
+                indexes.extend(unmerged_index(&versions, git_dir)?.map(|index| path::reported(&index)));
             }
-            let changed = report.changes.into_iter().map(|change| change.path);
+            let changed = report.changes.into_iter().map(|change| change.path).chain(indexes);
             let paths: BTreeSet<_> =
                 changed.chain(report.conflicts.into_iter().map(|conflict| conflict.path)).collect();
             let refs = refs.iter().map(|path| path::reported(path)).collect();

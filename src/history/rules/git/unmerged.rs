@@ -1,14 +1,15 @@
-//! Finds the commits that only a branch has.
+//! Finds the commits and the staged content that only a branch has.
 
 use std::collections::{BTreeSet, HashSet};
 
 use nexus_kernel::Result;
 
+use super::index::{INDEX, Index};
 use super::objects::Presence;
 use super::reflog;
 use super::refs::{self, STASH};
-use crate::rules::units::has_git_layout;
-use crate::rules::{Files, Subtree, path};
+use crate::rules::units::{GIT, has_git_layout};
+use crate::rules::{Files, MAX_TEXT_BYTES, Subtree, path};
 
 /// The file that changes with every ref of a repository in the reftable format.
 const REFTABLE_LIST: &[u8] = b"reftable/tables.list";
@@ -38,6 +39,33 @@ pub fn unmerged_refs(versions: &Versions<'_>, git_dir: &[u8]) -> Result<Vec<Vec<
         }
     }
     Ok(found)
+}
+
+/// Returns the path of a repository's index if that has the only trace of a change: new content for a file that the
+/// branch lacks, or has as it was at the start.
+pub fn unmerged_index(versions: &Versions<'_>, git_dir: &[u8]) -> Result<Option<Vec<u8>>> {
+    let Versions { branch, start, parent } = *versions;
+    let Some(work_tree) = git_dir.strip_suffix(GIT) else { return Ok(None) };
+    let Some(index) = Index::read(&Subtree { files: branch, dir: git_dir })? else { return Ok(None) };
+    let at_start = Index::read(&Subtree { files: start, dir: git_dir })?.map(|index| index.paths).unwrap_or_default();
+    let others: Vec<_> = [start].into_iter().chain(parent).map(|files| Subtree { files, dir: git_dir }).collect();
+    let objects: Vec<_> = others.iter().map(|other| Presence::in_repository(other)).collect();
+    for (name, entries) in index.paths.iter().filter(|(name, entries)| at_start.get(*name) != Some(entries)) {
+        // The agent may have written any name into the index.
+        let Some(file) = path::parse(&path::reported(&[work_tree, name].concat())) else { continue };
+        let content = |files: &dyn Files| files.content(&file, MAX_TEXT_BYTES).ok().flatten();
+        for entry in entries {
+            let Some(id) = entry.needed_object() else { continue };
+            let is_elsewhere = objects.iter().any(|other| other.has(id.as_bytes()))
+                || [branch].into_iter().chain(parent).any(|files| entry.has_content_of(files, &file));
+            if !is_elsewhere
+                && (!branch.exists(&file)? || content(start).is_some_and(|old| Some(old) == content(branch)))
+            {
+                return Ok(Some(path::join(git_dir, INDEX)));
+            }
+        }
+    }
+    Ok(None)
 }
 
 fn in_repository(versions: &Versions<'_>, dir: &[u8]) -> Result<Vec<Vec<u8>>> {

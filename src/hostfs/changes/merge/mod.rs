@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use nexus_errors::CodedError;
 use nexus_history::plain::MarkedText;
-use nexus_history::rules::git::unmerged::{Versions, unmerged_refs};
+use nexus_history::rules::git::unmerged::{Versions, unmerged_index, unmerged_refs};
 use nexus_history::rules::path::{ancestors, quoted, reported};
 use nexus_history::rules::units::{RepositoryKind, UnitKind};
 use nexus_history::{Conflict, ConflictKind, Side, UnmergedWork};
@@ -210,6 +210,7 @@ pub fn unmerged_work(tree: &Tree, filter: &Filter, was_taken_back: bool) -> Resu
     let host = tree.without_branch();
     let versions = Versions { branch: tree, start: &changes.bases(tree), parent: Some(&host) };
     for unit in changes.units(tree)?.0.values().filter(|unit| unit.kind == UnitKind::Repository(RepositoryKind::Git)) {
+        work.paths.extend(unmerged_index(&versions, &unit.path)?.map(|index| reported(&index)));
         work.refs.extend(unmerged_refs(&versions, &unit.path)?.iter().map(|path| reported(path)));
     }
     Ok(work)
