@@ -157,6 +157,7 @@ const STEP_CASES: &[&str] = &[
     "hunks are chosen and diffs suit a terminal",
     "a step is not undone twice",
     "a step follows a file that was renamed and replaced",
+    "a step is forced by the path that its conflict names",
     "declined hunks outlast a rename",
     "only what was shown and chosen is undone",
     "a tool compares a branch",

@@ -194,6 +194,16 @@ a_step_follows_a_file_that_was_renamed_and_replaced() {
     diff <(echo "$before") <(work_tree)
 }
 
+a_step_is_forced_by_the_path_that_its_conflict_names() {
+    stepped_project
+    step 'sed -i s/5/five/ lines'
+    step 'mv lines moved; echo other >moved'
+    [[ $(nexus-fuse undo --step 1) =~ --force\ ([^\`]+) ]]
+    nexus-fuse undo --step 1 --force "${BASH_REMATCH[1]}"
+    grep -qsx 5 lines moved
+    nexus-fuse stop box
+}
+
 declined_hunks_outlast_a_rename() {
     stepped_project
     step 'sed -i "s/1/one/; s/5/five/" lines'

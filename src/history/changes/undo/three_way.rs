@@ -166,12 +166,11 @@ impl Reverter<'_> {
         let mut now = entries(change).0.map_or(Ok(None), |left| sides.to_ours.new_of(left))?;
         // `--force` knows a renamed file only by the name that it had in its step.
         if self.follows_content
-            && let (Some(left), Some(_)) = entries(change)
-            && let Some(entry) = &now
-            && entry.ino != left.ino
-            && sides.to_ours.is_moved(left, entry)?
+            && let (Some(left), Some(found)) = entries(change)
+            && !left.is_dir()
+            && now.as_ref().is_some_and(|now| now.path != left.path)
         {
-            now = None;
+            now = Some(found.clone());
         }
         self.outcome.kept.insert(now.as_ref().unwrap_or(change.entry()).path.clone());
         Ok(())
