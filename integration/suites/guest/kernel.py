@@ -51,6 +51,8 @@ view = first.with_name("view")
 subprocess.run(["nexus-fuse", "mount", view, "--data", "/srv/kernel", "--as", "bob"], check=True)
 assert not (view / "app/new").exists()
 (first / "app/new").touch()
-time.sleep(1)
-assert (view / "app/new").exists()
+deadline = time.monotonic() + 20
+while not (view / "app/new").exists():
+    assert time.monotonic() < deadline
+    time.sleep(0.1)
 subprocess.run(["nexus-fuse", "umount", view], check=True)

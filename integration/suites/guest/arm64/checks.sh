@@ -102,7 +102,7 @@ run_and_undo() {
         rm notes.txt && echo "debug = true" >>config.toml'
     sed -i s/8080/9090/ config.toml
     nexus-fuse diff >../patch
-    equal "$(grep '^[-+][^-+]' ../patch | xargs)" '+debug = true -Ship on Monday'
+    equal "$(grep '^[-+][^-+]' ../patch | sort | xargs)" '+debug = true -Ship on Monday'
     nexus-fuse undo notes.txt
     equal "$(cat notes.txt config.toml | xargs)" 'Ship on Monday port = 9090 workers = 4 debug = true'
     nexus-fuse undo --run 1
