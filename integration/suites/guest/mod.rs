@@ -51,7 +51,8 @@ fn boot(lab: &Lab, kernel: &str, checks: &str) -> Check {
     let machine = format!(
         "qemu-system-x86_64 -accel tcg -cpu max -smp 2 -m 2G -nic none -display none -no-reboot -snapshot \
          -kernel \"$IMAGE/{kernel}.kernel\" \
-         -append 'root=/dev/nvme0n1 rw console=ttyS0 panic=-1 quiet mitigations=off systemd.unit=guest-test.service' \
+         -append 'root=/dev/nvme0n1 rw console=ttyS0 panic=-1 quiet mitigations=off norandmaps \
+         systemd.unit=guest-test.service' \
          -drive file=\"$IMAGE/root.img\",format=raw,if=none,id=root -device nvme,drive=root,serial=root \
          -drive file=test.img,format=raw,if=virtio -serial file:console -serial file:output"
     );
