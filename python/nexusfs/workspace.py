@@ -182,7 +182,7 @@ class Workspace:
 
     def _check_ignored(self) -> None:
         def changed(*options: str) -> set[str]:
-            listing = self._call("diff", self.name, "--name-status", *options)
+            listing = self._call("diff", self.name, *options)
             return {_path(change["path"]) for change in listing["changes"] if change["status"] != "deleted"}
 
         if ignored := changed("--all", "--exclude=.git") - changed():
