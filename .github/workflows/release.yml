@@ -13,7 +13,7 @@ permissions:
 concurrency: release-${{ github.ref }}
 
 env:
-  REGISTRY: ghcr.io/${{ github.repository_owner }}
+  REGISTRY: ${{ vars.REGISTRY }}
 
 jobs:
   version:
@@ -23,6 +23,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - run: ': "${REGISTRY:?set this variable of the repository, as CONTRIBUTING.md describes}"'
       - run: scripts/release check ${TAG:+"$TAG"}
         env:
           TAG: ${{ github.ref_type == 'tag' && github.ref_name || '' }}
