@@ -279,6 +279,13 @@ need_arm64_packages() {
         { tail -20 "$log" >&2; rm -rf $there; die "cannot build the ARM64 packages"; }
 }
 
+# A container registry. The tests start their own, and the package's service would listen on every address.
+need_registry() {
+    ! command -v docker-registry >/dev/null || return 0
+    need docker-registry:docker-registry
+    [ ! -d /run/systemd/system ] || systemctl disable --now --quiet docker-registry
+}
+
 # Helm, into target/tools/helm, where micromamba can install it.
 need_helm() {
     compgen -G "target/tools/helm/conda-meta/kubernetes-helm-$HELM_VERSION-*" >/dev/null && return 0
