@@ -185,8 +185,10 @@ impl Integrity {
             file.write_at(&range.bytes, range.checksum.offset)?;
         }
         file.sync_data()?;
-        let ranges: Vec<_> = repaired.iter().map(|range| range.checksum.range()).collect();
-        self.store.segments.defects.remove(blob, Defect::Corrupt, &ranges);
+        // Only reading them back ends the listing: a read may have found new damage there during the sync.
+        for range in repaired.iter().map(|range| range.checksum.range()).collect::<RangeSet>().to_vec() {
+            self.store.reader.scrub(blob, range)?;
+        }
         Ok(repaired.iter().map(|range| range.bytes.len() as u64).sum())
     }
 
