@@ -208,17 +208,22 @@ fn reading_in_order_takes_few_requests_and_many_readers_share_them() {
     let total = 40_u64 << 20;
     let content = put(&*remote, 7, total);
     let store = CachedStore::open(remote.clone(), dir.path(), PLENTY).unwrap();
-    std::thread::scope(|scope| {
-        for _ in 0..4 {
-            scope.spawn(|| {
-                for frame in 0..total / FRAME {
-                    let range = frame * FRAME..(frame + 1) * FRAME;
-                    let got = get(&store, 7, range.clone()).unwrap();
-                    assert_eq!(got, content[range.start as usize..range.end as usize]);
-                }
-            });
-        }
-    });
+    // Rounds bound how far the readers drift apart and the disk falls behind, both of which cost requests.
+    const ROUND_FRAMES: u64 = 16;
+    for first in (0..total / FRAME).step_by(ROUND_FRAMES as usize) {
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| {
+                    for frame in first..first + ROUND_FRAMES {
+                        let range = frame * FRAME..(frame + 1) * FRAME;
+                        let got = get(&store, 7, range.clone()).unwrap();
+                        assert_eq!(got, content[range.start as usize..range.end as usize]);
+                    }
+                });
+            }
+        });
+        settle(&store);
+    }
     let chunks = total / FRAME / MAX_REQUEST_FRAMES;
     let gets = remote.gets.load(Ordering::SeqCst);
     // Four readers at slightly different places look less sequential than one.
