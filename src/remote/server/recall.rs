@@ -79,6 +79,17 @@ impl Server {
     }
 }
 
+/// Asks a client to confirm that it has sent all its changes. Returns whether to wait for that, having waited since `start`.
+pub(super) fn ask_to_finish(files: &Files, start: Instant) -> bool {
+    let is_unconfirmed = files.delegation.as_ref().is_some_and(|it| it.host().applied().is_some());
+    let mut outbox = files.outbox.lock();
+    let may_answer = is_unconfirmed && outbox.connection() != 0 && start.elapsed() < ANSWER_TIMEOUT;
+    if may_answer {
+        outbox.amend(|message| message.flush = true);
+    }
+    may_answer
+}
+
 /// Repeats a request to a client until `is_done`. Returns whether that came in time.
 fn ask(files: &Arc<Files>, request: fn(&mut pb::ServerMessage), is_done: impl Fn(&Delegation) -> bool) -> bool {
     let start = Instant::now();

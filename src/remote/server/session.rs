@@ -20,7 +20,7 @@ use super::execute::{execute, reply_bytes};
 use super::files::Files;
 use super::outbox::Outbox;
 use super::quota::Ticket;
-use super::{Login, Refusal, Shared};
+use super::{Login, Refusal, Shared, recall};
 use crate::wire::{self, Operation, pb};
 
 /// The most requests that a session has in flight.
@@ -57,6 +57,8 @@ struct State {
     has_locked: bool,
     address: String,
     last_heard: Instant,
+    /// When its token or branch was found to have ended. Since then, it can only close what it has open.
+    denied_since: Option<Instant>,
     is_sealed: bool,
     /// A restart has cancelled the waits for locks. The client sends those requests again.
     is_paused: bool,
@@ -109,6 +111,7 @@ impl ClientSession {
                 has_locked: false,
                 address: String::new(),
                 last_heard: Instant::now(),
+                denied_since: None,
                 is_sealed: false,
                 is_paused: false,
                 slots: vec![Slot::default(); SLOTS],
@@ -258,8 +261,16 @@ impl ClientSession {
             return Some(Status::aborted("the lease has ended"));
         }
         match self.check_login() {
-            Err(Refusal::Denied(reason)) => return Some(Status::unauthenticated(reason)),
-            Err(Refusal::Unavailable(_)) | Ok(()) => {}
+            Err(Refusal::Denied(reason)) => {
+                let denied_since = *self.state.lock().denied_since.get_or_insert_with(Instant::now);
+                // Ending the session first would leave its branch incomplete, although nothing may be missing.
+                let awaits_finish = self.files().is_some_and(|files| recall::ask_to_finish(&files, denied_since));
+                if !awaits_finish {
+                    return Some(Status::unauthenticated(reason));
+                }
+            }
+            Err(Refusal::Unavailable(_)) => {}
+            Ok(()) => self.state.lock().denied_since = None,
         }
         if let Some(files) = self.files() {
             files.release_removed();

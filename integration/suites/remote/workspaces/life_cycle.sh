@@ -141,6 +141,29 @@ test_expiry() {
     soon sh -c '! nexus-fuse branch ls --mount "$0" | grep expired-' "$HUB"
 }
 
+test_ended_access() {
+    local name pid
+    for name in revoked expired; do
+        fork $name
+        with $name mount mnt-$name -o delegate
+        pid=$(client mnt-$name pid)
+        echo work >mnt-$name/$name
+        sync mnt-$name/$name mnt-$name
+        # A running client would confirm its changes after a second.
+        kill -STOP "$pid"
+        { sleep 3 && kill -CONT "$pid"; } &
+        if [ $name = revoked ]; then
+            hub token revoke "$(hub token ls | awk '/agent:worker/ { print $1 }')"
+        else
+            hub branch set $name --ttl 1s
+        fi
+        wait $!
+        soon sh -c '! nexus-fuse status "$0" | grep "in branch $1"' "$HUB" $name
+        hub merge $name
+        is "$(cat "$HUB/app/$name")" work
+    done
+}
+
 test_homes() {
     fork one
     fork two

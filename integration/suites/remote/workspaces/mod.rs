@@ -33,6 +33,7 @@ pub fn cases(_: &Lab) -> Vec<Case> {
         case("snapshots and branches open in mounts and file commands", "file_commands"),
         case("a branch expires, and has its quota", "limits"),
         case("an expired branch is announced, kept, and given more time and room", "expiry"),
+        case("a branch is complete if its access ends just after a change", "ended_access"),
         case("a merge takes no file that a client is writing", "open_files"),
         case("a merge warns of killed, local and its own writers", "suspect_files"),
         case("a preset gives the same results as locally", "preset_files"),
