@@ -23,6 +23,7 @@ mod names;
 #[cfg(feature = "cluster")]
 pub mod offline;
 mod quotas;
+mod renewals;
 mod retention;
 #[doc(hidden)]
 pub mod rules;

@@ -18,7 +18,7 @@ use nexus_kernel::util::worker::Stop;
 use nexus_kernel::{Error as KernelError, Ino, Lsn, Result as KernelResult, SnapshotId, Timestamp};
 
 use super::catalog::{Catalog, Timeline};
-use super::retention;
+use super::{renewals, retention};
 use crate::error::Result;
 use crate::zone_quotas;
 
@@ -307,6 +307,10 @@ fn remove_leftovers(catalog: &Catalog, timeline: &Timeline, staged_before_secs: 
         return Ok(false);
     }
     drop(exclusive);
+    // A branch would see the records of its base.
+    if timeline.branch.is_none() {
+        renewals::remove_stale(&*timeline.zone)?;
+    }
     let is_stale = |hold: &&Hold| hold.host == catalog.host_id() && !working.contains(&hold.branch);
     for Snapshot { point, kind, holds, .. } in snapshots {
         for hold in holds.iter().filter(is_stale) {

@@ -8,7 +8,7 @@ use nexus_errors::error;
 use nexus_kernel::command::{HISTORY_VERSION, HistoryOp, JournalOp, NewSnapshot, Patch, PatchInode, PatchName};
 use nexus_kernel::model::{self, Hold, Inode, InodeFlags, MAX_SNAPSHOTS, Retention, Snapshot, SnapshotKind};
 use nexus_kernel::ports::write_behind::WriteBehind;
-use nexus_kernel::query::history::{all_snapshots, head, read, retention_of, schedules};
+use nexus_kernel::query::history::{head, read, retention_of, schedules, snapshot_named};
 use nexus_kernel::util::worker::Worker;
 use nexus_kernel::{Command, Error as KernelError, FileId, Ino, Name, Timestamp, ZoneIndex};
 use nexus_services::{GrantKeeper, MergeGuard};
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::catalog::{self, Catalog, Timeline};
 use crate::error::{Error, Result};
 use crate::types::{FrontEnd, Place, Schedule, Selector, SnapshotInfo, SnapshotSpace};
-use crate::{maintenance, names, space};
+use crate::{maintenance, names, renewals, space};
 
 /// The mode of a directory that a restore creates above the one that it restores. Its old mode is not known.
 const PARENT_MODE: u32 = 0o700;
@@ -162,6 +162,17 @@ impl SnapshotManager {
         Ok(snapshot.name)
     }
 
+    /// Keeps the snapshot of a run, and the versions since, until `expires`. One that is gone is no error.
+    #[doc(hidden)]
+    pub fn renew(&self, zone: ZoneIndex, name: &str, expires: Timestamp) -> Result<()> {
+        let timeline = self.catalog.timeline_of(FileId::new(zone, Ino::ROOT))?;
+        let failed = |error| self.catalog.error("renew the snapshot", error);
+        match read(&*timeline.zone, |state| snapshot_named(state, name.as_bytes())).map_err(failed)? {
+            Some(snapshot) => renewals::set(&*timeline.zone, snapshot.point.id, Some(expires)).map_err(failed),
+            None => Ok(()),
+        }
+    }
+
     /// Makes a zone keep the version of each file in the directory of a run's snapshot when it changes hands.
     #[doc(hidden)]
     pub fn keep_versions(&self, run: &Selector) -> Result<()> {
@@ -194,7 +205,7 @@ impl SnapshotManager {
                 continue;
             }
             timeline.catch_up();
-            let snapshots = read(&*timeline.zone, all_snapshots).map_err(failed)?;
+            let snapshots = read(&*timeline.zone, renewals::renewed_snapshots).map_err(failed)?;
             let space = match with_space && !snapshots.is_empty() {
                 true => space::exclusive_bytes(&self.catalog, &timeline).map_err(failed)?,
                 false => None,

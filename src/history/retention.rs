@@ -7,6 +7,7 @@ use nexus_kernel::query::history::{all_snapshots, read, retention_of, schedules}
 use nexus_kernel::{Ino, MetaRead, Result, SnapshotId};
 
 use super::catalog::Timeline;
+use super::renewals::renewed_snapshots;
 use super::space;
 
 /// Returns the retention of each directory that has a schedule.
@@ -19,7 +20,7 @@ pub(super) fn expired(timeline: &Timeline) -> Result<Vec<SnapshotId>> {
     let now = timeline.zone.now();
     let mut retentions = read(&*timeline.zone, by_directory)?;
     let mut found = Vec::new();
-    for snapshot in read(&*timeline.zone, all_snapshots)?.iter().rev() {
+    for snapshot in read(&*timeline.zone, renewed_snapshots)?.iter().rev() {
         let retention = retentions.get_mut(&snapshot.home).filter(|_| snapshot.kind == SnapshotKind::Automatic);
         if let Some(retention) = retention.filter(|retention| retention.keep_at_least > 0) {
             retention.keep_at_least -= 1;

@@ -96,6 +96,11 @@ pub trait Host: Send + Sync {
     fn keep_versions(&self, _zone: ZoneIndex, _snapshot: &str) -> Result<()> {
         Err(refused!(Unsupported, "this host keeps no versions"))
     }
+    /// Keeps a run's snapshot, if it still exists, until this time in seconds since 1970.
+    #[doc(hidden)]
+    fn renew_snapshot(&self, _zone: ZoneIndex, _snapshot: &str, _expires_sec: i64) -> Result<()> {
+        Err(refused!(Unsupported, "this host renews no snapshots"))
+    }
     /// Undoes a run in one zone, or a part of it. Returns `None` if its snapshot is gone.
     fn undo_run(&self, request: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
         if request.paths.is_some() && !request.is_remainder {

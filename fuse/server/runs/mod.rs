@@ -296,8 +296,8 @@ impl Runs {
             let now = SystemClock.now();
             run.state = RunState::Finished;
             run.ended_ns = Some(nanoseconds(now));
+            run.expires = now.sec.saturating_add_unsigned(keep_sec);
             if let Some(recorder) = &recorder {
-                run.expires = now.sec.saturating_add_unsigned(keep_sec);
                 run.saved_bytes = recorder.saved_bytes();
             }
         });

@@ -161,6 +161,7 @@ const STEP_CASES: &[&str] = &[
     "declined hunks outlast a rename",
     "only what was shown and chosen is undone",
     "a tool compares a branch",
+    "an open run outlasts its keep time",
     "a change that is only staged is unmerged",
     "a branch keeps showing what was accepted",
     "steps outlast a restart and a crash",
@@ -176,8 +177,12 @@ const SINGLE_STEP_CASES: &[&str] = &[
     "a run without its snapshot is not reported as empty or undone",
     "steps work in a strong zone",
 ];
-const LONG_STEP_CASES: &[&str] =
-    &["steps work in a fast zone", "steps work in an eventual zone", "steps do not cause a full disk"];
+const LONG_STEP_CASES: &[&str] = &[
+    "steps work in a fast zone",
+    "steps work in an eventual zone",
+    "steps do not cause a full disk",
+    "an open run outlasts its keep time in a zone",
+];
 const RANDOM_STEPS: &str = "random steps equal their copies";
 const STORY: &str = "tracked changes are live shown and undone";
 /// Those of `network.sh` and `limits.sh`, which run as an ordinary user in the namespaces of `internet.sh`.

@@ -2,7 +2,7 @@
 # shellcheck disable=SC2016,SC2154 # Quoted words are expanded later, and cases.sh sets the variables.
 # The cases of mod.rs about a run's timeline. Each runs in a volume and in a tracked directory.
 
-# Enters a repository with some files, notes their state in $before, and starts the sandbox `box` with this pause.
+# Enters a repository with some files, notes their state in $before, and starts the sandbox `box` with this pause and these flags.
 stepped_project() {
     held_project
     seq 9 >lines
@@ -12,7 +12,7 @@ stepped_project() {
     if [ -n "${zone_mode-}" ]; then
         cd / && invitation=$(nexus-fuse share "$(held_dir)" --mode "$zone_mode") && cd "$(held_dir)" || return
     fi
-    NEXUS_STEP_PAUSE=${1-0} nexus-fuse run --preset shell --detach box
+    NEXUS_STEP_PAUSE=${1-0} nexus-fuse run --preset shell "${@:2}" --detach box
 }
 
 work_tree() { fingerprint | grep -v '\./\.git/'; }
@@ -336,6 +336,27 @@ a_run_without_its_snapshot_is_not_reported_as_empty_or_undone() {
     lacks undone "$(nexus-fuse runs)"
     steps_have 'it["undone"]' False
 }
+
+an_open_run_outlasts_its_keep_time() {
+    stepped_project 0 --keep-snapshot 3s
+    in_box 'rm old'
+    sed -i s/9/mine/ lines
+    step 'rm lines'
+    # A run that has started later expires first.
+    nexus-fuse run --project . --agent later --keep-snapshot 4s -- touch later
+    is_gone() { lacks "$1" "$(nexus-fuse runs; [ -z "${daemon-}" ] || nexus-fuse snapshot ls --all)"; }
+    nexus-fuse run --project . -- true
+    soon is_gone later
+    nexus-fuse undo --run 1 --step 2
+    reads lines '1 2 3 4 5 6 7 8 mine'
+    nexus-fuse undo --run 1
+    holds old 'old text'
+    nexus-fuse stop box
+    soon is_gone run-shell-
+    soon fails 'no run 1' sh -c 'nexus-fuse runs >/dev/null; nexus-fuse diff --run 1'
+}
+
+an_open_run_outlasts_its_keep_time_in_a_zone() { zone_mode=strong an_open_run_outlasts_its_keep_time; }
 
 steps_outlast_a_restart_and_a_crash() {
     stepped_project

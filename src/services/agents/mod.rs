@@ -2,6 +2,7 @@
 
 pub mod branches;
 mod lift;
+mod renewal;
 mod runs;
 mod scope;
 pub mod store;
@@ -54,6 +55,8 @@ pub trait AgentRegistry: Send + Sync {
     fn remove(&self, name: &str) -> Result<()>;
     /// Returns the directory that a branch for these limits is made of, or `None` if they allow no change.
     fn branch_dir(&self, limits: &Limits) -> Result<Option<FileId>>;
+    /// Keeps the snapshots of an open run from expiring.
+    fn renew_run(&self, name: &str, generation: u64);
     /// Notes that a run's command has exited, and removes the snapshots of the zones that no view has changed since.
     /// Repeating it is harmless.
     fn end_run(&self, name: &str, generation: u64) -> Result<()>;
@@ -119,6 +122,10 @@ impl AgentRegistry for Agents {
             }
             dir => Ok(dir.copied()),
         }
+    }
+
+    fn renew_run(&self, name: &str, generation: u64) {
+        self.renew(name, generation, renewal::Phase::Open);
     }
 
     fn end_run(&self, name: &str, generation: u64) -> Result<()> {

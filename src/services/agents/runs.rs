@@ -8,6 +8,7 @@ use nexus_kernel::{FileId, ZoneIndex};
 use sea_query::{ExprTrait, Order};
 use serde::{Deserialize, Serialize};
 
+use super::renewal::Phase;
 use super::store::{self, Agent, Run};
 use super::{Agents, Anchor, Limits, branches, new_agent};
 use crate::api::{RawPath, RunInfo};
@@ -35,11 +36,15 @@ pub struct NewRun<'a> {
 /// What is needed to undo a run.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Undoable {
-    id: i64,
+    /// When it began, in nanoseconds since 1970.
+    pub id: i64,
     /// The agent's owner, who alone can give its name to another while the run can be undone.
     owner: String,
     pub generation: u64,
-    expires: i64,
+    pub expires: i64,
+    /// How long it can be undone after its end. Release 0.2.0 did not store that.
+    #[serde(default)]
+    pub keep_sec: Option<u64>,
     /// All events of the run follow this one.
     pub after_event: u64,
     pub checkpoints: Vec<Checkpoint>,
@@ -77,6 +82,10 @@ impl Undoable {
     pub fn all(sql: &mut Sql<'_>, agent: &str) -> Result<Vec<Undoable>> {
         let mut query = select("runs", &["record"]);
         sql.rows(query.and_where(column("agent").eq(agent)).order_by("id", Order::Desc), Fields::json)
+    }
+
+    pub fn keep_sec(&self) -> u64 {
+        self.keep_sec.unwrap_or(self.expires.abs_diff(self.id / 1_000_000_000))
     }
 
     /// Stores the run, or removes it if nothing is left to undo.
@@ -124,6 +133,7 @@ impl Agents {
             owner: run.owner.to_string(),
             generation: 0,
             expires,
+            keep_sec: Some(run.keep_sec),
             after_event,
             checkpoints: Vec::new(),
             offline: Vec::new(),
@@ -172,6 +182,9 @@ impl Agents {
             run.branch.filter(|_| !resumed).into_iter().for_each(|branch| drop(self.host.remove_branch(branch)));
             return Err(error);
         }
+        if !run.is_tracked {
+            self.renew(name, undoable.generation, Phase::Open);
+        }
         Ok(RunInfo {
             agent: name.to_owned(),
             generation: undoable.generation,
@@ -213,12 +226,14 @@ impl Agents {
             owner: agent.owner.to_string(),
             generation,
             expires: self.db.clock().now_sec().saturating_add_unsigned(keep_sec),
+            keep_sec: Some(keep_sec),
             after_event,
             checkpoints: checkpoints.collect::<Result<_>>()?,
             offline: Vec::new(),
             buckets: Vec::new(),
         };
         self.db.transact(|sql| undoable.save(sql, name))?;
+        self.renew(name, generation, Phase::Open);
         Ok(undoable.checkpoints.into_iter().map(|checkpoint| checkpoint.snapshot).collect())
     }
 
@@ -272,6 +287,7 @@ impl Agents {
             agent.record.run = Some(Run { limits, branch, ended: Some(self.db.clock().now_sec()) });
             store::put(sql, &agent)
         })?;
+        self.renew(name, generation, Phase::Ended);
         let runs = Undoable::all(&mut self.db.read()?, name)?;
         let Some(mut run) = runs.into_iter().find(|run| run.generation == generation) else { return Ok(()) };
         let is_unused = |checkpoint: &mut Checkpoint| self.is_unused(checkpoint, run.after_event) == Ok(true);

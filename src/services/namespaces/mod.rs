@@ -323,7 +323,15 @@ impl Namespaces {
         if running.is_empty() {
             return Ok(());
         }
-        self.db.transact(|sql| running.iter().try_for_each(|name| store::set_heartbeat(sql, name)))
+        self.db.transact(|sql| running.iter().try_for_each(|name| store::set_heartbeat(sql, name)))?;
+        for session in &sessions {
+            if let Some(name) = session.running_agent()
+                && session.is_open()
+            {
+                self.agents.renew_run(name, session.author.generation);
+            }
+        }
+        Ok(())
     }
 }
 

@@ -196,6 +196,10 @@ impl Host for VolumeHost {
         self.snapshots.keep_versions(&selector(zone, snapshot)).map_err(refused)
     }
 
+    fn renew_snapshot(&self, zone: ZoneIndex, snapshot: &str, expires_sec: i64) -> Result<()> {
+        self.snapshots.renew(zone, snapshot, nexus_kernel::Timestamp { sec: expires_sec, nsec: 0 }).map_err(refused)
+    }
+
     fn undo_run(&self, run: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
         undo_run(&self.snapshots, run, false)
     }
