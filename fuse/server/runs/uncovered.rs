@@ -1,5 +1,6 @@
 //! Adds to the report of an undo in a volume the changes that it cannot reach, so that they do not count as undone.
 
+use nexus::snapshots::SnapshotInfo;
 use nexus_control::{RawPath, RunState, RunStatus};
 use nexus_errors::CodedResult;
 use nexus_services::api::{UndoInfo, UndoLine};
@@ -10,6 +11,7 @@ use super::history::UndoOptions;
 use super::steps::log::StepLog;
 use super::tracked::MAX_REPORTED;
 use super::volume_diff::{Touched, no_snapshot_notice};
+use crate::snapshots::Places;
 
 /// The files have changed already, so a failure is a note.
 pub(super) fn report(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>, info: &mut UndoInfo) {
@@ -25,24 +27,48 @@ pub(super) fn report(context: &Context<'_>, run: &RunStatus, options: UndoOption
 fn add_paths(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>, info: &mut UndoInfo) -> CodedResult<()> {
     let Some(start) = run.points.get(options.checkpoint().unwrap_or(0) as usize) else { return Ok(()) };
     let snapshots = context.served.volume.snapshots().list(false)?;
-    let is_lost = info.runs == 0 && snapshots.iter().all(|one| !start.snapshots.contains(&one.name));
+    let snapshots: Vec<_> = snapshots.iter().filter(|one| start.snapshots.contains(&one.name)).collect();
     let log = StepLog::read(&context.runs.ledger, run)?;
     let touched = Touched::read(context, run, log.extent(options.part)?)?;
-    let mut paths = if is_lost { touched.paths_during(run) } else { touched.offline_paths() };
+    let lost = if snapshots.len() < start.snapshots.len() || snapshots.is_empty() && info.runs == 0 {
+        paths_outside(context, &snapshots, touched.paths_during(run))
+    } else {
+        Vec::new()
+    };
+    let earlier_count = info.kept_count;
+    add_kept(lost, UndoLine::NOT_SAVED, options, info);
+    if info.kept_count > earlier_count {
+        info.notes.push(no_snapshot_notice(run));
+    }
+    add_kept(touched.offline_paths(), UndoLine::OFFLINE, options, info);
+    Ok(())
+}
+
+/// Returns those of `paths` that are in none of the snapshots. A snapshot lacks the zones below its directory.
+pub(super) fn paths_outside(
+    context: &Context<'_>,
+    snapshots: &[&SnapshotInfo],
+    mut paths: Vec<RawPath>,
+) -> Vec<RawPath> {
+    let mut places = Places::new(context.served);
+    let zone_roots = places.zone_roots();
+    for top in snapshots.iter().flat_map(|snapshot| places.paths(&snapshot.place)) {
+        let below: Vec<_> = zone_roots.iter().filter(|root| root.starts_with(&top) && **root != top).collect();
+        paths.retain(|RawPath(path)| !path.starts_with(&top) || below.iter().any(|root| path.starts_with(root)));
+    }
+    paths
+}
+
+fn add_kept(mut paths: Vec<RawPath>, action: &str, options: UndoOptions<'_>, info: &mut UndoInfo) {
     if !options.paths.is_empty() {
         let named: Vec<_> = options.paths.iter().flat_map(|path| &path.absolute).collect();
         paths.retain(|RawPath(path)| named.iter().any(|named| path.starts_with(&named.0)));
     }
     paths.retain(|path| !info.kept.contains(path));
-    if is_lost && !paths.is_empty() {
-        info.notes.push(no_snapshot_notice(run));
-    }
-    let action = if is_lost { UndoLine::NOT_SAVED } else { UndoLine::OFFLINE };
     for line in undo_summary::of_kept(&paths) {
         info.summary.push(UndoLine { action: action.to_owned(), ..line });
     }
     info.kept_count += paths.len() as u64;
     info.kept.extend(paths);
     info.kept.truncate(MAX_REPORTED);
-    Ok(())
 }

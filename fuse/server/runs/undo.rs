@@ -118,8 +118,7 @@ pub(super) fn of_agent_in_volume(context: &Context<'_>, request: &Request) -> Co
     }
     let mut answer = context.ask(ask.clone())?;
     if let Response::Undone(info) = &mut answer {
-        // With several, the runs that earlier undos have dealt with would be reported again.
-        if let [run] = &runs[..] {
+        for run in &runs {
             uncovered::report(context, run, options, info);
         }
         add_held(info, of_held, options);

@@ -18,7 +18,7 @@ use nexus_services::api::{Action, Event, LogFilter};
 use super::diffs::{Changes, RunDiff};
 use super::history::runnable_notice;
 use super::steps::log::Extent;
-use super::{Context, nanoseconds};
+use super::{Context, nanoseconds, uncovered};
 use crate::snapshots::{Places, changes, guarding_dir};
 
 const CHANGES: [&str; 13] = [
@@ -48,17 +48,15 @@ pub(super) fn diffs(
     // A run that has changed nothing in a zone has lost its snapshot there.
     let own: Vec<_> = all.iter().filter(|snapshot| extent.from.snapshots.contains(&snapshot.name)).collect();
     let touched = Touched::read(context, run, extent)?;
-    if own.is_empty() && !extent.is_step {
-        if touched.paths_during(run).is_empty() {
-            return Ok(Vec::new());
+    let mut diffs = Vec::new();
+    let lacks_snapshot = own.is_empty() || own.len() < extent.from.snapshots.len();
+    if lacks_snapshot && !uncovered::paths_outside(context, &own, touched.paths_during(run)).is_empty() {
+        if own.is_empty() && extent.is_step {
+            return Err(error!(NotFound, "the snapshot of step {} is gone", extent.from.step));
         }
         let notice = Some(no_snapshot_notice(run));
-        return Ok(vec![RunDiff { changes: Changes::OnHost(Box::default()), top: run.directory.0.clone(), notice }]);
+        diffs.push(RunDiff { changes: Changes::OnHost(Box::default()), top: run.directory.0.clone(), notice });
     }
-    if own.is_empty() && !touched.paths.is_empty() {
-        return Err(error!(NotFound, "the snapshot of step {} is gone", extent.from.step));
-    }
-    let mut diffs = Vec::new();
     for start in own {
         if !context.caller.is_admin() {
             let dir = guarding_dir(&start.place).ok_or_else(|| denial("the run's directory is gone"))?;

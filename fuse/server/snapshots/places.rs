@@ -47,12 +47,25 @@ impl<'a> Places<'a> {
             (None, ZoneIndex(0)) => {
                 self.served.mounts.locations().iter().filter_map(|location| location.show(&place.path)).collect()
             }
-            (None, zone) => {
-                let Served { zones, paths_from_root, .. } = self.served;
-                let find = || if *paths_from_root { zones.places_from_root(zone) } else { zones.places(zone) };
-                self.zones.entry(zone).or_insert_with(find).iter().map(below).collect()
+            (None, zone) => self.roots_of(zone).iter().map(below).collect(),
+        }
+    }
+
+    fn roots_of(&mut self, zone: ZoneIndex) -> &[PathBuf] {
+        let Served { zones, paths_from_root, .. } = self.served;
+        let find = || if *paths_from_root { zones.places_from_root(zone) } else { zones.places(zone) };
+        self.zones.entry(zone).or_insert_with(find)
+    }
+
+    /// The absolute paths of all shared directories.
+    pub(crate) fn zone_roots(&mut self) -> Vec<PathBuf> {
+        let mut all = Vec::new();
+        for (index, zone) in self.served.volume.fs().router().zones() {
+            if zone.is_replicated() {
+                all.extend_from_slice(self.roots_of(index));
             }
         }
+        all
     }
 
     pub fn describe(&mut self, place: &Place) -> DirectoryStatus {

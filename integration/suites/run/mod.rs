@@ -175,6 +175,7 @@ const SINGLE_STEP_CASES: &[&str] = &[
     "tracked exec filters what an agent asks of its editor",
     "a step without its last snapshot takes no later change",
     "a run without its snapshot is not reported as empty or undone",
+    "an undo lists what one zone or run has not saved",
     "steps work in a strong zone",
 ];
 const LONG_STEP_CASES: &[&str] = &[

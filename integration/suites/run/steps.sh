@@ -337,6 +337,23 @@ a_run_without_its_snapshot_is_not_reported_as_empty_or_undone() {
     steps_have 'it["undone"]' False
 }
 
+an_undo_lists_what_one_zone_or_run_has_not_saved() {
+    held_project
+    put shared/file one
+    nexus-fuse share shared
+    inside --project . <<<'rm file shared/file'
+    nexus-fuse snapshot rm "$(nexus-fuse snapshot ls /mnt/nexus/held/shared | awk 'END { print $1 }')"
+    has 'cannot be counted' "$(nexus-fuse diff 2>&1)"
+    has "is not saved:"$'\n'"  $PWD/shared/file" "$(nexus-fuse undo)"
+    lacks undone "$(nexus-fuse runs)"
+
+    cd .vscode || return
+    inside --project . --agent twice <<<'rm settings.json'
+    nexus-fuse snapshot rm "$(nexus-fuse snapshot ls | awk '/^run-twice/ { print $1 }')"
+    inside --project . --agent twice <<<'touch new'
+    has "is not saved:"$'\n'"  $PWD/settings.json" "$(nexus-fuse undo --agent twice)"
+}
+
 an_open_run_outlasts_its_keep_time() {
     stepped_project 0 --keep-snapshot 3s
     in_box 'rm old'
