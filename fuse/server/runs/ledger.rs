@@ -14,7 +14,7 @@ use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_hostfs::Budget;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_kernel::util::text::printable;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
 use super::now_sec;
@@ -39,8 +39,22 @@ pub(super) struct Ledger {
     limit_bytes: AtomicU64,
     /// The finished runs that are known to have no saved build output.
     without_build_output: Mutex<HashSet<u64>>,
-    /// Held while the record of a finished run is read, so that it does not expire meanwhile.
+    /// Held during a diff, undo or merge in a tracked directory.
     pub reading: Mutex<()>,
+    /// The runs whose records are being read, and which must not expire. Held while others do.
+    pinned: Mutex<Vec<u64>>,
+}
+
+/// See [`Ledger::read`].
+pub(super) struct Reading<'a> {
+    ledger: &'a Ledger,
+    _turn: MutexGuard<'a, ()>,
+}
+
+impl Drop for Reading<'_> {
+    fn drop(&mut self) {
+        self.ledger.pinned.lock().clear();
+    }
 }
 
 fn read_all(dir: &Path) -> BTreeMap<u64, RunStatus> {
@@ -113,8 +127,17 @@ impl Ledger {
             limit_bytes: AtomicU64::new(read_limit(&dir)),
             without_build_output: Mutex::default(),
             reading: Mutex::default(),
+            pinned: Mutex::default(),
             dir,
         })
+    }
+
+    /// Waits for other readers, and then keeps a run, and those that it undoes, from expiring.
+    pub fn read(&self, number: u64) -> Reading<'_> {
+        let _turn = self.reading.lock();
+        let chain = std::iter::successors(Some(number), |number| self.get(*number).ok()?.undoes).collect();
+        *self.pinned.lock() = chain;
+        Reading { ledger: self, _turn }
     }
 
     /// The directory of a run.
@@ -204,6 +227,7 @@ impl Ledger {
     /// Removes the runs whose time is up. The last one keeps its status, so that no number is used twice.
     pub fn remove_expired(&self) {
         let Some(_unread) = self.reading.try_lock() else { return };
+        let _no_eviction = self.pinned.lock();
         let now = now_sec();
         let runs = self.runs.lock();
         let last = runs.keys().last().copied();
@@ -295,10 +319,14 @@ impl Ledger {
         if excess() == 0 {
             return true;
         }
-        let Some(_unread) = self.reading.try_lock() else { return false };
+        let pinned = self.pinned.lock();
         let spare = |is_wanted: &dyn Fn(u64) -> bool| -> Vec<RunStatus> {
             let is_spare = |run: &&RunStatus| {
-                run.state != RunState::Running && !run.is_forced && run.saved_bytes > 0 && is_wanted(run.number)
+                run.state != RunState::Running
+                    && !run.is_forced
+                    && run.saved_bytes > 0
+                    && !pinned.contains(&run.number)
+                    && is_wanted(run.number)
             };
             self.runs.lock().values().filter(is_spare).cloned().collect()
         };
@@ -391,5 +419,30 @@ impl Budget for Unlimited {
 
     fn give_back(&self, bytes: u64) {
         self.0.iter().for_each(|ledger| ledger.give_back(bytes));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reader_keeps_only_its_own_run_from_making_room() {
+        let data = tempfile::tempdir().unwrap();
+        let ledger = Ledger::new(data.path());
+        let mut finished = RunStatus::default();
+        finished.state = RunState::Finished;
+        finished.saved_bytes = 50;
+        let [read, other] = [(); 2].map(|()| ledger.add(finished.clone(), false).unwrap().number);
+        ledger.recount();
+        ledger.set_limit(100).unwrap();
+        let budget = RunBudget { ledger: ledger.clone(), number: other + 1 };
+
+        let reading = ledger.read(read);
+        assert!(budget.take(50));
+        assert!(!budget.take(50));
+        assert!(ledger.is_kept(read) && !ledger.is_kept(other));
+        drop(reading);
+        assert!(budget.take(50));
     }
 }
