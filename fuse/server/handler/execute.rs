@@ -3,7 +3,7 @@
 use std::os::fd::OwnedFd;
 
 use nexus::content::{Cursor, Garbage, Residency};
-use nexus_control::{Parts, Reply, Request, RunRequest, ZoneRequest, reply_with};
+use nexus_control::{Parts, Reply, Request, RunRequest, SnapshotReply, SnapshotRequest, ZoneRequest, reply_with};
 use nexus_errors::combinations::{self, Operation, Situation};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_kernel::{BlobId, FileId};
@@ -221,8 +221,12 @@ impl VolumeServer {
                 }
                 let may_read = (!caller.is_admin()).then_some(may_read);
                 let max_branches = self.extras.server.as_ref().and_then(|server| server.limits.branches);
-                snapshots::handle(&served, ask, &Requester { caller, may_read, max_branches }, parts)
-                    .map(|answer| Reply::Snapshots { answer })
+                let is_creation = matches!(ask, SnapshotRequest::CreateBranch { .. });
+                let answer = snapshots::handle(&served, ask, &Requester { caller, may_read, max_branches }, parts)?;
+                if is_creation && let SnapshotReply::Branch(created) = &answer {
+                    runs::forget_earlier_branch(&of_runs, &created.name)?;
+                }
+                Ok(Reply::Snapshots { answer })
             }
             Request::Quota { ask } => {
                 let access = Access::new(self.volume(), caller);

@@ -15,7 +15,7 @@ use nexus_kernel::vfs::Invalidation;
 use nexus_kernel::{Error, FileId};
 use nexus_remote::ClientCache;
 use nexus_services::api::{Holding, UndoInfo};
-use nexus_services::{UndoAction, UndoChange, View, undo_summary};
+use nexus_services::{Caller, UndoAction, UndoChange, View, undo_summary};
 
 use super::diffs::{Changes, RunDiff};
 use super::history::UndoOptions;
@@ -203,6 +203,14 @@ pub(super) fn prepare_start(context: &Context<'_>, run: &RunStatus) -> CodedResu
         decide(context, &HeldBy::Branch(name.clone()), &[], Decision::Discard, false)?;
     }
     Ok(())
+}
+
+/// Drops what was held on an earlier branch with the name of one that has just been created.
+pub(crate) fn forget_earlier_branch(context: &Context<'_>, name: &str) -> CodedResult<()> {
+    context.runs.held.forget_accepted(|other| other != name)?;
+    // That branch may have been somebody else's.
+    let context = Context { caller: &Caller::OWNER, ..*context };
+    decide(&context, &HeldBy::Branch(name.to_owned()), &[], Decision::Discard, false).map(drop)
 }
 
 pub(super) fn diff(

@@ -34,6 +34,7 @@ use nexus_kernel::{Clock, SystemClock, Timestamp};
 use nexus_services::{Caller, MountMap, Services, View};
 use parking_lot::{Condvar, Mutex};
 
+pub(crate) use self::held::forget_earlier_branch;
 use self::ledger::Ledger;
 pub use self::ledger::{release_reserve_if_full, saved_space};
 pub(crate) use self::requests::{answer, answer_for_tracked, check_containment};

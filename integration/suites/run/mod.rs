@@ -277,6 +277,7 @@ pub fn cases() -> Vec<Case> {
     );
     let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
         .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));
+    let held = held.chain([case("a new branch inherits no held changes", NOBODY)]);
     as_root.chain(as_user).chain(held).chain([posix, case(LIMITS, ROOT).requires(|_| needs_cgroups())]).collect()
 }
 

@@ -88,6 +88,16 @@ END
     [ ! -e .envrc ]
 }
 
+a_new_branch_inherits_no_held_changes() {
+    held_project
+    holding --branch try <<<'put .vscode/settings.json old'
+    nexus-fuse branch rm try
+    nexus-fuse branch create . try
+    lacks settings.json "$(nexus-fuse diff try --held)"
+    holding --branch try <<<'holds .vscode/settings.json mine'
+    lacks settings.json "$said"
+}
+
 held_files_behave_like_any_other() {
     held_project
     put .claude/skills/a/SKILL.md a
