@@ -81,6 +81,19 @@ impl Runs {
         nexus_hostfs::held::is_held_file(file)
     }
 
+    /// Says that a run which has not ended in order holds changes, if it does. One of a server's client may still go on.
+    pub(super) fn held_notice_after_crash(&self, run: &RunStatus) -> Option<String> {
+        if run.from_root {
+            return None;
+        }
+        let number = run.number;
+        let selection = Selection { which: Which::Run { run: number, since: 0 }, paths: &[], is_allowed: &|_, _| true };
+        let is_empty = self.held.diff(&selection).is_ok_and(|diff| diff.changes.is_empty());
+        (!is_empty).then(|| {
+            format!("it was interrupted, so changes may still be held: see `nexus-fuse diff --held --run {number}`")
+        })
+    }
+
     /// Applies a run's safe changes, and notes those that stay held. It must come before its view is closed.
     #[doc(hidden)]
     pub fn finish_overlay(&self, agent: &str, generation: u64) {

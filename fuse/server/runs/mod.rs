@@ -325,7 +325,9 @@ impl Runs {
                 tracing::error!("cannot recover run {}: {error}", run.number);
                 None
             });
+            let notice = self.held_notice_after_crash(run);
             let interrupted = self.ledger.change(run.number, true, |run| {
+                run.notices.extend(notice);
                 run.state =
                     if run.kind == nexus_control::RunKind::Run { RunState::Interrupted } else { RunState::Finished };
                 run.saved_bytes = saved_bytes.unwrap_or(run.saved_bytes);

@@ -196,7 +196,7 @@ held_changes_follow_checkpoints_and_survive_a_crash() {
         pid=$(private_pid)
         kill -9 "$pid"
         soon test ! -e "/proc/$pid/exe"
-        nexus-fuse stop box || true
+        has 'diff --held' "$(nexus-fuse stop box 2>&1)"
     fi
     [ ! -e .envrc ]
     nexus-fuse accept
