@@ -161,8 +161,7 @@ fn in_snapshots(context: &Context<'_>, run: &RunStatus, path: &PathArgument) -> 
         let inner = inner.as_os_str().as_bytes().to_vec();
         let is_repeated = |stat: &FileStat| {
             previous.as_deref().is_some_and(|previous| {
-                previous.stat(&inner) == Ok(Some(*stat))
-                    && has_same_content([previous, &*files], &inner, stat.size_bytes)
+                previous.stat(&inner) == Ok(Some(*stat)) && previous.has_same_file(&*files, &inner) == Ok(true)
             })
         };
         if let Some(stat) = files.stat(&inner)?.filter(|stat| stat.kind == FileKind::Regular && !is_repeated(stat)) {
@@ -184,11 +183,4 @@ fn in_snapshots(context: &Context<'_>, run: &RunStatus, path: &PathArgument) -> 
         }
     }
     Ok(all)
-}
-
-/// Compares a file in two snapshots in which it has the same size.
-fn has_same_content(sides: [&dyn Files; 2], path: &[u8], size_bytes: u64) -> bool {
-    let [one, other] = sides;
-    let mut offsets = (0..size_bytes).step_by(CHUNK_BYTES as usize);
-    offsets.all(|offset| one.read_at(path, offset, CHUNK_BYTES) == other.read_at(path, offset, CHUNK_BYTES))
 }

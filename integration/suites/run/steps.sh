@@ -261,6 +261,10 @@ a_change_that_is_only_staged_is_unmerged() {
     inside --project . --branch try <<<'git checkout file; ln -s file link; git add link'
     nexus-fuse merge try
     nexus-fuse branch rm try --if-merged
+
+    truncate -s 9M large
+    inside --project . --branch large <<<'echo staged >>large; git add large; truncate -s 9M large'
+    fails .git/index nexus-fuse branch rm large --if-merged
 }
 
 a_tool_compares_a_branch() {

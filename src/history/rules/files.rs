@@ -46,6 +46,21 @@ pub trait Files {
         Ok(self.stat(path)?.filter(|stat| stat.kind == FileKind::Regular).map(|stat| stat.size_bytes))
     }
 
+    /// Whether both trees have a regular file at a path, with the same content.
+    fn has_same_file(&self, other: &dyn Files, path: &[u8]) -> Result<bool> {
+        const CHUNK_BYTES: u64 = 1 << 20;
+        let Some(size_bytes) = self.size_of(path)? else { return Ok(false) };
+        if other.size_of(path)? != Some(size_bytes) {
+            return Ok(false);
+        }
+        for offset in (0..size_bytes).step_by(CHUNK_BYTES as usize) {
+            if self.read_at(path, offset, CHUNK_BYTES)? != other.read_at(path, offset, CHUNK_BYTES)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Returns the paths of a directory's entries.
     fn paths_in(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
         Ok(self.names_in(dir)?.iter().map(|name| path::join(dir, name)).collect())

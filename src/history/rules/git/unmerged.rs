@@ -9,7 +9,7 @@ use super::objects::Presence;
 use super::reflog;
 use super::refs::{self, STASH};
 use crate::rules::units::{GIT, has_git_layout};
-use crate::rules::{Files, MAX_TEXT_BYTES, Subtree, path};
+use crate::rules::{Files, Subtree, path};
 
 /// The file that changes with every ref of a repository in the reftable format.
 const REFTABLE_LIST: &[u8] = b"reftable/tables.list";
@@ -53,14 +53,11 @@ pub fn unmerged_index(versions: &Versions<'_>, git_dir: &[u8]) -> Result<Option<
     for (name, entries) in index.paths.iter().filter(|(name, entries)| at_start.get(*name) != Some(entries)) {
         // The agent may have written any name into the index.
         let Some(file) = path::parse(&path::reported(&[work_tree, name].concat())) else { continue };
-        let content = |files: &dyn Files| files.content(&file, MAX_TEXT_BYTES).ok().flatten();
         for entry in entries {
             let Some(id) = entry.needed_object() else { continue };
             let is_elsewhere = objects.iter().any(|other| other.has(id.as_bytes()))
                 || [branch].into_iter().chain(parent).any(|files| entry.has_content_of(files, &file));
-            if !is_elsewhere
-                && (!branch.exists(&file)? || content(start).is_some_and(|old| Some(old) == content(branch)))
-            {
+            if !is_elsewhere && (!branch.exists(&file)? || start.has_same_file(branch, &file) == Ok(true)) {
                 return Ok(Some(path::join(git_dir, INDEX)));
             }
         }
