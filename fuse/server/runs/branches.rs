@@ -196,7 +196,7 @@ pub(super) fn answer(
                 .map(|()| SnapshotReply::Done)
         }
         SnapshotRequest::MergeCommits { name, dry_run } => {
-            let _reading = runs.ledger.reading.lock();
+            let _reading = runs.ledger.pin(Vec::new);
             let dir = branches.read(name)?.directory.0;
             let tree = branches.tree(name)?;
             let own = OwnChanges::new(runs, RunKind::Merge, &dir, None, format!("merge {name} --commits"));
@@ -249,7 +249,7 @@ fn merge(runs: &Runs, merge: &Merge<'_>, parts: &mut Parts<'_>) -> CodedResult<(
     let Merge { name, markers, dry_run, again, .. } = *merge;
     let dir = runs.branches.read(name)?.directory.0;
     runs.write_back(&dir)?;
-    let _reading = runs.ledger.reading.lock();
+    let _reading = runs.ledger.pin(Vec::new);
     let tree = runs.branches.tree(name)?;
     let mut own = OwnChanges::new(runs, RunKind::Merge, &dir, None, format!("merge {name}"));
     own.status.merged_branch = Some(name.to_owned());
@@ -311,7 +311,8 @@ fn remove(
     excludes_files: &BTreeMap<String, ExcludesFile>,
 ) -> CodedResult<SnapshotReply> {
     let _no_start = runs.starting.lock();
-    let _reading = runs.ledger.reading.lock();
+    let is_merge = |run: &RunStatus| run.merged_branch.as_ref().is_some_and(|name| names.contains(name));
+    let _reading = runs.ledger.pin(|| runs.ledger.all().into_iter().filter(is_merge).map(|run| run.number).collect());
     names.iter().try_for_each(|name| runs.branches.read(name).and_then(|_| check_unused(runs, name, None)))?;
     let mut unmerged: Vec<_> = names
         .iter()

@@ -40,12 +40,12 @@ pub(super) struct Ledger {
     /// The finished runs that are known to have no saved build output.
     without_build_output: Mutex<HashSet<u64>>,
     /// Held during a diff, undo or merge in a tracked directory.
-    pub reading: Mutex<()>,
+    reading: Mutex<()>,
     /// The runs whose records are being read, and which must not expire. Held while others do.
     pinned: Mutex<Vec<u64>>,
 }
 
-/// See [`Ledger::read`].
+/// See [`Ledger::pin`].
 pub(super) struct Reading<'a> {
     ledger: &'a Ledger,
     _turn: MutexGuard<'a, ()>,
@@ -106,6 +106,13 @@ pub(super) fn no_such_run(number: u64) -> CodedError {
     error!(NotFound, "there is no run {number}").hint("`nexus-fuse runs` lists them")
 }
 
+pub(super) fn versions_gone(number: u64) -> CodedError {
+    error!(
+        NotFound,
+        "the saved versions of run {number} are gone: they have expired, made room for later ones, or been dropped"
+    )
+}
+
 /// Replaces a file with JSON.
 pub(super) fn write_json(path: &Path, value: &impl Serialize, is_durable: bool) -> CodedResult<()> {
     // The directory of the run, and that of all runs, may be new.
@@ -132,12 +139,17 @@ impl Ledger {
         })
     }
 
-    /// Waits for other readers, and then keeps a run, and those that it undoes, from expiring.
-    pub fn read(&self, number: u64) -> Reading<'_> {
+    /// Waits for other readers, and then keeps some runs from expiring.
+    pub fn pin(&self, numbers: impl FnOnce() -> Vec<u64>) -> Reading<'_> {
         let _turn = self.reading.lock();
-        let chain = std::iter::successors(Some(number), |number| self.get(*number).ok()?.undoes).collect();
-        *self.pinned.lock() = chain;
+        *self.pinned.lock() = numbers();
         Reading { ledger: self, _turn }
+    }
+
+    /// Pins a run and those that it undoes. Fails if it has expired, in which case its record would look empty.
+    pub fn read(&self, number: u64) -> CodedResult<Reading<'_>> {
+        let reading = self.pin(|| std::iter::successors(Some(number), |run| self.get(*run).ok()?.undoes).collect());
+        if self.is_kept(number) { Ok(reading) } else { Err(versions_gone(number)) }
     }
 
     /// The directory of a run.
@@ -438,11 +450,12 @@ mod tests {
         ledger.set_limit(100).unwrap();
         let budget = RunBudget { ledger: ledger.clone(), number: other + 1 };
 
-        let reading = ledger.read(read);
+        let reading = ledger.read(read).unwrap();
         assert!(budget.take(50));
         assert!(!budget.take(50));
         assert!(ledger.is_kept(read) && !ledger.is_kept(other));
         drop(reading);
+        assert!(ledger.read(other).is_err());
         assert!(budget.take(50));
     }
 }

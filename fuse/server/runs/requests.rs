@@ -17,6 +17,7 @@ use nexus_services::{RunStart, StartedRun};
 use super::diffs::{Changes, Format, RunDiff};
 use super::history::{RunHistory, UndoOptions};
 use super::in_volume::VolumeHistory;
+use super::ledger::versions_gone;
 use super::steps::log::StepLog;
 use super::steps::{self, revert, timeline};
 use super::tracked::{self, TrackedHistory};
@@ -456,10 +457,7 @@ pub(super) fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<Ru
     let last = runs.last().map_or(0, |run| run.number);
     runs.retain(|run| run.state != RunState::Expired);
     if runs.is_empty() {
-        return Err(error!(
-            NotFound,
-            "the saved versions of run {last} are gone: they have expired, made room for later ones, or been dropped"
-        ));
+        return Err(versions_gone(last));
     }
     match runs.iter().find(|run| since > 0 && run.points.get(since as usize).is_none_or(|point| point.is_undone)) {
         Some(run) if run.points.len() <= since as usize => {

@@ -55,7 +55,7 @@ impl RunHistory for TrackedHistory<'_> {
     fn reader(&self) -> CodedResult<Reader<'_>> {
         let TrackedHistory { context, run } = *self;
         let runs = context.runs;
-        let reading = runs.ledger.read(run.number);
+        let reading = runs.ledger.read(run.number)?;
         let recorder = recorder(runs, run)?;
         Ok(Box::new(move |extent, selection| {
             let _reading = &reading;
@@ -105,7 +105,7 @@ impl RunHistory for TrackedHistory<'_> {
 
     fn versions(&self, path: &PathArgument) -> CodedResult<Vec<Version>> {
         let TrackedHistory { context, run } = *self;
-        let _reading = context.runs.ledger.read(run.number);
+        let _reading = context.runs.ledger.read(run.number)?;
         let recorder = recorder(context.runs, run)?;
         let path = relative_paths(
             &in_tree(run, std::slice::from_ref(path)),
@@ -138,7 +138,7 @@ impl RunHistory for TrackedHistory<'_> {
         if run.state == RunState::Running {
             return Err(error!(Busy, "run {} is still running", run.number).hint("end it first"));
         }
-        let _reading = context.runs.ledger.read(run.number);
+        let _reading = context.runs.ledger.pin(Vec::new);
         context.runs.ledger.expire(run.number);
         Ok(())
     }
@@ -396,7 +396,7 @@ fn undo(
     let Span { since, until } = StepLog::read(&runs.ledger, run)?.extent(part)?.span();
     let dir = &run.directory.0;
     runs.write_back(dir)?;
-    let _reading = runs.ledger.read(run.number);
+    let _reading = runs.ledger.read(run.number)?;
     let recorder = recorder(runs, run)?;
     let mut own =
         OwnChanges::new(runs, RunKind::Undo, dir, run.branch.as_deref(), format!("undo --run {}", run.number));
