@@ -3,6 +3,7 @@
 use nexus::snapshots::SnapshotInfo;
 use nexus_control::{RawPath, RunState, RunStatus};
 use nexus_errors::CodedResult;
+use nexus_kernel::ZoneIndex;
 use nexus_services::api::{UndoInfo, UndoLine};
 use nexus_services::undo_summary;
 
@@ -15,8 +16,7 @@ use crate::snapshots::Places;
 
 /// The files have changed already, so a failure is a note.
 pub(super) fn report(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>, info: &mut UndoInfo) {
-    // Reading the log takes time, and the services add a note whenever they leave out a part of a run that they know.
-    if info.runs > 0 && info.notes.is_empty() || run.state == RunState::Undone || run.branch.is_some() {
+    if run.state == RunState::Undone || run.branch.is_some() {
         return;
     }
     if let Err(problem) = add_paths(context, run, options, info) {
@@ -28,9 +28,14 @@ fn add_paths(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>, i
     let Some(start) = run.points.get(options.checkpoint().unwrap_or(0) as usize) else { return Ok(()) };
     let snapshots = context.served.volume.snapshots().list(false)?;
     let snapshots: Vec<_> = snapshots.iter().filter(|one| start.snapshots.contains(&one.name)).collect();
+    let lacks_snapshot = snapshots.len() < start.snapshots.len() || snapshots.is_empty();
+    // Reading the log takes time, and the services add a note whenever they leave out changes that were made offline.
+    if !lacks_snapshot && info.runs > 0 && info.notes.is_empty() {
+        return Ok(());
+    }
     let log = StepLog::read(&context.runs.ledger, run)?;
     let touched = Touched::read(context, run, log.extent(options.part)?)?;
-    let lost = if snapshots.len() < start.snapshots.len() || snapshots.is_empty() && info.runs == 0 {
+    let lost = if snapshots.len() < start.snapshots.len() || lacks_snapshot && info.runs == 0 {
         paths_outside(context, &snapshots, touched.paths_during(run))
     } else {
         Vec::new()
@@ -44,18 +49,17 @@ fn add_paths(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>, i
     Ok(())
 }
 
-/// Returns those of `paths` that are in none of the snapshots. A snapshot lacks the zones below its directory.
+/// Returns those of `paths` whose zone has none of the snapshots.
 pub(super) fn paths_outside(
     context: &Context<'_>,
     snapshots: &[&SnapshotInfo],
     mut paths: Vec<RawPath>,
 ) -> Vec<RawPath> {
-    let mut places = Places::new(context.served);
-    let zone_roots = places.zone_roots();
-    for top in snapshots.iter().flat_map(|snapshot| places.paths(&snapshot.place)) {
-        let below: Vec<_> = zone_roots.iter().filter(|root| root.starts_with(&top) && **root != top).collect();
-        paths.retain(|RawPath(path)| !path.starts_with(&top) || below.iter().any(|root| path.starts_with(root)));
-    }
+    let roots = Places::new(context.served).zone_roots();
+    paths.retain(|RawPath(path)| {
+        let zone = path.ancestors().find_map(|dir| roots.get(dir)).unwrap_or(&ZoneIndex(0));
+        snapshots.iter().all(|snapshot| snapshot.place.zone != *zone)
+    });
     paths
 }
 

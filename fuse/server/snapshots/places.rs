@@ -57,12 +57,12 @@ impl<'a> Places<'a> {
         self.zones.entry(zone).or_insert_with(find)
     }
 
-    /// The absolute paths of all shared directories.
-    pub(crate) fn zone_roots(&mut self) -> Vec<PathBuf> {
-        let mut all = Vec::new();
+    /// The shared zones, by the absolute paths of their roots.
+    pub(crate) fn zone_roots(&mut self) -> BTreeMap<PathBuf, ZoneIndex> {
+        let mut all = BTreeMap::new();
         for (index, zone) in self.served.volume.fs().router().zones() {
             if zone.is_replicated() {
-                all.extend_from_slice(self.roots_of(index));
+                all.extend(self.roots_of(index).iter().map(|root| (root.clone(), index)));
             }
         }
         all

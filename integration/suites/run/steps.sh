@@ -345,9 +345,10 @@ an_undo_lists_what_one_zone_or_run_has_not_saved() {
     held_project
     put shared/file one
     nexus-fuse share shared
-    inside --project . <<<'rm file shared/file'
+    inside --project . <<<'rm file shared/file; touch new'
     nexus-fuse snapshot rm "$(nexus-fuse snapshot ls /mnt/nexus/held/shared | awk 'END { print $1 }')"
     has 'cannot be counted' "$(nexus-fuse diff 2>&1)"
+    nexus-fuse undo new
     has "is not saved:"$'\n'"  $PWD/shared/file" "$(nexus-fuse undo)"
     lacks undone "$(nexus-fuse runs)"
 
