@@ -224,7 +224,8 @@ impl VolumeServer {
                 let is_creation = matches!(ask, SnapshotRequest::CreateBranch { .. });
                 let answer = snapshots::handle(&served, ask, &Requester { caller, may_read, max_branches }, parts)?;
                 if is_creation && let SnapshotReply::Branch(created) = &answer {
-                    runs::forget_earlier_branch(&of_runs, &created.name)?;
+                    runs::forget_earlier_branch(&of_runs, &created.name)
+                        .context("the branch is created, but may have the held changes of an earlier one")?;
                 }
                 Ok(Reply::Snapshots { answer })
             }

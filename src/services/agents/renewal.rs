@@ -2,6 +2,8 @@
 //!
 //! The expiry of an open run is a lease that its heartbeats renew, so the snapshots of a run that has crashed expire too.
 
+use std::collections::BTreeMap;
+
 use super::Agents;
 use super::runs::Undoable;
 use crate::error::Result;
@@ -19,7 +21,7 @@ pub(super) enum Phase {
 }
 
 impl Agents {
-    /// Moves the expiry of a run and of its checkpoints. After a failure, the previous one holds.
+    /// Moves the expiry of a run and of its checkpoints. After a failure, the previous one holds, and the next heartbeat tries again.
     pub(super) fn renew(&self, name: &str, generation: u64, phase: Phase) {
         if let Err(error) = self.try_renew(name, generation, phase) {
             tracing::warn!("cannot renew the snapshots of agent {name}'s run: {error}");
@@ -36,15 +38,18 @@ impl Agents {
         if points.is_empty() {
             return Ok(());
         }
-        // A zone without a quorum must not cost the others their snapshots. The next renewal tries it again.
-        let mut failures = Vec::new();
+        // A zone without a quorum must not cost the others their snapshots.
+        let mut failures = BTreeMap::new();
         for checkpoint in points.iter().rev().flat_map(|point| &point.checkpoints) {
             if let Some(zone) = self.tree.zone_index(&checkpoint.dir.zone)
-                && failures.iter().all(|(failed, _)| *failed != zone)
+                && !failures.contains_key(&zone)
                 && let Err(error) = self.host.renew_snapshot(zone, &checkpoint.snapshot, expires)
             {
-                failures.push((zone, error));
+                failures.insert(zone, error);
             }
+        }
+        if let Some(error) = failures.into_values().next() {
+            return Err(error);
         }
         self.db.transact(|sql| {
             // An undo may have changed the records meanwhile.
@@ -56,7 +61,6 @@ impl Agents {
                 }
             }
             Ok(())
-        })?;
-        failures.pop().map_or(Ok(()), |(_, error)| Err(error))
+        })
     }
 }
