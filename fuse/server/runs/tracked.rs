@@ -220,7 +220,7 @@ fn tree(runs: &Runs, run: &RunStatus) -> CodedResult<Tree> {
         .with_context(|| format!("cannot open {} with its repository {}", printable(dir), printable(repository)))
 }
 
-/// The record of a run. If that has ended, the caller must hold [`Ledger::reading`](super::Ledger).
+/// The record of a run. If that has ended, the caller must have pinned it with [`Ledger::pin`](super::Ledger::pin).
 pub(super) fn recorder(runs: &Runs, run: &RunStatus) -> CodedResult<Arc<Recorder>> {
     if let Some(active) = runs.active.lock().get(&run.number).and_then(|active| active.tracked.as_ref()) {
         return Ok(active.recorder.clone());
