@@ -354,8 +354,8 @@ an_undo_lists_what_one_zone_or_run_has_not_saved() {
 
     cd .vscode || return
     inside --project . --agent twice <<<'rm settings.json'
-    nexus-fuse snapshot rm "$(nexus-fuse snapshot ls | awk '/^run-twice/ { print $1 }')"
     inside --project . --agent twice <<<'touch new'
+    nexus-fuse snapshot rm "$(nexus-fuse snapshot ls | awk '/^run-twice/ && !seen++ { print $1 }')"
     has "is not saved:"$'\n'"  $PWD/settings.json" "$(nexus-fuse undo --agent twice)"
 }
 
