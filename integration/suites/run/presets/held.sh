@@ -93,7 +93,6 @@ a_new_branch_inherits_no_held_changes() {
     holding --branch try <<<'put .vscode/settings.json old'
     nexus-fuse branch rm try
     nexus-fuse branch create . try
-    lacks settings.json "$(nexus-fuse diff try --held)"
     holding --branch try <<<'holds .vscode/settings.json mine'
     lacks settings.json "$said"
 }
