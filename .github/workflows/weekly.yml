@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # scripts/test gives the suites of one call three hours. scripts/lint checks that each suite is here once.
+        # Together they would exceed the time limit of a job. scripts/lint checks that each suite is here once.
         suites:
           - check
           - fsx

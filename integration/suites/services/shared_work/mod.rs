@@ -59,15 +59,15 @@ pub fn cases() -> Vec<Case> {
                 cases.push(Case::new(format!("{subject} {name}, {place}"), check).long_if(site != default_site));
             }
         }
-        let session = |seeds: u64, steps: u64| {
-            move |lab: &Lab| {
-                (lab.seed..lab.seed + seeds)
-                    .try_for_each(|seed| run(lab, site, "session.py", &[seed.to_string(), steps.to_string()]))
-            }
+        let session = move |offset: u64, steps: u64| {
+            move |lab: &Lab| run(lab, site, "session.py", &[(lab.seed + offset).to_string(), steps.to_string()])
         };
         let name = format!("random sessions with merges and undos damage nothing, {place}");
-        cases.push(Case::new(name, session(1, 100)).long_if(site == "volume"));
-        cases.push(Case::new(format!("many long random sessions damage nothing, {place}"), session(10, 300)).long());
+        cases.push(Case::new(name, session(0, 100)).long_if(site == "volume"));
+        for offset in 0..10 {
+            let name = format!("long random session {} damages nothing, {place}", offset + 1);
+            cases.push(Case::new(name, session(offset, 300)).long());
+        }
     }
     cases
 }
