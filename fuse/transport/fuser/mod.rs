@@ -9,7 +9,7 @@
 //! - Notifications are encoded by [`Notifier`](crate::Notifier), as on the other transports. fuser cannot prune an
 //!   inode, and does not report whether Linux had an invalidated inode cached.
 //! - Requests carry no supplementary groups, because fuser cannot negotiate `CREATE_SUPP_GROUP`.
-//! - Setting an access ACL fails with `EOPNOTSUPP` if the caller is neither privileged nor in the file's group. Linux
+//! - Setting an ACL fails with `EOPNOTSUPP` if the caller is neither privileged nor in the file's group. Linux
 //!   then requires setgid to be cleared, and fuser cannot pass that on.
 //! - fuser uses one field for the node id and the inode number. If they differ, Linux fetches the attributes again
 //!   before `stat` shows them, and READDIRPLUS reports the node id as `d_ino`.
