@@ -124,6 +124,19 @@ impl Member {
         held.try_for_each(|base| self.set_hold(base, false).map(drop))
     }
 
+    /// Releases the holds of former members on all but the newest base. They can merge nothing any more.
+    pub fn release_departed(&self, is_member: impl Fn(u64) -> bool) -> Result<()> {
+        for base in read(&*self.shared, all)?.iter().rev().skip(1) {
+            for hold in base.holds.iter().filter(|hold| hold.host == self.hold().host && !is_member(hold.branch.0)) {
+                match self.shared.propose(&HistoryOp::SetHold { id: base.point.id, hold: *hold, held: false }.into()) {
+                    Ok(_) | Err(Error::NotFound) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Returns whether the snapshot still existed.
     fn set_hold(&self, base: &Snapshot, held: bool) -> Result<bool> {
         match self.shared.propose(&HistoryOp::SetHold { id: base.point.id, hold: self.hold(), held }.into()) {

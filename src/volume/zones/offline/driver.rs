@@ -350,6 +350,11 @@ impl Driver {
         }
         let is_eventual = self.is_eventual();
         if renewal.tick(&self.member, zone.replica().applied(), is_eventual)? {
+            // A follower may not know the newest members yet.
+            if zone.is_leader() {
+                let is_member = |id| zone.group().status().membership.members.keys().any(|member| member.0 == id);
+                self.member.release_departed(is_member)?;
+            }
             self.is_idle.store(!is_eventual && read(&**zone, base::all)?.is_empty(), Ordering::Relaxed);
             if is_eventual {
                 read(&**zone, check_no_nested_zones)?;
