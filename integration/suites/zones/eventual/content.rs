@@ -115,7 +115,7 @@ pub fn disk_full(lab: &Lab) -> Check {
 }
 
 /// The names of the zone's internal snapshots, which offline changes are based on.
-fn bases(member: &Member) -> Check<BTreeSet<String>> {
+pub fn bases(member: &Member) -> Check<BTreeSet<String>> {
     let listed: Vec<Value> = status::parse(&member.on_zone(&["snapshot", "ls", "--all", "--json"]).ok()?)?;
     Ok(listed.iter().filter_map(|snapshot| snapshot.get("name")).map(Value::to_string).collect())
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use super::content::bases;
 use super::fixture::{Member, converge, refuses, start};
 use crate::zones::{Node, Nodes, TIMEOUT};
 use nexus_harness::failure::{Check, ensure};
@@ -25,7 +26,11 @@ pub fn removed(lab: &Lab) -> Check {
     refuses(carol.zone(&["leave", "zone"]), "changes")?;
     nodes.at_mut(2)?.stop()?;
     alice.sync()?;
+    let held = bases(&alice)?;
+    ensure!(!held.is_empty(), "the zone has no base");
     alice.zone(&["remove-member", "zone", &id]).ok()?;
+    alice.run("echo later >later")?;
+    wait_until("the removed member's base is gone", TIMEOUT, || Ok(bases(&alice)?.is_disjoint(&held)))?;
     nodes.at_mut(2)?.mount.start()?;
     carol.shows("work/file", "unsent\n")?;
     carol.zone(&["online"]).ok()?;
