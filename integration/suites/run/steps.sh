@@ -359,6 +359,8 @@ an_undo_lists_what_one_zone_or_run_has_not_saved() {
     has "is not saved:"$'\n'"  $PWD/settings.json" "$(nexus-fuse undo --agent twice)"
 }
 
+has_expired() { lacks "$1" "$(nexus-fuse runs; [ -z "${daemon-}" ] || nexus-fuse snapshot ls --all)"; }
+
 an_open_run_outlasts_its_keep_time() {
     stepped_project 0 --keep-snapshot 3s
     in_box 'rm old'
@@ -366,15 +368,14 @@ an_open_run_outlasts_its_keep_time() {
     step 'rm lines'
     # A run that has started later expires first.
     nexus-fuse run --project . --agent later --keep-snapshot 4s -- touch later
-    is_gone() { lacks "$1" "$(nexus-fuse runs; [ -z "${daemon-}" ] || nexus-fuse snapshot ls --all)"; }
     nexus-fuse run --project . -- true
-    soon is_gone later
+    soon has_expired later
     nexus-fuse undo --run 1 --step 2
     reads lines '1 2 3 4 5 6 7 8 mine'
     nexus-fuse undo --run 1
     holds old 'old text'
     nexus-fuse stop box
-    soon is_gone run-shell-
+    soon has_expired run-shell-
     soon fails 'no run 1' sh -c 'nexus-fuse runs >/dev/null; nexus-fuse diff --run 1'
 }
 
