@@ -81,7 +81,7 @@ impl Runs {
         nexus_hostfs::held::is_held_file(file)
     }
 
-    /// Says that a run which has not ended in order holds changes, if it does. One of a server's client may still go on.
+    /// The notice for an interrupted run that has held changes. A remote run gets none, because its client may resume it.
     pub(super) fn held_notice_after_crash(&self, run: &RunStatus) -> Option<String> {
         if run.from_root {
             return None;

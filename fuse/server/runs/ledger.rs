@@ -41,7 +41,7 @@ pub(super) struct Ledger {
     without_build_output: Mutex<HashSet<u64>>,
     /// Held during a diff, undo or merge in a tracked directory.
     reading: Mutex<()>,
-    /// The runs whose records are being read, and which must not expire. Held while others do.
+    /// The runs whose records are being read, and which must not expire. Locked while other runs are evicted.
     pinned: Mutex<Vec<u64>>,
 }
 
