@@ -24,7 +24,7 @@ pub fn cases() -> Vec<Case> {
     vec![
         Case::new("two nodes push to one git repository", git),
         Case::new("two nodes build one tree", build),
-        Case::new("a full disk affects only its own node", full_disk).long().alone(),
+        Case::new("a full disk affects only its own node", full_disk).alone(),
     ]
 }
 

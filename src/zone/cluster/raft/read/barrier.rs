@@ -106,7 +106,11 @@ impl ReadBarrier<'_> {
     /// reach it.
     fn attempt(&self, interest: ReadSet<'_>, index: &mut Option<u64>, timeout: Duration) -> Result<()> {
         // The entries come first: they tell whether this member is behind, and may revoke its delegation.
-        self.await_entries(interest, index, timeout)?;
+        match self.await_entries(interest, index, timeout) {
+            // Name the cause: the entries cannot be stored. A create fails here, in its lookup.
+            Err(_) if self.replica.room.is_stalled() => return Err(Error::NoSpace),
+            other => other?,
+        }
         let until = Instant::now() + timeout;
         self.delegate.await_restored(until)?;
         self.delegate.await_revoked_changes(until)?;
