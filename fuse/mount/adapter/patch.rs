@@ -64,12 +64,17 @@ fn refresh(handler: &FuseHandler, changes: &PatchChanges, progress: mpsc::Sender
         send(batch);
         let _ = progress.send(());
     }
-    for batch in handler.detached_by(changes).chunks(BATCH) {
-        helper.iter().for_each(|helper| helper.look_up(batch));
-    }
+    let reattach = || {
+        for batch in handler.detached_by(changes).chunks(BATCH) {
+            helper.iter().for_each(|helper| helper.look_up(batch));
+        }
+    };
+    reattach();
     drop(progress);
     std::thread::sleep(REPEAT_DELAY);
     handler.outdated_names(changes, true).chunks(BATCH).for_each(send);
+    // A program may have entered a directory after its name was put into a batch.
+    reattach();
 }
 
 fn in_background(invalidate: impl FnOnce(mpsc::Sender<()>) + Send + 'static) -> Progress {
