@@ -84,8 +84,8 @@ def steps(page):
 
 
 def matches(shown, output):
-    """Compares output with what a page shows, ignoring the width of columns and the note that names the volume."""
-    output = re.sub(r"(?m)^nexus-fuse: using the volume .*\n", "", output)
+    """Compares output with what a page shows, ignoring the width of columns, the volume's name and a slow join's progress."""
+    output = re.sub(r"(?m)^(nexus-fuse: using the volume|joining the zone) .*\n", "", output)
     pattern = ""
     for line in re.sub(" +", " ", shown).splitlines():
         pattern += r"(?:.*\n)*" if line == "..." else ".*".join(map(re.escape, line.split("..."))) + r"\n"
