@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from workspaces.lab import SCRATCH_VARIABLE, Failure, Word, daemon, isolate, run
-from workspaces.table import verdict
+from workspaces.report import write_report
+from workspaces.table import Table, verdict
 
 MEMBERS = 3
 FIRST_PORT = 7420
@@ -89,22 +90,28 @@ def create_rate(zones: list[Path], seconds: float) -> float:
     return statistics.median(rates)
 
 
-def print_idle_cost(members: list[Member], zones: int, disk_before_mib: list[float]) -> None:
+def idle_cost(members: list[Member], zones: int, disk_before_mib: list[float]) -> Table:
     before = [member.cpu_s() for member in members]
     time.sleep(WATCH_S)
     cpu = max(member.cpu_s() - start for member, start in zip(members, before, strict=True)) / WATCH_S
     memory_mib = max(member.status("VmRSS") for member in members) / 1024
     threads = max(member.status("Threads") for member in members)
     disk_mib = max(member.disk_mib() - start for member, start in zip(members, disk_before_mib, strict=True)) / zones
-    print(f"| {zones} idle zones, of all modes | Worst of {MEMBERS} members | Target |\n|---|---:|---|")
-    print(f"| resident memory | {memory_mib:.0f} MiB | {MEMORY_MIB} MiB, {verdict(memory_mib <= MEMORY_MIB)} |")
-    print(f"| threads | {threads} | under 100, {verdict(threads < 100)} |")
-    print(f"| share of a core | {cpu:.1%} | under 2%, {verdict(cpu < 0.02)} |")
-    print(f"| disk for each zone | {disk_mib:.2f} MiB | under 1 MiB, {verdict(disk_mib < 1)} |")
-    print(f"| descriptors | {max(member.descriptors() for member in members)} | |", flush=True)
+    table = Table(f"{zones} idle zones, of all modes")
+
+    def add(row: str, worst: str, target: str, is_met: bool) -> None:
+        table.notes[row, "worst member"] = worst
+        table.notes[row, "target"] = f"{target}, {verdict(is_met)}"
+
+    add("resident memory", f"{memory_mib:.0f} MiB", f"{MEMORY_MIB} MiB", memory_mib <= MEMORY_MIB)
+    add("threads", str(threads), "under 100", threads < 100)
+    add("share of a core", f"{cpu:.1%}", "under 2%", cpu < 0.02)
+    add("disk for each zone", f"{disk_mib:.2f} MiB", "under 1 MiB", disk_mib < 1)
+    table.notes["descriptors", "worst member"] = str(max(member.descriptors() for member in members))
+    return table
 
 
-def measure(program: Path, members: list[Member], zones: int, seconds: float) -> None:
+def measure(program: Path, members: list[Member], zones: int, seconds: float) -> list[Table]:
     busy = add_zones(program, members, {"busy0": "strong"})
     alone = create_rate(busy, seconds)
     together = create_rate(busy * BUSY_ZONES, seconds)
@@ -115,10 +122,11 @@ def measure(program: Path, members: list[Member], zones: int, seconds: float) ->
     add_zones(program, members, {f"idle{number}": MODES[number % len(MODES)] for number in range(zones)})
     print(f"  made {zones} zones; waiting until they are dormant", file=sys.stderr)
     time.sleep(SETTLE_S)
-    print_idle_cost(members, zones, disk_before_mib)
+    idle = idle_cost(members, zones, disk_before_mib)
+    print(idle.markdown(), flush=True)
     beside = create_rate(busy[:1], seconds)
 
-    print("\n| Creates in strong zones | In total | Against the first row |\n|---|---:|---:|")
+    creates = Table("Creates in strong zones")
     rows = {
         "one writer in the only zone": alone,
         f"one writer beside {zones} idle zones": beside,
@@ -126,7 +134,10 @@ def measure(program: Path, members: list[Member], zones: int, seconds: float) ->
         f"{BUSY_ZONES} writers in the only zone": together,
     }
     for row, rate in rows.items():
-        print(f"| {row} | {rate:.0f}/s | {rate / alone:.2f} |", flush=True)
+        creates.notes[row, "in total"] = f"{rate:.0f}/s"
+        creates.compare(row, "against the first row", rate, alone, None)
+    print(creates.markdown(), flush=True)
+    return [idle, creates]
 
 
 def main() -> int:
@@ -136,6 +147,8 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=1.5, help="of each run of creates (default: %(default)s)")
     parser.add_argument("--bin", type=Path, default=target / "release/nexus-fuse", help="the program (default: %(default)s)")
     parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="for temporary files (default: %(default)s)")
+    parser.add_argument("--markdown", type=Path, metavar="FILE", help="also write a report for --page")
+    parser.add_argument("--medium", action="store_true", help="the sizes of --page, which are the defaults")
     flags = parser.parse_args()
     if flags.zones < 1 or flags.seconds <= 0:
         parser.error("--zones and --seconds must be positive")
@@ -160,7 +173,9 @@ def main() -> int:
             words += ["--listen", f"127.0.0.1:{FIRST_PORT + number}", "--memory", f"{MEMORY_MIB}M"]
             process = daemons.enter_context(daemon(home / "log", "mounted at ", program, *words))
             members.append(Member(home / "mount", home / "data", process.pid))
-        measure(program, members, flags.zones, flags.seconds)
+        tables = measure(program, members, flags.zones, flags.seconds)
+    if flags.markdown:
+        write_report(flags.markdown, Path(os.environ[SCRATCH_VARIABLE]), tables, failures=[])
     return 0
 
 

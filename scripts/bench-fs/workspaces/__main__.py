@@ -9,6 +9,7 @@ from pathlib import Path
 
 from . import crowd, fork, programs, scale, trips
 from .lab import SCRATCH_VARIABLE, Lab, Options, isolate, run
+from .report import write_report
 
 GROUPS = {
     "programs": programs.measure,
@@ -71,20 +72,6 @@ def parse() -> tuple[list[str], Options]:
     return flags.groups or list(GROUPS), options
 
 
-def write_report(lab: Lab, path: Path) -> None:
-    """Writes the facts and tables in the form that page.py reads."""
-    model = Path("/proc/cpuinfo").read_text().partition("model name")[2].partition("\n")[0].lstrip(" \t:")
-    lines = [
-        f"- processor: {os.cpu_count()} x {model}",
-        f"- memory: {os.sysconf('SC_PHYS_PAGES') * os.sysconf('SC_PAGE_SIZE') / (1 << 30):.1f} GiB",
-        f"- kernel: {os.uname().release}",
-        f"- folder: {run('findmnt', '--noheadings', '--output', 'FSTYPE', '--target', lab.scratch).split()[0]}",
-        *(f"- failed: {failure!r}" for failure in lab.failures),
-        *(table.markdown("workload") for table in lab.tables),
-    ]
-    path.write_text("\n".join(lines) + "\n", encoding="utf-8")
-
-
 def main() -> int:
     groups, options = parse()
     scratch = os.environ.get(SCRATCH_VARIABLE)
@@ -114,7 +101,7 @@ def main() -> int:
     for failure in lab.failures:
         print(f"\nFAILED {failure}")
     if options.markdown:
-        write_report(lab, options.markdown)
+        write_report(options.markdown, lab.scratch, lab.tables, lab.failures)
     return 1 if lab.failures else 0
 
 

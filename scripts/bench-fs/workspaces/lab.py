@@ -58,7 +58,7 @@ class Lab:
     def show(self, table: Table) -> None:
         """Prints a table, and keeps it for the report."""
         self.tables.append(table)
-        print(table.markdown(table.title), flush=True)
+        print(table.markdown(), flush=True)
 
     def directory(self) -> Path:
         """Creates a directory that lasts until the benchmark ends."""

@@ -45,9 +45,9 @@ class Table:
         samples = self.samples[row, column]
         return show(median) + (f" ±{(max(samples) - min(samples)) / 2 / median:.0%}" if len(samples) > 1 else "")
 
-    def markdown(self, title: str) -> str:
+    def markdown(self) -> str:
         columns = list(dict.fromkeys(column for _, column in [*self.samples, *self.notes]))
-        lines = [f"\n| {' | '.join([title, *columns])} |", f"|---|{'---:|' * len(columns)}"]
+        lines = [f"\n| {' | '.join([self.title, *columns])} |", f"|---|{'---:|' * len(columns)}"]
         for row in self.rows():
             lines.append(f"| {' | '.join([row, *(self.cell(row, column) for column in columns)])} |")
         return "\n".join(lines)
