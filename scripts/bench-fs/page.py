@@ -35,7 +35,7 @@ Cells = dict[str, dict[str, str]]
 
 
 class UnusableFigure(Exception):
-    """A figure is missing, or too noisy to be quoted."""
+    """A figure is missing, is too noisy to be quoted, or has no place in its file."""
 
 
 def parse(report: str) -> Cells:
@@ -120,6 +120,14 @@ def name_builds(page: str) -> str:
     return BLOCK.sub(annotate, page)
 
 
+def with_block(path: Path, name: str, block: str) -> str:
+    """Returns the text of a file, with `block` in the place of its block `name`."""
+    text = path.read_text(encoding="utf-8")
+    if not any(old["name"] == name for old in BLOCK.finditer(text)):
+        raise UnusableFigure(f"{path} has no marker <!-- bench {name} -->")
+    return BLOCK.sub(lambda old: block if old["name"] == name else old[0], text)
+
+
 def write(name: str, cells: Cells) -> None:
     """Replaces a section's tables in the page."""
     parts = [render(table, cells) for table in SECTIONS[name].tables]
@@ -128,7 +136,7 @@ def write(name: str, cells: Cells) -> None:
     body = "\n\n".join(parts)
     today = datetime.datetime.now(datetime.UTC).date()
     block = f"<!-- bench {name}: {describe_build(cells)}; {today} -->\n\n{body}\n\n<!-- end -->"
-    page = BLOCK.sub(lambda old: block if old["name"] == name else old[0], PAGE.read_text(encoding="utf-8"))
+    page = with_block(PAGE, name, block)
     PAGE.write_text(name_builds(page), encoding="utf-8")
 
 
@@ -149,7 +157,7 @@ def write_headlines() -> None:
         others = "; ".join(f"{other}: {quote(cells, headline, other)}" for other in headline.others)
         lines.append(f"| {headline.place} | {headline.workload} | {quote(cells, headline, headline.column)} | {others} |")
     block = "\n".join(["<!-- bench headlines -->", "", *lines, "", "<!-- end -->"])
-    README.write_text(BLOCK.sub(lambda _: block, README.read_text(encoding="utf-8")), encoding="utf-8")
+    README.write_text(with_block(README, "headlines", block), encoding="utf-8")
 
 
 def measure(name: str) -> bool:
