@@ -261,6 +261,13 @@ impl RemoteFs {
     fn drain_all(&self, ctx: &RequestContext) -> Result<()> {
         let files = self.link.state().writes.dirty_files();
         files.into_iter().try_for_each(|file| self.drain(ctx, file).map(drop))?;
+        let finished = self.finish_delegated_changes(ctx);
+        let state = self.link.state();
+        // A session can end with a request in flight that carries no change, such as one for a reservation.
+        if state.outage.is_some() && state.delegation.is_confirmed() { Ok(()) } else { finished }
+    }
+
+    fn finish_delegated_changes(&self, ctx: &RequestContext) -> Result<()> {
         let mut state = self.link.state();
         let start = std::time::Instant::now();
         while !state.delegation.is_finished() {

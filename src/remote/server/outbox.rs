@@ -116,6 +116,11 @@ impl Outbox {
         self.connection
     }
 
+    /// Whether replies wait for the connection to take them.
+    pub fn has_replies(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
     /// Starts over on a new connection. The client may have missed revocations.
     pub fn connect(&mut self, connection: u64, welcome: pb::ServerMessage) {
         self.disconnect(Status::aborted("the session was resumed on another connection"));

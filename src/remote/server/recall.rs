@@ -8,6 +8,7 @@ use nexus_kernel::ZoneIndex;
 use super::Server;
 use super::delegation::Delegation;
 use super::files::Files;
+use super::session::ClientSession;
 use crate::wire::pb;
 
 /// How long a client may take to answer. A slow or hostile one delays others no longer than this.
@@ -79,15 +80,22 @@ impl Server {
     }
 }
 
-/// Asks a client to confirm that it has sent all its changes. Returns whether to wait for that, having waited since `start`.
-pub(super) fn ask_to_finish(files: &Files, start: Instant) -> bool {
-    let is_unconfirmed = files.delegation.as_ref().is_some_and(|it| it.host().applied().is_some());
+/// Asks a client to confirm that it has sent all its changes. Returns whether to wait for that, or for the reply to be
+/// sent, having waited since `start`.
+pub(super) fn ask_to_finish(session: &ClientSession, start: Instant) -> bool {
+    let Some(files) = session.files() else { return false };
+    let Some(delegation) = &files.delegation else { return false };
+    // In the order in which a confirmation passes through them.
+    let is_unconfirmed = delegation.host().applied().is_some();
+    let is_running = !session.is_drained();
     let mut outbox = files.outbox.lock();
-    let may_answer = is_unconfirmed && outbox.connection() != 0 && start.elapsed() < ANSWER_TIMEOUT;
-    if may_answer {
+    if outbox.connection() == 0 || start.elapsed() >= ANSWER_TIMEOUT {
+        return false;
+    }
+    if is_unconfirmed {
         outbox.amend(|message| message.flush = true);
     }
-    may_answer
+    is_unconfirmed || is_running || outbox.has_replies()
 }
 
 /// Repeats a request to a client until `is_done`. Returns whether that came in time.

@@ -264,8 +264,7 @@ impl ClientSession {
             Err(Refusal::Denied(reason)) => {
                 let denied_since = *self.state.lock().denied_since.get_or_insert_with(Instant::now);
                 // Ending the session first would leave its branch incomplete, although nothing may be missing.
-                let awaits_finish = self.files().is_some_and(|files| recall::ask_to_finish(&files, denied_since));
-                if !awaits_finish {
+                if !recall::ask_to_finish(self, denied_since) {
                     return Some(Status::unauthenticated(reason));
                 }
             }

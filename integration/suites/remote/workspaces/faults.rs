@@ -42,6 +42,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("workspaces: a server that stops collects its clients' changes", stopped_server),
         Case::new("workspaces: a killed client leaves a branch that is not merged by accident", killed_client),
         Case::new("workspaces: a failed change surfaces at fsync and unmount, and blocks the merge", failed_change),
+        Case::new("workspaces: a client that is refused with a request in flight reports no loss", refused_client),
         Case::new("workspaces: an absent client's late changes overwrite no newer ones", absent_client_and_writer),
         Case::new("workspaces: readers are warned of an absent client, and cost it nothing", absent_client_and_reader),
         Case::new("workspaces: a file that a dead client had open is not merged by accident", abandoned_file),
@@ -217,6 +218,26 @@ fn failed_change(lab: &Lab) -> Check {
     ensure!(unmounted.code != 0 && unmounted.err.contains("are lost"), "{unmounted:?}");
     ensure!(run.client.ended().is_err(), "the daemon has exited successfully");
     run.check_merge_is_blocked()?;
+    run.server.finish([])
+}
+
+fn refused_client(lab: &Lab) -> Check {
+    let mut run = Delegated::with_lease(lab, "60s")?;
+    fs::write(run.path("sent"), "sent")?;
+    // The diff ends the reservation, and the sync waits until the client knows that.
+    run.server.ok("diff task")?;
+    File::open(run.client.point())?.sync_all()?;
+    run.proxy.set(Link::Stalled);
+    let late = run.path("late");
+    let creator = std::thread::spawn(move || fs::create_dir(late));
+    run.server.ok("branch set task --ttl 1s")?;
+    wait_until("the session has ended", TIMEOUT, || Ok(run.server.daemon.log()?.contains("ending the session")))?;
+    run.proxy.set(Link::Up);
+    ensure!(creator.join().is_ok_and(|created| created.is_err()), "a change was taken after the expiry");
+    run.client.program().arg("umount").arg(run.client.point()).ok()?;
+    run.client.ended()?;
+    run.server.ok("merge task")?;
+    ensure!(run.server.ok("cat /sent")? == "sent", "the change is missing");
     run.server.finish([])
 }
 

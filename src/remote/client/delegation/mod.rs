@@ -160,6 +160,8 @@ pub struct Delegation {
     in_flight_bytes: usize,
     /// The number of other changes in flight.
     unpredicted: usize,
+    /// Whether a change has been predicted since the server last answered `finish`.
+    has_unconfirmed: bool,
     pub last_finish: Option<Pending>,
     pub failure: Option<Error>,
 }
@@ -182,6 +184,11 @@ impl Delegation {
     /// Whether the server knows that it has all changes.
     pub fn is_finished(&self) -> bool {
         matches!(self.phase, Phase::Idle) && self.asking.is_none()
+    }
+
+    /// Whether the server has confirmed every change that was reported as done.
+    pub fn is_confirmed(&self) -> bool {
+        !self.has_unconfirmed && self.batch.is_none()
     }
 
     /// Whether the server has not been told yet that it has all predicted changes.
@@ -289,9 +296,13 @@ impl State {
 
     /// Counts a request that is being submitted.
     pub(super) fn count_for_delegation(&mut self, request: &pb::Request) {
+        let is_change = request.operation.as_ref().is_some_and(wire::is_change);
         match request.prediction {
-            Some(_) => self.delegation.in_flight_bytes += cost(request),
-            None if request.operation.as_ref().is_some_and(wire::is_change) => {
+            Some(_) => {
+                self.delegation.in_flight_bytes += cost(request);
+                self.delegation.has_unconfirmed |= is_change;
+            }
+            None if is_change => {
                 self.delegation.unpredicted += 1;
                 self.delegation.contents.remove(FileId(request.file));
                 self.delegation.tree.advance(FileId(request.file), PrefetchStage::InFlight, PrefetchStage::Done);
@@ -351,6 +362,8 @@ impl State {
                 delegation.asking = None;
                 self.accept_reservation(result);
             }
+            // The next change needs a new reservation, which is answered after this.
+            (Some(Operation::Finish(_)), Ok(_)) => delegation.has_unconfirmed = false,
             (Some(Operation::Prefetch(wanted)), _) if is_current => {
                 delegation.accept_prefetched(wanted, result.as_ref().map_or(&[], |reply| &reply.prefetched));
             }
