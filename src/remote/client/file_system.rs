@@ -144,6 +144,13 @@ impl RemoteFs {
         Ok(())
     }
 
+    /// Has the close of a handle tell the server of a failure that a lost connection or session has caused.
+    fn note_failed_write(&self, handle: Handle, error: &Error) {
+        if matches!(error, Error::AccessDenied | Error::Unavailable(_) | Error::LockLost | Error::Io(_)) {
+            self.link.state().handles.mark_interrupted(handle.0);
+        }
+    }
+
     /// Whether the cached attributes show that a file has no extended attributes.
     fn lacks_xattrs(&self, file: FileId) -> bool {
         let any = [InodeFlags::XATTR, InodeFlags::ACL_ACCESS, InodeFlags::ACL_DEFAULT, InodeFlags::CAPABILITY];
@@ -388,6 +395,7 @@ impl FileSystem for RemoteFs {
 
     fn write(&self, ctx: &RequestContext, file: FileId, handle: Handle, at: Position, data: &[u8]) -> Result<usize> {
         self.write_pieces(ctx, file, handle, at, data).inspect_err(|error| {
+            self.note_failed_write(handle, error);
             // The data of a mapping is lost, unless its file has no name any more.
             if ctx.is_writeback && self.wants_delegation && *error != Error::Stale {
                 self.link.state().lose_changes(error.clone());
@@ -434,7 +442,8 @@ impl FileSystem for RemoteFs {
         (offset, length): (u64, u64),
     ) -> Result<()> {
         let fallocate = pb::Fallocate { mode: wire::range_op_to_wire(op), range: Some(pb::Range { offset, length }) };
-        self.call(ctx, (file, handle), Operation::Fallocate(fallocate)).map(drop)
+        let result = self.call(ctx, (file, handle), Operation::Fallocate(fallocate));
+        result.map(drop).inspect_err(|error| self.note_failed_write(handle, error))
     }
 
     fn seek(&self, ctx: &RequestContext, file: FileId, handle: Handle, offset: u64, what: Seek) -> Result<u64> {
@@ -448,13 +457,13 @@ impl FileSystem for RemoteFs {
         to: (FileId, Handle, u64),
         length: u64,
     ) -> Result<u64> {
-        self.drain(ctx, from.0)?;
         let copy =
             pb::Copy { source_handle: from.1.0, source: Some(pb::Range { offset: from.2, length }), offset: to.2 };
-        if let Some(copied) = self.copy_locally(ctx, to.0, to.1, from.0, copy)? {
-            return Ok(copied);
-        }
-        Ok(self.call(ctx, (to.0, to.1), Operation::Copy(copy))?.number.min(length))
+        let copied = self.drain(ctx, from.0).and_then(|_| match self.copy_locally(ctx, to.0, to.1, from.0, copy)? {
+            Some(copied) => Ok(copied),
+            None => Ok(self.call(ctx, (to.0, to.1), Operation::Copy(copy))?.number.min(length)),
+        });
+        copied.inspect_err(|error| self.note_failed_write(to.1, error))
     }
 
     fn opendir(&self, ctx: &RequestContext, dir: FileId) -> Result<Handle> {

@@ -20,6 +20,8 @@ struct Open {
     owners: Vec<LockOwner>,
     /// A write has failed after write(2) returned. Every close reports it, until an fsync has.
     write_error: Option<Error>,
+    /// A write through it has failed, perhaps without the server's knowledge.
+    is_interrupted: bool,
     /// Why it can no longer be used.
     lost: Option<Error>,
     /// It was opened under a delegation, and the server has yet to answer.
@@ -61,6 +63,8 @@ struct SavedOpen {
     is_dirty: bool,
     owners: Vec<LockOwner>,
     is_lost: bool,
+    #[serde(default)]
+    is_interrupted: bool,
 }
 
 impl Handles {
@@ -75,6 +79,7 @@ impl Handles {
                 is_dirty: self.files.get(&open.file).is_some_and(|file| file.is_dirty),
                 owners: open.owners.clone(),
                 is_lost: open.lost.is_some(),
+                is_interrupted: open.is_interrupted,
             })
         };
         let locks = self.files.iter().map(|(id, file)| (*id, file.locks.clone())).collect();
@@ -83,10 +88,11 @@ impl Handles {
 
     pub fn restore(saved: SavedHandles) -> Handles {
         let mut handles = Handles::default();
-        for SavedOpen { handle, file, flags, writes_through, is_dirty, owners, is_lost } in saved.open {
+        for SavedOpen { handle, file, flags, writes_through, is_dirty, owners, is_lost, is_interrupted } in saved.open {
             let flags = flags.map(|flags| pb::OpenFlags::decode(&*flags).unwrap_or_default());
             let open = handles.insert(handle, file, flags, writes_through);
             open.owners = owners;
+            open.is_interrupted = is_interrupted;
             open.lost = is_lost.then_some(Error::LockLost);
             // Whether a close is still to come is not known, so no error may be left for one.
             open.awaits_close = false;
@@ -195,6 +201,16 @@ impl Handles {
         }
     }
 
+    /// Records that a write through a handle has returned an error.
+    pub fn mark_interrupted(&mut self, handle: u64) {
+        self.open.entry(handle).and_modify(|open| open.is_interrupted = true);
+    }
+
+    /// Whether a failed write may have left the handle's file half written.
+    pub fn is_interrupted(&self, handle: u64) -> bool {
+        self.open.get(&handle).is_some_and(|open| open.is_interrupted || open.write_error.is_some())
+    }
+
     /// Follows a request that has succeeded. Fails if it has to report an earlier error. `is_heard` means that a
     /// caller is waiting for that.
     pub fn succeeded(&mut self, request: &pb::Request, reply: &pb::Reply, is_heard: bool) -> Result<()> {
@@ -233,6 +249,7 @@ impl Handles {
             }
             Some(Operation::Fsync(_)) => {
                 state.is_dirty = false;
+                open.is_interrupted |= open.write_error.is_some();
                 return open.write_error.take_if(|_| is_heard).map_or(Ok(()), Err);
             }
             _ => {}
@@ -248,6 +265,7 @@ impl Handles {
             awaits_close: true,
             owners: Vec::new(),
             write_error: None,
+            is_interrupted: false,
             lost: None,
             is_predicted: false,
         };

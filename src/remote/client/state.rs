@@ -184,6 +184,8 @@ impl State {
                 Err(error) if error != Error::BadHandle && !is_release => self.complete(sequence, Err(error), false),
                 _ => {
                     self.free_slots.pop();
+                    let is_close = is_release || matches!(call.request.operation, Some(Operation::Flush(_)));
+                    call.request.was_killed |= is_close && self.handles.is_interrupted(call.request.handle);
                     call.request.ticket = Some(pb::Ticket { slot, sequence });
                     let request = call.request.clone();
                     self.send(Body::Request(request));

@@ -164,6 +164,26 @@ test_ended_access() {
     done
 }
 
+test_write_during_outage() {
+    local options
+    for options in rw delegate; do
+        fork $options
+        with $options mount mnt-$options -o $options
+        exec 3>mnt-$options/$options
+        echo half >&3
+        sync mnt-$options/$options
+        hub branch set $options --ttl 1s
+        soon sh -c 'nexus-fuse status "$0" | grep "Error:.*expired"' mnt-$options
+        refused "Permission denied" sh -c 'echo rest | cat >&3'
+        exec 3>&-
+        hub branch set $options --ttl 1h
+    done
+    for options in rw delegate; do
+        soon nexus-fuse status mnt-$options
+        prints "\"$options\" may be half written" hub merge $options
+    done
+}
+
 test_homes() {
     fork one
     fork two

@@ -36,6 +36,7 @@ pub fn cases(_: &Lab) -> Vec<Case> {
         case("a branch is complete if its access ends just after a change", "ended_access"),
         case("a merge takes no file that a client is writing", "open_files"),
         case("a merge warns of killed, local and its own writers", "suspect_files"),
+        case("a merge warns of a write that failed while its client was cut off", "write_during_outage"),
         case("a preset gives the same results as locally", "preset_files"),
         case("git rebases and clones under a preset as it does locally", "preset_git").long(),
         case("what a preset holds waits for somebody who may write it", "preset_consent"),
