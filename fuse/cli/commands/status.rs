@@ -246,12 +246,17 @@ fn describe(state: &VolumeState, verbose: bool) -> Vec<String> {
             let mut lines = vec![format!("{name}: {state}")];
             lines.extend(client.problem.iter().map(|problem| field("Error", problem)));
             lines.extend(warning.iter().map(|warning| field("Warning", warning)));
+            let is_waiting = client.delegation.as_ref().is_some_and(|it| it.has_unconfirmed && it.lost.is_none());
+            if is_waiting && client.problem.is_some() {
+                lines.push(field("Warning", "the server has not confirmed all changes, and unmounting may lose them"));
+            }
             lines.push(field("Server", format!("{}, as {}", client.server, client.principal)));
             lines.extend(lost_changes(client).map(|why| field("Error", format!("changes are lost: {why}"))));
             lines.extend(client.workspace.iter().map(|workspace| field("Shows", workspace)));
             lines.push(field("Directory", client.subdir.display()));
             lines.extend(client.delegation.iter().map(|delegation| match &delegation.refusal {
                 _ if delegation.is_held => field("Delegation", "held"),
+                _ if delegation.lost.is_some() => field("Delegation", "ended: mount again to make further changes"),
                 Some(refusal) => field("Delegation", format!("not held: at the last attempt, {refusal}")),
                 None => field("Delegation", "not held: the next call asks for it"),
             }));

@@ -214,6 +214,7 @@ fn failed_change(lab: &Lab) -> Check {
     ensure!(fs::write(run.path("later"), "").is_err(), "a later change was taken");
     let status = run.client.program().arg("status").arg(run.client.point()).run()?;
     ensure!(status.code != 0 && status.out.contains("changes are lost"), "{status:?}");
+    ensure!(status.out.contains("mount again"), "{status:?}");
     let unmounted = run.client.program().arg("umount").arg(run.client.point()).run()?;
     ensure!(unmounted.code != 0 && unmounted.err.contains("are lost"), "{unmounted:?}");
     ensure!(run.client.ended().is_err(), "the daemon has exited successfully");
@@ -247,6 +248,9 @@ fn absent_client_and_writer(lab: &Lab) -> Check {
         drop(run.write_while_stalled()?);
         File::options().write(true).open(run.path("sent"))?.write_all(b"older")?;
         run.proxy.set(Link::Down);
+        wait_until("status warns of the unsent changes", TIMEOUT, || {
+            Ok(run.client.program().arg("status").arg(run.client.point()).run()?.out.contains("unmounting may lose"))
+        })?;
         if is_session_lost {
             run.server.daemon.kill()?;
             run.server.restart()?;

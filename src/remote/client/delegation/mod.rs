@@ -74,6 +74,10 @@ pub struct DelegationStatus {
     #[doc(hidden)]
     #[serde(default)]
     pub known_files: u64,
+    /// Whether the server has yet to confirm changes that were reported as done.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub has_unconfirmed: bool,
 }
 
 /// What the server has said when it gave the delegation.
@@ -255,6 +259,7 @@ impl State {
             refusal: refusal.clone(),
             lost: failure.as_ref().map(ToString::to_string),
             round_trips,
+            has_unconfirmed: !self.delegation.is_confirmed(),
             known_files: self.delegation.tree.nodes.len() as u64,
         })
     }
