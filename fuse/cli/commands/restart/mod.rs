@@ -79,6 +79,12 @@ pub fn run(args: &RestartArgs) -> CommandResult {
     })?;
     let Restarted { pid, version, pause_ms, warnings } = outcome.or_code(ErrorCode::InvalidState)?;
     warnings.iter().for_each(|warning| warn(warning));
+    let own_version = env!("CARGO_PKG_VERSION");
+    if args.binary.is_none() && version != own_version {
+        warn(&format!(
+            "the program at the daemon's path is version {version}, and this command is {own_version}: to change programs, use --binary PATH"
+        ));
+    }
     let line = format!("restarted: version {version}, process {pid}, after a pause of {pause_ms} ms");
     args.format.print(&[line], &json!({ "pid": pid, "version": version, "pause_ms": pause_ms }))
 }

@@ -132,6 +132,15 @@ test_released_delegation() {
     "$RELEASED_0_2" --server "$SERVER" --token-file task mount mnt -o delegate
     read_and_copy
 
+    "$RELEASED_0_2" --server "$SERVER" --token-file task mount mnt -o delegate,transport=device
+    exec 3>mnt/open
+    prints "is version 0.2.0" nexus-fuse restart mnt
+    nexus-fuse restart mnt --binary "$PROGRAM"
+    echo upgraded >&3
+    exec 3>&-
+    nexus-fuse umount mnt
+    is "$(hub cat /open --branch task)" upgraded
+
     "$RELEASED_0_2" serve --data old --listen 127.0.0.1:0 >old.log 2>&1 &
     soon grep "listening on" old.log
     SERVER=$(grep -o '127.0.0.1:[0-9]*' old.log | head -1)
