@@ -421,6 +421,7 @@ impl FileSystem for RemoteFs {
         }
         drop(state);
         let flushed = self.call(ctx, (file, handle), Operation::Flush(lock_owner));
+        let flushed = flushed.inspect_err(|error| self.note_failed_write(handle, error));
         self.link.state().delegation.check().and(flushed).map(drop)
     }
 
@@ -430,6 +431,7 @@ impl FileSystem for RemoteFs {
 
     fn fsync(&self, ctx: &RequestContext, file: FileId, handle: Handle, data_only: bool) -> Result<()> {
         let synced = self.call(ctx, (file, handle), Operation::Fsync(data_only));
+        let synced = synced.inspect_err(|error| self.note_failed_write(handle, error));
         self.link.state().delegation.check().and(synced).map(drop)
     }
 
