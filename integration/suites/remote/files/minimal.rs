@@ -69,7 +69,7 @@ fn manifest(dependency: &str, url: &str) -> String {
         package = {{ name = "minimal", edition = "2024" }}
         bin = [{{ name = "minimal", path = "main.rs" }}]
         dependencies.{dependency} = {{ git = "{url}", default-features = false }}
-        profile.dev = {{ opt-level = 1, debug = false, debug-assertions = false, incremental = false }}
+        profile.dev = {{ opt-level = "s", codegen-units = 1, debug = false, debug-assertions = false, incremental = false }}
         workspace = {{}}
         "#
     )
