@@ -1,8 +1,8 @@
 //! Runs the commands of hooks, jobs and manifests in a sandbox, for a daemon or a worker.
 //!
 //! The sandbox needs a caller with a single thread, so the program starts itself once more (`child`), with a socket as
-//! its standard input. The parent (`process`) sends an [`Order`] as a line of JSON. The child answers with a byte that
-//! carries the FUSE device, and gets a byte back once that is served. Anything else that it sends is a [`Notice`] on each
+//! its standard input. The parent (`process`) sends an `Order` as a line of JSON. The child answers with a byte that
+//! carries the FUSE device, and gets a byte back once that is served. Anything else that it sends is a `Notice` on each
 //! line. Unless one says that the command has failed to start, its exit status is the command's.
 
 pub mod child;
