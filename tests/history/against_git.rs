@@ -1,5 +1,6 @@
 //! Compares merges with `git merge`, and passes patches to `git apply`.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
@@ -116,6 +117,12 @@ impl Repository {
         merged.status.success().then(|| self.work_tree())
     }
 
+    /// Whether a path of `new` leads through a loop of symbolic links in `old`. git then refuses even its own patch.
+    fn meets_symlink_loop(&self, old: &Files, new: &Files) -> bool {
+        self.fill(old);
+        new.keys().any(|path| rustix::fs::lstat(self.0.path().join(path)).err() == Some(rustix::io::Errno::LOOP))
+    }
+
     /// Applies a diff to `old`, and returns the result.
     fn apply(&self, old: &Files, diff: &Compared) -> Files {
         let patch = &diff.binary_patch;
@@ -171,6 +178,14 @@ fn change(dir: &AnyDir, rng: &mut fastrand::Rng) -> String {
     format!("{} {outcome:?}; ", command.split('=').next().unwrap())
 }
 
+/// Whether a result has a directory that one side has moved away. git leaves the other side's new subdirectories at the
+/// old path, while Nexus moves them along.
+fn revives_directory([base, ours, theirs]: &[Files; 3], result: &Files) -> bool {
+    let has = |files: &Files, dir: &Path| files.keys().any(|path| Path::new(path).starts_with(dir));
+    let mut dirs = result.keys().flat_map(|path| Path::new(path).ancestors().skip(2));
+    dirs.any(|dir| has(base, dir) && has(ours, dir) != has(theirs, dir))
+}
+
 #[test]
 fn a_merge_has_the_result_of_git_merge_wherever_both_succeed() {
     everywhere(|kind| {
@@ -201,8 +216,11 @@ fn a_merge_has_the_result_of_git_merge_wherever_both_succeed() {
         let repository = Repository::new();
         repository.import(merges.iter().map(|(sides, ..)| sides));
         let (mut both, mut only_git) = (0, 0);
-        for (number, (_, merged, case)) in merges.iter().enumerate() {
+        for (number, (sides, merged, case)) in merges.iter().enumerate() {
             match (merged, repository.merge(number)) {
+                (Some(merged), Some(expected)) if *merged != expected && revives_directory(sides, &expected) => {
+                    assert_eq!(BTreeSet::from_iter(merged.values()), BTreeSet::from_iter(expected.values()), "{case}");
+                }
                 (Some(merged), Some(expected)) => {
                     assert_eq!(*merged, expected, "{case}");
                     both += 1;
@@ -289,7 +307,10 @@ fn git_apply_reproduces_random_changes() {
             let old = files_of(&dir);
             let run = fixture.start_run(dir.at(""));
             let changes = generated::scramble_in(kind, &run.agent, &mut rng, 10);
-            assert_eq!(repository.apply(&old, &run.diff(default())), files_of(&dir), "{base}\n{changes}");
+            let new = files_of(&dir);
+            if !repository.meets_symlink_loop(&old, &new) {
+                assert_eq!(repository.apply(&old, &run.diff(default())), new, "{base}\n{changes}");
+            }
         }
     });
 }
