@@ -90,6 +90,15 @@ fn a_preferred_side_resolves_every_conflict() {
 }
 
 #[test]
+fn theirs_wins_where_our_rename_would_unite_two_of_their_directories() {
+    let fixture = Site::new(Kind::Volume);
+    let (dir, _branch) = fixture.fork("a/old=0,", "mv a b", "a/x=1,; b/x=2,");
+    let report = fixture.try_merge("b", &MergeOptions { prefer: Some(Side::Theirs), ..Default::default() });
+    assert_eq!(report.unwrap().conflicts, []);
+    assert_eq!(dir.show(), "a/old=0, a/x=1, b/x=2,");
+}
+
+#[test]
 fn a_restore_makes_the_directory_equal_to_the_snapshot() {
     let fixture = Fixture::new();
     for seed in seeds(30) {

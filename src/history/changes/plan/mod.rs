@@ -187,6 +187,11 @@ struct Conflicts {
     marked: BTreeSet<Vec<u8>>,
     /// The versions of the files that both sides changed, in any of these lists.
     texts: BTreeMap<Vec<u8>, TextSides>,
+    /// Whether two of their entries have won the same slot. For example, ours has moved `a` to `b`, and theirs has added
+    /// `a/x` and `b/x`.
+    has_collision: bool,
+    /// Whether a directory that ours has moved conflicts with their new one of that name, instead of being united with it.
+    separates_moved_dirs: bool,
 }
 
 impl Conflicts {
@@ -221,7 +226,15 @@ pub struct Plan<'a> {
 impl<'a> Plan<'a> {
     pub fn new(sides: &'a Sides<'a>, delta: &Delta, prefer: Option<Side>) -> Result<Plan<'a>> {
         progress::report(Progress::Planning);
-        let mut conflicts = Conflicts { prefer, ..Conflicts::default() };
+        let plan = Plan::starting_with(sides, delta, Conflicts { prefer, ..Conflicts::default() })?;
+        if !plan.conflicts.has_collision {
+            return Ok(plan);
+        }
+        drop(plan);
+        Plan::starting_with(sides, delta, Conflicts { prefer, separates_moved_dirs: true, ..Conflicts::default() })
+    }
+
+    fn starting_with(sides: &'a Sides<'a>, delta: &Delta, mut conflicts: Conflicts) -> Result<Plan<'a>> {
         for (path, kind) in &sides.units.conflicts {
             conflicts.theirs_wins(path, *kind);
         }
@@ -230,7 +243,7 @@ impl<'a> Plan<'a> {
         // skips at least one more rename.
         let mut draft = loop {
             let (draft, rejected) = names::plan(sides, delta, &skipped, &mut conflicts)?;
-            if prefer != Some(Side::Ours) || rejected.is_empty() {
+            if conflicts.prefer != Some(Side::Ours) || rejected.is_empty() {
                 break draft;
             }
             skipped.extend(rejected);

@@ -259,6 +259,7 @@ impl Planner<'_, '_> {
             Some(Occupant::Added { is_dir }) => {
                 if self.conflicts.theirs_wins(&theirs.path, kind(is_dir)) {
                     self.conflicts.reopen(&theirs.path);
+                    self.conflicts.has_collision = true;
                 }
                 return Ok(false);
             }
@@ -295,6 +296,12 @@ impl Planner<'_, '_> {
     /// Returns whether both sides added the same thing. Two directories are united, and ours keeps its attributes.
     fn can_stand_for(&self, ours: &Entry, theirs: &Entry) -> Result<bool> {
         if ours.is_dir() || theirs.is_dir() {
+            if self.conflicts.separates_moved_dirs
+                && let Some(base) = self.sides.base_of(ours)?
+                && self.sides.to_theirs.new_of(&base)?.is_some()
+            {
+                return Ok(false);
+            }
             return Ok(ours.is_dir() && theirs.is_dir() && ours.scope != Scope::Mounted);
         }
         self.sides.ours.version(ours).is_same(self.sides.theirs.version(theirs))
