@@ -134,7 +134,11 @@ fn an_undo_restores_the_agents_files_and_keeps_the_owners() {
 
         for (path, file) in before.iter().filter(|(_, file)| is_owners(file) || file.state.content.contains("<owner")) {
             let is_same = |(new_path, new): (&String, &File)| {
-                (new.id, new.parent, name(new_path), &new.state) == (file.id, file.parent, name(path), &file.state)
+                // A file that takes over another's path gets the current time, so that make notices.
+                let is_touched = new_path != path && before.contains_key(new_path);
+                let mtime = if is_touched { file.state.mtime } else { new.state.mtime };
+                let state = State { mtime, ..new.state.clone() };
+                (new.id, new.parent, name(new_path), &state) == (file.id, file.parent, name(path), &file.state)
             };
             assert!(after.iter().any(is_same), "the owner's {path} has changed: {history}");
         }
