@@ -63,6 +63,22 @@ fn an_undo_never_takes_a_word_that_the_owner_has_written() {
     });
 }
 
+#[test]
+fn a_file_that_cannot_move_back_stays_on_top_of_the_one_that_it_replaced() {
+    for kind in [Kind::Live, Kind::Frozen] {
+        for moves in ["swap a b", "mv a b", "swap a b; swap b c"] {
+            let fixture = Site::new(kind);
+            let run = fixture.start_run(fixture.dir("top", "a=first,; b=second,; c=third,"));
+            run.agent.run(moves);
+            run.change_hands();
+            run.owner.run("save a=owner,");
+            let before = run.owner.show();
+            run.undo(false);
+            assert_eq!(run.owner.show(), before, "{moves}");
+        }
+    }
+}
+
 /// What an undo must preserve or restore of a file. A directory has no time here.
 #[derive(Clone, PartialEq, Debug)]
 struct State {

@@ -7,7 +7,7 @@ mod selection;
 mod turns;
 mod whole;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use nexus_services::{UndoChange, UndoNote};
 
 use self::selection::Selection;
 use super::apply::apply;
-use super::file::Source;
+use super::file::{File, Source};
 use super::plan::{IsOpen, Plan};
 use super::steps::Step;
 use super::three_way::Policy;
@@ -177,6 +177,7 @@ fn complete(plan: &mut Plan<'_>, recording: &Recording<'_>) -> Result<Vec<Remain
         remainders.retain(|remainder| !is_within(&remainder.git_dir, &unit.path));
     }
     keep_only_copies(plan)?;
+    keep_displaced_files(plan)?;
     plan.keep_tree_whole()?;
     Ok(remainders)
 }
@@ -198,6 +199,32 @@ fn keep_only_copies(plan: &mut Plan<'_>) -> Result<()> {
         let together = plan.units.of(&holder).map(|unit| plan.paths_of(unit)).unwrap_or_default();
         together.iter().for_each(|path| plan.hold(path));
         plan.refuse(&holder, ConflictKind::TwoRenames)?;
+    }
+    Ok(())
+}
+
+/// Keeps a file that the run has moved onto another one, if a conflict keeps it from its old path. It would otherwise
+/// leave the tree when the other one comes back.
+fn keep_displaced_files(plan: &mut Plan<'_>) -> Result<()> {
+    let changes = plan.changes;
+    let blocked = plan.outcomes.iter().filter(|(_, one)| one.is_blocked() && one.moved_from.is_none());
+    let mut waiting: Vec<_> = blocked.flat_map(|(path, one)| changes.of(path).iter().skip(one.taken)).collect();
+    if waiting.is_empty() {
+        return Ok(());
+    }
+    // A file that others have edited is saved anew, so only its content identifies it.
+    let content = |file: &File| file.size().filter(|size| *size > 0).zip(file.compute_digest());
+    let sizes: HashSet<_> = changes.steps.values().flatten().filter_map(|step| step.target.as_ref()?.size()).collect();
+    let mut holders = HashMap::new();
+    for (path, outcome) in plan.changed().filter(|(path, one)| one.result.is_some() && plan.units.of(path).is_none()) {
+        let now = outcome.now.as_ref().filter(|now| now.size().is_some_and(|size| sizes.contains(&size)));
+        holders.extend(now.and_then(content).map(|content| (content, path.clone())));
+    }
+    while let Some(step) = waiting.pop() {
+        if let Some(holder) = step.target.as_ref().and_then(|target| holders.remove(&content(target)?)) {
+            plan.refuse(&holder, ConflictKind::TwoRenames)?;
+            waiting.extend(changes.of(&holder));
+        }
     }
     Ok(())
 }
