@@ -79,6 +79,17 @@ fn a_file_that_cannot_move_back_stays_on_top_of_the_one_that_it_replaced() {
     }
 }
 
+#[test]
+fn an_edit_follows_a_file_back_through_a_deleted_directory() {
+    let fixture = Site::new(Kind::Live);
+    let run = fixture.start_run(fixture.dir("top", "d/f=1,2,"));
+    run.agent.run("mv d e; mv e/f g; rm e");
+    run.change_hands();
+    run.owner.run("g=1,2,owner,");
+    run.undo(false);
+    assert_eq!(run.owner.show(), "d/f=1,2,owner,");
+}
+
 /// What an undo must preserve or restore of a file. A directory has no time here.
 #[derive(Clone, PartialEq, Debug)]
 struct State {

@@ -146,7 +146,11 @@ impl Plan<'_> {
             }
             let doubt = removal.doubt.filter(|doubt| *doubt != Doubt::Renamed).or(arrival.doubt);
             let steps = [&[Step { doubt, ..Step::new(removal.base.clone(), arrival.target.clone()) }], later].concat();
-            let before = carry(source.now.clone(), earlier, self.policy);
+            // An earlier rename may have brought the file here, with the changes of others.
+            let before = match source.moved_from.is_some() && source.result.is_some() {
+                true => Outcome::unchanged(source.result.clone()),
+                false => carry(source.now.clone(), earlier, self.policy),
+            };
             match (&before.result, &destination.now) {
                 (Some(_), Some(_)) if destination.conflict.is_some() && !self.policy.takes_theirs() => {
                     self.hold(from);
@@ -176,7 +180,9 @@ impl Plan<'_> {
                 self.at(from)?.result = moved.result;
             }
         } else {
-            let moved_from = self.at(from)?.now.is_some().then(|| from.clone());
+            let source = self.at(from)?;
+            let passing = source.moved_from.clone().filter(|_| source.result.is_some());
+            let moved_from = source.now.is_some().then(|| from.clone()).or(passing);
             self.outcomes.insert(to.clone(), Outcome { now: None, moved_from, ..moved });
             self.at(from)?.set(None);
         }
