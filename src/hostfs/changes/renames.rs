@@ -181,8 +181,8 @@ impl Plan<'_> {
             }
         } else {
             let source = self.at(from)?;
-            let passing = source.moved_from.clone().filter(|_| source.result.is_some());
-            let moved_from = source.now.is_some().then(|| from.clone()).or(passing);
+            let first_path = if source.result.is_some() { source.moved_from.clone() } else { None };
+            let moved_from = source.now.is_some().then(|| from.clone()).or(first_path);
             self.outcomes.insert(to.clone(), Outcome { now: None, moved_from, ..moved });
             self.at(from)?.set(None);
         }
