@@ -40,6 +40,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("store: replicas carry writes up to a bound while the bucket is down", outages::bound),
         Case::new("store: the others upload what an absent member wrote", outages::absent_writer).long(),
         Case::new("store: offline work and pins need no bucket", outages::offline),
+        Case::new("store: a writer caches its uploaded content after an outage", outages::late_fetch).long(),
         Case::new("store: damaged and missing objects are repaired from a cache", damage::repaired).long(),
         Case::new("store: damaged and missing objects without a copy are reported", damage::reported),
         Case::new("store: a loss is still reported after a move and a restore", damage::after_move),

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
+use nexus_harness::mount::signal;
 use nexus_harness::tool::{Tool, wait_until};
 use rustix::process::Signal;
 
@@ -85,6 +86,31 @@ fn await_cached(node: &Node, file: &TestFile) -> Check {
         wait_until(&format!("{} is cached", file.name), TIMEOUT, || Ok(!find(&cache, sample)?.is_empty()))?;
     }
     Ok(())
+}
+
+pub fn late_fetch(lab: &Lab) -> Check {
+    let mut bucket = Bucket::start(lab)?;
+    let nodes = bucket.zone(3, "--mode eventual")?;
+    let [alice, bob, carol] = nodes.0.as_slice() else { fail!("three nodes") };
+    let other = write(alice, "other")?;
+    flush(alice)?;
+    bob.ok("zone store zone --revoke")?;
+    bucket.server.stop()?;
+    let own = write(bob, "own")?;
+    bob.ok("zone sync --wait --timeout 120s")?;
+    // The writer learns of the upload when nobody can supply the objects.
+    signal(bob.mount.pid()?, Signal::STOP)?;
+    bucket.server.resume()?;
+    await_store(alice, "all is uploaded", |store| store.pending_bytes == 0)?;
+    alice.ok("evict zone")?;
+    carol.ok("evict zone")?;
+    bucket.server.stop()?;
+    signal(bob.mount.pid()?, Signal::CONT)?;
+    await_store(bob, "the writer knows of the upload", |store| store.pending_bytes == 0)?;
+    ensure!(fs::read(bob.path(&other.name)).is_err(), "an evicted file is readable without the bucket");
+    bucket.server.resume()?;
+    await_cached(bob, &own)?;
+    nodes.finish()
 }
 
 pub fn offline(lab: &Lab) -> Check {

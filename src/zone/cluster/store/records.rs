@@ -219,6 +219,19 @@ impl Forwards {
         Ok(Forwards::new(all))
     }
 
+    /// Lists the blobs among `ids` that have forwards, in order.
+    pub fn sources(zone: &dyn Zone, ids: Range<BlobId>) -> Result<Vec<BlobId>> {
+        let end = FORWARDS.key(ids.end.0);
+        let mut found = Vec::new();
+        pages_between(zone, Table::Sys, FORWARDS.key(ids.start.0).into(), end.as_bytes(), &mut |key, _| {
+            // The key goes on with the object and the offset.
+            found.extend(key.get(..end.len()).and_then(|key| FORWARDS.number(key)).map(BlobId));
+            Ok(ControlFlow::Continue(()))
+        })?;
+        found.dedup();
+        Ok(found)
+    }
+
     /// Divides a range of the source into consecutive parts. Those without a forward lead to [`BlobId::LOST`].
     pub fn follow(&self, offset: u64, len: u64) -> Vec<Forward> {
         let end = offset.saturating_add(len);
