@@ -20,10 +20,8 @@ const MAX_EXTENSION_BYTES: usize = 16;
 
 /// A local entry that needs a name in the zone.
 pub enum Arrival {
-    /// A name of an inode that the zone has.
-    Existing(Entry),
-    /// The new name of a file that the zone has under this other inode number.
-    Renamed(Entry, Ino),
+    /// A new name of the file that has this inode number in the zone.
+    Existing(Entry, Ino),
     /// A file or an empty directory that the zone gets a copy of.
     Copy(Entry),
     /// A version of a file that cannot be combined with the zone's.
@@ -37,8 +35,7 @@ pub enum Arrival {
 impl Arrival {
     fn path(&self) -> &[u8] {
         match self {
-            Arrival::Existing(entry)
-            | Arrival::Renamed(entry, _)
+            Arrival::Existing(entry, _)
             | Arrival::Copy(entry)
             | Arrival::Conflicting(entry)
             | Arrival::Subtree(entry, _) => &entry.path,
@@ -72,16 +69,12 @@ impl Planner<'_> {
         for arrival in arrivals {
             match arrival {
                 Arrival::Unit { members, stem, suffixes } => self.place_unit(&members, &stem, suffixes)?,
-                Arrival::Existing(entry)
+                Arrival::Existing(entry, _)
                 | Arrival::Copy(entry)
                 | Arrival::Conflicting(entry)
                 | Arrival::Subtree(entry, _)
                     if self.arrived.contains(&entry.slot) && !self.moved_dirs.contains(&entry.ino) => {}
-                Arrival::Existing(entry) => {
-                    let parent = self.parent_for(&entry)?;
-                    self.add(parent, &entry, entry.ino, None)?;
-                }
-                Arrival::Renamed(entry, ino) => {
+                Arrival::Existing(entry, ino) => {
                     let parent = self.parent_for(&entry)?;
                     self.add(parent, &entry, ino, None)?;
                 }
@@ -96,7 +89,11 @@ impl Planner<'_> {
                 }
                 Arrival::Subtree(entry, name) => {
                     let parent = self.parent_for(&entry)?;
-                    let name = self.free_name(&Slot { parent, name }, entry.is_dir(), &[""], false)?;
+                    let wanted = Slot { parent, name };
+                    let name = self.free_name(&wanted, entry.is_dir(), &[""], false)?;
+                    if name != wanted.name {
+                        self.draft.conflict(&wanted, Some(name.clone()), ConflictKind::BothChanged);
+                    }
                     self.copy_subtree(&entry, Slot { parent, name })?;
                 }
             }
@@ -200,6 +197,8 @@ impl Planner<'_> {
                 // The name must stay, and with it the content that stands for the local file.
                 let is_free = !self.draft.inodes.contains_key(&other.ino);
                 let base = sides.base.child_of(entry.slot.parent, &entry.slot.name)?.filter(|base| !base.is_dir());
+                // A file that has replaced one hard link must not change the others.
+                let base = base.filter(|base| base.ino == entry.ino || other.inode.nlink == 1);
                 let is_absorbed = is_free && is_same(sides.local.version(entry), sides.shared.version(&other))?
                     || base.map_or(Ok(false), |base| self.combine(&base, entry, &other))?;
                 if is_absorbed {

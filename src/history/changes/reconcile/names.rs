@@ -4,9 +4,9 @@ use std::collections::{BTreeSet, HashSet};
 
 use nexus_kernel::{Ino, Result};
 
-use super::Planner;
 use super::arrivals::Arrival;
 use super::units::{Origin, Units};
+use super::{Planner, Sides};
 use crate::changes::compare::is_same;
 use crate::changes::tree::Entry;
 use crate::changes::types::ConflictKind;
@@ -60,6 +60,12 @@ impl Planner<'_> {
                 self.arrivals.extend(gained);
                 continue;
             }
+            if names.shared.is_empty()
+                && let Some(renumbered) = self.renumbered(&names.base)?
+            {
+                names.shared = renumbered;
+                self.draft.displaced.extend(names.local.first().map(|local| (local.clone(), false)));
+            }
             match (names.base.first(), names.local.first(), names.shared.first()) {
                 (Some(base), None, Some(shared)) if base.is_dir() => deleted_dirs.push((base.clone(), shared.clone())),
                 (Some(base), None, Some(shared)) => self.delete_file(&names, base, shared)?,
@@ -75,6 +81,22 @@ impl Planner<'_> {
         deleted_dirs.iter().try_for_each(|(base, shared)| self.delete_dir(base, shared))?;
         self.place_arrivals()?;
         self.replace_inodes()
+    }
+
+    /// Returns the zone's names of a file that has a new inode there, and is otherwise as in the base. A merge does that to
+    /// programs, and the member goes on with the old numbers if it does not learn that the merge has succeeded.
+    fn renumbered(&self, base_names: &[Entry]) -> Result<Option<Vec<Entry>>> {
+        let Sides { base, local, shared } = self.sides;
+        let Some(old) = base_names.first().filter(|old| !old.is_dir()) else { return Ok(None) };
+        let Some(new) = shared.child_of(old.slot.parent, &old.slot.name)? else { return Ok(None) };
+        if base.view.inode(new.ino)?.is_some() || local.view.inode(new.ino)?.is_some() {
+            return Ok(None);
+        }
+        let names = shared.entries_of(new.ino)?;
+        if names.len() != base_names.len() || !names.iter().all(|name| has(base_names, name)) {
+            return Ok(None);
+        }
+        Ok(is_same(base.version(old), shared.version(&new))?.then_some(names))
     }
 
     /// Removes one of the zone's names, unless it is protected.
@@ -225,7 +247,7 @@ impl Planner<'_> {
             Some(kind) => self.draft.conflict(&shared.slot, None, kind),
             None => {
                 self.moved_dirs.extend((local.is_dir() && !gained.is_empty()).then_some(local.ino));
-                self.arrivals.extend(gained.into_iter().cloned().map(Arrival::Existing));
+                self.arrivals.extend(gained.into_iter().map(|name| Arrival::Existing(name.clone(), shared.ino)));
             }
         }
         Ok(())

@@ -95,12 +95,20 @@ fn is_backup_of(entry: &Entry, base: &Entry) -> bool {
 
 /// Finds the files that the branch has both saved and renamed, if the zone has changed any file that is gone here.
 fn match_in_branch(branch: &Side<'_>, changed: &[Names], files: &mut [File<'_>]) -> Result<()> {
-    let is_contested = |file: &File<'_>| match (&file.local, &file.shared) {
-        (Fate::Gone, Fate::Successor(shared)) => shared.inode.ctime != file.base.inode.ctime,
-        (Fate::Gone, Fate::Gone) => true,
-        _ => false,
-    };
-    if !files.iter().any(is_contested) {
+    let mut contested = HashSet::new();
+    for File { base, local, shared, .. } in &*files {
+        let is_contested = match (local, shared) {
+            (Fate::Gone, Fate::Successor(shared)) => {
+                shared.slot != base.slot || !is_same(branch.base.version(base), branch.other.version(shared))?
+            }
+            (Fate::Gone, Fate::Gone) => true,
+            _ => false,
+        };
+        if is_contested {
+            contested.insert(base.ino);
+        }
+    }
+    if contested.is_empty() {
         return Ok(());
     }
     let mut added = Vec::new();
@@ -112,7 +120,7 @@ fn match_in_branch(branch: &Side<'_>, changed: &[Names], files: &mut [File<'_>])
     // Uncontested files take part, because an added file may stem from one of them.
     let deleted = files.iter().filter(|file| matches!(file.local, Fate::Gone)).map(|file| file.base.clone());
     let mut matched = branch.match_content(deleted.collect(), added)?;
-    for file in files.iter_mut().filter(|file| is_contested(file)) {
+    for file in files.iter_mut().filter(|file| contested.contains(&file.base.ino)) {
         if let Some(new) = matched.remove(&file.base.ino) {
             file.local = Fate::Successor(new);
         }
@@ -214,7 +222,7 @@ impl Planner<'_> {
         if shared.slot != base.slot {
             self.draft.conflict(&shared.slot, None, ConflictKind::TwoRenames);
         } else if self.remove(shared)? {
-            self.arrivals.push(Arrival::Renamed(local.clone(), shared.ino));
+            self.arrivals.push(Arrival::Existing(local.clone(), shared.ino));
         } else {
             self.draft.conflict(&shared.slot, None, ConflictKind::ChangedAndDeleted);
         }

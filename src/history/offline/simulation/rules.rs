@@ -73,6 +73,31 @@ fn a_save_that_conflicts_with_a_renamed_file_becomes_a_copy() {
 }
 
 #[test]
+fn a_save_leaves_the_other_hard_links_alone() {
+    let world = fork("put f 1,2,3,; ln f g", "write f 0 4,", "put t 1,2,5,; mv t f");
+    check(world, "f=4,2,3, f#=1,2,5, g=4,2,3,", &[BothChanged]);
+}
+
+#[test]
+fn work_on_a_program_goes_on_after_a_merge_of_unknown_outcome() {
+    for (script, files) in [("rm f", "g=2,"), ("rm f; put f 3,", "f=3, g=2,"), ("mv f h; write h 0 3,", "g=3, h=3,")] {
+        let mut world = fork("put f 1,; chmod f 700; ln f g", "", "write f 0 2,");
+        world.merge(1, Some((Fault::Applied, 99)));
+        world.run(1, script);
+        check(world, files, &[]);
+    }
+}
+
+#[test]
+fn a_repository_that_comes_back_beside_another_is_reported() {
+    let repository =
+        |dir, head| format!("mkdir {dir}; mkdir {dir}/.git; mkdir {dir}/.git/refs; put {dir}/.git/HEAD {head}");
+    let mut world = fork(&repository("d", "1."), &format!("rm d; {}", repository("e", "2.")), "mv d e");
+    world.finish();
+    assert_eq!(world.conflicts().iter().map(|record| record.kind).collect::<Vec<_>>(), [BothChanged]);
+}
+
+#[test]
 fn a_new_file_is_not_taken_for_a_save() {
     check(fork("put f 1,", "mv f f.1; put f 2,", "mv f g"), "f=2, f.1=1,", &[TwoRenames]);
     check(fork("put f 1,2,", "rm f; put g 7,8,", "write f 0 3,"), "f=3,2, g=7,8,", &[ChangedAndDeleted]);
