@@ -99,6 +99,19 @@ fn theirs_wins_where_our_rename_would_unite_two_of_their_directories() {
 }
 
 #[test]
+fn a_file_that_both_sides_have_moved_aside_keeps_its_content() {
+    everywhere(|kind| {
+        for (ours, theirs) in [("mv d/log d/old", "mv d/log d/old; d/log=new,"), ("mv d e", "mv d e; d/log=new,")] {
+            let fixture = Site::new(kind);
+            let (dir, branch) = fixture.fork("d/log=first,", ours, theirs);
+            let before = dir.show();
+            let report = fixture.try_merge("b", &MergeOptions::default()).unwrap();
+            assert_eq!(dir.show(), if report.conflicts.is_empty() { branch.show() } else { before }, "{theirs}");
+        }
+    });
+}
+
+#[test]
 fn a_restore_makes_the_directory_equal_to_the_snapshot() {
     let fixture = Fixture::new();
     for seed in seeds(30) {

@@ -76,6 +76,15 @@ pub fn result_of(fixture: &Site, base: &str, scripts: &str) -> String {
 }
 
 #[test]
+fn a_file_that_the_owner_has_moved_back_keeps_its_content() {
+    everywhere(|kind| {
+        // A tracked directory knows files by their paths, so there the owner has deleted `b`.
+        let expected = if kind.has("Renames") { "a=1 [b]" } else { "a=1 b=2 []" };
+        assert_eq!(result_of(&Site::new(kind), "a=1; b=2", "mv a b | mv b a"), expected);
+    });
+}
+
+#[test]
 fn an_undo_keeps_the_owners_lines_and_versions() {
     check(&[
         ["a=1,2,3,", "a=A,2,3, | a=A,2,O,", "a=1,2,O,", ""],

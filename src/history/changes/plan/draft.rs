@@ -52,6 +52,8 @@ pub struct Draft<'a> {
     pub displaced_mount_point: Option<Vec<u8>>,
     /// The files that both sides added, and that get conflict markers.
     pub both_added: Vec<TextSides>,
+    /// Our moved files that stand for one that theirs has added, and so do not get their edits from the old path.
+    pub stand_ins: HashSet<Slot>,
 }
 
 impl<'a> Draft<'a> {
@@ -67,6 +69,7 @@ impl<'a> Draft<'a> {
             taken: HashSet::new(),
             displaced_mount_point: None,
             both_added: Vec::new(),
+            stand_ins: HashSet::new(),
         }
     }
 

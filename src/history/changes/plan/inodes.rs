@@ -65,6 +65,7 @@ pub fn plan(sides: &Sides<'_>, delta: &Delta, draft: &mut Draft<'_>, conflicts: 
     for change in &delta.changes {
         if let Change::Paired(pair) = change
             && let Some(ours) = sides.ours_of(&pair.old)?
+            && !planner.draft.stand_ins.contains(&ours.slot)
         {
             planner.update(pair, &ours, conflicts)?;
         }

@@ -35,6 +35,7 @@ pub fn plan<'a>(
         arrived: HashSet::new(),
         dirs: HashMap::from([(sides.theirs.root.ino, Some(sides.ours.root.ino))]),
         kept: HashSet::new(),
+        edits: HashMap::new(),
         moved_dirs: Vec::new(),
         rejected: Vec::new(),
     };
@@ -91,6 +92,8 @@ struct Planner<'a, 'b> {
     dirs: HashMap<Ino, Option<Ino>>,
     /// Our entries that stay although theirs deleted or moved them, for a reason that needs no further report.
     kept: HashSet<Slot>,
+    /// Their new version of each file that ours has at another path, by our slot.
+    edits: HashMap<Slot, Entry>,
     /// Their entry and ours for each moved directory that is still to be checked for a cycle.
     moved_dirs: Vec<(Entry, Entry)>,
     rejected: Vec<Slot>,
@@ -127,6 +130,9 @@ impl Planner<'_, '_> {
     fn follow(&mut self, pair: &Pair) -> Result<()> {
         let Pair { old, new, moved, .. } = pair;
         let Some(ours) = self.sides.ours_of(old)? else { return self.revive(pair) };
+        if pair.modified && !ours.is_dir() && ours.path != new.path {
+            self.edits.insert(ours.slot.clone(), new.clone());
+        }
         if !moved {
             return Ok(());
         }
@@ -254,7 +260,9 @@ impl Planner<'_, '_> {
             true => ConflictKind::BothChanged,
             false => ConflictKind::FileAndDirectory,
         };
-        match self.draft.occupant(&slot)? {
+        let is_theirs = self.draft.stand_ins.contains(&slot);
+        let occupant = if is_theirs { Some(Occupant::Added { is_dir: false }) } else { self.draft.occupant(&slot)? };
+        match occupant {
             None => {}
             Some(Occupant::Added { is_dir }) => {
                 if self.conflicts.theirs_wins(&theirs.path, kind(is_dir)) {
@@ -266,6 +274,11 @@ impl Planner<'_, '_> {
             Some(Occupant::Ours(occupant)) => {
                 if ours.is_none() && self.can_stand_for(&occupant, theirs)? {
                     self.dirs.extend(theirs.is_dir().then_some((theirs.ino, Some(occupant.ino))));
+                    // Both sides have moved `log` to `log.1`, and theirs has a new `log`. That is no edit of `log.1`.
+                    if let Some(edited) = self.edits.remove(&occupant.slot) {
+                        self.draft.stand_ins.insert(occupant.slot.clone());
+                        self.arrivals.push_back(Arrival { theirs: edited, ours: None });
+                    }
                     return Ok(true);
                 }
                 if ours.is_none() && self.mark_both_added(&occupant, theirs)? {
