@@ -155,7 +155,9 @@ impl Planner<'_> {
     fn delete_dir(&mut self, base: &Entry, shared: &Entry) -> Result<()> {
         let mut remaining = self.sides.shared.list(shared)?;
         remaining.retain(|entry| !self.draft.removed.contains_key(&entry.slot));
-        if remaining.is_empty() && base.slot == shared.slot && self.remove(shared)? {
+        // A parent that an earlier merge has brought back may have another number.
+        let is_in_place = base.slot == shared.slot || base.path == shared.path;
+        if remaining.is_empty() && is_in_place && self.remove(shared)? {
             return Ok(());
         }
         let is_reported =
