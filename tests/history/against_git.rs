@@ -117,10 +117,15 @@ impl Repository {
         merged.status.success().then(|| self.work_tree())
     }
 
-    /// Whether a path of `new` leads through a loop of symbolic links in `old`. git then refuses even its own patch.
-    fn meets_symlink_loop(&self, old: &Files, new: &Files) -> bool {
+    /// Whether a path of `new` leads through a symbolic link of `old` that loops or is renamed. git then refuses even its own
+    /// patch.
+    fn is_blocked_by_symlink(&self, old: &Files, new: &Files) -> bool {
         self.fill(old);
-        new.keys().any(|path| rustix::fs::lstat(self.0.path().join(path)).err() == Some(rustix::io::Errno::LOOP))
+        new.keys().any(|path| {
+            let mut above = path.match_indices('/').filter_map(|(end, _)| old.get(&path[..end]));
+            above.any(|file| file.0 == SYMLINK && new.values().any(|other| other == file))
+                || rustix::fs::lstat(self.0.path().join(path)).err() == Some(rustix::io::Errno::LOOP)
+        })
     }
 
     /// Applies a diff to `old`, and returns the result.
@@ -308,7 +313,7 @@ fn git_apply_reproduces_random_changes() {
             let run = fixture.start_run(dir.at(""));
             let changes = generated::scramble_in(kind, &run.agent, &mut rng, 10);
             let new = files_of(&dir);
-            if !repository.meets_symlink_loop(&old, &new) {
+            if !repository.is_blocked_by_symlink(&old, &new) {
                 assert_eq!(repository.apply(&old, &run.diff(default())), new, "{base}\n{changes}");
             }
         }
