@@ -160,6 +160,8 @@ fn edit_text(text: &str, rng: &mut fastrand::Rng) -> String {
     lines.concat()
 }
 
+const MOVED_DIRECTORY: &str = " (a directory)";
+
 /// Makes one change of the kind that programmers make, and describes it.
 fn change(dir: &AnyDir, rng: &mut fastrand::Rng) -> String {
     let (dirs, files): (Vec<_>, Vec<_>) = dir.walk().into_iter().partition(|(_, attr)| attr.inode.is_dir());
@@ -180,15 +182,8 @@ fn change(dir: &AnyDir, rng: &mut fastrand::Rng) -> String {
     };
     let command = command.replace('\n', ",");
     let outcome = dir.try_run(&command);
-    format!("{} {outcome:?}; ", command.split('=').next().unwrap())
-}
-
-/// Whether a result has a directory that one side has moved away. git leaves the other side's new subdirectories at the
-/// old path, while Nexus moves them along.
-fn revives_directory([base, ours, theirs]: &[Files; 3], result: &Files) -> bool {
-    let has = |files: &Files, dir: &Path| files.keys().any(|path| Path::new(path).starts_with(dir));
-    let mut dirs = result.keys().flat_map(|path| Path::new(path).ancestors().skip(2));
-    dirs.any(|dir| has(base, dir) && has(ours, dir) != has(theirs, dir))
+    let note = if command.starts_with(&format!("mv {some_dir} ")) { MOVED_DIRECTORY } else { "" };
+    format!("{}{note} {outcome:?}; ", command.split('=').next().unwrap())
 }
 
 #[test]
@@ -213,17 +208,19 @@ fn a_merge_has_the_result_of_git_merge_wherever_both_succeed() {
                 let sides = [base, our_files, their_files];
                 let options = MergeOptions { prefer: Some(Side::Theirs), ..Default::default() };
                 let report = fixture.try_merge(&name, &options).unwrap();
-                assert_eq!(report.conflicts, []);
                 let case = format!("{name}, round {round}\nours: {ours}\ntheirs: {theirs}");
+                assert_eq!(report.conflicts, [], "{case}");
                 merges.push((sides, report.resolved.is_empty().then(|| files_of(&dir)), case));
             }
         }
         let repository = Repository::new();
         repository.import(merges.iter().map(|(sides, ..)| sides));
-        let (mut both, mut only_git) = (0, 0);
-        for (number, (sides, merged, case)) in merges.iter().enumerate() {
+        let (mut both, mut only_git, mut other_paths) = (0, 0, 0);
+        for (number, (_, merged, case)) in merges.iter().enumerate() {
             match (merged, repository.merge(number)) {
-                (Some(merged), Some(expected)) if *merged != expected && revives_directory(sides, &expected) => {
+                // git does not see an empty directory move, and leaves new subdirectories behind. Nexus takes them along.
+                (Some(merged), Some(expected)) if *merged != expected && case.contains(MOVED_DIRECTORY) => {
+                    other_paths += 1;
                     assert_eq!(BTreeSet::from_iter(merged.values()), BTreeSet::from_iter(expected.values()), "{case}");
                 }
                 (Some(merged), Some(expected)) => {
@@ -234,9 +231,12 @@ fn a_merge_has_the_result_of_git_merge_wherever_both_succeed() {
                 (_, None) => {}
             }
         }
-        let counts = format!("of {} merges, both made {both} and only git made {only_git}", merges.len());
+        let counts = format!(
+            "of {} merges, both made {both} and only git made {only_git}; {other_paths} differ in paths",
+            merges.len()
+        );
         println!("{counts}");
-        assert!(both * 3 > merges.len() && only_git * 5 < both, "{counts}");
+        assert!(both * 3 > merges.len() && only_git * 5 < both && other_paths * 100 < both, "{counts}");
     });
 }
 
