@@ -99,6 +99,17 @@ fn theirs_wins_where_our_rename_would_unite_two_of_their_directories() {
 }
 
 #[test]
+fn theirs_wins_where_we_have_moved_an_edited_file_below_their_new_one() {
+    everywhere(|kind| {
+        let fixture = Site::new(kind);
+        let (dir, _branch) = fixture.fork("d/f=0,", "mv d e", "d/f=1,; e=2,");
+        let report = fixture.try_merge("b", &MergeOptions { prefer: Some(Side::Theirs), ..Default::default() });
+        assert_eq!(report.unwrap().conflicts, []);
+        assert_eq!(dir.show(), "d/f=1, e=2,");
+    });
+}
+
+#[test]
 fn a_file_that_both_sides_have_moved_aside_keeps_its_content() {
     everywhere(|kind| {
         for (ours, theirs) in [("mv d/log d/old", "mv d/log d/old; d/log=new,"), ("mv d e", "mv d e; d/log=new,")] {

@@ -101,7 +101,9 @@ impl Changes {
         };
         for dir in dirs {
             let Some(to) = self.directories.get(&dir).and_then(|id| by_id.get(id)) else { continue };
-            if entries_within(&self.steps, to).next().is_none() && may_follow(&dir, to, true)? {
+            let is_taken =
+                entries_within(&self.steps, to).next().is_some() || branch.is_some() && self.puts_file_above(to);
+            if !is_taken && may_follow(&dir, to, true)? {
                 // Its steps may have moved with a directory above it.
                 let renamed = Renamed::new(&followed.new_path(&dir), to);
                 self.relocate_steps(&renamed);
@@ -109,6 +111,9 @@ impl Changes {
             }
         }
         for renamed in self.renamed_files(tree, &all, branch)? {
+            if branch.is_some() && self.puts_file_above(&renamed.to) {
+                continue;
+            }
             if !may_follow(&followed.old_path(&renamed.from), &renamed.to, false)? {
                 continue;
             }
@@ -122,6 +127,11 @@ impl Changes {
         }
         self.relocate_renames(|path| Some(followed.new_path(path)));
         Ok(followed)
+    }
+
+    /// Whether the steps put a file where `path` needs a directory. No side could win a conflict between two of them.
+    fn puts_file_above(&self, path: &[u8]) -> bool {
+        ancestors(path).any(|(dir, _)| target_of(self.of(dir)).is_some_and(|target| !target.is_dir()))
     }
 
     /// Returns the directories above changes that the tree lacks although the steps neither add nor remove them.
