@@ -198,7 +198,8 @@ fn a_merge_has_the_result_of_git_merge_wherever_both_succeed() {
                 dir.write(path, new_lines(&mut rng, 20..50).concat().as_bytes()).unwrap();
             }
             let branch = fixture.branch(&dir, &name);
-            for round in 0..if kind.has("Live branches") { 1 } else { 3 } {
+            let mut case = name.clone();
+            for _ in 0..if kind.has("Live branches") { 1 } else { 3 } {
                 let base = files_of(&branch);
                 let mut play = |side| ((0..3).map(|_| change(side, &mut rng)).collect::<String>(), files_of(side));
                 // A live branch would see our changes.
@@ -208,9 +209,9 @@ fn a_merge_has_the_result_of_git_merge_wherever_both_succeed() {
                 let sides = [base, our_files, their_files];
                 let options = MergeOptions { prefer: Some(Side::Theirs), ..Default::default() };
                 let report = fixture.try_merge(&name, &options).unwrap();
-                let case = format!("{name}, round {round}\nours: {ours}\ntheirs: {theirs}");
+                case += &format!("\nours: {ours}\ntheirs: {theirs}");
                 assert_eq!(report.conflicts, [], "{case}");
-                merges.push((sides, report.resolved.is_empty().then(|| files_of(&dir)), case));
+                merges.push((sides, report.resolved.is_empty().then(|| files_of(&dir)), case.clone()));
             }
         }
         let repository = Repository::new();
