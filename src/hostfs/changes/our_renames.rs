@@ -102,7 +102,7 @@ impl Changes {
         for dir in dirs {
             let Some(to) = self.directories.get(&dir).and_then(|id| by_id.get(id)) else { continue };
             let is_taken =
-                entries_within(&self.steps, to).next().is_some() || branch.is_some() && self.puts_file_above(to);
+                entries_within(&self.steps, to).next().is_some() || branch.is_some() && self.is_in_the_way(to);
             if !is_taken && may_follow(&dir, to, true)? {
                 // Its steps may have moved with a directory above it.
                 let renamed = Renamed::new(&followed.new_path(&dir), to);
@@ -111,7 +111,7 @@ impl Changes {
             }
         }
         for renamed in self.renamed_files(tree, &all, branch)? {
-            if branch.is_some() && self.puts_file_above(&renamed.to) {
+            if branch.is_some() && self.is_in_the_way(&renamed.to) {
                 continue;
             }
             if !may_follow(&followed.old_path(&renamed.from), &renamed.to, false)? {
@@ -129,9 +129,10 @@ impl Changes {
         Ok(followed)
     }
 
-    /// Whether the steps put a file where `path` needs a directory. No side could win a conflict between two of them.
-    fn puts_file_above(&self, path: &[u8]) -> bool {
+    /// Whether the steps put a file above `path`, or anything below it. No side could win a conflict between two steps.
+    fn is_in_the_way(&self, path: &[u8]) -> bool {
         ancestors(path).any(|(dir, _)| target_of(self.of(dir)).is_some_and(|target| !target.is_dir()))
+            || entries_within(&self.steps, path).any(|(_, steps)| target_of(steps).is_some())
     }
 
     /// Returns the directories above changes that the tree lacks although the steps neither add nor remove them.
