@@ -96,6 +96,7 @@ fn an_undo_keeps_the_owners_lines_and_versions() {
         ["a=1", "mv a b | b=O", "a=O", ""],
         ["a=1", "a=A | mv a b", "b=1", ""],
         ["d/a=1", "| mv d e | rm e", "e/a=1", ""],
+        ["d/a=1", "mv d new/d; mv new pkg", "d/a=1", ""],
         ["a=1", "| n=O | mv n a", "a=1 n=O", ""],
     ]);
 }

@@ -70,7 +70,8 @@ impl<'a> Selection<'a> {
             if [from, to].into_iter().chain(moved_on).any(|path| request.names(path)) {
                 let is_forced = policy.force && run.tree.status(from)?.is_none();
                 let elsewhere = if is_forced { &mut selection.forced } else { &mut selection.staying };
-                elsewhere.extend(moved_on.map(|path| (moved.sequence, path.clone())));
+                let by_others = moved_on.filter(|now| !has_moved_on(record, span, moved, now));
+                elsewhere.extend(by_others.map(|path| (moved.sequence, path.clone())));
                 if !request.names(from) && run.tree.status(from)?.is_some() {
                     selection.staying.entry(moved.sequence).or_insert_with(|| to.clone());
                 }
@@ -147,6 +148,12 @@ impl<'a> Selection<'a> {
         }
         self.staying.len() > before
     }
+}
+
+/// Whether the run itself has taken a moved directory further to `now`, in steps that are undone too.
+fn has_moved_on(record: &Record, span: Span, moved: &Move, now: &[u8]) -> bool {
+    let last = |path| record.last(path).filter(|one| one.sequence > moved.sequence && span.has(one));
+    last(&moved.paths.to).is_some_and(|one| one.left.is_none()) && last(now).is_some_and(|one| one.left.is_some())
 }
 
 /// Keeps the steps of the named paths, and of those without which they make no sense.
