@@ -80,6 +80,18 @@ fn a_file_that_cannot_move_back_stays_on_top_of_the_one_that_it_replaced() {
 }
 
 #[test]
+fn a_directory_that_comes_back_file_by_file_leaves_nothing_on_record() {
+    everywhere(|kind| {
+        let fixture = Site::new(kind);
+        let run = fixture.start_run(fixture.dir("top", "d/f=1,"));
+        let expected = run.owner.describe(false);
+        run.agent.run("save d/f=2,; mv d e; rm e");
+        run.undo(false);
+        assert_eq!(run.owner.describe(false), expected);
+    });
+}
+
+#[test]
 fn an_edit_follows_a_file_back_through_a_deleted_directory() {
     let fixture = Site::new(Kind::Live);
     let run = fixture.start_run(fixture.dir("top", "d/f=1,2,"));

@@ -111,6 +111,10 @@ fn undo_selected(recording: &mut Recording<'_>, mut selection: Selection<'_>) ->
         if is_back
             && (changes.moves.contains(&paths.reversed()) || failed.is_empty() && !has_open_conflict(&paths.from))
         {
+            if !changes.moves.contains(&paths.reversed()) {
+                // What stays on record there would count as changes of the files that have come back.
+                done.extend(entries_within(&changes.steps, &paths.to).map(|(path, _)| path));
+            }
             recording.append(Entry::MovedBack { path: paths.to })?;
         } else {
             // A later undo takes the old versions of the directory's files from there.
