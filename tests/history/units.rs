@@ -164,6 +164,19 @@ fn a_database_with_an_open_handle_is_not_changed() {
 }
 
 #[test]
+fn a_rename_leaves_nothing_of_ours_in_their_version_of_a_unit() {
+    everywhere(|kind| {
+        for (ours, theirs, side) in [("r/x=3", "mv r/x r/y", Side::Theirs), ("a.db=3", "mv r/x a.db-wal", Side::Ours)] {
+            let fixture = Site::new(kind);
+            let (dir, branch) = fixture.fork(&format!("{BARE}; a.db=0; r/x=2"), ours, theirs);
+            let expected = branch.at("r").show();
+            assert_eq!(merge(&fixture, default(), Some(side)).unwrap().conflicts, []);
+            assert_eq!(dir.at("r").show(), expected, "{theirs}");
+        }
+    });
+}
+
+#[test]
 fn random_changes_never_mix_two_versions_of_a_unit() {
     everywhere(|kind| {
         const PATHS: [&str; 8] =

@@ -6,7 +6,7 @@ use nexus_history::ConflictKind;
 use nexus_history::rules::renames::{self, Unpaired};
 use nexus_kernel::Result;
 
-use super::file::File;
+use super::file::{File, is_same};
 use super::plan::Plan;
 use super::steps::{Changes, Doubt, Step, base_of, target_of};
 use super::three_way::{Outcome, carry};
@@ -139,9 +139,8 @@ impl Plan<'_> {
             let is_plain =
                 source.is_clean() && destination.is_clean() && source.result.is_none() && destination.result.is_some();
             // A unit is decided as a whole.
-            if removal.base.as_ref().is_some_and(File::is_dir)
-                || !is_plain && self.units.of(from).or(self.units.of(to)).is_some()
-            {
+            let is_in_unit = self.units.of(from).or(self.units.of(to)).is_some();
+            if removal.base.as_ref().is_some_and(File::is_dir) || !is_plain && is_in_unit {
                 continue;
             }
             let doubt = removal.doubt.filter(|doubt| *doubt != Doubt::Renamed).or(arrival.doubt);
@@ -157,6 +156,8 @@ impl Plan<'_> {
                     blocked.push(renamed.clone());
                 }
                 _ if arrival.base.is_some() || before.conflict.is_some() => {}
+                _ if is_in_unit
+                    && (destination.now.is_some() || !is_same(before.result.as_ref(), removal.base.as_ref())) => {}
                 // Others have made the same rename.
                 (None, Some(now)) => {
                     drop(self.outcomes.insert(to.clone(), carry(Some(now.clone()), &steps, self.policy)))
