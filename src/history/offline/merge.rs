@@ -1,6 +1,6 @@
 //! Merges an offline branch into its zone, exactly once.
 //!
-//! The zone has a [`Mark`] for each member. An attempt first replaces it, which makes every earlier patch that is still
+//! The zone has a `Mark` for each member. An attempt first replaces it, which makes every earlier patch that is still
 //! in flight fail. Its own patch then moves the mark's base, so the next attempt knows what is already merged.
 
 use std::hash::{BuildHasher, RandomState};
