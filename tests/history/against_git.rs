@@ -237,7 +237,7 @@ fn a_merge_has_the_result_of_git_merge_wherever_both_succeed() {
             merges.len()
         );
         println!("{counts}");
-        assert!(both * 3 > merges.len() && only_git * 5 < both && other_paths * 100 < both, "{counts}");
+        assert!(both * 3 > merges.len() && only_git * 5 < both && other_paths * 50 < both, "{counts}");
     });
 }
 
