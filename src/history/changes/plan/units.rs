@@ -156,9 +156,8 @@ impl<'a> Planner<'a> {
         let new = self.outcome(Origin::Theirs, &pair.new)?;
         let old = if pair.moved { self.outcome(Origin::Base, &pair.old)? } else { new };
         let is_repository = self.their_repositories.of(&pair.new)?.is_some_and(|found| found.dir.ino == pair.new.ino);
-        let leaves_unit = pair.moved
-            && (units::is_journal(&pair.old.slot.name)
-                || self.base_repositories.of(&pair.old)?.is_some_and(|found| found.dir.ino != pair.old.ino));
+        let leaves_repository =
+            pair.moved && self.base_repositories.of(&pair.old)?.is_some_and(|found| found.dir.ino != pair.old.ino);
         let subtree = |tree: &Tree, top, change: fn(Entry) -> Change| -> Result<_> {
             Ok(Some(tree.subtree(top)?.into_iter().filter(|entry| entry.scope.is_selected()).map(change).collect()))
         };
@@ -168,7 +167,7 @@ impl<'a> Planner<'a> {
             (_, Outcome::Unchanged | Outcome::Replaced) if is_repository => None,
             (_, Outcome::Replaced) if pair.new.is_dir() && !pair.moved => None,
             // A rename across the edge of a unit is an addition or a deletion.
-            (Outcome::FileByFile, _) if new == Outcome::Replaced || leaves_unit => {
+            (Outcome::FileByFile, _) if new == Outcome::Replaced || leaves_repository => {
                 subtree(self.sides.base, &pair.old, Change::Deleted)?
             }
             (_, Outcome::FileByFile) => subtree(self.sides.theirs, &pair.new, Change::Added)?,
