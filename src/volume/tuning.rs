@@ -72,7 +72,7 @@ pub(super) fn is_small(config: &Config) -> bool {
 /// Divides the memory limit. The program and the buffers of fixed size take most of a small one. Each thread that
 /// fills the caches also keeps about their size in its own arena of the allocator.
 pub(super) fn memory_plan(config: &Config) -> MemoryPlan {
-    MemoryPlan::divide(if is_small(config) { config.memory / 8 } else { config.memory }, config.cache)
+    MemoryPlan::divide(if is_small(config) { config.memory / 16 } else { config.memory }, config.cache)
 }
 
 /// The WAL settings for a memory limit. Recovery holds a whole segment and the journaled data in memory.
