@@ -148,7 +148,6 @@ def main() -> int:
     parser.add_argument("--bin", type=Path, default=target / "release/nexus-fuse", help="the program (default: %(default)s)")
     parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="for temporary files (default: %(default)s)")
     parser.add_argument("--markdown", type=Path, metavar="FILE", help="also write a report for --page")
-    parser.add_argument("--medium", action="store_true", help="the sizes of --page, which are the defaults")
     flags = parser.parse_args()
     if flags.zones < 1 or flags.seconds <= 0:
         parser.error("--zones and --seconds must be positive")

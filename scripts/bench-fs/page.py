@@ -165,7 +165,7 @@ def measure(name: str) -> bool:
     report = TARGET / "bench" / f"{name}.md"
     report.parent.mkdir(exist_ok=True)
     report.unlink(missing_ok=True)
-    arguments = [*SECTIONS[name].arguments.split(), "--medium", "--markdown", str(report)]
+    arguments = [*SECTIONS[name].arguments.split(), "--markdown", str(report)]
     started = time.monotonic()
     with subprocess.Popen(["scripts/bench", "--no-build", *arguments]) as bench:
         try:

@@ -20,7 +20,10 @@ class Table(NamedTuple):
 
 
 class Section(NamedTuple):
-    """The benchmark's arguments, and the tables that are made of its report."""
+    """The benchmark's arguments, and the tables that are made of its report.
+
+    The titles and the page's text state sizes, which depend on whether the arguments have `--medium`.
+    """
 
     arguments: str
     tables: list[Table]
@@ -37,7 +40,7 @@ class Headline(NamedTuple):
     others: list[str]
 
 
-LOCAL = "--only nexus,ext4 --peers --transport device --runs 3 --groups"
+LOCAL = "--medium --only nexus,ext4 --peers --transport device --runs 3 --groups"
 LOCAL_COLUMNS = [
     Column("Nexus", "nexus"),
     Column("ext4", "ext4"),
@@ -85,16 +88,16 @@ SECTIONS = {
             "SQLite WAL, one insert each", "SQLite rollback, one insert each",
         ]),
     ]),
-    "snapshots": Section("--snapshots scale,copies --runs 3", [
+    "snapshots": Section("--snapshots scale,copies --runs 3 --medium", [
         Table("Command", [Column(files, files) for files in ("1,000 files", "10,000 files", "100,000 files")], [
             "snapshot create", "branch create --at", "diff of a branch, 100 changes", "merge, 100 changes",
             "first build of the name index (one run)",
         ]),
-        Table("For comparison, on ext4", [Column("10,000 files", "10,000 files", "{} on ext4 (one run)")], [
+        Table("For comparison, on ext4", [Column("10,000 files", "10,000 files", "{} on ext4")], [
             "cp -a", "git worktree add",
         ]),
     ]),
-    "zone": Section("--cluster --runs 1", [
+    "zone": Section("--cluster --runs 1 --medium", [
         Table("Workload", [Column("Zone", "nexus", "zone: {}"), Column("Zone/local volume", "nexus/one daemon", "zone: {}")], [
             "stat cold on a member", "readdir and stat on a member", "create by 1 process",
             "create by 16 processes on a member", "create by 16 processes on all members", "untar of small files",
@@ -133,7 +136,7 @@ SECTIONS = {
             "8 writers in the only zone",
         ]),
     ]),
-    "s3": Section("--store s3 --parts large,tree --runs 2", [
+    "s3": Section("--store s3 --parts large,tree --runs 2 --medium", [
         Table("Workload", [Column("Nexus", "nexus", "S3 {}"), Column("Nexus/reference", "nexus/reference", "S3 {}")], [
             "sequential write", "sequential read cold", "random read 4 KiB cold",
             "untar=untar, against a volume on this disk",
@@ -143,7 +146,7 @@ SECTIONS = {
             "sequential write", "sequential read", "untar=untar of 2000 files",
         ]),
     ]),
-    "views": Section("--services run,audit,agents --runs 3", [
+    "views": Section("--services run,audit,agents --runs 3 --medium", [
         Table("run -- true", [Column("Whole command", "nexus", "run: {}")], ["without paths", "with --write and --hide"]),
         Table("Time relative to a plain mount", [
             Column("In an audited view", "view/plain", "view: {}"),
@@ -151,7 +154,7 @@ SECTIONS = {
         ], ["untar", "cargo build"]),
         Table("Load", PEAK_MEMORY, ["50 agents under run=memory with 50 agents under `run`, each having copied 50 files"]),
     ]),
-    "agents-work": Section("--services work --runs 3", [
+    "agents-work": Section("--services work --runs 3 --medium", [
         Table("Workload", [
             Column("ext4", "ext4", "work: {}"),
             Column("run/ext4", "run/ext4", "work: {}"),
@@ -203,7 +206,7 @@ SECTIONS = {
             "the first timeline", "a later timeline", "undo --step",
         ]),
     ]),
-    "secret": Section("--tracked secret --runs 3", [
+    "secret": Section("--tracked secret --runs 3 --medium", [
         Table("Time", [
             Column("With --env", "env"), Column("With --secret", "secret"),
             Column("Added", "fact", "added by secret to {}"),
@@ -226,7 +229,7 @@ SECTIONS = {
             Column("Python/Rust", "python/rust", "python: read from a server, {}"),
         ], ["in chunks", "whole"]),
     ]),
-    "remote": Section("--remote loopback --runs 2", [
+    "remote": Section("--remote loopback --runs 2 --medium", [
         Table("Workload", [
             Column("Remote mount", "remote"),
             Column("Local view", "view"),
@@ -269,23 +272,23 @@ SECTIONS = {
             "files of 64 KiB that those 20 write, rename, read and remove=files of 64 KiB",
         ]),
     ]),
-    "production": Section("--production overhead --groups files --runs 2", [
+    "production": Section("--production overhead --groups files --runs 2 --medium", [
         Table("Time relative to a plain mount", [
             Column("Scraped every second", "metrics/plain", "overhead: {}"),
             Column("Under a quota", "quota/plain", "overhead: {}"),
         ], CHANGES),
     ]),
-    "archives": Section("--production archives --runs 3", [
+    "archives": Section("--production archives --runs 3 --medium", [
         Table("Time relative to tar", [Column("On a mounted volume", "nexus-fuse/tar")], ["import", "export"]),
     ]),
-    "clients": Section("--remote visibility,crowd --runs 1", [
+    "clients": Section("--remote visibility,crowd --runs 1 --medium", [
         Table("From a close to a stat on another client", [
             Column("Loopback", "remote", "change visible, loopback: {}"),
             Column("Round trip of 10 ms", "remote", "change visible, 10 ms: {}"),
         ], ["median", "longest"]),
         Table("Load", PEAK_MEMORY, ["200 clients, 20 busy"]),
     ]),
-    "branches": Section("--snapshots branch,overhead --groups tree --runs 2", [
+    "branches": Section("--snapshots branch,overhead --groups tree --runs 2 --medium", [
         Table("Time relative to a plain mount", [Column("In a new branch", "branch/plain", "branch: {}")], [
             "first git status, cold", "git status", "untar", "cargo build",
         ]),
@@ -304,5 +307,5 @@ HEADLINES = [
     Headline("Tracked directory", "`cargo build`", "tracked-work", "cargo build", "run", ["ext4", "fuse-overlayfs"]),
     Headline("Tracked directory", "`cp -r` of 5,000 files", "tracked-work", "cp -r", "run", ["ext4", "fuse-overlayfs"]),
     Headline("Tracked directory", "`rg` in them, warm", "tracked-work", "rg, warm", "run", ["ext4", "fuse-overlayfs"]),
-    Headline("Workspace, loopback", "`git clone` of 200 files", "workspace", "git clone", "Delegated", ["Local view", "sshfs", "JuiceFS"]),
+    Headline("Workspace, loopback", "Untar 500 files", "workspace", "untar", "Delegated", ["Local view", "sshfs", "JuiceFS"]),
 ]

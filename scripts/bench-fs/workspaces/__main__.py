@@ -46,7 +46,6 @@ def parse() -> tuple[list[str], Options]:
     parser.add_argument("--bin", type=Path, default=target / "release/nexus-fuse", help="the program (default: %(default)s)")
     parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="for temporary files (default: %(default)s)")
     parser.add_argument("--markdown", type=Path, metavar="FILE", help="also write a report for --page")
-    parser.add_argument("--medium", action="store_true", help="the sizes of --page, which are the defaults")
     flags = parser.parse_intermixed_args()
 
     sizes = {}
