@@ -3,8 +3,9 @@
 use super::{DIRECTORY, run_script};
 use crate::sandbox::{Ended, PROGRAM, Sandbox};
 
-const RELEASES: [&str; 3] = ["de83ad5", "cdc5c94e", "4ab2dbd9"];
-const RELEASES_WITH_SERVICES: [&str; 2] = ["cdc5c94e", "4ab2dbd9"];
+const RELEASES: [&str; 4] = ["de83ad5", "cdc5c94e", "4ab2dbd9", "b860cc86"];
+const RELEASES_WITH_SERVICES: [&str; 3] = ["cdc5c94e", "4ab2dbd9", "b860cc86"];
+const RELEASES_WITH_PRIVATE_VOLUMES: [&str; 2] = ["4ab2dbd9", "b860cc86"];
 
 /// Shell functions for the scripts below.
 const FUNCTIONS: &str = r#"
@@ -48,46 +49,81 @@ fn use_service_fixture(name: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_runs_checkpoints_branch_and_preset_of_a_private_volume_work() {
-    run_script("tracked", &["use", PROGRAM, &format!("{DIRECTORY}/4ab2dbd9")]);
+    for release in RELEASES_WITH_PRIVATE_VOLUMES {
+        run_script("tracked", &["use", PROGRAM, &format!("{DIRECTORY}/{release}")]);
+    }
 }
 
 #[test]
+#[ignore = "needs root"]
+fn the_steps_of_a_timeline_are_shown_and_undone() {
+    run_script("steps", &["use_timeline", PROGRAM, &format!("{DIRECTORY}/b860cc86")]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn held_changes_stay_held_until_they_are_accepted_or_discarded() {
+    run_script("steps", &["use_held", PROGRAM, &format!("{DIRECTORY}/b860cc86")]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_members_of_a_zone_with_a_store_open_whole_and_keep_its_backups() {
+    run_script("zone-store", &["use_members", PROGRAM, &format!("{DIRECTORY}/b860cc86")]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_newest_and_an_earlier_backup_of_a_zone_restore_whole() {
+    run_script("zone-store", &["use_backups", PROGRAM, &format!("{DIRECTORY}/b860cc86")]);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn history_and_the_records_of_all_services_open_whole_and_work() {
     use_service_fixture("services");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn records_in_postgresql_open_whole_and_work() {
     use_service_fixture("postgres");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_unsent_changes_of_an_offline_member_arrive() {
     use_service_fixture("eventual");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_zone_that_a_large_share_damaged_serves_no_zeros_and_heals() {
     run_script("use-damaged-zone", &[PROGRAM, &format!("{DIRECTORY}/4ab2dbd9/damaged-zone.tar.xz")]);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_local_volume_opens_whole() {
     run("local", "check local");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_killed_volume_replays_its_log() {
     run("killed", "check killed");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_compressed_and_encrypted_store_opens_whole() {
     run("store", "check store");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_backup_restores_whole() {
     run(
         "store",
@@ -98,6 +134,7 @@ fn a_backup_restores_whole() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn zone_members_with_expired_certificates_open_whole_and_form_a_quorum() {
     run(
         "zone",

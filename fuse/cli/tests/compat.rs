@@ -21,7 +21,12 @@ macro_rules! recorded {
         include_str!(concat!("../../../integration/compat/", $release, "/", $name))
     };
     ($name:literal) => {
-        concat!(recorded!("de83ad5", $name), recorded!("cdc5c94e", $name), recorded!("4ab2dbd9", $name))
+        concat!(
+            recorded!("de83ad5", $name),
+            recorded!("cdc5c94e", $name),
+            recorded!("4ab2dbd9", $name),
+            recorded!("b860cc86", $name)
+        )
     };
 }
 
@@ -41,6 +46,10 @@ fn every_command_and_flag_is_accepted() {
         .filter_map(|line| parse(line).err().map(|error| format!("{line}: {error}")))
         .collect();
     assert!(refused.is_empty(), "{}", refused.join("\n"));
+    // The parser reads the variable that this flag names, so no line with it is valid in every environment.
+    for line in ["run --env-from NOT_SET -- true", "exec --env-from NOT_SET name -- true"] {
+        assert_eq!(parse(line).unwrap_err().kind(), ErrorKind::ValueValidation, "{line}");
+    }
     for line in ["help", "help zone status", "-h", "mount --help"] {
         assert_eq!(parse(line).unwrap_err().kind(), ErrorKind::DisplayHelp, "{line}");
     }
@@ -125,8 +134,11 @@ fn every_rpc_and_field_keeps_its_name_type_and_number() {
         include_str!("../../../proto/zone_api.proto"),
         include_str!("../../../proto/zone_transport.proto")
     ));
-    let mut missing =
-        declarations(concat!(recorded!("cdc5c94e", "protocols.txt"), recorded!("4ab2dbd9", "protocols.txt")));
+    let mut missing = declarations(concat!(
+        recorded!("cdc5c94e", "protocols.txt"),
+        recorded!("4ab2dbd9", "protocols.txt"),
+        recorded!("b860cc86", "protocols.txt")
+    ));
     assert!(missing.len() > 350, "{missing:#?}");
     // A message without fields may get some.
     missing.retain(|declaration| !current.contains(declaration) && !declaration.ends_with("{}"));
@@ -137,7 +149,7 @@ fn every_rpc_and_field_keeps_its_name_type_and_number() {
 #[test]
 fn every_metric_keeps_its_name_and_type() {
     let current: Vec<_> = METRICS.iter().map(|metric| format!("{} {}", metric.name, metric.kind().as_str())).collect();
-    for metric in recorded!("cdc5c94e", "metrics.txt").lines() {
+    for metric in concat!(recorded!("cdc5c94e", "metrics.txt"), recorded!("b860cc86", "metrics.txt")).lines() {
         assert!(current.iter().any(|known| known == metric), "{metric}");
     }
 }

@@ -233,7 +233,11 @@ mod tests {
             #[command(flatten)]
             rules: Rules,
         }
-        for line in include_str!("../../../integration/compat/4ab2dbd9/profile-keys.txt").lines() {
+        let recorded = concat!(
+            include_str!("../../../integration/compat/4ab2dbd9/profile-keys.txt"),
+            include_str!("../../../integration/compat/b860cc86/profile-keys.txt")
+        );
+        for line in recorded.lines() {
             let (flags, toml) = line.split_once(" | ").unwrap();
             let expected = <Flags as clap::Parser>::try_parse_from(format!("run {flags}").split(' ')).unwrap().rules;
             assert_ne!(expected, Rules::default(), "{line}");

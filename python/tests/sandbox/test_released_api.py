@@ -8,9 +8,10 @@ import pytest
 COMPAT = Path(__file__).parents[3] / "integration/compat"
 
 
-def test_every_name_parameter_and_default_of_0_2_0_is_kept():
+@pytest.mark.parametrize("release", ["4ab2dbd9", "b860cc86"])
+def test_every_released_name_parameter_and_default_is_kept(release):
     pytest.importorskip("deepagents", reason="it needs Python 3.11")
     current = set(runpy.run_path(str(COMPAT / "list_python_api.py"))["facts"]())
-    recorded = (COMPAT / "4ab2dbd9/python-api.txt").read_text().splitlines()
+    recorded = (COMPAT / release / "python-api.txt").read_text().splitlines()
     assert len(recorded) > 500
     assert [fact for fact in recorded if fact not in current] == []
