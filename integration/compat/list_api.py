@@ -32,6 +32,7 @@ MODULES = {
     "os::unix::net": "UnixStream",
     "path": "Path PathBuf",
     "pin": "Pin",
+    "process": "ExitCode Stdio",
     "str": "FromStr",
     "sync": "Arc Weak",
     "sync::atomic": "AtomicBool AtomicU64",

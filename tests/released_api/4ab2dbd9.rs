@@ -1,7 +1,5 @@
 //! Compiles one use of each public item that release 4ab2dbd9 has in any crate, unless an earlier list has the same line.
 //! Every struct without `Default` and every variant is built with a literal, so a further field fails here.
-//!
-//! This is a test target of the `nexus-fuse` package, which can import all crates.
 #![allow(dead_code, unused_imports, deprecated, clippy::all, reason = "only has to compile, and is never edited")]
 
 /// Stands for a caller's own implementation of a trait.
