@@ -4,6 +4,7 @@ use std::fs::{self, OpenOptions};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rustix::mount::UnmountFlags;
@@ -42,7 +43,8 @@ pub struct Mount {
     transport: Option<Transport>,
     network: Option<PathBuf>,
     log: PathBuf,
-    daemon: Option<Child>,
+    /// Behind a lock, so that a cluster can inject faults while threads share it.
+    daemon: Mutex<Option<Child>>,
 }
 
 impl Mount {
@@ -60,7 +62,7 @@ impl Mount {
             transport: None,
             network: None,
             log: log.to_owned(),
-            daemon: None,
+            daemon: Mutex::default(),
         }
     }
 
@@ -139,6 +141,16 @@ impl Mount {
         self.environment.iter().fold(tool, |tool, (name, value)| tool.env(name, value))
     }
 
+    /// The command that turns `dir` into a zone, and prints an invitation.
+    pub fn share(&self, dir: impl AsRef<Path>) -> Tool {
+        self.program_in_network().arg("share").arg(dir.as_ref())
+    }
+
+    /// The command that joins a zone at `dir`.
+    pub fn join(&self, invitation: &str, dir: impl AsRef<Path>) -> Tool {
+        self.program_in_network().args(["join", invitation.trim()]).arg(dir.as_ref())
+    }
+
     /// The mount point.
     pub fn point(&self) -> &Path {
         &self.point
@@ -151,12 +163,16 @@ impl Mount {
 
     /// Starts the daemon and waits until the mount responds.
     pub fn start(&mut self) -> Check {
+        self.start_shared()
+    }
+
+    pub(crate) fn start_shared(&self) -> Check {
         let logged = fs::metadata(&self.log).map_or(0, |log| log.len() as usize);
-        self.launch()?;
+        self.spawn()?;
         if self.role != Role::Volume {
             let ready = if self.role == Role::Server { "listening on " } else { "mounted at " };
             return wait_until("the daemon is ready", TIMEOUT, || {
-                ensure!(self.is_running()?, "the daemon exited: {}", self.log_tail());
+                ensure!(self.is_alive()?, "the daemon exited: {}", self.log_tail());
                 let log = fs::read(&self.log)?;
                 let mut lines = log.get(logged..).unwrap_or_default().split(|byte| *byte == b'\n');
                 Ok(lines.any(|line| line.starts_with(ready.as_bytes())))
@@ -164,7 +180,7 @@ impl Mount {
         }
         let point = self.point.clone();
         wait_until("the mount responds", TIMEOUT, || {
-            ensure!(self.is_running()?, "the daemon exited: {}", self.log_tail());
+            ensure!(self.is_alive()?, "the daemon exited: {}", self.log_tail());
             Ok(is_mount_point(&point)? && fs::metadata(&point).is_ok())
         })?;
         self.check_daemon()
@@ -172,10 +188,10 @@ impl Mount {
 
     /// Verifies that this daemon responds, not one whose mount was just aborted, and that it uses the requested
     /// transport. A silent fallback would test something else.
-    fn check_daemon(&mut self) -> Check {
+    fn check_daemon(&self) -> Check {
         let pid = self.pid()?;
         wait_until("the daemon reports its status", TIMEOUT, || {
-            ensure!(self.is_running()?, "the daemon exited: {}", self.log_tail());
+            ensure!(self.is_alive()?, "the daemon exited: {}", self.log_tail());
             // There is no status until the control socket exists.
             let status = status::volume(self)?;
             if status.get("pid").is_none_or(|reported| *reported != pid) {
@@ -194,7 +210,11 @@ impl Mount {
 
     /// Starts the daemon without waiting for the mount.
     pub fn launch(&mut self) -> Check {
-        ensure!(!self.is_running()?, "the daemon is running already");
+        self.spawn()
+    }
+
+    fn spawn(&self) -> Check {
+        ensure!(!self.is_alive()?, "the daemon is running already");
         let words = OpenOptions::new().create(true).append(true).open(&self.log)?;
         // `ip netns exec` would also create a mount namespace, and hide the mount from the test.
         let mut command = match &self.network {
@@ -220,14 +240,14 @@ impl Mount {
         command.args(&self.arguments).envs(self.environment.iter().cloned());
         command.stdin(Stdio::null()).stdout(words.try_clone()?).stderr(words).process_group(0);
         let child = command.spawn().during(format!("cannot start {}", self.binary.display()))?;
-        self.daemon = Some(child);
+        *self.daemon() = Some(child);
         Ok(())
     }
 
     /// Has the running daemon mount its volume at `point` too. [`Mount::stop`] and [`Mount::kill`] remove that mount as
     /// well, and [`Mount::start`] does not restore it.
     pub fn add(&mut self, point: &Path, options: &str) -> Check {
-        ensure!(self.is_running()?, "the daemon is not running");
+        ensure!(self.is_alive()?, "the daemon is not running");
         self.further.push(point.to_owned());
         let tool = self.program().args(["mount", "--data"]).arg(&self.data).arg(point);
         if options.is_empty() { tool } else { tool.args(["-o", options]) }.ok().map(drop)
@@ -252,9 +272,13 @@ impl Mount {
         self.program().within(&self.point).args(["branch", "rm", name]).ok().map(drop)
     }
 
+    fn daemon(&self) -> MutexGuard<'_, Option<Child>> {
+        self.daemon.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// The daemon's process id.
     pub fn pid(&self) -> Check<u32> {
-        match &self.daemon {
+        match &*self.daemon() {
             Some(child) => Ok(child.id()),
             None => fail!("the daemon is not running"),
         }
@@ -262,7 +286,11 @@ impl Mount {
 
     /// Whether the daemon is running.
     pub fn is_running(&mut self) -> Check<bool> {
-        Ok(match &mut self.daemon {
+        self.is_alive()
+    }
+
+    fn is_alive(&self) -> Check<bool> {
+        Ok(match &mut *self.daemon() {
             Some(child) => child.try_wait()?.is_none(),
             None => false,
         })
@@ -270,18 +298,22 @@ impl Mount {
 
     /// Hands the daemon's process to the caller, who must end it. Another daemon can then be started.
     pub fn take_daemon(&mut self) -> Check<Child> {
-        self.daemon.take().ok_or_else(|| Stop::Failed("the daemon is not running".to_owned()))
+        self.daemon().take().ok_or_else(|| Stop::Failed("the daemon is not running".to_owned()))
     }
 
     /// Detaches the dead mount that an exited daemon left behind.
     pub fn clear(&self) -> Check {
-        ensure!(self.daemon.is_none(), "the daemon is running");
+        ensure!(self.daemon().is_none(), "the daemon is running");
         self.detach()
     }
 
     /// Kills the daemon with SIGKILL and detaches the dead mount.
     pub fn kill(&mut self) -> Check {
-        if let Some(mut child) = self.daemon.take() {
+        self.kill_shared()
+    }
+
+    pub(crate) fn kill_shared(&self) -> Check {
+        if let Some(mut child) = self.daemon().take() {
             // Kill only this process, not its group: helpers in the group may clean up after it.
             child.kill()?;
             child.wait()?;
@@ -291,7 +323,7 @@ impl Mount {
 
     /// Unmounts with umount(2), or sends SIGTERM if nothing is mounted. The daemon must then exit successfully.
     pub fn stop(&mut self) -> Check {
-        ensure!(self.is_running()?, "the daemon exited early: {}", self.log_tail());
+        ensure!(self.is_alive()?, "the daemon exited early: {}", self.log_tail());
         if self.role == Role::Server {
             signal(self.pid()?, Signal::TERM)?;
             return self.ended();
@@ -307,15 +339,19 @@ impl Mount {
 
     /// Waits for the daemon to exit successfully after an unmount.
     pub fn ended(&mut self) -> Check {
+        self.ended_shared()
+    }
+
+    pub(crate) fn ended_shared(&self) -> Check {
         let mut ended = None;
         wait_until("the daemon exits", TIMEOUT, || {
-            ended = match &mut self.daemon {
+            ended = match &mut *self.daemon() {
                 Some(child) => child.try_wait()?,
                 None => fail!("the daemon is not running"),
             };
             Ok(ended.is_some())
         })?;
-        self.daemon = None;
+        *self.daemon() = None;
         match ended {
             Some(status) if status.success() => Ok(()),
             _ => Err(Stop::Failed(format!("the daemon exited with {ended:?}: {}", self.log_tail()))),
@@ -380,7 +416,7 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        if (self.daemon.is_some() || is_mount_point(&self.point).unwrap_or(true))
+        if (self.daemon().is_some() || is_mount_point(&self.point).unwrap_or(true))
             && let Err(error) = self.kill()
         {
             eprintln!("cannot clean up {}: {error:?}", self.point.display());

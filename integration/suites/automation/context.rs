@@ -327,7 +327,7 @@ fn members(lab: &Lab) -> Check {
     let (one, other) = (start()?, start()?);
     one.root.create(&["app/zone/src/a", "app/top"])?;
     let invitation = one.ok("share app/zone")?;
-    other.command(["join", invitation.trim()]).arg(other.root.path("team")).ok()?;
+    other.join(&invitation, "team").ok()?;
     [&one, &other].iter().try_for_each(|volume| volume.all(&["service load context", "log"]))?;
     let text =
         manifest(&["src; files = ['src']", "changes; diff = 'start'", "recent; events = 2", "ls; command = ['ls']"]);

@@ -262,7 +262,7 @@ fn members(lab: &Lab) -> Check {
     };
     let (one, other, stranger) = (start()?, start()?, start()?);
     one.root.sh("mkdir zone")?;
-    other.command(["join", one.ok("share zone")?.trim()]).arg(other.root.path("mine")).ok()?;
+    other.join(&one.ok("share zone")?, "mine").ok()?;
     receiver.observe(&one, "shared --on post-create --path zone")?;
     other.ok("service load hooks")?;
     stranger.ok("service load hooks")?;

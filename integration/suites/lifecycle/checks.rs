@@ -7,10 +7,11 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nexus_harness::cluster::Node;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::tool::wait_until;
 
-use super::members::{Member, Members};
+use super::members::{self, Members};
 use super::oracle::Oracle;
 use super::work::temporary;
 
@@ -70,10 +71,10 @@ impl Fault {
     }
 
     /// Fails unless the member's `status` names this fault.
-    pub fn is_reported_by(&self, member: &Member) -> Check {
+    pub fn is_reported_by(&self, member: &Node) -> Check {
         let mut conditions = Vec::new();
         wait_until(&format!("status reports one of {:?}", self.kinds()), REPORT_TIMEOUT, || {
-            conditions = member.conditions()?;
+            conditions = members::conditions(member)?;
             Ok(conditions.iter().any(|condition| self.kinds().contains(&condition.kind.as_str())))
         })
         .during(format!("status has {conditions:?}"))
@@ -99,12 +100,12 @@ pub fn compare_all(members: &Members, oracle: &Oracle, allowance: &Allowance) ->
     })
 }
 
-fn compare(number: usize, member: &Member, oracle: &Oracle, allowance: &Allowance) -> Check {
+fn compare(number: usize, member: &Node, oracle: &Oracle, allowance: &Allowance) -> Check {
     let Allowance { fault, unsent, failed_save } = allowance;
     let is_cut_off = *fault == Some(Fault::CutOff(number));
     let mut wrong = Vec::new();
     let mut needs_report = None;
-    oracle.compare(&member.dir(), |difference| {
+    oracle.compare(&member.zone, |difference| {
         let path = &difference.path;
         match &difference.found {
             _ if failed_save.as_ref().is_some_and(|saved| temporary(saved) == *path) => {}
@@ -127,7 +128,7 @@ fn compare(number: usize, member: &Member, oracle: &Oracle, allowance: &Allowanc
         }
         Ok(if wrong.len() < LISTED { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
-    ensure!(wrong.is_empty(), "{}. Its status has {:?}", wrong.join(". "), member.conditions());
+    ensure!(wrong.is_empty(), "{}. Its status has {:?}", wrong.join(". "), members::conditions(member));
     match (fault, needs_report) {
         (Some(fault), Some(difference)) => fault.is_reported_by(member).during(difference),
         _ => Ok(()),
@@ -143,7 +144,7 @@ pub fn await_health(members: &Members) -> Check {
     wait_until("the zone is healthy", timeout, || {
         let mut digests = Vec::new();
         for number in &numbers {
-            let mut conditions = members.at(*number)?.conditions()?;
+            let mut conditions = members::conditions(members.at(*number)?)?;
             conditions.retain(|condition| match condition.kind.as_str() {
                 // A single member cannot have two copies.
                 "zone_under_replicated" => numbers.len() > 1,
@@ -154,7 +155,7 @@ pub fn await_health(members: &Members) -> Check {
                 obstacle = format!("member {number} reports {}: {}", condition.kind, condition.message);
                 return Ok(false);
             }
-            digests.push(members.run(*number, &["zone", "digest"])?);
+            digests.push(members.at(*number)?.digest()?);
         }
         obstacle = format!("the digests are {digests:?}");
         Ok(digests.iter().all(|digest| Some(digest) == digests.first()))

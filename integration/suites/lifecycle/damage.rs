@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use nexus_harness::failure::Check;
 
-use super::members::Member;
+use super::members::Members;
 
 /// Where a member keeps content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,13 +23,13 @@ pub enum Place {
 impl Place {
     pub const ALL: [Place; 3] = [Place::Segment, Place::Blob, Place::Replica];
 
-    fn directory(self, member: &Member) -> PathBuf {
-        let data = member.mount.data();
-        match self {
+    fn directory(self, members: &Members, number: usize) -> Check<PathBuf> {
+        let data = members.at(number)?.mount.data();
+        Ok(match self {
             Place::Segment => data.join("segments"),
-            Place::Blob => member.store.as_deref().unwrap_or(data).join("blobs"),
+            Place::Blob => members.store_of(number).unwrap_or(data).join("blobs"),
             Place::Replica => data.join("mirror"),
-        }
+        })
     }
 }
 
@@ -41,9 +41,9 @@ pub struct Spot {
 }
 
 /// Finds the files that have `sample`. The daemon may remove files meanwhile.
-pub fn find(member: &Member, place: Place, sample: &[u8]) -> Check<Vec<Spot>> {
+pub fn find(members: &Members, number: usize, place: Place, sample: &[u8]) -> Check<Vec<Spot>> {
     let mut spots = Vec::new();
-    let mut paths = vec![place.directory(member)];
+    let mut paths = vec![place.directory(members, number)?];
     while let Some(path) = paths.pop() {
         if let Ok(entries) = fs::read_dir(&path) {
             paths.extend(entries.flatten().map(|entry| entry.path()));

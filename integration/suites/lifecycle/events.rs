@@ -16,7 +16,7 @@ use rustix::process::Signal;
 use super::bucket::Request;
 use super::checks::{self, Fault};
 use super::damage::{self, Place};
-use super::members::{COUNT, Mode};
+use super::members::{self, COUNT, Mode};
 use super::plan::{Event, Length, Plan};
 use super::work::{Data, Work, area, notes};
 use super::zone::Zone;
@@ -159,7 +159,7 @@ impl Player<'_> {
                 let seed = random.next_u64() as u32;
                 zone.apply(0, &Work::SmallFiles { directory: directory.clone(), count, seed })?;
                 if is_large {
-                    let directory = zone.members.at(0)?.dir().join(directory);
+                    let directory = zone.members.at(0)?.zone.join(directory);
                     padded.extend((0..count).map(|file| directory.join(file.to_string())));
                 }
             }
@@ -177,9 +177,9 @@ impl Player<'_> {
             let machine = zone.members.at(member)?;
             // While others work in the zone, a delegation covers only the older files that change often.
             for _ in 0..DRAFTS {
-                File::create(machine.dir().join(&path))?;
+                File::create(machine.zone.join(&path))?;
             }
-            let mut file = File::create(machine.dir().join(&path))?;
+            let mut file = File::create(machine.zone.join(&path))?;
             // The truncation commits before the write is made.
             std::thread::sleep(Duration::from_millis(200));
             file.write_all(&data.bytes())?;
@@ -201,7 +201,7 @@ impl Player<'_> {
             zone.members.at(member)?.signal(Signal::CONT)?;
             zone.members.await_sync()?;
             // A member that has missed too much cannot send an unsynced save. It must keep it, and say so.
-            let kept = zone.members.at(member)?.take_rejected()?;
+            let kept = members::take_rejected(zone.members.at(member)?)?;
             if !kept.is_empty() {
                 println!("        the zone has rejected the save");
                 ensure!(zone.allowance.unsent.is_some(), "a strong zone has rejected a closed file");
@@ -216,11 +216,11 @@ impl Player<'_> {
         let is_eventual = self.mode == Mode::Eventual;
         self.zone.step(format!("member {member} is cut off"), |zone| {
             if is_eventual {
-                let area = zone.members.at(member)?.dir().join(area(member));
-                zone.members.program(member)?.args(["zone", "pin"]).arg(area).ok()?;
+                let area = zone.members.at(member)?.zone.join(area(member));
+                zone.members.at(member)?.program().args(["zone", "pin"]).arg(area).ok()?;
                 checks::await_health(&zone.members)?;
             }
-            zone.members.cut_off(Some(member))?;
+            zone.members.cluster.isolate(member)?;
             zone.begin(Fault::CutOff(member));
             is_missed(zone, member)
         })?;
@@ -234,7 +234,7 @@ impl Player<'_> {
             // It takes the whole `zone_timeout` to fail.
             self.try_to_save(member)?;
         }
-        self.zone.recover("the partition ends", |zone| zone.members.cut_off(None))
+        self.zone.recover("the partition ends", |zone| zone.members.cluster.heal())
     }
 
     fn crash(&mut self, member: usize) -> Check {
@@ -244,39 +244,39 @@ impl Player<'_> {
             is_missed(zone, member)
         })?;
         self.work(Some(member))?;
-        self.zone.recover(format!("member {member} starts again"), |zone| zone.members.start_again(member))
+        self.zone.recover(format!("member {member} starts again"), |zone| zone.members.at_mut(member)?.start_again())
     }
 
     fn slow_return(&mut self, member: usize) -> Check {
         let colleague = self.member(Some(member));
         self.zone.step(format!("member {member} is unmounted, and misses many changes"), |zone| {
-            zone.members.stop(member)?;
+            zone.members.at_mut(member)?.stop()?;
             zone.begin(Fault::Absent(member));
-            let root = zone.members.at(colleague)?.dir();
-            (0..BACKLOG).try_for_each(|seed| pad(&root, seed))?;
-            Ok(removexattr(&root, PADDING)?)
+            let root = &zone.members.at(colleague)?.zone;
+            (0..BACKLOG).try_for_each(|seed| pad(root, seed))?;
+            Ok(removexattr(root, PADDING)?)
         })?;
         self.zone.work(colleague, &Work::Edit(notes(colleague), Data::new(&mut self.random, 20)))?;
         // A member of an eventual zone may go offline instead of waiting, and its edit would then be a conflict.
         let path = notes(if self.mode == Mode::Eventual { member } else { colleague });
         let edit = Work::Edit(path.clone(), Data::new(&mut self.random, 20));
         self.zone.recover(format!("member {member} returns over a slow link, and at once: {edit:?}"), |zone| {
-            zone.members.hosts.limit_incoming(member, Some(SLOW_LINK))?;
-            zone.members.start_again(member)?;
+            zone.members.cluster.network(|hosts| hosts.limit_incoming(member, Some(SLOW_LINK)))?;
+            zone.members.at_mut(member)?.start_again()?;
             zone.begin(Fault::Behind(member));
             zone.try_to_save(member, &path, &edit)?;
-            zone.members.hosts.limit_incoming(member, None)
+            zone.members.cluster.network(|hosts| hosts.limit_incoming(member, None))
         })
     }
 
     fn full_disk(&mut self, member: usize) -> Check {
         self.zone.step(format!("the disk of member {member} fills up"), |zone| {
             zone.begin(Fault::DiskFull(member));
-            zone.members.at(member)?.fill_disk()
+            members::fill_disk(zone.members.at(member)?)
         })?;
         self.try_to_save(member)?;
         self.work(Some(member))?;
-        self.zone.recover("the disk has space again", |zone| zone.members.at(member)?.free_disk())
+        self.zone.recover("the disk has space again", |zone| members::free_disk(zone.members.at(member)?))
     }
 
     fn try_to_save(&mut self, member: usize) -> Check {
@@ -340,7 +340,7 @@ impl Player<'_> {
             zone.members.bucket()?.release();
             match absence {
                 Absence::Suspended => zone.members.at(collector)?.signal(Signal::CONT),
-                Absence::Killed => zone.members.start_again(collector),
+                Absence::Killed => zone.members.at_mut(collector)?.start_again(),
             }
         })?;
         self.zone.step("the store is checked, and the caches are emptied", |zone| {
@@ -416,7 +416,7 @@ fn is_missed(zone: &Zone, member: usize) -> Check {
 /// Runs a command on the zone's directory of each member.
 fn on_all_files(zone: &Zone, command: &str) -> Check {
     for number in 0..COUNT {
-        zone.members.program(number)?.arg(command).arg(zone.members.at(number)?.dir()).ok()?;
+        zone.members.at(number)?.program().arg(command).arg(&zone.members.at(number)?.zone).ok()?;
     }
     Ok(())
 }
@@ -460,10 +460,10 @@ impl Flipped {
         for _ in 0..FLIP_ATTEMPTS {
             if place == Place::Blob {
                 zone.members.run(self.writer, &["gc"])?;
-                if zone.members.at(self.writer)?.store.is_some() {
+                if zone.members.store_of(self.writer).is_some() {
                     // Reads would not get past the disk cache.
-                    let path = zone.members.at(self.writer)?.dir().join(&self.path);
-                    zone.members.program(self.writer)?.arg("evict").arg(path).ok()?;
+                    let path = zone.members.at(self.writer)?.zone.join(&self.path);
+                    zone.members.at(self.writer)?.program().arg("evict").arg(path).ok()?;
                 }
             }
             for number in (0..COUNT).filter(|number| (*number == self.writer) != (place == Place::Replica)) {
@@ -483,7 +483,7 @@ impl Flipped {
     /// Flips the byte in all of a member's copies in one place, and returns their number.
     fn flip_in(&self, zone: &Zone, member: usize, place: Place) -> Check<usize> {
         let mut flipped = 0;
-        for spot in damage::find(zone.members.at(member)?, place, &self.sample())? {
+        for spot in damage::find(&zone.members, member, place, &self.sample())? {
             flipped += usize::from(spot.flip()?);
         }
         Ok(flipped)
@@ -496,7 +496,7 @@ impl Flipped {
             // The keeper's store has the backup too, which is not one of the zone's copies.
             let places: &[Place] = if number == self.writer { &Place::ALL } else { &[Place::Replica] };
             for place in places {
-                if !damage::find(zone.members.at(number)?, *place, &self.sample())?.is_empty() {
+                if !damage::find(&zone.members, number, *place, &self.sample())?.is_empty() {
                     count += 1;
                     break;
                 }

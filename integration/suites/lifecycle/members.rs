@@ -1,21 +1,19 @@
-//! The machines of the zone: their daemons, disks, store and network, and the commands that an operator runs on them.
+//! What the life-cycle test adds to a cluster: its settings and stores, and the loss and replacement of machines.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Duration;
 
+use nexus_harness::cluster::{Cluster, Machine, Node};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
-use nexus_harness::mount::{Mount, is_mount_point, signal};
-use nexus_harness::scratch::{Image, ImageKind, Scratch};
+use nexus_harness::scratch::Scratch;
 use nexus_harness::status;
-use nexus_harness::tool::{Tool, wait_until};
 use rustix::fs::FallocateFlags;
-use rustix::process::Signal;
 use serde_json::Value;
 
 use super::bucket::Bucket;
@@ -26,8 +24,8 @@ pub const COUNT: usize = 3;
 const ZONE: &str = "zone";
 /// The size of a tiny machine's disk.
 const DISK_MIB: u64 = 512;
-/// The number of lines of each daemon's log that a failure prints.
-const LOG_LINES: usize = 25;
+/// The file that fills a disk.
+const BALLAST: &str = "ballast";
 
 /// The mode of a zone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,29 +60,17 @@ pub struct Condition {
     pub message: String,
 }
 
-/// One machine.
-pub struct Member {
-    pub mount: Mount,
-    /// The directory of its store, if it has one.
-    pub store: Option<PathBuf>,
-    /// Whether it has the files: it has joined the zone, or is about to share them.
-    pub has_files: bool,
-    // Dropped after the mount, and before the directory that holds its image.
-    disk: Option<Image>,
-    _scratch: Scratch,
-}
-
 /// All machines. A replacement takes the number and the address of its predecessor.
 pub struct Members {
     pub setup: Setup,
     lab: Lab,
-    machines: Vec<Member>,
+    pub cluster: Cluster,
+    /// The machines that have the files: they have joined the zone, or are about to share them.
+    with_files: BTreeSet<usize>,
     /// The keeper's store, which outlives the machines.
     store: Scratch,
     /// The zone's own store, if it has one.
     bucket: Option<Bucket>,
-    // Dropped last: the daemons must exit before their namespaces are removed.
-    pub hosts: Hosts,
 }
 
 impl Mode {
@@ -133,39 +119,46 @@ impl Members {
             Storage::Disks { .. } => None,
             Storage::Bucket { .. } => Some(Bucket::start(lab, &hosts, COUNT)?),
         };
-        let mut members = Members { setup, lab: lab.clone(), machines: Vec::new(), store, bucket, hosts };
+        let cluster = Cluster::from(Vec::new()).with_hosts(hosts);
+        let mut members = Members { setup, lab: lab.clone(), cluster, with_files: BTreeSet::from([0]), store, bucket };
         for number in 0..COUNT {
-            let mut machine = members.new_machine(number)?;
-            machine.mount.start()?;
-            members.machines.push(machine);
+            let mut node = members.new_machine(number)?;
+            node.mount.start()?;
+            members.cluster.nodes.push(node);
         }
-        let first = members.at_mut(0)?;
-        first.has_files = true;
-        fs::create_dir(first.dir())?;
+        fs::create_dir(&members.at(0)?.zone)?;
         Ok(members)
     }
 
     /// Prepares a machine with an empty disk, whose daemon is not started yet.
-    fn new_machine(&self, number: usize) -> Check<Member> {
-        let scratch = Scratch::new(&self.lab.scratch, &format!("m{number}"))?;
-        let disk = if self.setup.is_tiny { Some(Image::new(&scratch, ImageKind::Ext4, DISK_MIB)?) } else { None };
-        let data = disk.as_ref().map_or(scratch.path(), Image::path).join("data");
-        let mut mount = self.lab.mount_on(&data, &scratch)?.in_network(&self.hosts.namespace(number));
-        mount = mount.with_arguments(&["--listen", &format!("{}:7420", Hosts::address(number))]);
-        if self.setup.is_tiny {
-            // Release builds ignore the variable, so the memory limit is the lowest too.
-            mount = mount.with_variable("NEXUS_TINY_SIZES", "1").with_arguments(&["--memory", "32M"]);
-            mount = mount.with_options("zone_timeout=10");
-        }
-        if self.setup.has_access(number) {
-            mount = self.bucket()?.with_credentials(mount);
-        }
-        let store = (Some(number) == self.setup.keeper()).then(|| self.store.path().to_owned());
-        if store.is_some() {
-            let interval = if self.setup.is_tiny { "5s" } else { "1m" };
-            mount = mount.with_arguments(&["--store", &self.store_url(), "--store-backup", interval]);
-        }
-        Ok(Member { mount, store, has_files: false, disk, _scratch: scratch })
+    fn new_machine(&self, number: usize) -> Check<Node> {
+        let machine = Machine {
+            disk_mib: self.setup.is_tiny.then_some(DISK_MIB),
+            timeout: Some(self.setup.timeout()),
+            ..self.cluster.network(|hosts| Ok(Machine::host(hosts, number)))?
+        };
+        Node::prepare(&self.lab, &format!("m{number}"), machine, |mut mount| {
+            if self.setup.is_tiny {
+                // Release builds ignore the variable, so the memory limit is the lowest too.
+                mount = mount.with_variable("NEXUS_TINY_SIZES", "1").with_arguments(&["--memory", "32M"]);
+                mount = mount.with_options("zone_timeout=10");
+            }
+            if let Some(bucket) = &self.bucket
+                && self.setup.has_access(number)
+            {
+                mount = bucket.with_credentials(mount);
+            }
+            if self.store_of(number).is_some() {
+                let interval = if self.setup.is_tiny { "5s" } else { "1m" };
+                mount = mount.with_arguments(&["--store", &self.store_url(), "--store-backup", interval]);
+            }
+            mount
+        })
+    }
+
+    /// The directory of a machine's store, if it has one.
+    pub fn store_of(&self, number: usize) -> Option<&Path> {
+        (Some(number) == self.setup.keeper()).then(|| self.store.path())
     }
 
     fn store_url(&self) -> String {
@@ -177,35 +170,22 @@ impl Members {
         Ok(bucket)
     }
 
-    pub fn at(&self, number: usize) -> Check<&Member> {
-        let Some(member) = self.machines.get(number) else { fail!("there is no member {number}") };
-        Ok(member)
+    pub fn at(&self, number: usize) -> Check<&Node> {
+        self.cluster.at(number)
     }
 
-    pub fn at_mut(&mut self, number: usize) -> Check<&mut Member> {
-        let Some(member) = self.machines.get_mut(number) else { fail!("there is no member {number}") };
-        Ok(member)
+    pub fn at_mut(&mut self, number: usize) -> Check<&mut Node> {
+        self.cluster.at_mut(number)
     }
 
     /// The numbers of the machines that have the files.
     pub fn with_files(&self) -> Vec<usize> {
-        (0..COUNT).filter(|number| self.machines.get(*number).is_some_and(|member| member.has_files)).collect()
-    }
-
-    /// A command for the volume of a machine.
-    pub fn command(&self, number: usize, words: &[&str]) -> Check<Tool> {
-        let mount = &self.at(number)?.mount;
-        Ok(self.program(number)?.args(words).arg("--mount").arg(mount.point()))
-    }
-
-    /// The program on a machine, with the time limit of a command.
-    pub fn program(&self, number: usize) -> Check<Tool> {
-        Ok(self.at(number)?.mount.program_in_network().timeout_s(self.setup.timeout().as_secs()))
+        self.with_files.iter().copied().collect()
     }
 
     /// Runs a command for the volume of a machine, which must succeed.
     pub fn run(&self, number: usize, words: &[&str]) -> Check<String> {
-        self.command(number, words)?.ok().during(format!("`{}` on member {number}", words.join(" ")))
+        self.at(number)?.on_volume(words).ok().during(format!("`{}` on member {number}", words.join(" ")))
     }
 
     /// Waits until every member is online, has sent its changes, and has the others'.
@@ -220,7 +200,7 @@ impl Members {
 
     /// Shares the first machine's directory.
     pub fn share(&self) -> Check {
-        let mut share = self.program(0)?.arg("share").arg(self.at(0)?.dir());
+        let mut share = self.at(0)?.share();
         if let Some(bucket) = &self.bucket {
             // Kept backups would keep every object, and so hide one that is given up too early.
             share = share.args(["--store", &bucket.url(), "--endpoint", &bucket.endpoint(), "--keep-backups", "0"]);
@@ -230,12 +210,12 @@ impl Members {
 
     pub fn join(&mut self, number: usize) -> Check {
         let invitation = self.run(self.other_than(number)?, &["zone", "invite"])?;
-        let mut join = self.program(number)?.args(["join", invitation.trim()]).arg(self.at(number)?.dir());
+        let mut join = self.at(number)?.join(&invitation);
         if self.setup.has_access(number) {
             join = join.args(["--endpoint", &self.bucket()?.endpoint()]);
         }
         join.ok()?;
-        self.at_mut(number)?.has_files = true;
+        self.with_files.insert(number);
         if Some(number) == self.setup.keeper() {
             self.run(number, &["zone", "backup"])?;
         }
@@ -252,7 +232,7 @@ impl Members {
 
     /// Kills a member, and removes it from the zone.
     pub fn lose(&mut self, number: usize) -> Check {
-        let id = status::zone(&self.at(number)?.mount, ZONE)?.own_member()?.id.clone();
+        let id = self.at(number)?.member()?;
         self.at_mut(number)?.mount.kill()?;
         self.run(self.other_than(number)?, &["zone", "remove-member", ZONE, &id])?;
         self.renew(number)
@@ -270,13 +250,14 @@ impl Members {
         if Some(number) == self.setup.keeper() {
             self.store = Scratch::new(&self.lab.scratch, "store")?;
         }
+        self.with_files.remove(&number);
         *self.at_mut(number)? = self.new_machine(number)?;
         self.at_mut(number)?.mount.start()
     }
 
     /// Loses all machines at once, and restores the keeper's volume or the zone from its store.
     pub fn restore(&mut self) -> Check {
-        for machine in &mut self.machines {
+        for machine in &mut self.cluster.nodes {
             machine.mount.kill()?;
         }
         match self.setup.storage {
@@ -287,15 +268,16 @@ impl Members {
 
     fn restore_zone(&mut self) -> Check {
         (0..COUNT).try_for_each(|number| self.renew(number))?;
-        let dir = self.at(0)?.dir();
-        fs::create_dir(&dir)?;
+        let dir = &self.at(0)?.zone;
+        fs::create_dir(dir)?;
         let bucket = self.bucket()?;
-        self.program(0)?
+        self.at(0)?
+            .program()
             .args(["zone", "restore", &bucket.url()])
             .arg(dir)
             .args(["--endpoint", &bucket.endpoint()])
             .ok()?;
-        self.at_mut(0)?.has_files = true;
+        self.with_files.insert(0);
         Ok(())
     }
 
@@ -304,115 +286,52 @@ impl Members {
             self.renew(number)?;
         }
         *self.at_mut(keeper)? = self.new_machine(keeper)?;
-        let restore = self.program(keeper)?.args(["restore", &self.store_url(), "--data"]);
+        let restore = self.at(keeper)?.program().args(["restore", &self.store_url(), "--data"]);
         restore.arg(self.at(keeper)?.mount.data()).ok()?;
-        self.at_mut(keeper)?.has_files = true;
-        self.start_again(keeper)
-    }
-
-    /// Unmounts a machine's volume.
-    pub fn stop(&mut self, number: usize) -> Check {
-        self.program(number)?.arg("umount").arg(self.at(number)?.mount.point()).ok()?;
-        self.at_mut(number)?.mount.ended()
-    }
-
-    /// Starts a member's daemon, and waits until the zone is mounted, but not until it has caught up.
-    pub fn start_again(&mut self, number: usize) -> Check {
-        self.at_mut(number)?.mount.start()?;
-        let dir = self.at(number)?.dir();
-        wait_until("the zone is mounted", self.setup.timeout(), || is_mount_point(&dir))
-    }
-
-    /// Drops all packets between one machine and the others, or none.
-    pub fn cut_off(&mut self, number: Option<usize>) -> Check {
-        let mut cuts = BTreeSet::new();
-        if let Some(number) = number {
-            for other in (0..COUNT).filter(|other| *other != number) {
-                cuts.extend([(number, other), (other, number)]);
-            }
-        }
-        self.hosts.set(cuts, BTreeSet::new())
-    }
-
-    /// Unmounts all machines, runs fsck on each, and checks their logs.
-    pub fn finish(&mut self) -> Check {
-        for number in 0..COUNT {
-            self.stop(number)?;
-            let mount = &self.at(number)?.mount;
-            let fsck = self.program(number)?.args(["fsck", "--deep"]).arg(mount.data());
-            fsck.ok().during(format!("fsck of member {number}"))?;
-            ensure!(!mount.log()?.contains("panicked"), "member {number} has panicked");
-        }
-        Ok(())
-    }
-
-    /// Prints the end of each daemon's log.
-    pub fn print_logs(&self) {
-        for (number, machine) in self.machines.iter().enumerate() {
-            println!("    the end of the log of member {number}:");
-            let log = machine.mount.log().unwrap_or_default();
-            for line in log.lines().skip(log.lines().count().saturating_sub(LOG_LINES)) {
-                println!("      {line}");
-            }
-        }
+        self.with_files.insert(keeper);
+        self.at_mut(keeper)?.start_again()
     }
 }
 
-impl Member {
-    /// The zone's directory.
-    pub fn dir(&self) -> PathBuf {
-        self.mount.point().join(ZONE)
-    }
+/// The errors and warnings in a member's `status`.
+pub fn conditions(member: &Node) -> Check<Vec<Condition>> {
+    let status = status::volume(&member.mount)?;
+    let Some(conditions) = status.pointer("/health/conditions").and_then(Value::as_array) else {
+        fail!("the daemon reports no health: {status}")
+    };
+    let text = |condition: &Value, key| condition.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
+    Ok(conditions.iter().map(|one| Condition { kind: text(one, "kind"), message: text(one, "message") }).collect())
+}
 
-    pub fn signal(&self, which: Signal) -> Check {
-        signal(self.mount.pid()?, which)
+/// Deletes the changes that the zone has rejected, which `status` must have reported. Returns the kept files.
+pub fn take_rejected(member: &Node) -> Check<Vec<Vec<u8>>> {
+    let directory = member.mount.data().join("zones/rejected");
+    let mut files = Vec::new();
+    if !directory.exists() {
+        return Ok(files);
     }
-
-    /// The errors and warnings in its `status`.
-    pub fn conditions(&self) -> Check<Vec<Condition>> {
-        let status = status::volume(&self.mount)?;
-        let Some(conditions) = status.pointer("/health/conditions").and_then(Value::as_array) else {
-            fail!("the daemon reports no health: {status}")
-        };
-        let text = |condition: &Value, key| condition.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
-        Ok(conditions.iter().map(|one| Condition { kind: text(one, "kind"), message: text(one, "message") }).collect())
-    }
-
-    /// Deletes the changes that the zone has rejected, which `status` must have reported. Returns the kept files.
-    pub fn take_rejected(&self) -> Check<Vec<Vec<u8>>> {
-        let directory = self.mount.data().join("zones/rejected");
-        let mut files = Vec::new();
-        if !directory.exists() {
-            return Ok(files);
+    for rejection in fs::read_dir(directory)? {
+        let rejection = rejection?.path();
+        let conditions = conditions(member)?;
+        let is_reported = conditions.iter().any(|condition| condition.kind == "zone_changes_rejected");
+        ensure!(is_reported, "status is silent about {}: {conditions:?}", rejection.display());
+        for file in fs::read_dir(&rejection)? {
+            files.push(fs::read(file?.path())?);
         }
-        for rejection in fs::read_dir(directory)? {
-            let rejection = rejection?.path();
-            let conditions = self.conditions()?;
-            let is_reported = conditions.iter().any(|condition| condition.kind == "zone_changes_rejected");
-            ensure!(is_reported, "status is silent about {}: {conditions:?}", rejection.display());
-            for file in fs::read_dir(&rejection)? {
-                files.push(fs::read(file?.path())?);
-            }
-            fs::remove_dir_all(rejection)?;
-        }
-        Ok(files)
+        fs::remove_dir_all(rejection)?;
     }
+    Ok(files)
+}
 
-    /// Takes all free space of its disk.
-    pub fn fill_disk(&self) -> Check {
-        let mut ballast = File::create(self.ballast()?)?;
-        // ext4 keeps what it has allocated when this fails, and the writes take the rest.
-        let _ = rustix::fs::fallocate(&ballast, FallocateFlags::KEEP_SIZE, 1 << 30, DISK_MIB << 20);
-        while ballast.write_all(&[0; 4096]).is_ok() {}
-        Ok(())
-    }
+/// Takes all free space of a member's disk.
+pub fn fill_disk(member: &Node) -> Check {
+    let mut ballast = File::create(member.disk()?.join(BALLAST))?;
+    // ext4 keeps what it has allocated when this fails, and the writes take the rest.
+    let _ = rustix::fs::fallocate(&ballast, FallocateFlags::KEEP_SIZE, 1 << 30, DISK_MIB << 20);
+    while ballast.write_all(&[0; 4096]).is_ok() {}
+    Ok(())
+}
 
-    pub fn free_disk(&self) -> Check {
-        Ok(fs::remove_file(self.ballast()?)?)
-    }
-
-    fn ballast(&self) -> Check<PathBuf> {
-        let Some(disk) = &self.disk else { fail!("this machine has no disk of its own") };
-        Ok(disk.path().join("ballast"))
-    }
+pub fn free_disk(member: &Node) -> Check {
+    Ok(fs::remove_file(member.disk()?.join(BALLAST))?)
 }

@@ -28,7 +28,7 @@ pub fn run(lab: &Lab) -> Check {
     Zone::live(lab, Setup { mode: Mode::Strong, storage: Storage::Disks { keeper: 1 }, is_tiny: false }, |zone| {
         gather(zone.oracle.root())?;
         zone.step("the tree is copied to member 0", |zone| {
-            let copy = Tool::new("cp").arg("-aT").arg(zone.oracle.root()).arg(zone.members.at(0)?.dir());
+            let copy = Tool::new("cp").arg("-aT").arg(zone.oracle.root()).arg(&zone.members.at(0)?.zone);
             copy.timeout_s(zone.members.setup.timeout().as_secs()).ok().map(drop)
         })?;
         zone.share()?;

@@ -9,7 +9,7 @@ use nexus_harness::failure::{Check, During};
 use nexus_harness::lab::Lab;
 
 use super::checks::{self, Allowance, Fault};
-use super::members::{COUNT, Members, Setup};
+use super::members::{self, COUNT, Members, Setup};
 use super::oracle::Oracle;
 use super::work::{self, Work};
 
@@ -26,9 +26,9 @@ impl Zone {
     pub fn live(lab: &Lab, setup: Setup, life: impl FnOnce(&mut Zone) -> Check) -> Check {
         let members = Members::start(lab, setup)?;
         let mut zone = Zone { members, oracle: Oracle::new(&lab.scratch)?, allowance: Allowance::default(), steps: 0 };
-        let result = life(&mut zone).and_then(|()| zone.members.finish());
+        let result = life(&mut zone).and_then(|()| zone.members.cluster.shut_down());
         if result.is_err() {
-            zone.members.print_logs();
+            println!("    the end of each daemon's log:\n{}", zone.members.cluster.log_tail());
         }
         result
     }
@@ -54,7 +54,7 @@ impl Zone {
 
     /// Applies file work to a member and to the oracle, as a part of a step.
     pub fn apply(&mut self, member: usize, work: &Work) -> Check {
-        work.apply(&self.members.at(member)?.dir())?;
+        work.apply(&self.members.at(member)?.zone)?;
         self.apply_to_oracle(work)
     }
 
@@ -69,7 +69,7 @@ impl Zone {
     /// save that has failed, as its user would, so the oracle does not depend on the outcome.
     pub fn try_to_save(&mut self, member: usize, path: &Path, work: &Work) -> Check {
         let machine = self.members.at(member)?;
-        match (work.apply(&machine.dir()), &self.allowance.fault) {
+        match (work.apply(&machine.zone), &self.allowance.fault) {
             (Err(error), Some(fault)) if fault.excuses_error(member, path) => {
                 println!("        the save has failed: {error}");
                 // On a slow link, a member of an eventual zone may be offline for too short a time to ask `status`.
@@ -93,7 +93,7 @@ impl Zone {
             if zone.allowance.failed_save.is_some() {
                 zone.members.await_sync()?;
                 for number in zone.members.with_files() {
-                    zone.members.at(number)?.take_rejected()?;
+                    members::take_rejected(zone.members.at(number)?)?;
                 }
             }
             zone.allowance.fault = None;
@@ -103,7 +103,7 @@ impl Zone {
         if let Some(path) = self.allowance.failed_save.take() {
             self.step("the failed save is repeated", |zone| {
                 let bytes = fs::read(zone.oracle.root().join(&path))?;
-                Ok(work::save(&zone.members.at(0)?.dir().join(&path), &bytes)?)
+                Ok(work::save(&zone.members.at(0)?.zone.join(&path), &bytes)?)
             })?;
         }
         self.oracle.forget();
@@ -124,7 +124,7 @@ impl Zone {
     /// Lets the machines join that are not members.
     pub fn join_all(&mut self) -> Check {
         for number in 0..COUNT {
-            if !self.members.at(number)?.has_files {
+            if !self.members.with_files().contains(&number) {
                 self.recover(format!("member {number} joins"), |zone| zone.members.join(number))?;
             }
         }
@@ -134,8 +134,8 @@ impl Zone {
     /// Unmounts and mounts all members, which empties the caches of the daemons too.
     pub fn remount(&mut self) -> Check {
         self.recover("all members are mounted again", |zone| {
-            (0..COUNT).try_for_each(|number| zone.members.stop(number))?;
-            (0..COUNT).try_for_each(|number| zone.members.start_again(number))
+            (0..COUNT).try_for_each(|number| zone.members.at_mut(number)?.stop())?;
+            (0..COUNT).try_for_each(|number| zone.members.at_mut(number)?.start_again())
         })
     }
 

@@ -55,6 +55,11 @@ impl Volume {
         self.mount.program().args(words).within(&self.root.0).timeout_s(TIMEOUT.as_secs())
     }
 
+    /// The command that joins a zone at `dir`, which is relative to the volume's root.
+    pub fn join(&self, invitation: &str, dir: &str) -> Tool {
+        self.mount.join(invitation, self.root.path(dir)).timeout_s(TIMEOUT.as_secs())
+    }
+
     /// Runs a command whose words are separated by spaces, and returns its output.
     pub fn ok(&self, line: &str) -> Check<String> {
         self.command(line.split(' ')).ok().during(line)

@@ -9,7 +9,6 @@ mod consistency;
 mod content;
 mod eventual;
 mod membership;
-mod nodes;
 mod snapshots;
 mod store;
 
@@ -27,10 +26,10 @@ use content::{buckets, damage, fsck, isolation, missing, replication};
 pub use membership::released;
 use membership::{certificates, cloned, nested_removal, open_join, recover, upgrade, witness};
 use nexus_harness::case::Case;
+use nexus_harness::cluster::{Cluster, Node};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
-use nodes::{Node, Nodes};
 
 /// How long a restarted node may take to catch up, and a zone to elect a leader.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -65,7 +64,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("dormant zones close their connections, wake and fail over", many::dormant).long(),
         Case::new("many zones find their quorums in turns", many::in_turns).long().alone(),
         Case::new("a quiescent zone uses no CPU, and wakes", quiescence::quiescent).long().alone(),
-        Case::new("without a quorum changes fail and nothing hangs", no_quorum).long(),
+        Case::new("without a quorum changes fail and nothing hangs", no_quorum),
         Case::new("the quorum timeout and errno are mount options", options::without_quorum),
         Case::new("a zone is not mounted again once the mount around it is gone", lifecycle::outer_mount_gone),
         Case::new("mount options apply to zones", options::within),
@@ -172,8 +171,8 @@ fn errno(result: std::io::Result<()>) -> Option<i32> {
 }
 
 fn shared(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 3)?;
-    let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
+    let cluster = Cluster::new(lab, 3)?;
+    let [a, b, c] = cluster.nodes.as_slice() else { fail!("three nodes") };
     expect(&b.path("before"), b"from before")?;
     expect(&c.path("before"), b"from before")?;
     // Large and small content reaches every node, and overwrites are visible.
@@ -190,7 +189,7 @@ fn shared(lab: &Lab) -> Check {
         }
     }
     for round in 0..20 {
-        let (writer, reader) = (nodes.at(round % 3)?, nodes.at((round + 1) % 3)?);
+        let (writer, reader) = (cluster.at(round % 3)?, cluster.at((round + 1) % 3)?);
         let text = format!("round {round}");
         fs::write(writer.path("again"), &text)?;
         expect(&reader.path("again"), text.as_bytes())?;
@@ -208,32 +207,32 @@ fn shared(lab: &Lab) -> Check {
     Tool::shell("mv outside zone/ && test ! -e outside && cat zone/outside").within(a.mount.point()).ok()?;
     expect(&c.path("outside"), b"x")?;
     ensure!(fs::remove_dir(&a.zone).is_err(), "a zone's directory was removed");
-    nodes.agree()?;
+    cluster.agree(TIMEOUT)?;
     // Everything survives a restart.
-    let mut nodes = nodes;
-    for node in &mut nodes.0 {
+    let mut cluster = cluster;
+    for node in &mut cluster.nodes {
         node.stop()?;
     }
-    for node in &mut nodes.0 {
+    for node in &mut cluster.nodes {
         node.mount.start()?;
     }
-    for node in &nodes.0 {
+    for node in &cluster.nodes {
         wait_until("the zone is mounted again", TIMEOUT, || Ok(node.path("before").exists()))?;
         expect(&node.path("of b").join("large"), &large)?;
     }
-    fs::write(nodes.at(2)?.path("in the morning"), "well")?;
-    expect(&nodes.at(0)?.path("in the morning"), b"well")?;
-    nodes.agree()?;
-    nodes.finish()
+    fs::write(cluster.at(2)?.path("in the morning"), "well")?;
+    expect(&cluster.at(0)?.path("in the morning"), b"well")?;
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 fn exclusive(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 3)?;
+    let cluster = Cluster::new(lab, 3)?;
     const NAMES: usize = 60;
     let won: Vec<AtomicU64> = (0..NAMES).map(|_| AtomicU64::new(0)).collect();
     let failed = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        for node in &nodes.0 {
+        for node in &cluster.nodes {
             let (won, failed) = (&won, &failed);
             scope.spawn(move || {
                 for (name, won) in won.iter().enumerate() {
@@ -252,13 +251,13 @@ fn exclusive(lab: &Lab) -> Check {
         let won = won.load(Ordering::Relaxed);
         ensure!(won == 1, "name {name} was created by {won} nodes");
     }
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 fn programs(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::new(lab, 2)?;
+    let [a, b] = cluster.nodes.as_slice() else { fail!("two nodes") };
     let git = "git -c user.name=x -c user.email=x@y -c init.defaultBranch=main -c safe.directory='*'";
     Tool::shell(&format!(
         "mkdir repo && cd repo && {git} init -q && echo 1 > f && {git} add f && {git} commit -qm one"
@@ -283,8 +282,8 @@ fn programs(lab: &Lab) -> Check {
     Tool::shell("find copy -type f | wc -l | grep -qx 200 && cp -a copy again && diff -r copy again")
         .within(&a.zone)
         .ok()?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// Creates and syncs files until `stop` is set, and counts them. Returns the acknowledged names and the longest latency.
@@ -341,10 +340,11 @@ fn write_during(dirs: &[PathBuf], who: &str, happens: impl FnOnce() -> Check) ->
 
 /// The leader fails three times under load: twice by SIGKILL, and once by an unmount.
 fn leader_gone(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 3)?;
+    let mut cluster = Cluster::new(lab, 3)?;
     for round in 0..3 {
-        let leader = nodes.leader()?;
-        let (others, gone): (Vec<_>, Vec<_>) = nodes.0.iter_mut().enumerate().partition(|(index, _)| *index != leader);
+        let leader = cluster.leader()?;
+        let (others, gone): (Vec<_>, Vec<_>) =
+            cluster.nodes.iter_mut().enumerate().partition(|(index, _)| *index != leader);
         let gone = gone.into_iter().next().map(|(_, node)| node);
         let go = |node: &mut Node| if round < 2 { node.mount.kill() } else { node.stop() };
         let dirs: Vec<PathBuf> = others.iter().map(|(_, node)| node.zone.clone()).collect();
@@ -353,33 +353,33 @@ fn leader_gone(lab: &Lab) -> Check {
         ensure!(slowest < FAILOVER, "a file took {slowest:?} when the leader was gone");
         ensure!(acknowledged.len() > 20, "only {} files were created", acknowledged.len());
         {
-            let node = nodes.at_mut(leader)?;
+            let node = cluster.at_mut(leader)?;
             node.mount.start()?;
             wait_until("the zone is mounted again", TIMEOUT, || Ok(node.path("before").exists()))?;
         }
-        nodes.agree()?;
-        for node in &nodes.0 {
+        cluster.agree(TIMEOUT)?;
+        for node in &cluster.nodes {
             for name in &acknowledged {
                 ensure!(node.path(name).exists(), "{name} was acknowledged, and is not on every node");
             }
         }
         if let Some(name) = acknowledged.last() {
-            expect(&nodes.at(leader)?.path(name), name.as_bytes())?;
+            expect(&cluster.at(leader)?.path(name), name.as_bytes())?;
         }
     }
-    nodes.finish()
+    cluster.finish()
 }
 
 fn no_quorum(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 3)?;
+    let mut cluster = Cluster::new(lab, 3)?;
     let names = ["kept 1", "kept 2"];
     for name in names {
-        fs::write(nodes.at(0)?.path(name), name)?;
+        fs::write(cluster.at(0)?.path(name), name)?;
     }
-    nodes.agree()?;
-    nodes.at_mut(1)?.mount.kill()?;
-    nodes.at_mut(2)?.mount.kill()?;
-    let alone = &nodes.at(0)?;
+    cluster.agree(TIMEOUT)?;
+    cluster.at_mut(1)?.mount.kill()?;
+    cluster.at_mut(2)?.mount.kill()?;
+    let alone = &cluster.at(0)?;
     let point = alone.mount.point().to_owned();
     let zone = alone.zone.clone();
     let writing = std::thread::spawn(move || {
@@ -396,41 +396,41 @@ fn no_quorum(lab: &Lab) -> Check {
     ensure!(refused.is_err(), "a change succeeded without a quorum");
     ensure!(took < TIMEOUT, "it took {took:?} until a change was refused");
     println!("    refused after {took:?}: {refused:?}");
-    nodes.at_mut(1)?.mount.start()?;
-    wait_until("writes succeed again", TIMEOUT, || Ok(fs::write(nodes.at(0)?.path("with two"), "x").is_ok()))?;
-    nodes.at_mut(2)?.mount.start()?;
-    for node in &nodes.0 {
+    cluster.at_mut(1)?.mount.start()?;
+    wait_until("writes succeed again", TIMEOUT, || Ok(fs::write(cluster.at(0)?.path("with two"), "x").is_ok()))?;
+    cluster.at_mut(2)?.mount.start()?;
+    for node in &cluster.nodes {
         wait_until("the zone is mounted", TIMEOUT, || Ok(node.path("with two").exists()))?;
         for name in names {
             expect(&node.path(name), name.as_bytes())?;
         }
     }
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 fn leaving(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 3)?;
-    let gone = nodes.0.pop();
+    let mut cluster = Cluster::new(lab, 3)?;
+    let gone = cluster.nodes.pop();
     let Some(mut gone) = gone else { fail!("no third node") };
     gone.zone(&["leave", "zone"]).ok()?;
     ensure!(fs::read_dir(&gone.zone)?.next().is_none(), "files of a zone remain after it was left");
     ensure!(gone.zones()?.is_empty(), "it is still listed");
     fs::remove_dir(&gone.zone).during("removing the former mount point")?;
-    fs::write(nodes.at(0)?.path("without the third"), "x")?;
-    expect(&nodes.at(1)?.path("without the third"), b"x")?;
-    ensure!(nodes.at(0)?.status()?.members.len() == 2, "it is still a member");
+    fs::write(cluster.at(0)?.path("without the third"), "x")?;
+    expect(&cluster.at(1)?.path("without the third"), b"x")?;
+    ensure!(cluster.at(0)?.status()?.members.len() == 2, "it is still a member");
     // With a new invitation, it rejoins under a new identity.
-    let invite = nodes.at(1)?.zone(&["invite", "zone"]).ok()?;
-    gone.mount.program().arg("join").arg(invite.trim()).arg(&gone.zone).ok()?;
+    let invite = cluster.at(1)?.invite()?;
+    gone.join(&invite).ok()?;
     expect(&gone.path("without the third"), b"x")?;
     let member = gone.member()?;
     gone.mount.kill()?;
-    nodes.at(0)?.zone(&["remove-member", "zone", &member]).ok()?;
-    fs::write(nodes.at(1)?.path("after the removal"), "x")?;
+    cluster.at(0)?.zone(&["remove-member", "zone", &member]).ok()?;
+    fs::write(cluster.at(1)?.path("after the removal"), "x")?;
     // A member that was removed while it was down is not readmitted.
     gone.mount.start()?;
-    let zone = nodes.at(0)?.status()?;
+    let zone = cluster.at(0)?.status()?;
     ensure!(zone.members.len() == 2, "{zone:?}");
     ensure!(!gone.path("after the removal").exists(), "a removed member receives changes");
     // It learns that it was removed, and rejects changes.
@@ -443,9 +443,9 @@ fn leaving(lab: &Lab) -> Check {
         "a removed member's write did not fail promptly"
     );
     // Its stale replica cannot be mounted elsewhere, or used to invite.
-    let invite = nodes.at(0)?.zone(&["invite", "zone"]).ok()?;
+    let invite = cluster.at(0)?.invite()?;
     let elsewhere = gone.mount.point().join("elsewhere");
-    for early in [gone.mount.program().arg("join").arg(invite.trim()).arg(&elsewhere), gone.zone(&["invite", "zone"])] {
+    for early in [gone.mount.join(&invite, &elsewhere), gone.zone(&["invite", "zone"])] {
         let early = early.run()?;
         ensure!(early.code != 0 && early.err.contains("was removed from"), "{early:?}");
     }
@@ -453,16 +453,16 @@ fn leaving(lab: &Lab) -> Check {
     ensure!(gone.zones()?.is_empty(), "the stale replica is still listed");
     gone.stop()?;
     // The last member cannot leave, because the files would be lost.
-    nodes.at(1)?.zone(&["leave", "zone"]).ok()?;
-    let last = nodes.at(0)?.zone(&["leave", "zone"]).run()?;
+    cluster.at(1)?.zone(&["leave", "zone"]).ok()?;
+    let last = cluster.at(0)?.zone(&["leave", "zone"]).run()?;
     ensure!(last.code != 0 && last.err.contains("last member"), "{last:?}");
-    expect(&nodes.at(0)?.path("after the removal"), b"x")?;
-    nodes.finish()
+    expect(&cluster.at(0)?.path("after the removal"), b"x")?;
+    cluster.finish()
 }
 
 fn refusals(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::new(lab, 2)?;
+    let [a, b] = cluster.nodes.as_slice() else { fail!("two nodes") };
     let refused = |tool: Tool, words: &str| -> Check {
         let done = tool.run()?;
         ensure!(done.code != 0 && done.err.contains(words), "not refused with {words:?}: {done:?}");
@@ -471,34 +471,34 @@ fn refusals(lab: &Lab) -> Check {
     let invite = a.zone(&["invite", "zone", "--ttl", "1s"]).ok()?.trim().to_owned();
     std::thread::sleep(Duration::from_millis(1100));
     let elsewhere = b.mount.point().join("elsewhere");
-    let join = |invite: &str| b.mount.program().arg("join").arg(invite).arg(&elsewhere);
+    let join = |invite: &str| b.mount.join(invite, &elsewhere);
     refused(join(&invite), "expired")?;
     refused(join("nexus://127.0.0.1:1/join/AAAA"), "invitation")?;
     refused(join(invite.split_at(invite.len() - 3).0), "invitation")?;
     let outside = lab.scratch.join("no mount of ours");
     refused(b.mount.program().arg("join").arg(&invite).arg(&outside), "not on a Nexus mount")?;
     ensure!(!outside.exists(), "a failed join left a directory behind");
-    refused(a.mount.program().arg("share").arg(a.mount.point()), "root")?;
+    refused(a.mount.share(a.mount.point()), "root")?;
     // A file with a hard link outside the directory.
     let dir = a.mount.point().join("dir");
     fs::create_dir(&dir)?;
     fs::write(dir.join("in"), "x")?;
     fs::hard_link(dir.join("in"), a.mount.point().join("out"))?;
-    refused(a.mount.program().arg("share").arg(&dir), "hard link")?;
+    refused(a.mount.share(&dir), "hard link")?;
     expect(&dir.join("in"), b"x")?;
     fs::remove_file(a.mount.point().join("out"))?;
     // An open file.
     let held = File::open(dir.join("in"))?;
-    refused(a.mount.program().arg("share").arg(&dir), "in use")?;
+    refused(a.mount.share(&dir), "in use")?;
     drop(held);
     // Names that an invitation cannot carry.
     for name in ["", "two\nlines"] {
-        refused(a.mount.program().arg("share").arg(&dir).args(["--name", name]), "control characters")?;
+        refused(a.mount.share(&dir).args(["--name", name]), "control characters")?;
     }
     ensure!(a.zones()?.zones.iter().all(|zone| zone.members.len() != 1), "a rejected share created a zone");
-    a.mount.program().arg("share").arg(&dir).ok()?;
+    a.mount.share(&dir).ok()?;
     expect(&dir.join("in"), b"x")?;
     refused(a.mount.program().arg("join").arg(&dir), "already")?;
     refused(a.zone(&["status", "nosuch"]), "zone ls")?;
-    nodes.finish()
+    cluster.finish()
 }

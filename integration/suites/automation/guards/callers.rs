@@ -122,14 +122,14 @@ pub fn nodes(lab: &Lab) -> Check {
     let (one, other) = (start("rw")?, start("supervised")?);
     one.root.create(&["zone/f", "zone/free"])?;
     let invitation = one.ok("share zone")?;
-    other.command(["join", invitation.trim()]).arg(other.root.path("joined")).ok()?;
+    other.join(&invitation, "joined").ok()?;
     other.root.await_file("joined/f")?;
     add_rule(&one, "shut --on pre-open --path zone/f", &format!("path == '{}'", one.root.path("zone/f").display()))?;
     other.root.await_error("joined/f", Errno::PERM)?;
     other.root.has("joined/free", "zone/free")?;
     // This one has never loaded a service.
     let third = start("rw")?;
-    third.command(["join", one.ok("zone invite zone")?.trim()]).arg(third.root.path("zone")).ok()?;
+    third.join(&one.ok("zone invite zone")?, "zone").ok()?;
     add_rule(&one, "frozen --on pre-merge --path zone", "true")?;
     third.command(["branch", "create", "zone", "try", "--at"]).arg(third.outside("branch")).ok()?;
     fs::write(third.outside("branch/new"), "")?;

@@ -179,7 +179,7 @@ pub fn nodes(lab: &Lab) -> Check {
     let (one, other) = (start()?, start()?);
     one.root.sh("mkdir -p zone local; for name in zone/{1..20} local/file; do echo word > $name; done")?;
     let invitation = one.ok("share zone")?;
-    other.command(["join", invitation.trim()]).arg(other.root.path("joined")).ok()?;
+    other.join(&invitation, "joined").ok()?;
     other.ok("index ls")?;
     one.ok("index add zone")?;
     other.root.sh("cd joined; rm 2; mv 1 renamed")?;

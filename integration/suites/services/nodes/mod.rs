@@ -66,7 +66,7 @@ fn pair(lab: &Lab, configure: impl Fn(Mount) -> Mount) -> Check<(Volume, Volume)
     let (one, other) = (node(lab, &configure)?, node(lab, &configure)?);
     one.root.create(&["zone/team/file", "zone/secret"])?;
     let invitation = one.ok("share zone")?;
-    other.command(["join", invitation.trim()]).arg(other.root.path("zone")).ok()?;
+    other.join(&invitation, "zone").ok()?;
     Ok((one, other))
 }
 

@@ -7,26 +7,23 @@ use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
 use super::{await_error, conditions};
-use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, errno, expect};
+use nexus_harness::cluster::{Machine, PORT};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
 use nexus_harness::tool::{Tool, wait_until};
 
-const PORT: u16 = 7420;
-
 /// A strong zone with a member on each of three hosts. Its file `list` has one line.
-pub fn start(lab: &Lab, hosts: &Hosts, options: &str) -> Check<Nodes> {
+pub fn start(lab: &Lab, hosts: &Hosts, options: &str) -> Check<Cluster> {
     let mut nodes = Vec::new();
     for (host, name) in ["alice", "bob", "carol"].into_iter().enumerate() {
-        let address = format!("{}:{PORT}", Hosts::address(host));
-        let namespace = hosts.namespace(host);
-        nodes.push(Node::at_address(lab, name, &address, |mount| mount.in_network(&namespace).with_options(options))?);
+        nodes.push(Node::on(lab, name, Machine::host(hosts, host), |mount| mount.with_options(options))?);
     }
-    let nodes = Nodes::of(nodes, &[])?;
-    fs::write(nodes.at(2)?.path("list"), "one\n")?;
-    Ok(nodes)
+    let cluster = Cluster::of(nodes, &[])?;
+    fs::write(cluster.at(2)?.path("list"), "one\n")?;
+    Ok(cluster)
 }
 
 fn iptables(hosts: &Hosts, host: usize, rule: &str) -> Check {
@@ -46,16 +43,16 @@ fn check_no_recovery(node: &Node) -> Check {
 /// A member returns over a link that takes much longer for its backlog than a read waits for a quorum.
 pub fn catching_up(lab: &Lab) -> Check {
     let hosts = Hosts::new(3)?;
-    let mut nodes = start(lab, &hosts, "zone_timeout=60")?;
-    nodes.at_mut(2)?.stop()?;
+    let mut cluster = start(lab, &hosts, "zone_timeout=60")?;
+    cluster.at_mut(2)?.stop()?;
     let mut random = Random::new(lab.seed);
     for _ in 0..40 {
-        rustix::fs::setxattr(&nodes.at(0)?.zone, "user.backlog", &random.bytes(50_000), XattrFlags::empty())?;
+        rustix::fs::setxattr(&cluster.at(0)?.zone, "user.backlog", &random.bytes(50_000), XattrFlags::empty())?;
     }
-    fs::write(nodes.at(0)?.path("list"), "one\ntwo\n")?;
+    fs::write(cluster.at(0)?.path("list"), "one\ntwo\n")?;
     hosts.slow_down("2mbit")?;
-    nodes.at_mut(2)?.mount.start()?;
-    let carol = nodes.at(2)?;
+    cluster.at_mut(2)?.mount.start()?;
+    let carol = cluster.at(2)?;
     std::thread::scope(|scope| {
         let list = carol.path("list");
         let reader = scope.spawn(move || fs::read_to_string(list));
@@ -64,28 +61,28 @@ pub fn catching_up(lab: &Lab) -> Check {
         ensure!(text.as_deref() == Some("one\ntwo\n"), "the returning member reads {text:?}");
         advice
     })?;
-    nodes.finish()
+    cluster.finish()
 }
 
 /// Files stay readable in a partition, and the first open after it sees what has changed meanwhile.
 pub fn healed(lab: &Lab) -> Check {
     let mut hosts = Hosts::new(3)?;
-    let nodes = start(lab, &hosts, "zone_timeout=60")?;
+    let cluster = start(lab, &hosts, "zone_timeout=60")?;
     hosts.set(BTreeSet::from([(0, 2), (1, 2), (2, 0), (2, 1)]), BTreeSet::new())?;
-    fs::write(nodes.at(0)?.path("list"), "one\ntwo\n")?;
-    expect(&nodes.at(2)?.path("list"), b"one\n")?;
-    await_error(nodes.at(2)?, "zone_no_quorum")?;
+    fs::write(cluster.at(0)?.path("list"), "one\ntwo\n")?;
+    expect(&cluster.at(2)?.path("list"), b"one\n")?;
+    await_error(cluster.at(2)?, "zone_no_quorum")?;
     hosts.set(BTreeSet::new(), BTreeSet::new())?;
-    expect(&nodes.at(2)?.path("list"), b"one\ntwo\n")?;
-    nodes.finish()
+    expect(&cluster.at(2)?.path("list"), b"one\ntwo\n")?;
+    cluster.finish()
 }
 
 /// A firewall drops what arrives at the leader's port, while its heartbeats still get out.
 pub fn incoming_blocked(lab: &Lab) -> Check {
     let hosts = Hosts::new(3)?;
-    let nodes = start(lab, &hosts, "zone_timeout=30")?;
-    let leader = nodes.leader()?;
-    let (blocked, other) = (nodes.at(leader)?, nodes.at((leader + 1) % 3)?);
+    let cluster = start(lab, &hosts, "zone_timeout=30")?;
+    let leader = cluster.leader()?;
+    let (blocked, other) = (cluster.at(leader)?, cluster.at((leader + 1) % 3)?);
     blocked.mount.program().args(["mount", "-o", "remount,zone_timeout=1"]).arg(blocked.mount.point()).ok()?;
     iptables(&hosts, leader, &format!("-A INPUT -p tcp --dport {PORT} -j DROP"))?;
     fs::write(other.path("list"), "one\ntwo\n")?;
@@ -96,17 +93,17 @@ pub fn incoming_blocked(lab: &Lab) -> Check {
     ensure!(listed.contains("1 of 3") && !listed.contains("leader"), "{listed}");
     check_no_recovery(blocked)?;
     iptables(&hosts, leader, "-F")?;
-    nodes.agree()?;
+    cluster.agree(TIMEOUT)?;
     expect(&blocked.path("list"), b"one\ntwo\n")?;
-    nodes.finish()
+    cluster.finish()
 }
 
 /// A firewall drops the leader's own connections. It goes on as a follower that hears the new leader.
 pub fn outgoing_blocked(lab: &Lab) -> Check {
     let hosts = Hosts::new(3)?;
-    let nodes = start(lab, &hosts, "zone_timeout=30")?;
-    let leader = nodes.leader()?;
-    let (blocked, other) = (nodes.at(leader)?, nodes.at((leader + 1) % 3)?);
+    let cluster = start(lab, &hosts, "zone_timeout=30")?;
+    let leader = cluster.leader()?;
+    let (blocked, other) = (cluster.at(leader)?, cluster.at((leader + 1) % 3)?);
     iptables(&hosts, leader, &format!("-A OUTPUT -p tcp --dport {PORT} -j DROP"))?;
     fs::write(other.path("list"), "one\ntwo\n")?;
     wait_until("the old leader has the change", TIMEOUT, || Ok(blocked.digest()? == other.digest()?))?;
@@ -116,5 +113,5 @@ pub fn outgoing_blocked(lab: &Lab) -> Check {
     await_error(other, "member_one_way")?;
     iptables(&hosts, leader, "-F")?;
     expect(&blocked.path("list"), b"one\ntwo\n")?;
-    nodes.finish()
+    cluster.finish()
 }

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use super::await_error;
-use crate::zones::{Node, Nodes, TIMEOUT, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, expect};
+use nexus_harness::cluster::Machine;
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
@@ -20,13 +21,10 @@ pub enum Leader {
 /// The laptop learns from the first member that it meets that it is outdated. Its offline work stays readable.
 pub fn laptop(lab: &Lab, leader: Leader) -> Check {
     let mut hosts = Hosts::new(4)?;
-    let on_host = |(host, name)| {
-        let address = format!("{}:7420", Hosts::address(host));
-        Node::at_address(lab, name, &address, |mount| mount.in_network(&hosts.namespace(host)))
-    };
+    let on_host = |(host, name)| Node::on(lab, name, Machine::host(&hosts, host), |mount| mount);
     let nodes = ["hub", "desk", "laptop"].into_iter().enumerate().map(on_host).collect::<Check<_>>()?;
-    let mut nodes = Nodes::of(nodes, &["--mode", "eventual"])?;
-    let Some(mut laptop) = nodes.0.pop() else { fail!("no laptop") };
+    let mut cluster = Cluster::of(nodes, &["--mode", "eventual"])?;
+    let Some(mut laptop) = cluster.nodes.pop() else { fail!("no laptop") };
     let sync = |node: &Node| node.zone(&["sync", "zone", "--wait", "--timeout", "60s"]);
     let data = laptop.mount.data().to_owned();
     let copy = data.with_file_name("copy");
@@ -43,13 +41,13 @@ pub fn laptop(lab: &Lab, leader: Leader) -> Check {
     fs::rename(&copy, &data)?;
     if leader == Leader::JoinedSince {
         let newcomer = on_host((3, "newcomer"))?;
-        let invitation = nodes.at(0)?.zone(&["invite", "zone"]).ok()?;
-        newcomer.mount.program().args(["join", invitation.trim()]).arg(&newcomer.zone).ok()?;
+        let invitation = cluster.at(0)?.invite()?;
+        newcomer.join(&invitation).ok()?;
         let member = newcomer.member()?;
-        nodes.0.push(newcomer);
+        cluster.nodes.push(newcomer);
         wait_until("the newcomer leads", TIMEOUT, || {
-            nodes.at(nodes.leader()?)?.zone(&["transfer-leader", "zone", &member]).run()?;
-            nodes.at(2)?.leads()
+            cluster.at(cluster.leader()?)?.zone(&["transfer-leader", "zone", &member]).run()?;
+            cluster.at(2)?.leads()
         })?;
     }
 
@@ -71,10 +69,10 @@ pub fn laptop(lab: &Lab, leader: Leader) -> Check {
         ensure!(laptop.status()?.members.len() == 3, "the copy has accepted entries");
     }
 
-    let hub = nodes.at(0)?;
+    let hub = cluster.at(0)?;
     hub.zone(&["remove-member", "zone", &laptop.member()?]).ok()?;
     expect(&hub.path("by the original"), b"x")?;
     ensure!(!hub.path("by the copy").exists(), "the copy has changed the zone");
     laptop.stop()?;
-    nodes.finish()
+    cluster.finish()
 }

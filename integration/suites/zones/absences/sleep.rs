@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use super::{await_rejected, error};
 use crate::zones::consistency::delegation::warm_up;
-use crate::zones::{Node, Nodes, TIMEOUT, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, expect};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
@@ -17,25 +17,25 @@ use nexus_harness::tool::{Tool, wait_until};
 
 const TEXT: &[u8] = b"the saved text\n";
 
-fn start(lab: &Lab, mode: &str) -> Check<Nodes> {
+fn start(lab: &Lab, mode: &str) -> Check<Cluster> {
     let nodes = ["alice", "bob", "carol"].into_iter().map(|name| Node::new(lab, name));
-    Nodes::of(nodes.collect::<Check<_>>()?, &["--mode", mode])
+    Cluster::of(nodes.collect::<Check<_>>()?, &["--mode", mode])
 }
 
 /// Alice saves `report` under a write delegation, and is suspended. Bob revokes the delegation, and finds the file empty.
-fn save_and_sleep(nodes: &Nodes) -> Check {
-    let pid = nodes.at(0)?.mount.pid()?;
+fn save_and_sleep(cluster: &Cluster) -> Check {
+    let pid = cluster.at(0)?.mount.pid()?;
     // On a busy machine the write may commit before the signal is sent.
     for _ in 0..10 {
-        warm_up(nodes, 0)?;
-        let mut file = File::create(nodes.at(0)?.path("report"))?;
+        warm_up(cluster, 0)?;
+        let mut file = File::create(cluster.at(0)?.path("report"))?;
         file.sync_all()?;
         file.write_all(TEXT)?;
         drop(file);
         signal(pid, Signal::STOP)?;
         // If Alice was the leader, a mere read could take Bob offline instead.
-        let synced = nodes.at(1)?.zone(&["sync", "zone", "--wait", "--timeout", "60s"]).ok();
-        let seen = synced.and_then(|_| Ok(fs::read(nodes.at(1)?.path("report"))?));
+        let synced = cluster.at(1)?.zone(&["sync", "zone", "--wait", "--timeout", "60s"]).ok();
+        let seen = synced.and_then(|_| Ok(fs::read(cluster.at(1)?.path("report"))?));
         if seen.as_ref().is_ok_and(Vec::is_empty) {
             return Ok(());
         }
@@ -45,63 +45,63 @@ fn save_and_sleep(nodes: &Nodes) -> Check {
     fail!("the write always committed in time")
 }
 
-fn check_saved(nodes: Nodes) -> Check {
-    let elsewhere = nodes.at(1)?.path("report");
+fn check_saved(cluster: Cluster) -> Check {
+    let elsewhere = cluster.at(1)?.path("report");
     wait_until("the others have the text", TIMEOUT, || Ok(fs::read(&elsewhere)? == TEXT))?;
-    expect(&nodes.at(0)?.path("report"), TEXT)?;
-    let rejected = error(nodes.at(0)?, "zone_changes_rejected")?;
+    expect(&cluster.at(0)?.path("report"), TEXT)?;
+    let rejected = error(cluster.at(0)?, "zone_changes_rejected")?;
     ensure!(rejected.is_none(), "{rejected:?}");
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// The others only read the file, and change its directory.
 pub fn save(lab: &Lab, mode: &str) -> Check {
-    let nodes = start(lab, mode)?;
-    save_and_sleep(&nodes)?;
-    let unrelated = fs::write(nodes.at(1)?.path("unrelated"), "x");
-    signal(nodes.at(0)?.mount.pid()?, Signal::CONT)?;
+    let cluster = start(lab, mode)?;
+    save_and_sleep(&cluster)?;
+    let unrelated = fs::write(cluster.at(1)?.path("unrelated"), "x");
+    signal(cluster.at(0)?.mount.pid()?, Signal::CONT)?;
     unrelated?;
-    check_saved(nodes)
+    check_saved(cluster)
 }
 
 /// The save is only in the intent journal.
 pub fn killed(lab: &Lab) -> Check {
-    let mut nodes = start(lab, "fast")?;
-    save_and_sleep(&nodes)?;
-    nodes.at_mut(0)?.mount.kill()?;
-    nodes.at_mut(0)?.mount.start()?;
-    check_saved(nodes)
+    let mut cluster = start(lab, "fast")?;
+    save_and_sleep(&cluster)?;
+    cluster.at_mut(0)?.mount.kill()?;
+    cluster.at_mut(0)?.mount.start()?;
+    check_saved(cluster)
 }
 
 /// A colleague writes to the file meanwhile. Neither version is lost.
 pub fn conflict(lab: &Lab) -> Check {
-    let mut nodes = start(lab, "fast")?;
-    save_and_sleep(&nodes)?;
-    let edited = fs::write(nodes.at(1)?.path("report"), "by bob\n");
-    signal(nodes.at(0)?.mount.pid()?, Signal::CONT)?;
+    let mut cluster = start(lab, "fast")?;
+    save_and_sleep(&cluster)?;
+    let edited = fs::write(cluster.at(1)?.path("report"), "by bob\n");
+    signal(cluster.at(0)?.mount.pid()?, Signal::CONT)?;
     edited?;
-    let kept = await_rejected(nodes.at(0)?, "-report")?;
-    nodes.at_mut(0)?.stop()?;
-    nodes.at_mut(0)?.mount.start()?;
-    ensure!(await_rejected(nodes.at(0)?, "-report")? == kept, "a restart has changed what is kept");
+    let kept = await_rejected(cluster.at(0)?, "-report")?;
+    cluster.at_mut(0)?.stop()?;
+    cluster.at_mut(0)?.mount.start()?;
+    ensure!(await_rejected(cluster.at(0)?, "-report")? == kept, "a restart has changed what is kept");
     expect(&kept, TEXT)?;
     let list = fs::read_to_string(kept.with_file_name("changes.txt"))?;
     ensure!(list.contains("write 15 bytes to report\n"), "{list}");
-    for node in &nodes.0 {
+    for node in &cluster.nodes {
         expect(&node.path("report"), b"by bob\n")?;
     }
     kept.parent().map_or(Ok(()), fs::remove_dir_all)?;
-    let rejected = error(nodes.at(0)?, "zone_changes_rejected")?;
+    let rejected = error(cluster.at(0)?, "zone_changes_rejected")?;
     ensure!(rejected.is_none(), "{rejected:?}");
-    nodes.finish()
+    cluster.finish()
 }
 
 /// A colleague writes to the file in an eventual zone. If the member goes offline when it wakes, its text becomes a conflict copy.
 pub fn eventual_conflict(lab: &Lab) -> Check {
-    let nodes = start(lab, "eventual")?;
-    save_and_sleep(&nodes)?;
-    let (alice, bob) = (nodes.at(0)?, nodes.at(1)?);
+    let cluster = start(lab, "eventual")?;
+    save_and_sleep(&cluster)?;
+    let (alice, bob) = (cluster.at(0)?, cluster.at(1)?);
     let edited = fs::write(bob.path("report"), "by bob\n");
     signal(alice.mount.pid()?, Signal::CONT)?;
     edited?;
@@ -115,15 +115,15 @@ pub fn eventual_conflict(lab: &Lab) -> Check {
         None => expect(&await_rejected(alice, "-report")?, TEXT)?,
     }
     drop(paths);
-    nodes.finish()
+    cluster.finish()
 }
 
 /// A buffered write is in flight, and its member sleeps for longer than the quorum timeout.
 pub fn buffered(lab: &Lab) -> Check {
     const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
     let hosts = Hosts::new(3)?;
-    let nodes = super::links::start(lab, &hosts, "zone_timeout=30")?;
-    let alice = nodes.at(0)?;
+    let cluster = super::links::start(lab, &hosts, "zone_timeout=30")?;
+    let alice = cluster.at(0)?;
     let pid = alice.mount.pid()?;
     // Otherwise the write would wait for its replica, and not for the quorum.
     alice.zone(&["replicas", "zone", "1"]).ok()?;
@@ -150,5 +150,5 @@ pub fn buffered(lab: &Lab) -> Check {
     );
     let namespace = format!("--net={}", hosts.namespace(0).display());
     Tool::new("nsenter").arg(namespace).args(["python3", "-c", &script]).within(&alice.zone).ok()?;
-    check_saved(nodes)
+    check_saved(cluster)
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
@@ -37,9 +37,9 @@ fn expect_intact(node: &Node, large: &[u8]) -> Check {
 
 /// Whichever of a zone's files is damaged, the volume mounts, reports the problem, and deletes nothing.
 pub fn closed(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 1)?;
+    let mut cluster = Cluster::new(lab, 1)?;
     let large: Vec<u8> = (0..LARGE).map(|n| (n.wrapping_mul(2_654_435_761) >> 16) as u8).collect();
-    let node = nodes.at_mut(0)?;
+    let node = cluster.at_mut(0)?;
     fs::write(node.path("large"), &large)?;
     fs::write(node.mount.point().join("outside"), "outside")?;
     node.stop()?;
@@ -91,7 +91,7 @@ pub fn closed(lab: &Lab) -> Check {
     expect_intact(node, &large)?;
     let output = node.mount.program().arg("status").arg(node.mount.point()).ok()?;
     ensure!(output.contains("healthy"), "{output}");
-    nodes.finish()
+    cluster.finish()
 }
 
 /// An interrupted share leaves either a directory or a zone, nothing in between.
@@ -100,7 +100,7 @@ pub fn interrupted(lab: &Lab) -> Check {
         let mut node = Node::with_variable(lab, step, ("NEXUS_FAILPOINT", step))?;
         fs::create_dir_all(node.path("sub"))?;
         fs::write(node.path("sub").join("file"), "text")?;
-        let shared = node.mount.program().arg("share").arg(&node.zone).run()?;
+        let shared = node.share().run()?;
         ensure!(shared.code != 0, "{step} was not reached");
         wait_until("the daemon is gone", TIMEOUT, || Ok(!node.mount.is_running()?))?;
         node.mount = node.mount.without_variable("NEXUS_FAILPOINT");
@@ -115,13 +115,13 @@ pub fn interrupted(lab: &Lab) -> Check {
         } else {
             ensure!(listed.is_empty(), "{step}: {listed:?}");
             // The share can be repeated.
-            node.mount.program().arg("share").arg(&node.zone).ok()?;
+            node.share().ok()?;
         }
-        let invite = node.zone(&["invite", "zone"]).ok()?;
+        let invite = node.invite()?;
         let Some(other) = Node::new(lab, "other").ok() else { fail!("no other node") };
-        other.mount.program().arg("join").arg(invite.trim()).arg(&other.zone).ok()?;
+        other.join(&invite).ok()?;
         expect(&other.path("sub").join("file"), b"text")?;
-        Nodes(vec![node, other]).finish()?;
+        Cluster::from(vec![node, other]).finish()?;
     }
     Ok(())
 }

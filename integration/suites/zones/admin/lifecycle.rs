@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 
-use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::status::{self, Zone};
@@ -103,36 +103,36 @@ pub fn alone(lab: &Lab) -> Check {
         "{audit}"
     );
     node.mount.program().arg("gc").arg(node.mount.point()).ok()?;
-    Nodes(vec![node]).finish()
+    Cluster::from(vec![node]).finish()
 }
 
 /// On three nodes: unmounting leaves the zone, destroying affects all members, and a member that was down discards its
 /// replica.
 pub fn destroyed(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 3)?;
-    let output = unmount(nodes.at(2)?, "zone")?;
+    let mut cluster = Cluster::new(lab, 3)?;
+    let output = unmount(cluster.at(2)?, "zone")?;
     ensure!(output.contains("has left it"), "{output}");
-    let status = nodes.at(0)?.status()?;
+    let status = cluster.at(0)?.status()?;
     ensure!(status.members.len() == 2, "{status:?}");
-    let invite = nodes.at(0)?.zone(&["invite", "zone"]).ok()?;
-    let c = nodes.at(2)?;
-    c.mount.program().arg("join").arg(invite.trim()).arg(&c.zone).ok()?;
+    let invite = cluster.at(0)?.invite()?;
+    let c = cluster.at(2)?;
+    c.join(&invite).ok()?;
     expect(&c.path("before"), b"from before")?;
     refused(c.zone(&["destroy", "zone", "--here", "--yes"]), "zone leave")?;
-    nodes.at_mut(2)?.mount.kill()?;
+    cluster.at_mut(2)?.mount.kill()?;
     // A follower can destroy the zone too.
-    let output = nodes.at(1)?.zone(&["destroy", "zone", "--yes"]).ok()?;
+    let output = cluster.at(1)?.zone(&["destroy", "zone", "--yes"]).ok()?;
     ensure!(output.contains("unreachable members"), "{output}");
     for index in [0, 1] {
-        let node = nodes.at(index)?;
+        let node = cluster.at(index)?;
         wait_until("it is gone everywhere", TIMEOUT, || Ok(node.zones()?.is_empty()))?;
         ensure!(fs::read_dir(&node.zone)?.next().is_none(), "files of a destroyed zone remain");
         ensure!(!node.path("before").exists(), "a file from before the share reappeared");
         ensure!(node.zone(&["audit"]).ok()?.contains("destroyed"), "it is not in the audit log");
         fs::write(node.mount.point().join("outside"), "x")?;
     }
-    nodes.at_mut(2)?.mount.start()?;
-    let c = nodes.at(2)?;
+    cluster.at_mut(2)?.mount.start()?;
+    let c = cluster.at(2)?;
     wait_until("the stale replica is mounted", TIMEOUT, || Ok(c.path("before").exists()))?;
     let refused_for = errno(fs::write(c.path("new"), "x"));
     ensure!(refused_for.is_some(), "a write succeeded without a quorum");
@@ -145,13 +145,13 @@ pub fn destroyed(lab: &Lab) -> Check {
     })
     .during(output)?;
     ensure!(c.zones()?.is_empty(), "it is still listed");
-    nodes.finish()
+    cluster.finish()
 }
 
 /// A zone that fails to open can be discarded without affecting the rest of the volume.
 pub fn discarded(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 1)?;
-    let node = nodes.at_mut(0)?;
+    let mut cluster = Cluster::new(lab, 1)?;
+    let node = cluster.at_mut(0)?;
     fs::write(node.mount.point().join("outside"), "outside")?;
     node.stop()?;
     fs::write(node.mount.data().join("zones/1/node.key"), "no key")?;
@@ -168,7 +168,7 @@ pub fn discarded(lab: &Lab) -> Check {
     node.mount.start()?;
     expect(&node.mount.point().join("outside"), b"outside")?;
     ensure!(!node.mount.data().join("zones/1").exists(), "its files are still there");
-    nodes.finish()
+    cluster.finish()
 }
 
 /// Each command makes the daemon compare its mounts with the mount points, and unmount those that it finds no point for.
@@ -191,10 +191,10 @@ pub fn concurrent_mounts(lab: &Lab) -> Check {
 
 /// At shutdown the system unmounts a zone and then the volume, while the daemon may be about to mount the zone again.
 pub fn outer_mount_gone(lab: &Lab) -> Check {
-    let mut nodes = Nodes::customised(lab, 2, |mount| mount)?;
-    let (mut name, mut other_name) = (nodes.at(1)?.path("a"), nodes.at(1)?.path("b"));
+    let mut cluster = Cluster::customised(lab, 2, |mount| mount)?;
+    let (mut name, mut other_name) = (cluster.at(1)?.path("a"), cluster.at(1)?.path("b"));
     fs::create_dir(&name)?;
-    let mount = &mut nodes.at_mut(0)?.mount;
+    let mount = &mut cluster.at_mut(0)?.mount;
     // The open file keeps the daemon running.
     let open = fs::File::create(mount.point().join("open"))?;
     rustix::mount::unmount(mount.point(), rustix::mount::UnmountFlags::DETACH)?;
@@ -209,5 +209,5 @@ pub fn outer_mount_gone(lab: &Lab) -> Check {
     drop(open);
     mount.ended()?;
     mount.start()?;
-    nodes.finish()
+    cluster.finish()
 }

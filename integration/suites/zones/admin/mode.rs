@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::zones::consistency::delegation::warm_up;
 use crate::zones::consistency::write_behind::entries;
-use crate::zones::{Node, Nodes, TIMEOUT, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, expect};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -35,11 +35,11 @@ fn refuses(tool: Tool, message: &str) -> Check {
 }
 
 fn join(node: &Node, invitation: &str) -> Tool {
-    node.mount.program().arg("join").arg(invitation.trim()).arg(&node.zone)
+    node.join(invitation)
 }
 
-fn await_mode(nodes: &Nodes, mode: &str) -> Check {
-    nodes.0.iter().try_for_each(|node| {
+fn await_mode(cluster: &Cluster, mode: &str) -> Check {
+    cluster.nodes.iter().try_for_each(|node| {
         wait_until("a member has the mode", TIMEOUT, || Ok(node.status()?.mode.as_deref() == Some(mode)))
     })
 }
@@ -49,36 +49,36 @@ fn has_delegations(node: &Node) -> Check<bool> {
 }
 
 fn followed(lab: &Lab) -> Check {
-    let mut nodes = Nodes::of(vec![Node::new(lab, "alice")?, Node::new(lab, "bob")?], &["--mode", "fast"])?;
-    let bob = nodes.at_mut(1)?;
+    let mut cluster = Cluster::of(vec![Node::new(lab, "alice")?, Node::new(lab, "bob")?], &["--mode", "fast"])?;
+    let bob = cluster.at_mut(1)?;
     bob.stop()?;
     bob.mount.start()?;
     wait_until("the zone is mounted again", TIMEOUT, || Ok(!bob.status()?.mounts.is_empty()))?;
-    await_mode(&nodes, "fast")?;
-    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    await_mode(&cluster, "fast")?;
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
     for words in [&["mode"][..], &["mode", "zone"], &["ls"], &["status"]] {
         let output = bob.zone(words).ok()?;
         ensure!(output.contains("fast"), "{words:?} printed {output}");
     }
     refuses(bob.zone(&["mode", "zone", "quick"]), "expected strong, fast or eventual")?;
-    warm_up(&nodes, 1)?;
+    warm_up(&cluster, 1)?;
 
     alice.zone(&["mode", "strong"]).ok()?;
-    await_mode(&nodes, "strong")?;
+    await_mode(&cluster, "strong")?;
     let before = entries(bob)?;
     for number in 0..40 {
         File::create(bob.path(&format!("strong {number}")))?;
     }
     let used = entries(bob)? - before;
     ensure!(used >= 40 && !has_delegations(bob)?, "40 changes in a strong zone took {used} log entries");
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 fn switched(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
-    await_mode(&nodes, "strong")?;
+    let cluster = Cluster::new(lab, 2)?;
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
+    await_mode(&cluster, "strong")?;
     let (written, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     let name = |number: u64| format!("file {number}");
     std::thread::scope(|scope| {
@@ -108,29 +108,29 @@ fn switched(lab: &Lab) -> Check {
     for name in (0..written.into_inner()).map(name) {
         expect(&alice.path(&name), name.as_bytes())?;
     }
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 fn older_builds(lab: &Lab) -> Check {
-    let mut nodes = Nodes::of(vec![Node::new(lab, "alice")?, Node::with_variable(lab, "bob", OLDER)?], &[])?;
-    refuses(nodes.at(0)?.zone(&["mode", "zone", "fast"]), "does not support mode fast")?;
-    await_mode(&nodes, "strong")?;
-    let bob = nodes.at_mut(1)?;
+    let mut cluster = Cluster::of(vec![Node::new(lab, "alice")?, Node::with_variable(lab, "bob", OLDER)?], &[])?;
+    refuses(cluster.at(0)?.zone(&["mode", "zone", "fast"]), "does not support mode fast")?;
+    await_mode(&cluster, "strong")?;
+    let bob = cluster.at_mut(1)?;
     bob.stop()?;
     bob.mount.remove_variable(OLDER.0);
     bob.mount.start()?;
-    let alice = nodes.at(0)?;
+    let alice = cluster.at(0)?;
     wait_until("all members support modes", TIMEOUT, || Ok(alice.status()?.commands > 12))?;
     alice.zone(&["mode", "zone", "fast"]).ok()?;
-    let (carol, invitation) = (Node::with_variable(lab, "carol", OLDER)?, alice.zone(&["invite", "zone"]).ok()?);
+    let (carol, invitation) = (Node::with_variable(lab, "carol", OLDER)?, alice.invite()?);
     refuses(join(&carol, &invitation), "the zone uses mode fast")?;
     // The refusal has not used up the invitation.
     alice.zone(&["mode", "zone", "strong"]).ok()?;
     join(&carol, &invitation).ok()?;
-    nodes.0.push(carol);
-    nodes.agree()?;
-    nodes.finish()
+    cluster.nodes.push(carol);
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 fn messages(lab: &Lab) -> Check {
@@ -155,10 +155,10 @@ fn messages(lab: &Lab) -> Check {
 }
 
 fn unreachable_joiner(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 1)?;
+    let cluster = Cluster::new(lab, 1)?;
     let unused = ports::address()?;
     let mut bob = Node::customised(lab, "bob", |mount| mount.with_arguments(&["--advertise", &unused]))?;
-    refuses(join(&bob, &nodes.at(0)?.zone(&["invite", "zone"]).ok()?).timeout_s(180), "use a remote mount")?;
+    refuses(join(&bob, &cluster.at(0)?.invite()?).timeout_s(180), "use a remote mount")?;
     bob.stop()?;
-    nodes.finish()
+    cluster.finish()
 }

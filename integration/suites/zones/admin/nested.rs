@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, During, Stop, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
@@ -27,11 +27,11 @@ fn bytes(seed: u32, len: u32) -> Vec<u8> {
 }
 
 fn share(node: &Node, path: &Path) -> Check<String> {
-    Ok(node.mount.program().arg("share").arg(path).ok()?.trim().to_owned())
+    Ok(node.mount.share(path).ok()?.trim().to_owned())
 }
 
 fn join(node: &Node, invite: &str, path: &Path) -> Check {
-    node.mount.program().arg("join").arg(invite).arg(path).ok().map(drop)
+    node.mount.join(invite, path).ok().map(drop)
 }
 
 /// Calls stat on a file in a loop until `stop` is set. Returns the number of calls and the first error.
@@ -62,8 +62,8 @@ fn make(dir: &Path, stop: &AtomicBool) -> Check<(u32, Duration)> {
 /// A directory of a zone is shared under concurrent stats and writes. It never disappears, no change is lost, and
 /// non-members learn how to join.
 pub fn within(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 3)?;
-    let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
+    let cluster = Cluster::new(lab, 3)?;
+    let [a, b, c] = cluster.nodes.as_slice() else { fail!("three nodes") };
     let (large_a, large_b) = (bytes(1, 3_000_000), bytes(2, 4_000_000));
     let small_files = lab.shorten(30, 200);
     let inner = a.path("inner");
@@ -147,35 +147,35 @@ pub fn within(lab: &Lab) -> Check {
     fs::write(place.join("sub/deep/of b"), "x").during("writing in the innermost zone")?;
     expect(&inner.join("sub/deep/of b"), b"x")?;
     // A zone cannot be mounted inside itself.
-    let outer = a.zone(&["invite", "zone"]).ok()?;
+    let outer = a.invite()?;
     fs::create_dir(place.join("sub/deep/loop")).during("mkdir in the innermost zone")?;
-    let looped = b.mount.program().arg("join").arg(outer.trim()).arg(place.join("sub/deep/loop")).run()?;
+    let looped = b.mount.join(&outer, place.join("sub/deep/loop")).run()?;
     ensure!(looped.code != 0 && looped.err.contains("within itself"), "{looped:?}");
     // A non-member of the inner zone keeps full use of the outer one.
     c.zone(&["digest", "zone"]).ok()?;
     fs::write(c.path("beside").join("of c"), "x").during("writing as a non-member")?;
-    nodes.agree()?;
+    cluster.agree(TIMEOUT)?;
     // The node that wrote the small files is lost for good. The inner zone does not depend on it.
-    let mut nodes = nodes;
-    drop(nodes.0.remove(2));
-    let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
+    let mut cluster = cluster;
+    drop(cluster.nodes.remove(2));
+    let [a, b] = cluster.nodes.as_slice() else { fail!("two nodes") };
     whole(a)?;
     whole(b)?;
     // Everything survives a restart.
-    for node in &mut nodes.0 {
+    for node in &mut cluster.nodes {
         node.stop()?;
     }
-    for node in &mut nodes.0 {
+    for node in &mut cluster.nodes {
         node.mount.start()?;
     }
-    let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
+    let [a, b] = cluster.nodes.as_slice() else { fail!("two nodes") };
     for node in [a, b] {
         let deep = node.path("inner/sub/deep/file");
         wait_until("the zones are mounted again", TIMEOUT, || Ok(deep.exists()))?;
         expect(&deep, b"deep down")?;
         whole(node)?;
     }
-    nodes.finish()
+    cluster.finish()
 }
 
 /// An interrupted share inside a zone leaves either a directory or a zone, and the other members continue.
@@ -188,9 +188,9 @@ pub fn interrupted(lab: &Lab) -> Check {
         let mut invite = share(&a, &a.zone)?;
         for node in [&b, &c] {
             join(node, &invite, &node.zone)?;
-            invite = b.zone(&["invite", "zone"]).ok()?.trim().to_owned();
+            invite = b.invite()?.trim().to_owned();
         }
-        let shared = a.mount.program().arg("share").arg(a.path("sub")).run()?;
+        let shared = a.mount.share(a.path("sub")).run()?;
         ensure!(shared.code != 0, "{step} was not reached");
         wait_until("the daemon is gone", TIMEOUT, || Ok(!a.mount.is_running()?))?;
         // The write pause expires if the node that requested it is gone.
@@ -214,7 +214,7 @@ pub fn interrupted(lab: &Lab) -> Check {
         } else {
             expect(&at_b, b"text")?;
             wait_until("it can be shared again", TIMEOUT, || {
-                let again = a.mount.program().arg("share").arg(a.path("sub")).run()?;
+                let again = a.mount.share(a.path("sub")).run()?;
                 invite = again.out.trim().to_owned();
                 Ok(again.code == 0)
             })?;
@@ -225,17 +225,17 @@ pub fn interrupted(lab: &Lab) -> Check {
         expect(&at_b, b"text")?;
         fs::write(a.path("sub/deeper/more"), "more")?;
         expect(&b.path("sub/deeper/more"), b"more")?;
-        let nodes = Nodes(vec![a, b, c]);
-        nodes.agree()?;
-        nodes.finish()?;
+        let cluster = Cluster::from(vec![a, b, c]);
+        cluster.agree(TIMEOUT)?;
+        cluster.finish()?;
     }
     Ok(())
 }
 
 /// Renaming a directory moves the zones below it on all nodes. A zone leaves the trash once any member mounts it again.
 pub fn moved(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 3)?;
-    let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
+    let cluster = Cluster::new(lab, 3)?;
+    let [a, b, c] = cluster.nodes.as_slice() else { fail!("three nodes") };
     fs::create_dir_all(a.path("above/inner"))?;
     fs::write(a.path("above/inner/file"), "text")?;
     let mut invite = share(a, &a.path("above/inner"))?;
@@ -265,14 +265,14 @@ pub fn moved(lab: &Lab) -> Check {
     wait_until("the zone is mounted where another member restored it", TIMEOUT, || lists(c, "again"))?;
     expect(&c.path("again/file"), b"text")?;
     ensure!(!c.has_in_trash("inner")?, "it is in the trash, and mounted");
-    nodes.finish()
+    cluster.finish()
 }
 
 /// A witness of the inner zone has none of its files. It sees the mount point as a non-member does, and other commands
 /// still work.
 pub fn witnessed(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::new(lab, 2)?;
+    let [a, b] = cluster.nodes.as_slice() else { fail!("two nodes") };
     fs::create_dir(a.path("inner"))?;
     fs::write(a.path("inner/file"), "text")?;
     share(a, &a.path("inner"))?;
@@ -285,11 +285,11 @@ pub fn witnessed(lab: &Lab) -> Check {
     b.mount.program().args(["zone", "mount", "zone"]).arg(point.join("also")).ok()?;
     expect(&point.join("also/before"), b"from before")?;
     let invite = a.zone(&["invite", "inner"]).ok()?;
-    let early = b.mount.program().arg("join").arg(invite.trim()).arg(b.path("inner")).run()?;
+    let early = b.mount.join(&invite, b.path("inner")).run()?;
     ensure!(early.code != 0 && early.err.contains("leave it first"), "{early:?}");
     b.zone(&["leave", "inner"]).ok()?;
     join(b, invite.trim(), &b.path("inner"))?;
     expect(&b.path("inner/file"), b"text")?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
@@ -28,8 +28,8 @@ fn refused(path: &Path, by: rustix::io::Errno, seconds: u64) -> Check {
 /// A zone inherits `nosuid`, `nodev`, `noexec` and `ro` from the surrounding mount, so other nodes cannot bypass them.
 pub fn within(lab: &Lab) -> Check {
     use rustix::fs::StatVfsMountFlags as Flags;
-    let nodes = Nodes::customised(lab, 1, |mount| mount.with_options("nosuid,nodev,noexec"))?;
-    let node = nodes.at(0)?;
+    let cluster = Cluster::customised(lab, 1, |mount| mount.with_options("nosuid,nodev,noexec"))?;
+    let node = cluster.at(0)?;
     let safe = Flags::NOSUID | Flags::NODEV;
     for (change, expected) in
         [(None, safe | Flags::NOEXEC), (Some("ro,exec"), safe | Flags::RDONLY), (Some("rw"), safe)]
@@ -39,18 +39,18 @@ pub fn within(lab: &Lab) -> Check {
         ensure!(flags == expected, "after {change:?} the zone is mounted with {flags:?}");
     }
     fs::write(node.path("new"), "written")?;
-    nodes.finish()
+    cluster.finish()
 }
 
 /// Without a quorum, changes fail with the configured timeout and errno, also after a remount. Reads still work unless
 /// the mount is strict.
 pub fn without_quorum(lab: &Lab) -> Check {
     use rustix::io::Errno;
-    let mut nodes = Nodes::customised(lab, 2, |mount| mount.with_options("zone_timeout=2,zone_errno=EROFS"))?;
-    fs::write(nodes.at(0)?.path("kept"), "kept")?;
-    nodes.agree()?;
-    nodes.at_mut(1)?.mount.kill()?;
-    let alone = nodes.at(0)?;
+    let mut cluster = Cluster::customised(lab, 2, |mount| mount.with_options("zone_timeout=2,zone_errno=EROFS"))?;
+    fs::write(cluster.at(0)?.path("kept"), "kept")?;
+    cluster.agree(TIMEOUT)?;
+    cluster.at_mut(1)?.mount.kill()?;
+    let alone = cluster.at(0)?;
     refused(&alone.path("a"), Errno::ROFS, 2)?;
     expect(&alone.path("kept"), b"kept")?;
     fs::write(alone.mount.point().join("outside"), "x")?;
@@ -65,17 +65,17 @@ pub fn without_quorum(lab: &Lab) -> Check {
     );
     remount(alone, "consistency=close-to-open")?;
     expect(&alone.path("kept"), b"kept")?;
-    nodes.at_mut(1)?.mount.start()?;
-    let (alone, back) = (nodes.at(0)?, nodes.at(1)?);
+    cluster.at_mut(1)?.mount.start()?;
+    let (alone, back) = (cluster.at(0)?, cluster.at(1)?);
     wait_until("writes succeed again", TIMEOUT, || Ok(fs::write(alone.path("with both"), "x").is_ok()))?;
     wait_until("the zone is mounted again", TIMEOUT, || Ok(back.path("with both").exists()))?;
-    nodes.agree()?;
+    cluster.agree(TIMEOUT)?;
     // A zone that cannot be left is still unmounted, and kept in the trash.
-    nodes.at_mut(1)?.mount.kill()?;
-    let alone = nodes.at(0)?;
+    cluster.at_mut(1)?.mount.kill()?;
+    let alone = cluster.at(0)?;
     let output = alone.mount.program().args(["zone", "unmount"]).arg(&alone.zone).run()?;
     ensure!(output.code != 0 && output.err.contains("in the trash"), "{output:?}");
     ensure!(alone.has_in_trash("zone")?, "the zone is not in the trash");
-    nodes.at_mut(1)?.mount.start()?;
-    nodes.finish()
+    cluster.at_mut(1)?.mount.start()?;
+    cluster.finish()
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use crate::zones::write_behind::entries;
-use crate::zones::{Node, Nodes, TIMEOUT};
+use crate::zones::{Cluster, Node, TIMEOUT};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::status::{Zone, parse};
@@ -13,8 +13,8 @@ use serde_json::Value;
 
 /// Zone commands take paths and print JSON, listings are current, and `watch` prints escaped paths.
 pub fn paths(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::new(lab, 2)?;
+    let [a, b] = cluster.nodes.as_slice() else { fail!("two nodes") };
     for number in 0..100 {
         let name = format!("n{number}");
         fs::create_dir(a.path(&name))?;
@@ -38,29 +38,29 @@ pub fn paths(lab: &Lab) -> Check {
     let seen = b.zone(&["watch", "--from", &from, "--count", "2"]).ok()?;
     let seen: Vec<_> = seen.lines().filter_map(|line| Some(line.split_once("  ")?.1)).collect();
     ensure!(seen == ["changed  before", r"made  n0/two\nlines\x1b"], "{seen:?}");
-    nodes.finish()
+    cluster.finish()
 }
 
 /// Every report shows a lost quorum, errors point to `zone recover`, and local reads do not stall.
 pub fn quorum_lost(lab: &Lab) -> Check {
-    let mut nodes = Nodes::customised(lab, 2, |mount| mount.with_options("zone_timeout=2"))?;
-    let status = |nodes: &Nodes, words: &[&str]| {
-        let mount = &nodes.at(0)?.mount;
+    let mut cluster = Cluster::customised(lab, 2, |mount| mount.with_options("zone_timeout=2"))?;
+    let status = |cluster: &Cluster, words: &[&str]| {
+        let mount = &cluster.at(0)?.mount;
         mount.program().args(words).arg(mount.point()).run()
     };
-    wait_until("the zone is healthy", TIMEOUT, || Ok(status(&nodes, &["status"])?.code == 0))?;
-    nodes.at_mut(1)?.mount.kill()?;
-    let text = status(&nodes, &["status"])?;
+    wait_until("the zone is healthy", TIMEOUT, || Ok(status(&cluster, &["status"])?.code == 0))?;
+    cluster.at_mut(1)?.mount.kill()?;
+    let text = status(&cluster, &["status"])?;
     ensure!(text.code == 1 && text.out.contains("has no quorum") && text.out.contains("is unreachable"), "{text:?}");
-    let json: Value = parse(&status(&nodes, &["status", "--json"])?.out)?;
+    let json: Value = parse(&status(&cluster, &["status", "--json"])?.out)?;
     let health = json.pointer("/0/running/health").unwrap_or(&Value::Null);
     let mut conditions = health["conditions"].as_array().into_iter().flatten();
     ensure!(health["ok"] == false && conditions.any(|condition| condition["kind"] == "zone_no_quorum"), "{json}");
-    let metrics = status(&nodes, &["metrics"])?.out;
+    let metrics = status(&cluster, &["metrics"])?.out;
     for name in ["nexus_healthy{", "nexus_zone_has_quorum{", "nexus_zone_member_up{"] {
         ensure!(metrics.lines().any(|line| line.starts_with(name) && line.ends_with(" 0")), "{name}: {metrics}");
     }
-    let alone = nodes.at(0)?;
+    let alone = cluster.at(0)?;
     let output = alone.zone(&["invite"]).run()?;
     ensure!(output.err.contains("zone recover zone") && !output.err.contains('{'), "{output:?}");
     // Only the first read waits for the leader, for three seconds.
@@ -69,9 +69,9 @@ pub fn quorum_lost(lab: &Lab) -> Check {
     let start_time = Instant::now();
     fs::read(alone.path("before"))?;
     ensure!(start_time.elapsed() < Duration::from_millis(2900), "a later read took {:?}", start_time.elapsed());
-    nodes.at_mut(1)?.mount.start()?;
-    wait_until("the zone is healthy again", TIMEOUT, || Ok(status(&nodes, &["status"])?.code == 0))?;
-    nodes.finish()
+    cluster.at_mut(1)?.mount.start()?;
+    wait_until("the zone is healthy again", TIMEOUT, || Ok(status(&cluster, &["status"])?.code == 0))?;
+    cluster.finish()
 }
 
 /// `share` removes the old copy of a directory, in the volume or in a zone, which is no deletion of its files.
@@ -108,8 +108,8 @@ pub fn users_in_other_namespaces(lab: &Lab) -> Check {
 
 /// What `zone leave` and `zone destroy` report while a member has work of its own.
 pub fn unmerged_work(lab: &Lab) -> Check {
-    let nodes = Nodes::of(vec![Node::new(lab, "alice")?, Node::new(lab, "bob")?], &["--mode", "eventual"])?;
-    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::of(vec![Node::new(lab, "alice")?, Node::new(lab, "bob")?], &["--mode", "eventual"])?;
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
     bob.ok("zone offline zone")?;
     fs::write(bob.path("offline"), "work")?;
     bob.refuses("zone leave zone --force", "offline")?;

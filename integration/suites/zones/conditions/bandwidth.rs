@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use crate::zones::{Node, Nodes, expect};
+use crate::zones::{Cluster, Node, expect};
+use nexus_harness::cluster::Machine;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
@@ -20,16 +21,13 @@ pub fn needs_tbf() -> Check {
 /// Joining, writing and reading all work at 2 Mbit/s.
 pub fn lines(lab: &Lab) -> Check {
     let hosts = Hosts::new(2)?;
-    let on_host = |name, host| {
-        let address = format!("{}:7420", Hosts::address(host));
-        Node::at_address(lab, name, &address, |mount| mount.in_network(&hosts.namespace(host)))
-    };
+    let on_host = |name, host| Node::on(lab, name, Machine::host(&hosts, host), |mount| mount);
     let (alice, bob) = (on_host("alice", 0)?, on_host("bob", 1)?);
     hosts.slow_down("2mbit")?;
     fs::create_dir(&alice.zone)?;
     (0..FILES).try_for_each(|number| fs::write(alice.path(&format!("{number:0200}")), ""))?;
-    let invite = alice.mount.program().arg("share").arg(&alice.zone).ok()?;
-    bob.mount.program().arg("join").arg(invite.trim()).arg(&bob.zone).timeout_s(90).ok()?;
+    let invite = alice.share().ok()?;
+    bob.join(&invite).timeout_s(90).ok()?;
     ensure!(fs::read_dir(&bob.zone)?.count() == FILES, "files are missing");
 
     let bytes = Random::new(lab.seed).bytes(3 << 20);
@@ -38,5 +36,5 @@ pub fn lines(lab: &Lab) -> Check {
         fs::write(alice.path(name), &bytes)?;
         expect(&bob.path(name), &bytes)?;
     }
-    Nodes(vec![alice, bob]).finish()
+    Cluster::from(vec![alice, bob]).finish()
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::zones::{Node, Nodes, TIMEOUT, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, expect};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::ports;
@@ -72,14 +72,14 @@ pub fn share_stalls_only_its_directory(lab: &Lab) -> Check {
     let names = fs::read_dir(node.path("sub"))?.count();
     ensure!(names == FILES + made, "the zone has {names} of {} names", FILES + made);
     expect(&node.path("sub/file-4999"), b"4999")?;
-    Nodes(vec![node]).finish()
+    Cluster::from(vec![node]).finish()
 }
 
 /// The link to the new member is slow. The first command is killed, and the second waits for the same join.
 pub fn join_is_repeated(lab: &Lab) -> Check {
     let alice = Node::new(lab, "alice")?;
     fill(&alice.zone, 1000)?;
-    let invitation = alice.mount.program().arg("share").arg(&alice.zone).args(["--replicas", "1"]).ok()?;
+    let invitation = alice.share().args(["--replicas", "1"]).ok()?;
     let address = ports::address()?;
     let proxy = Proxy::start(&address)?;
     let bob = Node::at_address(lab, "bob", &address, |mount| mount.with_arguments(&["--advertise", proxy.address()]))?;
@@ -102,5 +102,5 @@ pub fn join_is_repeated(lab: &Lab) -> Check {
     ensure!(bob.status()?.members.len() == 2, "the node has joined twice");
     let again = arguments(bob.mount.program()).ok()?;
     ensure!(again.contains("is mounted at"), "{again}");
-    Nodes(vec![alice, bob]).finish()
+    Cluster::from(vec![alice, bob]).finish()
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::zones::{Node, Nodes, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, expect};
 use nexus_harness::failure::Check;
 use nexus_harness::lab::Lab;
 use nexus_harness::ports;
@@ -24,14 +24,14 @@ pub fn apart(lab: &Lab) -> Check {
         })?);
         proxies.push(proxy);
     }
-    let mut nodes = Nodes::of(nodes, &[])?;
+    let mut cluster = Cluster::of(nodes, &[])?;
     let bytes = vec![7; 100_000];
-    fs::write(nodes.at(1)?.path("file"), &bytes)?;
-    nodes.0.iter().try_for_each(|node| expect(&node.path("file"), &bytes))?;
-    let leader = nodes.leader()?;
-    nodes.0.remove(leader).mount.kill()?;
-    fs::write(nodes.at(0)?.path("after"), "after")?;
-    nodes.agree()?;
-    expect(&nodes.at(1)?.path("after"), b"after")?;
-    nodes.finish()
+    fs::write(cluster.at(1)?.path("file"), &bytes)?;
+    cluster.nodes.iter().try_for_each(|node| expect(&node.path("file"), &bytes))?;
+    let leader = cluster.leader()?;
+    cluster.nodes.remove(leader).mount.kill()?;
+    fs::write(cluster.at(0)?.path("after"), "after")?;
+    cluster.agree(TIMEOUT)?;
+    expect(&cluster.at(1)?.path("after"), b"after")?;
+    cluster.finish()
 }

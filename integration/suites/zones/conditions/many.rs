@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::zones::{Node, Nodes, expect};
+use crate::zones::{Cluster, Node, expect};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
@@ -58,14 +58,14 @@ fn directory(node: &Node, number: u64) -> PathBuf {
     node.mount.point().join(format!("z{number}"))
 }
 
-fn add_zone(nodes: &Nodes, number: u64, mode: &str) -> Check {
-    let first = nodes.at(0)?;
+fn add_zone(cluster: &Cluster, number: u64, mode: &str) -> Check {
+    let first = cluster.at(0)?;
     let shared = directory(first, number);
     fs::create_dir(&shared)?;
-    first.mount.program().arg("share").arg(&shared).args(["--mode", mode]).ok()?;
-    for node in nodes.0.iter().skip(1) {
+    first.mount.share(&shared).args(["--mode", mode]).ok()?;
+    for node in cluster.nodes.iter().skip(1) {
         let invitation = first.zone(&["invite", &format!("z{number}")]).ok()?;
-        node.mount.program().arg("join").arg(invitation.trim()).arg(directory(node, number)).ok()?;
+        node.mount.join(&invitation, directory(node, number)).ok()?;
     }
     for file in 0..FILES {
         fs::write(shared.join(file.to_string()), number.to_string())?;
@@ -74,11 +74,11 @@ fn add_zone(nodes: &Nodes, number: u64, mode: &str) -> Check {
 }
 
 /// Shares and joins zones of all modes at the same time.
-fn add_zones(nodes: &Nodes) -> Check {
+fn add_zones(cluster: &Cluster) -> Check {
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
         for (number, mode) in (0..ZONES).zip(MODES.into_iter().cycle()) {
-            threads.push(scope.spawn(move || add_zone(nodes, number, mode)));
+            threads.push(scope.spawn(move || add_zone(cluster, number, mode)));
         }
         for thread in threads {
             let Ok(added) = thread.join() else { fail!("a thread has panicked") };
@@ -99,10 +99,10 @@ fn use_all(writer: &Node, reader: &Node, name: &str) -> Check {
 }
 
 pub fn idle_cost(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let with_one: Vec<Cost> = nodes.0.iter().map(Cost::of).collect::<Check<_>>()?;
-    add_zones(&nodes)?;
-    for (node, one) in nodes.0.iter().zip(with_one) {
+    let cluster = Cluster::new(lab, 2)?;
+    let with_one: Vec<Cost> = cluster.nodes.iter().map(Cost::of).collect::<Check<_>>()?;
+    add_zones(&cluster)?;
+    for (node, one) in cluster.nodes.iter().zip(with_one) {
         println!("    with one zone: {one:?}");
         await_cost(node, |cost| {
             // The runtime's spare threads vary, but one thread for each zone is too many.
@@ -111,36 +111,36 @@ pub fn idle_cost(lab: &Lab) -> Check {
                 && cost.memory_kib <= one.memory_kib + ZONES * ZONE_MEMORY_KIB
         })?;
     }
-    use_all(nodes.at(1)?, nodes.at(0)?, "awake")?;
-    nodes.finish()
+    use_all(cluster.at(1)?, cluster.at(0)?, "awake")?;
+    cluster.finish()
 }
 
 /// Waits until the zones have closed their connections.
-fn await_dormancy(nodes: &Nodes) -> Check {
+fn await_dormancy(cluster: &Cluster) -> Check {
     // Each zone has four while it is awake, and some have just had their turn.
-    nodes.0.iter().try_for_each(|node| await_cost(node, |cost| cost.sockets <= 2 * ZONES))
+    cluster.nodes.iter().try_for_each(|node| await_cost(node, |cost| cost.sockets <= 2 * ZONES))
 }
 
 pub fn dormant(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 3)?;
-    add_zones(&nodes)?;
-    await_dormancy(&nodes)?;
-    add_zone(&nodes, ZONES, "strong")?;
-    let resting = resting_zones(nodes.at(0)?)?;
+    let mut cluster = Cluster::new(lab, 3)?;
+    add_zones(&cluster)?;
+    await_dormancy(&cluster)?;
+    add_zone(&cluster, ZONES, "strong")?;
+    let resting = resting_zones(cluster.at(0)?)?;
     ensure!(resting > ZONES / 2, "sharing and joining one zone has woken all but {resting}");
-    use_all(nodes.at(2)?, nodes.at(1)?, "awake")?;
-    await_dormancy(&nodes)?;
-    nodes.at_mut(0)?.mount.kill()?;
-    let survivor = nodes.at(1)?;
+    use_all(cluster.at(2)?, cluster.at(1)?, "awake")?;
+    await_dormancy(&cluster)?;
+    cluster.at_mut(0)?.mount.kill()?;
+    let survivor = cluster.at(1)?;
     for number in 0..ZONES {
         fs::write(directory(survivor, number).join("later"), "later")?;
     }
-    nodes.at_mut(0)?.mount.start()?;
+    cluster.at_mut(0)?.mount.start()?;
     for number in 0..ZONES {
-        let path = directory(nodes.at(0)?, number).join("later");
+        let path = directory(cluster.at(0)?, number).join("later");
         wait_until("the old leader has caught up", TIMEOUT, || Ok(fs::read(&path).is_ok_and(|read| read == b"later")))?;
     }
-    nodes.finish()
+    cluster.finish()
 }
 
 fn resting_zones(node: &Node) -> Check<u64> {
@@ -156,23 +156,23 @@ fn await_settled(node: &Node) -> Check {
 /// More zones than a node keeps awake go through a start of all members, and the loss and return of one.
 pub fn in_turns(lab: &Lab) -> Check {
     const MANY_ZONES: u64 = 36;
-    let mut nodes = Nodes::new(lab, 3)?;
+    let mut cluster = Cluster::new(lab, 3)?;
     for (number, mode) in (0..MANY_ZONES).zip(MODES.into_iter().cycle()) {
-        add_zone(&nodes, number, mode)?;
+        add_zone(&cluster, number, mode)?;
     }
-    await_settled(nodes.at(0)?)?;
-    nodes.0.iter_mut().try_for_each(|node| node.mount.kill())?;
-    nodes.at_mut(0)?.mount.start()?;
-    wait_until("zones without a quorum are parked", TIMEOUT, || Ok(resting_zones(nodes.at(0)?)? >= MANY_ZONES / 6))?;
-    nodes.0.iter_mut().skip(1).try_for_each(|node| node.mount.start())?;
-    await_settled(nodes.at(2)?)?;
+    await_settled(cluster.at(0)?)?;
+    cluster.nodes.iter_mut().try_for_each(|node| node.mount.kill())?;
+    cluster.at_mut(0)?.mount.start()?;
+    wait_until("zones without a quorum are parked", TIMEOUT, || Ok(resting_zones(cluster.at(0)?)? >= MANY_ZONES / 6))?;
+    cluster.nodes.iter_mut().skip(1).try_for_each(|node| node.mount.start())?;
+    await_settled(cluster.at(2)?)?;
 
-    nodes.at_mut(0)?.mount.kill()?;
+    cluster.at_mut(0)?.mount.kill()?;
     let files = |node: &Node| Vec::from_iter((0..MANY_ZONES).map(|number| directory(node, number).join("later")));
-    files(nodes.at(1)?).iter().try_for_each(|path| fs::write(path, "later"))?;
-    await_settled(nodes.at(1)?)?;
-    nodes.at_mut(0)?.mount.start()?;
-    await_settled(nodes.at(0)?)?;
-    files(nodes.at(0)?).iter().try_for_each(|path| expect(path, b"later"))?;
-    nodes.finish()
+    files(cluster.at(1)?).iter().try_for_each(|path| fs::write(path, "later"))?;
+    await_settled(cluster.at(1)?)?;
+    cluster.at_mut(0)?.mount.start()?;
+    await_settled(cluster.at(0)?)?;
+    files(cluster.at(0)?).iter().try_for_each(|path| expect(path, b"later"))?;
+    cluster.finish()
 }

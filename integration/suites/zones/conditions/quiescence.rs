@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use crate::zones::{Node, Nodes, TIMEOUT, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, expect};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
@@ -41,37 +41,37 @@ fn cpu_time(node: &Node) -> Check<Duration> {
 
 /// A zone becomes quiescent, wakes for a change, and fails over if its leader dies while it is quiescent.
 pub fn quiescent(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 3)?;
-    await_quiescence(nodes.0.iter())?;
-    let before: Vec<Duration> = nodes.0.iter().map(cpu_time).collect::<Check<_>>()?;
+    let mut cluster = Cluster::new(lab, 3)?;
+    await_quiescence(cluster.nodes.iter())?;
+    let before: Vec<Duration> = cluster.nodes.iter().map(cpu_time).collect::<Check<_>>()?;
     std::thread::sleep(WATCHED);
-    for (node, before) in nodes.0.iter().zip(before) {
+    for (node, before) in cluster.nodes.iter().zip(before) {
         let spent = cpu_time(node)?.saturating_sub(before);
         println!("    a quiescent daemon uses {spent:?} in {WATCHED:?}");
         ensure!(spent <= MAX_CPU_TIME, "a quiescent daemon uses {spent:?} in {WATCHED:?}");
     }
-    await_quiescence(nodes.0.iter())?;
-    let leader = nodes.leader()?;
-    for (index, node) in nodes.0.iter().enumerate() {
+    await_quiescence(cluster.nodes.iter())?;
+    let leader = cluster.leader()?;
+    for (index, node) in cluster.nodes.iter().enumerate() {
         let start_time = Instant::now();
         fs::write(node.path(&format!("of {index}")), "awake")?;
         println!("    a change took {:?} to wake it", start_time.elapsed());
-        expect(&nodes.at((index + 1) % 3)?.path(&format!("of {index}")), b"awake")?;
-        await_quiescence(nodes.0.iter())?;
+        expect(&cluster.at((index + 1) % 3)?.path(&format!("of {index}")), b"awake")?;
+        await_quiescence(cluster.nodes.iter())?;
     }
-    nodes.at_mut(leader)?.mount.kill()?;
+    cluster.at_mut(leader)?.mount.kill()?;
     let start_time = Instant::now();
-    fs::create_dir(nodes.at((leader + 1) % 3)?.path("replaced"))?;
+    fs::create_dir(cluster.at((leader + 1) % 3)?.path("replaced"))?;
     let took = start_time.elapsed();
     println!("    the first change without the leader took {took:?}");
     ensure!(took < REPLACED, "it took {took:?}");
-    nodes.at_mut(leader)?.mount.start()?;
-    let back = nodes.at(leader)?;
+    cluster.at_mut(leader)?.mount.start()?;
+    let back = cluster.at(leader)?;
     wait_until("the old leader has caught up", TIMEOUT, || Ok(back.path("replaced").exists()))?;
     if !back.path("of 0").exists() {
         fail!("a file is missing");
     }
-    await_quiescence(nodes.0.iter())?;
-    nodes.agree()?;
-    nodes.finish()
+    await_quiescence(cluster.nodes.iter())?;
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }

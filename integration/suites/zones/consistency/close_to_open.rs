@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::zones::{Nodes, TIMEOUT};
+use crate::zones::{Cluster, TIMEOUT};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
@@ -16,14 +16,14 @@ const BLOCKS: usize = 24;
 
 /// A closed file is complete when another node opens it, even if that node is only just learning of its name.
 pub fn closed(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 3)?;
+    let cluster = Cluster::new(lab, 3)?;
     let content = vec![b'n'; 5000];
     let files = lab.shorten(300, 600);
     for number in 0..files {
         let name = format!("file {number}");
         // Each node writes long enough to become the leader.
-        let writer = number * nodes.0.len() / files;
-        for (index, node) in nodes.0.iter().enumerate().cycle().skip(writer).take(nodes.0.len()) {
+        let writer = number * cluster.nodes.len() / files;
+        for (index, node) in cluster.nodes.iter().enumerate().cycle().skip(writer).take(cluster.nodes.len()) {
             let path = node.zone.join(&name);
             if index == writer {
                 fs::write(path, &content).during("write")?;
@@ -41,8 +41,8 @@ pub fn closed(lab: &Lab) -> Check {
 /// Linux discards a reply that crosses an invalidation. A read that has asked for the new size must still not end at
 /// the old one.
 pub fn while_attributes_change(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let [writer, reader] = nodes.0.as_slice() else { fail!("there are not two nodes") };
+    let cluster = Cluster::new(lab, 2)?;
+    let [writer, reader] = cluster.nodes.as_slice() else { fail!("there are not two nodes") };
     let content = vec![b'n'; 5000];
     for number in 0..lab.shorten(100, 200) {
         let name = format!("file {number}");
@@ -72,8 +72,8 @@ pub fn while_attributes_change(lab: &Lab) -> Check {
 
 /// Writes the even blocks of a file and then the odd ones. Other nodes read each block as soon as it is synced.
 pub fn out_of_order(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 3)?;
-    let [writer, readers @ ..] = nodes.0.as_slice() else { fail!("there are no nodes") };
+    let cluster = Cluster::new(lab, 3)?;
+    let [writer, readers @ ..] = cluster.nodes.as_slice() else { fail!("there are no nodes") };
     for round in 0..6 {
         let name = format!("file {round}");
         let file = File::create(writer.zone.join(&name)).during("create")?;
@@ -93,8 +93,8 @@ pub fn out_of_order(lab: &Lab) -> Check {
 
 /// One node rotates a log that is open on another. Opening the name there must give the new file.
 pub fn renamed_while_open(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let [here, there] = nodes.0.as_slice() else { fail!("there are not two nodes") };
+    let cluster = Cluster::new(lab, 2)?;
+    let [here, there] = cluster.nodes.as_slice() else { fail!("there are not two nodes") };
     for round in 0..40 {
         let (name, is_replaced) = (format!("log {round}"), round % 2 == 0);
         let (log, other, mark) = (here.zone.join(&name), there.zone.join(&name), format!("mark {round}"));
@@ -127,6 +127,6 @@ pub fn renamed_while_open(lab: &Lab) -> Check {
 
 /// Directories and symlinks are swapped as in a deployment, and used on another node at once.
 pub fn paths(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 3)?;
-    Tool::python(include_str!("paths.py")).args(nodes.0.iter().map(|node| &node.zone)).ok().map(drop)
+    let cluster = Cluster::new(lab, 3)?;
+    Tool::python(include_str!("paths.py")).args(cluster.nodes.iter().map(|node| &node.zone)).ok().map(drop)
 }

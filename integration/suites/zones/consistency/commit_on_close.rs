@@ -20,7 +20,7 @@ use rustix::process::Signal;
 
 use super::write_behind::entries;
 use crate::zones::absences::await_rejected;
-use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, errno, expect};
 
 const TEXT: &[u8] = b"the saved text\n";
 
@@ -37,16 +37,16 @@ pub fn cases() -> Vec<Case> {
     ]
 }
 
-fn start(lab: &Lab, mode: &str) -> Check<Nodes> {
+fn start(lab: &Lab, mode: &str) -> Check<Cluster> {
     start_on(lab, mode, None)
 }
 
-fn start_on(lab: &Lab, mode: &str, transport: Option<Transport>) -> Check<Nodes> {
+fn start_on(lab: &Lab, mode: &str, transport: Option<Transport>) -> Check<Cluster> {
     let members = [("alice", CLOSE), ("bob", CLOSE), ("carol", "consistency=relaxed")];
     let nodes = members.map(|(name, options)| {
         Node::customised(lab, name, |mount| mount.with_options(options).with_transport(transport))
     });
-    Nodes::of(nodes.into_iter().collect::<Check<_>>()?, &["--mode", mode])
+    Cluster::of(nodes.into_iter().collect::<Check<_>>()?, &["--mode", mode])
 }
 
 fn remount(node: &Node, options: &str) -> Check {
@@ -90,8 +90,10 @@ fn while_suspended<T>(node: &Node, work: impl FnOnce() -> Check<T>) -> Check<T> 
 }
 
 /// Checks that a change reaches Carol without any further help from Alice.
-fn check_committed(nodes: &Nodes, what: &str, has_arrived: impl Fn(&Node) -> bool) -> Check {
-    while_suspended(nodes.at(0)?, || wait_until(&format!("{what} arrives"), TIMEOUT, || Ok(has_arrived(nodes.at(2)?))))
+fn check_committed(cluster: &Cluster, what: &str, has_arrived: impl Fn(&Node) -> bool) -> Check {
+    while_suspended(cluster.at(0)?, || {
+        wait_until(&format!("{what} arrives"), TIMEOUT, || Ok(has_arrived(cluster.at(2)?)))
+    })
 }
 
 fn size(node: &Node, name: &str) -> usize {
@@ -100,8 +102,8 @@ fn size(node: &Node, name: &str) -> usize {
 
 fn one_entry(lab: &Lab) -> Check {
     const FILES: u64 = 100;
-    let nodes = start(lab, "strong")?;
-    let alice = nodes.at(0)?;
+    let cluster = start(lab, "strong")?;
+    let alice = cluster.at(0)?;
     Tool::shell(&format!(
         "mkdir source && for n in $(seq {FILES}); do echo $n > source/$n; done && \
          tar --owner=7 --group=7 --mode=644 --mtime=2001-02-03 -cf files.tar source"
@@ -115,7 +117,7 @@ fn one_entry(lab: &Lab) -> Check {
         println!("    {script}: {used} entries");
         Ok(used)
     };
-    nodes.await_quiescence()?;
+    cluster.await_quiescence()?;
     // The first few files earn the delegation.
     for script in ["tar -xf ../files.tar", "cp ../source/* source"] {
         let used = count(script)?;
@@ -123,7 +125,7 @@ fn one_entry(lab: &Lab) -> Check {
         ensure!(used < FILES * 3 / 2, "{script}: {used} entries");
     }
     for number in 1..=FILES {
-        let path = nodes.at(1)?.path(&format!("source/{number}"));
+        let path = cluster.at(1)?.path(&format!("source/{number}"));
         expect(&path, format!("{number}\n").as_bytes())?;
         let metadata = fs::metadata(&path)?;
         ensure!(metadata.uid() == 7 && metadata.mode() & 0o777 == 0o644, "{metadata:?}");
@@ -136,29 +138,29 @@ fn one_entry(lab: &Lab) -> Check {
     ensure!(used >= 4 * 20, "only {used} entries with zone_commit=sync");
     remount(alice, CLOSE)?;
     close(defer(alice)?.file)?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 fn machine_lost(lab: &Lab, mode: &str) -> Check {
-    let mut nodes = start(lab, mode)?;
-    let Deferred { name, file } = defer(nodes.at(0)?)?;
+    let mut cluster = start(lab, mode)?;
+    let Deferred { name, file } = defer(cluster.at(0)?)?;
     file.set_permissions(Permissions::from_mode(0o604))?;
     close(file)?;
-    nodes.0.remove(0).mount.kill()?;
-    for node in &nodes.0 {
+    cluster.nodes.remove(0).mount.kill()?;
+    for node in &cluster.nodes {
         wait_until("the file is there", TIMEOUT, || Ok(node.path(&name).exists()))?;
         expect(&node.path(&name), TEXT)?;
         ensure!(fs::metadata(node.path(&name))?.mode() & 0o777 == 0o604, "the mode is lost");
     }
-    nodes.finish()
+    cluster.finish()
 }
 
 /// Alice rewrites one file and creates another exclusively. While she is suspended, Bob takes the new file's name.
 fn revoked(lab: &Lab) -> Check {
     // Only this transport can restart.
-    let nodes = start_on(lab, "strong", Some(Transport::Device))?;
-    let [alice, bob, _] = nodes.0.as_slice() else { fail!("three nodes") };
+    let cluster = start_on(lab, "strong", Some(Transport::Device))?;
+    let [alice, bob, _] = cluster.nodes.as_slice() else { fail!("three nodes") };
     // Background work, such as sealing a segment, may commit the changes before Alice is suspended.
     for _ in 0..10 {
         let Deferred { name: old, file } = defer(alice)?;
@@ -193,25 +195,25 @@ fn revoked(lab: &Lab) -> Check {
         alice.refuses("restart .", "has rejected is still open")?;
         drop(inherited);
         expect(&bob.path(&old), b"again")?;
-        nodes.agree()?;
-        return nodes.finish();
+        cluster.agree(TIMEOUT)?;
+        return cluster.finish();
     }
     fail!("the changes always committed in time")
 }
 
 fn early(lab: &Lab) -> Check {
-    let nodes = start(lab, "strong")?;
-    let [alice, bob, _] = nodes.0.as_slice() else { fail!("three nodes") };
+    let cluster = start(lab, "strong")?;
+    let [alice, bob, _] = cluster.nodes.as_slice() else { fail!("three nodes") };
 
     let Deferred { name, file } = defer(alice)?;
     rustix::fs::flock(&file, FlockOperation::LockExclusive)?;
-    check_committed(&nodes, "the locked file", |carol| size(carol, &name) == TEXT.len())?;
+    check_committed(&cluster, "the locked file", |carol| size(carol, &name) == TEXT.len())?;
     close(file)?;
 
     // This is more than the buffer, the queue and a round in flight can hold together.
     let Deferred { name, mut file } = defer(alice)?;
     file.write_all(&vec![7; 96 << 20])?;
-    check_committed(&nodes, "the start of the large file", |carol| size(carol, &name) >= 16 << 20)?;
+    check_committed(&cluster, "the start of the large file", |carol| size(carol, &name) >= 16 << 20)?;
     close(file)?;
 
     let Deferred { name, mut file } = defer(alice)?;
@@ -220,17 +222,17 @@ fn early(lab: &Lab) -> Check {
     file.write_all(TEXT)?;
     close(file)?;
     expect(&bob.path(&name), &TEXT.repeat(2))?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 fn synchronous(lab: &Lab) -> Check {
-    let nodes = start(lab, "strong")?;
-    let alice = nodes.at(0)?;
+    let cluster = start(lab, "strong")?;
+    let alice = cluster.at(0)?;
     let closed_file = || -> Check<String> {
         let Deferred { name, file } = defer(alice)?;
         close(file)?;
-        wait_until("the file arrives", TIMEOUT, || Ok(nodes.at(2)?.path(&name).exists()))?;
+        wait_until("the file arrives", TIMEOUT, || Ok(cluster.at(2)?.path(&name).exists()))?;
         Ok(name)
     };
 
@@ -238,29 +240,29 @@ fn synchronous(lab: &Lab) -> Check {
     let Deferred { name, file } = defer(alice)?;
     file.set_permissions(Permissions::from_mode(0o600))?;
     fs::rename(alice.path(&name), alice.path("renamed"))?;
-    check_committed(&nodes, "the rename", |carol| size(carol, "renamed") == TEXT.len())?;
+    check_committed(&cluster, "the rename", |carol| size(carol, "renamed") == TEXT.len())?;
     close(file)?;
 
     let name = closed_file()?;
     fs::remove_file(alice.path(&name))?;
-    check_committed(&nodes, "the unlink", |carol| !carol.path(&name).exists())?;
+    check_committed(&cluster, "the unlink", |carol| !carol.path(&name).exists())?;
 
     closed_file()?;
     fs::create_dir(alice.path("directory"))?;
-    check_committed(&nodes, "the directory", |carol| carol.path("directory").exists())?;
+    check_committed(&cluster, "the directory", |carol| carol.path("directory").exists())?;
 
     let name = closed_file()?;
     fs::set_permissions(alice.path(&name), Permissions::from_mode(0o604))?;
-    check_committed(&nodes, "the mode", |carol| {
+    check_committed(&cluster, "the mode", |carol| {
         fs::metadata(carol.path(&name)).is_ok_and(|it| it.mode() & 0o777 == 0o604)
     })?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 fn without_quorum(lab: &Lab) -> Check {
-    let nodes = start(lab, "strong")?;
-    let [alice, bob, carol] = nodes.0.as_slice() else { fail!("three nodes") };
+    let cluster = start(lab, "strong")?;
+    let [alice, bob, carol] = cluster.nodes.as_slice() else { fail!("three nodes") };
     remount(alice, "zone_timeout=3")?;
     let Deferred { name, file } = defer(alice)?;
     file.set_permissions(Permissions::from_mode(0o600))?;
@@ -268,14 +270,14 @@ fn without_quorum(lab: &Lab) -> Check {
     let errors = while_suspended(bob, || while_suspended(carol, calls))?;
     ensure!(errors == [Some(libc::EIO); 2], "mkdir and close returned {errors:?}");
     wait_until("the file commits after all", TIMEOUT, || Ok(size(carol, &name) == TEXT.len()))?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 fn left_open(lab: &Lab) -> Check {
-    let nodes = start(lab, "strong")?;
-    let Deferred { name, file } = defer(nodes.at(0)?)?;
-    wait_until("the file commits", TIMEOUT, || Ok(size(nodes.at(2)?, &name) == TEXT.len()))?;
+    let cluster = start(lab, "strong")?;
+    let Deferred { name, file } = defer(cluster.at(0)?)?;
+    wait_until("the file commits", TIMEOUT, || Ok(size(cluster.at(2)?, &name) == TEXT.len()))?;
     close(file)?;
-    nodes.finish()
+    cluster.finish()
 }

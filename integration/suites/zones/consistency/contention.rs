@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::process::Signal;
 
-use crate::zones::{Nodes, PROMPT, TIMEOUT, expect};
+use crate::zones::{Cluster, PROMPT, TIMEOUT, expect};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::signal;
@@ -15,9 +15,9 @@ use nexus_harness::tool::{Tool, wait_until};
 
 /// Runs one scenario of `crowd.py` on three nodes.
 pub fn together(lab: &Lab, what: &str) -> Check {
-    let nodes = Nodes::new(lab, 3)?;
-    Tool::python(include_str!("crowd.py")).arg(what).args(nodes.0.iter().map(|node| &node.zone)).ok()?;
-    nodes.finish()
+    let cluster = Cluster::new(lab, 3)?;
+    Tool::python(include_str!("crowd.py")).arg(what).args(cluster.nodes.iter().map(|node| &node.zone)).ok()?;
+    cluster.finish()
 }
 
 /// Without a quorum, a signal ends a process that waits for a change, and no lock or open file is left behind.
@@ -30,8 +30,8 @@ pub fn killed(lab: &Lab) -> Check {
         "fcntl.flock(f, fcntl.LOCK_EX)",
         "fcntl.lockf(f, fcntl.LOCK_EX | fcntl.LOCK_NB)",
     ];
-    let nodes = Nodes::customised(lab, 2, |mount| mount.with_options("zone_timeout=100,consistency=relaxed"))?;
-    let (alice, bob) = (nodes.at(0)?, nodes.at(1)?);
+    let cluster = Cluster::customised(lab, 2, |mount| mount.with_options("zone_timeout=100,consistency=relaxed"))?;
+    let (alice, bob) = (cluster.at(0)?, cluster.at(1)?);
     let mut programs = Vec::new();
     for (number, call) in CALLS.iter().enumerate() {
         let dir = alice.path(&number.to_string());
@@ -62,17 +62,17 @@ pub fn killed(lab: &Lab) -> Check {
     ensure!(matches!(next.join(), Ok(Ok(_))), "the next program could not write");
     let locks = "import fcntl; fcntl.flock(open('4/f'), fcntl.LOCK_EX); fcntl.lockf(open('5/f', 'w'), fcntl.LOCK_EX)";
     Tool::python(locks).within(&bob.zone).timeout_s(TIMEOUT.as_secs()).ok()?;
-    nodes.agree()?;
+    cluster.agree(TIMEOUT)?;
     expect(&bob.path("2/f"), b"y")?;
     expect(&bob.path("3/f"), b"x")?;
-    nodes.finish()
+    cluster.finish()
 }
 
 /// A share races with a writer that `share` cannot see (another user's, or one that has just opened its file). Either
 /// the share or the write fails. A directory that is moved in meanwhile ends up in exactly one place.
 pub fn shared_meanwhile(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 1)?;
-    let node = nodes.at(0)?;
+    let cluster = Cluster::new(lab, 1)?;
+    let node = cluster.at(0)?;
     for (around, name) in [(node.mount.point(), "outer"), (&node.zone, "inner")] {
         let dir = around.join(name);
         fs::create_dir_all(dir.join("sub"))?;
@@ -108,5 +108,5 @@ pub fn shared_meanwhile(lab: &Lab) -> Check {
             );
         }
     }
-    nodes.finish()
+    cluster.finish()
 }

@@ -11,20 +11,20 @@ use std::time::Instant;
 use rustix::io::Errno;
 
 use super::write_behind::entries;
-use crate::zones::{FAILOVER, Nodes, TIMEOUT, errno, expect};
+use crate::zones::{Cluster, FAILOVER, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::{ASYNC, Lab};
 use nexus_harness::tool::{Tool, wait_until};
 
 const FILES: u64 = 1500;
 
-fn nodes(lab: &Lab, count: usize) -> Check<Nodes> {
-    Nodes::customised(lab, count, |mount| mount.with_options(ASYNC))
+fn cluster(lab: &Lab, count: usize) -> Check<Cluster> {
+    Cluster::customised(lab, count, |mount| mount.with_options(ASYNC))
 }
 
 /// Creates files until the node holds a delegation, so that many changes share one log entry.
-pub fn warm_up(nodes: &Nodes, index: usize) -> Check {
-    let node = nodes.at(index)?;
+pub fn warm_up(cluster: &Cluster, index: usize) -> Check {
+    let node = cluster.at(index)?;
     let mut round = 0;
     wait_until("the node holds a delegation", TIMEOUT, || {
         round += 1;
@@ -39,10 +39,10 @@ pub fn warm_up(nodes: &Nodes, index: usize) -> Check {
 
 /// Other nodes see the holder's acknowledged changes at once, and the holder sees theirs.
 pub fn seen(lab: &Lab) -> Check {
-    let nodes = nodes(lab, 3)?;
+    let cluster = cluster(lab, 3)?;
     for (index, other) in [(1, 2), (2, 0), (0, 1)] {
-        warm_up(&nodes, index)?;
-        let (node, other) = (nodes.at(index)?, nodes.at(other)?);
+        warm_up(&cluster, index)?;
+        let (node, other) = (cluster.at(index)?, cluster.at(other)?);
         let dir = format!("of {index}");
         fs::create_dir(node.path(&dir))?;
         let (start_time, before) = (Instant::now(), entries(node)?);
@@ -61,8 +61,8 @@ pub fn seen(lab: &Lab) -> Check {
         expect(&node.path(&dir).join("answer"), b"seen")?;
     }
     // Locks, links and renames work under a delegation, and so does sharing a directory.
-    warm_up(&nodes, 1)?;
-    let node = nodes.at(1)?;
+    warm_up(&cluster, 1)?;
+    let node = cluster.at(1)?;
     Tool::shell(
         "git init -q repo && cd repo && git config user.email a@b && git config user.name a && \
          seq 2000 > file && git add file && git commit -qm one && git gc -q && \
@@ -70,20 +70,20 @@ pub fn seen(lab: &Lab) -> Check {
     )
     .within(&node.zone)
     .ok()?;
-    node.mount.program().arg("share").arg(node.path("repo/inner")).ok()?;
+    node.mount.share(node.path("repo/inner")).ok()?;
     expect(&node.path("repo/inner/x"), b"x")?;
-    Tool::shell("git -c safe.directory='*' -C repo fsck --strict").within(&nodes.at(0)?.zone).ok()?;
-    nodes.agree()?;
-    nodes.finish()
+    Tool::shell("git -c safe.directory='*' -C repo fsck --strict").within(&cluster.at(0)?.zone).ok()?;
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// The holder's daemon is killed under load and restarted. Every acknowledged change survives.
 pub fn killed(lab: &Lab) -> Check {
-    let mut nodes = nodes(lab, 3)?;
+    let mut cluster = cluster(lab, 3)?;
     for round in 0..lab.shorten(2, 4u64) {
         let index = (1 + round % 2) as usize;
-        warm_up(&nodes, index)?;
-        let dir = nodes.at(index)?.path(&format!("round {round}"));
+        warm_up(&cluster, index)?;
+        let dir = cluster.at(index)?.path(&format!("round {round}"));
         fs::create_dir(&dir)?;
         let (done, stop) = (AtomicU64::new(0), AtomicBool::new(false));
         std::thread::scope(|scope| {
@@ -100,15 +100,15 @@ pub fn killed(lab: &Lab) -> Check {
             let killed = wait_until("the writer makes progress", TIMEOUT, || {
                 Ok(done.load(Ordering::Relaxed) > 100 + 170 * round)
             })
-            .and_then(|()| nodes.at_mut(index)?.mount.kill());
+            .and_then(|()| cluster.at_mut(index)?.mount.kill());
             stop.store(true, Ordering::Relaxed);
             killed
         })?;
-        nodes.at_mut(index)?.mount.start()?;
+        cluster.at_mut(index)?.mount.start()?;
         let done = done.into_inner();
         println!("    {done} files before its daemon was killed");
         for index in [index, 0] {
-            let dir = nodes.at(index)?.path(&format!("round {round}"));
+            let dir = cluster.at(index)?.path(&format!("round {round}"));
             wait_until("the zone is mounted again", TIMEOUT, || Ok(dir.exists()))?;
             let (start_time, last) = (Instant::now(), dir.join(format!("done {}", done - 1)));
             // Without a leader, reads fall back to local state after three seconds, and a busy machine may need longer
@@ -120,8 +120,8 @@ pub fn killed(lab: &Lab) -> Check {
             }
         }
     }
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 fn content(number: u64) -> Vec<u8> {
@@ -130,21 +130,21 @@ fn content(number: u64) -> Vec<u8> {
 
 /// The holder stops responding. The others continue without its unsynced changes, and its next fsync reports the loss.
 pub fn replaced(lab: &Lab) -> Check {
-    let mut nodes = nodes(lab, 3)?;
-    warm_up(&nodes, 1)?;
-    let path = nodes.at(1)?.path("synced");
+    let mut cluster = cluster(lab, 3)?;
+    warm_up(&cluster, 1)?;
+    let path = cluster.at(1)?.path("synced");
     let file = File::create(&path)?;
     file.write_all_at(b"synced", 0)?;
     file.sync_all()?;
     drop(file);
-    let pid = nodes.at(1)?.mount.pid()?;
+    let pid = cluster.at(1)?.mount.pid()?;
     // This file stays open while the daemon is suspended.
-    let mut open = File::create(nodes.at(1)?.path("open"))?;
-    warm_up(&nodes, 1)?;
+    let mut open = File::create(cluster.at(1)?.path("open"))?;
+    warm_up(&cluster, 1)?;
     open.write_all(b"written")?;
     nexus_harness::mount::signal(pid, rustix::process::Signal::STOP)?;
     let start_time = Instant::now();
-    let (first, third) = (nodes.at(0)?, nodes.at(2)?);
+    let (first, third) = (cluster.at(0)?, cluster.at(2)?);
     expect(&first.path("synced"), b"synced")?;
     fs::write(first.path("after"), "after")?;
     let took = start_time.elapsed();
@@ -152,33 +152,33 @@ pub fn replaced(lab: &Lab) -> Check {
     expect(&third.path("after"), b"after")?;
     nexus_harness::mount::signal(pid, rustix::process::Signal::CONT)?;
     ensure!(took < FAILOVER, "the others waited for {took:?}");
-    let back = nodes.at(1)?.path("after");
+    let back = cluster.at(1)?.path("after");
     wait_until("the old holder has caught up", TIMEOUT, || Ok(back.exists()))?;
     // Either the write was replicated in time, or fsync reports an error.
     let reported = errno(open.sync_all());
-    let seen = fs::read(nodes.at(0)?.path("open"));
+    let seen = fs::read(cluster.at(0)?.path("open"));
     let is_there = seen.as_ref().is_ok_and(|bytes| bytes == b"written");
     ensure!(reported.is_some() != is_there, "fsync returned {reported:?}, and others read {seen:?}");
     drop(open);
-    nodes.agree()?;
+    cluster.agree(TIMEOUT)?;
     // Now kill a holder instead of suspending it.
-    warm_up(&nodes, 2)?;
-    let synced = make_synced(&nodes.at(2)?.path("last"))?;
-    nodes.at_mut(2)?.mount.kill()?;
-    expect(&nodes.at(0)?.path("last"), &synced)?;
-    fs::write(nodes.at(0)?.path("without it"), "x")?;
-    nodes.at_mut(2)?.mount.start()?;
-    let back = nodes.at(2)?.path("without it");
+    warm_up(&cluster, 2)?;
+    let synced = make_synced(&cluster.at(2)?.path("last"))?;
+    cluster.at_mut(2)?.mount.kill()?;
+    expect(&cluster.at(0)?.path("last"), &synced)?;
+    fs::write(cluster.at(0)?.path("without it"), "x")?;
+    cluster.at_mut(2)?.mount.start()?;
+    let back = cluster.at(2)?.path("without it");
     wait_until("it is back", TIMEOUT, || Ok(back.exists()))?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// The node that makes all the changes becomes the leader within seconds, even without delegation.
 pub fn leads(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 3)?;
+    let cluster = Cluster::new(lab, 3)?;
     for index in [1, 2] {
-        let (node, mut number) = (nodes.at(index)?, 0);
+        let (node, mut number) = (cluster.at(index)?, 0);
         wait_until("the writer is the leader", TIMEOUT, || {
             for _ in 0..20 {
                 File::create(node.path(&format!("{index} {number}")))?;
@@ -187,16 +187,16 @@ pub fn leads(lab: &Lab) -> Check {
             node.leads()
         })?;
     }
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// A holder that loses its quorum soon gets errors, and what it acknowledged before then survives.
 pub fn without_quorum(lab: &Lab) -> Check {
-    let mut nodes = Nodes::customised(lab, 3, |mount| mount.with_options(&format!("{ASYNC},zone_timeout=3")))?;
-    nodes.await_quiescence()?;
-    warm_up(&nodes, 0)?;
-    let (start_time, zone) = (Instant::now(), nodes.at(0)?.zone.clone());
+    let mut cluster = Cluster::customised(lab, 3, |mount| mount.with_options(&format!("{ASYNC},zone_timeout=3")))?;
+    cluster.await_quiescence()?;
+    warm_up(&cluster, 0)?;
+    let (start_time, zone) = (Instant::now(), cluster.at(0)?.zone.clone());
     // The writer never pauses. How long it succeeds depends on the holder's last contact with the others.
     let work = || {
         let mut made = 0;
@@ -210,7 +210,7 @@ pub fn without_quorum(lab: &Lab) -> Check {
     };
     let refused = std::thread::scope(|scope| {
         let working = scope.spawn(work);
-        let killed = [1, 2].into_iter().try_for_each(|index| nodes.at_mut(index)?.mount.kill());
+        let killed = [1, 2].into_iter().try_for_each(|index| cluster.at_mut(index)?.mount.kill());
         let refused = working.join();
         killed.map(|()| refused)
     })?;
@@ -218,16 +218,16 @@ pub fn without_quorum(lab: &Lab) -> Check {
     println!("    {made} files, and after {:.1?}: {refused}", start_time.elapsed());
     ensure!(refused.raw_os_error() == Some(Errno::IO.raw_os_error()), "the write failed with {refused}");
     ensure!(made > 0, "no write succeeded under the delegation");
-    nodes.at_mut(1)?.mount.start()?;
-    nodes.at_mut(2)?.mount.start()?;
-    wait_until("writes succeed again", TIMEOUT, || Ok(fs::write(nodes.at(0)?.path("with them"), "x").is_ok()))?;
-    for node in &nodes.0 {
+    cluster.at_mut(1)?.mount.start()?;
+    cluster.at_mut(2)?.mount.start()?;
+    wait_until("writes succeed again", TIMEOUT, || Ok(fs::write(cluster.at(0)?.path("with them"), "x").is_ok()))?;
+    for node in &cluster.nodes {
         wait_until("the zone is mounted", TIMEOUT, || Ok(node.path("with them").exists()))?;
         // Skip the last file, because the result of its close was not checked.
         (0..made - 1).try_for_each(|number| expect(&node.path(&format!("alone {number}")), &content(number)))?;
     }
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 fn make_synced(path: &Path) -> Check<Vec<u8>> {

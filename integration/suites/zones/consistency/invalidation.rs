@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::zones::{Nodes, PROMPT};
+use crate::zones::{Cluster, PROMPT, TIMEOUT};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
@@ -34,8 +34,8 @@ fn seen_after(work: impl FnOnce() -> Check, is_seen: impl Fn() -> Check<bool>) -
 
 /// Each kind of change becomes visible promptly, although Linux serves the old state from its cache.
 pub fn invalidated(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::new(lab, 2)?;
+    let [a, b] = cluster.nodes.as_slice() else { fail!("two nodes") };
     type Change = (&'static str, fn(&Path, usize) -> Check, fn(&Path, usize) -> Check<bool>);
     let changes: [Change; 6] = [
         (
@@ -76,7 +76,7 @@ pub fn invalidated(lab: &Lab) -> Check {
     for round in 0..=ROUNDS {
         fs::write(gone(&a.zone, round), "")?;
     }
-    nodes.agree()?;
+    cluster.agree(TIMEOUT)?;
     for (what, change, is_seen) in changes {
         let mut took = Vec::new();
         for round in 0..ROUNDS {
@@ -88,8 +88,8 @@ pub fn invalidated(lab: &Lab) -> Check {
         println!("    {what}: {median:?}, at the most {most:?}");
         ensure!(*median < MAX_MEDIAN_DELAY, "{what} is seen after {median:?}");
     }
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 fn mode(round: usize) -> Permissions {
@@ -116,11 +116,11 @@ fn replace(zone: &Path, round: usize) -> Check {
 /// Whatever Linux has cached, an open sees the file as it was last closed elsewhere. A process that has seen a change
 /// also sees all earlier ones, even through an old descriptor.
 pub fn in_order(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::new(lab, 2)?;
+    let [a, b] = cluster.nodes.as_slice() else { fail!("two nodes") };
     let (written, read) = (a.path("file"), b.path("file"));
     fs::write(&written, "")?;
-    nodes.agree()?;
+    cluster.agree(TIMEOUT)?;
     let kept = File::open(&read)?;
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -171,8 +171,8 @@ pub fn in_order(lab: &Lab) -> Check {
         worked
     })?;
     drop(kept);
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// One node appends and syncs while another opens and stats, with no coordination. No open may see less than was

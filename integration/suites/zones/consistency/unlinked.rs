@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Advice, Mode, OFlags};
 use rustix::process::Signal;
 
-use crate::zones::{Node, Nodes, TIMEOUT};
+use crate::zones::{Cluster, Node, TIMEOUT};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::signal;
@@ -74,9 +74,9 @@ fn content_kib(node: &Node) -> Check<u64> {
 
 /// Files, a running executable, a directory and a FIFO are removed on one node while in use on another.
 pub fn removed(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 3)?;
-    let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
-    await_inodes(&nodes.0, 2, TIMEOUT)?;
+    let cluster = Cluster::new(lab, 3)?;
+    let [a, b, c] = cluster.nodes.as_slice() else { fail!("three nodes") };
+    await_inodes(&cluster.nodes, 2, TIMEOUT)?;
     let content = Random::new(11).bytes(24 << 20);
     for name in ["file", "replaced", "of its own"] {
         fs::write(c.path(name), &content)?;
@@ -109,7 +109,7 @@ pub fn removed(lab: &Lab) -> Check {
     fs::remove_file(b.path("of its own"))?;
     // The root, "before" and the replacement, plus six in use: three files, the executable, the FIFO and the directory.
     let used = 3 + 6;
-    await_inodes(&nodes.0, used, TIMEOUT)?;
+    await_inodes(&cluster.nodes, used, TIMEOUT)?;
     let mut round = 0u64;
     while start_time.elapsed() < USED {
         for (file, what) in [(&file, "removed"), (&replaced, "replaced"), (&own, "removed here")] {
@@ -128,15 +128,15 @@ pub fn removed(lab: &Lab) -> Check {
         round += 1;
         std::thread::sleep(Duration::from_millis(250));
     }
-    await_inodes(&nodes.0, used, TIMEOUT)?;
+    await_inodes(&cluster.nodes, used, TIMEOUT)?;
     let ended = program.0.wait()?;
     ensure!(ended.success(), "a program whose file was removed ended with {ended}");
-    await_inodes(&nodes.0, used - 1, TIMEOUT)?;
+    await_inodes(&cluster.nodes, used - 1, TIMEOUT)?;
     drop((file, replaced, own));
-    await_inodes(&nodes.0, used - 4, TIMEOUT)?;
+    await_inodes(&cluster.nodes, used - 4, TIMEOUT)?;
     drop((pipe, dir));
-    await_inodes(&nodes.0, 3, TIMEOUT)?;
-    nodes.agree()?;
+    await_inodes(&cluster.nodes, 3, TIMEOUT)?;
+    cluster.agree(TIMEOUT)?;
     for node in [b, c] {
         wait_until("the disk space is freed", TIMEOUT, || {
             node.mount.program().arg("flush").arg(node.mount.point()).ok()?;
@@ -145,72 +145,72 @@ pub fn removed(lab: &Lab) -> Check {
         })
         .during(format!("{} KiB are left", content_kib(node)?))?;
     }
-    nodes.finish()
+    cluster.finish()
 }
 
 /// The node that uses an unlinked file is killed, suspended, or removed from the zone.
 pub fn lost(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 3)?;
-    await_inodes(&nodes.0, 2, TIMEOUT)?;
-    let leader = nodes.leader()?;
+    let mut cluster = Cluster::new(lab, 3)?;
+    await_inodes(&cluster.nodes, 2, TIMEOUT)?;
+    let leader = cluster.leader()?;
     let (holder, other) = ((leader + 1) % 3, (leader + 2) % 3);
     for name in ["killed", "back", "frozen", "out"] {
-        fs::write(nodes.at(other)?.path(name), vec![7; 100_000])?;
+        fs::write(cluster.at(other)?.path(name), vec![7; 100_000])?;
     }
 
     // The daemon is killed and stays down past its lease.
-    let held = opened(&nodes.at(holder)?.path("killed"))?;
-    fs::remove_file(nodes.at(other)?.path("killed"))?;
+    let held = opened(&cluster.at(holder)?.path("killed"))?;
+    fs::remove_file(cluster.at(other)?.path("killed"))?;
     std::thread::sleep(Duration::from_secs(1));
-    ensure!(inodes(nodes.at(other)?)? == 6, "a file in use was freed");
-    nodes.at_mut(holder)?.mount.kill()?;
+    ensure!(inodes(cluster.at(other)?)? == 6, "a file in use was freed");
+    cluster.at_mut(holder)?.mount.kill()?;
     let start_time = Instant::now();
-    await_inodes([nodes.at(leader)?, nodes.at(other)?], 5, TIMEOUT)?;
+    await_inodes([cluster.at(leader)?, cluster.at(other)?], 5, TIMEOUT)?;
     let took = start_time.elapsed();
     println!("    a killed node's file was freed after {took:?}");
     ensure!(took > LEASE / 2, "a killed node's file was freed after only {took:?}");
     drop(held);
-    started(nodes.at_mut(holder)?)?;
+    started(cluster.at_mut(holder)?)?;
 
     // The daemon restarts at once, which drops its references.
-    let held = opened(&nodes.at(holder)?.path("back"))?;
-    fs::remove_file(nodes.at(other)?.path("back"))?;
-    nodes.at_mut(holder)?.mount.kill()?;
+    let held = opened(&cluster.at(holder)?.path("back"))?;
+    fs::remove_file(cluster.at(other)?.path("back"))?;
+    cluster.at_mut(holder)?.mount.kill()?;
     drop(held);
-    started(nodes.at_mut(holder)?)?;
+    started(cluster.at_mut(holder)?)?;
     let start_time = Instant::now();
-    await_inodes(&nodes.0, 4, TIMEOUT)?;
+    await_inodes(&cluster.nodes, 4, TIMEOUT)?;
     println!("    a restarted node's file was freed {:?} later", start_time.elapsed());
 
     // The daemon is suspended past its lease, and gets ESTALE afterwards.
-    let held = opened(&nodes.at(holder)?.path("frozen"))?;
-    fs::remove_file(nodes.at(other)?.path("frozen"))?;
-    let daemon = nodes.at(holder)?.mount.pid()?;
+    let held = opened(&cluster.at(holder)?.path("frozen"))?;
+    fs::remove_file(cluster.at(other)?.path("frozen"))?;
+    let daemon = cluster.at(holder)?.mount.pid()?;
     signal(daemon, Signal::STOP)?;
     let start_time = Instant::now();
-    let freed = await_inodes([nodes.at(leader)?, nodes.at(other)?], 3, TIMEOUT);
+    let freed = await_inodes([cluster.at(leader)?, cluster.at(other)?], 3, TIMEOUT);
     let took = start_time.elapsed();
     signal(daemon, Signal::CONT)?;
     freed?;
     ensure!(took > LEASE / 2, "a suspended node's file was freed after only {took:?}");
-    await_inodes(&nodes.0, 3, TIMEOUT)?;
+    await_inodes(&cluster.nodes, 3, TIMEOUT)?;
     let reported = held.metadata().err().and_then(|error| error.raw_os_error());
     ensure!(reported == Some(rustix::io::Errno::STALE.raw_os_error()), "a file that was freed: {reported:?}");
     drop(held);
 
     // A removed member holds no references.
-    let held = opened(&nodes.at(holder)?.path("out"))?;
-    fs::remove_file(nodes.at(other)?.path("out"))?;
-    let member = nodes.at(holder)?.member()?;
-    nodes.at(other)?.zone(&["remove-member", "zone", &member]).ok()?;
+    let held = opened(&cluster.at(holder)?.path("out"))?;
+    fs::remove_file(cluster.at(other)?.path("out"))?;
+    let member = cluster.at(holder)?.member()?;
+    cluster.at(other)?.zone(&["remove-member", "zone", &member]).ok()?;
     let start_time = Instant::now();
-    await_inodes([nodes.at(leader)?, nodes.at(other)?], 2, TIMEOUT)?;
+    await_inodes([cluster.at(leader)?, cluster.at(other)?], 2, TIMEOUT)?;
     ensure!(start_time.elapsed() < LEASE, "the zone waited for a removed member's lease");
     drop(held);
-    let mut out = nodes.0.remove(holder);
+    let mut out = cluster.nodes.remove(holder);
     out.stop()?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 fn started(node: &mut Node) -> Check {

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 
-use crate::zones::{Node, Nodes, TIMEOUT};
+use crate::zones::{Cluster, Node, TIMEOUT};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::status;
@@ -74,8 +74,8 @@ impl Drop for Watcher {
 
 /// Every node's changes are reported in order, locally and by another member, and a watch can resume.
 pub fn reports_changes(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::new(lab, 2)?;
+    let [a, b] = cluster.nodes.as_slice() else { fail!("two nodes") };
     let place = b.zone.display().to_string();
     let here = Watcher::begin(lab, &[&place])?;
     let there = Watcher::begin(lab, &[&place, "--member", &a.member()?])?;
@@ -117,6 +117,6 @@ pub fn reports_changes(lab: &Lab) -> Check {
     drop((here, there, again));
     let none = b.mount.program().args(["zone", "watch"]).arg(b.mount.point()).run()?;
     ensure!(none.code != 0 && none.err.contains("in no zone"), "{none:?}");
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }

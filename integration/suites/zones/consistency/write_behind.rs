@@ -11,7 +11,7 @@ use rustix::fs::{SeekFrom as Seeks, seek};
 use rustix::io::Errno;
 
 use crate::zones::absences::await_rejected;
-use crate::zones::{Node, Nodes, PROMPT, TIMEOUT, errno, expect};
+use crate::zones::{Cluster, Node, PROMPT, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::status;
@@ -42,8 +42,8 @@ fn content(numbers: impl Iterator<Item = u64>) -> Vec<u8> {
 
 /// A write is visible on its own node before it is replicated, and on other nodes after close.
 pub fn seen(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::new(lab, 2)?;
+    let [a, b] = cluster.nodes.as_slice() else { fail!("two nodes") };
     for (writer, reader, name) in [(a, b, "of a"), (b, a, "of b")] {
         let path = writer.path(name);
         let (mut file, before) = (File::create(&path)?, entries(writer)?);
@@ -81,14 +81,14 @@ pub fn seen(lab: &Lab) -> Check {
     let elsewhere = b.path("open");
     wait_until("an open file's writes are seen", PROMPT, || Ok(fs::read(&elsewhere)? == b"not closed"))?;
     drop(file);
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// Writes are ordered with earlier and later changes to the file.
 pub fn in_order(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::new(lab, 2)?;
+    let [a, b] = cluster.nodes.as_slice() else { fail!("two nodes") };
     let path = a.path("file");
     let mut file = OpenOptions::new().create_new(true).read(true).write(true).open(&path)?;
     for round in 0..20u64 {
@@ -135,16 +135,16 @@ pub fn in_order(lab: &Lab) -> Check {
     .ok()?;
     expect(&b.path("moved"), b"onetwo")?;
     expect(&b.path("copy"), b"one")?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// A file's data, a chown to its present owner and its close add no log entry to those of the calls that must be on a
 /// quorum when they return.
 pub fn untar(lab: &Lab) -> Check {
     const FILES: u64 = 60;
-    let nodes = Nodes::new(lab, 3)?;
-    let (writer, reader) = (nodes.at(0)?, nodes.at(2)?);
+    let cluster = Cluster::new(lab, 3)?;
+    let (writer, reader) = (cluster.at(0)?, cluster.at(2)?);
     let source = writer.mount.point().join("source");
     fs::create_dir(&source)?;
     for number in 0..FILES {
@@ -166,20 +166,20 @@ pub fn untar(lab: &Lab) -> Check {
             expect(&reader.path(owner).join(number.to_string()), &block(number))?;
         }
     }
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// Without a quorum, write succeeds, but fsync and close report the loss. The write and all later ones are then
 /// discarded locally too, and kept outside the zone.
 pub fn lost(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 3)?;
-    fs::write(nodes.at(0)?.path("file"), "as it was")?;
-    fs::write(nodes.at(0)?.path("other"), "as it was")?;
-    nodes.agree()?;
-    nodes.at_mut(1)?.mount.kill()?;
-    nodes.at_mut(2)?.mount.kill()?;
-    let alone = nodes.at(0)?;
+    let mut cluster = Cluster::new(lab, 3)?;
+    fs::write(cluster.at(0)?.path("file"), "as it was")?;
+    fs::write(cluster.at(0)?.path("other"), "as it was")?;
+    cluster.agree(TIMEOUT)?;
+    cluster.at_mut(1)?.mount.kill()?;
+    cluster.at_mut(2)?.mount.kill()?;
+    let alone = cluster.at(0)?;
     let start_time = Instant::now();
     let closing = {
         let path = alone.path("other");
@@ -201,21 +201,21 @@ pub fn lost(lab: &Lab) -> Check {
     expect(&path, b"as it was").during("after the writes were lost")?;
     expect(&await_rejected(alone, "-file")?, b"ASwill be")?;
     expect(&await_rejected(alone, "-other")?, b"lost")?;
-    nodes.at_mut(1)?.mount.start()?;
-    nodes.at_mut(2)?.mount.start()?;
+    cluster.at_mut(1)?.mount.start()?;
+    cluster.at_mut(2)?.mount.start()?;
     // The open file is usable again.
     wait_until("writes succeed again", TIMEOUT, || {
         Ok(file.write_all_at(b"AS", 0).and_then(|()| file.sync_all()).is_ok())
     })?;
-    for node in &nodes.0 {
+    for node in &cluster.nodes {
         wait_until("the zone is mounted", TIMEOUT, || Ok(node.path("file").exists()))?;
         let read = fs::read(node.path("file"))?;
         // A write whose outcome was unknown may have committed after all.
         ensure!(read == b"AS it was" || read == b"ASwill be", "it is {:?}", String::from_utf8_lossy(&read));
     }
     drop(file);
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// Writes to a file and returns the name of the errno from close(2).

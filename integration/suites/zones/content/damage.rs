@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::mounts::scrub::{StoredByte, expect_eio, problems};
-use crate::zones::{Node, Nodes, TIMEOUT, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, expect};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
@@ -45,37 +45,37 @@ fn wait_for_copy(node: &Node, content: &[u8], offset: usize) -> Check {
 
 /// Both copies are damaged, but in different places, while the content is in an open segment and after it is sealed.
 pub fn both_copies(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 2)?;
+    let mut cluster = Cluster::new(lab, 2)?;
     let content = Random::new(1).bytes(LEN);
-    fs::write(nodes.at(0)?.path("file"), &content)?;
-    nodes.at(0)?.mount.program().args(["snapshot", "create"]).arg(&nodes.at(0)?.zone).arg("old").ok()?;
-    let damage = |nodes: &Nodes, offset: usize| {
-        StoredByte::own(&nodes.at(0)?.mount, &content, offset)?.flip()?;
-        in_replica(nodes.at(1)?, &content, offset + 70_000)?.flip()
+    fs::write(cluster.at(0)?.path("file"), &content)?;
+    cluster.at(0)?.mount.program().args(["snapshot", "create"]).arg(&cluster.at(0)?.zone).arg("old").ok()?;
+    let damage = |cluster: &Cluster, offset: usize| {
+        StoredByte::own(&cluster.at(0)?.mount, &content, offset)?.flip()?;
+        in_replica(cluster.at(1)?, &content, offset + 70_000)?.flip()
     };
 
-    damage(&nodes, 100_000)?;
-    for node in &nodes.0 {
+    damage(&cluster, 100_000)?;
+    for node in &cluster.nodes {
         expect(&node.path(".snapshots/old/file"), &content)?;
     }
-    nodes.0.iter().try_for_each(wait_for_repair)?;
+    cluster.nodes.iter().try_for_each(wait_for_repair)?;
 
     // The next start seals the segment, which must not give the damage a checksum.
-    nodes.at_mut(0)?.mount.kill()?;
-    damage(&nodes, 300_000)?;
-    start(nodes.at_mut(0)?, "file")?;
-    for node in &nodes.0 {
+    cluster.at_mut(0)?.mount.kill()?;
+    damage(&cluster, 300_000)?;
+    start(cluster.at_mut(0)?, "file")?;
+    for node in &cluster.nodes {
         expect(&node.path("file"), &content)?;
     }
-    nodes.0.iter().try_for_each(wait_for_repair)?;
+    cluster.nodes.iter().try_for_each(wait_for_repair)?;
 
     // Each member now has all of it by itself.
-    nodes.at_mut(1)?.stop()?;
-    nodes.at(1)?.mount.fsck()?;
-    nodes.at_mut(0)?.stop()?;
-    nodes.at(0)?.mount.fsck()?;
-    in_replica(nodes.at(1)?, &content, 370_000)?;
-    StoredByte::own(&nodes.at(0)?.mount, &content, 300_000).map(drop)
+    cluster.at_mut(1)?.stop()?;
+    cluster.at(1)?.mount.fsck()?;
+    cluster.at_mut(0)?.stop()?;
+    cluster.at(0)?.mount.fsck()?;
+    in_replica(cluster.at(1)?, &content, 370_000)?;
+    StoredByte::own(&cluster.at(0)?.mount, &content, 300_000).map(drop)
 }
 
 /// The damage is in a private file, which shares a frame with a file from before `share`. No copy can restore that frame.
@@ -91,9 +91,9 @@ pub fn from_before_share(lab: &Lab) -> Check {
         fs::write(writer.mount.point().join(number.to_string()), vec![1; LEN])?;
     }
     seal(&writer)?;
-    let nodes = Nodes::of(vec![writer, Node::new(lab, "bob")?], &[])?;
-    wait_for_copy(nodes.at(1)?, &shared, 0)?;
-    let writer = nodes.at(0)?;
+    let cluster = Cluster::of(vec![writer, Node::new(lab, "bob")?], &[])?;
+    wait_for_copy(cluster.at(1)?, &shared, 0)?;
+    let writer = cluster.at(0)?;
 
     // Damage to the shared file is repaired in place, so its private neighbour stays readable.
     sealed_byte(writer, &shared, 100)?.flip()?;
@@ -114,40 +114,40 @@ pub fn from_before_share(lab: &Lab) -> Check {
     }
     wait_for_repair(writer)?;
     expect(&writer.path("file"), &shared)?;
-    nodes.finish()
+    cluster.finish()
 }
 
 /// The same byte is damaged in both copies.
 pub fn no_good_copy(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 2)?;
+    let mut cluster = Cluster::new(lab, 2)?;
     let content = Random::new(1).bytes(LEN);
-    fs::write(nodes.at(0)?.path("file"), &content)?;
-    nodes.at_mut(1)?.stop()?;
-    let replica = in_replica(nodes.at(1)?, &content, 100_000)?;
+    fs::write(cluster.at(0)?.path("file"), &content)?;
+    cluster.at_mut(1)?.stop()?;
+    let replica = in_replica(cluster.at(1)?, &content, 100_000)?;
     replica.flip()?;
-    let stopped = &nodes.at(1)?.mount;
+    let stopped = &cluster.at(1)?.mount;
     let checked = stopped.program().args(["fsck", "--deep"]).arg(stopped.data()).run()?;
     ensure!(checked.code == 1 && checked.out.contains("copy of blob") && checked.out.contains("inodes"), "{checked:?}");
-    let original = StoredByte::own(&nodes.at(0)?.mount, &content, 100_000)?;
+    let original = StoredByte::own(&cluster.at(0)?.mount, &content, 100_000)?;
     original.flip()?;
-    start(nodes.at_mut(1)?, "file")?;
+    start(cluster.at_mut(1)?, "file")?;
 
-    for node in &nodes.0 {
+    for node in &cluster.nodes {
         let scrubbed = scrub(node)?;
         ensure!(scrubbed.code == 1 && scrubbed.out.contains("is damaged between"), "{scrubbed:?}");
         expect_eio(&node.path("file"))?;
         ensure!(problems(&node.mount)?.contains("is damaged"), "status does not report the damage");
     }
     original.flip()?;
-    nodes.0.iter().try_for_each(wait_for_repair)?;
-    expect(&nodes.at(1)?.path("file"), &content)?;
-    nodes.finish()
+    cluster.nodes.iter().try_for_each(wait_for_repair)?;
+    expect(&cluster.at(1)?.path("file"), &content)?;
+    cluster.finish()
 }
 
 /// A writer's files are deleted while it runs: a segment, and the checksums of a blob that is damaged too.
 pub fn deleted_files(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let writer = nodes.at(0)?;
+    let cluster = Cluster::new(lab, 2)?;
+    let writer = cluster.at(0)?;
     let large = Random::new(1).bytes(10 << 20);
     fs::write(writer.path("large"), &large)?;
     seal(writer)?;
@@ -167,7 +167,7 @@ pub fn deleted_files(lab: &Lab) -> Check {
     wait_for_repair(writer)?;
     expect(&writer.path("large"), &large)?;
     expect(&writer.path("small"), &small)?;
-    nodes.finish()
+    cluster.finish()
 }
 
 /// An object is damaged in the writer's bucket.
@@ -175,8 +175,8 @@ pub fn in_a_bucket(lab: &Lab) -> Check {
     let scratch = Scratch::new(&lab.scratch, "s3")?;
     let server = Server::start(lab, &scratch)?;
     let writer = super::buckets::in_bucket(lab, &server, "alice", &[])?;
-    let nodes = Nodes::of(vec![writer, Node::new(lab, "bob")?], &[])?;
-    let writer = nodes.at(0)?;
+    let cluster = Cluster::of(vec![writer, Node::new(lab, "bob")?], &[])?;
+    let writer = cluster.at(0)?;
     let content = Random::new(1).bytes(LEN);
     fs::write(writer.path("file"), &content)?;
     writer.mount.program().arg("flush").arg(writer.mount.point()).ok()?;
@@ -187,22 +187,22 @@ pub fn in_a_bucket(lab: &Lab) -> Check {
     wait_for_repair(writer)?;
     writer.mount.program().arg("flush").arg(writer.mount.point()).ok()?;
     StoredByte::find(&objects, &["."], &content, 100_000)?;
-    nodes.finish()
+    cluster.finish()
 }
 
 /// A segment has no checksums, as those of 0.2.0 have none, and differs from its copy.
 pub fn without_checksums(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 2)?;
+    let mut cluster = Cluster::new(lab, 2)?;
     let content = Random::new(1).bytes(LEN);
-    fs::write(nodes.at(0)?.path("file"), &content)?;
-    nodes.at_mut(0)?.stop()?;
-    let byte = StoredByte::own(&nodes.at(0)?.mount, &content, 100_000)?;
+    fs::write(cluster.at(0)?.path("file"), &content)?;
+    cluster.at_mut(0)?.stop()?;
+    let byte = StoredByte::own(&cluster.at(0)?.mount, &content, 100_000)?;
     byte.flip()?;
-    let data = nodes.at(0)?.mount.data().to_owned();
+    let data = cluster.at(0)?.mount.data().to_owned();
     fs::remove_file(data.join("sums").join(byte.file.file_name().unwrap_or_default()).with_extension("log"))?;
-    start(nodes.at_mut(0)?, "file")?;
+    start(cluster.at_mut(0)?, "file")?;
 
-    let writer = nodes.at(0)?;
+    let writer = cluster.at(0)?;
     let saved = || StoredByte::find(&data, &["diverged"], &content, 100_001);
     wait_until("the writer's version is saved", TIMEOUT, || Ok(saved().is_ok()))?;
     wait_until("the copy has replaced it", TIMEOUT, || Ok(StoredByte::own(&writer.mount, &content, 100_000).is_ok()))?;
@@ -210,5 +210,5 @@ pub fn without_checksums(lab: &Lab) -> Check {
     expect(&writer.path("file"), &content)?;
     let status = writer.mount.program().arg("status").arg(writer.mount.point()).ok()?;
     ensure!(status.contains("diverged"), "{status}");
-    nodes.finish()
+    cluster.finish()
 }

@@ -2,23 +2,23 @@
 
 use std::fs;
 
-use crate::zones::{Nodes, expect};
+use crate::zones::{Cluster, expect};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 
 pub fn checks_zones(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 2)?;
+    let mut cluster = Cluster::new(lab, 2)?;
     let large: Vec<u8> = (0..3_000_000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
-    fs::create_dir(nodes.at(0)?.path("dir"))?;
-    fs::write(nodes.at(0)?.path("dir/of a"), &large)?;
-    fs::write(nodes.at(1)?.path("dir/of b"), &large)?;
-    for node in &nodes.0 {
+    fs::create_dir(cluster.at(0)?.path("dir"))?;
+    fs::write(cluster.at(0)?.path("dir/of a"), &large)?;
+    fs::write(cluster.at(1)?.path("dir/of b"), &large)?;
+    for node in &cluster.nodes {
         let output = node.mount.program().args(["fsck", "--deep"]).arg(node.mount.point()).ok()?;
         ensure!(output.contains("no damage") && output.contains("zone zone: 5 inodes"), "{output}");
     }
     // Log entries beyond the metastore's checkpoint count too.
-    nodes.at_mut(1)?.mount.kill()?;
-    let b = nodes.at(1)?;
+    cluster.at_mut(1)?.mount.kill()?;
+    let b = cluster.at(1)?;
     let fsck = || b.mount.program().args(["fsck", "--deep"]).arg(b.mount.data());
     let output = fsck().ok()?;
     ensure!(output.contains("no damage") && output.contains("zone zone: 5 inodes"), "{output}");
@@ -48,7 +48,7 @@ pub fn checks_zones(lab: &Lab) -> Check {
     let output = fsck().run()?;
     ensure!(output.code == 1 && output.out.contains("damage: zone zone can't be opened"), "{output:?}");
     fs::write(&key, whole)?;
-    nodes.at_mut(1)?.mount.start()?;
-    expect(&nodes.at(1)?.path("dir/of b"), &large)?;
-    nodes.finish()
+    cluster.at_mut(1)?.mount.start()?;
+    expect(&cluster.at(1)?.path("dir/of b"), &large)?;
+    cluster.finish()
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::zones::{Node, Nodes, TIMEOUT, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, expect};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
@@ -39,17 +39,17 @@ pub fn stays(lab: &Lab) -> Check {
         Ok(())
     };
     write("before")?;
-    alice.mount.program().arg("share").arg(&other).ok()?;
-    let mut nodes = Nodes::of(vec![alice, bob], &["--replicas", "1"])?;
+    alice.mount.share(&other).ok()?;
+    let mut cluster = Cluster::of(vec![alice, bob], &["--replicas", "1"])?;
     write("after")?;
     // After a restart, the blob grants are loaded from disk.
-    nodes.at_mut(0)?.stop()?;
-    nodes.at_mut(0)?.mount.start()?;
+    cluster.at_mut(0)?.stop()?;
+    cluster.at_mut(0)?.mount.start()?;
     wait_until("both zones are mounted", TIMEOUT, || {
         Ok(other.join("after 2").exists() && root.join("zone/after 2").exists())
     })?;
     write("later")?;
-    let bob = nodes.at(1)?;
+    let bob = cluster.at(1)?;
     for name in
         ["before", "after", "later"].iter().flat_map(|when| (0..3).map(move |number| format!("{when} {number}")))
     {
@@ -62,5 +62,5 @@ pub fn stays(lab: &Lab) -> Check {
     );
     let secrets = found("SECRET [a-z0-9, ]*")?;
     ensure!(secrets.is_empty(), "a member received:\n{secrets}");
-    nodes.finish()
+    cluster.finish()
 }

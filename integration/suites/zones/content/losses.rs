@@ -5,7 +5,6 @@ use std::io::Write;
 use std::path::Path;
 
 use nexus_harness::case::Case;
-use nexus_harness::cluster::Cluster;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
@@ -14,7 +13,7 @@ use nexus_harness::tool::wait_until;
 use super::replication::{bytes, mirrored};
 use crate::mounts::scrub::{StoredByte, expect_eio};
 use crate::zones::membership::witness::with_witness;
-use crate::zones::{Node, Nodes, TIMEOUT, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, expect};
 
 pub fn cases() -> Vec<Case> {
     vec![
@@ -32,15 +31,15 @@ pub fn cases() -> Vec<Case> {
 }
 
 /// The zone of two members and a witness, after the first wrote `only` alone, was switched off, and was removed.
-fn without_the_last_copy(lab: &Lab) -> Check<(Nodes, Node)> {
-    let (mut nodes, witness) = with_witness(lab)?;
-    wait_until("the first file has two copies", TIMEOUT, || Ok(mirrored(nodes.at(1)?.mount.data()) > 0))?;
-    let gone = nodes.at(0)?.member()?;
-    nodes.at_mut(1)?.stop()?;
-    fs::write(nodes.at(0)?.path("only"), "contract")?;
-    nodes.at_mut(0)?.stop()?;
-    nodes.at_mut(1)?.mount.start()?;
-    let survivor = nodes.at(1)?;
+fn without_the_last_copy(lab: &Lab) -> Check<(Cluster, Node)> {
+    let (mut cluster, witness) = with_witness(lab)?;
+    wait_until("the first file has two copies", TIMEOUT, || Ok(mirrored(cluster.at(1)?.mount.data()) > 0))?;
+    let gone = cluster.at(0)?.member()?;
+    cluster.at_mut(1)?.stop()?;
+    fs::write(cluster.at(0)?.path("only"), "contract")?;
+    cluster.at_mut(0)?.stop()?;
+    cluster.at_mut(1)?.mount.start()?;
+    let survivor = cluster.at(1)?;
     wait_until("the survivor has a quorum", TIMEOUT, || Ok(fs::write(survivor.path("back"), "").is_ok()))?;
     let lost = survivor.zone(&["lost", "zone"]).run()?;
     ensure!(lost.code == 1 && lost.out.contains("zone/only") && lost.out.contains("unreachable"), "{lost:?}");
@@ -54,31 +53,31 @@ fn without_the_last_copy(lab: &Lab) -> Check<(Nodes, Node)> {
     ensure!(survivor.status()?.has_condition("zone_content_lost"), "{:?}", survivor.status()?);
     ensure!(witness.status()?.has_condition("zone_content_lost"), "{:?}", witness.status()?);
     ensure!(fs::read(survivor.path("only")).is_err(), "a file without a copy is readable");
-    nodes.at_mut(0)?.mount.start()?;
-    let removed = nodes.at(0)?;
+    cluster.at_mut(0)?.mount.start()?;
+    let removed = cluster.at(0)?;
     wait_until("it knows that it was removed", TIMEOUT, || {
         Ok(removed.zone(&["status", "zone"]).ok()?.contains("REMOVED"))
     })?;
     let refused = removed.zone(&["leave", "zone"]).run()?;
     ensure!(refused.code != 0 && refused.err.contains("last copy"), "{refused:?}");
-    Ok((nodes, witness))
+    Ok((cluster, witness))
 }
 
 fn last_copy_is_kept(lab: &Lab) -> Check {
-    let (nodes, mut witness) = without_the_last_copy(lab)?;
-    let [removed, survivor] = nodes.0.as_slice() else { fail!("two nodes") };
+    let (cluster, mut witness) = without_the_last_copy(lab)?;
+    let [removed, survivor] = cluster.nodes.as_slice() else { fail!("two nodes") };
     fs::copy(removed.path("only"), survivor.path("only")).during("following the advice")?;
     expect(&survivor.path("only"), b"contract")?;
     survivor.zone(&["lost", "zone"]).ok()?;
     ensure!(!survivor.status()?.has_condition("zone_content_lost"), "{:?}", survivor.status()?);
     removed.zone(&["leave", "zone"]).ok()?;
     witness.stop()?;
-    nodes.finish()
+    cluster.finish()
 }
 
 fn last_copy_is_deleted_by_force(lab: &Lab) -> Check {
-    let (nodes, _witness) = without_the_last_copy(lab)?;
-    let removed = nodes.at(0)?;
+    let (cluster, _witness) = without_the_last_copy(lab)?;
+    let removed = cluster.at(0)?;
     removed.zone(&["leave", "zone", "--force"]).ok()?;
     ensure!(removed.zones()?.is_empty(), "the zone is still listed");
     let audit = removed.zone(&["audit"]).ok()?;
@@ -87,8 +86,8 @@ fn last_copy_is_deleted_by_force(lab: &Lab) -> Check {
 }
 
 fn forced_leave_loses_what_is_listed(lab: &Lab) -> Check {
-    let nodes = Nodes::of(vec![Node::new(lab, "alice")?, Node::new(lab, "bob")?], &["--replicas", "1"])?;
-    let [survivor, leaver] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::of(vec![Node::new(lab, "alice")?, Node::new(lab, "bob")?], &["--replicas", "1"])?;
+    let [survivor, leaver] = cluster.nodes.as_slice() else { fail!("two nodes") };
     let content = |number| Random::new(number).bytes(256 << 10);
     for number in 0..8 {
         fs::write(leaver.path(&format!("file{number}")), content(number))?;
@@ -119,26 +118,26 @@ fn delete_segments(node: &Node, _: &[u8]) -> Check {
 }
 
 /// A zone of two in which the first member has written `file`. Only the command under test can find damage in it.
-fn without_scrub(lab: &Lab, content: &[u8]) -> Check<Nodes> {
+fn without_scrub(lab: &Lab, content: &[u8]) -> Check<Cluster> {
     let start = |name| Node::customised(lab, name, |mount| mount.with_arguments(&["-o", "scrub=off"]));
-    let nodes = Nodes::of(vec![start("alice")?, start("bob")?], &[])?;
-    fs::write(nodes.at(0)?.path("file"), content)?;
+    let cluster = Cluster::of(vec![start("alice")?, start("bob")?], &[])?;
+    fs::write(cluster.at(0)?.path("file"), content)?;
     wait_until("all content has two copies", TIMEOUT, || {
-        Ok(StoredByte::find(nodes.at(1)?.mount.data(), &["mirror"], content, 100_000).is_ok())
+        Ok(StoredByte::find(cluster.at(1)?.mount.data(), &["mirror"], content, 100_000).is_ok())
     })?;
-    Ok(nodes)
+    Ok(cluster)
 }
 
 fn unnoticed_loss(lab: &Lab, damage: fn(&Node, &[u8]) -> Check) -> Check {
     let content = Random::new(1).bytes(300_000);
-    let mut nodes = without_scrub(lab, &content)?;
-    damage(nodes.at(0)?, &content)?;
+    let mut cluster = without_scrub(lab, &content)?;
+    damage(cluster.at(0)?, &content)?;
     wait_until("the writer has repaired its copy, so that the other may leave", TIMEOUT, || {
-        let left = nodes.at(1)?.zone(&["leave", "zone"]).run()?;
+        let left = cluster.at(1)?.zone(&["leave", "zone"]).run()?;
         ensure!(left.code == 0 || left.err.contains("whose own copy is damaged"), "{left:?}");
         Ok(left.code == 0)
     })?;
-    let writer = nodes.at_mut(0)?;
+    let writer = cluster.at_mut(0)?;
     writer.stop()?;
     writer.mount.start()?;
     wait_until("the zone is mounted", TIMEOUT, || Ok(writer.path("file").exists()))?;
@@ -147,8 +146,8 @@ fn unnoticed_loss(lab: &Lab, damage: fn(&Node, &[u8]) -> Check) -> Check {
 
 fn unnoticed_damage_after_removal(lab: &Lab) -> Check {
     let content = Random::new(1).bytes(300_000);
-    let nodes = without_scrub(lab, &content)?;
-    let [writer, removed] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = without_scrub(lab, &content)?;
+    let [writer, removed] = cluster.nodes.as_slice() else { fail!("two nodes") };
     writer.zone(&["remove-member", "zone", &removed.member()?]).ok()?;
     flip(writer, &content)?;
     wait_until("it knows that it was removed", TIMEOUT, || Ok(removed.status()?.has_condition("zone_removed")))?;
@@ -167,26 +166,26 @@ fn survivors_copy(lab: &Lab) -> Check {
         fs::write(writer.path(&format!("small {number}")), bytes(number, 3000))?;
         fs::write(writer.mount.point().join(format!("private {number}")), "private")?;
     }
-    let mut nodes = Nodes::of(vec![writer, Node::new(lab, "bob")?, Node::new(lab, "carol")?], &[])?;
+    let mut cluster = Cluster::of(vec![writer, Node::new(lab, "bob")?, Node::new(lab, "carol")?], &[])?;
     let large = bytes(7, 3_000_000);
-    fs::write(nodes.at(0)?.path("large"), &large)?;
-    wait_until("all content has two copies", TIMEOUT, || Ok(!nodes.at(0)?.status()?.is_under_replicated()))?;
-    nodes.at_mut(0)?.mount.kill()?;
+    fs::write(cluster.at(0)?.path("large"), &large)?;
+    wait_until("all content has two copies", TIMEOUT, || Ok(!cluster.at(0)?.status()?.is_under_replicated()))?;
+    cluster.at_mut(0)?.mount.kill()?;
     let has_all = |node: &Node| mirrored(node.mount.data()) >= 3_150_000;
     wait_until("both survivors have all content", 2 * TIMEOUT, || {
-        Ok(has_all(nodes.at(1)?) && has_all(nodes.at(2)?) && !nodes.at(1)?.status()?.is_under_replicated())
+        Ok(has_all(cluster.at(1)?) && has_all(cluster.at(2)?) && !cluster.at(1)?.status()?.is_under_replicated())
     })?;
     for (alone, other) in [(1, 2), (2, 1)] {
-        nodes.at_mut(other)?.stop()?;
-        let node = nodes.at(alone)?;
+        cluster.at_mut(other)?.stop()?;
+        let node = cluster.at(alone)?;
         expect(&node.path("large"), &large)?;
         for number in 0..50 {
             expect(&node.path(&format!("small {number}")), &bytes(number, 3000))?;
         }
-        nodes.at_mut(other)?.mount.start()?;
+        cluster.at_mut(other)?.mount.start()?;
     }
-    drop(nodes.0.remove(0));
-    nodes.finish()
+    drop(cluster.nodes.remove(0));
+    cluster.finish()
 }
 
 /// The writer has a large disk, so it has no reason to hurry. It writes three times what the other member can hold.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
@@ -27,19 +27,19 @@ fn content_files(dir: &Path) -> Check<Vec<PathBuf>> {
 /// The volume still mounts. Replicated content is read from other members and soon restored locally. Only content with
 /// no replica gives EIO.
 pub fn restored(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 2)?;
+    let mut cluster = Cluster::new(lab, 2)?;
     let content = Random::new(5).bytes(48 << 20);
-    fs::write(nodes.at(1)?.path("large"), &content)?;
-    fs::write(nodes.at(1)?.path("small"), "small")?;
-    nodes.agree()?;
-    nodes.at_mut(1)?.stop()?;
-    let files = content_files(nodes.at(1)?.mount.data())?;
+    fs::write(cluster.at(1)?.path("large"), &content)?;
+    fs::write(cluster.at(1)?.path("small"), "small")?;
+    cluster.agree(TIMEOUT)?;
+    cluster.at_mut(1)?.stop()?;
+    let files = content_files(cluster.at(1)?.mount.data())?;
     ensure!(!files.is_empty(), "there are no content files");
     for file in &files {
         fs::remove_file(file)?;
     }
-    nodes.at_mut(1)?.mount.start()?;
-    let lost = nodes.at(1)?;
+    cluster.at_mut(1)?.mount.start()?;
+    let lost = cluster.at(1)?;
     fs::write(lost.mount.point().join("outside"), "outside")?;
     wait_until("the zone is mounted", TIMEOUT, || Ok(lost.path("small").exists()))?;
     expect(&lost.path("small"), b"small")?;
@@ -49,20 +49,20 @@ pub fn restored(lab: &Lab) -> Check {
     })?;
     expect(&lost.path("large"), &content)?;
     ensure!(!content_files(lost.mount.data())?.is_empty(), "nothing was restored");
-    nodes.agree()?;
+    cluster.agree(TIMEOUT)?;
 
     // Now without replicas.
-    nodes.at(0)?.zone(&["replicas", "zone", "1"]).ok()?;
-    fs::write(nodes.at(1)?.path("alone"), &content)?;
-    fs::write(nodes.at(0)?.path("of the other"), "other")?;
+    cluster.at(0)?.zone(&["replicas", "zone", "1"]).ok()?;
+    fs::write(cluster.at(1)?.path("alone"), &content)?;
+    fs::write(cluster.at(0)?.path("of the other"), "other")?;
     // The volume's own content must not be missing, so delete that file first.
-    fs::remove_file(nodes.at(1)?.mount.point().join("outside"))?;
-    nodes.at_mut(1)?.stop()?;
-    for file in content_files(nodes.at(1)?.mount.data())? {
+    fs::remove_file(cluster.at(1)?.mount.point().join("outside"))?;
+    cluster.at_mut(1)?.stop()?;
+    for file in content_files(cluster.at(1)?.mount.data())? {
         fs::remove_file(file)?;
     }
-    nodes.at_mut(1)?.mount.start()?;
-    let lost = nodes.at(1)?;
+    cluster.at_mut(1)?.mount.start()?;
+    let lost = cluster.at(1)?;
     wait_until("the zone is mounted", TIMEOUT, || Ok(lost.path("alone").exists()))?;
     let eio = Some(rustix::io::Errno::IO.raw_os_error());
     ensure!(errno(fs::read(lost.path("alone")).map(drop)) == eio, "reading a lost file did not give EIO");
@@ -74,25 +74,25 @@ pub fn restored(lab: &Lab) -> Check {
     wait_until("nothing is missing any more", TIMEOUT, || {
         Ok(lost.mount.program().arg("status").arg(lost.mount.point()).run()?.out.contains("healthy"))
     })?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// The disk acknowledged the content, and then lost it in a power failure.
 pub fn lost_with_power(lab: &Lab) -> Check {
     const FILES: u64 = 20;
     let content = |number| Random::new(number).bytes(30_000);
-    let mut nodes = Nodes::new(lab, 3)?;
+    let mut cluster = Cluster::new(lab, 3)?;
     for number in 0..FILES {
-        fs::write(nodes.at(1)?.path(&format!("{number}")), content(number))?;
+        fs::write(cluster.at(1)?.path(&format!("{number}")), content(number))?;
     }
     // The content of a deleted file needs no repair.
-    fs::write(nodes.at(1)?.path("gone"), content(FILES))?;
-    fs::remove_file(nodes.at(1)?.path("gone"))?;
-    nodes.at_mut(1)?.mount.kill()?;
-    lose_all(nodes.at(1)?)?;
-    nodes.at_mut(1)?.mount.start()?;
-    let node = nodes.at(1)?;
+    fs::write(cluster.at(1)?.path("gone"), content(FILES))?;
+    fs::remove_file(cluster.at(1)?.path("gone"))?;
+    cluster.at_mut(1)?.mount.kill()?;
+    lose_all(cluster.at(1)?)?;
+    cluster.at_mut(1)?.mount.start()?;
+    let node = cluster.at(1)?;
     wait_until("the zone is mounted", TIMEOUT, || Ok(node.path("0").exists()))?;
     for number in 0..FILES {
         expect(&node.path(&format!("{number}")), &content(number))?;
@@ -103,26 +103,26 @@ pub fn lost_with_power(lab: &Lab) -> Check {
             && node.mount.program().arg("status").arg(node.mount.point()).run()?.out.contains("healthy"))
     })?;
     // The restored content is readable without the other members.
-    nodes.at_mut(0)?.stop()?;
-    nodes.at_mut(2)?.stop()?;
-    nodes.at_mut(1)?.mount.kill()?;
-    nodes.at_mut(1)?.mount.start()?;
-    let node = nodes.at(1)?;
+    cluster.at_mut(0)?.stop()?;
+    cluster.at_mut(2)?.stop()?;
+    cluster.at_mut(1)?.mount.kill()?;
+    cluster.at_mut(1)?.mount.start()?;
+    let node = cluster.at(1)?;
     wait_until("the zone is mounted", TIMEOUT, || Ok(node.path("0").exists()))?;
     for number in 0..FILES {
         expect(&node.path(&format!("{number}")), &content(number))?;
     }
-    nodes.at_mut(0)?.mount.start()?;
-    nodes.at_mut(2)?.mount.start()?;
-    nodes.agree()?;
+    cluster.at_mut(0)?.mount.start()?;
+    cluster.at_mut(2)?.mount.start()?;
+    cluster.agree(TIMEOUT)?;
 
     // Without replicas the content is lost. Reads must fail rather than return zeros.
-    nodes.at(1)?.zone(&["replicas", "zone", "1"]).ok()?;
-    fs::write(nodes.at(1)?.path("alone"), content(FILES))?;
-    nodes.at_mut(1)?.mount.kill()?;
-    lose_all(nodes.at(1)?)?;
-    nodes.at_mut(1)?.mount.start()?;
-    let node = nodes.at(1)?;
+    cluster.at(1)?.zone(&["replicas", "zone", "1"]).ok()?;
+    fs::write(cluster.at(1)?.path("alone"), content(FILES))?;
+    cluster.at_mut(1)?.mount.kill()?;
+    lose_all(cluster.at(1)?)?;
+    cluster.at_mut(1)?.mount.start()?;
+    let node = cluster.at(1)?;
     wait_until("the zone is mounted", TIMEOUT, || Ok(node.path("alone").exists()))?;
     let eio = Some(rustix::io::Errno::IO.raw_os_error());
     ensure!(errno(fs::read(node.path("alone")).map(drop)) == eio, "reading a lost file did not give EIO");
@@ -132,8 +132,8 @@ pub fn lost_with_power(lab: &Lab) -> Check {
     fs::remove_file(node.path("alone"))?;
     (0..FILES).try_for_each(|number| fs::remove_file(node.path(&format!("{number}"))))?;
     wait_until("nothing is damaged any more", TIMEOUT, || says("healthy"))?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// Zeroes all of a node's content files.

@@ -11,7 +11,7 @@ use nexus_harness::tool::wait_until;
 use redb::{ReadableTable, TableDefinition};
 use serde_json::Value;
 
-use crate::zones::{Node, Nodes, TIMEOUT, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, expect};
 
 pub fn cases() -> Vec<Case> {
     vec![
@@ -34,21 +34,21 @@ fn large_import(lab: &Lab) -> Check {
     for number in 0..FILES {
         fs::write(alice.path(&number.to_string()), text(number))?;
     }
-    let mut nodes = Nodes::of(vec![alice, small("bob")?], &[])?;
+    let mut cluster = Cluster::of(vec![alice, small("bob")?], &[])?;
     for is_remounted in [false, true] {
-        for node in &nodes.0 {
+        for node in &cluster.nodes {
             for number in (0..FILES).step_by(37) {
                 expect(&node.path(&number.to_string()), text(number).as_bytes())?;
             }
         }
-        nodes.at(1)?.zone(&["repair", "zone"]).ok()?;
+        cluster.at(1)?.zone(&["repair", "zone"]).ok()?;
         if !is_remounted {
-            nodes.0.iter_mut().try_for_each(Node::stop)?;
-            nodes.0.iter_mut().try_for_each(|node| node.mount.start())?;
-            fs::write(nodes.at(1)?.path("a quorum"), "")?;
+            cluster.nodes.iter_mut().try_for_each(Node::stop)?;
+            cluster.nodes.iter_mut().try_for_each(|node| node.mount.start())?;
+            fs::write(cluster.at(1)?.path("a quorum"), "")?;
         }
     }
-    nodes.finish()
+    cluster.finish()
 }
 
 /// Takes back all grants of a zone but the first, as if a release had imported it.
@@ -74,12 +74,12 @@ fn unproven_grants(lab: &Lab) -> Check {
     let private = alice.mount.point().join("private");
     fs::write(&private, super::replication::bytes(1, 7 << 20))?;
     fs::copy(&private, alice.path("clone"))?;
-    alice.mount.program().arg("share").arg(&outer).ok()?;
-    let mut nodes = Nodes::of(vec![alice, bob], &["--replicas", "1"])?;
-    nodes.at_mut(0)?.stop()?;
-    forget_grants(nodes.at(0)?, 2)?;
-    nodes.at_mut(0)?.mount.start()?;
-    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    alice.mount.share(&outer).ok()?;
+    let mut cluster = Cluster::of(vec![alice, bob], &["--replicas", "1"])?;
+    cluster.at_mut(0)?.stop()?;
+    forget_grants(cluster.at(0)?, 2)?;
+    cluster.at_mut(0)?.mount.start()?;
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
     fs::write(bob.path("a quorum"), "")?;
     expect(&bob.path("0"), text(0).as_bytes())?;
     ensure!(fs::read(bob.path("9")).is_err(), "a file without a grant is readable");
@@ -100,7 +100,7 @@ fn unproven_grants(lab: &Lab) -> Check {
     fs::write(alice.path("clone"), "shared on purpose")?;
     alice.zone(&["repair", "zone"]).ok()?;
     wait_until("the zone is healthy", TIMEOUT, || Ok(bob.status()?.conditions.is_empty()))?;
-    nodes.finish()
+    cluster.finish()
 }
 
 /// Changes a name in the directory entries of a stopped node's zone, as a bug in applying commands might.
@@ -138,14 +138,14 @@ fn replace_in_dentries(file: &Path, from: &[u8], to: &[u8]) -> Result<usize, red
 }
 
 fn divergence(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 3)?;
-    fs::create_dir(nodes.at(0)?.path("dir"))?;
-    fs::write(nodes.at(0)?.path("dir/name of the majority"), "content")?;
-    nodes.agree()?;
-    nodes.at_mut(2)?.stop()?;
-    corrupt_metastore(nodes.at(2)?.mount.data(), b"of the majority", b"of the minority")?;
-    nodes.at_mut(2)?.mount.start()?;
-    let [a, b, odd] = nodes.0.as_slice() else { fail!("three nodes") };
+    let mut cluster = Cluster::new(lab, 3)?;
+    fs::create_dir(cluster.at(0)?.path("dir"))?;
+    fs::write(cluster.at(0)?.path("dir/name of the majority"), "content")?;
+    cluster.agree(TIMEOUT)?;
+    cluster.at_mut(2)?.stop()?;
+    corrupt_metastore(cluster.at(2)?.mount.data(), b"of the majority", b"of the minority")?;
+    cluster.at_mut(2)?.mount.start()?;
+    let [a, b, odd] = cluster.nodes.as_slice() else { fail!("three nodes") };
     for node in [odd, a, b] {
         wait_until("status reports the divergence", TIMEOUT, || Ok(node.status()?.has_condition("zone_diverged")))?;
     }
@@ -167,9 +167,9 @@ fn divergence(lab: &Lab) -> Check {
     let Some(saved) = repaired.get("saved").and_then(Value::as_str).map(PathBuf::from) else { fail!("{repaired}") };
     ensure!(fs::read(saved.join("dir/name of the minority")).during("the saved side")? == b"content", "{repaired}");
     expect(&odd.path("dir/name of the majority"), b"content")?;
-    nodes.agree()?;
-    for node in &nodes.0 {
+    cluster.agree(TIMEOUT)?;
+    for node in &cluster.nodes {
         wait_until("the divergence is over", TIMEOUT, || Ok(!node.status()?.has_condition("zone_diverged")))?;
     }
-    nodes.finish()
+    cluster.finish()
 }

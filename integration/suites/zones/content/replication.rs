@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::zones::{Node, Nodes, TIMEOUT, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, expect};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
@@ -22,8 +22,8 @@ pub fn mirrored(data: &Path) -> u64 {
 
 /// The writer is killed right after its last fsync, and its disk is lost for good.
 pub fn disk_lost(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 3)?;
-    let dir = nodes.at(2)?.path("work");
+    let mut cluster = Cluster::new(lab, 3)?;
+    let dir = cluster.at(2)?.path("work");
     fs::create_dir(&dir)?;
     let large = bytes(7, 12_000_000);
     fs::write(dir.join("large"), &large)?;
@@ -36,12 +36,12 @@ pub fn disk_lost(lab: &Lab) -> Check {
         .ok()?;
     let mut changed = large;
     changed.splice(5_000_000..5_000_007, *b"changed");
-    let lost = nodes.at(2)?.member()?;
-    nodes.at_mut(2)?.mount.kill()?;
-    fs::remove_dir_all(nodes.at(2)?.mount.data())?;
-    let look = |nodes: &Nodes| -> Check {
+    let lost = cluster.at(2)?.member()?;
+    cluster.at_mut(2)?.mount.kill()?;
+    fs::remove_dir_all(cluster.at(2)?.mount.data())?;
+    let look = |cluster: &Cluster| -> Check {
         for index in [0, 1] {
-            let dir = nodes.at(index)?.path("work");
+            let dir = cluster.at(index)?.path("work");
             wait_until("the others continue", TIMEOUT, || Ok(fs::read_dir(&dir).is_ok()))?;
             expect(&dir.join("large"), &changed)?;
             for number in 0..200u32 {
@@ -50,23 +50,23 @@ pub fn disk_lost(lab: &Lab) -> Check {
         }
         Ok(())
     };
-    look(&nodes)?;
+    look(&cluster)?;
     // Once the writer is removed, another member adopts its content and replicates it again.
-    nodes.at(0)?.zone(&["remove-member", "zone", &lost]).ok()?;
-    look(&nodes)?;
+    cluster.at(0)?.zone(&["remove-member", "zone", &lost]).ok()?;
+    look(&cluster)?;
     wait_until("the content is replicated again", TIMEOUT, || {
-        let lacking = nodes.at(0)?.status()?.is_under_replicated() || nodes.at(1)?.status()?.is_under_replicated();
-        let kept: Vec<u64> = (0..2).map(|index| Ok(mirrored(nodes.at(index)?.mount.data()))).collect::<Check<_>>()?;
+        let lacking = cluster.at(0)?.status()?.is_under_replicated() || cluster.at(1)?.status()?.is_under_replicated();
+        let kept: Vec<u64> = (0..2).map(|index| Ok(mirrored(cluster.at(index)?.mount.data()))).collect::<Check<_>>()?;
         Ok(!lacking && kept.iter().sum::<u64>() > 12_000_000)
     })?;
-    drop(nodes.0.remove(2));
-    nodes.finish()
+    drop(cluster.nodes.remove(2));
+    cluster.finish()
 }
 
 /// Content gets the configured number of replicas, and more when the setting is raised.
 pub fn restored(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 3)?;
-    let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
+    let cluster = Cluster::new(lab, 3)?;
+    let [a, b, c] = cluster.nodes.as_slice() else { fail!("three nodes") };
     let large = bytes(1, 3_000_000);
     fs::write(a.path("large"), &large)?;
     let sums = || [mirrored(b.mount.data()), mirrored(c.mount.data())];
@@ -79,27 +79,27 @@ pub fn restored(lab: &Lab) -> Check {
     // Every member reads the file intact.
     expect(&b.path("large"), &large)?;
     expect(&c.path("large"), &large)?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// The writer is lost and removed while the member that holds the replica of its file is down.
 pub fn inherited(lab: &Lab) -> Check {
     let all = ["alice", "bob", "carol", "dave", "erin"].iter().map(|name| Node::new(lab, name));
-    let mut nodes = Nodes::of(all.collect::<Check<_>>()?, &[])?;
+    let mut cluster = Cluster::of(all.collect::<Check<_>>()?, &[])?;
     let content = bytes(3, 300_000);
-    let Some(mut writer) = nodes.0.pop() else { fail!("no nodes") };
+    let Some(mut writer) = cluster.nodes.pop() else { fail!("no nodes") };
     fs::write(writer.path("file"), &content)?;
     let lost = writer.member()?;
-    let Some(keeper) = nodes.0.iter().position(|node| mirrored(node.mount.data()) > 0) else { fail!("no copy") };
-    let mut keeper = nodes.0.remove(keeper);
+    let Some(keeper) = cluster.nodes.iter().position(|node| mirrored(node.mount.data()) > 0) else { fail!("no copy") };
+    let mut keeper = cluster.nodes.remove(keeper);
     writer.mount.kill()?;
     keeper.stop()?;
-    nodes.at(0)?.zone(&["remove-member", "zone", &lost]).ok()?;
+    cluster.at(0)?.zone(&["remove-member", "zone", &lost]).ok()?;
     let lacks = |node: &Node| -> Check<bool> { Ok(node.status()?.is_under_replicated()) };
-    wait_until("status reports under-replication", TIMEOUT, || lacks(nodes.at(0)?))?;
+    wait_until("status reports under-replication", TIMEOUT, || lacks(cluster.at(0)?))?;
     keeper.mount.start()?;
-    wait_until("another member has adopted the content", TIMEOUT, || Ok(!lacks(nodes.at(0)?)?))?;
+    wait_until("another member has adopted the content", TIMEOUT, || Ok(!lacks(cluster.at(0)?)?))?;
     // That status is one member's. Leaving is refused until the keeper sees the adoption too.
     wait_until("the keeper may leave", TIMEOUT, || {
         let left = keeper.zone(&["leave", "zone"]).run()?;
@@ -107,6 +107,6 @@ pub fn inherited(lab: &Lab) -> Check {
         Ok(left.code == 0)
     })?;
     keeper.stop()?;
-    nodes.0.iter().try_for_each(|node| expect(&node.path("file"), &content))?;
-    nodes.finish()
+    cluster.nodes.iter().try_for_each(|node| expect(&node.path("file"), &content))?;
+    cluster.finish()
 }

@@ -38,7 +38,7 @@ fn is_absent<T>(what: &str, call: impl FnOnce() -> io::Result<T>) -> Check {
 }
 
 pub fn pins(lab: &Lab) -> Check {
-    let (mut nodes, [alice, bob]) = start(lab)?;
+    let (mut cluster, [alice, bob]) = start(lab)?;
     alice.zone(&["replicas", "zone", "1"]).ok()?;
     let mut random = Random::new(lab.seed);
     let (absent, old, mut new) = (random.bytes(FILE_BYTES), random.bytes(FILE_BYTES), random.bytes(FILE_BYTES));
@@ -59,8 +59,8 @@ pub fn pins(lab: &Lab) -> Check {
         Ok(["pinned/old", "pinned/new"].iter().all(|name| fs::read(bob.path(name)).is_ok()))
     })?;
     // The restart empties the caches in memory.
-    nodes.0.iter_mut().try_for_each(|node| node.stop())?;
-    nodes.at_mut(1)?.mount.start()?;
+    cluster.nodes.iter_mut().try_for_each(|node| node.stop())?;
+    cluster.at_mut(1)?.mount.start()?;
     bob.shows("pinned/old", &old)?;
     bob.shows("pinned/new", &new)?;
     is_absent("a read", || fs::read(bob.path("absent")))?;
@@ -69,7 +69,7 @@ pub fn pins(lab: &Lab) -> Check {
     new.splice(5000..5005, *b"patch");
     bob.run("echo whole >replaced; mv absent moved")?;
 
-    nodes.at_mut(0)?.mount.start()?;
+    cluster.at_mut(0)?.mount.start()?;
     bob.reconnect()?;
     converge(&[&alice, &bob])?;
     bob.shows("moved", &absent)?;
@@ -78,7 +78,7 @@ pub fn pins(lab: &Lab) -> Check {
     alice.has_no_conflicts()?;
     bob.on_path(&["unpin"], "pinned").ok()?;
     ensure!(!bob.zone(&["pin"]).ok()?.contains("/pinned"), "the pin is still listed");
-    nodes.finish()
+    cluster.finish()
 }
 
 pub fn disk_full(lab: &Lab) -> Check {
@@ -122,7 +122,7 @@ pub fn bases(member: &Member) -> Check<BTreeSet<String>> {
 
 /// The zone drops an absent member's base, and collects the content that only the base needed.
 pub fn expired(lab: &Lab) -> Check {
-    let (mut nodes, [alice, bob, carol]) = start(lab)?;
+    let (mut cluster, [alice, bob, carol]) = start(lab)?;
     let mut large = Random::new(lab.seed).bytes(FILE_BYTES);
     write_synced(&alice.path("large"), &large)?;
     alice.run("seq 30 >text; echo base >untouched")?;
@@ -133,7 +133,7 @@ pub fn expired(lab: &Lab) -> Check {
     large.splice(5000..5005, *b"patch");
     bob.run("echo offline >>text; echo offline >new")?;
     let text = fs::read(bob.path("text"))?;
-    nodes.at_mut(1)?.stop()?;
+    cluster.at_mut(1)?.stop()?;
     alice.sync()?;
     alice.run("echo online >large; echo online >text; echo online >untouched")?;
     alice.sync()?;
@@ -143,7 +143,7 @@ pub fn expired(lab: &Lab) -> Check {
     for member in [&alice, &carol] {
         member.on_mount(&["gc"]).ok()?;
     }
-    nodes.at_mut(1)?.mount.start()?;
+    cluster.at_mut(1)?.mount.start()?;
     bob.shows("large", &large)?;
     bob.reconnect()?;
     converge(&[&alice, &bob, &carol])?;
@@ -152,5 +152,5 @@ pub fn expired(lab: &Lab) -> Check {
     carol.shows(&carol.copy("text", "")?, &text)?;
     carol.shows("new", "offline\n")?;
     ensure!(carol.copies("untouched", "")?.is_empty(), "a file that the member did not change has a conflict copy");
-    nodes.finish()
+    cluster.finish()
 }

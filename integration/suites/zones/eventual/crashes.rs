@@ -12,10 +12,10 @@ use nexus_harness::random::Random;
 
 /// One of two members is left alone, and restarts twice without a quorum. Then it restarts while offline by hand.
 pub fn restarts(lab: &Lab) -> Check {
-    let (mut nodes, [alice, bob]) = start(lab)?;
+    let (mut cluster, [alice, bob]) = start(lab)?;
     bob.run("echo online >log; echo x >deleted")?;
     converge(&[&alice, &bob])?;
-    nodes.at_mut(0)?.stop()?;
+    cluster.at_mut(0)?.stop()?;
     let (large, mut log) = (Random::new(lab.seed).bytes(2_000_000), "online\n".to_owned());
     write_synced(&bob.path("large"), &large)?;
     bob.run("rm deleted")?;
@@ -23,7 +23,7 @@ pub fn restarts(lab: &Lab) -> Check {
     for how in ["unmounted", "killed"] {
         bob.run(&format!("echo {how} >>log; sync log"))?;
         log += &format!("{how}\n");
-        let node = nodes.at_mut(1)?;
+        let node = cluster.at_mut(1)?;
         if how == "killed" { node.mount.kill() } else { node.stop() }?;
         node.mount.fsck()?;
         node.mount.start()?;
@@ -33,8 +33,8 @@ pub fn restarts(lab: &Lab) -> Check {
         ensure!(bob.status("/offline/changes")?.as_u64() > Some(0), "{how}: no changes are reported");
     }
     bob.zone(&["offline"]).ok()?;
-    nodes.at_mut(1)?.mount.kill()?;
-    nodes.0.iter_mut().try_for_each(|node| node.mount.start())?;
+    cluster.at_mut(1)?.mount.kill()?;
+    cluster.nodes.iter_mut().try_for_each(|node| node.mount.start())?;
     bob.shows("log", &log)?;
     ensure!(bob.status("/offline/by_hand")? == true, "a restart has undone `zone offline`");
     bob.reconnect()?;
@@ -44,7 +44,7 @@ pub fn restarts(lab: &Lab) -> Check {
     alice.lacks("deleted")?;
     alice.has_no_conflicts()?;
     ensure!(fs::metadata(bob.path("large"))?.ino() == ino, "an inode number has changed");
-    nodes.finish()
+    cluster.finish()
 }
 
 pub fn power_failure(lab: &Lab) -> Check {
@@ -72,7 +72,7 @@ pub fn power_failure(lab: &Lab) -> Check {
 pub fn during_merge(lab: &Lab) -> Check {
     const FILES: usize = 200;
     const KILLS: u32 = 8;
-    let (mut nodes, [alice, bob, carol]) = start(lab)?;
+    let (mut cluster, [alice, bob, carol]) = start(lab)?;
     let (mut length, mut log) = (Duration::ZERO, String::new());
     for round in 0..=KILLS {
         bob.disconnect()?;
@@ -88,7 +88,7 @@ pub fn during_merge(lab: &Lab) -> Check {
             continue;
         }
         std::thread::sleep(length * round / KILLS);
-        nodes.at_mut(1)?.mount.kill()?;
+        cluster.at_mut(1)?.mount.kill()?;
         alice.sync()?;
         let merged = fs::read_dir(alice.path(&round.to_string())).map(Iterator::count).ok();
         println!("    round {round}: {merged:?} files were merged before the kill");
@@ -96,8 +96,8 @@ pub fn during_merge(lab: &Lab) -> Check {
             ensure!(count == FILES, "round {round}: {count} of {FILES} files were merged");
             alice.shows("log", &log)?;
         }
-        nodes.at(1)?.mount.fsck()?;
-        nodes.at_mut(1)?.mount.start()?;
+        cluster.at(1)?.mount.fsck()?;
+        cluster.at_mut(1)?.mount.start()?;
         bob.shows("log", &log)?;
     }
     converge(&[&alice, &bob, &carol])?;
@@ -105,5 +105,5 @@ pub fn during_merge(lab: &Lab) -> Check {
     alice.has_no_conflicts()?;
     let count = alice.run("cat */* | wc -l")?;
     ensure!(count.trim().parse() == Ok(FILES * (KILLS as usize + 1)), "{count} files have arrived");
-    nodes.finish()
+    cluster.finish()
 }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::zones::{Node, Nodes, TIMEOUT};
-use nexus_harness::cluster::Cluster;
+use crate::zones::{Cluster, Node, TIMEOUT};
+use nexus_harness::cluster::await_agreement;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
@@ -20,14 +20,12 @@ pub struct Member {
 }
 
 /// Starts an eventual zone on loopback, whose members can all go offline.
-pub fn start<const N: usize>(lab: &Lab) -> Check<(Nodes, [Member; N])> {
+pub fn start<const N: usize>(lab: &Lab) -> Check<(Cluster, [Member; N])> {
     let nodes = ["alice", "bob", "carol"].iter().take(N).map(|name| Node::new(lab, name));
-    let nodes = Nodes::of(nodes.collect::<Check<_>>()?, &["--mode", "eventual"])?;
-    let members = std::array::from_fn(|index| {
-        Member::new(lab, nodes.0.get(index).map(|node| node.zone.clone()).unwrap_or_default())
-    });
+    let cluster = Cluster::of(nodes.collect::<Check<_>>()?, &["--mode", "eventual"])?;
+    let members = std::array::from_fn(|index| Member::new(lab, cluster.zone(index)));
     members.iter().try_for_each(Member::sync)?;
-    Ok((nodes, members))
+    Ok((cluster, members))
 }
 
 /// Makes the zone of `cluster` eventual, and waits until its members can all go offline.
@@ -39,12 +37,7 @@ pub fn members_of<const N: usize>(lab: &Lab, cluster: &Cluster) -> Check<[Member
 /// Waits until all members are online, and have the same digest and the same files.
 pub fn converge(members: &[&Member]) -> Check {
     members.iter().try_for_each(|member| member.sync())?;
-    let mut digests = Vec::new();
-    wait_until("all members have the same digest", TIMEOUT, || {
-        digests = members.iter().map(|member| member.zone(&["digest", "zone"]).ok()).collect::<Check<_>>()?;
-        Ok(digests.iter().all(|digest| Some(digest) == digests.first()))
-    })
-    .during(format!("{digests:?}"))?;
+    await_agreement(TIMEOUT, || members.iter().map(|member| member.zone(&["digest", "zone"]).ok()).collect())?;
     let Some((first, others)) = members.split_first() else { fail!("no members") };
     for other in others {
         let mut differences = Vec::new();

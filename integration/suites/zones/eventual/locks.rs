@@ -39,7 +39,7 @@ fn await_refusal(member: &Member, name: &str) -> Check {
 }
 
 pub fn across_switches(lab: &Lab) -> Check {
-    let (nodes, [alice, bob, carol]) = start(lab)?;
+    let (cluster, [alice, bob, carol]) = start(lab)?;
     bob.run("touch early late foreign")?;
     converge(&[&alice, &bob, &carol])?;
     let (early, foreign) = (await_lock(&bob, "early")?, await_lock(&alice, "foreign")?);
@@ -66,5 +66,5 @@ pub fn across_switches(lab: &Lab) -> Check {
         await_lock(&carol, name)?;
     }
     converge(&[&alice, &bob, &carol])?;
-    nodes.finish()
+    cluster.finish()
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use super::content::bases;
 use super::fixture::{Member, converge, refuses, start};
-use crate::zones::{Node, Nodes, TIMEOUT};
+use crate::zones::{Cluster, Node, TIMEOUT};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
@@ -15,29 +15,29 @@ const OLDER: (&str, &str) = ("NEXUS_COMMAND_VERSION", "12");
 
 fn join(node: &Node, inviter: &Member) -> Check<Tool> {
     let invitation = inviter.zone(&["invite", "zone"]).ok()?;
-    Ok(node.mount.program().arg("join").arg(invitation.trim()).arg(&node.zone))
+    Ok(node.join(&invitation))
 }
 
 pub fn removed(lab: &Lab) -> Check {
-    let (mut nodes, [alice, bob, carol]) = start(lab)?;
-    let id = nodes.at(2)?.member()?;
+    let (mut cluster, [alice, bob, carol]) = start(lab)?;
+    let id = cluster.at(2)?.member()?;
     carol.disconnect()?;
     carol.run("mkdir work; echo unsent >work/file")?;
     refuses(carol.zone(&["leave", "zone"]), "changes")?;
-    nodes.at_mut(2)?.stop()?;
+    cluster.at_mut(2)?.stop()?;
     alice.sync()?;
     let held = bases(&alice)?;
     ensure!(!held.is_empty(), "the zone has no base");
     alice.zone(&["remove-member", "zone", &id]).ok()?;
     alice.run("echo later >later")?;
     wait_until("the removed member's base is gone", TIMEOUT, || Ok(bases(&alice)?.is_disjoint(&held)))?;
-    nodes.at_mut(2)?.mount.start()?;
+    cluster.at_mut(2)?.mount.start()?;
     carol.shows("work/file", "unsent\n")?;
     carol.zone(&["online"]).ok()?;
     carol.await_problem("cp -a")?;
     refuses(carol.zone(&["leave", "zone"]), "changes")?;
-    nodes.at_mut(2)?.mount.kill()?;
-    nodes.at_mut(2)?.mount.start()?;
+    cluster.at_mut(2)?.mount.kill()?;
+    cluster.at_mut(2)?.mount.start()?;
     carol.shows("work/file", "unsent\n")?;
     carol.run("cp -a work ../saved")?;
     carol.zone(&["online", "--discard"]).ok()?;
@@ -45,33 +45,33 @@ pub fn removed(lab: &Lab) -> Check {
     carol.shows("../saved/file", "unsent\n")?;
     converge(&[&alice, &bob])?;
     ensure!(!alice.path("work").exists(), "a removed member's change has reached the zone");
-    nodes.finish()
+    cluster.finish()
 }
 
 pub fn older_builds(lab: &Lab) -> Check {
-    let mut nodes = Nodes::of(vec![Node::new(lab, "alice")?, Node::with_variable(lab, "bob", OLDER)?], &[])?;
-    let alice = Member::new(lab, nodes.at(0)?.zone.clone());
+    let mut cluster = Cluster::of(vec![Node::new(lab, "alice")?, Node::with_variable(lab, "bob", OLDER)?], &[])?;
+    let alice = Member::new(lab, cluster.at(0)?.zone.clone());
     refuses(alice.zone(&["mode", "zone", "eventual"]), "does not support mode eventual")?;
     ensure!(alice.status("/mode")? == "strong", "the mode has changed");
     refuses(alice.zone(&["offline", "zone"]), "eventual")?;
-    nodes.at(1)?.zone(&["leave", "zone"]).ok()?;
+    cluster.at(1)?.zone(&["leave", "zone"]).ok()?;
     wait_until("the mode is accepted", TIMEOUT, || Ok(alice.zone(&["mode", "zone", "eventual"]).run()?.code == 0))?;
-    refuses(join(nodes.at(1)?, &alice)?, "the zone uses mode eventual")?;
-    let bob = nodes.at_mut(1)?;
+    refuses(join(cluster.at(1)?, &alice)?, "the zone uses mode eventual")?;
+    let bob = cluster.at_mut(1)?;
     bob.stop()?;
     bob.mount.remove_variable(OLDER.0);
     bob.mount.start()?;
     join(bob, &alice)?.ok()?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// Two of three members are lost for good. What the third did meanwhile becomes part of the recovered zone.
 pub fn recovered(lab: &Lab) -> Check {
-    let (mut nodes, [alice, bob, carol]) = start(lab)?;
+    let (mut cluster, [alice, bob, carol]) = start(lab)?;
     alice.run("echo online >log")?;
     converge(&[&alice, &bob, &carol])?;
-    nodes.0.truncate(1);
+    cluster.nodes.truncate(1);
     alice.run("echo offline >>log; mkdir dir; echo offline >dir/new")?;
     alice.await_offline()?;
     wait_until("the quorum is reported lost", TIMEOUT, || Ok(alice.status("/has_quorum")? == false))?;
@@ -80,13 +80,13 @@ pub fn recovered(lab: &Lab) -> Check {
     let node = Node::new(lab, "dave")?;
     join(&node, &alice)?.ok()?;
     let dave = Member::new(lab, node.zone.clone());
-    nodes.0.push(node);
+    cluster.nodes.push(node);
     dave.shows("log", "online\noffline\n")?;
     dave.shows("dir/new", "offline\n")?;
     fs::write(dave.path("later"), "later")?;
     converge(&[&alice, &dave])?;
     alice.has_no_conflicts()?;
-    nodes.finish()
+    cluster.finish()
 }
 
 /// A laptop works offline and gets another address, without a remount.
@@ -95,8 +95,8 @@ pub fn new_address(lab: &Lab) -> Check {
     let on_host =
         |(host, name)| Node::at_address(lab, name, "0.0.0.0:7420", |mount| mount.in_network(&hosts.namespace(host)));
     let nodes = ["alice", "bob", "carol"].into_iter().enumerate().map(on_host).collect::<Check<_>>()?;
-    let nodes = Nodes::of(nodes, &["--mode", "eventual"])?;
-    let [hub, laptop] = [nodes.at(0)?, nodes.at(2)?].map(|node| Member::new(lab, node.zone.clone()));
+    let cluster = Cluster::of(nodes, &["--mode", "eventual"])?;
+    let [hub, laptop] = [cluster.at(0)?, cluster.at(2)?].map(|node| Member::new(lab, node.zone.clone()));
     laptop.disconnect()?;
     laptop.run("echo work >note")?;
     let (old, new) = (Hosts::address(2), Hosts::address(9));
@@ -105,5 +105,5 @@ pub fn new_address(lab: &Lab) -> Check {
     laptop.reconnect()?;
     hub.shows("note", "work\n")?;
     wait_until("the zone lists the new address", TIMEOUT, || Ok(hub.status("/members")?.to_string().contains(&new)))?;
-    nodes.finish()
+    cluster.finish()
 }

@@ -32,7 +32,7 @@ const OFFLINE: &str = "
     mkdir new && echo offline >new/offline";
 
 pub fn saves_and_renames(lab: &Lab) -> Check {
-    let (nodes, [alice, bob]) = start(lab)?;
+    let (cluster, [alice, bob]) = start(lab)?;
     bob.run("for name in a b c; do seq -f $name%g 9 >$name; done")?;
     bob.disconnect()?;
     bob.run("sed -i s/a9/offline/ a; mv b b2; sed -i s/c9/offline/ c; mv c c2")?;
@@ -43,11 +43,11 @@ pub fn saves_and_renames(lab: &Lab) -> Check {
     let edits = alice.run("ls | grep '^[abc]2*$'; grep line ?2")?;
     ensure!(edits == "a2\nb2\nc2\na2:offline\nb2:online\nc2:online\nc2:offline\n", "{edits}");
     alice.has_no_conflicts()?;
-    nodes.finish()
+    cluster.finish()
 }
 
 pub fn conflicts(lab: &Lab) -> Check {
-    let (nodes, [alice, bob, carol]) = start(lab)?;
+    let (cluster, [alice, bob, carol]) = start(lab)?;
     bob.run(BASE)?;
     bob.disconnect()?;
     bob.run(OFFLINE)?;
@@ -70,7 +70,7 @@ pub fn conflicts(lab: &Lab) -> Check {
     is_merged(&carol)?;
     resolve(&bob, &carol)?;
     fixture::converge(&[&alice, &bob, &carol])?;
-    nodes.finish()
+    cluster.finish()
 }
 
 fn is_merged(member: &Member) -> Check {
@@ -124,7 +124,7 @@ fn await_count(member: &Member, count: usize) -> Check {
 
 /// `count` of three members change the same files offline, and return at the same time.
 pub fn converge(lab: &Lab, count: usize) -> Check {
-    let (nodes, members) = start::<3>(lab)?;
+    let (cluster, members) = start::<3>(lab)?;
     let [alice, ..] = &members;
     alice.run("seq 0 29 >text; echo base >same; mkdir dir0 dir1 dir2")?;
     fixture::converge(&members.each_ref())?;
@@ -150,11 +150,11 @@ pub fn converge(lab: &Lab, count: usize) -> Check {
     }
     let dirs = alice.run("find . -name 'dir?' -printf '%f\\n'")?;
     ensure!(dirs.lines().count() == 3 && BTreeSet::from_iter(dirs.lines()).len() == 3, "the directories are {dirs:?}");
-    nodes.finish()
+    cluster.finish()
 }
 
 pub fn postponed(lab: &Lab) -> Check {
-    let (nodes, [alice, bob, carol]) = start(lab)?;
+    let (cluster, [alice, bob, carol]) = start(lab)?;
     fs::write(bob.path("busy"), "base")?;
     bob.disconnect()?;
     let mut file = File::create(bob.path("busy"))?;
@@ -170,12 +170,12 @@ pub fn postponed(lab: &Lab) -> Check {
     let [_] = carol.conflicts()?.as_slice() else { fail!("expected one conflict") };
     carol.shows("busy", "online")?;
     carol.shows(&carol.copy("busy", "")?, "first second")?;
-    nodes.finish()
+    cluster.finish()
 }
 
 /// The other side's edit beats the delete, so the inode gets its name back while a program may still write to it.
 pub fn deleted_while_open(lab: &Lab) -> Check {
-    let (nodes, [alice, bob, carol]) = start(lab)?;
+    let (cluster, [alice, bob, carol]) = start(lab)?;
     fs::write(bob.path("busy"), "base")?;
     bob.disconnect()?;
     let mut file = File::options().write(true).open(bob.path("busy"))?;
@@ -189,5 +189,5 @@ pub fn deleted_while_open(lab: &Lab) -> Check {
     drop(file);
     fixture::converge(&[&alice, &bob, &carol])?;
     carol.shows("busy", "online")?;
-    nodes.finish()
+    cluster.finish()
 }

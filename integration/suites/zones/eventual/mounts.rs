@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::fixture::{Member, converge, start};
-use crate::zones::{Node, Nodes, TIMEOUT};
+use crate::zones::{Cluster, Node, TIMEOUT};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::scratch::Scratch;
@@ -11,10 +11,10 @@ use nexus_harness::tool::{Tool, wait_until};
 use nexus_harness::{ports, status};
 
 pub fn follow_offline_changes(lab: &Lab) -> Check {
-    let (nodes, [alice, bob]) = start(lab)?;
+    let (cluster, [alice, bob]) = start(lab)?;
     bob.run("mkdir -p granted/dir private; echo old >granted/dir/file")?;
     converge(&[&alice, &bob])?;
-    let mount = &nodes.at(1)?.mount;
+    let mount = &cluster.at(1)?.mount;
     let Some(outside) = mount.point().parent() else { fail!("the mount point has no parent") };
     let (view, further) = (outside.join("view"), outside.join("further"));
     let command = |words: &[&str]| Tool::new(&lab.binary).args(words);
@@ -49,15 +49,15 @@ pub fn follow_offline_changes(lab: &Lab) -> Check {
     converge(&[&alice, &bob])?;
     alice.shows("private/dir/file", "new content\n")?;
     alice.shows("private/dir/new", "by-dave\n")?;
-    nodes.finish()
+    cluster.finish()
 }
 
 /// The other member of a zone of two goes away, and the first change after that is a remote client's.
 pub fn clients_of_a_hub(lab: &Lab) -> Check {
     let address = ports::address()?;
     let hub = Node::customised(lab, "alice", |mount| mount.with_arguments(&["--serve", &address]))?;
-    let mut nodes = Nodes::of(vec![hub, Node::new(lab, "bob")?], &["--mode", "eventual"])?;
-    let [hub, laptop] = [nodes.at(0)?, nodes.at(1)?].map(|node| Member::new(lab, node.zone.clone()));
+    let mut cluster = Cluster::of(vec![hub, Node::new(lab, "bob")?], &["--mode", "eventual"])?;
+    let [hub, laptop] = [cluster.at(0)?, cluster.at(1)?].map(|node| Member::new(lab, node.zone.clone()));
     laptop.zone(&["offline"]).ok().during("going offline right after the join")?;
     laptop.reconnect()?;
     let scratch = Scratch::new(&lab.scratch, "client")?;
@@ -69,7 +69,7 @@ pub fn clients_of_a_hub(lab: &Lab) -> Check {
     let command = |words: &[&str]| Tool::new(&lab.binary).args(words);
     command(&["mount", "--server", &address, "--token-file"]).arg(&token).arg(&point).ok()?;
 
-    let appended = nodes.at_mut(1).and_then(Node::stop).and_then(|()| {
+    let appended = cluster.at_mut(1).and_then(Node::stop).and_then(|()| {
         Tool::shell("echo second >>zone/notes && echo third >>zone/notes").within(&point).ok().during("appending")
     });
     command(&["umount"]).arg(&point).ok()?;
@@ -77,15 +77,15 @@ pub fn clients_of_a_hub(lab: &Lab) -> Check {
     hub.shows("notes", "first\nsecond\nthird\n")?;
     let log = hub.on_mount(&["log", "--user", "dave", "--op", "write", "--mount"]).ok()?;
     ensure!(log.contains("zone/notes"), "the log lacks the client's changes:\n{log}");
-    nodes.at_mut(1)?.mount.start()?;
+    cluster.at_mut(1)?.mount.start()?;
     converge(&[&hub, &laptop])?;
     laptop.shows("notes", "first\nsecond\nthird\n")?;
-    nodes.finish()
+    cluster.finish()
 }
 
 /// A run goes on while its member is offline. `diff`, a trigger and `undo` all account for what it did.
 pub fn run_goes_on(lab: &Lab) -> Check {
-    let (nodes, [alice, bob]) = start(lab)?;
+    let (cluster, [alice, bob]) = start(lab)?;
     bob.run(&format!(
         "mkdir inbox ../out; echo old >file; {nexus} snapshot create . before
          {nexus} trigger add arrivals --on closed --path \"$PWD/inbox/*\" --read inbox --write ../out -- true",
@@ -123,5 +123,5 @@ pub fn run_goes_on(lab: &Lab) -> Check {
     })?;
     let count = status::parse::<Vec<serde_json::Value>>(&jobs)?.len();
     ensure!(count == 2, "{count} jobs for two files: {jobs}");
-    nodes.finish()
+    cluster.finish()
 }

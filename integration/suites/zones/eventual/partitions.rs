@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::fixture::{Member, converge, members_of};
 use crate::zones::TIMEOUT;
 use nexus_harness::close::close;
-use nexus_harness::cluster::{Cluster, Fault};
+use nexus_harness::cluster::Cluster;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
@@ -21,7 +21,7 @@ const SWITCH: Duration = Duration::from_secs(45);
 
 /// Cuts a member off from the other two, and waits until it is offline.
 fn isolate(cluster: &Cluster, number: usize, member: &Member) -> Check {
-    (1..3).try_for_each(|step| cluster.inject(Fault::Cut(number, (number + step) % 3)))?;
+    cluster.isolate(number)?;
     member.await_offline()
 }
 

@@ -12,7 +12,7 @@ use nexus_harness::lab::Lab;
 const GIT: &str = "export GIT_AUTHOR_NAME=a GIT_COMMITTER_NAME=a EMAIL=a@example.com; set -e";
 
 pub fn repositories(lab: &Lab) -> Check {
-    let (nodes, [alice, bob]) = start(lab)?;
+    let (cluster, [alice, bob]) = start(lab)?;
     alice.run(&format!(
         "{GIT}; git init -qb main app; cd app; touch f g; git add .; git commit -qm base; git clone -q --bare --no-local . ../hub"
     ))?;
@@ -34,11 +34,11 @@ pub fn repositories(lab: &Lab) -> Check {
     ensure!(alice.run("git -C app status --short")?.is_empty(), "the index is not the one of the commit");
     let conflicts = alice.conflicts()?;
     ensure!(conflicts.len() == 1, "expected a conflict over the bare repository alone: {conflicts:?}");
-    nodes.finish()
+    cluster.finish()
 }
 
 pub fn programs(lab: &Lab) -> Check {
-    let (nodes, [alice, bob]) = start(lab)?;
+    let (cluster, [alice, bob]) = start(lab)?;
     alice.run("for name in program source app.db app.db-wal; do echo old >$name; done; chmod +x program")?;
     converge(&[&alice, &bob])?;
     bob.disconnect()?;
@@ -64,5 +64,5 @@ pub fn programs(lab: &Lab) -> Check {
     let time = |name| fs::metadata(alice.path(name))?.modified();
     ensure!(time("built")? < time("output")? && time("output")? < time("source")?, "a build would miss a change");
     drop((running, database));
-    nodes.finish()
+    cluster.finish()
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::zones::{Nodes, TIMEOUT, expect};
+use crate::zones::{Cluster, TIMEOUT, expect};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::scratch::Scratch;
@@ -12,36 +12,36 @@ use nexus_harness::tool::{Tool, wait_until};
 /// member's data directory is rejected, and does not harm the original.
 pub fn wiped_and_copied(lab: &Lab) -> Check {
     // Longer than an election takes.
-    let mut nodes = Nodes::customised(lab, 3, |mount| mount.with_options("zone_timeout=8"))?;
-    fs::write(nodes.at(0)?.path("kept"), "kept")?;
-    nodes.agree()?;
+    let mut cluster = Cluster::customised(lab, 3, |mount| mount.with_options("zone_timeout=8"))?;
+    fs::write(cluster.at(0)?.path("kept"), "kept")?;
+    cluster.agree(TIMEOUT)?;
 
     // Two of three members are down. One returns at its old address with an empty data directory.
-    let lost = nodes.at(2)?.member()?;
-    nodes.at_mut(1)?.mount.kill()?;
-    nodes.at_mut(2)?.mount.kill()?;
-    fs::remove_dir_all(nodes.at(2)?.mount.data())?;
-    nodes.at_mut(2)?.mount.start()?;
-    let made = fs::create_dir(nodes.at(0)?.path("by one of three"));
+    let lost = cluster.at(2)?.member()?;
+    cluster.at_mut(1)?.mount.kill()?;
+    cluster.at_mut(2)?.mount.kill()?;
+    fs::remove_dir_all(cluster.at(2)?.mount.data())?;
+    cluster.at_mut(2)?.mount.start()?;
+    let made = fs::create_dir(cluster.at(0)?.path("by one of three"));
     ensure!(made.is_err(), "a wiped node counted towards the quorum");
-    ensure!(nodes.at(2)?.zones()?.is_empty(), "a new data directory knows a zone");
-    nodes.at_mut(1)?.mount.start()?;
-    wait_until("two of three accept writes", TIMEOUT, || Ok(fs::write(nodes.at(0)?.path("with two"), "x").is_ok()))?;
+    ensure!(cluster.at(2)?.zones()?.is_empty(), "a new data directory knows a zone");
+    cluster.at_mut(1)?.mount.start()?;
+    wait_until("two of three accept writes", TIMEOUT, || Ok(fs::write(cluster.at(0)?.path("with two"), "x").is_ok()))?;
     // Remove the old identity, and join again as a new member.
-    nodes.at(0)?.zone(&["remove-member", "zone", &lost]).ok()?;
-    let invite = nodes.at(0)?.zone(&["invite", "zone"]).ok()?;
-    let wiped = nodes.at(2)?;
-    wiped.mount.program().arg("join").arg(invite.trim()).arg(&wiped.zone).ok()?;
+    cluster.at(0)?.zone(&["remove-member", "zone", &lost]).ok()?;
+    let invite = cluster.at(0)?.invite()?;
+    let wiped = cluster.at(2)?;
+    wiped.join(&invite).ok()?;
     expect(&wiped.path("kept"), b"kept")?;
-    nodes.agree()?;
+    cluster.agree(TIMEOUT)?;
 
     // Start a clone of a member's data directory while that member is up.
-    nodes.at_mut(1)?.stop()?;
+    cluster.at_mut(1)?.stop()?;
     let scratch = Scratch::new(&lab.scratch, "copy")?;
-    Tool::new("cp").arg("-a").arg(nodes.at(1)?.mount.data()).arg(scratch.path().join("data")).ok()?;
-    nodes.at_mut(1)?.mount.start()?;
-    wait_until("the original takes part", TIMEOUT, || Ok(nodes.at(1)?.path("kept").exists()))?;
-    fs::write(nodes.at(1)?.path("by the original"), "x")?;
+    Tool::new("cp").arg("-a").arg(cluster.at(1)?.mount.data()).arg(scratch.path().join("data")).ok()?;
+    cluster.at_mut(1)?.mount.start()?;
+    wait_until("the original takes part", TIMEOUT, || Ok(cluster.at(1)?.path("kept").exists()))?;
+    fs::write(cluster.at(1)?.path("by the original"), "x")?;
     let address = nexus_harness::ports::address()?;
     let mut copy = lab.mount_on(&scratch.path().join("data"), &scratch)?.with_arguments(&["--listen", &address]);
     copy.start()?;
@@ -51,15 +51,15 @@ pub fn wiped_and_copied(lab: &Lab) -> Check {
     ensure!(made.is_err(), "a write through the clone succeeded");
     let output = copy.program().arg("status").arg(copy.point()).run()?;
     ensure!(output.out.contains("copied"), "status does not say what is wrong: {}", output.out);
-    for (index, node) in nodes.0.iter().enumerate() {
+    for (index, node) in cluster.nodes.iter().enumerate() {
         fs::write(node.path(&format!("beside the copy {index}")), "x")?;
     }
-    ensure!(!nodes.at(0)?.path("by the copy").exists(), "the copy's file is in the zone");
+    ensure!(!cluster.at(0)?.path("by the copy").exists(), "the copy's file is in the zone");
     copy.program().arg("umount").arg(copy.point()).ok()?;
     copy.ended()?;
-    nodes.agree()?;
-    if nodes.at(1)?.status()?.members.len() != 3 {
+    cluster.agree(TIMEOUT)?;
+    if cluster.at(1)?.status()?.members.len() != 3 {
         fail!("the clone changed the membership");
     }
-    nodes.finish()
+    cluster.finish()
 }

@@ -8,12 +8,12 @@ use nexus_harness::status;
 use nexus_harness::tool::{Tool, wait_until};
 use serde_json::Value;
 
-use crate::zones::{Node, Nodes, TIMEOUT, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, expect};
 
 /// Makes `path` an open zone of `creator`, and has `others` join it.
 fn nest(path: &str, creator: &Node, others: &[&Node]) -> Check {
     fs::create_dir_all(creator.path(path))?;
-    creator.mount.program().arg("share").arg(creator.path(path)).arg("--open").ok()?;
+    creator.mount.share(creator.path(path)).arg("--open").ok()?;
     for node in others {
         wait_until("the mount point has arrived", TIMEOUT, || Ok(!node.zones()?.elsewhere.is_empty()))?;
         node.mount.program().arg("join").arg(node.path(path)).ok()?;
@@ -31,8 +31,8 @@ fn member_ids(node: &Node, zone: &str) -> Check<Vec<String>> {
 
 /// Without the flag, it stays in them. The warnings name each, at any depth, and their commands work.
 pub fn named(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::new(lab, 2)?;
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
     nest("our plans", alice, &[bob])?;
     nest("our plans/dir/deep", alice, &[bob])?;
     nest("private", alice, &[])?;
@@ -56,13 +56,13 @@ pub fn named(lab: &Lab) -> Check {
     for zone in [plans.name.as_str(), "deep"] {
         ensure!(member_ids(alice, zone)? == [member_id(alice, zone)?], "zone {zone} has another member");
     }
-    nodes.finish()
+    cluster.finish()
 }
 
 /// With the flag, only that node is removed, although all have the same host name. A zone that is left makes it fail.
 pub fn removed(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 3)?;
-    let [alice, bob, carol] = nodes.0.as_slice() else { fail!("three nodes") };
+    let cluster = Cluster::new(lab, 3)?;
+    let [alice, bob, carol] = cluster.nodes.as_slice() else { fail!("three nodes") };
     nest("plans", alice, &[bob, carol])?;
     nest("plans/deep", bob, &[alice, carol])?;
     fs::write(bob.path("plans/deep/file"), "of bob")?;
@@ -95,5 +95,5 @@ pub fn removed(lab: &Lab) -> Check {
     for zone in ["zone", "plans", "deep"] {
         ensure!(member_ids(alice, zone)? == [member_id(alice, zone)?], "zone {zone} has another member");
     }
-    nodes.finish()
+    cluster.finish()
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::status;
@@ -21,13 +21,13 @@ fn refused(tool: Tool, words: &str) -> Check {
 
 /// Joining by path needs an open zone and a member of both zones. It works through several levels.
 pub fn by_path(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 3)?;
-    let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
+    let cluster = Cluster::new(lab, 3)?;
+    let [a, b, c] = cluster.nodes.as_slice() else { fail!("three nodes") };
     for place in ["inner", "plain"] {
         fs::create_dir(a.path(place))?;
     }
     fs::write(a.path("inner").join("file"), "of a")?;
-    a.mount.program().arg("share").arg(a.path("inner")).ok()?;
+    a.mount.share(a.path("inner")).ok()?;
     // A non-member gets advice on joining.
     let inner = b.path("inner");
     let remote = Some(rustix::io::Errno::REMOTE.raw_os_error());
@@ -48,7 +48,7 @@ pub fn by_path(lab: &Lab) -> Check {
     let deep = inner.join("deep");
     fs::create_dir(&deep)?;
     fs::write(deep.join("file"), "of b")?;
-    b.mount.program().arg("share").arg(&deep).arg("--open").ok()?;
+    b.mount.share(&deep).arg("--open").ok()?;
     // It cannot be joined without joining its parent.
     ensure!(join(c, &c.path("inner/deep")).run()?.code != 0, "a zone was joined without its parent");
     join(c, &c.path("inner")).ok()?;
@@ -59,19 +59,19 @@ pub fn by_path(lab: &Lab) -> Check {
     // Once it is no longer open, it needs an invitation.
     b.zone(&["open", "deep", "--no"]).ok()?;
     refused(join(a, &a.path("inner/deep")), "not open")?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// A member of the top zone joins a nested one by `nexus://ADDRESS/PATH`, through open zones.
 pub fn by_address(lab: &Lab) -> Check {
-    let nodes = Nodes::new(lab, 2)?;
-    let [a, c] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::new(lab, 2)?;
+    let [a, c] = cluster.nodes.as_slice() else { fail!("two nodes") };
     let stranger = Node::new(lab, "dave")?;
     fs::create_dir_all(a.path("some/inner/deep"))?;
     fs::write(a.path("some/inner/deep/file"), "of a")?;
-    a.mount.program().arg("share").arg(a.path("some/inner")).ok()?;
-    a.mount.program().arg("share").arg(a.path("some/inner/deep")).arg("--open").ok()?;
+    a.mount.share(a.path("some/inner")).ok()?;
+    a.mount.share(a.path("some/inner/deep")).arg("--open").ok()?;
     let zone = a.status()?;
     let Some(address) = zone.own_member()?.addresses.last() else { fail!("no address: {zone:?}") };
     let elsewhere = |node: &Node| node.mount.point().join("elsewhere");
@@ -91,6 +91,6 @@ pub fn by_address(lab: &Lab) -> Check {
     expect(&c.path("some/inner/deep/file"), b"of a")?;
     let mut stranger = stranger;
     stranger.stop()?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }

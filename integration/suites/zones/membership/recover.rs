@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::zones::{Node, Nodes, TIMEOUT, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, expect};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
@@ -10,24 +10,24 @@ use nexus_harness::tool::wait_until;
 /// Two of three members are lost. The third recovers the zone and admits new members. Lost members that return with
 /// their old data directories are rejected.
 pub fn without_quorum(lab: &Lab) -> Check {
-    let mut nodes = Nodes::new(lab, 3)?;
+    let mut cluster = Cluster::new(lab, 3)?;
     let large: Vec<u8> = (0..3_000_000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
-    fs::write(nodes.at(0)?.path("of a"), "a")?;
-    fs::write(nodes.at(1)?.path("of b"), &large)?;
-    nodes.at(0)?.zone(&["replicas", "zone", "3"]).ok()?;
-    let a = nodes.at(0)?.mount.data().join("mirror/1");
+    fs::write(cluster.at(0)?.path("of a"), "a")?;
+    fs::write(cluster.at(1)?.path("of b"), &large)?;
+    cluster.at(0)?.zone(&["replicas", "zone", "3"]).ok()?;
+    let a = cluster.at(0)?.mount.data().join("mirror/1");
     wait_until("all content is on all nodes", TIMEOUT, || {
         let Ok(copies) = fs::read_dir(&a) else { return Ok(false) };
         let sizes = copies.map(|file| Ok(file?.metadata()?.len())).collect::<Check<Vec<u64>>>()?;
         Ok(sizes.iter().sum::<u64>() > large.len() as u64)
     })?;
-    nodes.agree()?;
-    let early = nodes.at(0)?.zone(&["recover", "zone", "--yes"]).run()?;
+    cluster.agree(TIMEOUT)?;
+    let early = cluster.at(0)?.zone(&["recover", "zone", "--yes"]).run()?;
     ensure!(early.code != 0 && early.err.contains("quorum"), "{early:?}");
     for index in [1, 2] {
-        nodes.at_mut(index)?.mount.kill()?;
+        cluster.at_mut(index)?.mount.kill()?;
     }
-    let a = nodes.at(0)?;
+    let a = cluster.at(0)?;
     wait_until("the node notices that it has no quorum", TIMEOUT, || Ok(a.zone(&["ls"]).ok()?.contains("NO QUORUM")))?;
     let reported = a.zone(&["recover", "zone"]).run()?;
     ensure!(
@@ -48,15 +48,15 @@ pub fn without_quorum(lab: &Lab) -> Check {
     let audit = a.zone(&["audit"]).ok()?;
     ensure!(audit.contains("is recovered at entry") && audit.contains("user 0"), "{audit}");
     // A new member joins and gets all the data.
-    let invite = a.zone(&["invite", "zone"]).ok()?;
+    let invite = a.invite()?;
     let d = Node::new(lab, "dave")?;
-    d.mount.program().arg("join").arg(invite.trim()).arg(&d.zone).ok()?;
+    d.join(&invite).ok()?;
     whole(&d)?;
     fs::write(d.path("of d"), "d")?;
     expect(&a.path("of d"), b"d")?;
     // A lost member returns with its old state, and is not treated as a member.
-    nodes.at_mut(1)?.mount.start()?;
-    let (a, b) = (nodes.at(0)?, nodes.at(1)?);
+    cluster.at_mut(1)?.mount.start()?;
+    let (a, b) = (cluster.at(0)?, cluster.at(1)?);
     wait_until("the one that was lost is back", TIMEOUT, || Ok(b.path("of b").exists()))?;
     ensure!(fs::write(b.path("of the lost"), "x").is_err(), "a lost member can write");
     ensure!(!b.path("alone").exists(), "a lost member receives changes");
@@ -67,27 +67,27 @@ pub fn without_quorum(lab: &Lab) -> Check {
     ensure!(!a.path("of the lost").exists(), "a lost member's change was committed");
     // It discards its replica and joins again.
     b.zone(&["destroy", "zone", "--here", "--yes"]).ok()?;
-    let invite = d.zone(&["invite", "zone"]).ok()?;
-    b.mount.program().arg("join").arg(invite.trim()).arg(&b.zone).ok()?;
+    let invite = d.invite()?;
+    b.join(&invite).ok()?;
     whole(b)?;
     expect(&b.path("alone"), b"alone")?;
-    let mut left = std::mem::take(&mut nodes.0);
+    let mut left = std::mem::take(&mut cluster.nodes);
     drop(left.pop());
     left.push(d);
-    let mut nodes = Nodes(left);
-    nodes.agree()?;
+    let mut cluster = Cluster::from(left);
+    cluster.agree(TIMEOUT)?;
     // Everything survives a restart.
-    for node in &mut nodes.0 {
+    for node in &mut cluster.nodes {
         node.stop()?;
     }
-    for node in &mut nodes.0 {
+    for node in &mut cluster.nodes {
         node.mount.start()?;
     }
-    for node in &nodes.0 {
+    for node in &cluster.nodes {
         wait_until("the zone is mounted again", TIMEOUT, || Ok(node.path("before").exists()))?;
         whole(node)?;
     }
-    fs::write(nodes.at(0)?.path("in the morning"), "x")?;
-    nodes.agree()?;
-    nodes.finish()
+    fs::write(cluster.at(0)?.path("in the morning"), "x")?;
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }

@@ -14,12 +14,14 @@ use nexus_harness::{ports, tree};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use crate::zones::{FAILOVER, Node, Nodes, TIMEOUT, expect, write_during};
+use crate::zones::{Cluster, FAILOVER, Node, TIMEOUT, expect, write_during};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/compat");
 const PRIVATE_DAEMON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/run/released_daemon.sh");
 /// The command version that `chattr` needs.
 const CHATTR_VERSION: u8 = 11;
+/// The command version that a zone reaches once all members run the current build.
+const CURRENT_VERSION: u8 = 17;
 
 /// A released commit.
 #[derive(Clone, Copy)]
@@ -31,6 +33,7 @@ struct Release {
 const DE83AD5: Release = Release { commit: "de83ad5", command_version: 10 };
 const CDC5C94E: Release = Release { commit: "cdc5c94e", command_version: 14 };
 const V0_2_0: Release = Release { commit: "4ab2dbd9", command_version: 15 };
+const V0_3_0: Release = Release { commit: "b860cc86", command_version: 17 };
 
 impl Release {
     fn binary(self, lab: &Lab) -> Check<PathBuf> {
@@ -53,7 +56,7 @@ enum Build {
 pub fn cases() -> Vec<Case> {
     use Build::{Current, Released};
     let mut cases = vec![DE83AD5.case("it refuses a volume with snapshots, and its backup", refuses_snapshots)];
-    for release in [DE83AD5, CDC5C94E, V0_2_0] {
+    for release in [DE83AD5, CDC5C94E, V0_2_0, V0_3_0] {
         for (name, builds) in [
             ("a zone that it created is upgraded", [Released, Current, Released]),
             ("a zone that it joined is upgraded", [Current, Released, Current]),
@@ -72,11 +75,11 @@ pub fn cases() -> Vec<Case> {
         ("members work offline in its zone", "offline", Released),
         ("it works offline in a current zone", "offline", Current),
     ] {
-        for release in [CDC5C94E, V0_2_0] {
+        for release in [CDC5C94E, V0_2_0, V0_3_0] {
             cases.push(release.case(name, move |lab| mixed_builds(lab, release, script, first)));
         }
     }
-    for release in [CDC5C94E, V0_2_0] {
+    for release in [CDC5C94E, V0_2_0, V0_3_0] {
         let name = "the commands of either build report every key from the other's daemon";
         cases.push(release.case(name, move |lab| reports_every_key(lab, release)));
     }
@@ -86,9 +89,19 @@ pub fn cases() -> Vec<Case> {
     ] {
         cases.push(V0_2_0.case(name, move |lab| mixed_builds(lab, V0_2_0, script, first)));
     }
-    cases.push(V0_2_0.case("its private daemon serves the current commands, and is replaced", |lab| {
-        script("isolated").args(["bash", PRIVATE_DAEMON]).arg(V0_2_0.binary(lab)?).arg(&lab.binary).ok().map(drop)
-    }));
+    for (name, script, first) in [
+        ("it removes a current member from nested zones", "nested_removal", Released),
+        ("its member is removed from nested zones", "nested_removal", Current),
+        ("the current build uses and restores the store of its zone", "zone_store", Released),
+        ("it uses and restores the store of a current zone", "zone_store", Current),
+    ] {
+        cases.push(V0_3_0.case(name, move |lab| mixed_builds(lab, V0_3_0, script, first)));
+    }
+    for release in [V0_2_0, V0_3_0] {
+        cases.push(release.case("its private daemon serves the current commands, and is replaced", move |lab| {
+            script("isolated").args(["bash", PRIVATE_DAEMON]).arg(release.binary(lab)?).arg(&lab.binary).ok().map(drop)
+        }));
+    }
     cases
 }
 
@@ -155,21 +168,21 @@ fn run(lab: &Lab, release: Release, builds: [Build; 3]) -> Check {
         zone.expect_chattr_is_rejected().and_then(|()| zone.upgrade(lab, index)).during(&round)?;
         zone.exchange_files(&round, &mut random).during(&round)?;
     }
-    let nodes = zone.nodes;
-    for node in &nodes.0 {
-        wait_until("the command version is raised", TIMEOUT, || Ok(node.status()?.commands > release.command_version))?;
+    let cluster = zone.cluster;
+    for node in &cluster.nodes {
+        wait_until("the command version is the newest", TIMEOUT, || Ok(node.status()?.commands >= CURRENT_VERSION))?;
         for change in ["+a", "-a"] {
             Tool::new("chattr").arg(change).arg(node.path("before")).ok()?;
         }
     }
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// Three members, with the build and the address of each.
 struct MixedZone {
     release: Release,
-    nodes: Nodes,
+    cluster: Cluster,
     builds: [Build; 3],
     addresses: Vec<String>,
 }
@@ -187,12 +200,12 @@ impl MixedZone {
         let Some(first) = nodes.first() else { fail!("no nodes") };
         fs::create_dir(&first.zone)?;
         fs::write(first.path("before"), "from before")?;
-        Ok(MixedZone { release, nodes: Nodes::of(nodes, &[])?, builds, addresses })
+        Ok(MixedZone { release, cluster: Cluster::of(nodes, &[])?, builds, addresses })
     }
 
     /// The members that run the current build. Those of de83ad5 do not print a zone's status as JSON.
     fn current(&self) -> impl Iterator<Item = &Node> {
-        self.nodes.0.iter().zip(self.builds).filter_map(|(node, build)| (build == Build::Current).then_some(node))
+        self.cluster.nodes.iter().zip(self.builds).filter_map(|(node, build)| (build == Build::Current).then_some(node))
     }
 
     /// Writes and locks on every member under the given leader, then kills that leader under load.
@@ -221,7 +234,7 @@ impl MixedZone {
             if let Some(leader) =
                 leader.and_then(|leader| self.addresses.iter().position(|at| leader.addresses.contains(at)))
             {
-                self.nodes.at(leader)?.zone(&["transfer-leader", "zone", &member.id]).run()?;
+                self.cluster.at(leader)?.zone(&["transfer-leader", "zone", &member.id]).run()?;
             }
             Ok(member.leads)
         })
@@ -229,7 +242,7 @@ impl MixedZone {
 
     /// Each member writes files that the next one changes, and all must read the same.
     fn exchange_files(&self, round: &str, random: &mut Random) -> Check {
-        let nodes = &self.nodes.0;
+        let nodes = &self.cluster.nodes;
         for (index, (writer, editor)) in nodes.iter().zip(nodes.iter().cycle().skip(1)).enumerate() {
             let (dir, large) = (format!("{round} from {index}"), random.bytes(3_000_000));
             fs::create_dir(writer.path(&dir))?;
@@ -248,7 +261,8 @@ impl MixedZone {
 
     /// A lock on any member excludes all other members.
     fn expect_locks_exclude(&self) -> Check {
-        let files = self.nodes.0.iter().map(|node| File::open(node.path("before"))).collect::<Result<Vec<_>, _>>()?;
+        let files =
+            self.cluster.nodes.iter().map(|node| File::open(node.path("before"))).collect::<Result<Vec<_>, _>>()?;
         for (holder, held) in files.iter().enumerate() {
             flock(held, FlockOperation::NonBlockingLockExclusive).during(format!("locking on node {holder}"))?;
             for (other, file) in files.iter().enumerate().filter(|(other, _)| *other != holder) {
@@ -290,9 +304,9 @@ impl MixedZone {
 
     /// Takes a member down with `stop` while the others write, restarts it, and verifies every acknowledged file.
     fn restart_under_load(&mut self, index: usize, label: &str, stop: impl FnOnce(&mut Node) -> Check) -> Check {
-        let others = self.nodes.0.iter().enumerate().filter(|(other, _)| *other != index);
+        let others = self.cluster.nodes.iter().enumerate().filter(|(other, _)| *other != index);
         let others: Vec<PathBuf> = others.map(|(_, node)| node.zone.clone()).collect();
-        let node = self.nodes.at_mut(index)?;
+        let node = self.cluster.at_mut(index)?;
         let (acknowledged, slowest) = write_during(&others, label, || stop(node))?;
         println!("    {label}: {} files without node {index}, the slowest took {slowest:?}", acknowledged.len());
         ensure!(slowest < FAILOVER, "a file took {slowest:?}");
@@ -300,7 +314,7 @@ impl MixedZone {
         node.mount.start()?;
         wait_until("the zone is mounted again", TIMEOUT, || Ok(node.path("before").exists()))?;
         self.expect_equal_trees()?;
-        let node = self.nodes.at(index)?;
+        let node = self.cluster.at(index)?;
         acknowledged.iter().try_for_each(|name| expect(&node.path(name), name.as_bytes()))
     }
 
@@ -308,9 +322,9 @@ impl MixedZone {
     fn expect_equal_trees(&self) -> Check {
         let mut differences = Vec::new();
         wait_until("all members show the same tree", TIMEOUT, || {
-            let first = tree::read(&self.nodes.at(0)?.zone)?;
+            let first = tree::read(&self.cluster.at(0)?.zone)?;
             differences.clear();
-            for node in self.nodes.0.iter().skip(1) {
+            for node in self.cluster.nodes.iter().skip(1) {
                 differences.extend(tree::differences(&first, &tree::read(&node.zone)?, |a, b| a.mtime == b.mtime));
             }
             Ok(differences.is_empty())

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::fs::FlockOperation;
 
-use crate::zones::{Node, Nodes, TIMEOUT, create_files, expect};
+use crate::zones::{Cluster, Node, TIMEOUT, create_files, expect};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
@@ -28,19 +28,19 @@ fn says(node: &Node, version: u8) -> Check<bool> {
 /// A command that only some members support is rejected until the last member is upgraded. No change that is
 /// acknowledged during the upgrade is lost.
 pub fn rolling(lab: &Lab) -> Check {
-    let mut nodes = Nodes::customised(lab, 3, |mount| mount.with_variable(HELD.0, HELD.1))?;
-    for node in &nodes.0 {
+    let mut cluster = Cluster::customised(lab, 3, |mount| mount.with_variable(HELD.0, HELD.1))?;
+    for node in &cluster.nodes {
         wait_until("the members agree on the command version", TIMEOUT, || says(node, 5))?;
     }
     for index in 0..3 {
-        for node in &nodes.0 {
+        for node in &cluster.nodes {
             let answer = lock(node);
             let refused = answer == Err(rustix::io::Errno::OPNOTSUPP);
             ensure!(refused, "with a member of a lower command version, a lock returned {answer:?}");
         }
         let (stop, mut made) = (AtomicBool::new(false), Vec::new());
         let (upgraded, others): (Vec<_>, Vec<_>) =
-            nodes.0.iter_mut().enumerate().partition(|(other, _)| *other == index);
+            cluster.nodes.iter_mut().enumerate().partition(|(other, _)| *other == index);
         let Some((_, upgraded)) = upgraded.into_iter().next() else { fail!("no such node") };
         std::thread::scope(|scope| -> Check {
             let makers: Vec<_> = others
@@ -65,49 +65,49 @@ pub fn rolling(lab: &Lab) -> Check {
         })?;
         println!("    {} files were created while member {index} was upgraded", made.len());
         ensure!(made.len() > 10, "only {} files were created", made.len());
-        for node in &nodes.0 {
+        for node in &cluster.nodes {
             for name in &made {
                 wait_until("every node has the new files", TIMEOUT, || Ok(node.path(name).exists()))?;
             }
         }
         if let Some(name) = made.last() {
-            expect(&nodes.at(index)?.path(name), name.as_bytes())?;
+            expect(&cluster.at(index)?.path(name), name.as_bytes())?;
         }
-        nodes.agree()?;
+        cluster.agree(TIMEOUT)?;
     }
-    for node in &nodes.0 {
+    for node in &cluster.nodes {
         wait_until("all members support the newest version", TIMEOUT, || says(node, NEWEST))?;
         ensure!(lock(node).is_ok(), "a lock was rejected although all members support locks");
     }
     // A build that is older than the commands in use cannot join.
     let old = Node::with_variable(lab, "dave", HELD)?;
     fs::create_dir_all(&old.zone)?;
-    let invite = nodes.at(0)?.zone(&["invite", "zone"]).ok()?;
-    let joined = old.mount.program().arg("join").arg(invite.trim()).arg(&old.zone).run()?;
+    let invite = cluster.at(0)?.invite()?;
+    let joined = old.join(&invite).run()?;
     ensure!(joined.code != 0 && joined.err.contains("must be upgraded"), "not refused: {joined:?}");
     drop(old);
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// A build at the command version of the first release can join a newer build's zone, until the zone uses `chattr`.
 pub fn released_build_joins(lab: &Lab) -> Check {
     let released = |name| Node::with_variable(lab, name, (HELD.0, "10"));
     let chattr = |node: &Node| Tool::new("chattr").arg("+a").arg(&node.zone).run();
-    let mut nodes = Nodes::of(vec![Node::new(lab, "alice")?, released("bob")?], &[])?;
-    let refused = chattr(nodes.at(0)?)?;
+    let mut cluster = Cluster::of(vec![Node::new(lab, "alice")?, released("bob")?], &[])?;
+    let refused = chattr(cluster.at(0)?)?;
     ensure!(refused.err.contains("not supported"), "chattr with a member that does not support it: {refused:?}");
-    let bob = nodes.at_mut(1)?;
+    let bob = cluster.at_mut(1)?;
     bob.stop()?;
     bob.mount.remove_variable(HELD.0);
     bob.mount.start()?;
-    wait_until("all members support the newest version", TIMEOUT, || says(nodes.at(0)?, NEWEST))?;
-    chattr(nodes.at(0)?)?.check()?;
+    wait_until("all members support the newest version", TIMEOUT, || says(cluster.at(0)?, NEWEST))?;
+    chattr(cluster.at(0)?)?.check()?;
     let carol = released("carol")?;
     fs::create_dir_all(&carol.zone)?;
-    let invite = nodes.at(0)?.zone(&["invite", "zone"]).ok()?;
-    let joined = carol.mount.program().arg("join").arg(invite.trim()).arg(&carol.zone).run()?;
+    let invite = cluster.at(0)?.invite()?;
+    let joined = carol.join(&invite).run()?;
     ensure!(joined.code != 0 && joined.err.contains("must be upgraded"), "not refused: {joined:?}");
     drop(carol);
-    nodes.finish()
+    cluster.finish()
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::zones::{Node, Nodes, expect};
+use crate::zones::{Cluster, Node, expect};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 
@@ -48,5 +48,5 @@ pub fn left_out(lab: &Lab) -> Check {
     fs::remove_file(node.path("doc"))?;
     is_silent("snapshot restore own")?;
     expect(&node.path("doc"), b"plan")?;
-    Nodes(vec![node]).finish()
+    Cluster::from(vec![node]).finish()
 }

@@ -31,29 +31,27 @@ pub fn cases() -> Vec<Case> {
     ]
 }
 
-impl Node {
-    /// Creates a branch of `dir`, and returns its mount point, which is outside the volume.
-    pub fn branch(&self, dir: &str, name: &str) -> Check<Branch> {
-        let point = self.mount.point().with_file_name(name);
-        self.command(&format!("branch create {dir} {name} --at")).arg(&point).ok()?;
-        Ok(Branch(point))
+/// The sorted names in a directory of the zone.
+fn names_in(node: &Node, dir: &str) -> Check<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(node.path(dir)).during(dir)? {
+        names.push(entry?.file_name().to_string_lossy().into_owned());
     }
-
-    /// The sorted names in a directory of the zone.
-    fn names(&self, dir: &str) -> Check<Vec<String>> {
-        let mut names = Vec::new();
-        for entry in fs::read_dir(self.path(dir)).during(dir)? {
-            names.push(entry?.file_name().to_string_lossy().into_owned());
-        }
-        names.sort();
-        Ok(names)
-    }
+    names.sort();
+    Ok(names)
 }
 
 /// The mount point of a branch.
 pub struct Branch(PathBuf);
 
 impl Branch {
+    /// Creates a branch of `dir`, and returns its mount point, which is outside the volume.
+    pub fn create(node: &Node, dir: &str, name: &str) -> Check<Branch> {
+        let point = node.mount.point().with_file_name(name);
+        node.command(&format!("branch create {dir} {name} --at")).arg(&point).ok()?;
+        Ok(Branch(point))
+    }
+
     pub fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }

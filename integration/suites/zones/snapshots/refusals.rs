@@ -6,33 +6,34 @@ use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
 
-use crate::zones::{Node, Nodes, TIMEOUT, expect};
+use super::Branch;
+use crate::zones::{Cluster, Node, TIMEOUT, expect};
 
 /// Caps a daemon at the last command version without snapshots.
 const OLDER: (&str, &str) = ("NEXUS_COMMAND_VERSION", "11");
 
 pub fn older_builds(lab: &Lab) -> Check {
-    let mut nodes = Nodes::of(vec![Node::new(lab, "alice")?, Node::with_variable(lab, "bob", OLDER)?], &[])?;
+    let mut cluster = Cluster::of(vec![Node::new(lab, "alice")?, Node::with_variable(lab, "bob", OLDER)?], &[])?;
     for line in [
         "snapshot create zone first",
         "branch create zone try",
         "snapshot auto zone --every 1h --keep 1h",
         "quota set zone --size 1G",
     ] {
-        nodes.at(0)?.refuses(line, "upgrade nexus-fuse on every member")?;
+        cluster.at(0)?.refuses(line, "upgrade nexus-fuse on every member")?;
     }
-    let bob = nodes.at_mut(1)?;
+    let bob = cluster.at_mut(1)?;
     bob.stop()?;
     bob.mount.remove_variable(OLDER.0);
     bob.mount.start()?;
-    let alice = nodes.at(0)?;
+    let alice = cluster.at(0)?;
     wait_until("all members support snapshots", TIMEOUT, || Ok(alice.status()?.commands > 11))?;
     alice.ok("snapshot create zone first")?;
     let carol = Node::with_variable(lab, "carol", OLDER)?;
-    carol.refuses(&format!("join {} zone", alice.zone(&["invite", "zone"]).ok()?.trim()), "must be upgraded")?;
+    carol.refuses(&format!("join {} zone", alice.invite()?.trim()), "must be upgraded")?;
     drop(carol);
-    nodes.agree()?;
-    nodes.finish()
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 pub fn stranded(lab: &Lab) -> Check {
@@ -45,8 +46,8 @@ pub fn stranded(lab: &Lab) -> Check {
     a.refuses("share zone", "first remove branch \"try\"")?;
     a.ok("branch rm try")?;
     a.ok("snapshot create . above")?;
-    let nodes = Nodes::of(vec![a, b], &[])?;
-    let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::of(vec![a, b], &[])?;
+    let [a, b] = cluster.nodes.as_slice() else { fail!("two nodes") };
     // A snapshot above keeps the old content, and restoring it leaves the zone alone.
     fs::write(b.path("sub/file"), "changed")?;
     fs::write(a.mount.point().join("added"), "x")?;
@@ -55,19 +56,19 @@ pub fn stranded(lab: &Lab) -> Check {
     expect(&a.mount.point().join(".snapshots/above/zone/sub/file"), b"saved")?;
     expect(&a.path("sub/file"), b"changed")?;
     // One from inside stays readable here, and reaches no other member.
-    expect(&a.branch("--from below zone/sub", "old")?.path("file"), b"saved")?;
+    expect(&Branch::create(a, "--from below zone/sub", "old")?.path("file"), b"saved")?;
     a.ok("branch rm old")?;
     for line in ["diff below", "snapshot restore below", "snapshot restore whole", "diff whole"] {
         a.refuses(line, "has become a zone since the snapshot")?;
     }
     ensure!(!b.ok("snapshot ls")?.contains("below"), "a snapshot has reached another member");
-    let old = a.branch("--from whole zone", "edited")?;
+    let old = Branch::create(a, "--from whole zone", "edited")?;
     fs::write(old.path("new"), "work")?;
     a.refuses("merge edited", "has become a zone")?;
     a.refuses("branch rm edited --if-merged", "new")?;
     a.ok("branch rm edited")?;
 
-    let branch = b.branch("zone/sub", "private")?;
+    let branch = Branch::create(b, "zone/sub", "private")?;
     a.refuses("share zone/sub", "another member's branch")?;
     b.refuses("zone leave zone", "branch \"private\"")?;
     b.refuses("zone destroy zone --yes", "branch \"private\"")?;
@@ -78,7 +79,7 @@ pub fn stranded(lab: &Lab) -> Check {
     b.ok("branch rm private")?;
     b.ok("zone leave zone")?;
     a.ok("share zone/sub")?;
-    nodes.finish()
+    cluster.finish()
 }
 
 /// A directory is shared after a branch and a run of its parent have changed it.
@@ -87,7 +88,7 @@ pub fn covered_work(lab: &Lab) -> Check {
     let top = node.mount.point().join("top");
     fs::create_dir_all(top.join("dir"))?;
     fs::write(top.join("dir/file"), "old")?;
-    let branch = node.branch("top", "work")?;
+    let branch = Branch::create(&node, "top", "work")?;
     fs::write(branch.path("dir/file"), "work")?;
     node.ok("run --agent wide --write top -- touch top/dir/by-agent top/outside")?;
     node.ok("run --agent narrow --write top/dir -- touch top/dir/narrow")?;
@@ -111,5 +112,5 @@ pub fn covered_work(lab: &Lab) -> Check {
         ensure!(format!("{}{}", undone.out, undone.err).contains("cannot be undone"), "{undone:?}");
     }
     ensure!(!top.join("outside").exists() && top.join("dir/by-agent").exists(), "undo has changed the wrong files");
-    Nodes(vec![node]).finish()
+    Cluster::from(vec![node]).finish()
 }

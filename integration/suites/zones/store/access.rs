@@ -12,10 +12,8 @@ use nexus_harness::proxy::Proxy;
 use nexus_harness::tool::wait_until;
 
 use super::files::{FILE_BYTES, await_freed, verify_all, write};
-use super::fixture::{
-    Bucket, await_condition, await_health, await_store, flush, join, start_again, store_status, tiny,
-};
-use crate::zones::{Node, Nodes, TIMEOUT};
+use super::fixture::{Bucket, await_condition, await_health, await_store, flush, join, store_status, tiny};
+use crate::zones::{Cluster, Node, TIMEOUT};
 
 const VERSION_VARIABLE: &str = "NEXUS_COMMAND_VERSION";
 /// The last command version in which a zone cannot have a store.
@@ -25,9 +23,9 @@ const TOKEN: &str = "the-token-of-bob";
 
 pub fn without_credentials(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
-    let mut nodes = bucket.zone(1, "--keep-backups 0")?;
-    nodes.0.push(Node::customised(lab, "bob", tiny)?);
-    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    let mut cluster = bucket.zone(1, "--keep-backups 0")?;
+    cluster.nodes.push(Node::customised(lab, "bob", tiny)?);
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
     let old = write(alice, "old")?;
     flush(alice)?;
     alice.ok("evict zone")?;
@@ -48,8 +46,8 @@ pub fn without_credentials(lab: &Lab) -> Check {
     files.iter().try_for_each(|file| await_freed(bob, file))?;
     verify_all(bob, &files)?;
     wait_until("the deleted file's objects are gone", TIMEOUT, || Ok(bucket.content_bytes()? < 3 * FILE_BYTES as u64))?;
-    await_health(&nodes)?;
-    drop(nodes);
+    await_health(&cluster)?;
+    drop(cluster);
     verify_all(&bucket.restore("")?, &files)
 }
 
@@ -114,7 +112,7 @@ pub fn unapproved_endpoint(lab: &Lab) -> Check {
     alice.ok(&format!("zone store zone {} {} --wait", other_bucket.url(), second.flag()))?;
     await_store(&bob, "the approval has ended with the move", |store| !store.direct)?;
     bob.stop()?;
-    start_again(&mut bob)?;
+    bob.start_again()?;
     use_store(&bob, "moved")?;
 
     // Not even a zone in which nobody has access makes a member use its credentials.
@@ -124,7 +122,7 @@ pub fn unapproved_endpoint(lab: &Lab) -> Check {
     ensure!(!second.has_seen_token(), "the endpoint of another member's move got a request");
     bob.ok(&format!("zone store zone --approve {}", second.flag()))?;
     flush(&alice)?;
-    Nodes(vec![alice, bob]).finish()
+    Cluster::from(vec![alice, bob]).finish()
 }
 
 /// The approved endpoint redirects every request to another.
@@ -154,11 +152,11 @@ pub fn redirect(lab: &Lab) -> Check {
 
 pub fn last_member_with_access(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
-    let nodes = bucket.zone(1, "")?;
+    let cluster = bucket.zone(1, "")?;
     let bob = bucket.node("bob")?;
-    join(nodes.at(0)?, &bob, &bucket.endpoint_flag())?;
-    nodes.at(0)?.ok("zone store zone --revoke")?;
-    let ended = nodes.at(0)?.command(&format!("zone remove-member zone {}", bob.member()?)).run()?;
+    join(cluster.at(0)?, &bob, &bucket.endpoint_flag())?;
+    cluster.at(0)?.ok("zone store zone --revoke")?;
+    let ended = cluster.at(0)?.command(&format!("zone remove-member zone {}", bob.member()?)).run()?;
     ensure!(ended.err.contains("no member has access"), "{ended:?}");
     Ok(())
 }
@@ -167,17 +165,17 @@ pub fn refusals(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
     let old =
         |name| bucket.customised_node(name, |mount| mount.with_variable(VERSION_VARIABLE, &OLD_VERSION.to_string()));
-    let mut nodes = Nodes::of(vec![bucket.node("alice")?, old("bob")?], &[])?;
-    let file = write(nodes.at(1)?, "file")?;
+    let mut cluster = Cluster::of(vec![bucket.node("alice")?, old("bob")?], &[])?;
+    let file = write(cluster.at(1)?, "file")?;
     let set = format!("zone store zone {} --wait", bucket.location());
-    nodes.at(0)?.refuses(&set, "upgrade")?;
-    ensure!(nodes.at(0)?.status()?.store.is_none(), "a refused store is set");
+    cluster.at(0)?.refuses(&set, "upgrade")?;
+    ensure!(cluster.at(0)?.status()?.store.is_none(), "a refused store is set");
 
-    let bob = nodes.at_mut(1)?;
+    let bob = cluster.at_mut(1)?;
     bob.stop()?;
     bob.mount.remove_variable(VERSION_VARIABLE);
-    start_again(bob)?;
-    let alice = nodes.at(0)?;
+    bob.start_again()?;
+    let alice = cluster.at(0)?;
     wait_until("all members are upgraded", TIMEOUT, || Ok(alice.status()?.commands > OLD_VERSION))?;
     alice.ok(&set)?;
     ensure!(alice.status()?.store.is_some_and(|store| store.objects > 0), "zone status lacks the store");
@@ -189,6 +187,6 @@ pub fn refusals(lab: &Lab) -> Check {
         ensure!(alice.zones()?.zones.len() == 1, "a share with the store {url} has left a zone");
     }
     file.verify(&alice.zone)?;
-    await_health(&nodes)?;
-    nodes.finish()
+    await_health(&cluster)?;
+    cluster.finish()
 }

@@ -9,10 +9,8 @@ use nexus_harness::tool::{Tool, wait_until};
 use nexus_harness::tree;
 
 use super::files::{FILE_BYTES, TestFile, verify_all, while_writing, write};
-use super::fixture::{
-    Bucket, await_condition, await_health, await_store, flush, join, start_again, store_status, tiny,
-};
-use crate::zones::{Node, Nodes, TIMEOUT};
+use super::fixture::{Bucket, await_condition, await_health, await_store, flush, join, store_status, tiny};
+use crate::zones::{Cluster, Node, TIMEOUT};
 
 /// Backs the zone up, and returns the time of that backup.
 fn back_up(node: &Node) -> Check<i64> {
@@ -52,25 +50,25 @@ pub fn newest(lab: &Lab) -> Check {
         await_store(bob, "the new leader has backed up", |store| store.last_backup > last)?;
     }
 
-    let mut nodes = Nodes(vec![bucket.restore("")?]);
+    let mut cluster = Cluster::from(vec![bucket.restore("")?]);
     empty_fenced_zone(&bucket, bob)?;
-    let differences = tree::differences(&expected, &tree::read(&nodes.at(0)?.zone)?, |a, b| a.mtime == b.mtime);
+    let differences = tree::differences(&expected, &tree::read(&cluster.at(0)?.zone)?, |a, b| a.mtime == b.mtime);
     ensure!(differences.is_empty(), "the restored zone differs: {}", differences.join("; "));
 
-    nodes.0.push(bucket.node("dave")?);
-    join(nodes.at(0)?, nodes.at(1)?, &bucket.endpoint_flag())?;
-    files.push(write(nodes.at(1)?, "of-dave")?);
-    flush(nodes.at(1)?)?;
-    nodes.at(0)?.ok("gc .")?;
-    await_health(&nodes)?;
-    nodes.finish()?;
+    cluster.nodes.push(bucket.node("dave")?);
+    join(cluster.at(0)?, cluster.at(1)?, &bucket.endpoint_flag())?;
+    files.push(write(cluster.at(1)?, "of-dave")?);
+    flush(cluster.at(1)?)?;
+    cluster.at(0)?.ok("gc .")?;
+    await_health(&cluster)?;
+    cluster.finish()?;
     verify_all(&bucket.restore("")?, &files).during("after a second restore")
 }
 
 pub fn earlier(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
-    let nodes = bucket.zone(2, "")?;
-    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = bucket.zone(2, "")?;
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
     let deleted = write(alice, "deleted")?;
     let mut time = 0;
     let series = while_writing(&bob.zone, "series", || {
@@ -90,7 +88,7 @@ pub fn earlier(lab: &Lab) -> Check {
     restored.refuses(&bucket.restore_command("--at @1000"), "backup")?;
     write(bob, "not-fenced")?;
     flush(bob).during("after a refused restore")?;
-    drop(nodes);
+    drop(cluster);
     restored.ok(&bucket.restore_command(&format!("--at @{time}")))?;
     restored.ok("gc .")?;
     deleted.verify(&restored.zone)?;
@@ -101,7 +99,7 @@ pub fn earlier(lab: &Lab) -> Check {
     let Some((last, whole)) = series.get(..count).and_then(<[TestFile]>::split_last) else { fail!("{count} files") };
     verify_all(&restored, whole)?;
     ensure!(last.bytes().starts_with(&fs::read(restored.path(&last.name))?), "{} has wrong bytes", last.name);
-    Nodes(vec![restored]).finish()?;
+    Cluster::from(vec![restored]).finish()?;
 
     // The choice of too early a time can be corrected.
     let newest = times.iter().max().copied().unwrap_or_default();
@@ -110,8 +108,8 @@ pub fn earlier(lab: &Lab) -> Check {
 
 pub fn expiry(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
-    let nodes = bucket.zone(2, "")?;
-    let alice = nodes.at(0)?;
+    let cluster = bucket.zone(2, "")?;
+    let alice = cluster.at(0)?;
     ensure!(store_status(alice)?.keep_backups_seconds == 7 * 86_400, "backups are not kept for a week");
     let deleted = write(alice, "deleted")?;
     let time = back_up(alice)?;
@@ -122,13 +120,13 @@ pub fn expiry(lab: &Lab) -> Check {
     let both = 2 * FILE_BYTES as u64;
     ensure!(bucket.content_bytes()? >= both, "objects of a kept backup are deleted");
 
-    nodes.at(1)?.ok("zone store zone --keep-backups 3s")?;
+    cluster.at(1)?.ok("zone store zone --keep-backups 3s")?;
     wait_until("the objects of the expired backups are deleted", TIMEOUT, || Ok(bucket.content_bytes()? < both))?;
     let times = bucket.backup_times(alice)?;
     ensure!(times.iter().all(|at| *at > time), "a backup without its objects is listed: {times:?}");
     // The newest backup outlasts that time, and the zone too.
     alice.ok("zone destroy zone --yes")?;
-    nodes.finish()?;
+    cluster.finish()?;
     kept.verify(&bucket.restore("")?.zone)
 }
 
@@ -138,40 +136,40 @@ pub fn recovered(lab: &Lab) -> Check {
     let mut old = bucket.zone(3, "--keep-backups 0")?;
     let mut files = vec![write(old.at(1)?, "of-bob")?];
     flush(old.at(1)?)?;
-    old.agree()?;
-    let mut alice = old.0.remove(0);
-    old.0.iter_mut().try_for_each(|node| node.mount.kill())?;
+    old.agree(TIMEOUT)?;
+    let mut alice = old.nodes.remove(0);
+    old.nodes.iter_mut().try_for_each(|node| node.mount.kill())?;
     wait_until("the quorum is lost", TIMEOUT, || Ok(!alice.status()?.has_quorum))?;
     let output = alice.ok("zone recover zone --yes")?;
     ensure!(output.trim_end().ends_with("no content was lost"), "{output}");
     // The command itself must have fenced them, and they must not learn of it from this member.
     alice.mount.kill()?;
 
-    old.0.iter_mut().try_for_each(|node| node.mount.start())?;
+    old.nodes.iter_mut().try_for_each(|node| node.mount.start())?;
     let bob = old.at(0)?;
     wait_until("the old zone has a quorum", TIMEOUT, || Ok(bob.path("of-bob").exists() && bob.status()?.has_quorum))?;
     empty_fenced_zone(&bucket, bob)?;
     drop(old);
 
-    start_again(&mut alice)?;
+    alice.start_again()?;
     files.push(write(&alice, "recovered")?);
     flush(&alice)?;
-    Nodes(vec![alice]).finish()?;
+    Cluster::from(vec![alice]).finish()?;
     verify_all(&bucket.restore("")?, &files)
 }
 
 pub fn interrupted_recovery(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
     let nodes = ["alice", "bob", "carol", "dave"].iter().map(|name| bucket.node(name));
-    let mut nodes = bucket.share(nodes.collect::<Check<_>>()?, "")?;
-    let mut files = vec![write(nodes.at(0)?, "before")?];
-    flush(nodes.at(0)?)?;
-    nodes.agree()?;
+    let mut cluster = bucket.share(nodes.collect::<Check<_>>()?, "")?;
+    let mut files = vec![write(cluster.at(0)?, "before")?];
+    flush(cluster.at(0)?)?;
+    cluster.agree(TIMEOUT)?;
     let old_claim = bucket.claim()?;
-    let command = nodes.at(0)?.command(&format!("zone recover zone --yes --keep {}", nodes.at(1)?.member()?));
-    nodes.0.iter_mut().skip(1).try_for_each(|node| node.mount.kill())?;
-    nodes.0.truncate(2);
-    let alice = nodes.at_mut(0)?;
+    let command = cluster.at(0)?.command(&format!("zone recover zone --yes --keep {}", cluster.at(1)?.member()?));
+    cluster.nodes.iter_mut().skip(1).try_for_each(|node| node.mount.kill())?;
+    cluster.nodes.truncate(2);
+    let alice = cluster.at_mut(0)?;
     wait_until("the quorum is lost", TIMEOUT, || Ok(!alice.status()?.has_quorum))?;
     // The command waits for the member that it keeps.
     std::thread::scope(|scope| {
@@ -179,11 +177,11 @@ pub fn interrupted_recovery(lab: &Lab) -> Check {
         wait_until("the recovery has begun", TIMEOUT, || Ok(alice.status().is_ok_and(|zone| zone.members.len() == 2)))?;
         alice.mount.kill()
     })?;
-    nodes.0.iter_mut().try_for_each(start_again)?;
+    cluster.nodes.iter_mut().try_for_each(Node::start_again)?;
     wait_until("the store is fenced", TIMEOUT, || Ok(bucket.claim()? != old_claim))?;
-    files.push(write(nodes.at(1)?, "after")?);
-    flush(nodes.at(1)?)?;
-    nodes.finish()?;
+    files.push(write(cluster.at(1)?, "after")?);
+    flush(cluster.at(1)?)?;
+    cluster.finish()?;
     verify_all(&bucket.restore("")?, &files)
 }
 
@@ -206,8 +204,8 @@ pub fn recovered_without_access(lab: &Lab) -> Check {
 pub fn clock_ahead(lab: &Lab) -> Check {
     let store = Scratch::new(&lab.scratch, "store")?;
     let url = format!("file://{}/zone", store.path().display());
-    let mut nodes = Nodes::customised(lab, 2, tiny)?;
-    let alice = nodes.at_mut(0)?;
+    let mut cluster = Cluster::customised(lab, 2, tiny)?;
+    let alice = cluster.at_mut(0)?;
     alice.ok(&format!("zone store zone {url} --keep-backups 1h"))?;
     let deleted = write(alice, "deleted")?;
     let time = back_up(alice)?;
@@ -219,11 +217,11 @@ pub fn clock_ahead(lab: &Lab) -> Check {
     alice.mount.set_variable("LD_PRELOAD", &crate::store::faketime()?.replace("libfaketime", "libfaketimeMT"));
     alice.mount.set_variable("FAKETIME", "+5h");
     alice.mount.set_variable("FAKETIME_DONT_FAKE_MONOTONIC", "1");
-    start_again(alice)?;
+    alice.start_again()?;
     write(alice, "later")?;
     ensure!(back_up(alice)? > time + 3600, "the clock is not ahead");
     alice.ok("gc .")?;
-    nodes.finish()?;
+    cluster.finish()?;
 
     let restored = Node::new(lab, "restored")?;
     restored.ok(&format!("zone restore {url} zone --at @{time}"))?;
@@ -233,8 +231,8 @@ pub fn clock_ahead(lab: &Lab) -> Check {
 /// A restored volume or parent zone has such mount points too.
 pub fn onto_mount_point(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
-    let nodes = Nodes(vec![bucket.node("alice")?, bucket.node("bob")?]);
-    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::from(vec![bucket.node("alice")?, bucket.node("bob")?]);
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
     fs::create_dir_all(alice.path("inner"))?;
     alice.ok("share zone")?;
     alice.ok(&format!("share zone/inner --store {}", bucket.location()))?;

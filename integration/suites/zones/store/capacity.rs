@@ -1,9 +1,8 @@
 //! Content is in the bucket, once, and depends on no member or disk.
 
+use nexus_harness::cluster::Machine;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
-use nexus_harness::ports;
-use nexus_harness::scratch::{Image, ImageKind, Scratch};
 
 use super::files::{TestFile, await_freed, bytes_below, local_copies, verify_all, write};
 use super::fixture::{Bucket, await_health, flush, join, store_status};
@@ -13,83 +12,77 @@ const DISK_MIB: u64 = 128;
 const CACHE_MIB: u64 = 16;
 const LARGE_FILE_MIB: u64 = 10;
 
-/// Starts a daemon with the default sizes, whose data directory is on `disk`.
-fn on_disk(lab: &Lab, bucket: &Bucket, disk: &Image, arguments: &[&str]) -> Check<Node> {
-    let scratch = Scratch::new(&lab.scratch, "node")?;
-    let mount = lab.mount_on(&disk.path().join("data"), &scratch)?.with_arguments(arguments);
-    let mount = mount.with_arguments(&["--listen", &ports::address()?, "--store-cache", &format!("{CACHE_MIB}M")]);
-    let mut mount = bucket.server.credentials(mount);
-    mount.start()?;
-    Ok(Node { zone: mount.point().join("zone"), mount, _scratch: scratch })
+/// Starts a daemon with the default sizes, whose data directory is on a small disk.
+fn on_disk(lab: &Lab, bucket: &Bucket, arguments: &[&str]) -> Check<Node> {
+    Node::on(lab, "node", Machine { disk_mib: Some(DISK_MIB), ..Machine::default() }, |mount| {
+        let mount = mount.with_arguments(arguments).with_arguments(&["--store-cache", &format!("{CACHE_MIB}M")]);
+        bucket.server.credentials(mount)
+    })
 }
 
 /// Both members write. The volume of the first has a store of its own, which must not get the zone's content.
 pub fn outgrows_disks(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
-    let first_scratch = Scratch::new(&lab.scratch, "disk")?;
-    let second_scratch = Scratch::new(&lab.scratch, "disk")?;
-    let first_disk = Image::new(&first_scratch, ImageKind::Ext4, DISK_MIB)?;
-    let second_disk = Image::new(&second_scratch, ImageKind::Ext4, DISK_MIB)?;
     let own_store = ["--store", &bucket.server.url("volume"), "--endpoint", &bucket.server.endpoint()];
-    let members = vec![on_disk(lab, &bucket, &first_disk, &own_store)?, on_disk(lab, &bucket, &second_disk, &[])?];
-    let nodes = bucket.share(members, "")?;
+    let members = vec![on_disk(lab, &bucket, &own_store)?, on_disk(lab, &bucket, &[])?];
+    let cluster = bucket.share(members, "")?;
 
     let count = lab.shorten(14, 28);
     let file = |number| TestFile::sized(&format!("large-{number}"), (LARGE_FILE_MIB << 20) as usize);
     for number in 0..count {
-        file(number).write(&nodes.at(number % 2)?.zone).during(format!("writing file {number}"))?;
+        file(number).write(&cluster.at(number % 2)?.zone).during(format!("writing file {number}"))?;
     }
-    flush(nodes.at(0)?)?;
+    flush(cluster.at(0)?)?;
     for number in 0..count {
         let file = file(number);
-        expect_cached(&nodes.at((number + 1) % 2)?.path(&file.name), &file.bytes())?;
+        expect_cached(&cluster.at((number + 1) % 2)?.path(&file.name), &file.bytes())?;
     }
 
     let written = (count as u64 * LARGE_FILE_MIB) << 20;
     let once = written..=written * 12 / 10;
     let stored = bytes_below(bucket.server.dir());
     ensure!(once.contains(&stored), "both stores together have {stored} bytes, and {written} were written");
-    for node in &nodes.0 {
+    for node in &cluster.nodes {
         let store = store_status(node)?;
         ensure!(once.contains(&store.stored_bytes) && store.pending_bytes == 0, "{written} were written: {store:?}");
         ensure!(store.backlog_limit_bytes <= (DISK_MIB << 20) / 4, "the backlogs can fill a disk: {store:?}");
         let cached = bytes_below(&node.mount.data().join("zone-cache"));
         ensure!(cached <= (2 * CACHE_MIB) << 20, "a cache of {CACHE_MIB} MiB has {cached} bytes");
     }
-    await_health(&nodes)?;
-    nodes.finish()
+    await_health(&cluster)?;
+    cluster.finish()
 }
 
 pub fn replacement(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
-    let mut nodes = bucket.zone(3, "")?;
+    let mut cluster = bucket.zone(3, "")?;
     let file = TestFile::sized("file", 3 << 20);
-    file.write(&nodes.at(2)?.zone)?;
-    flush(nodes.at(1)?)?;
-    nodes.0.iter().try_for_each(|node| await_freed(node, &file))?;
+    file.write(&cluster.at(2)?.zone)?;
+    flush(cluster.at(1)?)?;
+    cluster.nodes.iter().try_for_each(|node| await_freed(node, &file))?;
     // Nothing is left to compact afterwards, so the objects must stay as they are.
-    nodes.at(0)?.ok("gc .")?;
+    cluster.at(0)?.ok("gc .")?;
     let objects = bucket.objects()?;
 
-    let mut writer = nodes.0.remove(2);
+    let mut writer = cluster.nodes.remove(2);
     let id = writer.member()?;
     writer.mount.kill()?;
-    file.verify(&nodes.at(1)?.zone).during("without the writer")?;
-    nodes.at(0)?.ok(&format!("zone remove-member zone {id}"))?;
-    nodes.0.push(bucket.node("dave")?);
-    join(nodes.at(0)?, nodes.at(2)?, &bucket.endpoint_flag())?;
-    await_health(&nodes)?;
-    flush(nodes.at(2)?)?;
+    file.verify(&cluster.at(1)?.zone).during("without the writer")?;
+    cluster.at(0)?.ok(&format!("zone remove-member zone {id}"))?;
+    cluster.nodes.push(bucket.node("dave")?);
+    join(cluster.at(0)?, cluster.at(2)?, &bucket.endpoint_flag())?;
+    await_health(&cluster)?;
+    flush(cluster.at(2)?)?;
     ensure!(bucket.objects()? == objects, "the replacement has changed the objects");
-    for node in &nodes.0 {
+    for node in &cluster.nodes {
         let copies = local_copies(node, &file)?;
         ensure!(copies.is_empty(), "the replacement has copied content to {copies:?}");
     }
 
     // A member that leaves at once takes nothing with it either.
-    let last = write(nodes.at(1)?, "last")?;
-    nodes.0.remove(1).ok("zone leave zone")?;
-    flush(nodes.at(0)?)?;
-    verify_all(nodes.at(1)?, &[file, last])?;
-    nodes.finish()
+    let last = write(cluster.at(1)?, "last")?;
+    cluster.nodes.remove(1).ok("zone leave zone")?;
+    flush(cluster.at(0)?)?;
+    verify_all(cluster.at(1)?, &[file, last])?;
+    cluster.finish()
 }

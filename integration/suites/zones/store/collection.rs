@@ -10,12 +10,13 @@ use nexus_harness::tool::wait_until;
 use super::files::{FILE_BYTES, SMALL_BYTES, TestFile, find, verify_all, write, write_series};
 use super::fixture::{Bucket, await_store, flush};
 use crate::zones::TIMEOUT;
+use crate::zones::snapshots::Branch;
 
 /// Alice writes and collects, and Bob holds files that he has never read.
 pub fn holders(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
-    let nodes = bucket.zone(2, "--keep-backups 0")?;
-    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = bucket.zone(2, "--keep-backups 0")?;
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
     fs::create_dir(alice.path("saved"))?;
     fs::create_dir(alice.path("branched"))?;
     let saved = write(alice, "saved/file")?;
@@ -26,7 +27,7 @@ pub fn holders(lab: &Lab) -> Check {
     flush(alice)?;
     let mut open = File::open(bob.path(&unlinked.name))?;
     bob.ok("snapshot create zone/saved first")?;
-    let branch = bob.branch("zone/branched", "try")?;
+    let branch = Branch::create(bob, "zone/branched", "try")?;
     let unmerged = TestFile::new("unmerged");
     unmerged.write(&branch.path(""))?;
     for file in [&saved, &branched, &unlinked, &garbage] {
@@ -57,13 +58,13 @@ pub fn holders(lab: &Lab) -> Check {
     }
     bucket.collect_down_to(alice, 0)?;
     await_store(bob, "the store is reported as empty", |store| store.stored_bytes + store.retained_bytes == 0)?;
-    nodes.finish()
+    cluster.finish()
 }
 
 pub fn in_background(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
-    let nodes = bucket.zone(2, "--keep-backups 0")?;
-    let bob = nodes.at(1)?;
+    let cluster = bucket.zone(2, "--keep-backups 0")?;
+    let bob = cluster.at(1)?;
     let files = write_series(bob, "file", 100)?;
     flush(bob)?;
     let mut kept = Vec::new();
@@ -80,6 +81,6 @@ pub fn in_background(lab: &Lab) -> Check {
         Ok(bucket.content_bytes()? <= limit)
     })?;
     // Without a flush: an object may go only after a backup that does not need it.
-    drop(nodes);
+    drop(cluster);
     verify_all(&bucket.restore("")?, &kept)
 }

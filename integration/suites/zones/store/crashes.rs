@@ -8,8 +8,8 @@ use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
 
 use super::files::{TestFile, verify_all, write};
-use super::fixture::{Bucket, await_health, await_store, flush, join, start_again};
-use crate::zones::{Node, Nodes, TIMEOUT};
+use super::fixture::{Bucket, await_health, await_store, flush, join};
+use crate::zones::{Cluster, Node, TIMEOUT};
 
 const VARIABLE: &str = "NEXUS_FAILPOINT";
 /// The failpoints of uploads, backups and collection.
@@ -41,28 +41,28 @@ fn has_crashed(node: &mut Node, step: &str) -> Check<bool> {
 }
 
 /// Starts a zone in which only the first member has access, so that it takes every step. The others keep the quorum.
-fn zone_with_one_maintainer(bucket: &Bucket) -> Check<Nodes> {
-    let mut nodes = bucket.zone(1, "--keep-backups 0")?;
+fn zone_with_one_maintainer(bucket: &Bucket) -> Check<Cluster> {
+    let mut cluster = bucket.zone(1, "--keep-backups 0")?;
     for name in ["bob", "carol"] {
         let node = bucket.node(name)?;
-        join(nodes.at(0)?, &node, "--no-store")?;
-        nodes.0.push(node);
+        join(cluster.at(0)?, &node, "--no-store")?;
+        cluster.nodes.push(node);
     }
-    Ok(nodes)
+    Ok(cluster)
 }
 
 /// Starts the first member, and lets the second write and overwrite until the first has crashed. Returns a new file.
-fn crash_at(nodes: &mut Nodes, step: &str) -> Check<TestFile> {
-    let kept = write(nodes.at(1)?, step)?;
-    launch_armed(nodes.at_mut(0)?, step)?;
+fn crash_at(cluster: &mut Cluster, step: &str) -> Check<TestFile> {
+    let kept = write(cluster.at(1)?, step)?;
+    launch_armed(cluster.at_mut(0)?, step)?;
     wait_until(&format!("the member has crashed at {step}"), TIMEOUT, || {
-        let writer = nodes.at(1)?;
+        let writer = cluster.at(1)?;
         if writer.status()?.store.is_some_and(|store| store.pending_bytes == 0) {
             write(writer, "overwritten")?;
         }
-        has_crashed(nodes.at_mut(0)?, step)
+        has_crashed(cluster.at_mut(0)?, step)
     })?;
-    nodes.at_mut(0)?.mount.kill()?;
+    cluster.at_mut(0)?.mount.kill()?;
     Ok(kept)
 }
 
@@ -79,33 +79,33 @@ fn verify_and_empty(bucket: &Bucket, node: &Node, files: &[TestFile]) -> Check {
 
 fn every_step(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
-    let mut nodes = zone_with_one_maintainer(&bucket)?;
-    nodes.at_mut(0)?.stop()?;
+    let mut cluster = zone_with_one_maintainer(&bucket)?;
+    cluster.at_mut(0)?.stop()?;
     let mut files = Vec::new();
     for step in STEPS {
-        files.push(crash_at(&mut nodes, step)?);
+        files.push(crash_at(&mut cluster, step)?);
     }
-    start_again(nodes.at_mut(0)?)?;
-    verify_and_empty(&bucket, nodes.at(0)?, &files)?;
-    await_health(&nodes)?;
-    nodes.agree()?;
-    nodes.finish()
+    cluster.at_mut(0)?.start_again()?;
+    verify_and_empty(&bucket, cluster.at(0)?, &files)?;
+    await_health(&cluster)?;
+    cluster.agree(TIMEOUT)?;
+    cluster.finish()
 }
 
 /// All machines are lost at the moment of the crash.
 fn restored_after(lab: &Lab, step: &str) -> Check {
     let bucket = Bucket::start(lab)?;
-    let mut nodes = zone_with_one_maintainer(&bucket)?;
-    let flushed = write(nodes.at(0)?, "flushed")?;
-    write(nodes.at(0)?, "overwritten")?;
-    flush(nodes.at(0)?)?;
-    nodes.at_mut(0)?.stop()?;
-    crash_at(&mut nodes, step)?;
-    drop(nodes);
+    let mut cluster = zone_with_one_maintainer(&bucket)?;
+    let flushed = write(cluster.at(0)?, "flushed")?;
+    write(cluster.at(0)?, "overwritten")?;
+    flush(cluster.at(0)?)?;
+    cluster.at_mut(0)?.stop()?;
+    crash_at(&mut cluster, step)?;
+    drop(cluster);
     let restored = bucket.restore("")?;
     Tool::shell("cat ./* >/dev/null").within(&restored.zone).ok()?;
     verify_and_empty(&bucket, &restored, &[flushed])?;
-    Nodes(vec![restored]).finish()
+    Cluster::from(vec![restored]).finish()
 }
 
 /// Lets a daemon crash at a step of `command`, and starts it again.
@@ -121,19 +121,19 @@ fn move_and_restore(lab: &Lab) -> Check {
     let mut first = Bucket::start(lab)?;
     let second = Bucket::start(lab)?;
     let armed = |name, step| second.customised_node(name, |mount| mount.with_variable(VARIABLE, step));
-    let mut nodes = first.share(vec![armed("alice", "zone-store.copied")?], "--keep-backups 0")?;
-    let alice = nodes.at_mut(0)?;
+    let mut cluster = first.share(vec![armed("alice", "zone-store.copied")?], "--keep-backups 0")?;
+    let alice = cluster.at_mut(0)?;
     let files = [write(alice, "first")?, write(alice, "second")?];
     flush(alice)?;
     crash_during(alice, &format!("zone store zone {} --keep-backups 0", second.location()), "copied")?;
     await_store(alice, "the move has ended", |store| store.moving_from.is_empty() && store.last_backup.is_some())?;
     first.server.stop()?;
-    nodes.finish()?;
+    cluster.finish()?;
 
     let mut restored = armed("restored", "zone-store.fenced")?;
     fs::create_dir(&restored.zone)?;
     crash_during(&mut restored, &second.restore_command(""), "fenced")?;
     restored.ok(&second.restore_command(""))?;
     verify_and_empty(&second, &restored, &files)?;
-    Nodes(vec![restored]).finish()
+    Cluster::from(vec![restored]).finish()
 }

@@ -8,11 +8,11 @@ use nexus_harness::tool::wait_until;
 
 use super::files::{TestFile, await_freed, find, verify_all, write};
 use super::fixture::{Bucket, await_condition, await_health, await_store, flush};
-use crate::zones::{Nodes, TIMEOUT, errno};
+use crate::zones::{Cluster, TIMEOUT, errno};
 
 /// Writes files that share no object, and waits until only the bucket has them.
-fn upload(nodes: &Nodes) -> Check<[TestFile; 3]> {
-    let writer = nodes.at(0)?;
+fn upload(cluster: &Cluster) -> Check<[TestFile; 3]> {
+    let writer = cluster.at(0)?;
     let upload = |name| -> Check<TestFile> {
         let file = write(writer, name)?;
         flush(writer)?;
@@ -20,7 +20,7 @@ fn upload(nodes: &Nodes) -> Check<[TestFile; 3]> {
     };
     let files = [upload("flipped")?, upload("deleted")?, upload("intact")?];
     writer.ok("gc .")?;
-    for node in &nodes.0 {
+    for node in &cluster.nodes {
         files.iter().try_for_each(|file| await_freed(node, file))?;
         node.ok("evict zone")?;
     }
@@ -45,9 +45,9 @@ fn delete_object(bucket: &Bucket, file: &TestFile) -> Check {
 /// One member finds the damage, and only the other has the content in its cache.
 pub fn repaired(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
-    let nodes = bucket.zone(2, "--keep-backups 0")?;
-    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
-    let files = upload(&nodes)?;
+    let cluster = bucket.zone(2, "--keep-backups 0")?;
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
+    let files = upload(&cluster)?;
     let [flipped, deleted, _] = &files;
     bob.ok("warmup zone")?;
     alice.ok("evict zone")?;
@@ -59,17 +59,17 @@ pub fn repaired(lab: &Lab) -> Check {
         wait_until(&what, TIMEOUT, || Ok(!find(bucket.server.dir(), &file.sample())?.is_empty()))?;
     }
     verify_all(alice, &files)?;
-    await_health(&nodes)?;
+    await_health(&cluster)?;
     flush(alice)?;
-    nodes.finish()?;
+    cluster.finish()?;
     verify_all(&bucket.restore("")?, &files)
 }
 
 pub fn reported(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
-    let nodes = bucket.zone(2, "--keep-backups 0")?;
-    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
-    let [flipped, deleted, intact] = upload(&nodes)?;
+    let cluster = bucket.zone(2, "--keep-backups 0")?;
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
+    let [flipped, deleted, intact] = upload(&cluster)?;
     for (file, command) in [(&flipped, "fsck --deep ."), (&deleted, "fsck .")] {
         alice.ok(command)?;
         if file.name == flipped.name {
@@ -82,28 +82,28 @@ pub fn reported(lab: &Lab) -> Check {
         let read = errno(fs::read(bob.path(&file.name)).map(drop));
         ensure!(read == Some(libc::EIO), "reading the {} object gave {read:?}, not EIO", file.name);
         intact.verify(&bob.zone)?;
-        for node in &nodes.0 {
+        for node in &cluster.nodes {
             await_condition(node, "zone_content_lost")?;
             let lost = node.command("zone lost zone").run()?;
             ensure!(lost.code == 1 && lost.out.contains(&file.name) && !lost.out.contains(&intact.name), "{lost:?}");
         }
         file.remove(&bob.zone)?;
-        await_health(&nodes)?;
+        await_health(&cluster)?;
     }
-    nodes.finish()
+    cluster.finish()
 }
 
 /// A move pads what is lost with zeros, so the listing of the new store looks complete.
 pub fn after_move(lab: &Lab) -> Check {
     let first = Bucket::start(lab)?;
     let second = Bucket::start(lab)?;
-    let nodes = first.zone(1, "")?;
-    let alice = nodes.at(0)?;
-    let [_, deleted, intact] = upload(&nodes)?;
+    let cluster = first.zone(1, "")?;
+    let alice = cluster.at(0)?;
+    let [_, deleted, intact] = upload(&cluster)?;
     delete_object(&first, &deleted)?;
     alice.command(&format!("zone store zone {} --wait", second.location())).run()?;
     await_store(alice, "the move ends", |store| store.moving_from.is_empty())?;
-    drop(nodes);
+    drop(cluster);
 
     let restored = second.node("restored")?;
     fs::create_dir(&restored.zone)?;

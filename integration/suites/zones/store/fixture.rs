@@ -5,14 +5,14 @@ use std::path::PathBuf;
 
 use nexus_harness::failure::{Check, During};
 use nexus_harness::lab::Lab;
-use nexus_harness::mount::{Mount, is_mount_point};
+use nexus_harness::mount::Mount;
 use nexus_harness::s3::Server;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::status::{self, ZoneStore};
 use nexus_harness::tool::wait_until;
 use serde_json::Value;
 
-use crate::zones::{Node, Nodes, TIMEOUT};
+use crate::zones::{Cluster, Node, TIMEOUT};
 
 /// The zone's prefix in the bucket.
 const PREFIX: &str = "zone";
@@ -54,21 +54,16 @@ impl Bucket {
     }
 
     /// Starts a zone of `count` members that all have access. `flags` are for `share`.
-    pub fn zone(&self, count: usize, flags: &str) -> Check<Nodes> {
+    pub fn zone(&self, count: usize, flags: &str) -> Check<Cluster> {
         let nodes = ["alice", "bob", "carol"].iter().take(count).map(|name| self.node(name));
         self.share(nodes.collect::<Check<_>>()?, flags)
     }
 
     /// The first node shares its directory with this store and `flags`, and the others join with access.
-    pub fn share(&self, nodes: Vec<Node>, flags: &str) -> Check<Nodes> {
-        let nodes = Nodes(nodes);
-        let first = nodes.at(0)?;
-        fs::create_dir_all(&first.zone)?;
-        first.ok(&format!("share zone --store {} {flags}", self.location()))?;
-        for node in nodes.0.iter().skip(1) {
-            join(first, node, &self.endpoint_flag())?;
-        }
-        Ok(nodes)
+    pub fn share(&self, nodes: Vec<Node>, flags: &str) -> Check<Cluster> {
+        let url = self.url();
+        let flags: Vec<&str> = ["--store", &url].into_iter().chain(flags.split_whitespace()).collect();
+        Cluster::from(nodes).form(&flags, &["--endpoint", &self.server.endpoint()])
     }
 
     /// The command that restores the zone.
@@ -125,8 +120,7 @@ pub fn tiny(mount: Mount) -> Mount {
 
 /// Lets `node` join the zone of `member`, and returns all that the command has printed.
 pub fn join(member: &Node, node: &Node, flags: &str) -> Check<String> {
-    let invitation = member.ok("zone invite zone")?;
-    let ended = node.command(&format!("join {invitation} zone {flags}")).run()?;
+    let ended = node.command(&format!("join {} zone {flags}", member.invite()?)).run()?;
     ended.check().during("join")?;
     Ok(ended.out + &ended.err)
 }
@@ -144,12 +138,6 @@ pub fn await_store(node: &Node, what: &str, condition: impl Fn(&ZoneStore) -> bo
 /// Waits until all content is in the bucket, and is backed up.
 pub fn flush(node: &Node) -> Check {
     node.command("flush --mount .").timeout_s(2 * TIMEOUT.as_secs()).ok().map(drop).during("flush")
-}
-
-/// Starts a member's daemon, and waits until the zone is mounted.
-pub fn start_again(node: &mut Node) -> Check {
-    node.mount.start()?;
-    wait_until("the zone is mounted", TIMEOUT, || is_mount_point(&node.zone))
 }
 
 fn conditions(node: &Node) -> Check<Vec<Value>> {
@@ -171,8 +159,8 @@ pub fn await_condition(node: &Node, kind: &str) -> Check {
 }
 
 /// Waits until `status` has no error and no warning on any member.
-pub fn await_health(nodes: &Nodes) -> Check {
-    for node in &nodes.0 {
+pub fn await_health(cluster: &Cluster) -> Check {
+    for node in &cluster.nodes {
         let mut last = Vec::new();
         wait_until("status reports nothing", TIMEOUT, || {
             last = conditions(node)?;

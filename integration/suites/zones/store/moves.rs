@@ -5,13 +5,13 @@ use nexus_harness::lab::Lab;
 
 use super::files::{await_freed, find, verify_all, while_writing, write};
 use super::fixture::{Bucket, await_health, flush, store_status};
-use crate::zones::Nodes;
+use crate::zones::Cluster;
 
 pub fn under_writes(lab: &Lab) -> Check {
     let mut first = Bucket::start(lab)?;
     let second = Bucket::start(lab)?;
-    let nodes = Nodes::of(vec![first.node("alice")?, first.node("bob")?], &[])?;
-    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = Cluster::of(vec![first.node("alice")?, first.node("bob")?], &[])?;
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
     let saved = write(bob, "saved")?;
     bob.ok("snapshot create zone first")?;
     saved.remove(&bob.zone)?;
@@ -33,14 +33,14 @@ pub fn under_writes(lab: &Lab) -> Check {
 
     first.server.stop()?;
     flush(bob)?;
-    for node in &nodes.0 {
+    for node in &cluster.nodes {
         old.iter().try_for_each(|file| await_freed(node, file))?;
         node.ok("evict zone")?;
     }
     files.extend(old);
     verify_all(bob, &files)?;
     saved.verify(&bob.path(".snapshots/first"))?;
-    await_health(&nodes)?;
-    nodes.finish()?;
+    await_health(&cluster)?;
+    cluster.finish()?;
     verify_all(&second.restore("")?, &files)
 }

@@ -10,7 +10,7 @@ use nexus_harness::tool::{Tool, wait_until};
 use rustix::process::Signal;
 
 use super::files::{FILE_BYTES, SMALL_BYTES, TestFile, find, local_copies, verify_all, write};
-use super::fixture::{Bucket, await_condition, await_health, await_store, flush, start_again, store_status};
+use super::fixture::{Bucket, await_condition, await_health, await_store, flush, store_status};
 use crate::zones::{Node, TIMEOUT, expect};
 
 const BACKLOG_BYTES: usize = 4 << 20;
@@ -18,8 +18,8 @@ const BACKLOG_BYTES: usize = 4 << 20;
 pub fn bound(lab: &Lab) -> Check {
     let mut bucket = Bucket::start(lab)?;
     let node = |name| bucket.customised_node(name, |mount| mount.with_options(&format!("backlog={BACKLOG_BYTES}")));
-    let nodes = bucket.share(vec![node("alice")?, node("bob")?], "")?;
-    let [alice, bob] = nodes.0.as_slice() else { fail!("two nodes") };
+    let cluster = bucket.share(vec![node("alice")?, node("bob")?], "")?;
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
     bucket.server.stop()?;
     let mut files = Vec::new();
     loop {
@@ -51,30 +51,30 @@ pub fn bound(lab: &Lab) -> Check {
     large.write(&bob.zone).during("writing more than the bound")?;
     files.push(large);
     flush(bob)?;
-    await_health(&nodes)?;
-    nodes.finish()?;
+    await_health(&cluster)?;
+    cluster.finish()?;
     verify_all(&bucket.restore("")?, &files)
 }
 
 pub fn absent_writer(lab: &Lab) -> Check {
     let mut bucket = Bucket::start(lab)?;
-    let mut nodes = bucket.zone(3, "")?;
+    let mut cluster = bucket.zone(3, "")?;
     bucket.server.stop()?;
-    let file = write(nodes.at(2)?, "file")?;
-    nodes.at_mut(2)?.mount.kill()?;
-    ensure!(nodes.at(0)?.command("flush --mount .").run()?.code != 0, "flush succeeds without the bucket");
+    let file = write(cluster.at(2)?, "file")?;
+    cluster.at_mut(2)?.mount.kill()?;
+    ensure!(cluster.at(0)?.command("flush --mount .").run()?.code != 0, "flush succeeds without the bucket");
     // A member also starts without the bucket.
-    nodes.at_mut(1)?.stop()?;
-    start_again(nodes.at_mut(1)?)?;
-    file.verify(&nodes.at(1)?.zone)?;
+    cluster.at_mut(1)?.stop()?;
+    cluster.at_mut(1)?.start_again()?;
+    file.verify(&cluster.at(1)?.zone)?;
     bucket.server.resume()?;
-    await_store(nodes.at(0)?, "all is uploaded", |store| store.pending_bytes == 0)?;
-    start_again(nodes.at_mut(2)?)?;
-    flush(nodes.at(2)?)?;
+    await_store(cluster.at(0)?, "all is uploaded", |store| store.pending_bytes == 0)?;
+    cluster.at_mut(2)?.start_again()?;
+    flush(cluster.at(2)?)?;
     let stored = bucket.content_bytes()?;
     ensure!(stored < 2 * FILE_BYTES as u64, "the writer has uploaded the file again: {stored} bytes");
-    await_health(&nodes)?;
-    nodes.finish()?;
+    await_health(&cluster)?;
+    cluster.finish()?;
     file.verify(&bucket.restore("")?.zone)
 }
 
@@ -90,8 +90,8 @@ fn await_cached(node: &Node, file: &TestFile) -> Check {
 
 pub fn late_fetch(lab: &Lab) -> Check {
     let mut bucket = Bucket::start(lab)?;
-    let nodes = bucket.zone(3, "--mode eventual")?;
-    let [alice, bob, carol] = nodes.0.as_slice() else { fail!("three nodes") };
+    let cluster = bucket.zone(3, "--mode eventual")?;
+    let [alice, bob, carol] = cluster.nodes.as_slice() else { fail!("three nodes") };
     let other = write(alice, "other")?;
     flush(alice)?;
     bob.ok("zone store zone --revoke")?;
@@ -110,13 +110,13 @@ pub fn late_fetch(lab: &Lab) -> Check {
     ensure!(fs::read(bob.path(&other.name)).is_err(), "an evicted file is readable without the bucket");
     bucket.server.resume()?;
     await_cached(bob, &own)?;
-    nodes.finish()
+    cluster.finish()
 }
 
 pub fn offline(lab: &Lab) -> Check {
     let mut bucket = Bucket::start(lab)?;
-    let mut nodes = bucket.zone(3, "--mode eventual --keep-backups 0")?;
-    let [alice, bob, _] = nodes.0.as_slice() else { fail!("three nodes") };
+    let mut cluster = bucket.zone(3, "--mode eventual --keep-backups 0")?;
+    let [alice, bob, _] = cluster.nodes.as_slice() else { fail!("three nodes") };
     let sync = "zone sync --wait --timeout 120s";
     fs::create_dir(alice.path("pinned"))?;
     let mut files = vec![write(alice, "pinned/old")?];
@@ -161,10 +161,10 @@ pub fn offline(lab: &Lab) -> Check {
     await_cached(bob, &TestFile::new("last"))?;
 
     // The restart empties the caches in memory.
-    nodes.0.iter_mut().try_for_each(|node| node.stop())?;
+    cluster.nodes.iter_mut().try_for_each(|node| node.stop())?;
     bucket.server.stop()?;
-    start_again(nodes.at_mut(1)?)?;
-    let bob = nodes.at(1)?;
+    cluster.at_mut(1)?.start_again()?;
+    let bob = cluster.at(1)?;
     verify_all(bob, &files).during("offline")?;
     let mut edited = files.remove(0).bytes();
     edited.extend(b"more");
@@ -172,13 +172,13 @@ pub fn offline(lab: &Lab) -> Check {
     files.push(write(bob, "offline")?);
 
     bucket.server.resume()?;
-    start_again(nodes.at_mut(0)?)?;
-    start_again(nodes.at_mut(2)?)?;
-    let bob = nodes.at(1)?;
+    cluster.at_mut(0)?.start_again()?;
+    cluster.at_mut(2)?.start_again()?;
+    let bob = cluster.at(1)?;
     bob.ok("zone online")?;
     bob.ok(sync)?;
     flush(bob)?;
-    nodes.finish()?;
+    cluster.finish()?;
     let restored = bucket.restore("")?;
     expect(&restored.path("pinned/old"), &edited)?;
     verify_all(&restored, &files)

@@ -9,7 +9,7 @@ use nexus_harness::lab::Lab;
 
 use super::files::{FILE_BYTES, TestFile, find, verify_all, write};
 use super::fixture::{Bucket, await_condition, await_health, flush, join, store_status};
-use crate::zones::{Nodes, expect};
+use crate::zones::{Cluster, expect};
 
 /// Private and shared files alternate in the same blobs (I6).
 pub fn from_before_share(lab: &Lab) -> Check {
@@ -23,8 +23,8 @@ pub fn from_before_share(lab: &Lab) -> Check {
         private.write(alice.mount.point())?;
         shared.write(&alice.zone)?;
     }
-    let nodes = bucket.share(vec![alice], "")?;
-    let alice = nodes.at(0)?;
+    let cluster = bucket.share(vec![alice], "")?;
+    let alice = cluster.at(0)?;
     flush(alice)?;
     alice.ok("gc .")?;
     for file in &private {
@@ -39,7 +39,7 @@ pub fn from_before_share(lab: &Lab) -> Check {
     for file in &shared {
         ensure!(!find(bucket.server.dir(), &file.sample())?.is_empty(), "the search does not find {}", file.name);
     }
-    nodes.finish()?;
+    cluster.finish()?;
     verify_all(&bucket.restore("")?, &shared)
 }
 
@@ -56,15 +56,15 @@ pub fn encrypted(lab: &Lab) -> Check {
     let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
     let key = key_flag(&bucket, "right.key", &hex)?;
     let wrong_key = key_flag(&bucket, "wrong.key", &"0f".repeat(32))?;
-    let mut nodes = bucket.zone(1, &format!("--store-compression lz4 {key}"))?;
+    let mut cluster = bucket.zone(1, &format!("--store-compression lz4 {key}"))?;
     let text = "a line that compresses well\n".repeat(70_000);
-    fs::write(nodes.at(0)?.path("text"), &text)?;
-    let mut files = vec![write(nodes.at(0)?, "a-confidential-name")?];
-    flush(nodes.at(0)?)?;
+    fs::write(cluster.at(0)?.path("text"), &text)?;
+    let mut files = vec![write(cluster.at(0)?, "a-confidential-name")?];
+    flush(cluster.at(0)?)?;
 
-    nodes.0.push(bucket.node("bob")?);
-    let bob = nodes.at(1)?;
-    join(nodes.at(0)?, bob, "--no-store")?;
+    cluster.nodes.push(bucket.node("bob")?);
+    let bob = cluster.at(1)?;
+    join(cluster.at(0)?, bob, "--no-store")?;
     let approve = format!("zone store zone --approve {}", bucket.endpoint_flag());
     for flag in ["", &wrong_key] {
         bob.refuses(&format!("{approve} {flag}"), "key")?;
@@ -88,7 +88,7 @@ pub fn encrypted(lab: &Lab) -> Check {
         let found = find(bucket.server.dir(), &sample)?;
         ensure!(found.is_empty(), "{} is readable in {found:?}", sample.escape_ascii());
     }
-    nodes.finish()?;
+    cluster.finish()?;
 
     let restored = bucket.node("restored")?;
     fs::create_dir(&restored.zone)?;
@@ -111,10 +111,10 @@ pub fn rotated_key(lab: &Lab) -> Check {
     let old = ring("old.key", &old_key)?;
     let new_key = format!("new:{}\n", "0b".repeat(32));
     let both = ring("both.key", &format!("{new_key}{old_key}"))?;
-    let mut nodes = bucket.zone(1, &old)?;
-    nodes.0.push(bucket.node("bob")?);
-    let alice = nodes.at(0)?;
-    let bob = nodes.at(1)?;
+    let mut cluster = bucket.zone(1, &old)?;
+    cluster.nodes.push(bucket.node("bob")?);
+    let alice = cluster.at(0)?;
+    let bob = cluster.at(1)?;
     join(alice, bob, &format!("{} {old}", bucket.endpoint_flag()))?;
     let rotate = format!("zone store zone --approve {} {both}", bucket.endpoint_flag());
     alice.ok(&rotate)?;
@@ -127,14 +127,14 @@ pub fn rotated_key(lab: &Lab) -> Check {
     alice.ok("zone store zone --revoke")?;
     write(bob, "newest")?;
     flush(bob)?;
-    drop(nodes);
+    drop(cluster);
 
-    let nodes = Nodes(vec![bucket.node("restored")?]);
-    let restored = nodes.at(0)?;
+    let cluster = Cluster::from(vec![bucket.node("restored")?]);
+    let restored = cluster.at(0)?;
     fs::create_dir(&restored.zone)?;
     restored.refuses(&bucket.restore_command(&old), "cannot decrypt")?;
     restored.ok(&rotate)?;
     file.verify(&restored.zone)?;
-    await_health(&nodes)?;
-    nodes.finish()
+    await_health(&cluster)?;
+    cluster.finish()
 }
