@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use nexus_harness::proxy::Link;
+use nexus_harness::tool::wait_until;
 use nexus_kernel::command::{NewKind, RenameMode};
 use nexus_kernel::model::Protection;
 use nexus_kernel::vfs::{OpenFlags, Position, SetAttr};
@@ -29,9 +30,13 @@ fn attributes_and_names_are_cached_until_they_are_revoked() {
 
     let change = SetAttr { size: Some(1), ..SetAttr::default() };
     hub.local().setattr(CTX, find(hub.local(), "file").unwrap(), None, &change).unwrap();
-    wait_until(|| client.getattr(CTX, file, None).unwrap().size() == 1);
+    wait_until("the client sees the new size", TIMEOUT, || Ok(client.getattr(CTX, file, None).unwrap().size() == 1))
+        .unwrap();
     hub.local().unlink(CTX, ROOT, b"file").unwrap();
-    wait_until(|| retrying(|| find(&client, "file")) == Err(Error::NotFound));
+    wait_until("the client sees the removal", TIMEOUT, || {
+        Ok(retrying(|| find(&client, "file")) == Err(Error::NotFound))
+    })
+    .unwrap();
 }
 
 #[test]
@@ -93,7 +98,10 @@ fn an_unlock_follows_the_writes_to_other_files() {
     client.write(CTX, data, handle, Position::At(0), b"new").unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| client.unlock(CTX, lock, &WHOLE_FILE).unwrap());
-        wait_until(|| client.state().requests == before + 2 && get(hub.local(), "data") == b"new");
+        wait_until("the write and the unlock are sent", TIMEOUT, || {
+            Ok(client.state().requests == before + 2 && get(hub.local(), "data") == b"new")
+        })
+        .unwrap();
         let was_locked = is_locked();
         proxy.set(Link::Up);
         assert!(was_locked, "the client does not know yet that the write is done");
@@ -178,7 +186,10 @@ fn a_removed_file_is_freed_although_a_client_has_seen_it() {
     let files = ["own", "foreign"].map(|name| (put(&client, name, b"data"), find(hub.local(), name).unwrap()).1);
     retrying(|| client.unlink(CTX, ROOT, b"own")).unwrap();
     retrying(|| other.unlink(CTX, ROOT, b"foreign")).unwrap();
-    wait_until(|| files.iter().all(|file| hub.local().cache().peek(*file).is_none()));
+    wait_until("the server forgets the files", TIMEOUT, || {
+        Ok(files.iter().all(|file| hub.local().cache().peek(*file).is_none()))
+    })
+    .unwrap();
 }
 
 #[test]

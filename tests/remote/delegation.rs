@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nexus_harness::proxy::Link;
+use nexus_harness::tool::wait_until;
 use nexus_kernel::command::RenameMode;
 use nexus_kernel::vfs::{OpenFlags, Position};
 use nexus_kernel::{Error, FileSystem, conformance};
@@ -40,7 +41,10 @@ fn it_conforms_while_it_is_recalled_and_cut() {
         scope.spawn(|| {
             for round in (0..).take_while(|_| !is_done.load(Ordering::SeqCst)) {
                 let sent = proxy.pieces_sent();
-                wait_until(|| is_done.load(Ordering::SeqCst) || proxy.pieces_sent() > sent + 7 + round % 23);
+                wait_until("more pieces are sent", TIMEOUT, || {
+                    Ok(is_done.load(Ordering::SeqCst) || proxy.pieces_sent() > sent + 7 + round % 23)
+                })
+                .unwrap();
                 if round % 3 == 0 { hub.server.recall(branch) } else { proxy.cut() }
             }
         });
@@ -115,12 +119,12 @@ fn a_file_that_changes_while_it_is_prefetched_has_its_new_content() {
     std::thread::scope(|scope| {
         let before = round_trips();
         scope.spawn(|| get(&client, "4"));
-        wait_until(|| round_trips() > before);
+        wait_until("the first call is sent", TIMEOUT, || Ok(round_trips() > before)).unwrap();
         scope.spawn(|| {
             client.write(CTX, file, handle, Position::At(0), b"new").unwrap();
             open(&client, "emptied", OpenFlags { truncate: true, ..OpenFlags::WRITE }).unwrap();
         });
-        wait_until(|| round_trips() > before + 1);
+        wait_until("the second call is sent", TIMEOUT, || Ok(round_trips() > before + 1)).unwrap();
         proxy.set(Link::Up);
     });
     assert_eq!(get(&client, "written"), b"new");
@@ -134,7 +138,8 @@ fn an_awaited_change_does_not_land_behind_a_failed_one() {
     let dir = client.mknod(CTX, ROOT, b"dir", nexus_kernel::command::NewKind::Directory, 0o755).unwrap().node;
     put(&client, "old", b"content");
     let branch = hub.volume.snapshots().open_branch_unfenced(BRANCH).unwrap();
-    wait_until(|| hub.local().lookup(CTX, branch.root(), b"old").is_ok());
+    wait_until("the branch has the file", TIMEOUT, || Ok(hub.local().lookup(CTX, branch.root(), b"old").is_ok()))
+        .unwrap();
     // A reservation lasts only while changes keep coming.
     put(&client, "busy", b"");
     proxy.set(Link::Stalled);
@@ -143,7 +148,7 @@ fn an_awaited_change_does_not_land_behind_a_failed_one() {
     std::thread::scope(|scope| {
         let before = client.state().requests;
         let renaming = scope.spawn(|| client.rename(CTX, (ROOT, b"old"), (dir, b"new"), RenameMode::Replace, false));
-        wait_until(|| client.state().requests > before);
+        wait_until("the rename is sent", TIMEOUT, || Ok(client.state().requests > before)).unwrap();
         proxy.set(Link::Up);
         assert!(renaming.join().unwrap().is_err());
     });

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nexus::snapshots::ClientChanges;
 use nexus::{Volume, VolumeBuilder};
@@ -19,6 +19,8 @@ use nexus_remote::{
 };
 use parking_lot::Mutex;
 
+/// The longest that anything is waited for.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub const CTX: &RequestContext = &RequestContext::ROOT;
 pub const BRANCH: &str = "branch";
 pub const SECRET: &[u8] = &[7; 7777];
@@ -212,15 +214,6 @@ fn serve(guest: &Guest, key: &[u8], limits: &Limits) -> (Server, SocketAddr) {
     let address = listener.local_addr().unwrap();
     server.listen(listener, tls::Identity::new(key, None).unwrap()).unwrap();
     (server, address)
-}
-
-#[track_caller]
-pub fn wait_until(mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < Duration::from_secs(60), "timed out");
-        std::thread::sleep(Duration::from_millis(2));
-    }
 }
 
 /// Repeats a call once if its path was outdated, as Linux does.

@@ -4,6 +4,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use hyper_util::rt::TokioIo;
+use nexus_harness::tool::wait_until;
 use nexus_kernel::command::{NewKind, XattrMode};
 use nexus_kernel::fs::XattrFlags;
 use nexus_kernel::vfs::{OpenFlags, Position, SetAttr};
@@ -116,7 +117,7 @@ fn a_client_that_does_not_read_is_not_served_further_and_holds_nobody_up() {
     let open_it = request(0, file.0, Operation::Open(pb::Open { flags, cached_version: None }));
     let reads = (1..200).map(|slot| request(slot, file.0, Operation::Read(pb::Range { offset: 0, length: 1 << 20 })));
     let mut replies = runtime.block_on(send(&hub, [open_it].into_iter().chain(reads).collect()));
-    wait_until(|| hub.server.stats().requests >= 8);
+    wait_until("the server has eight requests", TIMEOUT, || Ok(hub.server.stats().requests >= 8)).unwrap();
     let client = hub.client("admin");
     let (file, handle) = open(&client, "file", OpenFlags::WRITE).unwrap();
     for _ in 0..100 {

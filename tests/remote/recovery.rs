@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nexus_harness::proxy::Link;
+use nexus_harness::tool::wait_until;
 use nexus_kernel::fs::LockTicket;
 use nexus_kernel::vfs::{OpenFlags, Position};
 use nexus_kernel::{Error, FileSystem};
@@ -18,7 +19,7 @@ fn a_change_whose_reply_was_lost_takes_effect_once() {
     let (file, handle) = create(&client, "file");
     proxy.set(Link::RepliesStalled);
     client.write(CTX, file, handle, Position::End, b"once").unwrap();
-    wait_until(|| get(hub.local(), "file") == b"once");
+    wait_until("the write arrives", TIMEOUT, || Ok(get(hub.local(), "file") == b"once")).unwrap();
     proxy.cut();
     proxy.set(Link::Up);
     close(&client, (file, handle)).unwrap();
@@ -36,7 +37,10 @@ fn appends_and_locks_survive_many_cuts() {
         scope.spawn(|| {
             while !is_done.load(Ordering::SeqCst) {
                 let sent = proxy.pieces_sent();
-                wait_until(|| is_done.load(Ordering::SeqCst) || proxy.pieces_sent() > sent + 20);
+                wait_until("more pieces are sent", TIMEOUT, || {
+                    Ok(is_done.load(Ordering::SeqCst) || proxy.pieces_sent() > sent + 20)
+                })
+                .unwrap();
                 proxy.cut();
             }
         });
@@ -63,7 +67,7 @@ fn after_a_restart_handles_reopen_and_lost_locks_fence_theirs() {
     }
     client.unlock(CTX, unlocked.0, &WHOLE_FILE).unwrap();
     hub.restart();
-    wait_until(|| client.state().reconnects == 1);
+    wait_until("the client reconnects", TIMEOUT, || Ok(client.state().reconnects == 1)).unwrap();
     for (file, handle) in [plain, unlocked] {
         client.write(CTX, file, handle, Position::At(0), b"after").unwrap();
         close(&client, (file, handle)).unwrap();
@@ -71,7 +75,7 @@ fn after_a_restart_handles_reopen_and_lost_locks_fence_theirs() {
     assert_eq!((find(&client, "plain"), get(hub.local(), "plain")), (Ok(plain.0), b"after".to_vec()));
     assert_eq!(client.write(CTX, locked.0, locked.1, Position::At(0), b"x"), Err(Error::LockLost));
     assert_eq!(close(&client, locked), Err(Error::LockLost));
-    wait_until(|| hub.server.clients()[0].handles == 0);
+    wait_until("all handles are released", TIMEOUT, || Ok(hub.server.clients()[0].handles == 0)).unwrap();
 }
 
 #[test]
@@ -81,7 +85,7 @@ fn a_change_whose_outcome_is_unknown_fails_with_eio() {
     let (file, handle) = create(&client, "file");
     proxy.set(Link::RepliesStalled);
     client.write(CTX, file, handle, Position::End, b"once").unwrap();
-    wait_until(|| get(hub.local(), "file") == b"once");
+    wait_until("the write arrives", TIMEOUT, || Ok(get(hub.local(), "file") == b"once")).unwrap();
     proxy.set(Link::Down);
     hub.restart();
     proxy.set(Link::Up);
@@ -99,11 +103,11 @@ fn a_client_that_stays_away_times_out_and_loses_its_locks() {
     let (same, local) = open(hub.local(), "file", OpenFlags::WRITE).unwrap();
     assert_eq!(hub.local().lock(CTX, same, local, &WHOLE_FILE, false), Err(Error::Conflict));
     proxy.set(Link::Down);
-    wait_until(|| client.state().problem.is_some());
+    wait_until("the client reports the outage", TIMEOUT, || Ok(client.state().problem.is_some())).unwrap();
     assert!(matches!(client.unlink(CTX, ROOT, b"file"), Err(Error::Unavailable(_))));
     hub.local().lock(CTX, same, local, &WHOLE_FILE, true).unwrap();
     proxy.set(Link::Up);
-    wait_until(|| client.state().problem.is_none());
+    wait_until("the outage ends", TIMEOUT, || Ok(client.state().problem.is_none())).unwrap();
     assert_eq!(client.fsync(CTX, file, handle, false), Err(Error::LockLost));
     assert_eq!(find(&client, "file"), Ok(file), "a call that has timed out unsent is dropped");
 }
@@ -132,9 +136,9 @@ fn a_lock_that_is_granted_to_a_released_handle_is_given_back() {
     std::thread::scope(|scope| {
         let before = hub.server.stats().requests;
         let waiting = scope.spawn(|| client.lock(CTX, file, waiter, &WHOLE_FILE, true));
-        wait_until(|| hub.server.stats().requests > before);
+        wait_until("the lock request arrives", TIMEOUT, || Ok(hub.server.stats().requests > before)).unwrap();
         client.release(CTX, file, waiter).unwrap();
-        wait_until(|| hub.server.clients()[0].handles == 0);
+        wait_until("all handles are released", TIMEOUT, || Ok(hub.server.clients()[0].handles == 0)).unwrap();
         hub.local().unlock(CTX, same, &WHOLE_FILE).unwrap();
         assert_eq!(waiting.join().unwrap(), Err(Error::BadHandle));
     });
@@ -150,13 +154,13 @@ fn a_lock_that_was_interrupted_during_an_outage_does_not_undo_its_retry() {
     proxy.set(Link::RepliesStalled);
     std::thread::scope(|scope| {
         let first = scope.spawn(|| client.lock(&CTX.with_cancel(&ticket), file, handle, &WHOLE_FILE, true));
-        wait_until(is_locked);
+        wait_until("the file is locked", TIMEOUT, || Ok(is_locked())).unwrap();
         proxy.set(Link::Down);
         ticket.cancel();
         assert_eq!(first.join().unwrap(), Err(Error::Interrupted));
         let before = client.state().requests;
         let second = scope.spawn(|| client.lock(CTX, file, handle, &WHOLE_FILE, true));
-        wait_until(|| client.state().requests > before);
+        wait_until("the second lock request is sent", TIMEOUT, || Ok(client.state().requests > before)).unwrap();
         proxy.set(Link::Up);
         assert_eq!(second.join().unwrap(), Ok(()));
     });
@@ -171,12 +175,12 @@ fn closes_share_one_timeout_and_reach_the_server_later() {
     let (client, proxy) = hub.proxied_client_with(&ConnectOptions { timeout, ..Default::default() });
     let files: Vec<_> = (0..20).map(|number| create(&client, &number.to_string())).collect();
     proxy.set(Link::Down);
-    wait_until(|| client.state().problem.is_some());
+    wait_until("the client reports the outage", TIMEOUT, || Ok(client.state().problem.is_some())).unwrap();
     let start = std::time::Instant::now();
     files.iter().for_each(|file| assert!(matches!(close(&client, *file), Err(Error::Unavailable(_)))));
     assert!(start.elapsed() < timeout * 15);
     proxy.set(Link::Up);
-    wait_until(|| hub.server.clients()[0].handles == 0);
+    wait_until("all handles are released", TIMEOUT, || Ok(hub.server.clients()[0].handles == 0)).unwrap();
 }
 
 #[test]
@@ -191,7 +195,12 @@ fn a_disconnected_session_makes_room_for_a_new_one_unless_it_has_locks() {
     writer_proxy.set(Link::Down);
 
     let endpoint = hub.endpoint(hub.address, "admin");
-    wait_until(|| RemoteFs::connect(&endpoint, &ConnectOptions::default()).is_ok());
+    wait_until(
+        "a client can connect",
+        TIMEOUT,
+        || Ok(RemoteFs::connect(&endpoint, &ConnectOptions::default()).is_ok()),
+    )
+    .unwrap();
     assert!(hub.local().test_lock(CTX, find(hub.local(), "locked").unwrap(), &WHOLE_FILE).unwrap().is_some());
 
     writer_proxy.set(Link::Up);

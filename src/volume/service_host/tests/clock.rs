@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nexus_drivers::disk::RealDisk;
 use nexus_harness::servers::Postgres;
@@ -17,7 +17,7 @@ use crate::testing::config;
 pub(super) const START_SEC: i64 = 1_577_836_800;
 pub(super) const HOUR_SEC: i64 = 3600;
 const NANOS: i64 = 1_000_000_000;
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A clock that a test moves. Each reading adds a nanosecond, because times also serve as ids and order changes.
 pub(super) struct ManualClock {
@@ -62,14 +62,4 @@ fn run_on(record_store: &str, test: fn(&Fixture, &ManualClock)) {
     let fixture = Fixture { volume, _dir: dir };
     test(&fixture, &clock);
     fixture.verify_log();
-}
-
-/// Waits for a background thread of the services.
-#[track_caller]
-pub(super) fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }

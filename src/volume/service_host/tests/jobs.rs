@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use nexus_harness::tool::wait_until;
 use nexus_services::api::jobs::{JobInfo, JobRequest, JobResponse, JobSpec, JobState, Priority, SettingsChange};
 use nexus_services::api::{CommandSpec, Exit, Launch, Request, Response, RightsSpec};
 use nexus_services::{Runner, View, Watcher};
 
-use super::clock::{HOUR_SEC, wait_until, with_clock};
+use super::clock::{HOUR_SEC, TIMEOUT, with_clock};
 use super::runs::writing;
 use super::{Fixture, raw};
 
@@ -52,7 +53,10 @@ impl Fixture {
     fn run_job(&self, status: u8) -> JobState {
         self.volume.service_manager().set_runner(Some(Arc::new(ExitWith(status))));
         self.ask_scheduler(JobRequest::Submit { spec: job_in("/"), key: None });
-        wait_until("the attempt ends", || self.jobs()[0].attempts.iter().any(|attempt| attempt.outcome.is_some()));
+        wait_until("the attempt ends", TIMEOUT, || {
+            Ok(self.jobs()[0].attempts.iter().any(|attempt| attempt.outcome.is_some()))
+        })
+        .unwrap();
         self.jobs()[0].state
     }
 }
@@ -67,7 +71,7 @@ fn a_failed_job_is_retried_after_its_backoff() {
         assert_eq!(fixture.jobs()[1].state, JobState::Queued);
         // The jitter is up to a tenth.
         clock.advance_sec(HOUR_SEC / 10 + 1);
-        wait_until("the retry succeeds", || fixture.jobs()[1].state == JobState::Succeeded);
+        wait_until("the retry succeeds", TIMEOUT, || Ok(fixture.jobs()[1].state == JobState::Succeeded)).unwrap();
     });
 }
 
@@ -80,9 +84,9 @@ fn jobs_are_removed_after_their_retention() {
             assert_eq!(fixture.run_job(0), JobState::Succeeded);
             clock.advance_sec(2 * HOUR_SEC);
         }
-        wait_until("the older job is removed", || fixture.jobs().len() < 2);
+        wait_until("the older job is removed", TIMEOUT, || Ok(fixture.jobs().len() < 2)).unwrap();
         assert_eq!(fixture.jobs()[0].id, 2);
         clock.advance_sec(2 * HOUR_SEC);
-        wait_until("both jobs are removed", || fixture.jobs().is_empty());
+        wait_until("both jobs are removed", TIMEOUT, || Ok(fixture.jobs().is_empty())).unwrap();
     });
 }

@@ -1,9 +1,10 @@
 //! Tests of the audit log's retention.
 
+use nexus_harness::tool::wait_until;
 use nexus_services::api::{Event, LogFilter, Request, Response};
 
 use super::Fixture;
-use super::clock::{HOUR_SEC, wait_until, with_clock};
+use super::clock::{HOUR_SEC, TIMEOUT, with_clock};
 
 impl Fixture {
     pub(super) fn events(&self, op: &str) -> Vec<Event> {
@@ -30,7 +31,7 @@ fn events_are_removed_after_their_retention() {
         fixture.add_user("newer");
         assert!(is_logged("older"));
         clock.advance_sec(2 * HOUR_SEC);
-        wait_until("the older event is removed", || !is_logged("older"));
+        wait_until("the older event is removed", TIMEOUT, || Ok(!is_logged("older"))).unwrap();
         assert!(is_logged("newer"));
     });
 }

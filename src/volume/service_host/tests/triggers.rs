@@ -2,12 +2,13 @@
 
 use std::io::Write;
 
+use nexus_harness::tool::wait_until;
 use nexus_services::api::triggers::{
     CronSpec, FileEvent, Missed, TriggerOptions, TriggerRequest, TriggerResponse, When,
 };
 use nexus_services::api::{Request, Response};
 
-use super::clock::{HOUR_SEC, ManualClock, START_SEC, wait_until, with_clock};
+use super::clock::{HOUR_SEC, ManualClock, START_SEC, TIMEOUT, with_clock};
 use super::jobs::job_in;
 use super::{Fixture, raw};
 use crate::OpenOptions;
@@ -43,7 +44,8 @@ impl Fixture {
     /// Waits until a trigger has fired for the sorted `names`, and checks that it has for no others.
     #[track_caller]
     fn assert_fired(&self, trigger: &str, names: &[&str]) {
-        wait_until("the trigger fires", || self.job_values(trigger, "event.name").len() >= names.len());
+        wait_until("the trigger fires", TIMEOUT, || Ok(self.job_values(trigger, "event.name").len() >= names.len()))
+            .unwrap();
         assert_eq!(self.job_values(trigger, "event.name"), names);
     }
 
@@ -52,7 +54,7 @@ impl Fixture {
         let closes = || self.events("close").iter().filter(|event| event.path == Some(raw(path))).count();
         let before = closes();
         change();
-        wait_until("the close is logged", || closes() > before);
+        wait_until("the close is logged", TIMEOUT, || Ok(closes() > before)).unwrap();
     }
 
     fn append_and_close(&self, path: &str) {
@@ -111,12 +113,15 @@ fn a_trigger_waits_for_finished_files_and_finds_those_of_a_moved_directory() {
 
 /// Checks that the hourly trigger comes to wait for the first hour after [`START_SEC`], and fires then.
 fn assert_schedule_goes_on(fixture: &Fixture, clock: &ManualClock) {
-    wait_until("the schedule is set back", || match fixture.ask_triggers(TriggerRequest::List) {
-        TriggerResponse::Triggers(all) => all[0].status.next_sec == Some(START_SEC + HOUR_SEC),
-        other => panic!("{other:?}"),
-    });
+    wait_until("the schedule is set back", TIMEOUT, || {
+        Ok(match fixture.ask_triggers(TriggerRequest::List) {
+            TriggerResponse::Triggers(all) => all[0].status.next_sec == Some(START_SEC + HOUR_SEC),
+            other => panic!("{other:?}"),
+        })
+    })
+    .unwrap();
     clock.advance_sec(HOUR_SEC);
-    wait_until("the schedule runs", || !fixture.jobs().is_empty());
+    wait_until("the schedule runs", TIMEOUT, || Ok(!fixture.jobs().is_empty())).unwrap();
     assert_eq!(fixture.job_values("hourly", "event.time"), ["2020-01-01T01:00:00+00:00"]);
 }
 

@@ -159,7 +159,7 @@ fn the_content_of_a_short_lived_member_is_reported_until_it_is_adopted() {
     refer(&visit, BlobId::new(4, 9));
     nodes[0].remove_member(&joined[0], visit.member()).unwrap();
     for member in &joined {
-        wait_until("the content is reported", || member.report().unwrap().lacking_bytes == 100);
+        wait_until("the content is reported", TIMEOUT, || Ok(member.report().unwrap().lacking_bytes == 100)).unwrap();
     }
     nodes.iter().chain([&visitor]).for_each(|node| node.close().unwrap());
 }
@@ -216,7 +216,7 @@ fn zeros_that_a_release_put_in_a_replica_are_not_served_and_are_replaced() {
     let mut bytes = [0; 100];
     shared.read(blob, 0, &mut bytes).unwrap();
     assert_eq!(bytes, [7; 100]);
-    wait_until("the replicas are checked", || marker.exists());
+    wait_until("the replicas are checked", TIMEOUT, || Ok(marker.exists())).unwrap();
     assert!(replicas.read_for(index, blob, 0, &mut bytes).unwrap());
     assert_eq!(bytes, [7; 100]);
     nodes.iter().for_each(|node| node.close().unwrap());
@@ -232,7 +232,7 @@ fn zeros_that_no_writer_can_confirm_are_kept_and_served_only_once_accepted() {
         let (replicas, index) = (&nodes[1].replica_store, joined[1].index());
         replicas.put(index, &[Part { blob, offset: 0, bytes: vec![0; 100].into() }], &[blob]).unwrap();
         std::fs::remove_file(nodes[1].zone_dirs.of(index).join(zone_dirs::REPLICAS_CHECKED)).unwrap();
-        wait_until("the zeros are reported", || damage(&joined[1]).unconfirmed_bytes == 100);
+        wait_until("the zeros are reported", TIMEOUT, || Ok(damage(&joined[1]).unconfirmed_bytes == 100)).unwrap();
         // A pin may fetch the same zeros again.
         replicas.put(index, &[Part { blob, offset: 0, bytes: vec![0; 100].into() }], &[blob]).unwrap();
         assert!(!replicas.read_for(index, blob, 0, &mut [1; 100]).unwrap());
@@ -292,11 +292,14 @@ fn a_member_that_has_dropped_a_copy_in_flight_asks_for_a_census() {
     let part = Part { blob, offset: 0, bytes: vec![7; 256 << 10].into() };
     second.replica_store.put(small.index(), &[part], &[blob]).unwrap();
     create(&**writer.zone(), "other").unwrap();
-    wait_until("the copy is dropped", || second.replica_store.ranges(small.index(), blob).unwrap().is_empty());
+    wait_until("the copy is dropped", TIMEOUT, || {
+        Ok(second.replica_store.ranges(small.index(), blob).unwrap().is_empty())
+    })
+    .unwrap();
 
     let before = small.integrity.inventory_version(&small);
     refer(&writer, blob);
-    wait_until("a census is due", || small.integrity.inventory_version(&small) != before);
+    wait_until("a census is due", TIMEOUT, || Ok(small.integrity.inventory_version(&small) != before)).unwrap();
     first.close().unwrap();
     second.close().unwrap();
 }

@@ -85,15 +85,14 @@ fn a_member_is_found_at_its_new_address() {
         let zone = joined[moved].zone().clone();
         create(&*zone, &format!("by {moved}")).unwrap();
         assert!(has(&*zone, &format!("without {moved}")));
-        let until = Instant::now() + Duration::from_secs(20);
         let here = nodes[moved].addresses();
-        while joined.iter().any(|joined| {
-            let members = joined.zone().group().status().membership.members;
-            !members.values().any(|member| member.addresses == here)
-        }) {
-            assert!(Instant::now() < until, "the others still have the old address of member {moved}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait_until(&format!("the others have the new address of member {moved}"), TIMEOUT, || {
+            Ok(joined.iter().all(|joined| {
+                let members = joined.zone().group().status().membership.members;
+                members.values().any(|member| member.addresses == here)
+            }))
+        })
+        .unwrap();
     }
     wait_until_converged(&joined.iter().collect::<Vec<_>>());
     nodes.iter().for_each(|node| node.close().unwrap());
@@ -188,14 +187,7 @@ fn a_removed_member_cannot_return_with_an_invitation_or_the_ca_key() {
 
     let (member, key) = (MemberId(77), Fingerprint([4; 32]));
     let proofs_from = |joined: &JoinedZone| Secrets::here(joined.zone().replica()).unwrap().prove(member, &key);
-    let wait_until = |what: &str, holds: &dyn Fn() -> bool| {
-        let until = Instant::now() + Duration::from_secs(20);
-        while !holds() {
-            assert!(Instant::now() < until, "{what}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    };
-    wait_until("the zone has a new secret", &|| proofs_from(&b) != MembershipProofs::default());
+    wait_until("the zone has a new secret", TIMEOUT, || Ok(proofs_from(&b) != MembershipProofs::default())).unwrap();
     let (genuine, forged, zone) = (proofs_from(&b), proofs_from(&c), b.id());
     drop((a, b, c));
     nodes.iter().rev().for_each(|node| node.close().unwrap());
@@ -204,7 +196,8 @@ fn a_removed_member_cannot_return_with_an_invitation_or_the_ca_key() {
     alone.open();
     let admission =
         |vouchers| alone.admission(&Caller { zone, member, certificate: Fingerprint([3; 32]), key, vouchers });
-    wait_until("a peer with a valid proof is accepted", &|| admission(genuine) == Admission::Member);
+    wait_until("a peer with a valid proof is accepted", TIMEOUT, || Ok(admission(genuine) == Admission::Member))
+        .unwrap();
     assert_eq!(admission(forged), Admission::Unknown);
     alone.close().unwrap();
 }

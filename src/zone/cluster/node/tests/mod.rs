@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::metastore::MemoryMetastore;
+use nexus_harness::cluster::await_agreement;
+use nexus_harness::tool::wait_until;
 use nexus_kernel::command::{NewKind, SmallBytes};
 use nexus_kernel::ports::content::NoContent;
 use nexus_kernel::{
@@ -162,24 +164,11 @@ fn has(zone: &dyn Zone, name: &str) -> bool {
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let until = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < until, "not within {TIMEOUT:?}: {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
 fn wait_until_converged(zones: &[&Arc<JoinedZone>]) {
-    let until = Instant::now() + Duration::from_secs(20);
-    loop {
-        let digests: Vec<_> = zones.iter().map(|joined| joined.zone().digest().unwrap()).collect();
-        if digests.iter().all(|digest| *digest == digests[0]) {
-            return;
-        }
-        assert!(Instant::now() < until, "{digests:x?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    await_agreement(TIMEOUT, || {
+        Ok(zones.iter().map(|joined| format!("{:x?}", joined.zone().digest().unwrap())).collect())
+    })
+    .unwrap();
 }
 
 #[test]

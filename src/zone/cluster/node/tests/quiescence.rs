@@ -49,7 +49,7 @@ impl Three {
 
 fn await_quiescence(three: &Three) {
     let all: Vec<_> = three.nodes.iter().flat_map(|node| node.zones()).collect();
-    wait_until("all zones are quiescent", || all.iter().all(is_quiescent));
+    wait_until("all zones are quiescent", TIMEOUT, || Ok(all.iter().all(is_quiescent))).unwrap();
 }
 
 #[test]
@@ -116,11 +116,12 @@ fn a_quiescent_zone_accepts_leadership_and_membership_changes() {
     let leader = zones.iter().position(leads).unwrap();
     let (to, gone) = ((leader + 1) % 3, (leader + 2) % 3);
     three.nodes[leader].transfer(&zones[leader], zones[to].member()).unwrap();
-    wait_until("leadership has moved", || leads(&zones[to]));
+    wait_until("leadership has moved", TIMEOUT, || Ok(leads(&zones[to]))).unwrap();
     await_quiescence(&three);
     three.nodes[leader].remove_member(&zones[leader], zones[gone].member()).unwrap();
     assert_eq!(zones[to].report().unwrap().members.len(), 2);
     create(&**zones[leader].zone(), "of two").unwrap();
-    wait_until("both members are quiescent", || is_quiescent(&zones[leader]) && is_quiescent(&zones[to]));
+    wait_until("both members are quiescent", TIMEOUT, || Ok(is_quiescent(&zones[leader]) && is_quiescent(&zones[to])))
+        .unwrap();
     three.close();
 }

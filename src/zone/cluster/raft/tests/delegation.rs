@@ -68,11 +68,7 @@ fn sees(zone: &RaftZone, name: &str) -> bool {
 }
 
 fn await_release(zone: &RaftZone) {
-    let until = Instant::now() + Duration::from_secs(20);
-    while is_delegated(zone) {
-        assert!(Instant::now() < until, "the delegation was not released");
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    wait_until("the delegation is released", Duration::from_secs(20), || Ok(!is_delegated(zone))).unwrap();
 }
 
 #[test]
@@ -117,11 +113,7 @@ fn revocation_keeps_synced_changes_and_reports_lost_ones() {
     println!("the delegation was revoked after {:?}", since.elapsed());
     create(&c, "lost").unwrap();
     cluster.net.cut_of(MemberId(2)).store(false, Ordering::SeqCst);
-    let until = Instant::now() + Duration::from_secs(20);
-    while !undone.0.lock().contains(&lost) {
-        assert!(Instant::now() < until, "the lost file was not reported");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_until("the lost file is reported", Duration::from_secs(20), || Ok(undone.0.lock().contains(&lost))).unwrap();
     assert!(!undone.0.lock().contains(&synced));
     assert!(sees(&b, "lost") && b.inode(lost) == Ok(None));
     await_convergence(&[&a, &b, &c]);

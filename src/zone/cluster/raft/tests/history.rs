@@ -64,11 +64,7 @@ fn a_snapshot_follows_a_relocation_that_overtakes_a_speculative_write() {
         a.propose(&Command::Relocate { from: BlobId(blob), store: StoreId(0), moves }).unwrap();
         // A read barrier would not do: the holder skips it.
         let is_moved = || b.replica().state().fetch(Table::Blob, &keys::blob(BlobId(200 + blob))).unwrap().is_some();
-        let until = Instant::now() + Duration::from_secs(20);
-        while !is_moved() {
-            assert!(Instant::now() < until, "the relocation was not applied");
-            std::thread::yield_now();
-        }
+        wait_until("the relocation is applied", Duration::from_secs(20), || Ok(is_moved())).unwrap();
         let located = read(&taken, |state| state.locate(machine::extents(state, ino, 0, 5, 1)?[0].1)).unwrap();
         assert_eq!(located[..], [Extent { len: 5, blob: BlobId(200 + blob), blob_offset: 0 }]);
     }

@@ -10,6 +10,8 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use nexus_drivers::metastore::MemoryMetastore;
+use nexus_harness::cluster::await_agreement;
+use nexus_harness::tool::wait_until;
 use nexus_kernel::command::{AttrChange, NewKind, SmallBytes};
 use nexus_kernel::model::BlobSlice;
 use nexus_kernel::ports::content::NoContent;
@@ -299,15 +301,10 @@ fn has(zone: &RaftZone, name: &str) -> bool {
 
 /// Waits until all members have the same state.
 fn await_convergence(zones: &[&RaftZone]) {
-    let until = Instant::now() + Duration::from_secs(20);
-    loop {
-        let digests: Vec<_> = zones.iter().map(|zone| zone.digest().unwrap()).collect();
-        if digests.iter().all(|digest| *digest == digests[0]) {
-            return;
-        }
-        assert!(Instant::now() < until, "{digests:x?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    await_agreement(Duration::from_secs(20), || {
+        Ok(zones.iter().map(|zone| format!("{:x?}", zone.digest().unwrap())).collect())
+    })
+    .unwrap();
 }
 
 #[test]

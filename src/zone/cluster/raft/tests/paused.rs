@@ -78,14 +78,6 @@ fn fill(zone: &RaftZone, name: &str) -> Command {
     Command::MountFilled { parent: Ino::ROOT, name, mark: MARK.to_vec(), target, now: zone.now() }
 }
 
-fn wait_for(zone: &RaftZone, pending: usize) {
-    let until = Instant::now() + Duration::from_secs(20);
-    while zone.replica().pending.numbers().len() < pending {
-        assert!(Instant::now() < until, "the command was not submitted");
-        std::thread::yield_now();
-    }
-}
-
 #[test]
 fn in_flight_change_to_a_directory_that_became_a_zone_is_stale() {
     let (cluster, gate) = (Cluster::new(), Arc::new(Gate::default()));
@@ -103,7 +95,10 @@ fn in_flight_change_to_a_directory_that_became_a_zone_is_stale() {
         .map(|(before, command)| {
             let proposer = zone.clone();
             let thread = std::thread::spawn(move || proposer.propose(&command).map(drop));
-            wait_for(&zone, before + 1);
+            wait_until("the command is submitted", Duration::from_secs(20), || {
+                Ok(zone.replica().pending.numbers().len() > before)
+            })
+            .unwrap();
             if before == 0 {
                 gate.await_blocked();
             }

@@ -122,14 +122,6 @@ fn a_rename_never_replaces_an_edited_file_and_no_later_change_overtakes_it() {
     assert_eq!(revoke(save_by_rename, edit, "report"), (2, 3));
 }
 
-fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let until = Instant::now() + Duration::from_secs(30);
-    while !condition() {
-        assert!(Instant::now() < until, "timed out: {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
 /// The holder writes 10 bytes to a file, and after the revocation another member writes 3. Calls `check` once the holder
 /// knows of that, while none of its proposals reaches the leader.
 fn before_the_replay(check: fn(&RaftZone, Ino, &Kept)) {
@@ -153,7 +145,10 @@ fn before_the_replay(check: fn(&RaftZone, Ino, &Kept)) {
     let (sender, _held_back) = std::sync::mpsc::channel();
     *cluster.net.held_back.lock() = Some(sender);
     cut.store(false, Ordering::SeqCst);
-    wait_until("the holder has caught up", || holder.replica().applied() >= other.replica().applied());
+    wait_until("the holder has caught up", Duration::from_secs(30), || {
+        Ok(holder.replica().applied() >= other.replica().applied())
+    })
+    .unwrap();
     check(&holder, report, &kept);
     [leader, holder, other].iter().for_each(|zone| zone.close().unwrap());
 }
@@ -170,7 +165,10 @@ fn a_revoked_write_never_hides_another_members_from_a_reader() {
 fn a_shutdown_before_the_replay_leaves_the_write_in_the_journal() {
     before_the_replay(|holder, report, kept| {
         holder.close().unwrap();
-        wait_until("the worker is done", || holder.replica().revocation.record().is_none());
+        wait_until("the worker is done", Duration::from_secs(30), || {
+            Ok(holder.replica().revocation.record().is_none())
+        })
+        .unwrap();
         holder.reject_uncommitted().unwrap();
         let kept = kept.0.lock();
         assert!(kept.iter().any(|it| matches!(it, Command::Write { ino, .. } if *ino == report)), "{kept:?}");

@@ -1,10 +1,10 @@
 //! Round trips of every RPC.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use nexus_harness::tool::wait_until;
 use nexus_kernel::{BlobId, Clock, Ino};
 
 use super::fake::{CLIENT, Fixture, SERVER, TIMEOUT, ZONE, append, at, member, newcomer, vote};
@@ -223,11 +223,7 @@ fn a_client_reconnects_and_tries_the_next_address() {
     assert_ne!(der, fixture.identity.ca(), "another CA of the same zone");
     client.set_addresses(vec!["127.0.0.1:1".into(), next.address()]);
     client.set_identity(&member(&next.fake.ca.lock(), MemberId(5), &next.clock)).unwrap();
-    let deadline = std::time::Instant::now() + TIMEOUT;
-    while read(&fixture) != Ok(77) {
-        assert!(std::time::Instant::now() < deadline, "the client did not reconnect");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    wait_until("the client reconnects", TIMEOUT, || Ok(read(&fixture) == Ok(77))).unwrap();
 }
 
 /// A node whose clock is off by hours can join, and can act as client and as server.

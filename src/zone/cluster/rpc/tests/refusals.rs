@@ -3,10 +3,11 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use nexus_harness::tool::wait_until;
 use nexus_kernel::Clock;
 use nexus_proto as proto;
 use nexus_proto::zone_api_service_client::ZoneApiServiceClient;
@@ -24,11 +25,7 @@ use crate::cluster::rpc::*;
 
 /// Waits until a refusal for `reason` has been counted.
 fn wait_for_refusal(fixture: &Fixture, reason: Reason, count: u64) {
-    let deadline = Instant::now() + TIMEOUT;
-    while fixture.count(reason) < count {
-        assert!(Instant::now() < deadline, "{reason:?} is not counted");
-        std::thread::sleep(Duration::from_millis(2));
-    }
+    wait_until(&format!("{reason:?} is counted"), TIMEOUT, || Ok(fixture.count(reason) >= count)).unwrap();
 }
 
 /// Opens a channel with the given TLS configuration and server name.
@@ -232,11 +229,7 @@ fn garbage_and_plain_http_are_refused_without_harm() {
         let _read = stream.read_to_end(&mut rest);
         assert!(rest.len() < 64, "at most an alert: {rest:?}");
     }
-    let deadline = Instant::now() + TIMEOUT;
-    while fixture.count(Reason::Handshake) < 4 {
-        assert!(Instant::now() < deadline);
-        std::thread::sleep(Duration::from_millis(2));
-    }
+    wait_until("four failed handshakes are counted", TIMEOUT, || Ok(fixture.count(Reason::Handshake) >= 4)).unwrap();
     assert_eq!(fixture.runtime.block_on(fixture.client().read_index(TIMEOUT)), Ok(77));
 }
 
@@ -253,9 +246,5 @@ fn anonymous_connections_are_limited_in_number_and_lifetime() {
     assert!(!resolve(anonymous_channel(&fixture)), "the only anonymous slot is taken");
     wait_for_refusal(&fixture, Reason::TooManyConnections, 1);
     assert_eq!(fixture.runtime.block_on(fixture.client().read_index(TIMEOUT)), Ok(77), "members are not affected");
-    let deadline = Instant::now() + TIMEOUT;
-    while !resolve(anonymous_channel(&fixture)) {
-        assert!(Instant::now() < deadline, "the anonymous connection did not expire");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_until("the anonymous connection expires", TIMEOUT, || Ok(resolve(anonymous_channel(&fixture)))).unwrap();
 }
