@@ -43,7 +43,7 @@ start_daemon() {
         export LD_PRELOAD=${faketime[0]} FAKETIME FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1
         exec -a nexus-private "$1" "$PRIVATE/volume" >daemon-ready
     ) &
-    await test -s daemon-ready
+    wait_until test -s daemon-ready
 }
 
 # Mounts the disk in the archive $2 for the program $1.

@@ -23,8 +23,9 @@ refused() {
         return 1
     fi
 }
-# The caller's time limit ends a wait that is in vain.
-await() { until "$@"; do sleep 0.05; done; }
+# shellcheck source=integration/polling/polling.sh
+. "${BASH_SOURCE[0]%/*}/../polling/polling.sh"
+WAIT_SECONDS=${WAIT_SECONDS:-240} POLL_SECONDS=0.05
 
 # Runs the program $1 from now on, as $DAEMON and $CLIENT, with its clock moved by $2 seconds.
 use_with_clock() {
@@ -182,7 +183,7 @@ use_services() (
     nexus job wait 2
     nexus job wait 3
     echo letter >inbox/letter
-    await test -e out/letter
+    wait_until test -e out/letter
     equal "$(cat out/{first,retried,queued,letter} | xargs)" 'first input queued letter'
 
     nexus log --agent fixer | grep -w junk

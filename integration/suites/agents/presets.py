@@ -13,7 +13,6 @@ import os
 import shlex
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,6 +27,7 @@ from model_server import (
     ModelServer,
     ToolCall,
 )
+from polling import wait_until
 
 NOBODY = 65534
 HOME = Path("/mnt/home")
@@ -251,16 +251,13 @@ def test(name: str) -> None:
     check(FIRST_PROMPT in json.dumps(request), f"{name} did not find its history in the next run")
 
 
-def wait_for_private_daemon() -> None:
-    """Waits until no other process is left. As the namespace's first process, this one inherits the daemon."""
-    deadline = time.monotonic() + EXIT_TIMEOUT_SECONDS
-    while time.monotonic() < deadline:
-        try:
-            os.waitpid(-1, os.WNOHANG)
-        except ChildProcessError:
-            return
-        time.sleep(0.05)
-    sys.exit(f"a process was still running {EXIT_TIMEOUT_SECONDS} s after the last run")
+def is_last_process() -> bool:
+    """Whether no other process is left. As the namespace's first process, this one inherits the private daemon."""
+    try:
+        os.waitpid(-1, os.WNOHANG)
+    except ChildProcessError:
+        return True
+    return False
 
 
 def main(test: Callable[[str], None]) -> None:
@@ -274,7 +271,7 @@ def main(test: Callable[[str], None]) -> None:
     codecs.lookup("idna")
     prepare_machine(binary, npm_prefix, scratch)
     test(sys.argv[1])
-    wait_for_private_daemon()
+    wait_until("all processes of the last run exit", is_last_process, EXIT_TIMEOUT_SECONDS)
 
 
 if __name__ == "__main__":

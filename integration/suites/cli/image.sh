@@ -9,19 +9,14 @@ PATH=$PATH:/usr/sbin
 archive=$(echo "$PWD"/nexus-fuse-*.oci.tar)
 # runc names cgroups after containers, and those are shared with the machine.
 id=nexus-test-$RANDOM$RANDOM
+# shellcheck source=integration/polling/polling.sh
+. "$(dirname "$0")/../../polling/polling.sh"
 
 has() { [[ $2 == *"$1"* ]] || { echo "expected '$1' in: $2" >&2; return 1; }; }
 fails() {
     local text
     if text=$("${@:2}" 2>&1); then echo "succeeded: ${*:2}: $text" >&2; return 1; fi
     has "$1" "$text"
-}
-soon() {
-    local deadline=$((SECONDS + 60))
-    until "$@" >/dev/null 2>&1; do
-        [ "$SECONDS" -lt "$deadline" ] || { echo "timed out waiting for: $*" >&2; return 1; }
-        sleep 0.05
-    done
 }
 runtime() { runc --root "$PWD/runc" "$@"; }
 inside() { runtime exec "$id-$1" "${@:2}"; }
@@ -93,7 +88,7 @@ it_has_notices_and_only_public_authorities() {
 start_server() {
     start server --read-only --volume "$PWD/volume:/var/lib/nexus"
     server=$running
-    soon health server
+    wait_until health server
 }
 
 it_serves_without_root() {
@@ -109,7 +104,7 @@ start_client() {
     start client --fuse --volume "$PWD/bob.token:/run/token" "$@" \
         -- mount /work --foreground --server hub --token-file /run/token
     client=$running
-    soon health client
+    wait_until health client
 }
 
 a_client_mounts_as_root() {
@@ -121,9 +116,9 @@ a_client_mounts_as_root() {
 health_follows_the_daemons_and_run_works() {
     stop server "$server"
     has 'the daemon is exiting' "$(cat server.log)"
-    soon fails /work: health client
+    wait_until fails /work: health client
     start_server
-    soon health client
+    wait_until health client
     stop client "$client"
 
     # The check waits 10 seconds for a daemon that hangs, so the next step runs meanwhile.
@@ -137,7 +132,7 @@ health_follows_the_daemons_and_run_works() {
     stop server "$server"
 
     start server --volume "$PWD/volume:/var/lib/nexus" --entrypoint -- sleep 600
-    soon fails 'nothing is mounted' health server
+    wait_until fails 'nothing is mounted' health server
     runtime kill "$id-server" KILL
     wait "$running" || [ $? = 137 ]
 }

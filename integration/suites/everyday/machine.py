@@ -5,9 +5,10 @@ import re
 import subprocess
 import sys
 import tempfile
-import time
 from dataclasses import dataclass
 from pathlib import Path
+
+from polling import wait_until
 
 NOBODY = 65534
 SCRATCH = Path("/mnt")
@@ -111,11 +112,13 @@ def mount_volume() -> None:
     with VOLUME_LOG.open("w") as log:
         command = ["nexus-fuse", "mount", "--foreground", "--data", STATE / "data", VOLUME]
         daemon = subprocess.Popen(command, stdout=log, stderr=log)
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while execute(["nexus-fuse", "branch", "ls", "--mount", str(VOLUME)], SCRATCH).status != 0:
-        if daemon.poll() is not None or time.monotonic() > deadline:
+
+    def responds() -> bool:
+        if daemon.poll() is not None:
             sys.exit(f"the volume was not mounted: {VOLUME_LOG.read_text()}")
-        time.sleep(0.1)
+        return execute(["nexus-fuse", "branch", "ls", "--mount", str(VOLUME)], SCRATCH).status == 0
+
+    wait_until("the volume is mounted", responds, TIMEOUT_SECONDS)
 
 
 def logged_errors() -> list[str]:

@@ -20,6 +20,7 @@ make_files() {
     cp -a /dev/{null,zero,full,random,urandom,tty,fuse} node/dev
     chmod 666 node/dev/fuse
     cp -R "$project/scripts/packaging/chart" "$project/docs/guide/kubernetes.md" "$here/node.sh" node/test
+    cp "$project/integration/polling/polling.sh" node/test
     cp "$1" node/test/script.sh
     cp "$TOOLS/helm/bin/helm" "$TOOLS/bin/fsx" "${PROGRAM%/*}/nexus-s3-server" node/test/bin
     openssl ecparam -name prime256v1 -genkey -noout -out node/test/key

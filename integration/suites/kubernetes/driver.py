@@ -13,7 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import kubelet
-from kubelet import Code, Pod, branches, call, encode, metric, nexus, wait_until
+from kubelet import TIMEOUT_SECONDS, Code, Pod, branches, call, encode, metric, nexus
+from polling import wait_until
 
 TASK = {"branchOf": "/app", "branch": "task"}
 Server = subprocess.Popen[bytes]
@@ -32,10 +33,10 @@ def test_registration(_: Server) -> None:
     assert call("csi.v1.Node/NodeGetCapabilities").expect() == encode(1, encode(1, encode(1, 6)))
     call("csi.v1.Controller/CreateVolume").expect(Code.UNIMPLEMENTED)
     call("pluginregistration.Registration/NotifyRegistrationStatus", encode(2, "no such node")).expect()
-    wait_until(lambda: "no such node" in Path("driver.log").read_text())
+    wait_until("the refusal is logged", lambda: "no such node" in Path("driver.log").read_text(), TIMEOUT_SECONDS)
     assert kubelet.http("/healthz") == "ok" and "not_registered" in kubelet.http("/readyz")
     call("pluginregistration.Registration/NotifyRegistrationStatus", encode(1, True)).expect()
-    wait_until(lambda: kubelet.http("/readyz") == "ready")
+    wait_until("the driver is ready", lambda: kubelet.http("/readyz") == "ready", TIMEOUT_SECONDS)
     subprocess.run(["promtool", "check", "metrics"], input=kubelet.http("/metrics") + "\n", text=True, check=True)
     second = subprocess.run(driver.args, capture_output=True, text=True, check=False)
     assert second.returncode == 1 and "another driver" in second.stderr, second
@@ -153,7 +154,7 @@ def test_tokens(_: Server) -> None:
     pod.run(f"! cat {state}/token")
     Pod("pod", pod.attributes).publish().expect()
     nexus(f"token revoke {first['token']['id']}")
-    wait_until(lambda: pod.can_read("base"))
+    wait_until("the pod can read", lambda: pod.can_read("base"), TIMEOUT_SECONDS)
     Pod("other", TASK, secret).publish().expect(Code.PERMISSION_DENIED, "revoked")
     seen = [*kubelet.processes("cmdline").values(), *kubelet.processes("environ").values()]
     seen += [path.read_bytes() for path in (Path("driver.log"), Path("/proc/mounts"), *state.iterdir())]
@@ -183,14 +184,14 @@ def test_cgroup(_: Server) -> None:
         assert nexus("cat --branch task /file") == "before after"
     finally:
         (top / "cgroup.kill").write_text("1")
-        wait_until(lambda: "populated 0" in (top / "cgroup.events").read_text())
+        wait_until("the cgroup is empty", lambda: "populated 0" in (top / "cgroup.events").read_text(), TIMEOUT_SECONDS)
         kubelet.output("find", str(top), "-depth", "-type", "d", "-delete")
 
 
 def kill_daemons(how: signal.Signals = signal.SIGKILL) -> None:
     for pid in kubelet.daemons():
         os.kill(pid, how)
-    wait_until(lambda: metric("dead_volumes") == metric("volumes"))
+    wait_until("all volumes are dead", lambda: metric("dead_volumes") == metric("volumes"), TIMEOUT_SECONDS)
 
 
 def test_crashes(_: Server) -> None:
@@ -226,7 +227,7 @@ def test_crashes(_: Server) -> None:
     driver.wait()
     kubelet.output("umount", "--internal-only", "--lazy", str(pod.target))
     pod.target.rmdir()
-    wait_until(lambda: not kubelet.daemons())
+    wait_until("all daemons exit", lambda: not kubelet.daemons(), TIMEOUT_SECONDS)
     kubelet.start_driver()
 
 
@@ -241,7 +242,7 @@ def test_bare_target(_: Server) -> None:
     assert pod.run("cat file") == "kept" and metric("losses_total") == 1
 
     kubelet.output("umount", "--internal-only", "--lazy", str(pod.target))
-    wait_until(lambda: metric("dead_volumes"))
+    wait_until("a volume is dead", lambda: metric("dead_volumes"), TIMEOUT_SECONDS)
     (pod.target / "stray").touch()
     assert "not empty" in pod.publish().message
     for _attempt in range(2):
@@ -287,7 +288,7 @@ def test_unconfirmed_end(server: Server) -> None:
     first = pod.unpublish()
     pod.unpublish().expect(first.code)
     kubelet.start_server()
-    wait_until(lambda: pod.unpublish().code == Code.OK)
+    wait_until("the volume is unpublished", lambda: pod.unpublish().code == Code.OK, TIMEOUT_SECONDS)
     nexus("merge task")
 
 
@@ -317,7 +318,7 @@ def test_outage(server: Server) -> None:
     kubelet.start_driver()
     assert metric("draining_volumes") == 1
     kubelet.start_server()
-    wait_until(lambda: pod.unpublish().code == Code.OK)
+    wait_until("the volume is unpublished", lambda: pod.unpublish().code == Code.OK, TIMEOUT_SECONDS)
     assert metric("losses_total") == 0
     nexus("merge task")
     assert nexus("cat /app/file") == "sent unsent"
@@ -341,7 +342,11 @@ def test_server_stops(server: Server) -> None:
 
     def await_progress() -> None:
         before = dict(rounds)
-        wait_until(lambda: all(rounds[name] > before[name] + 1 for name in rounds) or any(w.done() for w in workers))
+        wait_until(
+            "each worker makes progress",
+            lambda: all(rounds[name] > before[name] + 1 for name in rounds) or any(w.done() for w in workers),
+            TIMEOUT_SECONDS,
+        )
 
     for pod in pods:
         pod.publish().expect()
@@ -379,7 +384,7 @@ def test_losses(server: Server) -> None:
     pod.unpublish().expect()
     assert metric("losses_total") == 2 and "has logged" in Path("driver.log").read_text()
     kubelet.start_server()
-    wait_until(lambda: branches()["task"]["incomplete"])
+    wait_until("the branch is incomplete", lambda: branches()["task"]["incomplete"], TIMEOUT_SECONDS)
 
 
 def test_rights_end(_: Server) -> None:
@@ -395,7 +400,9 @@ def test_rights_end(_: Server) -> None:
         nexus(f"diff {name}")
     nexus(f"token revoke {token['token']['id']}")
     nexus("branch set task --ttl 1s")
-    wait_until(lambda: not revoked.can_read("file") and not expired.can_read("file"))
+    wait_until(
+        "both pods lose access", lambda: not revoked.can_read("file") and not expired.can_read("file"), TIMEOUT_SECONDS
+    )
     for pod in revoked, expired:
         pod.unpublish().expect()
     expired.publish().expect(Code.FAILED_PRECONDITION, "expired")

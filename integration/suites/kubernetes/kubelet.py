@@ -8,12 +8,13 @@ import json
 import os
 import re
 import subprocess
-import time
 import urllib.parse
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from polling import wait_until
+
+TIMEOUT_SECONDS = 90
 PROGRAM = os.environ["PROGRAM"]
 SERVER = "127.0.0.1:7421"
 KUBELET = Path("/run/kubelet")
@@ -70,13 +71,6 @@ def call(method: str, message: bytes = b"", authority: str = "localhost") -> Rep
     return Reply(Code(int(headers["status"])), urllib.parse.unquote(headers.get("message", "")), ended.stdout[5:])
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 90
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.05)
-
-
 def output(*command: str) -> str:
     return subprocess.check_output(command, text=True).strip()
 
@@ -117,7 +111,7 @@ def mounts() -> list[str]:
 
 
 def assert_clean() -> None:
-    wait_until(lambda: not daemons())
+    wait_until("all daemons exit", lambda: not daemons(), TIMEOUT_SECONDS)
     left = [*mounts(), *STATE.iterdir(), *KUBELET.glob("pods/*/mount"), *Path("/run").glob("nexus-remote/*")]
     assert not left, left
 

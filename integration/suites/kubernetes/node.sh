@@ -5,14 +5,9 @@ NODE=192.0.2.1
 
 say() { echo "[$SECONDS s] $*"; }
 
-# Repeats a command until it succeeds.
-await() {
-    local deadline=$((SECONDS + 300))
-    until "$@" >/tmp/awaited 2>&1; do
-        [ $SECONDS -lt $deadline ] || { echo "timed out: $*: $(cat /tmp/awaited)"; return 1; }
-        sleep 1
-    done
-}
+# shellcheck source=integration/polling/polling.sh
+. "$(dirname "$0")/polling.sh"
+WAIT_SECONDS=300 POLL_SECONDS=1
 
 start() { "$@" >"/var/log/$1.log" 2>&1 & }
 
@@ -110,17 +105,17 @@ start_kubernetes() {
         --token-auth-file tokens --authorization-mode RBAC --allow-privileged --advertise-address $NODE \
         --service-account-key-file key --service-account-signing-key-file key --service-account-issuer https://node \
         --service-cluster-ip-range 203.0.113.0/24 --enable-priority-and-fairness=false
-    await ctr -n k8s.io images import pause.tar
-    await ctr -n k8s.io images import nexus.tar
-    await api /readyz
+    wait_until ctr -n k8s.io images import pause.tar
+    wait_until ctr -n k8s.io images import nexus.tar
+    wait_until api /readyz
     start kubelet --kubeconfig kubeconfig --config kubelet.yaml --node-ip $NODE
     start kube-scheduler --kubeconfig kubeconfig --leader-elect=false --secure-port 0
     start kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --secure-port 0 --root-ca-file cert \
         --node-monitor-grace-period 10m --controllers $controllers
-    await kubectl wait --for condition=Ready node/node
+    wait_until kubectl wait --for condition=Ready node/node
     start kube-proxy --kubeconfig kubeconfig --proxy-mode nftables --conntrack-max-per-core 0 \
         --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0
-    await api /api/v1/namespaces/default/serviceaccounts/default
+    wait_until api /api/v1/namespaces/default/serviceaccounts/default
 }
 
 show_failure() {

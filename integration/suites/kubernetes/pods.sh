@@ -57,9 +57,9 @@ END
     helm install nexus chart --namespace nexus --create-namespace >/dev/null --set server.postgres.secret=wrong \
         --set "server.bucket.url=s3://bucket/team,server.bucket.endpoint=http://$NODE:9001,server.bucket.secret=keys,server.bucket.region=test"
     # An upgrade must repair a server that has never been ready.
-    await kubectl get -n nexus pod nexus-server-0
+    wait_until kubectl get -n nexus pod nexus-server-0
     helm upgrade nexus chart --namespace nexus --reuse-values --wait=legacy --set server.postgres.secret=db >/dev/null
-    await kubectl wait -n nexus --for condition=Ready pods --all
+    wait_until kubectl wait -n nexus --for condition=Ready pods --all
     # In the place of the cluster's DNS.
     start dnsmasq --no-daemon --no-resolv --local=/local/ --bind-interfaces --listen-address "$NODE" \
         --host-record "nexus-server.nexus.svc.cluster.local,$(kubectl get -n nexus service nexus-server -o 'jsonpath={.spec.clusterIP}')"
@@ -77,8 +77,8 @@ two_jobs_merge() {
     guide yaml 1 | sed "s|image: .*|image: $image|" >job.yaml
     kubectl create -f job.yaml
     sed 's/name: fix$/name: tidy/' job.yaml | kubectl create -f -
-    await kubectl wait --for condition=Complete job/fix job/tidy
-    await is_clean
+    wait_until kubectl wait --for condition=Complete job/fix job/tidy
+    wait_until is_clean
     [[ $(nexus ls /app) != *txt* ]]
     nexus branch ls | tee branches
     grep -oE '^default\.(fix|tidy)-[^ ]+' branches | while read -r branch; do nexus merge "$branch" </dev/null; done
@@ -94,11 +94,11 @@ other_kinds_work() {
     pod snapshot "$(inline 'snapshot: old')" 'grep base base; ! touch file'
     pod killed "$(inline 'branch: made')" 'echo work >file; exec 3<base; touch /test/written; sleep 1d'
     pod wrong "$(inline 'brunch: made')" true
-    for name in writer reader snapshot; do await in_phase $name Succeeded; done
-    await nexus cat /test/written
-    await sh -c 'kubectl get events | grep "unknown volume attribute"'
+    for name in writer reader snapshot; do wait_until in_phase $name Succeeded; done
+    wait_until nexus cat /test/written
+    wait_until sh -c 'kubectl get events | grep "unknown volume attribute"'
     kubectl delete pod killed wrong --force --grace-period 0
-    await is_clean
+    wait_until is_clean
     nexus merge made
     [ "$(nexus cat /app/file)" = work ]
 }
@@ -106,10 +106,10 @@ other_kinds_work() {
 a_dead_mount_returns() {
     restart=OnFailure pod revived "$(inline 'branchOf: /app, delegate: "false"')" \
         'if [ ! -e first ]; then touch first /test/waiting; while ls >/dev/null; do sleep 1; done; exit 1; fi'
-    await nexus cat /test/waiting
+    wait_until nexus cat /test/waiting
     daemons | xargs kill -TERM
-    await in_phase revived Succeeded
-    await is_clean
+    wait_until in_phase revived Succeeded
+    wait_until is_clean
 }
 
 rounds() { cat /var/log/pods/default_"$1"_*/main/0.log | grep -c 'A-OK' || true; }
@@ -118,7 +118,7 @@ has_more_rounds() { [ "$(rounds "$1")" -gt "$2" ] || in_phase "$1" Failed; }
 # Waits until each fsx has begun and finished another round.
 fsx_goes_on() {
     for name in fsx-branch fsx-shared; do
-        await has_more_rounds $name $(($(rounds $name) + 1))
+        wait_until has_more_rounds $name $(($(rounds $name) + 1))
         in_phase $name Running >/dev/null
     done
     say "fsx goes on after $1"
@@ -128,12 +128,12 @@ fsx_survives() {
     local loop='cp /test/fsx /tmp; until [ -e /test/stop ]; do /tmp/fsx -N 100 -P /tmp fsx.data; done' old
     pod fsx-branch "$(inline 'branchOf: /app, branch: fsx')" "$loop"
     pod fsx-shared 'persistentVolumeClaim: {claimName: data}' "$loop"
-    for name in fsx-branch fsx-shared; do await in_phase $name Running; done
+    for name in fsx-branch fsx-shared; do wait_until in_phase $name Running; done
     fsx_goes_on "its start"
 
     old=$(kubectl get -n nexus pod -l app.kubernetes.io/component=driver -o 'jsonpath={..containerID}')
     kubectl delete -n nexus pod -l app.kubernetes.io/component=driver
-    await sh -c "! ctr -n k8s.io snapshots ls | grep ${old##*/} && ! find /sys/fs/cgroup -name ${old##*/} | grep ."
+    wait_until sh -c "! ctr -n k8s.io snapshots ls | grep ${old##*/} && ! find /sys/fs/cgroup -name ${old##*/} | grep ."
     fsx_goes_on "the driver's container and cgroup are gone"
     helm upgrade nexus chart --namespace nexus --reuse-values --set driver.drainTimeout=2h >/dev/null
     kubectl rollout status -n nexus daemonset/nexus-driver --timeout 5m
@@ -141,17 +141,17 @@ fsx_survives() {
 
     old=$(nexus token ls | awk '/user:agents/ { print $1 }')
     eval "$(guide sh 2)"
-    await sh -c "! grep -h $old /run/nexus-csi/*/token >/dev/null"
+    wait_until sh -c "! grep -h $old /run/nexus-csi/*/token >/dev/null"
     fsx_goes_on "a new token"
     nexus token revoke "$old"
 
     kubectl delete -n nexus pod nexus-server-0
-    await kubectl wait -n nexus --for condition=Ready pod/nexus-server-0
+    wait_until kubectl wait -n nexus --for condition=Ready pod/nexus-server-0
     fsx_goes_on "the server's pod was deleted"
     touch stop
     tar -c stop | nexus import /test
-    for name in fsx-branch fsx-shared; do await in_phase $name Succeeded; done
-    await is_clean
+    for name in fsx-branch fsx-shared; do wait_until in_phase $name Succeeded; done
+    wait_until is_clean
     nexus merge fsx
 }
 
@@ -168,5 +168,5 @@ for step in start_stores install_chart two_jobs_merge other_kinds_work a_dead_mo
     $step
 done
 helm uninstall nexus --namespace nexus
-await sh -c '! pidof nexus-fuse'
+wait_until sh -c '! pidof nexus-fuse'
 say "all is gone"

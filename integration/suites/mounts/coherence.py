@@ -2,11 +2,10 @@
 
 import os
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-TIMEOUT = 60
+from polling import wait_until
 
 
 def describe(path):
@@ -123,10 +122,7 @@ def unlinked(one, other):
         return stats.f_files - stats.f_ffree
 
     def await_inodes(count):
-        deadline = time.monotonic() + TIMEOUT
-        while used_inodes() != count:
-            assert time.monotonic() < deadline, f"{used_inodes()} inodes are in use, not {count}"
-            time.sleep(0.01)
+        wait_until(f"{count} inodes are in use", lambda: used_inodes() == count)
 
     # Inodes of earlier tests may still be on their way out.
     expected = 1 + sum(len(dirs) + len(files) for _, dirs, files in os.walk(mount_point(one)))

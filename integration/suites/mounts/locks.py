@@ -8,9 +8,10 @@ import signal
 import sqlite3
 import struct
 import sys
-import time
 from fcntl import F_RDLCK, F_UNLCK, F_WRLCK
 from pathlib import Path
+
+from polling import wait_until
 
 TIMEOUT = 60
 FLOCK_STRUCT = "hhqqi4x"
@@ -38,13 +39,6 @@ def blocker(fd, mode, start=0, length=0):
     answer = fcntl.fcntl(fd, fcntl.F_GETLK, struct.pack(FLOCK_STRUCT, mode, os.SEEK_SET, start, length, 0))
     mode, _, start, length, _ = struct.unpack(FLOCK_STRUCT, answer)
     return mode, start, length
-
-
-def soon(condition, what):
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(0.005)
 
 
 class Process:
@@ -89,7 +83,7 @@ class Process:
     def block_on(self, kind, mode=F_WRLCK):
         self.start(lock, kind, mode, wait=True)
         stat = Path(f"/proc/{self.process.pid}/stat")
-        soon(lambda: stat.read_text().rpartition(") ")[2][0] in "SD", "the process sleeps")
+        wait_until("the process sleeps", lambda: stat.read_text().rpartition(") ")[2][0] in "SD")
         assert not self.pipe.poll(), f"a conflicting {kind} lock was granted"
 
     def kill(self):

@@ -30,6 +30,8 @@ pub use ordinary_user::as_ordinary_user;
 
 pub const COHERENCE: &str = include_str!("coherence.py");
 pub const LOCKS: &str = include_str!("locks.py");
+/// The directory of the module that [`COHERENCE`] and [`LOCKS`] import.
+const POLLING_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/polling");
 /// The tests of locks within one mount.
 const LOCAL_LOCKS: &str = include_str!("../programs/locks.py");
 
@@ -133,7 +135,13 @@ impl Fixture {
 
 /// Runs a test of a Python program on one directory, as two mounts show it.
 pub fn run_pair(program: &str, test: &str, (one, other): (&Path, &Path)) -> Check {
-    let tool = Tool::python(program).arg(test).arg(one).arg(other).timeout_s(2 * TIMEOUT.as_secs());
+    let tool = Tool::python(program)
+        .env("PYTHONPATH", POLLING_DIR)
+        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .arg(test)
+        .arg(one)
+        .arg(other)
+        .timeout_s(2 * TIMEOUT.as_secs());
     tool.ok().map(drop).during(format!("{test} from {} to {}", one.display(), other.display()))
 }
 

@@ -41,7 +41,7 @@ pub fn cases() -> Vec<Case> {
 /// A tool that runs its arguments as an ordinary user, in a home directory below `scratch`. `nexus-fuse` is in `PATH`.
 pub fn as_ordinary_user(lab: &Lab, scratch: &Scratch) -> Tool {
     let tool = Tool::new("unshare").args(["--mount", "--propagation", "private", "sh", "-euc", AS_NOBODY, "sh"]);
-    tool.within(scratch.path()).env("PROGRAM", &lab.binary)
+    tool.within(scratch.path()).env("PROGRAM", &lab.binary).env("POLLING", include_str!("../../polling/polling.sh"))
 }
 
 fn run(lab: &Lab, test: &str) -> Check {
@@ -50,8 +50,10 @@ fn run(lab: &Lab, test: &str) -> Check {
     let objects = server.dir().join("bucket/shared");
     fs::create_dir(&objects)?;
     fs::write(objects.join("marker"), "bucket")?;
+    fs::write(scratch.path().join("polling.py"), include_str!("../../polling/polling.py"))?;
     let ended = as_ordinary_user(lab, &scratch)
         .args(["bash", "-c", include_str!("ordinary_user.sh"), "bash", test])
+        .env("PYTHONPATH", scratch.path())
         .env("COHERENCE", COHERENCE)
         .env("LOCKS", LOCKS)
         .env("LOCAL_LOCKS", LOCAL_LOCKS)

@@ -4,13 +4,7 @@ set -Eeuo pipefail
 trap 'tail -qn 3 ./*.log >&2; echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
 declare -A daemons
 
-soon() {
-    local deadline=$((SECONDS + 60))
-    until "$@" >/dev/null 2>&1; do
-        [ "$SECONDS" -lt "$deadline" ] || { echo "timed out waiting for: $*" >&2; return 1; }
-        sleep 0.02
-    done
-}
+eval "$POLLING"
 
 holds() { [ "$(cat "$1")" = "$2" ]; }
 prints() { [[ $("${@:2}") == *"$1"* ]]; }
@@ -21,8 +15,8 @@ start() {
     mkdir -p "$1"
     nexus-fuse mount --foreground --data "$1.data" "$@" >>"$1.log" 2>&1 &
     daemons[$1]=$!
-    soon prints "\"$PWD/$1\"" nexus-fuse status --json "$1"
-    soon nexus-fuse zone ls --mount "$1"
+    wait_until prints "\"$PWD/$1\"" nexus-fuse status --json "$1"
+    wait_until nexus-fuse zone ls --mount "$1"
 }
 
 stop() {
@@ -85,7 +79,7 @@ zones() {
 
     stop b
     start b --listen "$ADDRESS_B"
-    soon holds b/again/file after
+    wait_until holds b/again/file after
     echo restarted >b/again/file
     holds a/project/file restarted
     has_no_nested_mounts
@@ -114,7 +108,7 @@ buckets() {
 
     stop a
     start a
-    soon holds a/bucket/dir/new new
+    wait_until holds a/bucket/dir/new new
     nexus-fuse detach a/bucket
     [ -d a/bucket ]
     is_empty a/bucket

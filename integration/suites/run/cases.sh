@@ -19,18 +19,11 @@ fails() {
 }
 exits() { local status=0; "${@:2}" || status=$?; [ "$status" = "$1" ] || { echo "status $status" >&2; return 1; }; }
 put() { mkdir -p "$(dirname "$1")" && echo "$2" >"$1"; }
-soon() {
-    local deadline=$((SECONDS + 60))
-    until "$@" >/dev/null 2>&1; do
-        [ "$SECONDS" -lt "$deadline" ] || { echo "timed out waiting for: $*" >&2; return 1; }
-        sleep 0.02
-    done
-}
 
 # Prints the script on standard input, with the functions above.
 script() {
     echo "set -Eeuo pipefail; trap 'echo \"inside, failed: \$BASH_COMMAND\" >&2' ERR; app=$app data=$data"
-    declare -f holds lists has lacks fails exits put soon
+    declare -f holds lists has lacks fails exits put wait_until
     cat
 }
 
@@ -50,7 +43,7 @@ start_inside() {
 start_daemon() {
     nexus-fuse mount --foreground --data "$2" "$1" >>"/tmp/$(basename "$1").log" 2>&1 &
     daemon=$!
-    soon nexus-fuse branch ls --mount "$1"
+    wait_until nexus-fuse branch ls --mount "$1"
 }
 
 private_pid() { nexus-fuse status --json "$private" 2>/dev/null | grep -oP '"pid": *\K\d+'; }
@@ -60,7 +53,7 @@ stop_private_daemon() {
     local pid
     pid=$(private_pid) || return 0
     kill "$pid"
-    soon test ! -e "/proc/$pid/exe"
+    wait_until test ! -e "/proc/$pid/exe"
 }
 
 an_agent_is_let_loose_and_only_its_work_is_undone() {
@@ -75,7 +68,7 @@ fails '' put .git/config changed
 fails '' put .git/hooks/post-commit new
 put .git/HEAD new
 echo started
-soon holds TODO edited
+wait_until holds TODO edited
 fails 'No such file or directory' cat later/.env
 lists later
 END
@@ -339,7 +332,7 @@ the_exit_status_passes_through() {
     # An orphan is reaped, and one that is still running ends with the command.
     inside <<'END'
 orphan=$(true & echo $!)
-soon test ! -e "/proc/$orphan"
+wait_until test ! -e "/proc/$orphan"
 sleep 1000 &
 END
 }

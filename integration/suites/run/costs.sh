@@ -35,8 +35,8 @@ tracked_work_needs_few_requests() {
     costs 1000 1300 'tar -xf tree.tar -C build'
     # Where Linux cannot be made to drop a view's names, it caches none.
     if printf '6.5\n%s\n' "$(uname -r)" | sort -VC; then
-        soon costs 1 150 'git status -s'
-        soon costs 400 450 'cat tree/*'
+        wait_until costs 1 150 'git status -s'
+        wait_until costs 400 450 'cat tree/*'
         costs 0 20 'for _ in $(seq 200); do [ ! -e tree/missing ]; done'
     fi
     nexus-fuse stop box
@@ -67,7 +67,7 @@ tracked_new_files_need_few_system_calls() {
     costed_project
     strace -f -y -o /tmp/trace -e trace=%file,%desc -p "$(private_pid)" 2>/tmp/attached &
     local tracer=$!
-    soon grep attached /tmp/attached
+    wait_until grep attached /tmp/attached
     nexus-fuse exec box -- tar --no-same-owner --no-same-permissions -xf tree.tar -C build
     kill $tracer
     wait $tracer || true
@@ -106,7 +106,7 @@ END
 exec 3>>notes
 echo first >&3
 echo
-soon test -e go
+wait_until test -e go
 echo last >&3
 END
     echo mine >>notes

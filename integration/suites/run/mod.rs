@@ -218,6 +218,7 @@ const DENIALS: &str = "what is denied fails at once and sends no packet";
 const LIMITS: &str = "a command that hits a limit suffers alone";
 /// `cases.sh` comes last, because it runs the case.
 const FUNCTIONS: &str = concat!(
+    include_str!("../../polling/polling.sh"),
     include_str!("network.sh"),
     include_str!("presets/grants.sh"),
     include_str!("secrets.sh"),

@@ -36,7 +36,7 @@ new_packets() {
     local mark='udp 203.0.113.1 9' capture=/mnt/peers/packets count
     count=$(grep -scx "$mark" $capture || true)
     echo >/dev/udp/203.0.113.1/9
-    soon awk -v mark="$mark" -v count="${count:-0}" '$0 == mark { seen++ } END { exit seen <= count }' $capture
+    wait_until awk -v mark="$mark" -v count="${count:-0}" '$0 == mark { seen++ } END { exit seen <= count }' $capture
     awk -v mark="$mark" -v count="${count:-0}" '$0 == mark { seen++; next } seen == count' $capture | sort -u
 }
 
@@ -57,7 +57,7 @@ start_worker() {
     wait "$daemon"
     nexus-fuse mount --foreground --serve 127.0.0.1:7421 --data "$data" /mnt/nexus >>/tmp/nexus.log 2>&1 &
     daemon=$!
-    soon nexus-fuse branch ls --mount /mnt/nexus
+    wait_until nexus-fuse branch ls --mount /mnt/nexus
     nexus-fuse job config --slots 0
     (umask 077 && nexus-fuse token create user:operator >~/worker.token)
     nexus-fuse worker --server 127.0.0.1:7421 --token-file ~/worker.token --name helper >/tmp/worker.log 2>&1 &
@@ -113,7 +113,7 @@ END
     holds $project/node_modules/tiny/index.js "console.log('from npm')"
     holds $project/rust/vendor/tiny/src/lib.rs '// from cargo'
     has 'to git.example.test:22, ' "$(cd $project && nexus-fuse log --run 1 --op connect)"
-    soon has_no_private_daemon
+    wait_until has_no_private_daemon
 }
 
 what_is_denied_fails_at_once_and_sends_no_packet() {
@@ -204,7 +204,7 @@ reaches 127.0.0.1 http://127.0.0.1:3001
 reaches ::1 'http://[::1]:8001'
 reaches 203.0.113.1 https://v4.example.test
 echo started
-soon test -e finished
+wait_until test -e finished
 END
     )
     reaches 127.0.0.1 http://127.0.0.1:3000
@@ -294,7 +294,7 @@ found = [[event[key] for key in ("host", "port", "sent_bytes", "received_bytes",
 assert ["v4.example.test", 7000, 10, 30, None] in found, found
 assert ["denied.example.test", None, 0, 0, "not allowed"] in found, found'
     nexus-fuse log --verify
-    soon has_no_private_daemon
+    wait_until has_no_private_daemon
 }
 
 a_flood_to_a_stalled_peer_leaves_another_run_alone() {

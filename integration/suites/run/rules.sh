@@ -86,7 +86,7 @@ a_hidden_file_stays_hidden_in_copies_links_and_renamed_directories() {
     nexus-fuse trigger add later --on closed --path "$app/go" "${flags[@]}" -- bash -c "$(script <<<"$check; put seen yes")"
     start_inside "${flags[@]}" <<END
 echo started
-soon test -e go
+wait_until test -e go
 $check
 END
     cd "$app" || return
@@ -97,7 +97,7 @@ END
     mv locked unlocked
     put go now
     wait "$running"
-    soon holds seen yes
+    wait_until holds seen yes
 }
 
 git_commits_under_protect_git() {

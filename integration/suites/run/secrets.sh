@@ -103,10 +103,10 @@ secrets_are_in_the_memory_of_no_process_inside() {
     mkdir ~/jobs
     NEXUS_SECRET_KEY=$(dummy_key 1) nexus-fuse mount --data ~/jobs.data ~/jobs
     (cd ~/jobs && nexus-fuse job submit --write . -- sleep 600)
-    soon pgrep -xf 'sleep 600'
+    wait_until pgrep -xf 'sleep 600'
     has '(outside)' "($(holders_of_keys))"
     nexus-fuse job cancel --mount ~/jobs 1
-    soon nexus-fuse umount ~/jobs
+    wait_until nexus-fuse umount ~/jobs
     nexus-fuse stop box
     has input "$(KEY=$(dummy_key 1) nexus-fuse run --project . --secret $api_secret -- cat <<<input)"
 }
@@ -219,7 +219,7 @@ tracked_secrets_follow_their_sources_and_refuse_exposed_ones() {
     printf '\xef\xbb\xbf%s\r\n' "$(dummy_key 2)" >~/new
     mv ~/new ~/key
     dummy_key 3 >~/output
-    keyed_exec <<<'answers "key 2" /; KEY=$OTHER soon answers "key 3" /; has_no_key ~'
+    keyed_exec <<<'answers "key 2" /; KEY=$OTHER wait_until answers "key 3" /; has_no_key ~'
     rm ~/key
     keyed_exec <<<'answers "cannot read the secret KEY" /'
     nexus-fuse stop box
@@ -278,7 +278,7 @@ tracked_secrets_stay_out_of_logins_and_labels() {
     # After two renewals of the second file, Nexus has looked at the first.
     for round in one two; do
         put ~/.second "{\"key\": \"$round\"}"
-        keyed_exec <<<"soon grep $round ~/.second"
+        keyed_exec <<<"wait_until grep $round ~/.second"
     done
     keyed_exec <<<'has_no_key ~'
     dummy_key 1 | nexus-fuse exec box -- sh -c 'nexus-fuse checkpoint --label "use $(cat)" && touch new'
@@ -313,9 +313,9 @@ secrets_in_the_project_are_masked_or_hidden() {
     nexus-fuse run --project . --detach box "${flags[@]}"
     keyed_exec <<<'unset KEY; . ./.env; [ "$PORT" = 3000 ]; has stand-in "$DATABASE"; answers "key 1" /; has_no_key .'
     sed -i.bak 's/key-1/key-2/; s/3000/4000/' .env
-    keyed_exec <<<'soon grep 4000 .env; answers "key 2" /; has_no_key .'
+    keyed_exec <<<'wait_until grep 4000 .env; answers "key 2" /; has_no_key .'
     echo "PUBLIC_KEY=$(dummy_key 2)" >>.env
-    keyed_exec <<<'soon grep PUBLIC_KEY .env; has_no_key .'
+    keyed_exec <<<'wait_until grep PUBLIC_KEY .env; has_no_key .'
     sed -i /PUBLIC_KEY/d .env
     fails 'the source of a secret' nexus-fuse allow box --lift .env
     fails 'the source of a secret' nexus-fuse allow box --lift keys/other

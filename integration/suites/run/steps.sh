@@ -109,13 +109,13 @@ pauses_begin_steps_and_leave_the_numbers_of_checkpoints() {
     stepped_project 0.2
     # Each command makes one change, so that no load can split it. A step is listed only once it has one.
     in_box 'rm old'
-    soon nexus-fuse timeline --step 2
+    wait_until nexus-fuse timeline --step 2
     steps_have 'it["cause"]' start
     in_box 'rm lines'
-    soon nexus-fuse timeline --step 3
+    wait_until nexus-fuse timeline --step 3
     [ "$(nexus-fuse checkpoint box)" = 1 ]
     in_box 'rm docs/guide'
-    soon nexus-fuse timeline --step 4
+    wait_until nexus-fuse timeline --step 4
     in_box 'rm file'
     steps_have 'it["cause"]' 'start pause checkpoint pause'
     [ "$(nexus-fuse diff --since 1 --name-status | xargs)" = 'D docs/guide D file' ]
@@ -149,7 +149,7 @@ hunks_are_chosen_and_diffs_suit_a_terminal() {
     [ "$(stat -c %a lines)" = 751 ]
     lists . .git .vscode docs file lines
     # shellcheck disable=SC2094 # The file changes once the question has been asked.
-    { soon grep Undo /tmp/asked && sed -i s/7/also/ lines && echo a; } | exits 1 nexus-fuse undo -p lines &>/tmp/asked
+    { wait_until grep Undo /tmp/asked && sed -i s/7/also/ lines && echo a; } | exits 1 nexus-fuse undo -p lines &>/tmp/asked
     has 'has changed since' "$(cat /tmp/asked)"
     has '(2/2)' "$(printf '%s\n' y q | nexus-fuse undo -p --step 1)"
     reads lines '1 2 3 4 five 6 also 8 mine'
@@ -209,7 +209,7 @@ declined_hunks_outlast_a_rename() {
     step 'sed -i "s/1/one/; s/5/five/" lines'
     nexus-fuse stop box
     # shellcheck disable=SC2094 # The file moves once the question has been asked.
-    { soon grep Undo /tmp/asked && mv lines moved && echo $'y\nn'; } | exits 1 nexus-fuse undo -p &>/tmp/asked
+    { wait_until grep Undo /tmp/asked && mv lines moved && echo $'y\nn'; } | exits 1 nexus-fuse undo -p &>/tmp/asked
     has 'has changed since' "$(cat /tmp/asked)"
     nexus-fuse undo -p <<<$'y\nn'
     reads moved '1 2 3 4 five 6 7 8 9'
@@ -369,14 +369,14 @@ an_open_run_outlasts_its_keep_time() {
     # A run that has started later expires first.
     nexus-fuse run --project . --agent later --keep-snapshot 4s -- touch later
     nexus-fuse run --project . -- true
-    soon has_expired later
+    wait_until has_expired later
     nexus-fuse undo --run 1 --step 2
     reads lines '1 2 3 4 5 6 7 8 mine'
     nexus-fuse undo --run 1
     holds old 'old text'
     nexus-fuse stop box
-    soon has_expired run-shell-
-    soon fails 'no run 1' sh -c 'nexus-fuse runs >/dev/null; nexus-fuse diff --run 1'
+    wait_until has_expired run-shell-
+    wait_until fails 'no run 1' sh -c 'nexus-fuse runs >/dev/null; nexus-fuse diff --run 1'
 }
 
 an_open_run_outlasts_its_keep_time_in_a_zone() { zone_mode=strong an_open_run_outlasts_its_keep_time; }
@@ -394,7 +394,7 @@ steps_outlast_a_restart_and_a_crash() {
     in_box 'sed -i s/5/five/ lines'
     local pid=${daemon-$(private_pid)}
     kill -9 "$pid"
-    soon test ! -e "/proc/$pid/exe"
+    wait_until test ! -e "/proc/$pid/exe"
     if [ -n "${daemon-}" ]; then
         wait "$daemon" || true
         cd /
@@ -418,23 +418,23 @@ steps_work_in_an_eventual_zone() {
     zone_mode=eventual stepped_project 0.2
     nexus-fuse mount --foreground --data /mnt/host/peer --listen 127.0.0.1:7421 /mnt/second &>/tmp/peer &
     local peer=$!
-    soon nexus-fuse branch ls --mount /mnt/second
+    wait_until nexus-fuse branch ls --mount /mnt/second
     nexus-fuse join "$invitation" /mnt/second/app
     in_box 'echo 10 >>lines'
-    soon nexus-fuse timeline --step 2
-    soon grep 10 /mnt/second/app/lines
+    wait_until nexus-fuse timeline --step 2
+    wait_until grep 10 /mnt/second/app/lines
     sed -i s/2/peer/ /mnt/second/app/lines
-    soon grep peer lines
+    wait_until grep peer lines
     # Offline, a pause begins no step. Later ones do again.
     kill -STOP "$peer"
-    soon in_box 'rm -f old'
-    soon eval 'nexus-fuse timeline 2>&1 | grep "is offline"'
+    wait_until in_box 'rm -f old'
+    wait_until eval 'nexus-fuse timeline 2>&1 | grep "is offline"'
     kill -CONT "$peer"
-    soon test ! -e /mnt/second/app/old
-    soon nexus-fuse undo --step 1
+    wait_until test ! -e /mnt/second/app/old
+    wait_until nexus-fuse undo --step 1
     reads lines '1 peer 3 4 5 6 7 8 9'
     in_box 'rm file'
-    soon nexus-fuse timeline --step 3
+    wait_until nexus-fuse timeline --step 3
     nexus-fuse stop box
     said=$(nexus-fuse undo --step 2)
     steps_have 'it["undone"]' 'True False'

@@ -70,10 +70,10 @@ ls >/dev/null
 [ ! -e added ]
 sed -i s/one/1/ src/auth.rs
 echo started
-soon holds README 'hello, and more'
-soon holds added new
+wait_until holds README 'hello, and more'
+wait_until holds added new
 has added "$(ls)"
-soon test ! -e build
+wait_until test ! -e build
 END
     has 1 "$(head -n 1 src/auth.rs)"
     sed -i s/five/5/ src/auth.rs
@@ -150,7 +150,7 @@ END
     start_inside --project . <<'END'
 cd src
 echo started
-soon test -L ~/src/app/src
+wait_until test -L ~/src/app/src
 put new file 2>/dev/null || true
 rm key 2>/dev/null || true
 END
@@ -280,7 +280,7 @@ tracked_sandboxes_outlive_their_commands() {
     nexus-fuse checkpoint box
     nexus-fuse undo --run box --to 1
     fails 'undone to before its checkpoint 2' nexus-fuse undo --run box --to 2
-    soon nexus-fuse exec box -- sh -c '! grep second README'
+    wait_until nexus-fuse exec box -- sh -c '! grep second README'
     holds README $'hello\nfirst'
 
     exits 7 nexus-fuse exec box --env code=7 -- sh -c 'exit $code'
@@ -288,9 +288,9 @@ tracked_sandboxes_outlive_their_commands() {
     exits 124 nexus-fuse exec box --timeout 1s -- sleep 1000
     has /dev/pts/ "$(python3 -c 'import pty; pty.spawn("nexus-fuse exec box -- tty".split())' </dev/null)"
     nexus-fuse exec box -- sh -c 'echo $$ >/tmp/pid; exec sleep 1000' &
-    soon nexus-fuse exec box -- test -s /tmp/pid
+    wait_until nexus-fuse exec box -- test -s /tmp/pid
     kill -9 $!
-    soon nexus-fuse exec box -- sh -c '! kill -0 "$(cat /tmp/pid)"'
+    wait_until nexus-fuse exec box -- sh -c '! kill -0 "$(cat /tmp/pid)"'
 
     # Another run without a name for its agent leaves this one its files.
     nexus-fuse run --project . -- true
@@ -301,7 +301,7 @@ tracked_sandboxes_outlive_their_commands() {
     holds README hello
 
     nexus-fuse run --project . --detach forgotten --expire 1s
-    soon test ! -e ~/.local/state/nexus/.private/sandboxes/forgotten.sock
+    wait_until test ! -e ~/.local/state/nexus/.private/sandboxes/forgotten.sock
     lacks running "$(nexus-fuse runs)"
 
     start_inside --project . 2>/tmp/said <<<'echo started; until ! cat README; do sleep 0.02; done >/dev/null'
@@ -310,7 +310,7 @@ tracked_sandboxes_outlive_their_commands() {
     has 'the daemon died during the run' "$(cat /tmp/said)"
     stop_private_daemon
     NEXUS_PRIVATE_IDLE=1 nexus-fuse runs
-    soon test ! -e "$private/control.sock"
+    wait_until test ! -e "$private/control.sock"
 }
 
 tracked_runs_nest_and_serve_mcp() {

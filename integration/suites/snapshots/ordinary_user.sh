@@ -2,6 +2,7 @@
 # Snapshots and branches in the mount of an ordinary user, who mounts through fusermount3 and without allow_other.
 set -Eeuo pipefail
 trap 'tail -n 3 daemon.log >&2; echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
+eval "$POLLING"
 
 holds() { [ "$(cat "$1")" = "$2" ]; }
 fails() { ! "${@:2}" 2>error && grep -q "$1" error; }
@@ -10,10 +11,7 @@ fails() { ! "${@:2}" 2>error && grep -q "$1" error; }
 mkdir volume
 nexus-fuse mount --foreground --data "$PWD/data" volume >daemon.log 2>&1 &
 daemon=$!
-until nexus-fuse branch ls --mount volume >/dev/null 2>&1; do
-    kill -0 "$daemon"
-    sleep 0.02
-done
+wait_until nexus-fuse branch ls --mount volume
 
 mkdir volume/project
 echo one >volume/project/a

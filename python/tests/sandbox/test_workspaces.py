@@ -6,23 +6,16 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
 import pytest
-from sandbox_support import PATIENCE_SECONDS, REPOSITORY, fork, processes, wait_for_exit
+from polling import wait_until
+from sandbox_support import REPOSITORY, fork, processes, wait_for_exit
 
 import nexusfs
 from nexusfs import NexusError, Sandbox
 
 GIT = "git -c user.name=Ann -c user.email=ann@example.invalid"
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.2)
 
 
 def test_the_guide_prints_what_it_shows(hub, server, project):
@@ -102,7 +95,10 @@ def test_close_reports_that_the_files_were_lost(hub, server):
     box.start()
     for line in server.command("token", "ls", "agent:revoked").splitlines()[1:]:
         server.command("token", "revoke", line.split()[0])
-    wait_until(lambda: "agent:revoked" not in server.command("status") and not box.exec("sync /work", cwd="/").ok)
+    wait_until(
+        "the sandbox loses access",
+        lambda: "agent:revoked" not in server.command("status") and not box.exec("sync /work", cwd="/").ok,
+    )
     with pytest.raises(NexusError, match="lost"):
         box.close()
     assert box.summary.state == "interrupted" and "lost" in box.summary.notes[0]
@@ -117,7 +113,7 @@ def test_a_killed_sandbox_leaves_its_workspace_incomplete_after_its_lease(hub, s
     with pytest.raises(NexusError, match="may be lost"):
         box.close()
     assert workspace.status().incomplete
-    wait_until(lambda: "does not answer" not in workspace.status().incomplete)
+    wait_until("the client answers", lambda: "does not answer" not in workspace.status().incomplete)
     with pytest.raises(NexusError, match="accept_incomplete=True"):
         workspace.merge()
     workspace.merge(accept_incomplete=True)
@@ -130,11 +126,13 @@ def test_an_idle_program_is_warned_before_the_expiry_and_keeps_its_work(hub, ser
     with box if user == "sandbox" else hub.open_branch(workspace.name) as files:
         files.write_text("work", "kept")
         workspace.set_limits(ttl="10m")
-        wait_until(lambda: any("within 15 minutes" in str(issued.message) for issued in recwarn))
+        wait_until(
+            "the expiry is announced", lambda: any("within 15 minutes" in str(issued.message) for issued in recwarn)
+        )
         with pytest.warns(nexusfs.ExpiryWarning):
             Sandbox.attach(box.name) if user == "sandbox" else hub.open_branch(workspace.name).close()
     workspace.set_limits(ttl=1)
-    wait_until(lambda: workspace.status().expired)
+    wait_until("the workspace expires", lambda: workspace.status().expired)
     assert "+kept" in str(workspace.diff())
     workspace.set_limits(ttl="none")
     assert not workspace.status().expired
@@ -143,7 +141,7 @@ def test_an_idle_program_is_warned_before_the_expiry_and_keeps_its_work(hub, ser
 def test_a_workspace_is_not_mistaken_for_a_new_one_of_its_name(hub, server):
     old, _ = fork(hub, server, "retried")
     old.set_limits(ttl=1)
-    wait_until(lambda: old.status().expired)
+    wait_until("the old workspace expires", lambda: old.status().expired)
     new = hub.create_workspace("retried", "retried")
     for call in old.diff, old.log, old.merge, old.merge_commits, old.remove, lambda: old.create_token("retried"):
         with pytest.raises(FileNotFoundError, match="taken the name"):

@@ -3,6 +3,7 @@
 set -Eeuo pipefail
 trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2; nexus-fuse job logs 1 --mount mnt >&2' ERR
 trap 'fusermount3 -uqz mnt || true' EXIT
+eval "$POLLING"
 
 DAEMON_SECRET=hunter2 nexus-fuse mount mnt --data data
 mkdir -p mnt/app/open
@@ -17,6 +18,7 @@ refusal=$(NEXUS_TOKEN=$token nexus-fuse job submit --wait --write mnt/app -- tru
 [[ $refusal == *"only a daemon or worker of root can switch to another user"* ]]
 
 nexus-fuse job submit --write mnt/app -- sh -c 'echo started; sleep 600'
-until [[ $(nexus-fuse job logs 3 --mount mnt) == started ]]; do sleep 0.1; done
+has_started() { [[ $(nexus-fuse job logs 3 --mount mnt) == started ]]; }
+wait_until has_started
 nexus-fuse umount mnt
 nexus-fuse fsck data

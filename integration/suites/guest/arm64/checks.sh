@@ -2,6 +2,8 @@
 # Uses the ARM64 packages in the guest.
 # usage: checks.sh 4k|16k FUNCTION...
 set -Eeuo pipefail
+# For the scripts of compat/, which are slow under emulation.
+export WAIT_SECONDS=1200
 trap 'echo "line $LINENO failed: $BASH_COMMAND"' ERR
 
 equal() { [ "$1" = "$2" ] || { echo "expected '$2', got '$1'"; return 1; }; }

@@ -18,7 +18,7 @@ if [ "$fixture" = zone ]; then
     mount_volume alice --listen 127.0.0.1:7420
     mount_volume bob --listen 127.0.0.1:7421
     for member in alice bob; do
-        await test -e $member.mnt/shared/noise
+        wait_until test -e $member.mnt/shared/noise
         compare $member.mnt/shared
     done
     echo new >alice.mnt/shared/new

@@ -11,8 +11,11 @@ use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 use nexus_harness::{ports, s3, status};
 
-const FILES: [(&str, &str); 2] =
-    [("operations.py", include_str!("operations.py")), ("daemon.py", include_str!("../restart/daemon.py"))];
+const FILES: [(&str, &str); 3] = [
+    ("polling.py", include_str!("../../../polling/polling.py")),
+    ("operations.py", include_str!("operations.py")),
+    ("daemon.py", include_str!("../restart/daemon.py")),
+];
 /// The situations that are tried without `--full`.
 const DEFAULT_SITUATIONS: [&str; 7] =
     ["active_run", "branch", "in_bucket", "in_zone", "open_by_client", "tracked", "workspace"];

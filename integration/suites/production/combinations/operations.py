@@ -16,8 +16,8 @@ from daemon import (
     process_state,
     run_case,
     spawn,
-    until,
 )
+from polling import wait_until
 
 BUCKET_FLAGS = ["--endpoint", os.environ["ENDPOINT"], "--region", "us-east-1"]
 SERVER_FLAGS = ["--server", ADDRESSES[1], "--token-file", HERE / "token"]
@@ -108,8 +108,8 @@ class Operations:
         is_waiting = "is offline" in done.stderr
         if is_waiting:
             nexus("zone", "online", self.dir)
-        until("the job is merged", (self.dir / "job").exists)
-        until("it has ended", lambda: "echo done" not in self.volume.run("job", "ls", "--state", "running"))
+        wait_until("the job is merged", (self.dir / "job").exists)
+        wait_until("it has ended", lambda: "echo done" not in self.volume.run("job", "ls", "--state", "running"))
         assert (self.dir / "job").read_text() == "done\n"
         if is_waiting:
             go_offline(self.dir)
@@ -189,7 +189,7 @@ class WorkspaceOperations(Operations):
 
 
 def go_offline(directory):
-    until("it is offline", lambda: command("zone", "offline", directory).returncode == 0)
+    wait_until("it is offline", lambda: command("zone", "offline", directory).returncode == 0)
 
 
 def try_all(volume, directory, in_volume=None):
@@ -311,7 +311,7 @@ def running_job():
     volume, directory = mounted()
     (volume.point / "elsewhere").mkdir()
     nexus("job", "submit", "--write", volume.point / "elsewhere", "--", "sleep", "600")
-    until("it runs", lambda: " running " in volume.run("job", "ls"))
+    wait_until("it runs", lambda: " running " in volume.run("job", "ls"))
     try_all(volume, directory)
 
 
@@ -329,7 +329,7 @@ def open_by_client():
 
 def terminate(pid):
     os.kill(pid, signal.SIGTERM)
-    until("the daemon exits", lambda: process_state(pid)[0] == "Z")
+    wait_until("the daemon exits", lambda: process_state(pid)[0] == "Z")
 
 
 def tracked():

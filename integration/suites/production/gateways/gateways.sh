@@ -11,13 +11,7 @@ fails() {
     if text=$("${@:2}" 2>&1); then echo "succeeded: ${*:2}: $text" >&2; return 1; fi
     has "$1" "$text"
 }
-soon() {
-    local deadline=$((SECONDS + 60))
-    until "$@" >/dev/null 2>&1; do
-        [ "$SECONDS" -lt "$deadline" ] || { echo "timed out waiting for: $*" >&2; return 1; }
-        sleep 0.05
-    done
-}
+eval "$POLLING"
 
 # Runs the guide's block number $1.
 follow_guide() {
@@ -63,15 +57,15 @@ echo secret | tee /mnt/nexus/site/.env >/mnt/nexus/private/plan
 
 follow_guide 1
 follow_guide 2 2>rclone.log
-for port in 9000 8080 2049; do soon is_listening $port; done
+for port in 9000 8080 2049; do wait_until is_listening $port; done
 follow_guide 3
 
 echo later >/mnt/nexus/site/later.html
 for protocol in s3 webdav nfs; do
-    soon holds /mnt/nexus/site/$protocol.html hello
-    soon is_logged create $protocol.html
+    wait_until holds /mnt/nexus/site/$protocol.html hello
+    wait_until is_logged create $protocol.html
     [ "$(${protocol}_get site/index.html)" = welcome ]
-    soon lists $protocol site later.html
+    wait_until lists $protocol site later.html
 
     listing=$(${protocol}_list site; ${protocol}_list '')
     has index.html "$listing"

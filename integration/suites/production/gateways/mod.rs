@@ -20,6 +20,7 @@ fn run(lab: &Lab) -> Check {
     Tool::new("unshare")
         .args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "bash", "-c", include_str!("gateways.sh")])
         .env("PROGRAM", &lab.binary)
+        .env("POLLING", include_str!("../../../polling/polling.sh"))
         .env("GATEWAY", lab.tools.with_file_name(RCLONE))
         .env("GUIDE", include_str!("../../../../docs/guide/containers.md"))
         .within(scratch.path())

@@ -19,8 +19,8 @@ from daemon import (
     process_state,
     run_case,
     spawn,
-    until,
 )
+from polling import wait_until
 
 
 class Logger(threading.Thread):
@@ -46,7 +46,7 @@ class Logger(threading.Thread):
 
     def await_progress(self):
         goal = self.written + 2
-        until(f"{self.file} is written", lambda: self.written >= goal)
+        wait_until(f"{self.file} is written", lambda: self.written >= goal)
 
     def check(self):
         """Every append that succeeded is in the mount."""
@@ -58,8 +58,8 @@ class Logger(threading.Thread):
 def crash(volume):
     killed = volume.pid()
     os.kill(killed, signal.SIGKILL)
-    until("the daemon is gone", lambda: process_state(killed)[0] == "Z")
-    until("the next one responds", lambda: command("gc", "-n", volume.data).returncode == 0)
+    wait_until("the daemon is gone", lambda: process_state(killed)[0] == "Z")
+    wait_until("the next one responds", lambda: command("gc", "-n", volume.data).returncode == 0)
 
 
 def is_read_only(point):
@@ -139,7 +139,7 @@ def the_mounts_that_are_left_come_back_with_their_options():
     assert (later / "file").read_text() == "content"
     for point in [later, further]:
         nexus("umount", point)
-    until("the supervisor exits", lambda: process_state(supervisor)[0] == "Z")
+    wait_until("the supervisor exits", lambda: process_state(supervisor)[0] == "Z")
 
 
 def an_unmount_during_the_recovery_is_final():
@@ -153,10 +153,10 @@ def an_unmount_during_the_recovery_is_final():
         subprocess.check_call(["umount", "-ilc", point])
         os.kill(supervisor, signal.SIGCONT)
         if left:
-            until("the next daemon starts", lambda killed=killed: volume.pid() != killed)
-            until("it responds", lambda: command("gc", "-n", volume.data).returncode == 0)
+            wait_until("the next daemon starts", lambda killed=killed: volume.pid() != killed)
+            wait_until("it responds", lambda: command("gc", "-n", volume.data).returncode == 0)
         else:
-            until("the supervisor exits", lambda: process_state(supervisor)[0] == "Z")
+            wait_until("the supervisor exits", lambda: process_state(supervisor)[0] == "Z")
         assert mount_points() == left
 
 
@@ -168,7 +168,7 @@ def a_new_mount_replaces_the_dead_one_in_one_step():
     remote = HERE / "remote"
     words = ["mount", remote, "--server", ADDRESSES[0], "--token-file", "token"]
     client = spawn(os.environ["BINARY"], *words, "--foreground")
-    until("the client has mounted", lambda: str(remote) in mount_points())
+    wait_until("the client has mounted", lambda: str(remote) in mount_points())
     loggers = [Logger(volume.point), Logger(remote)]
     loggers[1].await_progress()
     client.kill()
@@ -180,7 +180,7 @@ def a_new_mount_replaces_the_dead_one_in_one_step():
 
     killed = volume.pid()
     os.kill(killed, signal.SIGKILL)
-    until("the daemon is gone", lambda: process_state(killed)[0] == "Z")
+    wait_until("the daemon is gone", lambda: process_state(killed)[0] == "Z")
     assert command("mount", volume.point, "--data", HERE / "missing", "-o", "nocreate").returncode == 1
     assert mount_points() == [str(volume.point)]
     volume.mount()

@@ -8,7 +8,8 @@ import os
 import subprocess
 from pathlib import Path
 
-from daemon import ADDRESSES, HERE, Volume, nexus, run_case, spawn, until
+from daemon import ADDRESSES, HERE, Volume, nexus, run_case, spawn
+from polling import wait_until
 
 # Far more pages than Linux writes back at a time.
 SIZE = 4 << 20
@@ -78,7 +79,7 @@ def are_in_automatic_snapshots():
         with changed_in_mapping(volume.point / "file"):
             # One may have been under way already.
             later = len(os.listdir(snapshots)) + 1
-            until("another snapshot is taken", lambda: len(os.listdir(snapshots)) > later)  # noqa: B023
+            wait_until("another snapshot is taken", lambda: len(os.listdir(snapshots)) > later)  # noqa: B023
             assert holds(snapshots / os.listdir(snapshots)[later] / "file", NEW), name
         volume.finish()
 

@@ -68,6 +68,7 @@ fn run(lab: &Lab, group: Group, name: &str, user: User) -> Check {
     let script = scratch.path().join("cases.py");
     fs::write(&script, group.script)?;
     fs::write(scratch.path().join("daemon.py"), include_str!("../restart/daemon.py"))?;
+    fs::write(scratch.path().join("polling.py"), include_str!("../../../polling/polling.py"))?;
     let bucket = s3::Server::start(lab, &scratch)?;
     let tool = match user {
         User::Root => Tool::new("python3").within(scratch.path()).env("BINARY", &lab.binary),

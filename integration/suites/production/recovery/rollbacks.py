@@ -20,8 +20,8 @@ from daemon import (
     run_case,
     share,
     spawn,
-    until,
 )
+from polling import wait_until
 
 SERVE = ["--serve", ADDRESSES[0]]
 
@@ -34,7 +34,7 @@ def copy(source, target):
 def kill(volume):
     killed = volume.pid()
     os.kill(killed, signal.SIGKILL)
-    until("the daemon is gone", lambda: process_state(killed)[0] == "Z")
+    wait_until("the daemon is gone", lambda: process_state(killed)[0] == "Z")
     for point in reversed(mount_points()):
         if Path(point).is_relative_to(volume.point):
             subprocess.check_call(["umount", "-ilc", point])
@@ -55,7 +55,7 @@ class Sleeper:
         self.point = HERE / "client"
         words = ["mount", self.point, "--server", ADDRESSES[0], "--token-file", "token", "--foreground"]
         self.daemon = spawn(os.environ["BINARY"], *words)
-        until("the client has mounted", lambda: str(self.point) in mount_points())
+        wait_until("the client has mounted", lambda: str(self.point) in mount_points())
         (self.point / "build").mkdir()
         self.dir = os.open(self.point / "build", os.O_RDONLY)
         self.file = os.open(self.point / "mine.log", os.O_WRONLY | os.O_CREAT)

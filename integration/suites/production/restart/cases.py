@@ -23,10 +23,10 @@ from daemon import (
     script,
     share,
     spawn,
-    until,
 )
 from held import CONTENT, Held, read_uncached
 from load import restart_under_load
+from polling import wait_until
 
 # Lets a real daemon open the volume and adopt the mounts, and kills it before it is confirmed.
 UNCONFIRMED = """
@@ -175,7 +175,7 @@ def keeps_what_the_programs_of_a_client_hold():
     writer = spawn("sh", "-ec", script, cwd=client, stdout=subprocess.PIPE)
     for _ in range(3):
         before = len(os.listdir(volume.point))
-        until("the client writes", lambda before=before: len(os.listdir(volume.point)) > before + 3)
+        wait_until("the client writes", lambda before=before: len(os.listdir(volume.point)) > before + 3)
         volume.restart()
     (volume.point / "stop").touch()
     count = int(writer.communicate()[0])
@@ -256,7 +256,7 @@ def keeps_the_process_and_ports_of_a_server():
     assert connection.getresponse().status == 200
     nexus("umount", client)
     daemon = volume.pid()
-    until("the first process is the daemon's parent", lambda: process_state(daemon)[1] == server.pid)
+    wait_until("the first process is the daemon's parent", lambda: process_state(daemon)[1] == server.pid)
     server.terminate()
     assert server.wait(60) == 0 and process_state(daemon)[0] == "Z"
 
@@ -321,7 +321,7 @@ def is_refused_for_what_it_cannot_carry_over():
     run.communicate("\n")
     further = volume.add("further")
     nexus("umount", volume.point)
-    until("the first mount has ended", lambda: len(volume.status()["mounts"]) == 1)
+    wait_until("the first mount has ended", lambda: len(volume.status()["mounts"]) == 1)
     volume.refuses("first mount")
     nexus("umount", further)
 
@@ -344,14 +344,14 @@ def works_under_a_supervisor_that_mounts_again_after_a_crash():
         killed = volume.pid()
         assert installed.samefile(f"/proc/{killed}/exe")
         os.kill(killed, signal.SIGKILL)
-        until("another daemon starts", lambda killed=killed: volume.pid() != killed)
-        until("it responds", lambda: command("gc", "-n", volume.data).returncode == 0)
+        wait_until("another daemon starts", lambda killed=killed: volume.pid() != killed)
+        wait_until("it responds", lambda: command("gc", "-n", volume.data).returncode == 0)
         assert fails(errno.ENOTCONN, os.write, fd, b"y")
         assert process_state(volume.pid())[1] == supervisor and len(mount_points()) == 1
         assert installed.samefile(f"/proc/{volume.pid()}/exe")
     assert (volume.point / "file").read_text() == "xx"
     volume.finish()
-    until("the supervisor exits", lambda: process_state(supervisor)[0] == "Z")
+    wait_until("the supervisor exits", lambda: process_state(supervisor)[0] == "Z")
 
     words = ["mount", "-f", "--supervise", volume.point, "--data", volume.data]
     foreground = spawn(installed, *words, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
@@ -383,7 +383,7 @@ def frees_unlinked_files_once_they_are_closed():
     assert volume.status()["zones"][0]["inodes"] == before + 2
     for fd in files:
         os.close(fd)
-    until("they are freed", lambda: volume.status()["zones"][0]["inodes"] == before)
+    wait_until("they are freed", lambda: volume.status()["zones"][0]["inodes"] == before)
     volume.finish(further)
 
 

@@ -5,7 +5,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 HERE = Path.cwd()
@@ -27,13 +26,6 @@ def spawn(*words, **options):
     process = CLEANUP.enter_context(subprocess.Popen(words, text=True, **options))
     CLEANUP.callback(process.kill)
     return process
-
-
-def until(what, condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out until {what}"
-        time.sleep(0.02)
 
 
 def fails(number, call, *arguments):

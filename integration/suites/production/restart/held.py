@@ -8,7 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from daemon import fails, process_state, spawn, until
+from daemon import fails, process_state, spawn
+from polling import wait_until
 
 CONTENT = os.urandom(64 << 10)
 WAITER = """
@@ -22,7 +23,7 @@ fcntl.lockf(file, fcntl.LOCK_EX)
 def wait_for_lock(path):
     waiter = spawn(sys.executable, "-Sc", WAITER, path, stdout=subprocess.PIPE)
     waiter.stdout.readline()
-    until("the waiter blocks", lambda: process_state(waiter.pid)[0] == "S")
+    wait_until("the waiter blocks", lambda: process_state(waiter.pid)[0] == "S")
     return waiter
 
 

@@ -10,7 +10,8 @@ use nexus_harness::tool::Tool;
 use nexus_harness::transport::Transport;
 use nexus_harness::{ports, s3};
 
-const FILES: [(&str, &str); 4] = [
+const FILES: [(&str, &str); 5] = [
+    ("polling.py", include_str!("../../../polling/polling.py")),
     ("cases.py", include_str!("cases.py")),
     ("daemon.py", include_str!("daemon.py")),
     ("held.py", include_str!("held.py")),

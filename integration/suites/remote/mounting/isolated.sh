@@ -22,13 +22,7 @@ prints() {
     [[ $output == *"$1"* ]] || { echo "${*:2} printed: $output" >&2; return 1; }
 }
 fails() { ! "$@" >/dev/null 2>&1; }
-soon() {
-    local deadline=$((SECONDS + 60))
-    until "$@"; do
-        [ "$SECONDS" -lt "$deadline" ] || return 1
-        sleep 0.02
-    done
-}
+eval "$POLLING"
 has_no_daemon() { [ -z "$(ls -A /run/nexus-remote)" ]; }
 
 background() {
@@ -75,7 +69,7 @@ fstab() {
     mount --fstab fstab -o remount,ro "$work/mnt"
     fails touch mnt/other
     umount mnt
-    soon has_no_daemon
+    wait_until has_no_daemon
 }
 
 ordinary_user() {

@@ -32,6 +32,7 @@ fn isolated(lab: &Lab, test: &str) -> Check {
         .args(["--mount", "--propagation", "private", "bash", "-c", include_str!("isolated.sh"), "bash", test])
         .within(server.scratch.subdir("client")?)
         .env("PROGRAM", &lab.binary)
+        .env("POLLING", include_str!("../../../polling/polling.sh"))
         .env("SERVER", server.address())
         .env("TOKEN", token)
         .ok()?;

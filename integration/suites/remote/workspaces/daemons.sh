@@ -44,13 +44,13 @@ test_supervise() {
         echo $step >>mnt/kept
         sync mnt/kept
         if [ $step = restart ]; then nexus-fuse restart mnt; else kill -KILL "$(client mnt pid)"; fi
-        soon sh -c 'nexus-fuse status mnt && cat mnt/kept'
+        wait_until sh -c 'nexus-fuse status mnt && cat mnt/kept'
     done
     is "$(xargs <mnt/kept)" "crash restart crash"
     is "$(findmnt -n mnt | wc -l)" 1
     nexus-fuse umount mnt
-    soon test ! -e "/proc/${supervisor// /}/fd/0"
-    soon hub merge task --accept-incomplete
+    wait_until test ! -e "/proc/${supervisor// /}/fd/0"
+    wait_until hub merge task --accept-incomplete
     is "$(xargs <"$HUB/app/kept")" "crash restart crash"
 }
 
@@ -67,7 +67,7 @@ test_released() {
     is "$(cat "$HUB/app/src/a")$(with task cat /src/a)" onetwo
 
     "$RELEASED" serve --data old --listen 127.0.0.1:0 >old.log 2>&1 &
-    soon grep "listening on" old.log
+    wait_until grep "listening on" old.log
     SERVER=$(grep -o '127.0.0.1:[0-9]*' old.log | head -1)
     "$RELEASED" --mount old token create user:ann >ann
     "$RELEASED" --mount old grant ann editor /

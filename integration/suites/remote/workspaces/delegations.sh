@@ -64,14 +64,14 @@ test_recall() {
     is "$(cat mnt1/new)" third
     prints "not held" nexus-fuse status mnt1
     nexus-fuse umount mnt2
-    soon sh -c 'ls mnt1 && nexus-fuse status mnt1 | grep -E "Delegation:? +held"'
+    wait_until sh -c 'ls mnt1 && nexus-fuse status mnt1 | grep -E "Delegation:? +held"'
 
     echo fourth >mnt1/new
     hub merge task
     is "$(cat "$HUB/app/new")" fourth
     cat mnt1/src/a
     hub token revoke "$(hub token ls | awk '/agent:worker/ { print $1 }')"
-    soon refused "" cat mnt1/src/a
+    wait_until refused "" cat mnt1/src/a
     refused "" touch mnt1/late
 }
 

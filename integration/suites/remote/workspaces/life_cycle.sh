@@ -47,7 +47,7 @@ test_suspect_files() {
     mkfifo go
     exec 3<>go
     hub run --project app --branch task -- sh -c 'exec 4>local; echo ready; read -r _' <go >out &
-    soon grep ready out
+    wait_until grep ready out
     prints '"local" may be half written' hub merge task
     echo >&3
     wait $!
@@ -96,17 +96,17 @@ test_owners() {
 test_expiry() {
     # The token is made when the branch has no time left.
     fork task --ttl 1s --quota 1M
-    soon refused "has expired" with task ls /
+    wait_until refused "has expired" with task ls /
     hub branch set task --ttl 1d
     user bob editor app
     mkfifo go
     exec 3<>go
     with task run -o delegate -- sh -c 'echo work >step; sync step; echo ready; read -r _; cat step' <go >out 2>&1 &
-    soon grep ready out
+    wait_until grep ready out
     hub branch set task --ttl 10m
-    soon grep "expires within 15 minutes" out
+    wait_until grep "expires within 15 minutes" out
     hub branch set task --ttl 1s
-    soon sh -c '! nexus-fuse status "$0" | grep "in branch task"' "$HUB"
+    wait_until sh -c '! nexus-fuse status "$0" | grep "in branch task"' "$HUB"
     echo >&3
     wait $! || true
     prints "has expired" cat out
@@ -132,13 +132,13 @@ test_expiry() {
     with bob branch create /app again
     with bob rm /step --branch again
     with bob branch set again --ttl 1s --quota 1G
-    soon with bob branch create /app again
+    wait_until with bob branch create /app again
     local kept
     kept=$(hub branch ls 2>/dev/null | grep -o 'again.expired-[^ ]*')
     prints step hub diff "$kept"
     refused "may have 2 branches" with bob branch set "$kept" --ttl 1h
     for note in "$DATA"/branch-notes/*/expires; do printf %s $((EPOCHSECONDS - 4 * 86400)) >"$note"; done
-    soon sh -c '! nexus-fuse branch ls --mount "$0" | grep expired-' "$HUB"
+    wait_until sh -c '! nexus-fuse branch ls --mount "$0" | grep expired-' "$HUB"
 }
 
 test_ended_access() {
@@ -158,7 +158,7 @@ test_ended_access() {
             hub branch set $name --ttl 1s
         fi
         wait $!
-        soon sh -c '! nexus-fuse status "$0" | grep "in branch $1"' "$HUB" $name
+        wait_until sh -c '! nexus-fuse status "$0" | grep "in branch $1"' "$HUB" $name
         hub merge $name
         is "$(cat "$HUB/app/$name")" work
     done
@@ -173,13 +173,13 @@ test_write_during_outage() {
         echo half >&3
         sync mnt-$options/$options
         hub branch set $options --ttl 1s
-        soon sh -c 'nexus-fuse status "$0" | grep "Error:.*expired"' mnt-$options
+        wait_until sh -c 'nexus-fuse status "$0" | grep "Error:.*expired"' mnt-$options
         refused "Permission denied" sh -c 'echo rest | cat >&3'
         exec 3>&-
         hub branch set $options --ttl 1h
     done
     for options in rw delegate; do
-        soon nexus-fuse status mnt-$options
+        wait_until nexus-fuse status mnt-$options
         prints "\"$options\" may be half written" hub merge $options
     done
 }

@@ -11,7 +11,8 @@ use nexus_harness::remote::Server;
 use nexus_harness::tool::Tool;
 use nexus_harness::transport::Transport;
 
-const SCRIPTS: [&str; 8] = [
+const SCRIPTS: [&str; 9] = [
+    include_str!("../../../polling/polling.sh"),
     include_str!("prelude.sh"),
     include_str!("rights.sh"),
     include_str!("runs.sh"),
@@ -68,14 +69,20 @@ pub fn cases(_: &Lab) -> Vec<Case> {
 }
 
 /// The cases of the upgrade suite.
-pub fn with_releases() -> [Case; 2] {
+pub fn with_releases() -> [Case; 3] {
+    let delegation = |commit: &'static str, version: &'static str| {
+        Case::new(format!("{commit}: a delegation works with its client and its server"), move |lab| {
+            run(lab, &format!("released_delegation {commit} {version}"))
+        })
+        .requires(move |lab| lab.needs_tool(&lab.releases.join(commit).join("nexus-fuse").to_string_lossy()))
+    };
     [
         Case::new("cdc5c94e: its clients open a branch by token, and its server refuses one", |lab| {
             run(lab, "released")
         })
         .requires(|lab| lab.needs_tool(&lab.releases.join("cdc5c94e/nexus-fuse").to_string_lossy())),
-        Case::new("4ab2dbd9: a delegation works with its client and its server", |lab| run(lab, "released_delegation"))
-            .requires(|lab| lab.needs_tool(&lab.releases.join("4ab2dbd9/nexus-fuse").to_string_lossy())),
+        delegation("4ab2dbd9", "0.2.0"),
+        delegation("b860cc86", "0.3.0"),
     ]
 }
 
@@ -93,7 +100,7 @@ fn run(lab: &Lab, test: &str) -> Check {
         .within(server.scratch.subdir("client")?)
         .env("PROGRAM", &lab.binary)
         .env("RELEASED", lab.releases.join("cdc5c94e/nexus-fuse"))
-        .env("RELEASED_0_2", lab.releases.join("4ab2dbd9/nexus-fuse"))
+        .env("RELEASES", &lab.releases)
         .env("SERVER", server.address())
         .env("DATA", server.daemon.data())
         .env("HUB", server.daemon.point())

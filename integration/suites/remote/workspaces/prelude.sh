@@ -35,13 +35,6 @@ refused() {
     [[ $output == *"$1"* ]] || { echo "${*:2} printed: $output" >&2; return 1; }
 }
 is() { [ "$1" = "$2" ] || { echo "expected '$2', and got '$1'" >&2; return 1; }; }
-soon() {
-    local deadline=$((SECONDS + 60))
-    until "$@" >/dev/null 2>&1; do
-        [ "$SECONDS" -lt "$deadline" ] || { "$@"; return; }
-        sleep 0.05
-    done
-}
 # A command of the volume's owner.
 hub() { env --chdir "$HUB" nexus-fuse "$@"; }
 # with TOKEN COMMAND...: a command that goes to the server, with the token in that file.

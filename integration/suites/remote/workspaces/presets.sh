@@ -149,9 +149,9 @@ test_preset_in_progress() {
     in_box 'echo one >.envrc; echo two >.vscode/settings.json'
     hub diff task 2>said
     hub accept --run "$(holding_run)" --discard app/.vscode
-    soon in_box 'grep mine .vscode/settings.json'
+    wait_until in_box 'grep mine .vscode/settings.json'
     hub restart
-    soon in_box 'grep one .envrc'
+    wait_until in_box 'grep one .envrc'
     in_box 'echo three >>.envrc'
     prints .envrc nexus-fuse stop box
     hub accept --run "$(holding_run)" app/.envrc

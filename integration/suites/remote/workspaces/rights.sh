@@ -52,10 +52,10 @@ test_token() {
     echo allowed >mnt/src/b
     sync mnt/src/b
     hub agent suspend worker
-    soon refused "" cat mnt/src/b
+    wait_until refused "" cat mnt/src/b
     refused "" touch mnt/src/c
     hub agent resume worker
-    soon cat mnt/src/b
+    wait_until cat mnt/src/b
     nexus-fuse umount mnt
     is "$(hub diff task --name-status)" $'A\tsrc/b'
 }
@@ -159,7 +159,7 @@ test_file_commands() {
     refused "Read-only" touch mnt/b
     prints "snapshot old" nexus-fuse status mnt
     nexus-fuse umount mnt
-    soon hub snapshot rm old
+    wait_until hub snapshot rm old
 
     with bob branch create /app work --ttl 1h
     with bob export /src --branch work | with bob import /docs --branch work
@@ -189,7 +189,7 @@ test_limits() {
     rm mnt2/large
     nexus-fuse umount mnt2
     hub merge small
-    soon refused expired with brief ls /
-    soon refused "" cat mnt1/src/a
+    wait_until refused expired with brief ls /
+    wait_until refused "" cat mnt1/src/a
     is "$(hub cat /src/a --branch brief)" one
 }

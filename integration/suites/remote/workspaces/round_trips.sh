@@ -66,10 +66,10 @@ test_prefetch_rights() {
     with task mount mnt -o delegate
     cat mnt/src/f{1..4}
     hub agent suspend worker
-    soon refused "" stat mnt/src/f9
+    wait_until refused "" stat mnt/src/f9
     refused "" cat mnt/src/f9
     hub agent resume worker
-    soon cat mnt/src/f9
+    wait_until cat mnt/src/f9
     nexus-fuse umount mnt
 }
 
@@ -89,7 +89,7 @@ test_prefetch_changes() {
     printf new 1<>mnt2/src/f9
     touch -r "$HUB/app/src/f9" mnt2/src/f9
     nexus-fuse umount mnt2
-    soon sh -c 'ls mnt && nexus-fuse status mnt | grep -E "Delegation:? +held"'
+    wait_until sh -c 'ls mnt && nexus-fuse status mnt | grep -E "Delegation:? +held"'
     is "$(cat mnt/src/f9)" "new 9"
     nexus-fuse umount mnt
 }
@@ -120,6 +120,7 @@ test_copy_between_stores() {
 }
 
 test_released_delegation() {
+    local released=$RELEASES/$1/nexus-fuse version=$2
     fill tree 20 text
     read_and_copy() {
         diff -r tree mnt/tree
@@ -129,22 +130,22 @@ test_released_delegation() {
     }
     cp -r tree "$HUB/app"
     fork task
-    "$RELEASED_0_2" --server "$SERVER" --token-file task mount mnt -o delegate
+    "$released" --server "$SERVER" --token-file task mount mnt -o delegate
     read_and_copy
 
-    "$RELEASED_0_2" --server "$SERVER" --token-file task mount mnt -o delegate,transport=device
+    "$released" --server "$SERVER" --token-file task mount mnt -o delegate,transport=device
     exec 3>mnt/open
-    prints "is version 0.2.0" nexus-fuse restart mnt
+    prints "is version $version" nexus-fuse restart mnt
     nexus-fuse restart mnt --binary "$PROGRAM"
     echo upgraded >&3
     exec 3>&-
     nexus-fuse umount mnt
     is "$(hub cat /open --branch task)" upgraded
 
-    "$RELEASED_0_2" serve --data old --listen 127.0.0.1:0 >old.log 2>&1 &
-    soon grep "listening on" old.log
+    "$released" serve --data old --listen 127.0.0.1:0 >old.log 2>&1 &
+    wait_until grep "listening on" old.log
     SERVER=$(grep -o '127.0.0.1:[0-9]*' old.log | head -1)
-    old() { "$RELEASED_0_2" --mount old "$@"; }
+    old() { "$released" --mount old "$@"; }
     tar -c tree | old import /app
     old agent add worker --write /app
     old branch create /app task

@@ -29,7 +29,7 @@ test_run_in_branch() {
     # The signal reaches the command, whose last write still arrives.
     nexus-fuse --server "$SERVER" --token-file task run -o delegate -- \
         sh -c 'trap "echo bye >last; exit 3" TERM; echo ready; while :; do sleep 0.1; done' >out &
-    soon grep ready out
+    wait_until grep ready out
     kill $!
     wait $! || is $? 3
     is "$(with task cat /last)" bye
@@ -78,9 +78,9 @@ test_numbered_run() {
 
     # The server ends the run of a client that has died.
     nexus-fuse --server "$SERVER" --token-file bob run --project /work/app -- sh -c 'echo x >left; sleep 60' &
-    soon test -e "$HUB/app/left"
+    wait_until test -e "$HUB/app/left"
     kill -KILL $!
-    soon sh -c '! nexus-fuse runs --mount "$0" | grep running' "$HUB"
+    wait_until sh -c '! nexus-fuse runs --mount "$0" | grep running' "$HUB"
     with bob undo
     test ! -e "$HUB/app/left"
 }

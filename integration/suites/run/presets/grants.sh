@@ -64,13 +64,13 @@ exits 1 cat .env
 exits 6 get v4.example.test
 exits 7 get localhost:8000
 for grant in v4.example.test '--allow-local 8000' '--publish 3000' "--lift '**/.env'"; do
-    soon grep -F "\"nexus-fuse allow 1 $grant\"" "$NEXUS_SANDBOX"
+    wait_until grep -F "\"nexus-fuse allow 1 $grant\"" "$NEXUS_SANDBOX"
 done
 lacks confidential "$(cat "$NEXUS_SANDBOX")"
 echo asked
-soon test -e granted
+wait_until test -e granted
 reaches 127.0.0.1 127.0.0.1:8000
-soon exits 1 grep -e --publish "$NEXUS_SANDBOX"
+wait_until exits 1 grep -e --publish "$NEXUS_SANDBOX"
 END
     )
     has '--publish 3000 would let you reach it, and `nexus-fuse allow 1 --publish 3000`' "$(cat /tmp/said)"
@@ -93,7 +93,7 @@ END
     inside --preset shell --write ~/.config <<<'fails Read-only put ~/.config/nexus/projects/any.toml text'
 
     # While a program has the screen, the server is not named.
-    local full_screen='stty raw; python3 /mnt/peers/peers.py machine 3000 & soon grep -e --publish "$NEXUS_SANDBOX"'
+    local full_screen='stty raw; python3 /mnt/peers/peers.py machine 3000 & wait_until grep -e --publish "$NEXUS_SANDBOX"'
     said=$(python3 -c 'import pty, sys; pty.spawn(sys.argv[1:])' \
         nexus-fuse run --preset shell -- bash -c "$(script <<<"$full_screen")")
     lacks 'a server listens' "$said"

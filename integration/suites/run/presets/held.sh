@@ -149,7 +149,7 @@ git remote add other https://example.invalid/a
 put .vscode/settings.json first
 put .envrc first
 END
-    soon fails 'gone' sh -c 'nexus-fuse runs >/dev/null; nexus-fuse diff'
+    wait_until fails 'gone' sh -c 'nexus-fuse runs >/dev/null; nexus-fuse diff'
     put .envrc owner
     holding <<'END'
 [ ! -e .git/hooks/pre-commit ]
@@ -185,7 +185,7 @@ held_changes_follow_checkpoints_and_survive_a_crash() {
     nexus-fuse accept .vscode
     holds .vscode/settings.json one
     put .vscode/settings.json owner
-    in_box <<<'soon holds .vscode/settings.json owner; put .envrc three'
+    in_box <<<'wait_until holds .vscode/settings.json owner; put .envrc three'
     if [ -n "${daemon-}" ]; then
         nexus-fuse restart /mnt/nexus
         in_box <<<'holds .envrc three'
@@ -194,7 +194,7 @@ held_changes_follow_checkpoints_and_survive_a_crash() {
         local pid
         pid=$(private_pid)
         kill -9 "$pid"
-        soon test ! -e "/proc/$pid/exe"
+        wait_until test ! -e "/proc/$pid/exe"
         has 'diff --held' "$(nexus-fuse stop box 2>&1)"
     fi
     [ ! -e .envrc ]
@@ -292,7 +292,7 @@ END
     nexus-fuse undo --run 1
     [ "$(secrets)" = "$before" ]
 
-    start_inside --preset shell <<<'cat tls/chain.pem; soon test -e done; fails "" cat tls/chain.pem'
+    start_inside --preset shell <<<'cat tls/chain.pem; wait_until test -e done; fails "" cat tls/chain.pem'
     echo "$key DUMMY" >>tls/chain.pem
     touch ./done
     wait "$running"
@@ -400,7 +400,7 @@ an_open_run_and_its_owner_share_checkouts_and_settings() {
     has status "$(nexus-fuse exec box -- git config alias.mine)"
 
     nexus-fuse exec box -- git switch -q theirs
-    soon holds .vscode/settings.json theirs
+    wait_until holds .vscode/settings.json theirs
     put .vscode/settings.json edited
     has edited "$(nexus-fuse exec box -- cat .vscode/settings.json)"
     nexus-fuse stop box

@@ -10,13 +10,13 @@ tracked_logins_are_renewed_in_all_open_runs() {
     start_inside --preset claude --open-network --env login=$login 2>/tmp/said <<'END'
 put ~/.claude.json '{"primaryApiKey": "old", "own": 1}'
 echo started
-soon grep second $login
-soon grep second ~/.claude.json
+wait_until grep second $login
+wait_until grep second ~/.claude.json
 grep -q own ~/.claude.json
 put $login '{"token": ""}'
-soon grep second $login
+wait_until grep second $login
 echo repaired
-soon grep outside $login
+wait_until grep outside $login
 put $login '{"token": "second"}'
 put ~/.claude.json '{"primaryApiKey": "old"}'
 END
@@ -99,7 +99,7 @@ sleep 1000
 END
     fails 'a run is open' nexus-fuse preset clean --everything
     kill -9 "$running"
-    soon nexus-fuse preset clean
+    wait_until nexus-fuse preset clean
     said=$(inside "${flags[@]}" 2>&1 <<<'lists .. app renamed')
     has 'a run that was killed wrote /mnt/home/src/renamed' "$said"
 

@@ -96,7 +96,7 @@ socketserver.UnixStreamServer("/run/nscd/socket", Handler).serve_forever()
 END
     name_service=$!
     trap 'stop_sandboxes; kill "$name_service"' EXIT
-    soon getent passwd 54321
+    wait_until getent passwd 54321
     become_member 54321 54322
     inside --project "$project" <<'END'
 has 'ann anns' "$(whoami) $(id -gn)"
@@ -110,7 +110,7 @@ END
 tracked_runs_get_no_later_mount_of_the_host() {
     mkdir -p "$project" /mnt/host/tools
     mount --make-shared /mnt
-    start_inside --project "$project" <<<'echo; soon test -e go; lists /mnt/host/tools; fails Read-only touch /mnt/host/tools/new'
+    start_inside --project "$project" <<<'echo; wait_until test -e go; lists /mnt/host/tools; fails Read-only touch /mnt/host/tools/new'
     mount -t tmpfs none /mnt/host/tools
     touch /mnt/host/tools/secret "$project/go"
     wait "$running"
@@ -120,8 +120,8 @@ tracked_runs_outlive_the_session_that_started_their_daemon() {
     mkdir -p "$project" ~/first
     setsid nexus-fuse run --project ~/first -- sh -c 'touch started; exec sleep 60' &
     local first=$!
-    soon test -e ~/first/started
-    start_inside --project "$project" <<<'echo; soon test -e go; put result kept'
+    wait_until test -e ~/first/started
+    start_inside --project "$project" <<<'echo; wait_until test -e go; put result kept'
     kill -HUP -- "-$first"
     exits 129 wait "$first"
     touch "$project/go"

@@ -136,7 +136,7 @@ END
     exec {editor}>/tmp/editor
     echo '{"id":1,"method":"initialize","params":{"clientCapabilities":{"fs":{},"terminal":true,"other":true}}}' >&"$editor"
     send_prompt first
-    soon holds /tmp/heard '{"id":2,"result":{}}'
+    wait_until holds /tmp/heard '{"id":2,"result":{}}'
     nexus-fuse undo --step 1
     send_prompt /help
     send_prompt second

@@ -7,7 +7,7 @@ serve_runs() {
     mkdir -p "$1" /mnt/host/client
     nexus-fuse mount --foreground --serve 127.0.0.1:7421 --data "$data" "$1" >>/tmp/nexus.log 2>&1 &
     daemon=$!
-    soon nexus-fuse branch ls --mount "$1"
+    wait_until nexus-fuse branch ls --mount "$1"
     nexus-fuse user add client --level admin
     nexus-fuse grant client editor "$1"
     (umask 077 && nexus-fuse token create client >/tmp/token)

@@ -25,7 +25,7 @@ END
     put "$KIT_HOME/data/unrelated" new
     has 'your own copy' "$(inside --preset shell <<<'rm "$KIT_HOME/data/unrelated"' 2>&1)"
     lacks 'your own copy' "$(inside --preset shell <<<true 2>&1)"
-    start_inside --preset shell <<<'[ "$(kit)" = changed ]; echo; soon test -e finish'
+    start_inside --preset shell <<<'[ "$(kit)" = changed ]; echo; wait_until test -e finish'
     has 'another run' "$(inside --preset shell <<<'[ "$(kit)" = one ]; touch finish' 2>&1)"
     wait "$running"
     put "$KIT_HOME/data/main" upgraded

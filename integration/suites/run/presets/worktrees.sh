@@ -85,7 +85,7 @@ tracked_repositories_are_linked_in_any_layout() {
 
     start_inside --preset shell <<<'put README agent; git commit -qam agent; echo; exec sleep 60'
     kill -KILL "$(private_pid)" "$running"
-    soon nexus-fuse undo
+    wait_until nexus-fuse undo
     diff - <(git_state) <<<"$before"
     git fsck
 }

@@ -9,7 +9,8 @@ use nexus_harness::ports;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 
-const FILES: [(&str, &str); 4] = [
+const FILES: [(&str, &str); 5] = [
+    ("polling.py", include_str!("../../../polling/polling.py")),
     ("views.py", include_str!("views.py")),
     ("model.py", include_str!("model.py")),
     ("watchers.py", include_str!("watchers.py")),

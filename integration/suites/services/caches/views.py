@@ -12,7 +12,8 @@ import sys
 import threading
 import time
 
-from daemon import ADDRESSES, HERE, Volume, fails, nexus, run_case, spawn, until
+from daemon import ADDRESSES, HERE, Volume, fails, nexus, run_case, spawn
+from polling import wait_until
 
 CAN_CACHE = tuple(map(int, re.findall(r"\d+", platform.release())[:2])) >= (6, 5)
 
@@ -60,7 +61,7 @@ def a_warm_view_needs_few_requests():
             requests(point / "app")
             # Longer than any name would last without invalidations.
             time.sleep(1.1)
-            until(f"{point} is warm", lambda point=point: requests(point / "app") < 150)
+            wait_until(f"{point} is warm", lambda point=point: requests(point / "app") < 150)
         else:
             assert min(requests(point / "app") for _ in range(2)) > 500, point
     before = count('"flush"')
@@ -177,7 +178,9 @@ def a_cached_view_follows_rights_and_logs_each_denial():
     (app / "secret").unlink()
     (app / "secret.new").rename(app / "secret")
     assert fails(errno.ENOENT, lambda: os.open("file", os.O_RDONLY, dir_fd=inside))
-    until("stat fails in the hidden directory", lambda: fails(errno.ENOENT, lambda: os.stat("file", dir_fd=inside)))
+    wait_until(
+        "stat fails in the hidden directory", lambda: fails(errno.ENOENT, lambda: os.stat("file", dir_fd=inside))
+    )
     os.close(inside)
 
     # Reading a link needs none of its attributes.
@@ -185,7 +188,7 @@ def a_cached_view_follows_rights_and_logs_each_denial():
     (app / "moved/link").symlink_to("target")
     assert os.readlink(view / "moved/link") == "target"
     (app / "moved").rename(app / "private")
-    until("the link is hidden", lambda: fails(errno.ENOENT, os.readlink, view / "private/link"))
+    wait_until("the link is hidden", lambda: fails(errno.ENOENT, os.readlink, view / "private/link"))
     shutil.rmtree(app / "private")
 
     (app / "file").write_text("text")
@@ -224,7 +227,9 @@ def cached_mounts_that_change_one_directory_do_not_deadlock():
         thread.join()
     # A deadlock would end only with the first mount's timeout of five seconds.
     assert len(slowest) == 3 and max(slowest.values()) < 4, slowest
-    until("all agree", lambda: len({tuple((top / name).exists() for name in "ab") for top in [app, view, further]}) == 1)
+    wait_until(
+        "all agree", lambda: len({tuple((top / name).exists() for name in "ab") for top in [app, view, further]}) == 1
+    )
     volume.finish(view.parent, further.parent)
 
 

@@ -6,7 +6,8 @@ import select
 import struct
 import subprocess
 
-from daemon import ADDRESSES, HERE, Volume, nexus, run_case, share, spawn, until
+from daemon import ADDRESSES, HERE, Volume, nexus, run_case, share, spawn
+from polling import wait_until
 
 LIBC = ctypes.CDLL(None)
 # IN_MODIFY, IN_ATTRIB, and the events of names.
@@ -29,7 +30,7 @@ class Watcher:
 
     def hears(self, *names):
         """Waits for events with these names. The empty name is the watched file or directory itself."""
-        until(f"it hears of {names}", lambda: set(names) <= set(self.read()))
+        wait_until(f"it hears of {names}", lambda: set(names) <= set(self.read()))
         self.names.clear()
 
     def close(self):

@@ -10,7 +10,8 @@ use nexus_harness::ports;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 
-const FILES: [(&str, &str); 3] = [
+const FILES: [(&str, &str); 4] = [
+    ("polling.py", include_str!("../../../polling/polling.py")),
     ("cases.py", include_str!("cases.py")),
     ("project.py", include_str!("project.py")),
     ("session.py", include_str!("session.py")),

@@ -13,6 +13,8 @@ import tempfile
 import time
 from pathlib import Path
 
+from polling import wait_until
+
 BINARY = os.environ["BINARY"]
 IS_TRACKED = os.environ["SITE"] == "tracked"
 TOP = Path.cwd()
@@ -173,11 +175,13 @@ def mounted():
     command = [BINARY, "mount", "--foreground", "--data", TOP / "data", "--listen", os.environ["ADDRESS"], mount]
     with open(TOP / "daemon.log", "w") as log:
         daemon = subprocess.Popen(command, env=ENVIRONMENT, stdout=log, stderr=log)
+
+    def responds():
+        assert daemon.poll() is None, (TOP / "daemon.log").read_text()
+        return run([BINARY, "branch", "ls", "--mount", mount], TOP, check=False).returncode == 0
+
     try:
-        deadline = time.monotonic() + 60
-        while run([BINARY, "branch", "ls", "--mount", mount], TOP, check=False).returncode != 0:
-            assert daemon.poll() is None and time.monotonic() < deadline, (TOP / "daemon.log").read_text()
-            time.sleep(0.05)
+        wait_until("the volume is mounted", responds)
         yield Project(mount)
     finally:
         run([BINARY, "umount", mount], TOP, check=False)

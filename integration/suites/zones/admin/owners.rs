@@ -22,6 +22,7 @@ fn run(lab: &Lab, test: &str) -> Check {
         .args(["--mount", "--propagation", "private", "bash", "-c", include_str!("owners.sh"), "bash", test])
         .within(scratch.path())
         .env("PROGRAM", &lab.binary)
+        .env("POLLING", include_str!("../../../polling/polling.sh"))
         .env("ADDRESS_A", ports::address()?)
         .env("ADDRESS_B", ports::address()?)
         .timeout_s(240)

@@ -36,13 +36,7 @@ as() { setpriv --reuid "$1" --regid "$1" --clear-groups "${@:2}"; }
 # Runs a command as the user of the member $1.
 on() { HOME=$PWD/$1.home as "${users[$1]}" "${@:2}"; }
 
-soon() {
-    local deadline=$((SECONDS + 60))
-    until "$@" >/dev/null 2>&1; do
-        [ "$SECONDS" -lt "$deadline" ] || { echo "timed out waiting for: $*" >&2; return 1; }
-        sleep 0.02
-    done
-}
+eval "$POLLING"
 
 prints() {
     local output
@@ -67,8 +61,8 @@ start() {
         setpriv --reuid "$2" --regid "$2" --clear-groups \
         nexus-fuse mount --foreground --data "$PWD/$1.home/data" "$1" --listen "$3" >>"$1.log" 2>&1 &
     daemons[$1]=$!
-    soon prints "\"$PWD/$1\"" on "$1" nexus-fuse status --json "$1"
-    soon on "$1" nexus-fuse zone ls --mount "$1"
+    wait_until prints "\"$PWD/$1\"" on "$1" nexus-fuse status --json "$1"
+    wait_until on "$1" nexus-fuse zone ls --mount "$1"
 }
 
 stop() {
@@ -97,13 +91,13 @@ people() {
     prints "$ANN $ANN" on a ls -ln a/zone/dir
     has a zone/dir/new "$ANN $ANN 600"
     on a sh -ec "chmod 640 a/zone/dir/new; chown $ANN:$ANN a/zone/dir/new; cp -a a/zone/dir a/zone/copy"
-    soon has b zone/copy/new "$BEN $BEN 640"
+    wait_until has b zone/copy/new "$BEN $BEN 640"
 
     on a nexus-fuse snapshot create a/zone first
-    soon has b zone/.snapshots/first/dir/new "$BEN $BEN 640"
+    wait_until has b zone/.snapshots/first/dir/new "$BEN $BEN 640"
     stop b
     start b "$BEN" "$ADDRESS_B"
-    soon has b zone/before "$BEN $BEN 600"
+    wait_until has b zone/before "$BEN $BEN 600"
 
     on a chmod 755 a/plain
     share plain --ids numeric
@@ -181,11 +175,11 @@ names() {
     has a zone/of-only-b "4294967294 4294967294 600"
     has b zone/of-only-b "$THIRD $THIRD 600"
     chown "$BEN" b/zone/of-ben
-    soon has a zone/of-ben "$ANN $BEN 600"
+    wait_until has a zone/of-ben "$ANN $BEN 600"
 
     # An ACL keeps the entries that its editor cannot see.
     setfacl -m "u:$ANN:rw" b/zone/before
-    soon prints "user:$BEN:rw-" getfacl -n a/zone/before
+    wait_until prints "user:$BEN:rw-" getfacl -n a/zone/before
     prints "user:$THIRD:rw-" getfacl -n a/zone/before
     stop b
     stop a
