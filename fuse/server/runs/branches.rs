@@ -14,6 +14,7 @@ use nexus_errors::{CodedResult, Context as _, error};
 use nexus_history::ExcludesFile;
 use nexus_history::rules::{names, path};
 use nexus_hostfs::{Branch, BranchCommits, Diff, Filter, MergeRequest, Tree};
+use nexus_kernel::util::state_file;
 use nexus_kernel::util::text::printable;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -50,22 +51,28 @@ impl Branches {
         Branches { dir: data.join("branches"), open: Mutex::default() }
     }
 
+    fn find(&self, name: &str) -> CodedResult<Option<Stored>> {
+        if check_name(name).is_err() {
+            return Ok(None);
+        }
+        state_file::read(&self.dir.join(name).join(STATUS), |json| serde_json::from_slice(json))
+            .with_context(|| format!("cannot open the branch {name}"))
+    }
+
     fn read(&self, name: &str) -> CodedResult<Stored> {
-        let json = check_name(name).ok().and_then(|()| fs::read(self.dir.join(name).join(STATUS)).ok());
-        let stored = json.and_then(|json| serde_json::from_slice(&json).ok());
-        stored.ok_or_else(|| {
+        self.find(name)?.ok_or_else(|| {
             error!(NotFound, "no tracked directory has a branch {name:?}").hint("`nexus-fuse branch ls` lists them")
         })
     }
 
     pub fn exists(&self, name: &str) -> bool {
-        self.read(name).is_ok()
+        !matches!(self.find(name), Ok(None))
     }
 
     /// Creates the branch of a new run, unless that resumes it.
     pub fn prepare(&self, runs: &Runs, name: &str, run: &RunStatus, frozen: bool) -> CodedResult<()> {
         check_name(name)?;
-        let Ok(stored) = self.read(name) else {
+        let Some(stored) = self.find(name)? else {
             let home = self.dir.join(name);
             remove_tree(&home);
             DirBuilder::new()
@@ -348,4 +355,20 @@ fn unmerged(runs: &Runs, name: &str, excludes_file: Option<&ExcludesFile>) -> Co
         ignored: changes::sample(work.ignored),
         error: None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_branch_with_a_damaged_record_is_not_taken_for_a_new_one() {
+        let data = tempfile::tempdir().unwrap();
+        let branches = Branches::new(data.path());
+        fs::create_dir_all(branches.dir.join("work")).unwrap();
+        assert!(!branches.exists("work"));
+        fs::write(branches.dir.join("work").join(STATUS), "{").unwrap();
+        assert!(branches.exists("work"));
+        assert!(branches.find("work").err().unwrap().to_string().contains("is damaged"));
+    }
 }

@@ -1,9 +1,11 @@
 //! [`Ledger`]: the numbered runs in a data directory, and the space that their saved versions take.
 //!
-//! Each run has a directory `runs/NUMBER`, with its [`RunStatus`] in `run.json`.
+//! Each run has a directory `runs/NUMBER`, with its [`RunStatus`] in `run.json`. A run whose status cannot be read is
+//! not loaded, but keeps its number and all its files.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, DirBuilder, File};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,6 +15,7 @@ use nexus_control::{RunKind, RunState, RunStatus, SavedSpace};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_hostfs::Budget;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
+use nexus_kernel::util::state_file;
 use nexus_kernel::util::text::printable;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
@@ -57,11 +60,24 @@ impl Drop for Reading<'_> {
     }
 }
 
+/// After a power cut, the status of a run that had not synced anything yet may be missing or blank.
+fn read_status(home: &Path) -> io::Result<Option<RunStatus>> {
+    let parse = |json: &[u8]| {
+        if json.iter().all(|byte| *byte == 0) { Ok(None) } else { serde_json::from_slice(json).map(Some) }
+    };
+    Ok(state_file::read(&home.join(STATUS), parse)?.flatten())
+}
+
 fn read_all(dir: &Path) -> BTreeMap<u64, RunStatus> {
     let read = |entry: fs::DirEntry| {
         let number = entry.file_name().to_str()?.parse().ok()?;
-        let stored = fs::read(entry.path().join(STATUS)).ok().and_then(|json| serde_json::from_slice(&json).ok());
-        // After a power cut, a run that had not synced anything yet may lack its status.
+        let stored = match read_status(&entry.path()) {
+            Ok(stored) => stored,
+            Err(error) => {
+                tracing::error!("run {number} is kept, but cannot be listed or undone: {error}");
+                return None;
+            }
+        };
         let mut lost = RunStatus::default();
         (lost.number, lost.state) = (number, RunState::Expired);
         let mut run: RunStatus = stored.unwrap_or(lost);
@@ -80,7 +96,13 @@ fn read_all(dir: &Path) -> BTreeMap<u64, RunStatus> {
 }
 
 fn read_limit(dir: &Path) -> u64 {
-    fs::read_to_string(dir.join(LIMIT)).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(DEFAULT_LIMIT_BYTES)
+    match state_file::read(&dir.join(LIMIT), |json| serde_json::from_slice(json)) {
+        Ok(limit_bytes) => limit_bytes.unwrap_or(DEFAULT_LIMIT_BYTES),
+        Err(error) => {
+            tracing::error!("no run makes room for later ones until the limit is set again: {error}");
+            u64::MAX
+        }
+    }
 }
 
 /// Returns the space that the finished runs of a private volume take. It needs no daemon.
@@ -117,7 +139,7 @@ pub(super) fn versions_gone(number: u64) -> CodedError {
 pub(super) fn write_json(path: &Path, value: &impl Serialize, is_durable: bool) -> CodedResult<()> {
     // The directory of the run, and that of all runs, may be new.
     let sync = if is_durable { SyncScope::Ancestors(3) } else { SyncScope::Unsynced };
-    let write = || -> std::io::Result<()> {
+    let write = || -> io::Result<()> {
         AtomicFile::new(path).write(&serde_json::to_vec(value)?, sync)?;
         Ok(())
     };
@@ -164,7 +186,22 @@ impl Ledger {
 
     pub fn get(&self, number: u64) -> CodedResult<RunStatus> {
         let found = self.runs.lock().get(&number).filter(|run| run.started > 0).cloned();
-        found.ok_or_else(|| no_such_run(number))
+        match found {
+            Some(run) => Ok(run),
+            None if self.is_unreadable(number) => {
+                let cause =
+                    read_status(&self.home(number)).err().map(|error| format!(" ({error})")).unwrap_or_default();
+                Err(error!(Damaged, "the record of run {number} could not be loaded{cause}")
+                    .hint("its saved versions are kept, and the daemon tries again at its next start"))
+            }
+            None => Err(no_such_run(number)),
+        }
+    }
+
+    /// Whether a run is not loaded, and not known to be gone either.
+    fn is_unreadable(&self, number: u64) -> bool {
+        let runs = self.runs.lock();
+        !runs.contains_key(&number) && !matches!(self.home(number).join(STATUS).try_exists(), Ok(false))
     }
 
     /// Gives a run its number, and stores it.
@@ -189,13 +226,16 @@ impl Ledger {
 
     /// Whether a run, listed or not, has yet to expire.
     pub fn is_kept(&self, number: u64) -> bool {
-        self.runs.lock().get(&number).is_some_and(|run| run.state != RunState::Expired)
+        self.is_unreadable(number) || self.runs.lock().get(&number).is_some_and(|run| run.state != RunState::Expired)
     }
 
     /// Gives a run its number, and stores it without setting the time of its start.
     pub fn add_unlisted(&self, mut run: RunStatus, is_durable: bool) -> CodedResult<RunStatus> {
         let mut runs = self.runs.lock();
         run.number = runs.keys().last().map_or(1, |last| last + 1);
+        while self.home(run.number).exists() {
+            run.number += 1;
+        }
         let home = self.home(run.number);
         DirBuilder::new()
             .recursive(true)
@@ -216,7 +256,11 @@ impl Ledger {
 
     /// Forgets a run that has not started after all.
     pub fn remove(&self, number: u64) {
-        self.runs.lock().remove(&number);
+        let mut runs = self.runs.lock();
+        runs.remove(&number);
+        // Under the lock, or the run would look unreadable for a moment.
+        let _ = fs::remove_file(self.home(number).join(STATUS));
+        drop(runs);
         let _ = fs::remove_dir_all(self.home(number));
     }
 
@@ -437,6 +481,44 @@ impl Budget for Unlimited {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn finished_run() -> RunStatus {
+        let mut run = RunStatus::default();
+        run.state = RunState::Finished;
+        run.expires = i64::MAX;
+        run.saved_bytes = DEFAULT_LIMIT_BYTES;
+        run
+    }
+
+    #[test]
+    fn a_run_with_an_unreadable_record_keeps_its_number_and_files() {
+        let damages: [fn(&Path) -> io::Result<()>; 2] =
+            [|path| fs::write(path, "{\"numb"), |path| fs::create_dir(path)];
+        for damage in damages {
+            let data = tempfile::tempdir().unwrap();
+            Ledger::new(data.path()).add(finished_run(), false).unwrap();
+            let home = data.path().join("runs/1");
+            fs::rename(home.join(STATUS), home.join("saved")).unwrap();
+            damage(&home.join(STATUS)).unwrap();
+
+            let ledger = Ledger::new(data.path());
+            assert_eq!(ledger.add(finished_run(), false).unwrap().number, 2);
+            ledger.remove_expired();
+            assert!(ledger.is_kept(1) && home.join("saved").exists());
+            assert!(ledger.get(1).unwrap_err().to_string().contains(STATUS));
+        }
+    }
+
+    #[test]
+    fn an_unreadable_limit_evicts_nothing() {
+        let data = tempfile::tempdir().unwrap();
+        Ledger::new(data.path()).add(finished_run(), false).unwrap();
+        fs::write(data.path().join("runs/limit"), "?").unwrap();
+        let ledger = Ledger::new(data.path());
+        ledger.recount();
+        assert!(RunBudget { ledger: ledger.clone(), number: 2 }.take(1));
+        assert!(ledger.is_kept(1));
+    }
 
     #[test]
     fn a_reader_keeps_only_its_own_run_from_making_room() {

@@ -4,9 +4,13 @@
 pub mod atomic_file;
 pub mod block_on;
 pub mod checksum;
+#[doc(hidden)]
+pub mod cold;
 pub mod failpoint;
 pub mod interrupt;
 pub mod progress;
+#[doc(hidden)]
+pub mod state_file;
 pub mod stream_detector;
 pub mod text;
 #[doc(hidden)]
