@@ -55,6 +55,8 @@ pub use runs::{Choice, FileSides, PauseStatus, PickedHunks, RevertScope, RunPart
 #[doc(hidden)]
 pub use runs::{Decision, Granted, HeldBy, HeldOutcome, HoldReport, HoldStep, PortGrant, PortOutcome, WorkspaceOrigin};
 pub use server::{ControlSocket, DENIED, Incoming, Peer, Responder, answer_line, denial};
+#[doc(hidden)]
+pub use server::{encode_reply, known_request};
 pub use socket::Listener;
 pub use status::{
     AttachmentStatus, BackupStatus, ClientStatus, ContentStatus, MountStatus, ServerStatus, SpaceStatus, Status,

@@ -50,7 +50,7 @@ impl Pieces {
         if self.0.is_empty() {
             Ok(reply)
         } else {
-            serde_json::from_str(&self.0).map(|answer| Reply::Services { answer })
+            serde_json::from_slice(self.0.as_bytes()).map(|answer| Reply::Services { answer })
         }
     }
 }

@@ -237,6 +237,16 @@ fn parse_envelope(line: &[u8]) -> CodedResult<Option<Token>> {
     Ok(token)
 }
 
+/// The request in a line, if this release knows it.
+///
+/// The parser is megabytes of machine code. A crate that called serde itself would compile it again, at its own level.
+#[doc(hidden)]
+#[inline(never)]
+pub fn known_request(line: &[u8]) -> Option<Request> {
+    parse_request(line).ok().map(|line| line.request)
+}
+
+#[inline(never)]
 fn parse_request(line: &[u8]) -> CodedResult<RequestLine<Request>> {
     let line = serde_json::from_slice::<RequestLine<Request>>(line).map_err(invalid)?;
     tracing::debug!("control request: {}", line.request.describe());
@@ -310,7 +320,10 @@ fn send_line(mut stream: &UnixStream, mut line: Vec<u8>) -> io::Result<()> {
     stream.write_all(&line)
 }
 
-fn encode_reply(result: CodedResult<Reply>) -> io::Result<Vec<u8>> {
+/// The last line of an answer, without its newline.
+#[doc(hidden)]
+#[inline(never)]
+pub fn encode_reply(result: CodedResult<Reply>) -> io::Result<Vec<u8>> {
     let line = ReplyLine::Result(result).encode()?;
     match line.len() as u64 {
         MAX_REPLY_BYTES.. => ReplyLine::<Reply>::Result(Err(error!(LimitExceeded, "the reply is too long"))).encode(),

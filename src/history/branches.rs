@@ -13,6 +13,7 @@ use nexus_kernel::command::HistoryOp;
 use nexus_kernel::model::{Branch, BranchParent, BranchRole, Hold, MAX_BRANCH_DEPTH, Snapshot, SnapshotKind};
 use nexus_kernel::query::history::{self, read};
 use nexus_kernel::router::View;
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::{BranchId, Error as KernelError, FileId, Result as KernelResult};
 
 use super::branch_notes::Notes;
@@ -145,7 +146,7 @@ impl SnapshotManager {
     pub fn branches(&self) -> Result<Vec<BranchInfo>> {
         let mut records = self.catalog.records()?;
         records.retain(|record| record.role == BranchRole::Working);
-        records.sort_by_key(|record| record.created);
+        records.cold_sort_by_key(|record| record.created);
         let infos = records.into_iter().map(|record| self.branch_info(record));
         infos.collect::<KernelResult<_>>().map_err(|error| self.catalog.error("list the branches", error))
     }

@@ -9,6 +9,7 @@ use chrono::DateTime;
 use nexus_kernel::BranchId;
 use nexus_kernel::command::HistoryOp;
 use nexus_kernel::model::Branch;
+use nexus_kernel::util::cold::ColdSort;
 
 use crate::branch_notes::{NOTES_DIR, Notes, expiry, read_time};
 use crate::clients::note::write_note;
@@ -107,7 +108,7 @@ impl Notes<'_> {
                 tracing::warn!("cannot record that an expired branch is in use: {error}");
             }
         }
-        unused.sort_by_key(|branch| Reverse(branch.until));
+        unused.cold_sort_by_key(|branch| Reverse(branch.until));
         for (newer, Unused { id, until }) in unused.into_iter().enumerate() {
             if until <= now || newer >= MAX_KEPT {
                 self.remove_if_expired(id);

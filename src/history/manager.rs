@@ -9,6 +9,7 @@ use nexus_kernel::command::{HISTORY_VERSION, HistoryOp, JournalOp, NewSnapshot, 
 use nexus_kernel::model::{self, Hold, Inode, InodeFlags, MAX_SNAPSHOTS, Retention, Snapshot, SnapshotKind};
 use nexus_kernel::ports::write_behind::WriteBehind;
 use nexus_kernel::query::history::{head, read, retention_of, schedules, snapshot_named};
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::worker::Worker;
 use nexus_kernel::{Command, Error as KernelError, FileId, Ino, Name, Timestamp, ZoneIndex};
 use nexus_services::{GrantKeeper, MergeGuard};
@@ -215,7 +216,7 @@ impl SnapshotManager {
                 found.push(self.info(&timeline, snapshot, bytes)?);
             }
         }
-        found.sort_by_key(|info| info.created);
+        found.cold_sort_by_key(|info| info.created);
         Ok(found)
     }
 

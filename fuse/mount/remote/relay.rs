@@ -8,10 +8,9 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use nexus_control::{MAX_REQUEST_BYTES, Peer, Reply, Request, denial, socket};
+use nexus_control::{MAX_REQUEST_BYTES, Peer, Reply, Request, denial, encode_reply, known_request, socket};
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_remote::RemoteFs;
-use nexus_remote::lines::ReplyLine;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -84,7 +83,7 @@ impl Relay {
 
     fn serve(&self, stream: &UnixStream) -> io::Result<()> {
         let send = |line: &[u8]| (&mut &*stream).write_all(&[line, b"\n"].concat());
-        let refuse = |error: CodedError| send(&ReplyLine::<()>::Result(Err(error)).encode()?);
+        let refuse = |error: CodedError| send(&encode_reply(Err(error))?);
         if !(Peer { uid: rustix::net::sockopt::socket_peercred(stream)?.uid.as_raw(), token: None }).is_owner() {
             return refuse(denial("the mount belongs to another user"));
         }
@@ -104,13 +103,13 @@ impl Relay {
         }
         let parsed = serde_json::from_slice::<Value>(&line).unwrap_or_default();
         // A request of a later release may concern files too.
-        let request = parsed.get("request").and_then(|request| Request::deserialize(request).ok());
+        let request = known_request(&line);
         if let (Some(Request::Restart { binary, timeout_sec, force }), Some(fd)) = (&request, reader.into_inner().fd) {
             let binary = binary.clone().map(|path| path.0);
             let timeout = Duration::from_secs((*timeout_sec).max(1).into());
             let restart = RestartRequest { binary, timeout, force: *force, requester: fd.into() };
             let sent = self.events.send(Event::Restart(restart)).map_err(|_| nexus_server::exiting());
-            return send(&ReplyLine::Result(sent.map(|()| Reply::Done)).encode()?);
+            return send(&encode_reply(sent.map(|()| Reply::Done))?);
         }
         // A caller that presents a token expects that token's rights, not the mount's.
         if parsed.get("token").is_some_and(Value::is_string) {

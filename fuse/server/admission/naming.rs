@@ -8,6 +8,7 @@ use nexus_control::{Reply, SharedZoneStatus, UnjoinedZone};
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::command::NewKind;
 use nexus_kernel::protocol::FileMetadataProtocol;
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{Error, FileId, RequestContext};
 use nexus_services::{Caller, MountMap};
@@ -109,13 +110,13 @@ pub(crate) fn paths_from_root(reply: &mut Reply, locations: &[Location]) {
     };
     let convert_all = |paths: &mut Vec<PathBuf>| {
         paths.iter_mut().for_each(convert);
-        paths.sort();
+        paths.cold_sort();
         paths.dedup();
     };
     let convert_zones = |zones: &mut [SharedZoneStatus], elsewhere: &mut Vec<UnjoinedZone>| {
         zones.iter_mut().flat_map(|zone| [&mut zone.mounts, &mut zone.places]).for_each(convert_all);
         elsewhere.iter_mut().for_each(|zone| convert(&mut zone.path));
-        elsewhere.sort();
+        elsewhere.cold_sort();
         elsewhere.dedup();
     };
     match reply {

@@ -241,7 +241,8 @@ impl Backend for Admission {
     }
 
     fn restore(&self, saved: &str) -> Result<Arc<dyn Login>, Refusal> {
-        let saved: SavedLogin = serde_json::from_str(saved).map_err(|error| Refusal::Unavailable(error.to_string()))?;
+        let saved: SavedLogin =
+            serde_json::from_slice(saved.as_bytes()).map_err(|error| Refusal::Unavailable(error.to_string()))?;
         self.admit(saved.origin.clone(), Some(saved))
     }
 }

@@ -10,6 +10,7 @@ use nexus_errors::{CodedError, CodedResult, error};
 use nexus_history::ChangeStatus;
 use nexus_hostfs::Span;
 use nexus_hostfs::held::{Action, ClientOrigin, Origin, Outcome, OverlayChange, PathFs, Selection, Which};
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::Invalidation;
 use nexus_kernel::{Error, FileId};
@@ -357,7 +358,7 @@ fn undo_span(
             changes.push(UndoChange { path, action });
         }
     }
-    changes.sort();
+    changes.cold_sort();
     if let Some(picker) = options.picker {
         (picker.changes)(&changes);
     }

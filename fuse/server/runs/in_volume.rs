@@ -10,6 +10,7 @@ use nexus_control::{PathArgument, RunStatus, StepCause};
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_history::rules::{FileStat, Files};
 use nexus_kernel::model::FileKind;
+use nexus_kernel::util::cold::ColdSort;
 use nexus_services::api::{Action, UndoInfo};
 use nexus_services::steps::Revert;
 use nexus_services::{RunPoint, Services};
@@ -137,7 +138,7 @@ impl RunHistory for VolumeHistory<'_> {
 fn in_snapshots(context: &Context<'_>, run: &RunStatus, path: &PathArgument) -> CodedResult<Vec<Version>> {
     let volume = &context.served.volume;
     let mut snapshots = volume.snapshots().list(true)?;
-    snapshots.sort_by_key(|snapshot| snapshot.created);
+    snapshots.cold_sort_by_key(|snapshot| snapshot.created);
     let mut all = Vec::new();
     let mut checkpoint = None;
     let mut previous: Option<Rc<dyn Files>> = None;

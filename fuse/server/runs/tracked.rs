@@ -19,6 +19,7 @@ use nexus_hostfs::{
     Change, Diff, FileNumber, Filter, HostFs, LINKED_GIT_DIR, Recorder, Revert, Span, Tree, UndoRequest, shown_path,
 };
 use nexus_kernel::FileId;
+use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{UndoInfo, UndoLine};
 use nexus_services::steps::TextChange;
@@ -485,7 +486,7 @@ fn undo(
     notes.extend(run.branch.iter().map(|branch| {
         format!("run {} worked on the branch {branch}, so its paths here are those of that branch", run.number)
     }));
-    let unsaved: BTreeSet<_> = outcome.unsaved.iter().map(|path| place(path)).collect();
+    let unsaved: BTreeSet<_> = outcome.unsaved.iter().map(|path| place(path)).cold_collect();
     let (unsaved, conflicting): (Vec<_>, Vec<_>) = kept.iter().cloned().partition(|path| unsaved.contains(&path.0));
     let mut summary = [undo_summary::of_changes(&shown), undo_summary::of_kept(&conflicting)].concat();
     summary.extend(

@@ -11,6 +11,7 @@ use nexus::snapshots::{DiffRequest, PathChange, PathFilter, Selector, SnapshotIn
 use nexus_control::{PathSelection, RawPath, RunStatus, denial};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::model::FileKind;
+use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::util::text::printable;
 use nexus_services::Caller;
 use nexus_services::api::{Action, Event, LogFilter};
@@ -83,7 +84,7 @@ pub(super) fn diffs(
         }
         let directory = Directory { context, run, touched: &touched, snapshots, whole, top };
         let paths = touched.paths.keys().filter(|path| path.starts_with(&directory.top));
-        let all_ends: BTreeSet<_> = paths.filter_map(|path| directory.ends_of(path)).chain([whole]).collect();
+        let all_ends: BTreeSet<_> = paths.filter_map(|path| directory.ends_of(path)).chain([whole]).cold_collect();
         for ends in all_ends {
             diffs.extend(directory.compare(ends, selection)?);
         }

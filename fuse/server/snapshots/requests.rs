@@ -11,6 +11,7 @@ use nexus_control::{
     SnapshotStatus, UnmergedStatus,
 };
 use nexus_errors::{CodedError, CodedResult, error};
+use nexus_kernel::util::cold::{ColdCollect, ColdSort};
 use nexus_kernel::util::progress;
 use nexus_kernel::{Clock, FileId, SystemClock, Timestamp};
 use nexus_services::{Caller, is_temporary_branch};
@@ -242,7 +243,7 @@ fn remove(served: &Served, snapshots: &[NameRef], force: bool) -> CodedResult<Sn
     if selectors.len() > 1 {
         let all = manager.list(false)?;
         // Those that will fail go first.
-        selectors.sort_by_key(|selector| {
+        selectors.cold_sort_by_key(|selector| {
             let is_it = |one: &&SnapshotInfo| {
                 one.name == selector.name && selector.dir.is_none_or(|dir| one.place.dir == Some(dir))
             };
@@ -268,7 +269,7 @@ fn remove_branches(
     let manager = served.volume.snapshots();
     let changing = served.history.change_branches();
     let all = manager.branches()?;
-    let unique: BTreeSet<_> = names.iter().collect();
+    let unique: BTreeSet<_> = names.iter().cold_collect();
     let mut doomed = unique.into_iter().map(|name| named(all.iter(), name)).collect::<Result<Vec<_>, _>>()?;
     for child in all.iter().filter(|other| !names.contains(&other.name)) {
         if let Some(parent) =
@@ -277,7 +278,7 @@ fn remove_branches(
             return Err(error!(Busy, "branch {} depends on branch {parent}", child.name).hint("remove it first"));
         }
     }
-    doomed.sort_by_key(|branch| std::cmp::Reverse(branch.depth));
+    doomed.cold_sort_by_key(|branch| std::cmp::Reverse(branch.depth));
     let mut unmounted = changing.unmount(names, Unmount::WhenIdle)?;
     let removed = changing.await_closed(names).and_then(|()| {
         if !approves(&doomed) {

@@ -26,6 +26,7 @@ use nexus::Volume;
 use nexus::zones::{JoinedZone, Watcher};
 use nexus_control::UnjoinedZone;
 use nexus_errors::{CodedResult, Context};
+use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::vfs::PinnedDir;
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 use parking_lot::{Condvar, Mutex};
@@ -179,10 +180,10 @@ impl Zones {
     pub fn refresh(&self) {
         let _exclusive = self.refreshing.lock();
         let places = self.survey();
-        let elsewhere: BTreeSet<UnjoinedZone> = self.not_joined(&places).into_iter().collect();
+        let elsewhere: BTreeSet<UnjoinedZone> = self.not_joined(&places).into_iter().cold_collect();
         let mut lost = self.update_crossings(&places);
         self.update_exported();
-        let placed: BTreeSet<ZoneIndex> = places.iter().filter_map(|place| place.joined).collect();
+        let placed: BTreeSet<ZoneIndex> = places.iter().filter_map(|place| place.joined).cold_collect();
         let nested = || places.iter().filter(|place| place.is_nested && place.joined.is_some());
         *self.pins.lock() = nested().map(|place| self.mounts.exports().attached().pin(place.node)).collect();
         let wanted = nested().filter_map(|place| Some((place.path.clone(), place.joined?)));
@@ -199,7 +200,7 @@ impl Zones {
             let _ = path.read_link();
         }
         let mut mounted = self.nested_mounts();
-        let keep: BTreeSet<_> = wanted.iter().cloned().collect();
+        let keep: BTreeSet<_> = wanted.iter().cloned().cold_collect();
         let gone: Vec<PathBuf> = mounted
             .iter()
             .filter(|(path, (index, mount))| !keep.contains(&((*path).clone(), *index)) || !mount.is_served())
@@ -228,9 +229,10 @@ impl Zones {
     /// Invalidates the mount points that have changed in mount tables. Returns the zones that have lost one.
     fn update_crossings(&self, places: &[Place]) -> BTreeSet<ZoneIndex> {
         let new = places.iter().filter(|place| !place.is_nested).map(|place| (place.node, place.joined));
-        let new: BTreeMap<_, _> = new.collect();
+        let new: BTreeMap<_, _> = new.cold_collect();
         let mut old = self.crossings.lock();
-        let changed: BTreeSet<_> = old.keys().chain(new.keys()).filter(|dir| old.get(dir) != new.get(dir)).collect();
+        let changed: BTreeSet<_> =
+            old.keys().chain(new.keys()).filter(|dir| old.get(dir) != new.get(dir)).cold_collect();
         changed.iter().for_each(|dir| self.mounts.invalidate_mount_point(**dir));
         let lost = changed.into_iter().filter_map(|dir| *old.get(dir)?).collect();
         *old = new;

@@ -10,6 +10,7 @@ use nexus_control::UnjoinedZone;
 use nexus_errors::CodedResult;
 use nexus_errors::combinations::{self, Operation, Situation};
 use nexus_kernel::model::MountTarget;
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::{FileId, ZoneIndex};
 
 use super::{Zones, status};
@@ -81,7 +82,7 @@ impl Zones {
                 }
             }
         }
-        found.sort_by(|one, other| one.path.cmp(&other.path));
+        found.cold_sort_by(|one, other| one.path.cmp(&other.path));
         found
     }
 

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::{BlobId, Error, Result};
 
 use super::defects::{Defect, WHOLE_BLOB, describe_damage};
@@ -50,7 +51,7 @@ pub fn scrub_targets(holders: &[&dyn Scrubbable]) -> Result<Vec<ScrubTarget>> {
     for (holder, content) in holders.iter().enumerate() {
         targets.extend(content.blobs()?.into_iter().map(|blob| ScrubTarget { blob, holder }));
     }
-    targets.sort_by_key(|target| target.blob.id);
+    targets.cold_sort_by_key(|target| target.blob.id);
     Ok(targets)
 }
 

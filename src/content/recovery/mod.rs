@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use nexus_kernel::model::BlobState;
 use nexus_kernel::query::history::{pinned_blobs, read};
+use nexus_kernel::util::cold::{ColdCollect, ColdSort};
 use nexus_kernel::{BlobId, Error, ObjectStore, Result, StoreId, Zone, block_on};
 use parking_lot::Mutex;
 
@@ -226,7 +227,7 @@ impl Recovery {
     fn resume_segments(&self, known: &BTreeMap<BlobId, KnownBlob>, sealed: &BTreeMap<BlobId, u64>) -> Result<()> {
         let mut ids: Vec<_> = self.segments.ids().into_iter().filter(|id| known.contains_key(id)).collect();
         // Newest first, since it was written to last.
-        ids.sort_unstable_by_key(|id| std::cmp::Reverse(id.origin()));
+        ids.cold_sort_by_key(|id| std::cmp::Reverse(id.origin()));
         for id in ids {
             let (Some(blob), Ok(store)) = (known.get(&id), self.stores.of(id)) else { continue };
             let is_sealed = sealed.get(&id).is_some_and(|len| *len >= blob.len);
@@ -301,7 +302,7 @@ impl Recovery {
 
     /// Blobs that have a segment, an object or a checksum file, but no record.
     fn unknown(&self, known: &BTreeMap<BlobId, KnownBlob>, sealed: &BTreeMap<BlobId, u64>) -> Result<BTreeSet<BlobId>> {
-        let mut unknown: BTreeSet<BlobId> = self.segments.ids().into_iter().collect();
+        let mut unknown: BTreeSet<BlobId> = self.segments.ids().into_iter().cold_collect();
         unknown.extend(sealed.keys().copied());
         for (name, _) in self.ctx.disk.list(&self.ctx.layout.sums)? {
             unknown.extend([".sum", ".new", ".log"].into_iter().find_map(|suffix| parse_name(&name, suffix)));

@@ -12,6 +12,7 @@ use nexus_history::rules::path::{ancestors, is_within, join, names};
 use nexus_history::rules::runnable::Runnable;
 use nexus_kernel::Result;
 use nexus_kernel::model::FileKind;
+use nexus_kernel::util::cold::{ColdCollect, ColdSort};
 
 use super::file::{File, is_same, is_unchanged};
 use super::filter::Filter;
@@ -79,9 +80,9 @@ impl Change {
 
     /// Makes one change of each deletion and addition that are a rename, and of a renamed directory with its files.
     pub(super) fn with_renames(changes: Vec<Change>, renames: &[Renamed]) -> Vec<Change> {
-        let mut all: BTreeMap<_, _> = changes.into_iter().map(|change| (change.path.clone(), change)).collect();
+        let mut all: BTreeMap<_, _> = changes.into_iter().map(|change| (change.path.clone(), change)).cold_collect();
         let mut renames = Vec::from_iter(renames);
-        renames.sort_by_key(|renamed| &renamed.to);
+        renames.cold_sort_by_key(|renamed| &renamed.to);
         let mut origins = HashMap::<&[u8], &[u8]>::new();
         for Renamed { from, to } in renames {
             if !all.get(from).zip(all.get(to)).is_some_and(|(old, new)| old.new.is_none() && new.old.is_none()) {
@@ -294,7 +295,7 @@ impl Diff {
                 change.origin = origin;
             }
         }
-        self.changes.sort_by(|one, other| one.path.cmp(&other.path));
+        self.changes.cold_sort_by(|one, other| one.path.cmp(&other.path));
     }
 
     /// What the branch of a tree has changed since its last merge.
@@ -379,7 +380,7 @@ impl Diff {
                 }
             }
         }
-        omitted.sort();
+        omitted.cold_sort();
         Ok(omitted)
     }
 }

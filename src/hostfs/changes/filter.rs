@@ -9,6 +9,7 @@ use nexus_history::rules::runnable::{Candidate, Role};
 use nexus_history::rules::{Files, MemoryFiles};
 use nexus_history::{ExcludesFile, PathFilter};
 use nexus_kernel::Result;
+use nexus_kernel::util::cold::ColdCollect;
 
 use super::file::{File, is_dir};
 use super::steps::{Changes, Step, Steps, base_of, target_of};
@@ -88,7 +89,7 @@ impl Filter {
         // A covered file needs the new directories above it.
         let is_new = |dir: &&[u8]| changes.of(dir).iter().any(|step| is_dir(&step.target) && !is_dir(&step.base));
         let above = covered.iter().flat_map(|path| ancestors(path)).map(|(dir, _)| dir).filter(is_new);
-        covered.extend(above.map(<[u8]>::to_vec).collect::<BTreeSet<_>>());
+        covered.extend(above.map(<[u8]>::to_vec).cold_collect::<BTreeSet<_>>());
         let hidden = changes.steps.extract_if(.., |path, _| !covered.contains(path)).collect();
         // The other directories have been compared in full, and need not be again.
         runnable.retain(|file| file.path.get(..file.top_len).is_some_and(|top| left_out.contains(top)));

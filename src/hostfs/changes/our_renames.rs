@@ -10,6 +10,7 @@ use nexus_history::rules::ignore::build_directory_above;
 use nexus_history::rules::path::{ancestors, below, entries_within, is_within, join, lineage, names};
 use nexus_history::rules::units::{self, GIT, UnitKind};
 use nexus_kernel::Result;
+use nexus_kernel::util::cold::ColdCollect;
 
 use super::file::File;
 use super::renames::{Candidate, by_content};
@@ -137,7 +138,7 @@ impl Changes {
 
     /// Returns the directories above changes that the tree lacks although the steps neither add nor remove them.
     fn missing_directories(&self, tree: &Tree) -> Result<Vec<Vec<u8>>> {
-        let above: BTreeSet<_> = self.steps.keys().flat_map(|path| ancestors(path)).map(|(dir, _)| dir).collect();
+        let above: BTreeSet<_> = self.steps.keys().flat_map(|path| ancestors(path)).map(|(dir, _)| dir).cold_collect();
         let mut missing = Vec::new();
         for dir in above.into_iter().filter(|dir| self.directories.contains_key(*dir)) {
             let steps = self.of(dir);

@@ -8,6 +8,7 @@ use nexus_history::rules::units::{self, Unit};
 use nexus_history::rules::verify::{States, Violation};
 use nexus_history::{ConflictKind, Side};
 use nexus_kernel::Result;
+use nexus_kernel::util::cold::ColdCollect;
 use nexus_services::UndoNote;
 
 use super::file::{File, is_dir};
@@ -222,7 +223,7 @@ impl<'a> Plan<'a> {
     /// Returns a database that the plan would change under a program.
     pub fn open_database(&self, is_open: &IsOpen<'_>) -> Result<Option<Vec<u8>>> {
         let existing = self.changed().filter(|(path, outcome)| outcome.now.is_some() || units::is_journal(path));
-        for main in existing.map(|(path, _)| units::stem(path)).collect::<BTreeSet<_>>() {
+        for main in existing.map(|(path, _)| units::stem(path)).cold_collect::<BTreeSet<_>>() {
             if let Some(now) = self.tree.status(main)?.filter(|now| now.is_regular())
                 && units::may_be_database(main, now.inode.size)
                 && (self.units.0.contains_key(main) || units::is_database(self.tree, main) == Ok(true))

@@ -10,6 +10,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use nexus_history::rules::path::{entries_within, join, lineage};
 use nexus_kernel::Result;
+use nexus_kernel::util::cold::{ColdCollect, ColdSort};
 
 use super::file::{File, Source};
 use super::steps::{Changes, Doubt, Step, Steps, base_of, target_of};
@@ -135,7 +136,7 @@ impl<'a> RunVersions<'a> {
     fn expand(&self, moved: &Move, how: MoveBack, changes: &mut Changes) -> Result<()> {
         let back = moved.paths.reversed();
         let mut paths: BTreeSet<_> =
-            entries_within(&self.record.paths, &back.from).map(|(path, _)| path.clone()).collect();
+            entries_within(&self.record.paths, &back.from).map(|(path, _)| path.clone()).cold_collect();
         if how != MoveBack::RecordedFiles {
             paths.insert(back.from.clone());
             paths.extend(self.tree.descendants(&back.from)?.iter().map(|rest| join(&back.from, rest)));
@@ -163,7 +164,7 @@ impl<'a> RunVersions<'a> {
                 let steps = changes.steps.entry(path).or_default();
                 steps.reserve_exact(1);
                 steps.push(Step { sequence: moved.sequence, ..step });
-                steps.sort_by_key(|step| Reverse(step.sequence));
+                steps.cold_sort_by_key(|step| Reverse(step.sequence));
             }
         }
         Ok(())

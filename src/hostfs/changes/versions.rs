@@ -3,6 +3,7 @@
 use std::io::Read;
 
 use nexus_history::rules::FileStat;
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::{Error, Result};
 
 use super::file::{File, Source};
@@ -48,7 +49,7 @@ pub fn saved_versions(run: &Recorder, path: &[u8]) -> Result<Vec<SavedVersion>> 
     for at in [Some(path), moved_to.as_deref(), moved_from.as_deref()].into_iter().flatten() {
         intervals.extend(record.paths.get(at).into_iter().chain(record.undone.get(at)).flatten().map(|one| (at, one)));
     }
-    intervals.sort_by_key(|(_, one)| one.sequence);
+    intervals.cold_sort_by_key(|(_, one)| one.sequence);
     let mut all = Vec::new();
     if let Some(moved_to) = moved_to.as_ref().filter(|moved_to| !record.paths.contains_key(*moved_to)) {
         let is_first = intervals.first().is_none_or(|(_, first)| first.found.is_none());

@@ -5,6 +5,7 @@ use std::fmt;
 
 use nexus_history::rules::Files;
 use nexus_history::rules::path::{join, lineage};
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::{Clock, Error, SystemClock};
 use nexus_services::api::Holding;
 
@@ -65,7 +66,7 @@ pub struct Applier<'a> {
 
 /// Sorts the removals first, from the inside out, and then the rest from the outside in.
 pub fn sort_for_applying<T>(items: &mut [T], change: impl Fn(&T) -> &Change) {
-    items.sort_by(|one, other| {
+    items.cold_sort_by(|one, other| {
         let [one, other] = [change(one), change(other)];
         let by_path = one.path().cmp(other.path());
         other.is_removal().cmp(&one.is_removal()).then(if one.is_removal() { by_path.reverse() } else { by_path })

@@ -13,6 +13,7 @@ pub mod undo_summary;
 use std::sync::Arc;
 
 use nexus_kernel::FileId;
+use nexus_kernel::util::cold::ColdSort;
 use sea_query::ExprTrait;
 
 use crate::api::AgentInfo;
@@ -94,7 +95,7 @@ impl AgentRegistry for Agents {
 
     fn list(&self) -> Result<Vec<AgentInfo>> {
         let mut agents = store::all(&mut self.db.read()?)?;
-        agents.sort_by(|one, other| one.name.cmp(&other.name));
+        agents.cold_sort_by(|one, other| one.name.cmp(&other.name));
         Ok(agents.into_iter().map(|agent| describe(agent, self.db.clock())).collect())
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::{FileId, ZoneIndex};
 use sea_query::{ExprTrait, Order};
 use serde::{Deserialize, Serialize};
@@ -311,7 +312,7 @@ impl Agents {
             }
         }
         let mut paths = Vec::from_iter(common.into_values());
-        paths.sort();
+        paths.cold_sort();
         paths.iter().map(|path| Ok(self.tree.resolve(path)?.node)).collect()
     }
 

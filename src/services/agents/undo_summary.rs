@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use nexus_kernel::util::cold::ColdSort;
+
 use crate::api::{RawPath, UndoLine};
 use crate::undo_types::{UndoAction, UndoChange};
 
@@ -44,7 +46,7 @@ pub fn of_changes(changes: &[UndoChange]) -> Vec<UndoLine> {
         line.from = origins.get(&*line.path.0).map(|from| RawPath(PathBuf::clone(from)));
     }
     lines.extend(repositories.into_iter().map(|(dir, below)| UndoLine { below, ..line("changed", dir) }));
-    lines.sort_by(|a, b| a.path.0.cmp(&b.path.0));
+    lines.cold_sort_by(|a, b| a.path.0.cmp(&b.path.0));
     lines
 }
 

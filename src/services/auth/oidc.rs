@@ -3,6 +3,7 @@
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
+use nexus_kernel::util::cold::ColdSort;
 use sea_query::ExprTrait;
 use serde_json::Value;
 
@@ -19,7 +20,7 @@ const LEEWAY_SEC: u64 = 30;
 
 fn providers(sql: &mut Sql<'_>) -> Result<Vec<OidcProvider>> {
     let mut found: Vec<OidcProvider> = sql.rows(&select("providers", &["record"]), Fields::json)?;
-    found.sort_by(|one, other| one.name.cmp(&other.name));
+    found.cold_sort_by(|one, other| one.name.cmp(&other.name));
     Ok(found)
 }
 

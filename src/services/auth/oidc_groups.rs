@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use nexus_kernel::util::cold::ColdCollect;
 use nexus_rebac::{Object, Tuple, User as Subject};
 use sea_query::ExprTrait;
 use serde_json::Value;
@@ -60,7 +61,7 @@ fn values<'a>(claims: &'a Value, name: &str) -> Vec<&'a str> {
 /// Returns the existing groups that the user must join (`true`) or leave to agree with the claims.
 fn differences(sql: &mut Sql<'_>, mapping: &GroupMapping, user: &User, claims: &Value) -> Result<Vec<(String, bool)>> {
     let wanted: BTreeSet<_> =
-        values(claims, &mapping.claim).iter().filter_map(|value| mapping.groups.get(*value)).collect();
+        values(claims, &mapping.claim).iter().filter_map(|value| mapping.groups.get(*value)).cold_collect();
     let held = tuples::naming(sql, &[Object::new("user", &user.info.name).to_string()])?;
     let is_member =
         |group: &str| held.iter().any(|tuple| tuple.relation == MEMBER && tuple.object == Object::new("group", group));

@@ -4,6 +4,7 @@
 //! A branch's token is `nxs_ID_SECRET_BRANCH`, with the id of that branch. Its hash is made differently, so that a server
 //! of release 0.1.0 with the same record store does not take it for an ordinary one.
 
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::text::printable;
 use ring::digest;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -135,7 +136,7 @@ impl Auth {
     /// All tokens, oldest first.
     pub fn tokens(&self) -> Result<Vec<TokenInfo>> {
         let mut tokens = self.db.read()?.rows(&select("tokens", &COLUMNS), parse)?;
-        tokens.sort_by_key(|token| token.created);
+        tokens.cold_sort_by_key(|token| token.created);
         Ok(tokens)
     }
 

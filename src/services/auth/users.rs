@@ -1,5 +1,6 @@
 //! Stores users.
 
+use nexus_kernel::util::cold::ColdSort;
 use sea_query::{Expr, ExprTrait};
 
 use super::{Auth, oidc};
@@ -49,7 +50,7 @@ pub(super) fn with_identity(sql: &mut Sql<'_>, identity: &OidcIdentity) -> Resul
 
 pub fn all(sql: &mut Sql<'_>) -> Result<Vec<User>> {
     let mut users = sql.rows(&select("users", &COLUMNS), parse)?;
-    users.sort_by(|one, other| one.info.name.cmp(&other.info.name));
+    users.cold_sort_by(|one, other| one.info.name.cmp(&other.info.name));
     Ok(users)
 }
 

@@ -219,7 +219,7 @@ pub fn to_json(value: &impl Serialize) -> Result<String> {
 }
 
 pub fn from_json<T: DeserializeOwned>(text: &str) -> Result<T> {
-    serde_json::from_str(text).map_err(|error| malformed(&error.to_string()))
+    serde_json::from_slice(text.as_bytes()).map_err(|error| malformed(&error.to_string()))
 }
 
 fn malformed(what: &str) -> Error {

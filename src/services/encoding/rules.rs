@@ -40,7 +40,9 @@ impl Entry {
                 entry: text.to_owned(),
                 error: invalid!("unknown rules for held changes: {error}"),
             };
-            return serde_json::from_str(json).map_err(unknown).map_or_else(Entry::Unknown, Entry::Holding);
+            return serde_json::from_slice(json.as_bytes())
+                .map_err(unknown)
+                .map_or_else(Entry::Unknown, Entry::Holding);
         }
         let Some(json) = text.strip_prefix(CONTAINMENT_PREFIX) else { return Entry::Pattern };
         match decode_containment(json) {
@@ -59,7 +61,8 @@ fn decode_containment(json: &str) -> Result<Containment> {
     if json.len() > MAX_CONTAINMENT_BYTES {
         return Err(invalid!("the network rules are longer than 64 KiB"));
     }
-    serde_json::from_str(json).map_err(|error| invalid!("unknown network rules or resource limits: {error}"))
+    serde_json::from_slice(json.as_bytes())
+        .map_err(|error| invalid!("unknown network rules or resource limits: {error}"))
 }
 
 fn encode_containment(containment: &Containment) -> String {

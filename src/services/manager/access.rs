@@ -20,6 +20,7 @@
 
 use std::path::{Path, PathBuf};
 
+use nexus_kernel::util::cold::ColdSort;
 use nexus_rebac::{Object, User};
 
 use super::Services;
@@ -163,7 +164,7 @@ impl Services {
                 }
             }));
         }
-        found.sort_by(|one, other| {
+        found.cold_sort_by(|one, other| {
             (&one.path.0, &one.user, &one.relation).cmp(&(&other.path.0, &other.user, &other.relation))
         });
         Ok(found)

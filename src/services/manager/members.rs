@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use nexus_kernel::ZoneIndex;
+use nexus_kernel::util::cold::{ColdCollect, ColdSort};
 use nexus_kernel::util::text::printable;
 
 use super::Services;
@@ -27,7 +28,7 @@ pub(super) fn answer(services: &Services, caller: &Caller, query: &MemberQuery, 
             let mut found = members::of(&mut services.db.read()?, &events)?;
             if !found.is_empty() && !caller.is_admin() {
                 let page = services.read_log(caller, &filter, after, u64::MAX, Duration::ZERO, mounts)?;
-                let visible: BTreeSet<u64> = page.events.iter().map(|event| event.seq).collect();
+                let visible: BTreeSet<u64> = page.events.iter().map(|event| event.seq).cold_collect();
                 found.retain(|seq, _| visible.contains(seq));
             }
             to_json(&BTreeMap::from_iter(found.into_iter().map(|(seq, one)| (seq, one.member))))
@@ -133,7 +134,7 @@ fn about_record_stores(services: &Services, occasion: Occasion, index: ZoneIndex
             apart.push(printable(&member.name).to_string());
         }
     }
-    apart.sort();
+    apart.cold_sort();
     let names = apart.join(", ");
     // A member of an earlier release may use the same database without announcing it.
     let reason = if own.database.is_some() {

@@ -1,5 +1,7 @@
 //! Answers the requests about triggers.
 
+use nexus_kernel::util::cold::ColdSort;
+
 use super::Services;
 use crate::api::Bundle;
 use crate::api::jobs::JobSpec;
@@ -65,7 +67,7 @@ fn trigger_parts(
             ));
         }
     };
-    on.sort();
+    on.cold_sort();
     on.dedup();
     let pattern = PathPattern::new(path, &services.tree, mounts)?;
     let base = pattern.matcher(&services.tree)?.ok_or(nexus_kernel::Error::Stale)?.base;

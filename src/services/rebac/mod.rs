@@ -51,7 +51,8 @@ fn base_context(clock: WallClock<'_>) -> nexus_rebac::Context {
 }
 
 fn parse_context(text: &str) -> Result<nexus_rebac::Context> {
-    serde_json::from_str(text).map_err(|error| invalid!("invalid context: expected a JSON object: {error}"))
+    serde_json::from_slice(text.as_bytes())
+        .map_err(|error| invalid!("invalid context: expected a JSON object: {error}"))
 }
 
 /// Parses a condition's name and parameters.

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::text::read_small;
 use reqwest::Url;
 use reqwest::blocking::Client;
@@ -209,7 +210,7 @@ fn parse(reply: &[u8], count: usize) -> Result<Vec<Vec<f64>>, Failure> {
         embedding: Vec<f64>,
     }
     let Reply { mut data } = serde_json::from_slice(reply).map_err(|_| "its reply is not a list of embeddings")?;
-    data.sort_by_key(|item| item.index);
+    data.cold_sort_by_key(|item| item.index);
     if data.len() != count || data.iter().enumerate().any(|(at, item)| item.index.is_some_and(|index| index != at)) {
         return Err("it did not send one vector for each text".into());
     }

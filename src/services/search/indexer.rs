@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use nexus_kernel::fs::Attr;
 use nexus_kernel::model::FileKind;
+use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 
@@ -114,7 +115,7 @@ impl<'a> Area<'a> {
     }
 
     pub fn zones(&self) -> Vec<[u8; 16]> {
-        self.sites.values().map(|site| site.id).collect::<BTreeSet<_>>().into_iter().collect()
+        self.sites.values().map(|site| site.id).cold_collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Returns the paths that events may have changed, none below another.

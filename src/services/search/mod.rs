@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use nexus_kernel::util::cold::ColdSort;
 use parking_lot::Mutex;
 
 use crate::api::RawPath;
@@ -112,7 +113,7 @@ impl Search {
         let mut found: Vec<_> = all.into_iter().filter_map(|index| Some((index.dir(&sites)?, index))).collect();
         found
             .retain(|(dir, index)| !index.is_removed && (dir.starts_with(overlapping) || overlapping.starts_with(dir)));
-        found.sort_by(|(one, _), (other, _)| one.cmp(other));
+        found.cold_sort_by(|(one, _), (other, _)| one.cmp(other));
         Ok(found)
     }
 

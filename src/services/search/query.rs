@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
+use nexus_kernel::util::cold::{ColdCollect, ColdSort};
+
 use super::reader::{Reader, still_at};
 use super::store::{self, File, Index};
 use super::text::{self, Passage};
@@ -94,7 +96,7 @@ impl Search {
             let with = matches.values().filter(|(_, uses)| uses.contains_key(word)).count() as f64;
             (word.clone(), ((total - with + 0.5) / (with + 0.5)).ln_1p())
         };
-        let weights: BTreeMap<_, _> = words.iter().map(weight).collect();
+        let weights: BTreeMap<_, _> = words.iter().map(weight).cold_collect();
         let ranking = matches.into_iter().map(|(path, (file, uses))| {
             let damping = K1 * (1.0 - B + B * file.words as f64 / mean_words);
             let parts = uses
@@ -139,7 +141,7 @@ impl Search {
         excerpt: impl for<'t> Fn(&'t str, &T) -> Option<Passage<'t>>,
     ) -> Result<Vec<Hit>> {
         let (mut ranking, mut hits) = (Vec::from_iter(ranking), Vec::new());
-        ranking.sort_by(|(_, (one, ..)), (_, (other, ..))| one.total_cmp(other));
+        ranking.cold_sort_by(|(_, (one, ..)), (_, (other, ..))| one.total_cmp(other));
         for (path, (_, file, clue)) in ranking {
             if hits.len() == limit {
                 break;

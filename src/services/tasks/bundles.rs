@@ -3,6 +3,7 @@
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::text::printable;
 use ring::digest::{SHA256, digest};
 use sea_query::{ExprTrait, Index, Order};
@@ -41,7 +42,7 @@ impl Bundle {
     /// Fails unless the files can be written to an empty directory, and all land inside it.
     pub fn check(&self) -> Result<()> {
         let mut paths: Vec<_> = self.0.iter().map(|file| &*file.path.0).collect();
-        paths.sort();
+        paths.cold_sort();
         let is_bad = |name: &[u8]| matches!(name, b"" | b"." | b"..") || name.contains(&0) || name.len() > 255;
         let malformed = paths.iter().find(|path| path.as_os_str().as_bytes().split(|byte| *byte == b'/').any(is_bad));
         let clashing = paths.iter().zip(paths.iter().skip(1)).find(|(path, next)| next.starts_with(path));
@@ -60,7 +61,7 @@ impl Bundle {
     /// Each file is its path, whether it is executable, and its content, in postcard encoding, sorted by path.
     fn encode(&self) -> Result<Vec<u8>> {
         let mut files = Vec::from_iter(&self.0);
-        files.sort_by_key(|file| file.path.0.as_os_str().as_bytes());
+        files.cold_sort_by_key(|file| file.path.0.as_os_str().as_bytes());
         let mut encoded = Vec::new();
         for BundleFile { path, executable, content } in files {
             let head = (path.0.as_os_str().as_bytes(), executable, content.0.len());

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use nexus_kernel::util::cold::ColdSort;
 use sea_query::{ExprTrait, Query};
 use serde::{Deserialize, Serialize};
 
@@ -68,7 +69,7 @@ pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
 /// Returns all triggers, sorted by name.
 pub fn all(sql: &mut Sql<'_>) -> Result<Vec<Trigger>> {
     let mut all = sql.rows(&select(TABLE, &["record"]), Fields::json::<Trigger>)?;
-    all.sort_by(|one, other| one.name.cmp(&other.name));
+    all.cold_sort_by(|one, other| one.name.cmp(&other.name));
     Ok(all)
 }
 

@@ -10,6 +10,7 @@ use nexus_history::catalog::Catalog;
 use nexus_kernel::FileId;
 use nexus_kernel::model::{Branch, BranchParent, BranchRole, SnapshotKind};
 use nexus_kernel::query::history::{all_snapshots, read, schedules};
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::text::printable;
 use nexus_zone::cluster::node::JoinedZone;
 
@@ -111,7 +112,7 @@ impl SnapshotChecks<'_> {
     /// The working branches of a zone, and of those branches in turn.
     fn branches_of(&self, joined: &JoinedZone) -> Result<Vec<Branch>> {
         let (mut records, mut parents) = (self.catalog.records()?, vec![BranchParent::Zone(joined.id().0)]);
-        records.sort_by_key(|record| record.depth);
+        records.cold_sort_by_key(|record| record.depth);
         records.retain(|record| {
             let is_of_zone = record.role == BranchRole::Working && parents.contains(&record.parent);
             parents.extend(is_of_zone.then_some(BranchParent::Branch(record.id)));

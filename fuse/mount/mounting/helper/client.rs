@@ -99,7 +99,8 @@ impl Helper {
             connection: None,
         };
         std::thread::Builder::new().name("mount-helper".into()).spawn(move || {
-            let parse = |line: io::Result<String>| serde_json::from_str::<(u64, Response)>(&line.ok()?).ok();
+            let parse =
+                |line: io::Result<String>| serde_json::from_slice::<(u64, Response)>(line.ok()?.as_bytes()).ok();
             for (number, response) in responses.lines().map_while(parse) {
                 if let Some(waiter) = waiters.lock().as_mut().and_then(|waiters| waiters.remove(&number)) {
                     let _ = waiter.send(response);

@@ -38,7 +38,8 @@ pub fn run() -> io::Result<()> {
     SigSet::from(Signal::SIGIO).thread_block()?;
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut lines = BufReader::new(socket.try_clone()?).lines();
-    let target: Arc<Target> = Arc::new(serde_json::from_str(&lines.next().transpose()?.unwrap_or_default())?);
+    let target: Arc<Target> =
+        Arc::new(serde_json::from_slice(lines.next().transpose()?.unwrap_or_default().as_bytes())?);
     let notifier = Notifier::from_device(io::stdout().as_fd().try_clone_to_owned()?, target.can_expire);
     let server = Arc::new(Server { socket: Mutex::new(socket), in_progress: AtomicUsize::new(0) });
 
@@ -62,7 +63,7 @@ pub fn run() -> io::Result<()> {
 
     let mut is_dismissed = false;
     for line in lines.map_while(Result::ok) {
-        let Ok((number, request)) = serde_json::from_str(&line) else { break };
+        let Ok((number, request)) = serde_json::from_slice(line.as_bytes()) else { break };
         let queue = match request {
             Request::Exit => {
                 is_dismissed = true;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use nexus_control::{AddedStep, PauseStatus, RunKind, RunPointStatus, StepCause, UndoRecord};
 use nexus_errors::{CodedResult, error};
+use nexus_kernel::util::cold::ColdSort;
 
 use self::log::{Entry, Mark, StepLog};
 use super::{Context, now_sec};
@@ -116,7 +117,7 @@ pub(super) fn take_undos(context: &Context<'_>, number: u64, conversation: &str)
     // An agent may go on under a new id.
     let told_ns = told_ns.or(own.told_ns.values().copied().max()).unwrap_or(0);
     undos.retain(|undo| undo.time_ns > told_ns);
-    undos.sort_by_key(|undo| undo.time_ns);
+    undos.cold_sort_by_key(|undo| undo.time_ns);
     let until_ns = undos.last().map_or(told_ns, |undo| undo.time_ns);
     if own.told_ns.get(&conversation) != Some(&until_ns) {
         own.append(&Entry::Told { conversation, until_ns })?;

@@ -12,6 +12,7 @@ use nexus_control::{
 use nexus_errors::{CodedResult, error};
 use nexus_history::rules::ignore::build_directory_above;
 use nexus_history::rules::units::{GIT, OTHER_REPOSITORIES};
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::UndoInfo;
 use nexus_services::steps::{Picker, TextChange};
@@ -147,7 +148,7 @@ fn place(changes: Vec<UndoChange>) -> Vec<Placed> {
         let at = if change.action == UndoAction::Removed { path.ancestors().skip(1).find_map(moved) } else { None };
         all.push(Placed { at: at.unwrap_or_else(|| path.clone()), change });
     }
-    all.sort();
+    all.cold_sort();
     all
 }
 

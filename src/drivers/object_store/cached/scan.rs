@@ -7,6 +7,7 @@ use std::time::SystemTime;
 
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
+use nexus_kernel::util::cold::ColdSort;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
@@ -42,7 +43,7 @@ pub fn scan(dir: &Path, unit: u64) -> Result<Vec<(BlobId, Frames, u64)>> {
         let frames = present(&file, meta.len(), unit).map_err(|errno| failed(errno.into()))?;
         found.push((meta.modified().unwrap_or(SystemTime::UNIX_EPOCH), (BlobId(id), frames, meta.len())));
     }
-    found.sort_by_key(|(modified, (id, ..))| (*modified, *id));
+    found.cold_sort_by_key(|(modified, (id, ..))| (*modified, *id));
     Ok(found.into_iter().map(|(_, blob)| blob).collect())
 }
 

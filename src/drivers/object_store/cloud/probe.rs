@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
 use nexus_kernel::error::{Error, Result};
+use nexus_kernel::util::cold::ColdSort;
 use object_store::path::Path as Key;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
 
@@ -231,7 +232,7 @@ impl Probe {
             }
             took.push(time);
         }
-        took.sort_unstable();
+        took.cold_sort();
         Ok(format!("{} (median of {READS})", took.get(READS / 2).copied().map(text).unwrap_or_default()))
     }
 

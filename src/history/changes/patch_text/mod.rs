@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use std::io::{self, Write};
 
 use nexus_kernel::model::FileKind;
+use nexus_kernel::util::cold::ColdSort;
 
 use self::binary::Blob;
 use super::delta::{Change, Delta, Pair};
@@ -60,7 +61,7 @@ pub fn write(
             writer.note_directory(change)?;
         }
     }
-    writer.omissions.sort_by(|a, b| a.path.cmp(&b.path));
+    writer.omissions.cold_sort_by(|a, b| a.path.cmp(&b.path));
     Ok(writer.omissions)
 }
 

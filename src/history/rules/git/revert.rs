@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use nexus_kernel::Result;
+use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::util::text::printable;
 
 use super::index::{INDEX, Index, IndexEntry, MAX_INDEX_BYTES};
@@ -290,7 +291,7 @@ impl GitRevert<'_> {
             return Ok(());
         }
         let Some([found, left, mut now]) = self.indexes()? else { return self.revert_whole_index(outcome) };
-        let paths: BTreeSet<_> = found.paths.keys().chain(left.paths.keys()).collect();
+        let paths: BTreeSet<_> = found.paths.keys().chain(left.paths.keys()).cold_collect();
         let changed = paths.into_iter().filter(|path| found.paths.get(*path) != left.paths.get(*path));
         let changed = changed.filter(|path| self.force || now.paths.get(*path) == left.paths.get(*path));
         let is_pruned = |path: &&Vec<u8>| {

@@ -6,6 +6,7 @@ use std::path::Path;
 use nexus_history::rules::path::{is_within, join, names};
 use nexus_kernel::command::RenameMode;
 use nexus_kernel::model::FileKind;
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::failpoint;
 use nexus_kernel::{Error, Result};
 use rustix::fs::{FileType, Mode, OFlags};
@@ -58,7 +59,7 @@ pub(super) fn execute(actions: &[Action], order: &Order, recorder: &Recorder, ho
     // What refers to git's objects comes after them, and so does the index of a pack.
     let is_object = |action: &Action| names(&action.path).any(|name| name == b"objects");
     let mut puts: Vec<_> = actions.iter().enumerate().collect();
-    puts.sort_by_key(|(_, it)| (!is_dir(&it.wanted)).then(|| (!is_object(it), it.path.ends_with(b".idx"))));
+    puts.cold_sort_by_key(|(_, it)| (!is_dir(&it.wanted)).then(|| (!is_object(it), it.path.ends_with(b".idx"))));
     for (number, action) in puts {
         if let Some(wanted) = &action.wanted {
             executor.attempt(&action.path, |executor| executor.put(number, action, wanted));

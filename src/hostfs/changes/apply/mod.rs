@@ -13,6 +13,7 @@ use nexus_history::rules::attributes::may_be_running;
 use nexus_history::rules::path::{names, reported};
 use nexus_history::rules::units::GIT;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
+use nexus_kernel::util::cold::{ColdCollect, ColdSort};
 use nexus_kernel::{Clock, Error, Result, SystemClock, Timestamp};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -79,7 +80,7 @@ pub fn apply(
     let mut actions = Vec::new();
     let mut touched = Vec::new();
     let mut groups = BTreeMap::<&[u8], Vec<usize>>::new();
-    let sources: BTreeSet<_> = plan.outcomes.values().filter_map(|outcome| outcome.moved_from.as_ref()).collect();
+    let sources: BTreeSet<_> = plan.outcomes.values().filter_map(|outcome| outcome.moved_from.as_ref()).cold_collect();
     for (number, (path, outcome)) in plan.changed().enumerate() {
         let is_new_content = |result: &&File| {
             result.size().is_some() && !outcome.now.as_ref().is_some_and(|now| now.is_unchanged_content(result))
@@ -149,7 +150,7 @@ struct Touched {
 /// date does not look fresh. Merged text is the newest.
 fn stamp(actions: &mut [Action], mut touched: Vec<Touched>) {
     let now = SystemClock.now();
-    touched.sort();
+    touched.cold_sort();
     for (rank, equals) in
         touched.chunk_by(|one, next| one.is_merged == next.is_merged && one.mtime == next.mtime).enumerate()
     {

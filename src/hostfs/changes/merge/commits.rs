@@ -14,6 +14,7 @@ use nexus_history::rules::git::{refs, tips};
 use nexus_history::rules::path::{ancestors, entries_below, join, quoted, reported};
 use nexus_history::rules::units::{GIT, has_git_layout};
 use nexus_history::rules::{FileStat, Files, Subtree};
+use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::{Error, Result};
 use rustix::fs::OFlags;
 
@@ -84,7 +85,7 @@ impl Sides<'_> {
     /// Returns the git directories that the branch has changed, also those of submodules.
     fn git_dirs(&self) -> Result<Vec<&[u8]>> {
         let above: BTreeSet<_> =
-            self.changes.steps.keys().flat_map(|path| ancestors(path)).map(|(dir, _)| dir).collect();
+            self.changes.steps.keys().flat_map(|path| ancestors(path)).map(|(dir, _)| dir).cold_collect();
         let mut found = Vec::new();
         for dir in above {
             found.extend(has_git_layout(&Subtree { files: self.branch, dir })?.then_some(dir));
@@ -98,7 +99,7 @@ impl Sides<'_> {
         let existing = refs::read(&ours)?;
         let bases = self.changes.bases(self.branch);
         let start = Subtree { files: &bases, dir };
-        let old_tips: BTreeSet<_> = refs::read(&start)?.into_values().collect();
+        let old_tips: BTreeSet<_> = refs::read(&start)?.into_values().cold_collect();
         // The branch shows the directory's objects, and so also those that an earlier merge has copied there.
         let shared = Presence::in_repository(&ours);
         let own_files =

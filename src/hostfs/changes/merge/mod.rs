@@ -14,6 +14,7 @@ use nexus_history::rules::git::unmerged::{Versions, unmerged_index, unmerged_ref
 use nexus_history::rules::path::{ancestors, quoted, reported};
 use nexus_history::rules::units::{RepositoryKind, UnitKind};
 use nexus_history::{Conflict, ConflictKind, Side, UnmergedWork};
+use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::{Error, Result};
 use nexus_services::UndoNote;
 
@@ -202,7 +203,7 @@ pub fn unmerged_work(tree: &Tree, filter: &Filter, was_taken_back: bool) -> Resu
     if was_taken_back {
         conflicts.extend(all.conflicts);
     }
-    let paths: BTreeSet<_> = changed.chain(conflicts.into_iter().map(|conflict| conflict.path)).collect();
+    let paths: BTreeSet<_> = changed.chain(conflicts.into_iter().map(|conflict| conflict.path)).cold_collect();
     let mut work = UnmergedWork::default();
     work.paths = Vec::from_iter(paths);
     work.ignored = rest.left_out.into_iter().filter(|path| !path.ends_with(".git")).collect();

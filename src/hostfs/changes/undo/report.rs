@@ -9,6 +9,7 @@ use nexus_history::rules::path::{below, entries_within, file_name, join, reporte
 use nexus_history::rules::units::GIT;
 use nexus_history::rules::{FileStat, Files, MAX_TEXT_BYTES};
 use nexus_kernel::Result;
+use nexus_kernel::util::cold::{ColdCollect, ColdSort};
 use nexus_kernel::util::text::printable;
 use nexus_services::{UndoAction, UndoChange, UndoNote};
 
@@ -65,7 +66,7 @@ pub fn describe(plan: &Plan<'_>, record: &Record, selection: &Selection<'_>) -> 
     }
     report.unsaved = unsaved.iter().map(|note| note.path.clone()).collect();
     report.kept.extend(report.unsaved.clone());
-    report.kept.sort();
+    report.kept.cold_sort();
     report.kept.dedup();
     report.notes.extend(unsaved);
     let result = WithOwnGitDir { files: &plan.result(), git_dir: own_git_dir(plan.tree) };
@@ -131,7 +132,7 @@ fn changes(plan: &Plan<'_>) -> Vec<UndoChange> {
     for moved in &plan.changes.moves {
         changes.push(UndoChange { path: reported(&moved.to), action: UndoAction::MovedBack(reported(&moved.from)) });
     }
-    let vacated: BTreeSet<_> = plan.changed().filter_map(|(_, outcome)| outcome.moved_from.as_ref()).collect();
+    let vacated: BTreeSet<_> = plan.changed().filter_map(|(_, outcome)| outcome.moved_from.as_ref()).cold_collect();
     for (path, outcome) in plan.changed().filter(|(path, _)| !vacated.contains(path)) {
         let is_in_returning_dir = plan.outcomes.get(split(path).0).is_some_and(|dir| dir.now.is_none());
         let action = match (&outcome.now, &outcome.result, &outcome.moved_from) {
@@ -143,6 +144,6 @@ fn changes(plan: &Plan<'_>) -> Vec<UndoChange> {
         };
         changes.push(UndoChange { path: reported(&plan.final_path(path)), action });
     }
-    changes.sort();
+    changes.cold_sort();
     changes
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use nexus_history::rules::path::{ancestors, entries_within, is_within};
 use nexus_history::rules::units::{UnitKind, stem};
 use nexus_kernel::Result;
+use nexus_kernel::util::cold::ColdCollect;
 
 use super::UndoRequest;
 use crate::changes::file::{File, Source, is_dir};
@@ -162,7 +163,7 @@ fn select(changes: &mut Changes, named: &[Vec<u8>], tree: &Tree, is_revert: bool
     let tops: HashSet<_> = named.iter().map(|path| &**units.of(path).map_or(path, |unit| &unit.path)).collect();
     let stems: HashSet<_> = tops.iter().map(|top| stem(top)).collect();
     let is_named = |path: &[u8]| stems.contains(stem(path)) || ancestors(path).any(|(dir, _)| tops.contains(dir));
-    let mut selected: BTreeSet<_> = changes.steps.keys().filter(|path| is_named(path)).cloned().collect();
+    let mut selected: BTreeSet<_> = changes.steps.keys().filter(|path| is_named(path)).cloned().cold_collect();
     // A rename is undone under both its names. If the run has put another file at the old one, that must be named.
     // A revert may remove the new name alone, as after `sed -i.bak`, if that is not the only copy.
     let is_saved = |file: &File| matches!(file.source, Source::Saved { .. });
@@ -188,7 +189,7 @@ fn select(changes: &mut Changes, named: &[Vec<u8>], tree: &Tree, is_revert: bool
     );
     let is_deleted = |dir: &&[u8]| !base_of(changes.of(dir)).is_some_and(File::is_dir);
     let above = selected.iter().flat_map(|path| ancestors(path)).map(|(dir, _)| dir).filter(is_deleted);
-    selected.extend(above.map(<[u8]>::to_vec).collect::<BTreeSet<_>>());
+    selected.extend(above.map(<[u8]>::to_vec).cold_collect::<BTreeSet<_>>());
     changes.steps.retain(|path, _| selected.contains(path));
     Ok(())
 }

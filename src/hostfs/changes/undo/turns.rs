@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use nexus_kernel::util::cold::ColdSort;
+
 use crate::changes::file::File;
 use crate::changes::overlay::State;
 use crate::changes::steps::{Changes, Step};
@@ -31,7 +33,7 @@ impl Turn<'_> {
 pub fn split<'a>(changes: &'a Changes, paths: &'a [Vec<u8>]) -> Vec<Turn<'a>> {
     let mut steps: Vec<_> =
         paths.iter().flat_map(|path| changes.of(path).iter().map(move |step| (&**path, step))).collect();
-    steps.sort_by_key(|(_, step)| step.sequence);
+    steps.cold_sort_by_key(|(_, step)| step.sequence);
     let mut turns: Vec<Turn<'_>> = Vec::new();
     let mut follows_move = false;
     for together in steps.chunk_by(|(_, one), (_, next)| one.sequence == next.sequence) {

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use nexus_history::rules::path::names;
 use nexus_kernel::Result;
 use nexus_kernel::util::atomic_file::SyncScope;
+use nexus_kernel::util::cold::{ColdCollect, ColdSort};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -183,7 +184,7 @@ impl HeldStore {
                 .iter()
                 .filter(|change| change.state != State::Undone)
                 .map(Change::target)
-                .collect();
+                .cold_collect();
             let is_hidden = |run, index, change: &Change| {
                 change.is_pending() && !pending.contains(&Position { run, index }) && targets.contains(&change.target())
             };
@@ -300,7 +301,7 @@ impl Store {
                 record.changes.iter().enumerate().map(|(index, change)| (Position { run: *run, index }, change)),
             );
         }
-        all.sort_by_key(|(_, change)| (change.listed, change.state == State::Ended));
+        all.cold_sort_by_key(|(_, change)| (change.listed, change.state == State::Ended));
         let mut latest = BTreeMap::new();
         for (position, change) in all {
             if is_chosen(change) {

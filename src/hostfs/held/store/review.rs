@@ -9,6 +9,7 @@ use nexus_history::ChangeStatus;
 use nexus_history::rules::git::layout::Part;
 use nexus_history::rules::path::{ancestors, names};
 use nexus_kernel::model::FileKind;
+use nexus_kernel::util::cold::{ColdCollect, ColdSort};
 use nexus_kernel::{Error, Result};
 
 use super::report::describe;
@@ -135,7 +136,7 @@ impl HeldStore {
         let mut changes = record.between(since, until);
         changes.retain(|change| is_at(paths, &record.origin, change));
         let pending: BTreeSet<_> =
-            record.changes.iter().filter(|change| change.is_pending()).map(Change::target).collect();
+            record.changes.iter().filter(|change| change.is_pending()).map(Change::target).cold_collect();
         for change in changes.iter_mut().filter(|change| !pending.contains(&change.target())) {
             change.state = State::Ended;
         }
@@ -296,7 +297,7 @@ impl Store {
     fn add_to_diff(&self, diff: &mut Diff, run: u64, mut changes: Vec<&Change>) -> Result<()> {
         let origin = &self.record(run)?.origin;
         let blobs = Arc::new(Root::open(&self.blobs(run).dir)?);
-        changes.sort_by_key(|change| change.path());
+        changes.cold_sort_by_key(|change| change.path());
         for of_path in
             changes.chunk_by(|one, other| one.path() == other.path() && one.key().is_some() && other.key().is_some())
         {

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use nexus_history::rules::Files;
 use nexus_history::rules::path::{ancestors, join, names};
 use nexus_kernel::util::atomic_file::SyncScope;
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::{Invalidation, Layer};
 use nexus_kernel::{Error, Result};
@@ -265,7 +266,7 @@ impl Store {
             positions.extend(self.latest(origin, |change| change.state == State::Accepted));
         }
         let mut positions = Vec::from_iter(positions);
-        positions.sort_by_key(|position| self.change(*position).map(Change::path).ok());
+        positions.cold_sort_by_key(|position| self.change(*position).map(Change::path).ok());
         record.inherited.clear();
         let mut left_out = LeftOut::default();
         for position in positions {

@@ -12,6 +12,7 @@ use nexus_kernel::fs::{WriteStep, WriteWatcher};
 use nexus_kernel::model::{Author, FileKind};
 use nexus_kernel::ports::metastore::Table;
 use nexus_kernel::query::scan::pages_between;
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::{Command, FileId, ZoneIndex};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -153,7 +154,7 @@ impl Unclosed {
             file.due = now + ((now - file.changed) / 4).clamp(FIRST_CHECK, MAX_INTERVAL);
             due.push(file.clone());
         }
-        due.sort_by_key(|file| file.version);
+        due.cold_sort_by_key(|file| file.version);
         (!state.is_stopped).then_some(due)
     }
 

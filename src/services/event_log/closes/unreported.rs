@@ -12,6 +12,7 @@ use nexus_kernel::model::{FileKind, JournalEntry, keys};
 use nexus_kernel::ports::record_store::Dialect;
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::journal::{journal_entries, journal_state};
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::{Command, FileId, Ino, Table, Zone, ZoneIndex};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -147,7 +148,7 @@ impl Unreported {
             });
         }
         let mut due = Vec::from_iter(files);
-        due.sort_by_key(|(_, file)| file.last);
+        due.cold_sort_by_key(|(_, file)| file.last);
         for batch in due.chunks(BATCH) {
             if !take_lease(log, zone)? {
                 return Ok(());

@@ -5,6 +5,7 @@ mod yaml;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::text::printable;
 use unicode_normalization::UnicodeNormalization;
 use unicode_normalization::char::is_combining_mark;
@@ -121,7 +122,7 @@ fn check_fields(folder: &str, yaml: &str) -> Result<Frontmatter, Vec<Problem>> {
         problems.extend(name_problems(&name, folder).map(|why| Problem::new(line, format!("the name {name:?} {why}"))));
         name
     });
-    problems.sort_by_key(|problem| problem.line);
+    problems.cold_sort_by_key(|problem| problem.line);
     match (name, description) {
         (Some(name), Some((_, description))) if problems.is_empty() => {
             Ok(Frontmatter { name, description: description.trim().to_owned(), fields: root.to_json() })

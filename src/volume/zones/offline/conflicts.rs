@@ -16,6 +16,7 @@ use nexus_kernel::model::{self, Dentry, FileKind, JournalEntry, MAX_JOURNAL_PATH
 use nexus_kernel::query::history::{head, read};
 use nexus_kernel::query::names::first_name;
 use nexus_kernel::query::tree::{Next, trace_path, walk_zone};
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{Error, FileId, Ino, Name, ReadSet, Result as KernelResult, Timestamp, Zone};
 use nexus_zone::cluster::node::JoinedZone;
@@ -94,7 +95,7 @@ impl Offline<'_> {
                     conflict => found.push(conflict?),
                 }
             }
-            found.sort_by(|a, b| (&a.path, &a.copy).cmp(&(&b.path, &b.copy)));
+            found.cold_sort_by(|a, b| (&a.path, &a.copy).cmp(&(&b.path, &b.copy)));
             Ok(found)
         };
         list().map_err(|error| self.engine.error("list the conflicts in", error))
@@ -177,7 +178,7 @@ impl Offline<'_> {
             let name = printable(OsStr::from_bytes(&busy.name));
             return Err(Obstacle::Transient(error!(Busy, "a program has \"{name}\" open for writing")));
         }
-        obsolete.sort_by_key(|(_, other)| identity(other) != identity(&record));
+        obsolete.cold_sort_by_key(|(_, other)| identity(other) != identity(&record));
         obsolete.truncate(MAX_PRUNED);
         let mut records = Vec::new();
         for (key, record) in obsolete.into_iter().chain([(key, record)]) {
@@ -210,7 +211,7 @@ fn records(joined: &JoinedZone) -> KernelResult<(Vec<Keyed>, Vec<Keyed>)> {
     }
     let (mut all, files) = (ConflictRecord::all(&**joined.zone())?, joined.served());
     // A later conflict can reuse the name of a copy that was removed.
-    all.sort_by_key(|(_, record)| std::cmp::Reverse(record.time));
+    all.cold_sort_by_key(|(_, record)| std::cmp::Reverse(record.time));
     for (key, record) in all {
         let has_dir = files.inode(record.dir)?.is_some_and(|dir| dir.is_dir() && dir.nlink > 0);
         let exists = match &record.copy {

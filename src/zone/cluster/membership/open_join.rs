@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use nexus_kernel::query::scan::is_mounted_in;
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::{Command, Error, Result, Table, Zone, model::keys};
 
 use super::records::OPEN_KEY;
@@ -63,7 +64,7 @@ impl ZoneNode {
     pub fn invitation_within(&self, parent: &JoinedZone, child: ZoneId, hints: &[String]) -> Result<Invite> {
         let members = parent.zone().group().status().membership.members;
         let mut others: Vec<_> = members.iter().filter(|(id, _)| **id != parent.member()).collect();
-        others.sort_by_key(|(_, about)| !about.addresses.iter().any(|address| hints.contains(address)));
+        others.cold_sort_by_key(|(_, about)| !about.addresses.iter().any(|address| hints.contains(address)));
         let (mut denied, mut silent) = (false, Vec::new());
         for (id, about) in others {
             let client = parent.links().client(*id, about)?;

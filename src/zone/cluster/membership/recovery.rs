@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::{Command, Error, ReadSet, Result, Zone, model};
 
 use super::reconciler::revoke_invitations;
@@ -50,7 +51,7 @@ pub fn plan(
     me: MemberId,
     keep: &[MemberId],
 ) -> std::result::Result<RecoveryPlan, RecoveryError> {
-    let survivors: BTreeSet<MemberId> = keep.iter().copied().chain([me]).collect();
+    let survivors: BTreeSet<MemberId> = keep.iter().copied().chain([me]).cold_collect();
     if !membership.members.contains_key(&me) {
         return Err(RecoveryError::NotWithout);
     }

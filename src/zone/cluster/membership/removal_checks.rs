@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nexus_kernel::query::scan::zone_blobs;
+use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::{Error, ReadSet, Result, Zone};
 
 use super::reconciler::Departure;
@@ -51,7 +52,7 @@ pub async fn check_quorum_remains(joined: &JoinedZone, member: MemberId) -> Resu
 
 async fn check_quorum_of(joined: &JoinedZone, membership: &Membership, member: MemberId) -> Result<()> {
     let votes = |id: &MemberId| membership.voters.iter().any(|voters| voters.contains(id));
-    let left: BTreeMap<_, _> = membership.members.iter().filter(|(id, _)| **id != member && votes(id)).collect();
+    let left: BTreeMap<_, _> = membership.members.iter().filter(|(id, _)| **id != member && votes(id)).cold_collect();
     match unreachable(joined, &left, left.len() / 2 + 1).await {
         Some(names) if votes(&member) => Err(Error::Unavailable(format!(
             "the remaining members would have no majority (no answer from {names}): wait for them to return, or \

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use nexus_kernel::model;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::{Error, Result, ZoneIndex};
 use serde::{Deserialize, Serialize};
 
@@ -104,7 +105,7 @@ impl ZoneDirs {
                 found.push((ZoneIndex(index), self.read(&entry.path())));
             }
         }
-        found.sort_by_key(|(index, _)| *index);
+        found.cold_sort_by_key(|(index, _)| *index);
         Ok(found)
     }
 

@@ -13,6 +13,7 @@ use nexus_kernel::model::{
 };
 use nexus_kernel::ports::metastore::{Key, MetaRead};
 use nexus_kernel::query::history::BranchView;
+use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::{BranchId, Ino, Result, SnapshotId, Table};
 
 use super::HistoryRepair;
@@ -57,7 +58,7 @@ impl HistoryRepair<'_> {
                 self.put_branch(&Branch { id, name, role, parent, base, depth, created, mount_point: None })?;
             }
         }
-        let mut snapshots: BTreeMap<_, _> = snapshots.into_iter().map(|found| (found.point.id, found)).collect();
+        let mut snapshots: BTreeMap<_, _> = snapshots.into_iter().map(|found| (found.point.id, found)).cold_collect();
         let mut names = BTreeSet::new();
         for branch in self.branches()?.into_values().filter(|branch| branch.role != BranchRole::Removed) {
             let is_duplicate = branch.role == BranchRole::Working && !names.insert(branch.name.clone());
@@ -111,7 +112,7 @@ impl HistoryRepair<'_> {
             })?;
         }
         found.iter().for_each(|(key, _)| self.draft.set(None, (Table::Sys, key.clone(), None)));
-        self.messages.extend(found.into_iter().map(|(_, text)| text).collect::<BTreeSet<_>>());
+        self.messages.extend(found.into_iter().map(|(_, text)| text).cold_collect::<BTreeSet<_>>());
         Ok(())
     }
 

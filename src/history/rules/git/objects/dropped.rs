@@ -2,6 +2,8 @@
 
 use std::collections::{BinaryHeap, HashMap, HashSet};
 
+use nexus_kernel::util::cold::ColdSort;
+
 use super::object::{Link, Object, ObjectError, ObjectId, ObjectKind, Result};
 use super::store::ObjectStore;
 
@@ -44,7 +46,7 @@ pub fn dropped_objects(store: &ObjectStore<'_>, old: &[ObjectId], kept: &[Object
             commit.parents.iter().filter_map(|parent| walk.commits.get(parent)).map(|parent| parent.tree);
         add_new_objects(store, commit.tree, parent_trees.collect(), &mut found)?;
     }
-    found.sort_by_key(|link| link.id);
+    found.cold_sort_by_key(|link| link.id);
     found.dedup();
     Ok(found)
 }

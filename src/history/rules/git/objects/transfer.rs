@@ -7,6 +7,7 @@ use std::io::Read;
 
 use flate2::bufread::ZlibEncoder;
 use flate2::{Compression, Crc};
+use nexus_kernel::util::cold::ColdSort;
 use ring::digest;
 
 use super::object::{HashKind, Link, Object, ObjectError, ObjectId, ObjectKind, Result};
@@ -100,7 +101,7 @@ pub fn write_pack(source: &ObjectStore<'_>, objects: &[Link], sink: &mut PackSin
     }
     let checksum = pack.finish()?;
 
-    entries.sort_by_key(|entry| entry.id);
+    entries.cold_sort_by_key(|entry| entry.id);
     let mut index = Writer::new(source.hash, PackFile::Index, sink);
     index.write(INDEX_HEADER)?;
     for byte in 0..=u8::MAX {

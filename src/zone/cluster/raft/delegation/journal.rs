@@ -23,6 +23,7 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::{Command, Error, Result};
 
 const NAMES: [&str; 2] = ["answered.0", "answered.1"];
@@ -119,7 +120,7 @@ impl Journal {
                 Err(error) => return Err(failed(dir)(error)),
             }
         }
-        found.sort_by_key(|entry| (entry.session, entry.round));
+        found.cold_sort_by_key(|entry| (entry.session, entry.round));
         Ok(found)
     }
 }
