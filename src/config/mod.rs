@@ -40,6 +40,7 @@ mod distro;
 mod drivers;
 mod environment;
 pub mod input;
+pub(crate) mod last_mount;
 mod limits;
 mod location;
 pub mod memory;

@@ -16,6 +16,7 @@ use super::distro::{Distro, ServiceList};
 use super::drivers::{Drivers, MetastoreKind, ObjectStoreKind};
 use super::environment::Environment;
 use super::input::{self, DataPath};
+use super::last_mount::LastMount;
 use super::limits::{Count, LimitsChange, Rate};
 use super::location::{FENCING, NO_FENCING, StoreLocation};
 use super::memory::{self, MemoryPlan};
@@ -390,6 +391,13 @@ impl Settings {
             region: region.clone(),
             credentials: None,
         });
+        let store_backup = match self.store_backup {
+            // The existing backups belong to the other copy, and refer to content that is about to be deleted.
+            _ if self.accept_outdated => BackupTimes::Never,
+            Some(times) => times,
+            // Commands also resolve the settings of other users' volumes. Opening one fails if the file is unreadable.
+            None => LastMount::read(&data).unwrap_or_default().inherited_backup(),
+        };
         Ok(Config {
             data,
             drivers: Drivers { metastore, object_store },
@@ -400,8 +408,7 @@ impl Settings {
             accept_outdated: self.accept_outdated,
             store_cache: self.store_cache.map_or(DEFAULT_STORE_CACHE, |size| size.0),
             store_fsync: self.store_fsync.unwrap_or_default(),
-            // The existing backups belong to the other copy, and refer to content that is about to be deleted.
-            store_backup: if self.accept_outdated { BackupTimes::Never } else { self.store_backup.unwrap_or_default() },
+            store_backup,
             store_limits: LimitsChange {
                 max_requests: self.store_max_requests,
                 upload: self.store_upload_limit,

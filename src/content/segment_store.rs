@@ -36,6 +36,7 @@ use crate::space::waiter::{DiskFullPolicy, SpaceWaiter};
 use crate::space::zones::ZoneRegistry;
 use crate::store_table::{MountedStore, StoreShape, StoreTable};
 use crate::upload::Uploader;
+use crate::upload::backup_pins::BackupPins;
 use crate::upload::progress::UploadProgress;
 use crate::upload::seal::Sealer;
 use crate::write::SegmentWriter;
@@ -49,6 +50,7 @@ use crate::zones::ZoneSet;
 /// Lock order: the reservations, a store's write streams, the blob id counter, the segment table, a segment's own
 /// locks.
 pub struct SegmentStore {
+    backup_pins: BackupPins,
     pub(crate) ctx: Arc<Context>,
     pub(crate) stores: Arc<StoreTable>,
     pub(crate) segments: Arc<SegmentTable>,
@@ -162,6 +164,7 @@ impl SegmentStore {
             replay: Replay::new(ctx.clone(), stores.clone(), segments.clone(), reader.clone(), overlay),
             residency: ResidencyManager::new(ctx.clone(), stores.clone(), segments.clone()),
             fragmented: FragmentedFiles::default(),
+            backup_pins: BackupPins::default(),
             gc_lock: Mutex::default(),
             gc_totals: Mutex::default(),
             ctx,
@@ -351,6 +354,12 @@ impl SegmentStore {
     /// [`SegmentStore::release_retained`].
     pub fn retain(&self) {
         self.deletions.retain();
+    }
+
+    /// The segments that the backup in progress needs uploaded.
+    #[doc(hidden)]
+    pub fn backup_pins(&self) -> &BackupPins {
+        &self.backup_pins
     }
 
     /// The unreferenced blobs that are being retained.

@@ -189,6 +189,13 @@ impl Volume {
         self.backups.back_up()
     }
 
+    /// Ends the periodic backups with one that has all content, before [`close`](Self::close) on a machine whose disk may
+    /// be discarded.
+    #[doc(hidden)]
+    pub fn finish_backups(&self, timeout: std::time::Duration) -> Result<()> {
+        self.backups.finish(timeout)
+    }
+
     /// Returns the volume's usage and health. Does not wait for stores or other nodes.
     pub fn state(&self) -> VolumeState {
         state::collect(&self.engine, &self.stores, &self.backups, &self.zones)

@@ -30,7 +30,8 @@ use super::backup::repository::{BackupRepository, chain_of, is_damage};
 use super::data_dir::{DataDir, Found, Identity, Layout, id_text, parse_format};
 use super::repair::repair_metadata;
 use super::stores::{StoreList, cloud};
-use crate::config::{BackupTimes, ByteSize, Config, StoreLocation};
+use crate::config::last_mount::{self, LastMount};
+use crate::config::{ByteSize, Config, StoreLocation};
 use crate::error::{Error, Result};
 use crate::volume::atomic_file::{create_private_dir, write_atomically};
 
@@ -178,7 +179,9 @@ fn restore_into(
     let mut lossy = Vec::new();
     // Backups stay on whatever the setting: turning them off deletes them, and an interrupted restore could not be
     // repeated.
-    let store_backup = BackupTimes::default();
+    let store_backup = LastMount::read(work).unwrap_or_default().inherited_backup();
+    // The other settings were those of the lost machine, and need no warning here.
+    let _ = fs::remove_file(work.join(last_mount::FILE));
     let config = Config { data: work.to_owned(), cloud: None, store_backup, ..config.clone() };
     let open = |dir| Volume::open(dir, &config, FsOptions::default());
     let opened = open(dir);

@@ -25,6 +25,16 @@ use crate::mounting::{Mounted, link};
 
 /// How long programs get to close their files after a signal has detached the mounts.
 pub(crate) const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the last uploads may take after a signal. The systemd unit allows three minutes for the whole shutdown.
+const LAST_BACKUP_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// Why the main loop has ended.
+#[derive(Clone, Copy)]
+enum End {
+    Unmounted,
+    /// The machine may be shutting down for good.
+    Signalled,
+}
 
 /// Serves commands and clients until the daemon ends, and closes the volume. With `takeover`, the mounts are still paused.
 pub(super) fn serve_opened(
@@ -117,6 +127,12 @@ pub(super) fn serve_opened(
     mounts.runs.end_all();
     mounts.branches.close();
     mounts.unmount_nested();
+    // While the zones are connected, since the backup copies the content of other members.
+    if matches!(ended, Ok(End::Signalled))
+        && let Err(error) = volume.finish_backups(LAST_BACKUP_TIMEOUT)
+    {
+        tracing::error!("{error}");
+    }
     mounts.zones.stop();
     // Once the socket is gone, a daemon that waits for the data directory knows that this one is closing.
     drop((shared, socket, running));
@@ -125,7 +141,7 @@ pub(super) fn serve_opened(
     if let Some(aborted) = mounted.as_ref().filter(|first| first.is_dead()) {
         aborted.clear_if_dead();
     }
-    let closed = close(&volume).and(ended);
+    let closed = close(&volume).and(ended.map(drop));
     if mounts.set.all().iter().any(|mount| mount.mounted.is_served())
         || mounts.branches.is_any_served()
         || mounts.set.has_runs()
@@ -145,7 +161,7 @@ fn main_loop(
     running: &Running<'_>,
     http: Option<&Endpoint>,
     mut first: Option<Event>,
-) -> Result<(), Failure> {
+) -> Result<End, Failure> {
     let mounts = &running.mounts;
     let mut deadline = None::<Instant>;
     loop {
@@ -155,8 +171,9 @@ fn main_loop(
             (None, None) => receiver.recv().map_err(|_| RecvTimeoutError::Disconnected),
             (None, Some(deadline)) => receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())),
         };
+        let end = if deadline.is_some() { End::Signalled } else { End::Unmounted };
         match event {
-            Ok(Event::Ended(Ok(()))) => return Ok(()),
+            Ok(Event::Ended(Ok(()))) => return Ok(end),
             Ok(Event::Ended(Err(problem))) => {
                 return Err(Failure::System("serve the mount", std::io::Error::other(problem)));
             }
@@ -175,7 +192,7 @@ fn main_loop(
                 running.server.clients().stop();
                 mounts.unmount_all();
                 if mounts.set.is_mountless() {
-                    return Ok(());
+                    return Ok(End::Signalled);
                 }
                 deadline = Some(Instant::now() + DETACH_TIMEOUT);
             }
@@ -186,9 +203,9 @@ fn main_loop(
             Err(RecvTimeoutError::Timeout) => {
                 tracing::warn!("files are still open; their users will get errors");
                 mounts.write_back();
-                return Ok(());
+                return Ok(End::Signalled);
             }
-            Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            Err(RecvTimeoutError::Disconnected) => return Ok(end),
         }
     }
 }

@@ -21,6 +21,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a lost volume is restored from its bucket", restored),
         Case::new("a volume that is lost under load restores to a consistent state", lost_under_load).long(),
         Case::new("synced files survive the loss of the machine", synced),
+        Case::new("SIGTERM backs up what is still pending", shut_down),
     ]
 }
 
@@ -36,6 +37,20 @@ impl RemoteVolume {
         let tool = self.mount.program().arg("restore").arg(self.server.url("volume")).arg("--data");
         tool.arg(self.mount.data()).args(["--endpoint", &self.server.endpoint()]).args(more).ok()
     }
+}
+
+/// A cloud machine is shut down in good order, and its disk is discarded.
+fn shut_down(lab: &Lab) -> Check {
+    let mut far = RemoteVolume::with(lab, "store", &["--store-backup", "1h"])?;
+    let log = far.mount.point().join("log");
+    fs::write(&log, "stopping\n")?;
+    nexus_harness::mount::signal(far.mount.pid()?, rustix::process::Signal::TERM)?;
+    far.mount.ended()?;
+    fs::remove_dir_all(far.mount.data())?;
+    far.restore(&[])?;
+    far.mount.start()?;
+    ensure!(fs::read(&log).during("reading the last file")? == b"stopping\n", "its content differs");
+    far.mount.stop()
 }
 
 fn restored(lab: &Lab) -> Check {

@@ -36,7 +36,8 @@ impl Reclaimer {
             // Uploading a segment frees local disk space.
             let frees_space = urgency == Urgency::LowSpace && open.bytes > 0 && self.store.stores.is_remote(open.id);
             let is_usual = worth_sealing && (idle || live == 0) || sparse || frees_space;
-            is_usual || live > 0 && self.is_due(&open, now, state)
+            let is_needed = live > 0 || self.store.backup_pins().needs(open.id);
+            is_usual || is_needed && self.is_due(&open, now, state)
         });
         Ok(())
     }

@@ -344,6 +344,10 @@ impl Reclaimer {
                 if !self.is_own(id) || blob.state != BlobState::Sealed || blob.live != 0 {
                     continue;
                 }
+                // The backup has yet to see that it was uploaded.
+                if self.store.stores.is_remote(id) && self.store.backup_pins().needs(id) {
+                    continue;
+                }
                 dead.insert(id);
                 let since = *state.dead_since.entry(id).or_insert(now);
                 if urgency == Urgency::Routine && now.saturating_sub(since) < self.config.drop_grace_ms {

@@ -186,7 +186,9 @@ impl Reclaimer {
             }
             return Ok(Outcome::Skipped);
         }
-        let (len, outcome) = if records.iter().all(|(_, blob)| blob.live == 0) {
+        let is_open = records.iter().any(|(_, blob)| blob.state == BlobState::Open);
+        let is_pinned = is_open && self.store.stores.is_remote(id) && self.store.backup_pins().may_need(id);
+        let (len, outcome) = if !is_pinned && records.iter().all(|(_, blob)| blob.live == 0) {
             // It has no live data, so it is dropped without being moved.
             (records.iter().map(|(_, blob)| blob.len).max().unwrap_or(0), Outcome::Skipped)
         } else {
@@ -194,7 +196,10 @@ impl Reclaimer {
                 Ok(len) => (len, Outcome::Sealed(len, self.store.stores.is_remote(id))),
                 // An fsync has uploaded it since it was listed. `finish_seals` records that.
                 Err(Error::NotFound) if !self.store.segments.contains(id) => return Ok(Outcome::Skipped),
-                Err(error) => return Ok(Outcome::Failed(error)),
+                Err(error) => {
+                    self.store.backup_pins().release_store(id.store());
+                    return Ok(Outcome::Failed(error));
+                }
             }
         };
         for (zone, blob) in records {

@@ -2,6 +2,7 @@
 //!
 //! [`seal`] moves one segment. GC calls it in the background; [`Uploader`] calls it for an fsync or flush that waits.
 
+pub(crate) mod backup_pins;
 pub(crate) mod concurrency;
 pub(crate) mod progress;
 pub(crate) mod seal;

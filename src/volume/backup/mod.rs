@@ -86,6 +86,14 @@ impl BackupManager {
         remote.make(&Stop::after(REQUEST_TIMEOUT)).map_err(|error| self.engine.error("back up the metadata of", error))
     }
 
+    /// Uploads all pending content and backs it up, if the volume makes remote backups.
+    pub fn finish(&self, timeout: Duration) -> Result<()> {
+        let Some(remote) = &self.remote else { return Ok(()) };
+        // A periodic backup that still waits would only be superseded.
+        self.stop();
+        remote.finish(timeout).map_err(|error| self.engine.error("back up", error))
+    }
+
     /// Reads the local backups. Returns a description of the damage, if there is any.
     pub fn verify_local(&self) -> Option<String> {
         let (layout, problem) = (Layout::of(self.engine.path()), "the second copy of the metadata cannot be read");

@@ -4,13 +4,15 @@ use std::sync::Arc;
 
 use nexus_content::SegmentStore;
 use nexus_drivers::object_store::{LocalDiskStore, MemoryStore, TransferMemory};
+use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{ObjectStore, StoreId};
 
 use super::cloud::Connector;
 use super::list::StoreList;
 use super::opened::{Access, check_local};
-use crate::config::{Config, ObjectStoreKind};
+use crate::config::last_mount::{LastMount, StoreFlag};
+use crate::config::{ByteSize, Config, DEFAULT_STORE_CACHE, ObjectStoreKind, fsync_name};
 use crate::error::{Error, Result};
 use crate::volume::backup::remote::UncachedStore;
 use crate::volume::data_dir::{DataDir, Layout};
@@ -21,7 +23,7 @@ pub(in crate::volume) struct StoreOpener {
     pub list: StoreList,
     pub connector: Connector,
     pub memory: Arc<TransferMemory>,
-    /// One message for each store that did not respond.
+    /// One message for each store that did not respond, and for each setting that was dropped.
     pub warnings: Vec<String>,
     is_writable: bool,
 }
@@ -58,6 +60,9 @@ impl StoreOpener {
                 }
                 let opened = self.connector.open_default(dir, limits, self.access(!dir.is_finished()))?;
                 self.warnings.extend(opened.away);
+                if self.is_writable {
+                    self.warnings.extend(record_settings(dir, config)?);
+                }
                 Ok((opened.objects, Some(opened.below)))
             }
         }
@@ -77,6 +82,29 @@ impl StoreOpener {
     fn access(&self, new: bool) -> Access {
         if self.is_writable { Access::Change { new } } else { Access::Look }
     }
+}
+
+/// Records the default store's settings for the next mount, and returns a warning for each that this one has dropped.
+fn record_settings(dir: &DataDir, config: &Config) -> Result<Vec<String>> {
+    let fsync = if config.store_fsync == FsyncLevel::Local { FsyncLevel::Local } else { FsyncLevel::Remote };
+    let flags = [
+        StoreFlag::backup(config.store_backup),
+        StoreFlag {
+            name: "--store-fsync",
+            value: fsync_name(fsync).to_owned(),
+            default: fsync_name(FsyncLevel::Remote).to_owned(),
+        },
+        StoreFlag {
+            name: "--store-cache",
+            value: ByteSize(config.store_cache).to_string(),
+            default: ByteSize(DEFAULT_STORE_CACHE).to_string(),
+        },
+    ];
+    let last = LastMount::read(dir.path()).map_err(|error| Error::io("load the store's settings", error))?;
+    // A volume on a full disk must still mount.
+    let unsaved =
+        |error| vec![format!("cannot save the store's settings, so give them to the next mount too: {error}")];
+    Ok(last.replace(dir.path(), &flags).unwrap_or_else(unsaved))
 }
 
 fn failed(dir: &DataDir, step: &str, error: nexus_kernel::Error) -> Error {

@@ -6,6 +6,7 @@
 //! - A backup is one consistent state of the metadata, and is stored only after all the content that it refers to. The
 //!   exception is content that an added store has not accepted for a minute, since such a store may be offline for
 //!   weeks.
+//! - A backup pins the content of its state until that is uploaded. On a slow link backups get rarer, but stay complete.
 //! - Content that the newest backup refers to is not deleted until there is a newer backup (`SegmentStore::retain`).
 //! - The first backup of a chain is full. Each later one holds the changes since its predecessor.
 //! - The services' database in a backup is no newer than the metadata. Its grants name inodes, and after a restore the
@@ -46,17 +47,26 @@ use self::database::{DatabaseBackup, Delta};
 use self::zones::{CopyTimes, SharedZones, ZoneSections};
 use super::chain_state::{Chain, last_number, record_last_number, record_time, recorded_time, save_state};
 use super::repository::{BackupRepository, append_section, write_file};
+use crate::config::{ByteSize, last_mount};
 use crate::volume::data_dir::Layout;
 use crate::volume::engine::Engine;
 use crate::volume::service_stores::ServiceStores;
 
 /// The configuration files of the data directory that each backup includes.
-const FILES: [&str; 7] =
-    ["FORMAT", "stores", "attachments.json", "restored", "backup.kept", "record-store", LOADED_SERVICES];
+const FILES: [&str; 8] = [
+    "FORMAT",
+    "stores",
+    "attachments.json",
+    "restored",
+    "backup.kept",
+    "record-store",
+    last_mount::FILE,
+    LOADED_SERVICES,
+];
 /// The list of loaded services, the only one of those files that is in a subdirectory.
 pub(crate) const LOADED_SERVICES: &str = "services/loaded";
 /// The maximum number of states that one backup tries. A state is discarded if it refers to content that was deleted
-/// before its upload, which can keep happening in a busy volume.
+/// before its upload, which happens when a failed upload has released its pins.
 const MAX_ATTEMPTS: u32 = 10;
 /// How long closing the volume waits for the final backup.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -233,9 +243,20 @@ impl Backups {
     /// Ensures that the store has a backup of the current state or a later one. Callers that arrive during a backup
     /// share the next one.
     pub fn ensure(&self) -> Result<()> {
+        self.ensure_within(FSYNC_TIMEOUT)
+    }
+
+    /// Uploads all pending content and backs it up, before the machine shuts down. It returns by `timeout` in any case.
+    pub(super) fn finish(self: &Arc<Self>, timeout: Duration) -> Result<()> {
+        let this = self.clone();
+        let result = run_with_timeout(timeout, move || this.ensure_within(timeout));
+        result.unwrap_or_else(|| Err(Error::Unavailable(format!("the uploads took over {} s", timeout.as_secs()))))
+    }
+
+    fn ensure_within(&self, timeout: Duration) -> Result<()> {
         let before = self.taken.load(Ordering::SeqCst);
         self.urgent.fetch_add(1, Ordering::SeqCst);
-        let stop = Stop::after(FSYNC_TIMEOUT);
+        let stop = Stop::after(timeout);
         let made = self.lock_chain(&stop).and_then(|mut chain| {
             if self.stored.load(Ordering::SeqCst) > before {
                 Ok(())
@@ -282,13 +303,15 @@ impl Backups {
     }
 
     fn make_next(&self, chain: &mut Chain, stop: &Stop, occasion: Occasion) -> Result<()> {
-        for state in 1..=MAX_ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             let number = self.taken.fetch_add(1, Ordering::SeqCst) + 1;
             // No state taken from now on refers to these blobs.
             let free = self.content.retained();
             let (delta, left_out) = self.capture_database(chain, occasion);
+            let pins = self.content.backup_pins().begin();
             self.root.checkpoint()?;
-            let attempt = self.back_up_metastore(chain, delta, stop, occasion, state == MAX_ATTEMPTS)?;
+            let attempt = self.back_up_metastore(chain, delta, stop, occasion)?;
+            drop(pins);
             if let Attempt::Stored { held_back, incomplete } = attempt {
                 if self.is_damaged.load(Ordering::Relaxed) {
                     // This backup builds on a damaged one. A zone that is held back has no state outside that chain.
@@ -318,7 +341,7 @@ impl Backups {
                 return Err(Error::Interrupted);
             }
         }
-        Ok(())
+        Err(Error::Unavailable("files keep being replaced while uploads fail, so the previous backup stays".to_owned()))
     }
 
     /// Those of `blobs` that no kept backup of a zone needs.
@@ -360,35 +383,42 @@ impl Backups {
 
     /// Makes a final backup of the closed volume if that is quick, and saves the chain state.
     pub(crate) fn close(self: &Arc<Self>) -> Result<()> {
-        let (done, end) = std::sync::mpsc::channel();
         let this = self.clone();
-        // If the store does not respond, this thread is left to end with the process.
-        let spawned = std::thread::Builder::new().name("nexus-backup".to_owned()).spawn(move || {
-            // The receiver may have timed out.
-            let _ = done.send(this.make_last());
-        });
-        spawned.map_err(|error| Error::from_io("start a thread", &error))?;
-        match end.recv_timeout(CLOSE_TIMEOUT) {
-            Ok(made) => made,
-            Err(_) => {
-                tracing::warn!("the final metadata backup timed out, so the store lacks the newest changes");
-                Ok(())
-            }
-        }
+        run_with_timeout(CLOSE_TIMEOUT, move || this.make_last()).unwrap_or_else(|| {
+            self.warn_of_old_backup("the store did not respond in time");
+            Ok(())
+        })
+    }
+
+    fn warn_of_old_backup(&self, cause: &str) {
+        let missing = match self.newest() {
+            Some(taken) => format!("lack any changes of the last {} s", (self.root.now().sec - taken.sec).max(1)),
+            None => "find nothing".to_owned(),
+        };
+        tracing::warn!(
+            "there is no final metadata backup ({cause}), so a restore would {missing}: keep {}, and mount it again",
+            self.parts.dir.display()
+        );
     }
 
     fn make_last(&self) -> Result<()> {
         let mut chain = self.chain.lock();
-        let is_quick = chain.newest.is_some() || self.root.usage()?.inodes <= QUICK_BACKUP_INODES;
-        if is_quick && self.content.unsealed_bytes(u64::MAX) == 0 {
+        if chain.newest.is_none() && self.root.usage()?.inodes > QUICK_BACKUP_INODES {
+            self.warn_of_old_backup("a full one would take too long");
+        } else {
             let (delta, left_out) = self.capture_database(&chain, Occasion::Regular);
-            let problem = match self.back_up_metastore(&mut chain, delta, &Stop::default(), Occasion::Close, true) {
-                Ok(Attempt::Stored { held_back, incomplete }) => left_out.or(held_back).or(incomplete),
-                Ok(Attempt::Discarded) => left_out,
-                Err(error) => Some(error),
-            };
-            if let Some(error) = problem {
-                tracing::warn!("the final metadata backup failed, so the store lacks the newest changes: {error}");
+            // The collector has stopped, so waiting for an upload is of no use.
+            match self.back_up_metastore(&mut chain, delta, &Stop::after(Duration::ZERO), Occasion::Close) {
+                Ok(Attempt::Stored { held_back, incomplete }) => {
+                    if let Some(error) = left_out.or(held_back).or(incomplete) {
+                        tracing::warn!("the final metadata backup is incomplete: {error}");
+                    }
+                }
+                Ok(Attempt::Discarded) | Err(Error::Interrupted) => {
+                    let pending = ByteSize(self.content.unsealed_bytes(u64::MAX));
+                    self.warn_of_old_backup(&format!("{pending} are not uploaded"));
+                }
+                Err(error) => self.warn_of_old_backup(&error.to_string()),
             }
         }
         if self.is_damaged.load(Ordering::Relaxed) {
@@ -403,15 +433,13 @@ impl Backups {
         save_state(&path, &*self.parts.recorder, *chain, &self.parts.recorder.changes())
     }
 
-    /// Backs up what the metastore holds. With `is_last`, even a state that refers to content that will never be uploaded
-    /// is stored.
+    /// Backs up what the metastore holds.
     fn back_up_metastore(
         &self,
         chain: &mut Chain,
         database: Option<Delta>,
         stop: &Stop,
         occasion: Occasion,
-        is_last: bool,
     ) -> Result<Attempt> {
         if !self.is_newest.load(Ordering::Relaxed) {
             // The store was unreachable when the volume was opened.
@@ -431,7 +459,7 @@ impl Backups {
             let is_changed =
                 zones.is_changed || !changes.is_empty() || database.as_ref().is_some_and(|delta| delta.is_changed);
             if is_changed || chain.newest.is_none() || chain.files != hash_files(&files) {
-                if !self.store(chain, Parcel { state, files, database, zones }, &changes, stop, is_last)? {
+                if !self.store(chain, Parcel { state, files, database, zones }, &changes, stop)? {
                     return Ok(Attempt::Discarded);
                 }
                 self.shared().inspect(|zones| zones.confirm(&self.parts.repository));
@@ -457,7 +485,7 @@ impl Backups {
     }
 
     /// Returns `false` if the parcel refers to content that will never be uploaded.
-    fn store(&self, chain: &mut Chain, parcel: Parcel, changes: &Changes, stop: &Stop, is_last: bool) -> Result<bool> {
+    fn store(&self, chain: &mut Chain, parcel: Parcel, changes: &Changes, stop: &Stop) -> Result<bool> {
         let Parcel { state, files, database, zones } = parcel;
         let is_full = chain.base().is_none();
         // The old chain goes on while it has the last state of a zone.
@@ -476,11 +504,12 @@ impl Backups {
         let file = write_file(&path, &header, if is_full { &everything } else { changes }, &*state)?;
         let mut blobs = open_blobs(&*state)?;
         blobs.extend(zones.open_blobs);
+        self.content.backup_pins().narrow(blobs.iter().map(|(blob, _)| *blob).collect());
         // The read transaction keeps the metastore from reusing space, and the wait below may be long.
         drop(state);
         let mut sections = database.iter().map(|delta| &delta.section).chain(&zones.file);
         sections.try_for_each(|section| append_section(&file, section))?;
-        if !self.await_content(&blobs, stop, is_last)? {
+        if !self.await_content(&blobs, stop)? {
             return Ok(false);
         }
         // Only now do all blobs of the state have their checksums.
@@ -532,13 +561,14 @@ impl Backups {
         Ok(files)
     }
 
-    /// Waits until `blobs` are in their stores. Returns `false` if one never will be, unless `is_last`, in which case
-    /// it is skipped.
-    fn await_content(&self, blobs: &[(BlobId, u64)], stop: &Stop, is_last: bool) -> Result<bool> {
+    /// Waits until `blobs` are in their stores. Returns `false` if one was deleted before its upload.
+    fn await_content(&self, blobs: &[(BlobId, u64)], stop: &Stop) -> Result<bool> {
         let (mut has_requested_upload, mut skipped) = (false, BTreeSet::new());
         for (blob, len) in blobs {
             let store = blob.store();
             while !skipped.contains(&store) {
+                // Before `sent`, because an upload in between seals the record.
+                let was_wanted = self.is_wanted(*blob);
                 let (sent, is_unreachable) = match self.content.sent(*blob, *len) {
                     // In a restored volume, only the store knows whether it has the blob.
                     Err(Error::Unavailable(_)) if store != DEFAULT_STORE_ID => (Sent::Waits, true),
@@ -550,15 +580,16 @@ impl Backups {
                         has_requested_upload = true;
                         self.send(blobs)?;
                     }
-                    Sent::Waits if self.is_in_use(*blob)? => {
+                    Sent::Waits if was_wanted? => {
                         if self.should_skip(store, is_unreachable) {
                             skipped.insert(store);
                         } else if !stop.sleep(POLL_INTERVAL) {
                             return Err(Error::Interrupted);
                         }
                     }
+                    // The live files have lost it too, so no later state would be more complete.
+                    Sent::Never if self.is_wanted(*blob)? => break,
                     // A blob that no file uses is not uploaded, even if it is held for a zone that failed to open.
-                    Sent::Waits | Sent::Never if is_last => break,
                     Sent::Waits | Sent::Never => return Ok(false),
                 }
             }
@@ -596,14 +627,25 @@ impl Backups {
         Ok(())
     }
 
-    /// Whether any file currently has content in a blob.
-    fn is_in_use(&self, blob: BlobId) -> Result<bool> {
+    /// Whether the collector would upload a blob: a file has content in it, or it was pinned in time.
+    fn is_wanted(&self, id: BlobId) -> Result<bool> {
+        let is_pinned = self.content.backup_pins().needs(id);
         for zone in self.users.all() {
-            if find_blob(&*zone, blob)?.is_some_and(|blob| blob.live > 0) {
+            if find_blob(&*zone, id)?.is_some_and(|blob| blob.live > 0 || is_pinned && blob.state == BlobState::Open) {
                 return Ok(true);
             }
         }
         Ok(false)
+    }
+}
+
+/// Returns `None` if `work` takes longer than `timeout`. Its thread is then left to end with the process.
+fn run_with_timeout(timeout: Duration, work: impl FnOnce() -> Result<()> + Send + 'static) -> Option<Result<()>> {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    // The receiver may have timed out.
+    match std::thread::Builder::new().name("nexus-backup".to_owned()).spawn(move || drop(sender.send(work()))) {
+        Ok(_) => receiver.recv_timeout(timeout).ok(),
+        Err(error) => Some(Err(Error::from_io("start a thread", &error))),
     }
 }
 

@@ -15,6 +15,7 @@ use crate::config::{Codec, KeySource, parse_compression};
 use crate::data_dir::DataDir;
 use crate::error::Error as VolumeError;
 
+mod completeness;
 mod damage;
 mod frozen_copy;
 mod outdated_copies;
@@ -338,19 +339,6 @@ fn blobs(volume: &Volume) -> Vec<(BlobId, u64)> {
     known.into_iter().map(|(id, blob)| (id, blob.len)).collect()
 }
 
-#[test]
-fn the_last_attempt_skips_content_that_will_never_be_uploaded() {
-    let fixture = Fixture::new();
-    let volume = fixture.open("first");
-    write(&volume, "file", &[1; 10_000]);
-    let (backups, there) = (volume.backups().unwrap(), blobs(&volume));
-    let never = (BlobId::new(volume.identity().writer, 1 << 30), 1);
-    let all: Vec<_> = [never].into_iter().chain(there.iter().copied()).collect();
-    assert_eq!(backups.await_content(&all, &Stop::default(), false), Ok(false));
-    assert_eq!(backups.await_content(&all, &Stop::default(), true), Ok(true));
-    assert!(!there.is_empty() && there.iter().all(|(id, len)| volume.engine.content.sent(*id, *len) == Ok(Sent::Yes)));
-}
-
 /// The added store is a disk that was removed.
 #[test]
 fn the_store_that_a_backup_waits_for_is_reported() {
@@ -477,7 +465,7 @@ fn a_backup_does_not_wait_for_content_held_for_a_failed_zone() {
     let there = blobs(&volume);
     remove(&volume, "file");
     volume.fs().reap_now().unwrap();
-    let waited = volume.backups().unwrap().await_content(&there, &Stop::after(Duration::from_secs(20)), false);
+    let waited = volume.backups().unwrap().await_content(&there, &Stop::after(Duration::from_secs(20)));
     assert!(waited.is_ok(), "{waited:?}");
     write(&volume, "other", &[1; 10_000]);
     remove(&volume, "other");
