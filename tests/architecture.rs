@@ -242,6 +242,23 @@ fn the_server_needs_no_fuse() {
     }
 }
 
+/// Each unit that `cargo build` with `flags` would compile, with its features and profile.
+fn units(flags: &[&str]) -> BTreeSet<String> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.current_dir(root()).env("RUSTC_BOOTSTRAP", "1").args(["build", "-Zunstable-options", "--unit-graph"]);
+    let output = cargo.args(flags).output().unwrap();
+    assert!(output.status.success(), "cargo build: {}", String::from_utf8_lossy(&output.stderr));
+    let graph: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let units = graph["units"].as_array().unwrap().iter();
+    units.map(|unit| format!("{} {} {}", unit["pkg_id"], unit["features"], unit["profile"])).collect()
+}
+
+#[test]
+fn the_tests_use_all_that_cargo_build_compiles() {
+    let unused = &units(&[]) - &units(&["--workspace", "--all-targets"]);
+    assert!(unused.is_empty(), "add the tests' features of these to integration/fuzz/Cargo.toml: {unused:#?}");
+}
+
 /// The manifest of every member of the workspace, by package name.
 fn members() -> BTreeMap<String, toml::Table> {
     let read = |path: &Path| std::fs::read_to_string(path).unwrap().parse::<toml::Table>().unwrap();
@@ -428,8 +445,9 @@ fn cycles(mut graph: ImportGraph) -> ImportGraph {
 #[test]
 fn only_the_known_modules_of_any_crate_import_each_other() {
     let workspace: toml::Table = std::fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
-    let members = workspace["workspace"]["default-members"].as_array().unwrap();
-    for member in members.iter().map(|member| member.as_str().unwrap()).chain(["python/native"]) {
+    let members = workspace["workspace"]["members"].as_array().unwrap();
+    let is_product = |member: &&str| !member.starts_with("integration") && !member.starts_with("scripts");
+    for member in members.iter().map(|member| member.as_str().unwrap()).filter(is_product) {
         let directory = root().join(if member == "." { "src" } else { member });
         // A crate's root re-exports what its modules define.
         let mut graph = import_graph(&directory);

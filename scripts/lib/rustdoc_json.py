@@ -46,7 +46,11 @@ class Build:
         self.cache = Path(metadata["target_directory"], "public-api")
         self.packages = {package["id"]: package for package in metadata["packages"]}
         self.dependencies = {node["id"]: node["deps"] for node in metadata["resolve"]["nodes"]}
-        self.product = [member for member in metadata["workspace_default_members"] if member in self.libraries]
+        self.product: list[str] = []
+        for member in metadata["workspace_members"]:
+            manifest = Path(self.packages[member]["manifest_path"]).relative_to(metadata["workspace_root"])
+            if member in self.libraries and manifest.parts[0] not in {"integration", "python", "scripts"}:
+                self.product.append(member)
 
     def externs(self, package_id: str, library: Path) -> list[str]:
         """The `--extern` flags of a library."""
@@ -99,6 +103,6 @@ class Build:
         return document
 
     def document_product(self) -> list[Json]:
-        """Rustdoc's JSON for each library among the workspace's default members."""
+        """Rustdoc's JSON for each library of the product."""
         with ThreadPoolExecutor(min(MAX_JOBS, len(os.sched_getaffinity(0)))) as pool:
             return list(pool.map(self.document, self.product))
