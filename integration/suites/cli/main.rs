@@ -14,6 +14,7 @@ mod bad_input;
 #[path = "../../compat/mod.rs"]
 mod compat;
 mod credentials;
+mod first_command;
 mod helpers;
 mod lifecycle;
 mod ordinary_user;

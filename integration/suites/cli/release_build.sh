@@ -9,6 +9,7 @@ trap 'rm -rf "$work"' EXIT
 mkdir "$work/bin"
 cat >"$work/bin/cargo" <<'END'
 #!/usr/bin/env bash
+[ "$1" != --version ] || exec echo cargo 1.999.0
 printf '%s\n' "$@" >"${0%/*}/arguments"
 env -u _ -u OLDPWD -u SHLVL | sort >"${0%/*}/environment"
 exit 1
