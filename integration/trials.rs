@@ -5,6 +5,8 @@
 //! | Variable | Meaning |
 //! |---|---|
 //! | `NEXUS_TEST_FULL` | If set, the whole matrix runs. |
+//! | `NEXUS_TEST_TIER` | `basic` lists only the cases of plain `scripts/test`, and `further` only the others. |
+//! | `NEXUS_TEST_SUITES` | Lists only these suites, separated by spaces. |
 //! | `NEXUS_TEST_DIR` | A directory on a disk for temporary files. The default is /var/tmp. |
 //! | `SEED` | The first seed of randomised tests. The default is 1. |
 
@@ -18,6 +20,7 @@ use nexus_harness::janitor::Janitor;
 use nexus_harness::lab::Lab;
 use nexus_harness::namespace;
 use nexus_suites::matrix::{self, Entry};
+use nexus_suites::tiers::Tier;
 
 fn main() -> ExitCode {
     // Cases need a process each to run in parallel: some change process-wide state.
@@ -47,14 +50,27 @@ fn main() -> ExitCode {
     }
     // When nextest runs one case, do not probe the requirements of all the others.
     let exact = arguments.filter.as_ref().filter(|_| arguments.exact);
-    let entries = matrix::entries(&lab, full).into_iter();
+    let entries = matrix::entries(&lab, full).into_iter().filter(|entry| is_selected(entry, full));
     let trials = entries.filter(|entry| exact.is_none_or(|name| name.starts_with(&entry.name))).map(|entry| {
-        let too_long = (entry.needs_full && !full).then_some("needs scripts/test --full");
+        let too_long = (entry.tier == Tier::Full && !full).then_some("needs scripts/test --full");
         let reason = blocker.or(too_long).map(str::to_owned).or_else(|| entry.case.skip_reason(&entry.lab));
         let name = reason.as_ref().map_or(entry.name.clone(), |reason| format!("{} [skipped: {reason}]", entry.name));
         Trial::ignorable_test(name, move || run(entry)).with_ignored_flag(reason.is_some())
     });
     libtest_mimic::run(&arguments, trials.collect()).exit_code()
+}
+
+fn is_selected(entry: &Entry, full: bool) -> bool {
+    if let Ok(suites) = env::var("NEXUS_TEST_SUITES")
+        && !suites.split(' ').any(|suite| entry.name.starts_with(&format!("{suite}::")))
+    {
+        return false;
+    }
+    match env::var("NEXUS_TEST_TIER").as_deref() {
+        Ok("basic") => entry.tier == Tier::Basic,
+        Ok("further") => entry.tier == Tier::Further || entry.tier == Tier::Full && full,
+        _ => true,
+    }
 }
 
 /// Returns why no case can run, if that is so.
@@ -63,8 +79,8 @@ fn blocker(lab: &Lab) -> Option<&'static str> {
     let requirements = [
         (rustix::process::geteuid().is_root(), "needs root"),
         (Path::new("/dev/fuse").exists(), "needs /dev/fuse"),
-        (env::var_os("NEXTEST").is_some(), "needs cargo nextest"),
-        (is_built, "needs cargo build --workspace"),
+        (env::var_os("NEXTEST").is_some(), "needs scripts/test or cargo nextest"),
+        (is_built, "needs cargo build"),
     ];
     requirements.into_iter().find_map(|(is_met, reason)| (!is_met).then_some(reason))
 }

@@ -5,6 +5,7 @@
 pub mod case;
 pub mod close;
 pub mod cluster;
+pub mod dentries;
 pub mod failure;
 pub mod hosts;
 pub mod janitor;

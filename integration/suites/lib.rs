@@ -31,6 +31,7 @@ mod snapshots;
 mod soak;
 mod store;
 mod storm;
+pub mod tiers;
 mod zones;
 
 use std::fmt;

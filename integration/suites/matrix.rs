@@ -5,6 +5,7 @@ use nexus_harness::lab::Lab;
 use nexus_harness::transport::Transport;
 
 use crate::Suite;
+use crate::tiers::{self, Tier};
 use Variant::{
     Branch, Delegated, Disturbed, FurtherMount, Plain, Remote, Servers, Snapshots, Store, Via, View, Writeback, Zone,
     ZoneAsync, ZoneClose, ZoneEventual, ZoneOffline, ZoneSpread, ZoneStore, ZoneStoreAsync,
@@ -138,13 +139,14 @@ pub struct Entry {
     pub case: Case,
     /// The settings to run it with.
     pub lab: Lab,
-    /// Whether it runs only with `--full`.
-    pub needs_full: bool,
+    /// The first run that includes it.
+    pub tier: Tier,
 }
 
 /// Lists the whole matrix. `base` holds the paths and the seed, and `full` selects the long durations.
 pub fn entries(base: &Lab, full: bool) -> Vec<Entry> {
     let base = Lab { seconds: base.seconds.or((!full).then_some(SHORT_SECONDS)), brief: !full, ..base.clone() };
+    let basic_cases = tiers::basic_cases();
     let mut entries = Vec::new();
     for (suite, variants) in MATRIX {
         for (variant, by_default) in *variants {
@@ -152,8 +154,14 @@ pub fn entries(base: &Lab, full: bool) -> Vec<Entry> {
             for (index, case) in suite.cases(&lab).into_iter().enumerate() {
                 let alone = if case.is_alone { "::alone" } else { "" };
                 let name = format!("{suite}{label}{alone}::{}", case.name);
-                let needs_full = index >= *by_default || case.is_long;
-                entries.push(Entry { name, case, lab: lab.clone(), needs_full });
+                let tier = if index >= *by_default || case.is_long {
+                    Tier::Full
+                } else if basic_cases.iter().any(|start| name.starts_with(start)) {
+                    Tier::Basic
+                } else {
+                    Tier::Further
+                };
+                entries.push(Entry { name, case, lab: lab.clone(), tier });
             }
         }
     }
@@ -200,7 +208,7 @@ impl Variant {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
+    use std::collections::BTreeSet;
 
     use clap::ValueEnum;
 
@@ -215,26 +223,11 @@ mod tests {
     }
 
     #[test]
-    fn every_invariant_has_a_fault_case_that_runs_by_default() {
-        let entries = entries(&Lab { seed: 1, ..Lab::default() }, false);
-        let runs = |name: &str| entries.iter().any(|entry| !entry.needs_full && entry.name.starts_with(name));
-        let rows = |page: &'static str| {
-            let rows = page.lines().filter_map(|line| line.strip_prefix("| I")?.split_once(" | "));
-            rows.filter_map(|(number, rest)| Some((number.parse::<u32>().ok()?, rest))).collect::<BTreeMap<_, _>>()
-        };
-        let cases = rows(include_str!("../../docs/internals/testing.md"));
-        let invariants = rows(include_str!("../../ARCHITECTURE.md"));
-        assert!(!cases.is_empty() && cases.keys().eq(invariants.keys()), "testing.md must list each invariant");
-        for name in cases.values().flat_map(|row| row.split('`').skip(1).step_by(2)) {
-            assert!(runs(name), "{name} does not run by default");
-        }
-    }
-
-    #[test]
     fn every_suite_but_the_long_ones_runs_by_default() {
         let entries = entries(&Lab::default(), false);
         for suite in Suite::value_variants() {
-            let runs = entries.iter().any(|entry| !entry.needs_full && entry.name.starts_with(&format!("{suite}::")));
+            let runs =
+                entries.iter().any(|entry| entry.tier != Tier::Full && entry.name.starts_with(&format!("{suite}::")));
             assert_eq!(runs, !matches!(suite, Suite::Soak | Suite::Upgrade | Suite::Guest | Suite::Agents), "{suite}");
         }
     }

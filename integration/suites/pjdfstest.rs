@@ -12,8 +12,8 @@ use nexus_harness::lab::Lab;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 
-/// The users that the tests act as. They are created if missing.
-const USERS: [&str; 2] = ["nobody", "tests"];
+/// The users that the tests act as. Every distribution has them.
+const USERS: [&str; 2] = ["nobody", "daemon"];
 
 /// The daemon owns the mounts of zones and branches, a read-only volume takes no snapshots, and mount(8) finds no
 /// helper for a remote mount that is not in fstab.
@@ -142,9 +142,6 @@ fn summary(out: &str) -> Check<Tally> {
 fn configuration(remount: bool) -> Check<String> {
     let mut entries = Vec::new();
     for user in USERS {
-        // Several cases may get here at once.
-        let create = r#"id "$0" || useradd -M -s /usr/sbin/nologin "$0""#;
-        Tool::new("flock").args(["/etc", "sh", "-c", create, user]).ok()?;
         let group = Tool::new("id").args(["-gn", user]).ok()?;
         entries.push(format!("[\"{user}\", \"{}\"]", group.trim()));
     }

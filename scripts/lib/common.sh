@@ -1,5 +1,7 @@
 # What the scripts share. Sourced from the root of the project, by bash.
 set -euo pipefail
+. scripts/lib/user.sh
+. scripts/lib/prerequisites.sh
 
 # Versions of the test programs that come from crates.io.
 PJDFSTEST_VERSION=0.2.2
@@ -34,46 +36,27 @@ CARGO_DENY_VERSION=0.19.0
 # Builds for ARM64, from conda-forge, where rustup cannot add that target.
 ARM64_RUST_VERSION=1.94.0
 # The releases that this build must work with.
-RELEASED_COMMITS=(de83ad5 cdc5c94e 4ab2dbd9)
-# Compiles the workspace's crates and lints them in the same pass. `cargo clippy` would check every dependency again.
-# shellcheck disable=SC2034
-COMPILER=clippy-driver
+RELEASED_COMMITS=(de83ad5 cdc5c94e 4ab2dbd9 b860cc86)
+# What every cargo command of the tests gets, so that they share one build.
+CARGO_FLAGS=(--workspace --locked ${NEXUS_TEST_BUILD:+--config .cargo/test-build.toml})
 # As MALLOC_CONF, lets the compiler's jemalloc use huge pages, which saves most of its page faults.
 # shellcheck disable=SC2034
 HUGE_PAGES=thp:always,metadata_thp:always
 
 section() { printf '\n== %s\n' "$*"; }
 
-die() {
-    echo "$*" >&2
-    exit 2
+# Makes this script, and those that it starts, use the build that is fast enough for the mount suites.
+use_test_build() {
+    export NEXUS_TEST_BUILD=1
+    CARGO_FLAGS=(--workspace --locked --config .cargo/test-build.toml)
+    # This lints the workspace's crates in the pass that compiles them. `cargo clippy` would check every dependency again.
+    BUILD_ENV=(env MALLOC_CONF=$HUGE_PAGES)
+    ! as_user clippy-driver --version &>/dev/null || BUILD_ENV+=(RUSTC_WORKSPACE_WRAPPER=clippy-driver)
+    [ -n "${RUSTC_WRAPPER-}${NEXUS_TEST_FULL+set}" ] || BUILD_ENV+=("RUSTC_WRAPPER=$PWD/scripts/lib/unoptimised-tests")
 }
 
-# Installs the Debian packages of programs that are missing: pairs COMMAND:PACKAGE, or
-# PATTERN:PACKAGE where PATTERN is a path with wildcards.
-need() {
-    local pair what missing=()
-    for pair in "$@"; do
-        what=${pair%%:*}
-        case $what in
-            /*) compgen -G "$what" >/dev/null || missing+=("${pair#*:}") ;;
-            *) PATH=$PATH:/usr/sbin:/sbin command -v "$what" >/dev/null || missing+=("${pair#*:}") ;;
-        esac
-    done
-    [ ${#missing[@]} -eq 0 ] && return 0
-    echo "installing ${missing[*]}"
-    [ "$(id -u)" = 0 ] || die "needs root to install: apt-get install ${missing[*]}"
-    export DEBIAN_FRONTEND=noninteractive
-    local install=(apt-get install -y -q --no-install-recommends "${missing[@]}")
-    "${install[@]}" >"$LOGS/apt.log" 2>&1 || {
-        apt-get update -q >"$LOGS/apt.log" 2>&1 && "${install[@]}" >>"$LOGS/apt.log" 2>&1
-    } || { tail -20 "$LOGS/apt.log" >&2; die "cannot install ${missing[*]}"; }
-}
-
-# The compiler must be there; all else can be installed.
-need_rust() {
-    command -v cargo >/dev/null || die "cargo is not in the path: install Rust (https://rustup.rs)"
-}
+# Runs one of the functions here as the build user.
+as_user_call() { as_user env LOGS="$LOGS" bash -c '. scripts/lib/common.sh; "$@"' - "$@"; }
 
 # pjdfstest and fsx, built once into target/tools.
 need_tools() {
@@ -87,7 +70,7 @@ need_tool() {
     grep -qs "\"$1 $2 " target/tools/.crates2.json && [ -x "target/tools/bin/$1" ] && return 0
     echo "building $1@$2"
     mkdir -p target/tools
-    CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_TARGET_DIR=$PWD/target/tools-build \
+    MALLOC_CONF=$HUGE_PAGES CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_TARGET_DIR=$PWD/target/tools-build \
         cargo install --locked --force --root target/tools --config "profile.release.package.$1.opt-level=$3" "$1@$2" \
         >"$LOGS/tools.log" 2>&1 || { tail -20 "$LOGS/tools.log" >&2; die "cannot build $1@$2"; }
     rm -rf target/tools-build
@@ -98,7 +81,7 @@ need_nextest() {
     PATH=$PATH:$PWD/target/tools/bin
     command -v cargo-nextest >/dev/null && return 0
     echo "building cargo-nextest@$NEXTEST_VERSION"
-    cargo install --locked --debug --root target/tools "cargo-nextest@$NEXTEST_VERSION" \
+    MALLOC_CONF=$HUGE_PAGES CARGO_PROFILE_DEV_DEBUG=0 cargo install --locked --debug --root target/tools "cargo-nextest@$NEXTEST_VERSION" \
         >"$LOGS/nextest.log" 2>&1 || { tail -20 "$LOGS/nextest.log" >&2; die "cannot build cargo-nextest"; }
 }
 
@@ -130,11 +113,11 @@ need_servers() {
 
 declare -A BACKGROUND=()
 
-# Starts one of the functions here in the background. It must not use apt, which allows one user at a time, and the
+# Starts one of the functions here in the background, as the build user. It must not use apt, and the
 # variables that it sets are lost. It gets a process group, so that clean_up can end all that it starts.
 in_background() {
     set -m
-    "$1" </dev/null >"$LOGS/$1.out" 2>&1 &
+    as_user_call "$@" </dev/null >"$LOGS/$1.out" 2>&1 &
     BACKGROUND[$1]=$!
     set +m
 }
@@ -267,7 +250,7 @@ need_arm64_packages() {
         need aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu /usr/aarch64-linux-gnu/include/stdio.h:libc6-dev-arm64-cross qemu-aarch64:qemu-user
     if compgen -G "$rust/conda-meta/rust-std-$triple-$ARM64_RUST_VERSION-*" >/dev/null; then
         path=$rust/bin:$PATH
-    elif [ ! -d "$(rustc --print target-libdir --target $triple)" ] && ! rustup target add $triple >"$log" 2>&1; then
+    elif [ ! -d "$(rustc --print target-libdir --target $triple)" ] && ! as_user rustup target add $triple >"$log" 2>&1; then
         echo "installing Rust $ARM64_RUST_VERSION for ARM64"
         rm -rf "$rust"
         micromamba create -y -q -p "$rust" -c conda-forge {rust,rust-std-$triple}="$ARM64_RUST_VERSION" >>"$log" 2>&1 ||
@@ -275,15 +258,8 @@ need_arm64_packages() {
         path=$rust/bin:$PATH
     fi
     echo "building the ARM64 packages"
-    PATH=$path MALLOC_CONF=$HUGE_PAGES scripts/package --target $triple --out $there >"$log" 2>&1 ||
+    as_user env PATH="$path" scripts/package --target $triple --out $there >"$log" 2>&1 ||
         { tail -20 "$log" >&2; rm -rf $there; die "cannot build the ARM64 packages"; }
-}
-
-# A container registry. The tests start their own, and the package's service would listen on every address.
-need_registry() {
-    ! command -v docker-registry >/dev/null || return 0
-    need docker-registry:docker-registry
-    [ ! -d /run/systemd/system ] || systemctl disable --now --quiet docker-registry
 }
 
 # Helm, into target/tools/helm, where micromamba can install it.
@@ -395,11 +371,6 @@ for name in "tokenizer.json", "onnx/model.onnx": hub.hf_hub_download(sys.argv[1]
     echo "$wanted" >"$dir/installed"
 }
 
-need_fuse() {
-    [ -c /dev/fuse ] || modprobe fuse 2>/dev/null || true
-    [ -c /dev/fuse ] || die "/dev/fuse is missing: the kernel has no FUSE, or the container does not let it in"
-}
-
 # Has the kernel offer FUSE over io_uring to new mounts, until the end. Where it can't, the cases
 # that need it are skipped.
 need_io_uring() {
@@ -424,6 +395,7 @@ need_io_uring() {
 make_scratch() {
     SCRATCH=$(mktemp -d "${NEXUS_TEST_DIR:-/var/tmp}/nx.XXXXXX")
     chmod 755 "$SCRATCH"
+    [ -z "$BUILD_USER" ] || chown "$BUILD_USER:" "$SCRATCH"
     export SCRATCH
     trap clean_up EXIT
     trap 'exit 130' INT
@@ -437,6 +409,7 @@ clean_up() {
     for group in "${BACKGROUND[@]}"; do { kill -- "-$group" && wait "$group"; } 2>/dev/null || true; done
     bash integration/harness/sweep || true
     [ -z "${SWITCH-}" ] || echo "$SWITCH_WAS" >"$SWITCH"
+    return_files
     exit "$status"
 }
 
@@ -454,14 +427,18 @@ add_up() {
 
 # Copies nextest's output, and appends its summary as "NAME: N passed, N failed, N skipped".
 nextest_summary() {
-    local line summary= pattern='Summary .* ([0-9]+)(/[0-9]+)? tests? run: ([0-9]+) passed.* ([0-9]+) skipped'
+    local line summary= skipped=0 pattern='Summary .* ([0-9]+)(/[0-9]+)? tests? run: ([0-9]+) passed'
     while IFS= read -r line; do
-        # Leave out the suites' cases that were merely not selected.
-        [[ $line == *" SKIP "*::suites\ * && $line != *"[skipped: "* ]] || printf '%s\n' "$line"
+        # A test without a reason was merely not selected.
+        if [[ $line == *" SKIP "* ]]; then
+            [[ $line == *"[skipped: "* ]] || continue
+            skipped=$((skipped + 1))
+        fi
+        printf '%s\n' "$line"
         [[ $line =~ $pattern ]] || continue
-        summary="$1: ${BASH_REMATCH[3]} passed, $((BASH_REMATCH[1] - BASH_REMATCH[3])) failed, ${BASH_REMATCH[4]} skipped"
+        summary="$1: ${BASH_REMATCH[3]} passed, $((BASH_REMATCH[1] - BASH_REMATCH[3])) failed"
     done
-    printf '%s\n' "$summary"
+    printf '%s\n' "${summary:+$summary, $skipped skipped}"
 }
 
 # Runs one suite: its name, its time limit in seconds, its command. A suite that dies or
@@ -482,10 +459,12 @@ suite() {
     echo "($((SECONDS - start)) s)"
 }
 
-# Runs a suite that calls nextest with the profile of the same name, and keeps the JUnit report as $LOGS/NAME.xml.
+# Runs a suite that calls nextest, and keeps the JUnit report as $LOGS/NAME.xml: nextest's profile, and the arguments of `suite`.
 nextest_suite() {
     local report=target/nextest/$1/junit.xml
+    shift
     rm -f "$report"
+    as_user mkdir -p "${report%/*}"
     suite "$@"
     [ ! -f "$report" ] || mv "$report" "$LOGS/$1.xml"
 }

@@ -4,7 +4,7 @@ import re
 import sys
 from xml.etree import ElementTree
 
-SLOWEST_TESTS = 15
+SLOWEST_TESTS = 8
 OUTPUT_LINES = 15
 MAX_LINE_CHARS = 1000
 # What the test runner prints around every failure.

@@ -1,4 +1,4 @@
-//! Linux facilities that the storm uses: aborting a FUSE connection, dropping caches, thread stacks and dmesg.
+//! Linux facilities that the storm uses: aborting a FUSE connection, thread stacks and dmesg.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -46,11 +46,6 @@ impl Connection {
         let path = self.0.join("abort");
         fs::write(&path, "1").during(format!("cannot abort by {}", path.display()))
     }
-}
-
-/// Drops Linux's unused dentries and inodes, which sends FORGET requests to the daemon.
-pub fn drop_caches() -> Check {
-    fs::write("/proc/sys/vm/drop_caches", "2").during("cannot drop caches")
 }
 
 /// Describes the state and in-kernel stack of each thread of a process.

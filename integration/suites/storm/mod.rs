@@ -237,7 +237,7 @@ impl<'a> Storm<'a> {
         while !enough(pool) && start.elapsed() < TIMEOUT {
             std::thread::sleep(Duration::from_millis(random.below(40)));
             match random.below(14) {
-                0 => linux::drop_caches()?,
+                0 => nexus_harness::dentries::drop_unused(self.mount.point())?,
                 1..=4 => pool.stop_or_continue(random.next_u64())?,
                 5 if random.one_in(3) => pool.kill(random.next_u64())?,
                 6 => {
