@@ -19,6 +19,8 @@ const ROOT_FILES: [&str; 11] = [
     "deny.toml",
     "rustfmt.toml",
 ];
+/// The directories in which every test needs root.
+const MOUNTING_TESTS: [&str; 3] = ["integration/suites/cli/", "integration/compat/", "fuse/transport/tests/"];
 /// A directory's listing is its table of contents, so it must stay short.
 const MAX_FILES_PER_DIRECTORY: usize = 20;
 /// A type whose methods are spread over more files than this has too many jobs.
@@ -84,6 +86,23 @@ fn no_directory_has_too_many_files() {
 fn tests_are_inline_or_in_a_tests_module() {
     let misplaced = paths().into_iter().filter(|name| name.ends_with("_tests.rs"));
     assert_none("move these into their module, its `tests.rs` or its `tests/` directory", misplaced);
+}
+
+/// CI runs as root and has the servers, so it would not notice that plain `cargo test` fails.
+#[test]
+fn tests_that_need_root_or_a_server_are_ignored() {
+    let mut found = Vec::new();
+    for file in rust_files().iter().filter(|file| file.name != file!()) {
+        let needs_root = MOUNTING_TESTS.iter().any(|directory| file.name.starts_with(directory));
+        for rest in file.text.split("#[test]\n").skip(1).map(str::trim_start) {
+            let test = rest.split("\n}").next().unwrap_or_default();
+            let needs_server = test.contains("Postgres::start") || test.contains("Valkey::start");
+            if (needs_root || needs_server) && !test.starts_with("#[ignore = ") {
+                found.push(format!("{}: {}", file.name, test.lines().next().unwrap_or_default()));
+            }
+        }
+    }
+    assert_none("mark these `#[ignore = \"needs ...\"]`, and scripts/test will run them", found);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Tests sessions on real mounts, over each transport that the machine supports.
 //!
-//! They need root and `/dev/fuse`. Without those, they print a message and test nothing.
+//! They need root and `/dev/fuse`.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers outside #[test] functions")]
 
 mod common;
@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, XattrFlags};
 
 #[test]
+#[ignore = "needs root"]
 fn blocked_requests_do_not_delay_others() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
@@ -40,6 +41,7 @@ fn blocked_requests_do_not_delay_others() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn notifications_invalidate_cached_data_and_dentries() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
@@ -70,6 +72,7 @@ fn notifications_invalidate_cached_data_and_dentries() {
 /// A caller that modifies a directory holds its lock until the reply arrives. A thread that waited for that lock could
 /// not be killed, and neither could the daemon.
 #[test]
+#[ignore = "needs root"]
 fn an_inode_is_pruned_while_its_directory_is_locked() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
@@ -90,6 +93,7 @@ fn an_inode_is_pruned_while_its_directory_is_locked() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_signal_interrupts_the_callers_request() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
@@ -105,6 +109,7 @@ fn a_signal_interrupts_the_callers_request() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_largest_transfers_arrive_whole() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
@@ -121,6 +126,7 @@ fn the_largest_transfers_arrive_whole() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn locks_distinguish_flock_from_fcntl() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
@@ -136,6 +142,7 @@ fn locks_distinguish_flock_from_fcntl() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_abort_ends_the_session_without_an_error() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
@@ -152,6 +159,7 @@ fn an_abort_ends_the_session_without_an_error() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_lazy_unmount_under_load_ends_with_the_last_user() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
@@ -165,6 +173,7 @@ fn a_lazy_unmount_under_load_ends_with_the_last_user() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn timestamps_and_lookup_counts_are_exact() {
     use std::os::linux::fs::MetadataExt;
     each_transport(|transport| {
@@ -189,6 +198,7 @@ fn timestamps_and_lookup_counts_are_exact() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_blocked_lock_request_does_not_delay_others() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
@@ -202,6 +212,7 @@ fn a_blocked_lock_request_does_not_delay_others() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_early_reply_releases_the_caller_while_the_handler_still_runs() {
     each_transport(|transport| {
         if transport == Transport::Ring {
@@ -222,6 +233,7 @@ fn an_early_reply_releases_the_caller_while_the_handler_still_runs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn stat_shows_an_inode_number_that_differs_from_the_node_id() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
@@ -232,6 +244,7 @@ fn stat_shows_an_inode_number_that_differs_from_the_node_id() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn entries_without_attributes_are_listed() {
     each_transport(|transport| {
         for disabled in [0, init::DO_READDIRPLUS] {
@@ -245,6 +258,7 @@ fn entries_without_attributes_are_listed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn each_request_has_a_span() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
@@ -260,6 +274,7 @@ fn each_request_has_a_span() {
 
 /// fuser shares no parsing or encoding code with the other transports, so this checks each against the other.
 #[test]
+#[ignore = "needs root"]
 fn all_transports_deliver_the_same_operations_and_results() {
     let first = Mutex::new(None);
     each_transport(|transport| {

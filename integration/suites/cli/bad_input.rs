@@ -45,6 +45,7 @@ struct Case {
 const DEFAULT: Case = Case { name: "", scene: "", words: &["mount", "m", "--data", "d"], env: &[], message: &[] };
 
 #[test]
+#[ignore = "needs root"]
 fn bad_mount_points_and_settings_are_rejected() {
     let cases = [
         Case { name: "a file", scene: "touch m", message: &["m is not a directory"], ..DEFAULT },
@@ -191,6 +192,7 @@ fn bad_mount_points_and_settings_are_rejected() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_volume_or_mount_point_in_use_is_rejected() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -216,6 +218,7 @@ fn a_volume_or_mount_point_in_use_is_rejected() {
 type Harm = fn(&Path);
 
 #[test]
+#[ignore = "needs root"]
 fn damage_to_an_unmounted_volume_is_reported() {
     let cases: [(&str, Harm, &[&str]); 10] = [
         (
@@ -242,6 +245,7 @@ fn damage_to_an_unmounted_volume_is_reported() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn damage_to_the_wal_after_a_crash_is_reported() {
     let cases: [(&str, Harm, &[&str]); 3] = [
         ("record flipped", |d| flip(&largest(&d.join("log"), ".log"), 5000), &["log"]),
@@ -287,6 +291,7 @@ fn is_bookkeeping(harm: &str, name: &Path) -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn damaged_content_is_found_by_a_deep_check() {
     let sandbox = volume();
     // Only sealed content has checksums, and `gc` seals it.
@@ -302,6 +307,7 @@ fn damaged_content_is_found_by_a_deep_check() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn drivers_that_differ_from_the_volumes_are_rejected() {
     let sandbox = volume();
     sandbox.ok(&["umount", "m"]);
@@ -313,6 +319,7 @@ fn drivers_that_differ_from_the_volumes_are_rejected() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_missing_fuse_device_is_reported() {
     let sandbox = Sandbox::new();
     let ended = sandbox.script(

@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::sandbox::{Ended, PROGRAM, Sandbox, wait_for};
+use nexus_harness::tool::wait_until;
+
+use super::sandbox::{Ended, PROGRAM, Sandbox, TIMEOUT};
 
 const FUTURE: &str = "2999-01-01T00:00:00Z";
 /// Part of every secret in these tests.
@@ -154,6 +156,7 @@ fn role(name: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn roles_are_assumed_one_after_the_other() {
     let cloud = Cloud::with_config(&format!(
         "[profile work]\n{}source_profile = middle\nexternal_id = outside\nrole_session_name = mine\n\
@@ -178,6 +181,7 @@ fn roles_are_assumed_one_after_the_other() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_web_identity_token_is_exchanged_for_keys() {
     let cloud = Cloud::with_config(&format!("[default]\n{}web_identity_token_file = ~/token\n", role("profile")));
     cloud.write("token", "hush-token");
@@ -191,6 +195,7 @@ fn a_web_identity_token_is_exchanged_for_keys() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_refused_role_is_reported_and_no_other_source_is_tried() {
     let cloud = Cloud::with_config(&format!("[default]\n{}source_profile = default\n{BASE_KEYS}", role("denied")));
     cloud.expect_failure(&[], &["cannot assume the role arn:aws:iam::1:role/denied: AccessDenied: not for you"]);
@@ -198,6 +203,7 @@ fn a_refused_role_is_reported_and_no_other_source_is_tried() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn single_sign_on_uses_and_refreshes_the_cached_token() {
     let account = "sso_account_id = 42\nsso_role_name = Reader\n";
     let portal = "sso_start_url = https://portal.test/start\nsso_region = eu-west-1\n";
@@ -226,6 +232,7 @@ fn single_sign_on_uses_and_refreshes_the_cached_token() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_container_gets_its_keys_from_the_agent() {
     let cloud = Cloud::with_config("[default]\nregion = eu-west-1\n");
     let agent = ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "$URL/container");
@@ -241,6 +248,7 @@ fn a_container_gets_its_keys_from_the_agent() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_instance_gets_its_keys_from_the_metadata_service_unless_that_is_disabled() {
     let cloud = Cloud::with_config(&format!("[profile r]\n{}credential_source = Ec2InstanceMetadata\n", role("next")));
     cloud.probe(&[], &[]);
@@ -255,6 +263,7 @@ fn an_instance_gets_its_keys_from_the_metadata_service_unless_that_is_disabled()
 }
 
 #[test]
+#[ignore = "needs root"]
 fn endpoints_in_the_profile_reach_single_sign_on_and_s3() {
     let cloud = Cloud::with_config(
         "[default]\nsso_account_id = 42\nsso_role_name = Reader\nsso_start_url = https://portal.test/start\n\
@@ -269,6 +278,7 @@ fn endpoints_in_the_profile_reach_single_sign_on_and_s3() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_role_is_assumed_again_while_mounted_and_no_secret_is_logged() {
     let cloud = Cloud::with_config(&format!("[default]\n{}source_profile = default\n{BASE_KEYS}", role("brief")));
     let mounted = Ended::of(cloud.command(&[]).args(["mount", "m", "--data", "d", "--log", "trace"]).output().unwrap());
@@ -276,10 +286,11 @@ fn a_role_is_assumed_again_while_mounted_and_no_secret_is_logged() {
     fs::create_dir(cloud.sandbox.at("m/bucket")).unwrap();
     cloud.sandbox.ok(&["attach", "s3://bucket", "m/bucket", "--refresh", "0"]);
     cloud.expect_signed_by("brief-0");
-    wait_for("a request with renewed keys", || {
+    wait_until("a request has renewed keys", TIMEOUT, || {
         assert_eq!(fs::read_dir(cloud.sandbox.at("m/bucket")).unwrap().map(Result::unwrap).count(), 0);
-        cloud.has_request(&["GET /bucket", "Credential=brief-1/"])
-    });
+        Ok(cloud.has_request(&["GET /bucket", "Credential=brief-1/"]))
+    })
+    .unwrap();
     cloud.sandbox.ok(&["umount", "m"]);
     let log = fs::read_to_string(cloud.sandbox.at("d/daemon.log")).unwrap();
     assert!(!log.contains(SECRET), "{log}");
@@ -311,6 +322,7 @@ server.serve_forever()
 "#;
 
 #[test]
+#[ignore = "needs root"]
 fn a_private_certificate_authority_is_trusted_by_every_client() {
     let sandbox = Sandbox::new();
     fs::write(sandbox.at("server.py"), TLS_SERVER).unwrap();

@@ -5,9 +5,12 @@ use std::io::Read;
 
 use rustix::process::{Pid, Signal};
 
-use super::sandbox::{Ended, Sandbox, mounts, wait_for};
+use nexus_harness::tool::wait_until;
+
+use super::sandbox::{Ended, Sandbox, TIMEOUT, mounts};
 
 #[test]
+#[ignore = "needs root"]
 fn a_volume_is_created_used_and_remounted() {
     let sandbox = Sandbox::new();
     let output = sandbox.ok(&["mount", "a/new/m", "--data", "d"]);
@@ -31,6 +34,7 @@ fn a_volume_is_created_used_and_remounted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn unmounting_and_mounting_again_works_at_once() {
     let sandbox = Sandbox::new();
     for round in 0..5 {
@@ -47,11 +51,12 @@ fn unmounting_and_mounting_again_works_at_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_foreground_daemon_reports_its_mount_and_exits_on_a_signal() {
     for signal in [Signal::TERM, Signal::INT] {
         let sandbox = Sandbox::new();
         let mut child = sandbox.start(&["mount", "-f", "m", "--data", "d"]);
-        wait_for("the mount", || sandbox.is_mounted("m"));
+        wait_until("the volume is mounted", TIMEOUT, || Ok(sandbox.is_mounted("m"))).unwrap();
         // The signal handlers are installed before this message is printed.
         let mut output = vec![0; 10];
         child.stdout.as_mut().unwrap().read_exact(&mut output).unwrap();
@@ -66,6 +71,7 @@ fn a_foreground_daemon_reports_its_mount_and_exits_on_a_signal() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_signal_stops_the_daemon_even_while_files_are_open() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -73,7 +79,7 @@ fn a_signal_stops_the_daemon_even_while_files_are_open() {
     fs::write(sandbox.at("m/file"), "kept").unwrap();
     let open = fs::File::open(sandbox.at("m/file")).unwrap();
     rustix::process::kill_process(pid, Signal::TERM).unwrap();
-    wait_for("the daemon's end", || sandbox.pid("d").is_none());
+    wait_until("the daemon exits", TIMEOUT, || Ok(sandbox.pid("d").is_none())).unwrap();
     assert!(!sandbox.is_mounted("m"));
     drop(open);
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -81,6 +87,7 @@ fn a_signal_stops_the_daemon_even_while_files_are_open() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn acknowledged_writes_survive_a_crash_and_the_dead_mount_is_cleared() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -108,6 +115,7 @@ fn acknowledged_writes_survive_a_crash_and_the_dead_mount_is_cleared() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_busy_mount_stays_unless_it_is_detached() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -119,10 +127,11 @@ fn a_busy_mount_stays_unless_it_is_detached() {
     assert!(!sandbox.is_mounted("m"));
     assert_eq!(std::io::read_to_string(&open).unwrap(), "x", "an open file stays readable");
     drop(open);
-    wait_for("the daemon's end", || sandbox.pid("d").is_none());
+    wait_until("the daemon exits", TIMEOUT, || Ok(sandbox.pid("d").is_none())).unwrap();
 }
 
 #[test]
+#[ignore = "needs root"]
 fn several_volumes_are_mounted_at_once() {
     let sandbox = Sandbox::new();
     for name in ["1", "2", "3"] {
@@ -137,6 +146,7 @@ fn several_volumes_are_mounted_at_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_volatile_volume_starts_empty_each_time() {
     for (variable, value) in [("NEXUS_METASTORE", "memory"), ("NEXUS_OBJECT_STORE", "memory")] {
         let sandbox = Sandbox::new();
@@ -155,6 +165,7 @@ fn a_volatile_volume_starts_empty_each_time() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_log_is_reopened_on_request() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -162,12 +173,13 @@ fn the_log_is_reopened_on_request() {
     assert!(fs::read_to_string(&log).unwrap().contains("is mounted at"));
     fs::rename(&log, sandbox.at("old.log")).unwrap();
     rustix::process::kill_process(sandbox.pid("d").unwrap(), Signal::HUP).unwrap();
-    wait_for("a new log", || log.exists());
+    wait_until("there is a new log", TIMEOUT, || Ok(log.exists())).unwrap();
     sandbox.ok(&["umount", "m"]);
     assert!(fs::read_to_string(&log).unwrap().contains("the daemon is exiting"));
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_data_directory_may_have_a_very_long_path() {
     let sandbox = Sandbox::new();
     let data = format!("{}/{}/d", "x".repeat(200), "y".repeat(200));
@@ -178,6 +190,7 @@ fn a_data_directory_may_have_a_very_long_path() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_daemon_detaches_from_the_terminal_and_the_working_directory() {
     let sandbox = Sandbox::new();
     // If the daemon kept the pipe open, `cat` would never exit.
@@ -188,7 +201,7 @@ fn the_daemon_detaches_from_the_terminal_and_the_working_directory() {
     for fd in 0..3 {
         let leads_nowhere =
             || fs::read_link(format!("/proc/{pid}/fd/{fd}")).unwrap() == std::path::Path::new("/dev/null");
-        wait_for(&format!("descriptor {fd} to be closed"), leads_nowhere);
+        wait_until(&format!("descriptor {fd} is closed"), TIMEOUT, || Ok(leads_nowhere())).unwrap();
     }
     let locked = sandbox.script("exec 9>lock; flock 9; \"$PROGRAM\" mount m2 --data d2; exec 9>&-; flock -n lock true");
     assert_eq!(locked.status, 0, "the daemon must not inherit the caller's lock: {locked:?}");

@@ -27,6 +27,7 @@ END
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_user_mounts_uses_and_unmounts() {
     let sandbox = Sandbox::new();
     let ended = as_nobody(
@@ -56,6 +57,7 @@ fn a_user_mounts_uses_and_unmounts() {
 
 /// mount(8) removes HOME from the environment when it mounts an /etc/fstab entry for a user.
 #[test]
+#[ignore = "needs root"]
 fn a_users_volumes_are_found_without_home() {
     let sandbox = Sandbox::new();
     let ended = as_nobody(
@@ -72,6 +74,7 @@ fn a_users_volumes_are_found_without_home() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_missing_fusermount3_is_reported() {
     let sandbox = Sandbox::new();
     let hide = "for f in fusermount3 fusermount; do ! test -e /usr/bin/$f || mount --bind /dev/null /usr/bin/$f; done";
@@ -81,6 +84,7 @@ fn a_missing_fusermount3_is_reported() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn allow_other_needs_user_allow_other() {
     let sandbox = Sandbox::new();
     let ended = as_nobody(
@@ -92,6 +96,7 @@ fn allow_other_needs_user_allow_other() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn without_allow_other_zones_are_served_within_the_mount() {
     let sandbox = Sandbox::new();
     let ended = as_nobody(
@@ -113,6 +118,7 @@ fn without_allow_other_zones_are_served_within_the_mount() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_volume_that_another_user_has_mounted_is_rejected() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);

@@ -64,16 +64,18 @@ fn check_output(name: &str, script: &str) {
     if std::env::var_os(UPDATE).is_some() {
         fs::write(&path, &ended.out).unwrap();
     }
-    let advice = format!("if that is intended, run `{UPDATE}=1 cargo test -p nexus-fuse --test cli outputs`");
+    let advice = format!("if that is intended, run `{UPDATE}=1 scripts/test check`");
     assert!(ended.out == fs::read_to_string(&path).unwrap(), "{name} has changed; {advice}:\n{}", ended.out);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_help_is_as_expected() {
     check_output("help.txt", "show; show --help; show run -h");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_main_outputs_are_as_expected() {
     check_output("tour.txt", TOUR);
 }
@@ -91,6 +93,7 @@ fn json_error(sandbox: &Sandbox, words: &[&str], status: i32) -> Value {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_error_in_json_has_its_code_whatever_the_file_is_called() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -115,6 +118,7 @@ fn an_error_in_json_has_its_code_whatever_the_file_is_called() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_usage_error_is_json_too() {
     let error = json_error(&Sandbox::new(), &["status", "--frobnicate"], 2);
     assert_eq!(error["code"], "invalid_input");
@@ -122,6 +126,7 @@ fn a_usage_error_is_json_too() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_error_follows_a_json_document() {
     let sandbox = Sandbox::new();
     let ended = sandbox.run(&["rebac", "test", "missing.fga.yaml", "--json"]);

@@ -18,7 +18,7 @@ const PRELUDE: &str = r#"
     findmnt -rn -t fuse.nexus -o TARGET | xargs -r umount -icl || true
     mkdir -p layers m
     mount -t tmpfs none layers
-    for dir in /usr /sbin /var/lib/dpkg; do
+    for dir in /usr /sbin /etc/apparmor.d /var/lib/dpkg; do
         if [ -L $dir ] || [ ! -d $dir ]; then continue; fi
         mkdir -p "layers$dir/upper" "layers$dir/work"
         mount -t overlay none -o "lowerdir=$dir,upperdir=layers$dir/upper,workdir=layers$dir/work" $dir
@@ -72,6 +72,7 @@ fn run_image(sandbox: &Sandbox) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_deb_and_the_tarball_install_and_mount_and_the_image_runs() {
     if !Path::new("/usr/bin/dpkg-shlibdeps").exists() {
         eprintln!("skipped: building the packages needs dpkg-dev");
@@ -114,6 +115,7 @@ fn the_deb_and_the_tarball_install_and_mount_and_the_image_runs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_install_script_installs_and_removes_every_file() {
     run_isolated(
         &Sandbox::new(),
@@ -128,12 +130,14 @@ fn the_install_script_installs_and_removes_every_file() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_package_script_reuses_the_build_of_the_install_script() {
     let ended = Ended::of(Command::new("bash").arg(BUILD_TEST).output().unwrap());
     assert_eq!(ended.status, 0, "{}\n{}", ended.out, ended.err);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_package_script_rejects_bad_arguments() {
     let sandbox = Sandbox::new();
     let run = |args: &[&str]| Ended::of(sandbox.command(format!("{SCRIPTS}/package")).args(args).output().unwrap());

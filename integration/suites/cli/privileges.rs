@@ -6,10 +6,11 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 
 use nexus_fuse::control::Request;
+use nexus_harness::tool::wait_until;
 use nexus_services::api::Level;
 use serde_json::{Value, json};
 
-use super::sandbox::{Ended, PROGRAM, Sandbox, wait_for};
+use super::sandbox::{Ended, PROGRAM, Sandbox, TIMEOUT};
 
 /// Runs a script that must succeed, in which `n` is the program.
 fn script(sandbox: &Sandbox, text: &str) -> String {
@@ -55,6 +56,7 @@ fn refusal(sandbox: &Sandbox, token: &str, request: &Value) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_daemon_refuses_and_records_every_request_above_a_tokens_level() {
     let sandbox = volume();
     let agent = script(&sandbox, "cd m; n agent add helper --for bob --read team >&2; n token create agent:helper");
@@ -88,6 +90,7 @@ fn the_daemon_refuses_and_records_every_request_above_a_tokens_level() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_older_client_cannot_run_an_agent_without_its_network_rules() {
     let sandbox = volume();
     let token = script(
@@ -101,6 +104,7 @@ fn an_older_client_cannot_run_an_agent_without_its_network_rules() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn snapshots_and_branches_are_no_way_around_a_view() {
     let sandbox = volume();
     script(
@@ -154,6 +158,7 @@ fn snapshots_and_branches_are_no_way_around_a_view() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_operator_shares_only_what_it_owns_and_sees_only_its_zones() {
     let sandbox = volume();
     as_bob(&sandbox, "share m/docs").failed(1, &["permission denied"]);
@@ -173,6 +178,7 @@ fn an_operator_shares_only_what_it_owns_and_sees_only_its_zones() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn another_unix_user_is_known_by_uid_on_the_shared_socket() {
     let sandbox = volume();
     assert_eq!(sandbox.at("s").metadata().unwrap().mode() & 0o777, 0o666);
@@ -194,10 +200,11 @@ fn another_unix_user_is_known_by_uid_on_the_shared_socket() {
     // A bad token never falls back to the user id, not even to the owner's.
     run(0, "NEXUS_TOKEN=wrong", "gc").failed(1, &["permission denied"]);
     sandbox.ok(&["umount", "m"]);
-    wait_for("the socket's removal", || !sandbox.at("s").exists());
+    wait_until("the socket is removed", TIMEOUT, || Ok(!sandbox.at("s").exists())).unwrap();
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_shared_socket_is_a_setting_and_is_among_the_private_paths() {
     let sandbox = Sandbox::new();
     fs::write(sandbox.at("taken"), "text").unwrap();
@@ -219,6 +226,7 @@ fn the_shared_socket_is_a_setting_and_is_among_the_private_paths() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_level_for_an_archive_does_not_depend_on_how_its_path_is_written() {
     let sandbox = volume();
     script(

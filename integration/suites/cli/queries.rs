@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use super::sandbox::{PROGRAM, Sandbox};
 
 #[test]
+#[ignore = "needs root"]
 fn status_reports_sizes_as_text_and_json() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d", "--memory", "64M", "-o", "noatime"]);
@@ -45,6 +46,7 @@ fn status_reports_sizes_as_text_and_json() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_closed_pipe_prints_no_error() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -56,6 +58,7 @@ fn a_closed_pipe_prints_no_error() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn fsck_checks_mounted_and_unmounted_volumes() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -78,6 +81,7 @@ fn fsck_checks_mounted_and_unmounted_volumes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn gc_frees_disk_space() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -115,6 +119,7 @@ fn content_bytes(sandbox: &Sandbox) -> u64 {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn pages_and_completions_cover_every_command() {
     let sandbox = Sandbox::new();
     let commands = ["mount", "umount", "status", "fsck", "gc", "completions", "man"];
@@ -134,6 +139,7 @@ fn pages_and_completions_cover_every_command() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn help_and_version_are_printed() {
     let sandbox = Sandbox::new();
     assert!(sandbox.ok(&["--version"]).starts_with("nexus-fuse "));

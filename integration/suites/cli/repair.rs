@@ -5,6 +5,7 @@ use std::fs;
 use super::sandbox::Sandbox;
 
 #[test]
+#[ignore = "needs root"]
 fn a_volume_whose_content_is_gone_is_repaired() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -52,6 +53,7 @@ fn a_volume_whose_content_is_gone_is_repaired() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn damaged_metadata_is_fully_restored() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -92,6 +94,7 @@ fn damaged_metadata_is_fully_restored() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn irreparable_damage_is_reported_as_such() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -107,6 +110,7 @@ fn irreparable_damage_is_reported_as_such() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_in_memory_volume_leaves_nothing_to_upload_or_check() {
     let sandbox = Sandbox::new();
     for (data, how) in [("a", &["--volatile"][..]), ("b", &["--metastore", "memory"][..])] {

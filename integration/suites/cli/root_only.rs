@@ -4,6 +4,7 @@ use super::ordinary_user::as_nobody;
 use super::sandbox::Sandbox;
 
 #[test]
+#[ignore = "needs root"]
 fn root_gets_the_usual_permissions_and_other_users_none() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d", "-o", "root_only"]);
@@ -34,6 +35,7 @@ fn root_gets_the_usual_permissions_and_other_users_none() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn root_only_needs_root_and_cannot_be_set_by_a_remount() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);

@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal};
 pub const PROGRAM: &str = env!("CARGO_BIN_EXE_nexus-fuse");
 
 /// The longest that anything is waited for.
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A temporary directory that cleans up its mounts and daemons on drop.
 pub struct Sandbox {
@@ -106,7 +106,7 @@ impl Sandbox {
     pub fn crash(&self, name: &str) {
         let pid = self.pid(name).expect("a daemon to kill");
         rustix::process::kill_process(pid, Signal::KILL).unwrap();
-        wait_for("the daemon's end", || !is_alive(pid));
+        wait_until("the daemon exits", TIMEOUT, || Ok(!is_alive(pid))).unwrap();
     }
 }
 
@@ -139,17 +139,12 @@ impl Drop for Sandbox {
         while let Some(dir) = dirs.pop() {
             if let Some(pid) = daemon_of(&dir) {
                 let _ = rustix::process::kill_process(pid, Signal::KILL);
-                wait_for("the daemon's end", || !is_alive(pid));
+                wait_until("the daemon exits", TIMEOUT, || Ok(!is_alive(pid))).unwrap();
             }
             let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
             dirs.extend(entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|e| e.path()));
         }
     }
-}
-
-/// Waits until `condition` holds.
-pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    wait_until(what, TIMEOUT, || Ok(condition())).unwrap();
 }
 
 /// Target, type and source of every mount.

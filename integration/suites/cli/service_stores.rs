@@ -7,6 +7,7 @@ use super::sandbox::Sandbox;
 const SECRET: &str = "hush";
 
 #[test]
+#[ignore = "needs root"]
 fn passwords_reach_the_daemon_only_through_its_environment() {
     let sandbox = Sandbox::new();
     // Sockets that do not exist: a mount does not need its servers.
@@ -28,6 +29,7 @@ fn passwords_reach_the_daemon_only_through_its_environment() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_bad_url_fails_the_mount_without_showing_its_password() {
     let sandbox = Sandbox::new();
     let records = format!("postgres://me:{SECRET}@/nexus?host={}", sandbox.path().display());

@@ -22,6 +22,7 @@ fn reported(sandbox: &Sandbox) -> (String, serde_json::Value) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn status_reports_the_transport_chosen_by_flag_or_option() {
     for transport in transports() {
         let option = format!("transport={transport}");
@@ -40,6 +41,7 @@ fn status_reports_the_transport_chosen_by_flag_or_option() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_unknown_transport_is_rejected() {
     let sandbox = Sandbox::new();
     sandbox
@@ -55,6 +57,7 @@ fn an_unknown_transport_is_rejected() {
 
 /// The module parameter is machine-wide, so the test only makes it appear off or missing.
 #[test]
+#[ignore = "needs root"]
 fn io_uring_is_rejected_where_linux_does_not_offer_it() {
     let seem = |disguise: &str, words: &str| {
         let sandbox = Sandbox::new();
@@ -88,6 +91,7 @@ fn io_uring_is_rejected_where_linux_does_not_offer_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_remount_works_on_each_transport_and_cannot_change_it() {
     for transport in transports() {
         let sandbox = Sandbox::new();
@@ -111,6 +115,7 @@ fn a_remount_works_on_each_transport_and_cannot_change_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ordinary_users_can_use_each_transport() {
     for transport in transports() {
         let sandbox = Sandbox::new();

@@ -53,6 +53,7 @@ fn a_volume_in_memory_keeps_its_records_in_memory() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL and Valkey"]
 fn a_volume_opens_whether_or_not_its_servers_respond() {
     let (dir, mut postgres, mut valkey) =
         (tempfile::tempdir().unwrap(), Postgres::start().unwrap(), Valkey::start().unwrap());

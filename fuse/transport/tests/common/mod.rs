@@ -410,10 +410,7 @@ fn capture_log() {
 
 /// Runs `test` over each transport that this machine supports.
 pub fn each_transport(test: impl Fn(Transport)) {
-    if !rustix::process::geteuid().is_root() || !std::path::Path::new("/dev/fuse").exists() {
-        eprintln!("not tested: mounting requires root and /dev/fuse");
-        return;
-    }
+    assert!(rustix::process::geteuid().is_root(), "these tests mount, which needs root");
     capture_log();
     eprintln!("over the device");
     test(Transport::Device);

@@ -28,12 +28,14 @@ fn assert_unavailable<T: std::fmt::Debug>(result: Result<T>, cause: &str) {
 }
 
 #[test]
+#[ignore = "needs Valkey"]
 fn conforms() {
     let server = Valkey::start().unwrap();
     run_shared(&open(&server.url()), &open(&server.url()));
 }
 
 #[test]
+#[ignore = "needs Valkey"]
 fn every_form_of_address_reaches_the_server() {
     let server = Valkey::start().unwrap();
     open(&server.url()).set(b"key", "value".into(), LIMIT).unwrap();
@@ -48,6 +50,7 @@ fn every_form_of_address_reaches_the_server() {
 }
 
 #[test]
+#[ignore = "needs Valkey"]
 fn tls_verifies_the_server() {
     let (server, other) = (Valkey::start_with_tls().unwrap(), Authority::new().unwrap());
     let trusting = |root: &Authority| open(&format!("{}?sslrootcert={}", server.url(), root.certificate().display()));
@@ -59,6 +62,7 @@ fn tls_verifies_the_server() {
 }
 
 #[test]
+#[ignore = "needs Valkey"]
 fn commands_and_subscriptions_reconnect() {
     let mut server = Valkey::start().unwrap();
     let store = open(&server.url());
@@ -82,6 +86,7 @@ fn commands_and_subscriptions_reconnect() {
 }
 
 #[test]
+#[ignore = "needs Valkey"]
 fn a_silent_server_times_out_and_later_calls_fail_at_once() {
     let server = Valkey::start().unwrap();
     let (connected, new) = (open(&server.url()), open(&server.url()));

@@ -33,6 +33,7 @@ fn assert_unavailable<T: std::fmt::Debug>(result: Result<T>, cause: &str) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn conforms() {
     let server = Postgres::start().unwrap();
     let (admin, schemas) = (open(&server.url()), Cell::new(0));
@@ -49,6 +50,7 @@ fn conforms() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn an_ignored_error_fails_the_commit() {
     let server = Postgres::start().unwrap();
     let store = open(&server.url());
@@ -63,6 +65,7 @@ fn an_ignored_error_fails_the_commit() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn tls_verifies_what_the_mode_asks_for() {
     let (server, other) = (Postgres::start_with_tls().unwrap(), Authority::new().unwrap());
     let (root, other) = (server.authority().unwrap().certificate(), other.certificate());
@@ -88,6 +91,7 @@ fn tls_verifies_what_the_mode_asks_for() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_refused_connection_says_why() {
     let server = Postgres::start().unwrap();
     assert_unavailable(one(&open(&format!("{}?sslmode=require", server.url())), "SELECT 1"), "does not support TLS");
@@ -96,6 +100,7 @@ fn a_refused_connection_says_why() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn the_store_reconnects() {
     let mut server = Postgres::start().unwrap();
     let store = open(&server.url());
@@ -124,6 +129,7 @@ fn the_store_reconnects() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_silent_server_times_out_and_later_calls_fail_at_once() {
     let server = Postgres::start().unwrap();
     let url = format!("{}?connect_timeout=1&query_timeout=1", server.url());
@@ -145,6 +151,7 @@ fn a_silent_server_times_out_and_later_calls_fail_at_once() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn the_certificates_of_the_manual_are_accepted_and_still_verified() {
     let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
     let self_signed = format!(
@@ -178,6 +185,7 @@ fn the_certificates_of_the_manual_are_accepted_and_still_verified() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_client_certificate_is_presented() {
     let mut server = Postgres::start_with_tls().unwrap();
     let (certificate, key) = server.authority().unwrap().server_files();
@@ -191,6 +199,7 @@ fn a_client_certificate_is_presented() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_standby_is_passed_over() {
     let mut first = Postgres::start().unwrap();
     let second = Postgres::start().unwrap();
@@ -207,6 +216,7 @@ fn a_standby_is_passed_over() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_pooler_in_transaction_mode_works_and_keeps_its_state() {
     let server = Postgres::start().unwrap();
     let pooler = server.pooler().unwrap();
@@ -234,6 +244,7 @@ fn a_pooler_in_transaction_mode_works_and_keeps_its_state() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn commits_are_synchronous_and_unsafe_settings_are_reported() {
     let server = Postgres::start().unwrap();
     let store = open(&format!("{}?options=-csynchronous_commit%3Doff", server.url()));

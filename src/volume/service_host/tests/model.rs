@@ -268,6 +268,7 @@ fn views_agree_with_a_naive_evaluator() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn views_agree_with_a_naive_evaluator_on_postgresql() {
     run(&Postgres::start().unwrap().url(), first_seed());
 }
