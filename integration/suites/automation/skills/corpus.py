@@ -91,7 +91,7 @@ AGREED: list[Example] = [
     ("a", (HEAD + "---\né\n").encode("latin-1"), 5),
     ("a", (HEAD + "---\n").encode("utf-16"), 1),
 ]
-# The deliberate differences, which docs/guide/skills.md lists.
+# The deliberate differences, which docs/reference/context.md lists.
 DIFFERENT: list[Example] = [
     ("a", "\ufeff" + HEAD + "---\n", VALID),
     extended("license: " + "x" * 70_000, 1),
