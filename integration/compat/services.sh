@@ -29,8 +29,9 @@ WAIT_SECONDS=${WAIT_SECONDS:-240} POLL_SECONDS=0.05
 
 # Runs the program $1 from now on, as $DAEMON and $CLIENT, with its clock moved by $2 seconds.
 use_with_clock() {
-    local faketime=(/usr/lib/*/faketime/libfaketimeMT.so.1)
-    [ -e "${faketime[0]}" ] || { echo "libfaketime is not installed" >&2; return 1; }
+    local faketime
+    mapfile -t faketime < <(find /usr/lib* -maxdepth 3 -name libfaketimeMT.so.1)
+    [ -e "${faketime[0]-}" ] || { echo "libfaketime is not installed" >&2; return 1; }
     printf '#!/bin/sh\nLD_PRELOAD=%s FAKETIME=%+d FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1 exec %q "$@"\n' \
         "${faketime[0]}" "$2" "$1" >/var/opt/program
     chmod +x /var/opt/program
