@@ -15,6 +15,9 @@ const NOT_LONG: &str = "not from_a_git_url and not (glob_edge_cases and remote)"
 /// Of the last two, one expects a long script to fail, and the other reads a private table.
 const STILL_PROMISED: &str =
     "not glob_edge_cases and not learns_why_a_command_was_ended and not every_rule_is_a_flag_of_run";
+/// Leaves out the slowest tests of 0.3.0, the one that reads a private table, and its check of the recorded API.
+const NOT_REPEATED: &str =
+    "not (glob_edge_cases or thirty or after_its_lease or every_rule_is_a_flag_of_run or test_released_api)";
 
 /// The cases of this suite. Together they run every test.
 pub fn cases() -> Vec<Case> {
@@ -43,7 +46,10 @@ pub fn cases() -> Vec<Case> {
         case("the newest supported libraries", 900, &["versions/newest.txt", "sandbox/test_adapter_deepagents.py"])
             .long(),
         case("the tests of release 0.2.0", 900, &["released/4ab2dbd9", "files", "sandbox", "-k", STILL_PROMISED])
-            .requires(needs_history)
+            .requires(|_| needs_commit("4ab2dbd9"))
+            .long(),
+        case("the tests of release 0.3.0", 1800, &["released/b860cc86", "files", "sandbox", "-k", NOT_REPEATED])
+            .requires(|_| needs_commit("b860cc86"))
             .long(),
         case("cargo and pip compile it from a git URL", 7200, &["packaging", "-k", "from_a_git_url", NO_PLUGINS])
             .long(),
@@ -57,9 +63,9 @@ fn needs_module(lab: &Lab) -> Check {
     }
 }
 
-fn needs_history(_: &Lab) -> Check {
-    let found = Tool::new("git").args(["-C", env!("CARGO_MANIFEST_DIR"), "cat-file", "-e", "4ab2dbd9"]).run()?;
-    found.check().map_err(|_| Stop::Skipped("needs commit 4ab2dbd9".to_owned()))
+fn needs_commit(commit: &str) -> Check {
+    let found = Tool::new("git").args(["-C", env!("CARGO_MANIFEST_DIR"), "cat-file", "-e", commit]).run()?;
+    found.check().map_err(|_| Stop::Skipped(format!("needs commit {commit}")))
 }
 
 fn run(lab: &Lab, arguments: &[&str], timeout_s: u64) -> Check {
