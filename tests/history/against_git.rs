@@ -1,6 +1,5 @@
 //! Compares merges with `git merge`, and passes patches to `git apply`.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
@@ -8,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use super::directory_moves::{DirectoryMoves, Locations};
 use super::*;
 
 /// What git records of a tree: each file's mode and content, by path.
@@ -160,10 +160,8 @@ fn edit_text(text: &str, rng: &mut fastrand::Rng) -> String {
     lines.concat()
 }
 
-const MOVED_DIRECTORY: &str = " (a directory)";
-
 /// Makes one change of the kind that programmers make, and describes it.
-fn change(dir: &AnyDir, rng: &mut fastrand::Rng) -> String {
+fn change(dir: &AnyDir, locations: &mut Locations, rng: &mut fastrand::Rng) -> String {
     let (dirs, files): (Vec<_>, Vec<_>) = dir.walk().into_iter().partition(|(_, attr)| attr.inode.is_dir());
     let some_dir = rng.choice(&dirs).map_or("none", |(path, _)| path);
     let parent = rng.choice(&dirs).filter(|_| rng.bool()).map(|(path, _)| format!("{path}/")).unwrap_or_default();
@@ -182,8 +180,34 @@ fn change(dir: &AnyDir, rng: &mut fastrand::Rng) -> String {
     };
     let command = command.replace('\n', ",");
     let outcome = dir.try_run(&command);
-    let note = if command.starts_with(&format!("mv {some_dir} ")) { MOVED_DIRECTORY } else { "" };
-    format!("{}{note} {outcome:?}; ", command.split('=').next().unwrap())
+    if outcome.is_ok() {
+        locations.record(&command);
+    }
+    format!("{} {outcome:?}; ", command.split('=').next().unwrap())
+}
+
+/// Turns git's result into the one that Nexus must have: a path that only one side has follows its directories.
+fn follow_directories(by_git: Files, [_, ours, theirs]: &[Files; 3], moves: &DirectoryMoves) -> Files {
+    let mut expected = Files::new();
+    for (path, file) in by_git {
+        let merged_path = match (ours.contains_key(&path), theirs.contains_key(&path)) {
+            (true, false) => moves.merged_path(Side::Ours, &path).unwrap(),
+            (false, true) => moves.merged_path(Side::Theirs, &path).unwrap(),
+            _ => path.clone(),
+        };
+        assert_eq!(expected.insert(merged_path, file), None, "{path} collides with another file");
+    }
+    expected
+}
+
+/// A merge that Nexus has made, for git to repeat.
+struct GeneratedMerge {
+    sides: [Files; 3],
+    moves: DirectoryMoves,
+    /// The result, unless there were conflicts.
+    merged: Option<Files>,
+    /// The seed and the commands so far.
+    case: String,
 }
 
 #[test]
@@ -199,45 +223,77 @@ fn a_merge_has_the_result_of_git_merge_wherever_both_succeed() {
             }
             let branch = fixture.branch(&dir, &name);
             let mut case = name.clone();
+            let mut moves = DirectoryMoves::new(&branch);
             for _ in 0..if kind.has("Live branches") { 1 } else { 3 } {
                 let base = files_of(&branch);
-                let mut play = |side| ((0..3).map(|_| change(side, &mut rng)).collect::<String>(), files_of(side));
+                let mut play = |side, locations: &mut Locations| {
+                    ((0..3).map(|_| change(side, locations, &mut rng)).collect::<String>(), files_of(side))
+                };
                 // A live branch would see our changes.
-                let early = kind.has("Live branches").then(|| play(&branch));
-                let (ours, our_files) = play(&dir);
-                let (theirs, their_files) = early.unwrap_or_else(|| play(&branch));
+                let early = kind.has("Live branches").then(|| play(&branch, &mut moves.theirs));
+                let (ours, our_files) = play(&dir, &mut moves.ours);
+                let (theirs, their_files) = early.unwrap_or_else(|| play(&branch, &mut moves.theirs));
                 let sides = [base, our_files, their_files];
                 let options = MergeOptions { prefer: Some(Side::Theirs), ..Default::default() };
                 let report = fixture.try_merge(&name, &options).unwrap();
                 case += &format!("\nours: {ours}\ntheirs: {theirs}");
                 assert_eq!(report.conflicts, [], "{case}");
-                merges.push((sides, report.resolved.is_empty().then(|| files_of(&dir)), case.clone()));
+                let merged = report.resolved.is_empty().then(|| files_of(&dir));
+                let remaining = moves.after_merge(&dir, &branch);
+                merges.push(GeneratedMerge { sides, moves, merged, case: case.clone() });
+                moves = remaining;
             }
         }
         let repository = Repository::new();
-        repository.import(merges.iter().map(|(sides, ..)| sides));
-        let (mut both, mut only_git, mut other_paths) = (0, 0, 0);
-        for (number, (_, merged, case)) in merges.iter().enumerate() {
+        repository.import(merges.iter().map(|merge| &merge.sides));
+        let (mut both, mut only_git) = (0, 0);
+        for (number, GeneratedMerge { sides, moves, merged, case }) in merges.iter().enumerate() {
             match (merged, repository.merge(number)) {
-                // git does not see an empty directory move, and leaves new subdirectories behind. Nexus takes them along.
-                (Some(merged), Some(expected)) if *merged != expected && case.contains(MOVED_DIRECTORY) => {
-                    other_paths += 1;
-                    assert_eq!(BTreeSet::from_iter(merged.values()), BTreeSet::from_iter(expected.values()), "{case}");
-                }
-                (Some(merged), Some(expected)) => {
-                    assert_eq!(*merged, expected, "{case}");
+                (Some(merged), Some(by_git)) => {
+                    assert_eq!(*merged, follow_directories(by_git, sides, moves), "{case}");
                     both += 1;
                 }
                 (None, Some(_)) => only_git += 1,
                 (_, None) => {}
             }
         }
-        let counts = format!(
-            "of {} merges, both made {both} and only git made {only_git}; {other_paths} differ in paths",
-            merges.len()
-        );
+        let counts = format!("of {} merges, both made {both} and only git made {only_git}", merges.len());
         println!("{counts}");
-        assert!(both * 3 > merges.len() && only_git * 5 < both && other_paths * 50 < both, "{counts}");
+        assert!(both * 3 > merges.len() && only_git * 5 < both, "{counts}");
+    });
+}
+
+#[test]
+fn entries_follow_a_moved_directory_where_git_leaves_them_behind() {
+    // The base, a command for each side, and the paths that git and Nexus end up with.
+    let cases = [
+        ["d/a=1", "mv d e", "d/new/b=2", "d/new/b e/a", "e/a e/new/b"],
+        ["d/a=1; s/b=2", "mv d e", "mv s d/s", "d/s/b e/a", "e/a e/s/b"],
+        ["a=1; mkdir d", "mv d e", "d/b=2", "a d/b", "a e/b"],
+    ];
+    let paths = |files: &Files| files.keys().map(String::as_str).collect::<Vec<_>>().join(" ");
+    everywhere(|kind| {
+        for [base, one, other, in_git, in_nexus] in cases {
+            for (ours, theirs) in [(one, other), (other, one)] {
+                let fixture = Site::new(kind);
+                let original = fixture.dir("original", base);
+                let mut moves = DirectoryMoves::new(&original);
+                moves.ours.record(ours);
+                moves.theirs.record(theirs);
+                let (dir, branch) = fixture.fork(base, "", theirs);
+                // A live branch would see our change.
+                let their_files = files_of(&branch);
+                dir.run(ours);
+                let sides = [files_of(&original), files_of(&dir), their_files];
+                let repository = Repository::new();
+                repository.import([&sides].into_iter());
+                let by_git = repository.merge(0).unwrap();
+                fixture.merge(default());
+                let merged = files_of(&dir);
+                assert_eq!([paths(&by_git), paths(&merged)], [in_git, in_nexus], "{ours} | {theirs}");
+                assert_eq!(follow_directories(by_git, &sides, &moves), merged, "{ours} | {theirs}");
+            }
+        }
     });
 }
 

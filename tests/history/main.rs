@@ -9,6 +9,7 @@ mod conflicts;
 mod diff;
 mod differences;
 mod dir;
+mod directory_moves;
 mod generated;
 mod ignored;
 mod journal;
