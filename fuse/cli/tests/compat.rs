@@ -12,6 +12,7 @@ use crate::commands::Command;
 use crate::mount_helper::{MountCall, UmountCall};
 use nexus_control::{BackupStatus, MountStatus};
 use nexus_dashboard::metrics::catalog::METRICS;
+use nexus_dashboard::metrics::zone_stores::ZONE_STORE_METRICS;
 use nexus_mount::mounting::MountOptions;
 use nexus_mount::remote::RemoteOptions;
 
@@ -148,7 +149,9 @@ fn every_rpc_and_field_keeps_its_name_type_and_number() {
 /// Their labels are checked on real mounts, where not every metric has a value.
 #[test]
 fn every_metric_keeps_its_name_and_type() {
-    let current: Vec<_> = METRICS.iter().map(|metric| format!("{} {}", metric.name, metric.kind().as_str())).collect();
+    let mut current: Vec<_> =
+        METRICS.iter().map(|metric| format!("{} {}", metric.name, metric.kind().as_str())).collect();
+    current.extend(ZONE_STORE_METRICS.iter().map(|metric| format!("{} gauge", metric.name)));
     for metric in concat!(recorded!("cdc5c94e", "metrics.txt"), recorded!("b860cc86", "metrics.txt")).lines() {
         assert!(current.iter().any(|known| known == metric), "{metric}");
     }
