@@ -264,6 +264,20 @@ fn a_merge_has_the_result_of_git_merge_wherever_both_succeed() {
 }
 
 #[test]
+fn their_edit_follows_a_file_that_we_moved_into_a_directory_that_they_renamed() {
+    everywhere(|kind| {
+        for (ours, path) in [("mv a d/a", "e/a"), ("mkdir d/new; mv a d/new/a", "e/new/a")] {
+            let fixture = Site::new(kind);
+            let (dir, _branch) = fixture.fork("a=1,2,3; d/b=4", "", "a=1,2,3,edited; mv d e");
+            dir.run(ours);
+            fixture.merge(default());
+            let expected = fixture.dir("expected", &format!("{path}=1,2,3,edited; e/b=4"));
+            assert_eq!(files_of(&dir), files_of(&expected), "{ours}");
+        }
+    });
+}
+
+#[test]
 fn entries_follow_a_moved_directory_where_git_leaves_them_behind() {
     // The base, a command for each side, and the paths that git and Nexus end up with.
     let cases = [

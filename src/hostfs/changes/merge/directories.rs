@@ -9,11 +9,13 @@ use nexus_history::rules::path::{join, names};
 use nexus_history::rules::units::GIT;
 use nexus_kernel::Result;
 
+use crate::changes::our_renames::Followed;
 use crate::changes::plan::Plan;
+use crate::changes::three_way::Outcome;
 use crate::record::Renamed;
 use crate::scopes::Scopes;
 
-/// An entry of the directory that has no step, with all below it.
+/// An entry of the directory that the branch does not have there, with all below it.
 struct Leftover {
     /// Parents first.
     paths: Vec<Vec<u8>>,
@@ -38,7 +40,7 @@ impl Leftover {
     }
 }
 
-pub fn plan_leftovers(plan: &mut Plan<'_>, scopes: &mut Scopes) -> Result<()> {
+pub fn plan_leftovers(plan: &mut Plan<'_>, followed: &Followed, scopes: &mut Scopes) -> Result<()> {
     let changes = plan.changes;
     // The branch has renamed what the directory has deleted.
     for Renamed { from, to } in &changes.renames {
@@ -54,7 +56,22 @@ pub fn plan_leftovers(plan: &mut Plan<'_>, scopes: &mut Scopes) -> Result<()> {
         let is_replaced = plan.at(&dir)?.result.is_some();
         let is_in_unit = plan.units.of(&dir).is_some();
         for top in plan.tree.paths_in(&dir)? {
-            if is_in_unit || plan.outcomes.contains_key(&top) {
+            if is_in_unit {
+                continue;
+            }
+            if let Some(outcome) = plan.outcomes.get(&top) {
+                // We have moved the file here, and the branch's edit has followed it.
+                let is_edited =
+                    outcome.conflict.is_none() && outcome.result.as_ref().is_some_and(|file| !file.is_dir());
+                if is_edited
+                    && !is_replaced
+                    && followed.old_path(&top) != top
+                    && plan.units.of(&top).is_none()
+                    && let Some(renamed) = renames.get(&dir)
+                {
+                    let leftover = Leftover::read(plan, &top, scopes)?;
+                    take_along(plan, &leftover, renamed)?;
+                }
                 continue;
             }
             let leftover = Leftover::read(plan, &top, scopes)?;
@@ -99,11 +116,12 @@ fn take_along(plan: &mut Plan<'_>, leftover: &Leftover, dir: &Renamed) -> Result
     for path in &leftover.paths {
         let Some(new_path) = dir.apply(path) else { continue };
         let source = plan.at(path)?;
-        let file = source.now.clone();
+        // The outcome has what the branch did to a file that we have moved here, or the conflict with that.
+        let moved = std::mem::replace(source, Outcome::unchanged(source.now.clone()));
         source.set(None);
         let destination = plan.at(&new_path)?;
-        destination.set(file);
-        destination.moved_from = Some(path.clone());
+        let moved_from = moved.result.is_some().then(|| path.clone());
+        *destination = Outcome { now: destination.now.take(), moved_from, taken: usize::MAX, ..moved };
     }
     Ok(true)
 }

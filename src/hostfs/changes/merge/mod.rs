@@ -93,7 +93,7 @@ pub fn merge(tree: &Tree, request: &MergeRequest<'_>) -> Result<MergeOutcome> {
     let mut plan = Plan::new(&host, &changes, &units, policy)?;
     let mut refusal = whole::decide_units(&mut plan, &hidden, &mut filtered.scopes)?;
     plan.follow_renames()?;
-    directories::plan_leftovers(&mut plan, &mut filtered.scopes)?;
+    directories::plan_leftovers(&mut plan, &followed, &mut filtered.scopes)?;
     plan.keep_tree_whole()?;
     if !plan.outcomes.values().any(|one| one.is_blocked())
         && let Some(violation) = plan.verify(&[])?.first()
