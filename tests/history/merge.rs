@@ -51,6 +51,7 @@ fn independent_changes_merge() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn attributes_merge_one_by_one() {
     everywhere(|kind| {
         let fixture = Site::new(kind);
@@ -316,6 +317,7 @@ fn a_restore_spares_files_that_leave_the_directory_while_it_is_planned() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn setuid_never_combines_with_the_other_sides_content_or_owner() {
     everywhere(|kind| {
         for (ours, theirs) in
