@@ -1,5 +1,6 @@
 """The tests of `nexus-fuse csi` through its socket. The argument names one."""
 
+import ctypes
 import json
 import os
 import shutil
@@ -16,6 +17,7 @@ import kubelet
 from kubelet import TIMEOUT_SECONDS, Code, Pod, branches, call, encode, metric, nexus
 from polling import wait_until
 
+CLONE_FILES = 0x400
 TASK = {"branchOf": "/app", "branch": "task"}
 Server = subprocess.Popen[bytes]
 
@@ -332,6 +334,8 @@ def test_server_stops(server: Server) -> None:
 
     def work(pod: Pod) -> None:
         """Makes changes that must not be made twice."""
+        # The next server must not inherit this thread's open file: closing it before exec would wait for that server.
+        assert ctypes.CDLL(None).unshare(CLONE_FILES) == 0
         while not done.is_set():
             (pod.target / "dir").mkdir()
             (pod.target / "dir").rename(pod.target / "docs/dir")
