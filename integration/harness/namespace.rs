@@ -24,5 +24,6 @@ pub fn isolate() -> Check {
         DirBuilder::new().recursive(true).mode(0o700).create(dir).during(format!("cannot create {dir}"))?;
         mount("tmpfs", dir, "tmpfs", MountFlags::empty(), c"mode=700").during(format!("cannot mount {dir}"))?;
     }
-    Ok(())
+    // A killed process under libfaketime leaves shared memory behind, and the next one with its id then fails to start.
+    mount("tmpfs", "/dev/shm", "tmpfs", MountFlags::empty(), c"mode=1777").during("cannot mount /dev/shm")
 }
