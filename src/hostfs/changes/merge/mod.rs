@@ -119,7 +119,10 @@ pub fn merge(tree: &Tree, request: &MergeRequest<'_>) -> Result<MergeOutcome> {
         failures = apply(&plan, &own, &home, &BTreeSet::new(), &mut |_, _| false)?;
     }
     let failed: HashSet<_> = failures.iter().map(|failure| &failure.path).collect();
-    for (path, target) in merged.iter().filter(|(path, _)| !failed.contains(&followed.new_path(path))) {
+    // An edit that has followed a directory fails at its destination, but belongs to the path that it came from.
+    let mut unmerged = failed.clone();
+    unmerged.extend(failed.iter().filter_map(|path| plan.outcomes.get(*path)?.moved_from.as_ref()));
+    for (path, target) in merged.iter().filter(|(path, _)| !unmerged.contains(&followed.new_path(path))) {
         // What a run has written to the branch since the plan was made is not merged yet.
         let is_current = match (target, branch.files.status(path)?) {
             (Some(target), Some(now)) => target.version.describes(&now),
