@@ -25,7 +25,7 @@ use crate::mounting::{Mounted, link};
 
 /// How long programs get to close their files after a signal has detached the mounts.
 pub(crate) const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the last uploads may take after a signal. The systemd unit allows three minutes for the whole shutdown.
+/// How long the last uploads may take after a signal. The systemd unit and the chart allow three minutes in all.
 const LAST_BACKUP_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Why the main loop has ended.

@@ -91,6 +91,7 @@ impl BackupManager {
         let Some(remote) = &self.remote else { return Ok(()) };
         // A periodic backup that still waits would only be superseded.
         self.stop();
+        tracing::info!("waiting up to {} s for the last uploads and their backup", timeout.as_secs());
         remote.finish(timeout).map_err(|error| self.engine.error("back up", error))
     }
 

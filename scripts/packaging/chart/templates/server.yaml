@@ -39,7 +39,7 @@ spec:
       automountServiceAccountToken: false
       # Their variables can start with NEXUS_, like the settings.
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: 180
       priorityClassName: {{ $server.priorityClassName | quote }}
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       nodeSelector: {{ toJson $server.nodeSelector }}

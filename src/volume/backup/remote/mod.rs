@@ -589,6 +589,12 @@ impl Backups {
                     }
                     // The live files have lost it too, so no later state would be more complete.
                     Sent::Never if self.is_wanted(*blob)? => break,
+                    // Files that keep being replaced in a store that is offline must not hold up all others.
+                    Sent::Waits | Sent::Never
+                        if store != DEFAULT_STORE_ID && self.should_skip(store, is_unreachable) =>
+                    {
+                        skipped.insert(store);
+                    }
                     // A blob that no file uses is not uploaded, even if it is held for a zone that failed to open.
                     Sent::Waits | Sent::Never => return Ok(false),
                 }

@@ -59,6 +59,23 @@ fn a_backup_that_lacks_deleted_content_is_never_stored() {
 }
 
 #[test]
+fn deleted_content_of_an_offline_added_store_holds_up_no_backup() {
+    let fixture = Fixture::new();
+    let volume = fixture.open("first");
+    add_other(&fixture, &volume);
+    volume.placement_manager().set(&[FileId::ROOT], Some("other"), None).unwrap();
+    volume.gc.stop();
+    write(&volume, "file", &[1; 10_000]);
+    let in_state = blobs(&volume);
+    remove(&volume, "file");
+    volume.fs().reap_now().unwrap();
+    let backups = volume.backups().unwrap();
+    assert_eq!(backups.await_content(&in_state, &Stop::default()), Ok(false));
+    backups.late.lock().insert(StoreId(1), Lag { is_unreachable: true, ..Lag::now() });
+    assert_eq!(backups.await_content(&in_state, &Stop::default()), Ok(true));
+}
+
+#[test]
 fn more_frequent_backups_outlast_a_remount_and_a_restore() {
     let fixture = Fixture::new();
     let config = |data, store_backup| {
