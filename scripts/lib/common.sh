@@ -390,6 +390,21 @@ need_io_uring() {
     esac
 }
 
+TESTS_PROFILE="abi <abi/4.0>, profile nexus-tests-$$ flags=(unconfined) { userns, }"
+# The words that let the ordinary users of a test create user namespaces.
+WITH_USER_NAMESPACES=()
+
+# Ubuntu allows user namespaces only under an AppArmor profile. The tests get one that confines nothing, until the end.
+need_user_namespaces() {
+    local advice='allow them, as in `sudo sysctl user.max_user_namespaces=10000`'
+    if grep -qsx 1 /proc/sys/kernel/apparmor_restrict_unprivileged_userns; then
+        advice='run `sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0`, which lasts until the next boot'
+        ! apparmor_parser --replace <<<"$TESTS_PROFILE" || WITH_USER_NAMESPACES=(aa-exec --profile "nexus-tests-$$" --)
+    fi
+    "${WITH_USER_NAMESPACES[@]}" setpriv --reuid 65534 --regid 65534 --clear-groups unshare --map-root-user --mount true ||
+        die "the tests of \`run\` need user namespaces, which ordinary users cannot create here or in any chroot: $advice"
+}
+
 # Everything temporary lies in $SCRATCH, which is on a disk and open to all users to pass. Its
 # name is short, as those of sockets in it are at most 107 bytes long, folders included.
 make_scratch() {
@@ -406,9 +421,11 @@ make_scratch() {
 clean_up() {
     local status=$? group
     trap - EXIT
+    trap '' INT TERM HUP
     for group in "${BACKGROUND[@]}"; do { kill -- "-$group" && wait "$group"; } 2>/dev/null || true; done
     bash integration/harness/sweep || true
     [ -z "${SWITCH-}" ] || echo "$SWITCH_WAS" >"$SWITCH"
+    [ ${#WITH_USER_NAMESPACES[@]} = 0 ] || apparmor_parser --remove <<<"$TESTS_PROFILE" || true
     return_files
     exit "$status"
 }
@@ -444,10 +461,18 @@ nextest_summary() {
 # Runs one suite: its name, its time limit in seconds, its command. A suite that dies or
 # hangs counts as one failure.
 suite() {
-    local name=$1 limit=$2 status=0 start=$SECONDS
+    local name=$1 limit=$2 status=0 start=$SECONDS output copier
     shift 2
     section "$name"
-    timeout --kill-after=20 "$limit" "$@" </dev/null 2>&1 | tee "$LOGS/$name.log" || status=$?
+    # timeout leaves the terminal's process group, so Ctrl-C reaches it only through clean_up, and only `wait` lets that run.
+    exec {output}> >(tee "$LOGS/$name.log")
+    copier=$!
+    timeout --kill-after=20 "$limit" "$@" </dev/null >&"$output" 2>&1 {output}>&- &
+    BACKGROUND[suite]=$!
+    exec {output}>&-
+    wait "${BACKGROUND[suite]}" || status=$?
+    unset 'BACKGROUND[suite]'
+    wait "$copier" || true
     [ "$status" = 124 ] && echo "$name ran longer than $limit s and was ended"
     if ! add_up "$LOGS/$name.log"; then
         FAILED=$((FAILED + 1))

@@ -46,6 +46,9 @@ builds_and_mounts() {
         as_newcomer diff -r scripts/lib "$box/$point/lib"
     done
     as_newcomer nexus-fuse umount "$home/own"
+    [[ $(as_newcomer scripts/mount "$box/first" 2>&1) == *'is mounted already'* ]]
+    as_newcomer sudo scripts/mount "$home/by/root" --data "$box/third.data"
+    umount home/by/root
 
     # A volume that exists keeps its owner.
     chown root: second

@@ -357,9 +357,9 @@ fn refusals(lab: &Lab) -> Check {
 
 /// The path of libfaketime, which shifts a program's clock.
 pub fn faketime() -> Check<String> {
-    let path = |entry: fs::DirEntry| entry.path().join("faketime/libfaketime.so.1");
-    match fs::read_dir("/usr/lib")?.flatten().map(path).find(|path| path.exists()) {
-        Some(path) => Ok(path.to_string_lossy().into_owned()),
+    let found = Tool::shell("find /usr/lib* -maxdepth 3 -name libfaketime.so.1").ok()?;
+    match found.lines().next() {
+        Some(path) => Ok(path.to_owned()),
         None => fail!("libfaketime is not installed"),
     }
 }
