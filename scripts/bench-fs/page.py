@@ -66,7 +66,7 @@ def parse(report: str) -> Cells:
 
 
 def figure(cells: Cells, row: str, column: str) -> str:
-    """Returns a cell, with a long time in seconds and without digits that are only noise."""
+    """Returns a cell, with a long time in seconds, and without a verdict or digits that are only noise."""
     if column not in cells.get(row, {}):
         raise UnusableFigure(f"there is no figure for {row!r} in the column {column!r}")
 
@@ -74,7 +74,8 @@ def figure(cells: Cells, row: str, column: str) -> str:
         time_ms = float(found[1])
         return f"{time_ms / 1000:.2f} s" if time_ms >= 1000 else f"{time_ms:.0f} ms"
 
-    return re.sub(r"^(\d{2,}\.\d+) ms", shorten, cells[row][column])
+    value = cells[row][column].removesuffix(", met").removesuffix(", NOT MET")
+    return re.sub(r"^(\d{2,}\.\d+) ms", shorten, value)
 
 
 def render(table: Table, cells: Cells) -> str:

@@ -128,7 +128,7 @@ SECTIONS = {
         Table("Afterwards", [Column("Size", "fact")], ["bucket"]),
     ]),
     "many-zones": Section("--many-zones", [
-        Table("300 idle zones", [Column("Worst member", "worst member"), Column("Target", "target")], [
+        Table("300 idle zones", [Column("Worst member", "worst member")], [
             "resident memory", "threads", "share of a core", "disk for each zone",
         ]),
         Table("Creates in strong zones", [Column("In total", "in total")], [
@@ -262,13 +262,13 @@ SECTIONS = {
     "workspace-scale": Section("--remote workspaces scale", [
         Table("Loopback", [Column(files, files) for files in ("100,000 files", "10,000,000 files")], [
             "start the server", "branch create", "mount the branch", "make 100 changes, and unmount", "round trips",
-            "entries fetched", "merge", "server's peak memory, ≤256 MiB",
+            "entries fetched", "merge", "server's peak memory=server's peak memory, ≤256 MiB",
         ]),
     ]),
     "workspace-crowd": Section("--remote workspaces crowd", [
         Table("500 branches with a delegated client each", [Column("Result", "Result")], [
             "server's peak memory, all idle=server's peak memory before the work",
-            "server's peak memory, 20 busy, ≤1024 MiB=server's peak memory, ≤1024 MiB",
+            "server's peak memory, 20 busy=server's peak memory, ≤1024 MiB",
             "files of 64 KiB that those 20 write, rename, read and remove=files of 64 KiB",
         ]),
     ]),
