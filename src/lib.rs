@@ -179,6 +179,8 @@ pub mod zones {
         Delegation, FailedZone, JoinedZone, MemberStatus, NamedChange, PathChange, Probe, WatchEvent, ZoneReport,
     };
     pub use nexus_zone::cluster::pki::{Invite, InviteError, ZoneId};
+    #[doc(hidden)]
+    pub use nexus_zone::cluster::raft::Account;
     pub use nexus_zone::cluster::raft::{MemberId as ZoneMemberId, Role, ZoneIds, ZoneMode, ZoneSettings};
 
     #[allow(deprecated, reason = "these are the deprecated names")]

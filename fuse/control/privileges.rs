@@ -139,6 +139,8 @@ impl Request {
                     | ZoneRequest::Sync { .. }
                     | ZoneRequest::Conflicts { .. }
                     | ZoneRequest::Pins { .. }
+                    | ZoneRequest::Owner { .. }
+                    | ZoneRequest::JoinSpace { .. }
                     | ZoneRequest::Lost { .. }
                     | ZoneRequest::Repair { yes: false, .. }
                     | ZoneRequest::Recover { yes: false, .. }
@@ -207,6 +209,7 @@ fn zone_level(request: &ZoneRequest) -> Level {
         ShareWithStore { .. } | CreateWithStore { .. } | SetStore { .. } | KeepBackups { .. } => Level::Admin,
         ApproveStore { .. } | RevokeStore { .. } | StoreBackups { .. } | RestoreFromStore { .. } => Level::Admin,
         Stores | Sync { .. } | Conflicts { .. } | Pins { .. } => Level::Operator,
+        Owner { .. } | SetOwner { .. } | Trim { .. } | JoinSpace { .. } => Level::Admin,
         Offline { .. } | Online { .. } | Resolve { .. } | Pin { .. } | Unpin { .. } => Level::Admin,
     }
 }

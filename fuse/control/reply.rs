@@ -23,6 +23,20 @@ pub struct MountedTree {
 pub enum Reply {
     /// Success, with nothing to report.
     Done,
+    /// The local user who stands for a zone's owner.
+    #[doc(hidden)]
+    ZoneOwner {
+        /// `None` unless this node has chosen one.
+        owner: Option<nexus::zones::Account>,
+    },
+    /// The disk space for joining a zone.
+    #[doc(hidden)]
+    JoinSpace {
+        /// The replicas that a new member would get.
+        needed_bytes: u64,
+        /// What this node would accept of them.
+        room_bytes: u64,
+    },
     /// Reply to [`super::ZoneRequest::MemberWriter`].
     #[doc(hidden)]
     Writer {

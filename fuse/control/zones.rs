@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use nexus::state::Condition;
-use nexus::zones::{KeptVersion, ZoneIds, ZoneMode, ZoneStoreStatus};
+use nexus::zones::{Account, KeptVersion, ZoneIds, ZoneMode, ZoneStoreStatus};
 use serde::{Deserialize, Serialize};
 
 use super::{RawPath, StorePlace};
@@ -281,6 +281,32 @@ pub enum ZoneRequest {
     Pins {
         /// The zone.
         name: String,
+    },
+    /// Get the local user who stands for the zone's owner on this node.
+    #[doc(hidden)]
+    Owner {
+        /// The zone.
+        name: String,
+    },
+    /// Choose the local user who stands for the zone's owner on this node.
+    #[doc(hidden)]
+    SetOwner {
+        /// The zone.
+        name: String,
+        /// `None` removes the choice.
+        owner: Option<Account>,
+    },
+    /// Free this node's replicas of content that enough other members have.
+    #[doc(hidden)]
+    Trim {
+        /// The zone.
+        name: String,
+    },
+    /// Compare the replicas that a new member would get with this node's room for them.
+    #[doc(hidden)]
+    JoinSpace {
+        /// The invitation, which stays valid.
+        invite: String,
     },
     /// List the files with content that no member serves.
     #[doc(hidden)]

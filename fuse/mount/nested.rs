@@ -88,6 +88,7 @@ impl NestedMounts {
         if let Some(timeout) = self.first_options.zone_timeout {
             volume.zone_manager().set_quorum_timeout(timeout);
         }
+        volume.zone_manager().set_fails_in_outage(self.first_options.zone_outage_fails.unwrap_or_default());
         volume.zone_manager().set_write_delegation(self.first_options.zone_async.unwrap_or_default());
         volume.zone_manager().set_commit_on_close(self.first_options.zone_close.unwrap_or_default());
         Zones::new(volume, self.clone())

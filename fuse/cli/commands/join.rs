@@ -4,16 +4,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use nexus::zones::{Invite, ZoneMode};
+use nexus::zones::{Account, Invite, ZoneMode};
 use nexus_client::{find, lookup, rooted};
 use nexus_control::{Request, SharedZoneStatus, ZoneRequest, calls};
-use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
+use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
+use nexus_kernel::util::text::printable;
 use nexus_kernel::{Clock, SystemClock};
 
 use super::zone::store::JoinStoreFlags;
-use super::zone::{Outcome, check_on_mount, on_empty_directory, volume_of};
+use super::zone::{Outcome, OwnerMismatch, Target, check_on_mount, on_empty_directory, parse_account, volume_of};
 use crate::exit::CommandResult;
-use crate::output::{Format, warn};
+use crate::output::{Format, shell_word, size, warn};
 use crate::progress::Progress;
 use crate::services::{Occasion, warn_of_unshared_rights};
 use crate::snapshots::zones::warn_of_schedules_above;
@@ -25,6 +26,7 @@ const EXAMPLES: &str = "\
 Examples:
   mkdir -p /mnt/nexus/work/project
   nexus-fuse join nexus://10.0.0.1:7420/join/... /mnt/nexus/work/project
+  sudo nexus-fuse join nexus://... /mnt/nexus/app --owner $USER    # the files are yours here
   nexus-fuse join /mnt/nexus/work/project/plans               # an open zone inside that one
   nexus-fuse join nexus://10.0.0.1:7420/plans/2026 /mnt/nexus/2026
   nexus-fuse join --witness nexus://10.0.0.1:7420/join/...    # votes, but stores no files
@@ -58,6 +60,9 @@ pub struct JoinArgs {
     /// Join as a witness, which votes but stores no files. Takes only an invitation
     #[arg(long)]
     witness: bool,
+    /// The local user who takes the place of the zone's owner (see `zone owner`)
+    #[arg(long, value_name = "USER[:GROUP]", value_parser = parse_account, conflicts_with = "witness")]
+    owner: Option<Account>,
     /// The volume that joins [default: that of the directory, else the only mount]
     #[arg(long, value_name = "VOLUME")]
     mount: Option<PathBuf>,
@@ -113,7 +118,7 @@ pub fn run(args: &JoinArgs) -> CommandResult {
     check_on_mount(directory)?;
     let text = joined(words);
     if let Some(outcome) = finished_join(&text, directory) {
-        return args.store.apply(directory, outcome)?.print(args.format);
+        return finish(args, directory, outcome);
     }
     let source = match invitation(&text) {
         _ if words.is_empty() => Source::Invitation(None),
@@ -124,6 +129,9 @@ pub fn run(args: &JoinArgs) -> CommandResult {
     };
     let outcome = on_empty_directory(directory, |volume, path, inode| {
         args.store.check(volume)?;
+        if let Source::Invitation(Some(invite)) = &source {
+            warn_of_lacking_room(volume, invite);
+        }
         let call = match source {
             Source::Invitation(invite) => calls::join(invite, inode),
             Source::Node { address, names } => calls::join_by_path(address, names, inode),
@@ -136,9 +144,59 @@ pub fn run(args: &JoinArgs) -> CommandResult {
         }
         warn_of_schedules_above(volume, path);
         warn_of_unshared_rights(volume, Occasion::Join, path);
+        if !args.format.json {
+            advise_zone_of_two(volume, path);
+        }
         Ok(Outcome::mounted(&name, path))
     })?;
+    finish(args, directory, outcome)
+}
+
+/// Applies this member's own settings, and prints the outcome.
+fn finish(args: &JoinArgs, directory: &Path, outcome: Outcome) -> CommandResult {
+    if args.owner.is_some() {
+        Target::at(directory, None)
+            .and_then(|target| target.send(|name| ZoneRequest::SetOwner { name, owner: args.owner }))
+            .context("this node has joined, but cannot apply --owner (see `nexus-fuse zone owner`)")?;
+    } else if rooted::locate(directory).is_none()
+        && let Some(OwnerMismatch { problem, fix }) = OwnerMismatch::at(directory)
+    {
+        warn(&format!("{problem}; {fix}"));
+    }
     args.store.apply(directory, outcome)?.print(args.format)
+}
+
+fn warn_of_lacking_room(volume: &find::Volume, invite: &str) {
+    // The join itself reports a bad invitation, or a zone that cannot be reached.
+    let Ok(space) = volume.call(calls::join_space(invite.to_owned())) else { return };
+    if space.needed_bytes > space.room_bytes {
+        warn(&format!(
+            "the zone's replicas will not fit: this node would get {}, and has room for {}. The rest will have too few \
+             copies, and can be read here only while another member is up. Free disk space, add a member, or give the \
+             zone a store (`nexus-fuse zone store`)",
+            size(space.needed_bytes),
+            size(space.room_bytes)
+        ));
+    }
+}
+
+/// Says so if the zone at `path` now stops when either of its members does.
+fn advise_zone_of_two(volume: &find::Volume, path: &Path) {
+    let Ok(Some(zone)) = zone_at(volume, path) else { return };
+    if zone.members.len() != 2 || zone.mode == ZoneMode::Eventual.name() {
+        return;
+    }
+    let word = shell_word(&*zone.name);
+    let name = printable(&*word);
+    eprintln!("Zone {name} has two members, and both must be up to change it. To work while one is off, either");
+    eprintln!(
+        "  add a witness: `nexus-fuse zone invite {name} --witness`, then `nexus-fuse join --witness INVITATION` on a third machine"
+    );
+    eprintln!("  or let members work offline and merge later: `nexus-fuse zone mode {name} eventual`");
+}
+
+fn zone_at(volume: &find::Volume, path: &Path) -> CodedResult<Option<SharedZoneStatus>> {
+    Ok(volume.call(calls::list_zones())?.zones.into_iter().find(|zone| zone.places.iter().any(|at| at == path)))
 }
 
 /// The result of an earlier join, if the invitation's zone is mounted at `directory` already.
@@ -152,9 +210,9 @@ fn finished_join(invitation: &str, directory: &Path) -> Option<Outcome> {
 
 /// Waits until this node can go offline in the zone at `path`, if that is eventual.
 fn prepare_for_offline_work(volume: &find::Volume, path: &Path) -> CodedResult<()> {
-    let is_wanted =
-        |zone: &SharedZoneStatus| zone.mode == ZoneMode::Eventual.name() && zone.places.iter().any(|at| at == path);
-    let Some(zone) = volume.call(calls::list_zones())?.zones.into_iter().find(is_wanted) else { return Ok(()) };
+    let Some(zone) = zone_at(volume, path)?.filter(|zone| zone.mode == ZoneMode::Eventual.name()) else {
+        return Ok(());
+    };
     let request = Request::Zone { ask: ZoneRequest::Sync { name: zone.id, wait_ms: PREPARE_SECS * 1000 } };
     let timeout = Duration::from_secs(PREPARE_SECS * 2);
     Progress::during("preparing for offline work", || volume.request(&request, timeout)).map(drop)

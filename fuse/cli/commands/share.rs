@@ -49,7 +49,8 @@ listens on the address given to `mount --listen`, or else on port 7420.
 
 --ids says who owns the files on each member, and cannot be changed later. own: the user who mounted
 the volume there. names: the user and group with the same names. numeric: those with the same ids.
-With own and names, setuid and setgid programs, file capabilities and device nodes have no effect.";
+With own and names, setuid and setgid programs, file capabilities and device nodes have no effect.
+In any zone, a member can also choose its own user with `join --owner` or `zone owner`.";
 
 /// What the modes strong and fast mean for availability.
 const AVAILABILITY: &str = "Changes need a majority of the members: with two, both must be up; with three, one may be \

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use nexus::remote::messages::RawPath;
-use nexus::zones::{KeptBackup, KeptVersion, ZoneIds, ZoneMode};
+use nexus::zones::{Account, KeptBackup, KeptVersion, ZoneIds, ZoneMode};
 
 use super::call::{Answer, Call, calls, reader, records, unexpected};
 use crate::reply::Reply;
@@ -24,6 +24,8 @@ records! {
     Reply::Zones { zones: Vec<SharedZoneStatus>, closed: Vec<FailedZoneStatus>, elsewhere: Vec<UnjoinedZone> }
     #[doc(hidden)]
     Reply::RestoredZone { name: String, id: String, taken: Option<i64>, notes: Vec<String> }
+    #[doc(hidden)]
+    Reply::JoinSpace { needed_bytes: u64, room_bytes: u64 }
     Reply::Changes { next: u64, changes: Vec<ZoneChange> }
 }
 
@@ -70,6 +72,12 @@ calls! { ZoneRequest -> Reply:
     store_backups = StoreBackups { place: StorePlace } -> Vec<i64>, Reply::StoreBackups { times } => times;
     #[doc(hidden)]
     restore_from_store = RestoreFromStore { place: StorePlace, at: Option<i64>, inode: u64 } -> RestoredZone;
+    #[doc(hidden)]
+    zone_owner = Owner { name: String } -> Option<Account>, Reply::ZoneOwner { owner } => owner;
+    #[doc(hidden)]
+    trim_zone = Trim { name: String } -> u64, Reply::Reclaimed { bytes } => bytes;
+    #[doc(hidden)]
+    join_space = JoinSpace { invite: String } -> JoinSpace;
     zone_audit = Audit -> String, Reply::Text { text } => text;
     zone_digest = Digest { name: String } -> String, Reply::Text { text } => text;
     zone_changes = Changes { name: String, from: Option<u64>, member: Option<String>, wait_ms: u64 } -> Changes;

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use nexus_fuse_transport::{Bulk, Errno, Forget, Handler, Header, Operation, Reply};
 
+use super::handler::watchers::directories;
 use super::handler::{file_of, replay};
 use super::{FuseHandler, View};
 use crate::monitor::counters::{COUNTERS, Outcome};
@@ -76,6 +77,9 @@ impl Handler for Observed {
     fn call(&self, header: &Header, operation: Operation<'_>) -> Reply {
         // No program has made these requests, so they are not counted.
         if let Some(reply) = replay::answer(&self.inner, header, operation) {
+            return reply;
+        }
+        if let Some(reply) = directories::answer(&self.inner, header, operation) {
             return reply;
         }
         let mut event = self.event(header);

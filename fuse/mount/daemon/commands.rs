@@ -189,6 +189,9 @@ impl MountCommands {
         if let Some(timeout) = options.zone_timeout {
             self.mounts.volume.zone_manager().set_quorum_timeout(timeout);
         }
+        if let Some(fails) = options.zone_outage_fails {
+            self.mounts.volume.zone_manager().set_fails_in_outage(fails);
+        }
         if let Some(is_async) = options.zone_async {
             self.mounts.volume.zone_manager().set_write_delegation(is_async);
         }

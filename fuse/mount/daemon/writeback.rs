@@ -119,7 +119,14 @@ fn relation(request: &Request) -> Relation {
         Runs { ask: nexus_control::RunRequest::List | nexus_control::RunRequest::Find { .. } } => Reads,
         ServeRun { .. } | Runs { .. } => Conflicts(Operation::Run),
         Connect { .. } | MakeDirectory { .. } | Export { .. } | Import { .. } => Conflicts(Operation::Client),
-        Zone { ask: ZoneRequest::List | ZoneRequest::Probe | ZoneRequest::Audit | ZoneRequest::Stores } => Independent,
+        Zone {
+            ask:
+                ZoneRequest::List
+                | ZoneRequest::Probe
+                | ZoneRequest::Audit
+                | ZoneRequest::Stores
+                | ZoneRequest::Owner { .. },
+        } => Independent,
         Zone { .. } => Conflicts(Operation::Share),
         Quota { .. } => Reads,
         Snapshots { ask } => snapshot_relation(ask),

@@ -56,6 +56,10 @@ fn retry_while_busy(mut unmount: impl FnMut() -> io::Result<()>) -> io::Result<(
 pub fn remount(target: &Path, options: &MountOptions) -> Result<Entry, MountError> {
     let entry = nexus_mount(target)?;
     if !is_root() {
+        // The daemon's own options need nothing of Linux.
+        if options.flags(entry.flags()) == entry.flags() {
+            return Ok(entry);
+        }
         return Err(MountError::RemountNeedsRoot(entry.target));
     }
     rustix::mount::mount_remount(&entry.target, options.flags(entry.flags()), "")

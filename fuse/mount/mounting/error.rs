@@ -57,7 +57,7 @@ pub enum MountError {
     Busy(PathBuf),
     #[error("cannot unmount {target}: {error}")]
     CannotUnmount { target: PathBuf, error: io::Error },
-    #[error("only root may change the options of a mount; unmount {0} and mount it again instead")]
+    #[error("only root may change these options of a mount; unmount {0} and mount it again instead")]
     RemountNeedsRoot(PathBuf),
     #[error("cannot remount {target}: {error}{}", busy_hint(.error))]
     CannotRemount { target: PathBuf, error: io::Error },

@@ -104,6 +104,9 @@ pub struct MountOptions {
     pub consistency: Option<Consistency>,
     /// `zone_timeout=SECONDS`: how long a change in a zone waits for a quorum.
     pub zone_timeout: Option<Duration>,
+    /// `zone_outage=wait|fail`: `true` if a change fails at once while a quorum is known to be out of reach.
+    #[doc(hidden)]
+    pub zone_outage_fails: Option<bool>,
     /// `zone_errno=EIO|EROFS`: the error after that timeout; `true` for EROFS.
     pub zone_read_only: Option<bool>,
     /// `zone_commit=sync|async`: `true` if a change may be acknowledged before it is replicated.
@@ -217,6 +220,13 @@ impl MountOptions {
                     "all" => true,
                     "none" => false,
                     _ => return Err(bad(name, value, "must be all or none")),
+                });
+            }
+            "zone_outage" => {
+                self.zone_outage_fails = Some(match input::keyword(needed(name, value)?).as_str() {
+                    "wait" => false,
+                    "fail" => true,
+                    _ => return Err(bad(name, value, "must be wait or fail")),
                 });
             }
             "zone_errno" => {
@@ -363,6 +373,7 @@ impl MountOptions {
             ("advertise", !self.advertise.is_empty() && self.advertise != first.advertise),
             ("http", differs(self.http, first.http)),
             ("zone_timeout", differs(self.zone_timeout, first.zone_timeout)),
+            ("zone_outage", differs(self.zone_outage_fails, first.zone_outage_fails)),
             ("zone_commit", differs(self.zone_async, first.zone_async) || differs(self.zone_close, first.zone_close)),
             ("backlog", differs(self.backlog_bytes, first.backlog_bytes)),
             ("full", differs(self.when_full, first.when_full)),
@@ -656,6 +667,7 @@ mod tests {
         assert!(message("max_read=1").contains("max_read=1"));
         assert!(message("full=maybe").contains("enospc or wait"));
         assert!(message("consistency=some").contains("close-to-open"));
+        assert!(message("zone_outage=soon").contains("wait or fail"));
         assert!(message("zone_timeout=0").contains("1 to 3600"));
         assert!(message("zone_timeout=3601").contains("1 to 3600"));
         assert!(message("zone_errno=EPERM").contains("EROFS"));

@@ -260,6 +260,22 @@ impl Zones {
                 let paths = offline.pins(&*self.named(&name)?)?;
                 Ok(Reply::Pins { paths: paths.into_iter().map(RawPath).collect() })
             }
+            ZoneRequest::Owner { name } => {
+                Ok(Reply::ZoneOwner { owner: self.named(&name)?.zone().settings().local_owner() })
+            }
+            ZoneRequest::SetOwner { name, owner } => {
+                let joined = self.named(&name)?;
+                joined.zone().settings().set_local_owner(owner)?;
+                self.volume.fs().invalidate_zone(joined.index());
+                Ok(Reply::Done)
+            }
+            ZoneRequest::Trim { name } => {
+                Ok(Reply::Reclaimed { bytes: self.volume.zone_manager().trim(&*self.writable_zone(&name)?)? })
+            }
+            ZoneRequest::JoinSpace { invite } => {
+                let space = self.volume.zone_manager().node()?.join_space(&parse_invite(&invite)?)?;
+                Ok(Reply::JoinSpace { needed_bytes: space.needed_bytes, room_bytes: space.room_bytes })
+            }
             ZoneRequest::Open { name, open } => {
                 self.writable_zone(&name)?.set_open(open)?;
                 Ok(Reply::Done)

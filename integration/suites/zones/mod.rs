@@ -52,6 +52,7 @@ pub fn cases() -> Vec<Case> {
             contention::together(lab, "names")
         }),
         Case::new("a lock on one file protects another", |lab| contention::together(lab, "counter")),
+        Case::new("zone_outage=fail refuses changes at once", options::fails_at_once),
         Case::new("a process that waits for a quorum can be killed", contention::killed),
         Case::new("a zone that is left or destroyed frees its objects", buckets::objects_are_freed),
         Case::new("cached content is readable without its writer", buckets::warmed),
@@ -146,6 +147,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(consistency::commit_on_close::cases());
     cases.extend(content::losses::cases());
     cases.extend(content::repair::cases());
+    cases.extend(content::room::cases());
     cases.extend(eventual::cases());
     cases.extend(snapshots::cases());
     cases.extend(store::cases());

@@ -2,7 +2,7 @@
 //!
 //! Clients learn about changes made by other nodes and other clients, and report which unlinked files they still use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -67,6 +67,12 @@ pub trait InvalidationSink: Send + Sync {
         let _ = files;
     }
 
+    /// `event`, a command of a replicated zone, may have given a directory this name in `dir`. Must not block.
+    #[doc(hidden)]
+    fn named_directory(&self, dir: FileId, name: &[u8], event: &ChangeEvent<'_>) {
+        let _ = (dir, name, event);
+    }
+
     /// Another mount has changed a file that is not replicated. Its call returns when this does, so a sink that has
     /// dropped its cache by then gives close-to-open consistency. May block.
     fn invalidate(&self, change: &Invalidation<'_>) {
@@ -90,6 +96,29 @@ pub struct ChangeEvent<'a> {
     pub inodes: &'a [Ino],
     /// Whether this node proposed it.
     pub ours: bool,
+}
+
+impl ChangeEvent<'_> {
+    /// Calls `visit` with the parent and the name of each entry that the command may have made for a directory.
+    fn directory_names(&self, visit: &dyn Fn(Ino, &[u8])) {
+        match self.command.unfenced() {
+            Command::Create { parent, name, kind: crate::command::NewKind::Directory, .. } => visit(*parent, name),
+            Command::Rename { new_parent, new_name, .. }
+                if self.outcome.inode.is_some_and(|(_, moved)| moved.is_dir()) =>
+            {
+                visit(*new_parent, new_name);
+            }
+            Command::History(op) => {
+                let Some(patch) = op.patch() else { return };
+                let files: HashSet<Ino> =
+                    patch.inodes.iter().filter(|it| !it.attributes.is_dir()).map(|it| it.ino).collect();
+                for link in patch.link.iter().filter(|link| !files.contains(&link.ino)) {
+                    visit(link.parent, &link.name);
+                }
+            }
+            _ => {}
+        }
+    }
 }
 
 /// The registered sinks of each zone. Every change consults them, so those of other zones must cost it nothing.
@@ -219,6 +248,9 @@ impl NexusFs {
         let changed = files(&mut event.inodes.iter().copied());
         sinks.iter().for_each(|sink| sink.changed(&changed));
         if event.command.is_edit() {
+            for sink in &sinks {
+                event.directory_names(&|dir, name| sink.named_directory(FileId::new(index, dir), name, event));
+            }
             sinks.iter().for_each(|sink| sink.edited(&changed));
         }
         if matches!(event.command, Command::History(op) if op.changes_files()) {

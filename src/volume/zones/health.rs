@@ -6,6 +6,7 @@ use nexus_errors::CodedResult;
 use nexus_zone::cluster::integrity::{self, Damage};
 use nexus_zone::cluster::node::{JoinedZone, MemberStatus, Probe, Rejections, ZoneNode, ZoneReport};
 use nexus_zone::cluster::raft::{Role, ZoneMode};
+use nexus_zone::cluster::replication::room::{self, Urgency};
 use nexus_zone::cluster::rpc::PeerHealth;
 
 use self::quorum::Quorum;
@@ -53,6 +54,8 @@ fn examine(joined: &JoinedZone, offline: &Offline<'_>) -> CodedResult<(ZoneRepor
         is_destroyed: joined.is_ended(),
         is_outdated: joined.is_outdated(),
         is_behind: joined.zone().is_behind(),
+        fails_in_outage: joined.zone().fails_in_outage(),
+        replica_room: room::shortage(joined),
         status: offline.status(joined)?,
         conflicts: offline.conflict_count(joined)?,
         damage: integrity::damage(joined),
@@ -69,6 +72,9 @@ struct Eventual {
     is_outdated: bool,
     /// Whether reads wait for entries.
     is_behind: bool,
+    fails_in_outage: bool,
+    /// The replicas that this node refuses.
+    replica_room: Option<Urgency>,
     status: OfflineStatus,
     conflicts: u64,
     damage: Damage,
@@ -122,6 +128,7 @@ impl Eventual {
                 false => Condition::new(ZoneOfflineUnavailable, message).warning(),
             });
         }
+        all.extend(room_conditions(report, self.replica_room));
         if self.conflicts > 0 {
             let message = format!(
                 "zone {name} has unresolved conflicts ({}): see `nexus-fuse zone conflicts {name}`",
@@ -134,6 +141,7 @@ impl Eventual {
         let general = general.filter_map(|condition| match condition.kind {
             ZoneNoQuorum | ZoneContentUnreachable if is_offline => None,
             ZoneRemoved if is_stranded => None,
+            ZoneNoQuorum if !self.is_eventual => Some(self.with_outage_option(condition)),
             MemberUnreachable | MemberLagging | ZoneContentUnreachable if self.is_eventual || is_offline => {
                 Some(condition.warning())
             }
@@ -143,6 +151,16 @@ impl Eventual {
             _ => Some(condition),
         });
         own.chain(general).collect()
+    }
+
+    fn with_outage_option(&self, mut condition: Condition) -> Condition {
+        condition.message.push_str(if self.fails_in_outage {
+            ". Meanwhile changes fail at once (zone_outage=fail)"
+        } else {
+            ". Meanwhile each change waits before it fails. To have it fail at once, run `nexus-fuse mount -o \
+             remount,zone_outage=fail MOUNTPOINT`"
+        });
+        condition
     }
 }
 
@@ -229,6 +247,31 @@ fn member_condition(report: &ZoneReport, member: &MemberStatus) -> Option<Condit
     Some(Condition::new(kind, message).of_member(&member.about.name, member.id))
 }
 
+/// The members that refuse replicas, to keep the rest of their disks free. `own` is what this node refuses.
+fn room_conditions(report: &ZoneReport, own: Option<Urgency>) -> Vec<Condition> {
+    let name = &report.name;
+    let mut conditions = Vec::new();
+    for member in &report.members {
+        let is_here = member.id == report.member;
+        let refuses_writes = is_here && own == Some(Urgency::NewWrite);
+        let is_short = match health_of(member) {
+            Some(health) => health.refuses_copies && !health.disk_full,
+            None => is_here && own.is_some(),
+        };
+        if refuses_writes || is_short && under_replicated_bytes(report) > 0 {
+            let message = format!(
+                "zone {name}: {} has no room for more replicas: free disk space there, add a member, or lower \
+                 `nexus-fuse zone replicas {name}` and run `nexus-fuse zone trim {name}` there",
+                title(member)
+            );
+            let condition =
+                Condition::new(ConditionKind::MemberDiskFull, message).of_member(&member.about.name, member.id);
+            conditions.push(if refuses_writes { condition } else { condition.warning() });
+        }
+    }
+    conditions
+}
+
 fn copies_condition(report: &ZoneReport) -> Option<Condition> {
     let (name, wanted) = (&report.name, report.replicas);
     let bytes = ByteSize(Some(under_replicated_bytes(report)).filter(|bytes| *bytes > 0)?);
@@ -237,7 +280,7 @@ fn copies_condition(report: &ZoneReport) -> Option<Condition> {
         true => format!(
             "add a member (`nexus-fuse zone invite {name}`), or require fewer (`nexus-fuse zone replicas {name} {keepers}`)"
         ),
-        false => "the rest are made in the background".to_owned(),
+        false => "the rest are made in the background, on members that have room".to_owned(),
     };
     let message = format!("zone {name}: {bytes} of content has too few copies ({wanted} wanted): {remedy}");
     let condition = Condition::new(ConditionKind::ZoneUnderReplicated, message);

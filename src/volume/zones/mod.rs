@@ -166,6 +166,12 @@ impl ZoneManager {
         self.deps.quorum_timeout.set(timeout);
     }
 
+    /// Sets whether a change fails without waiting if the quorum is known to be out of reach.
+    #[doc(hidden)]
+    pub fn set_fails_in_outage(&self, fails: bool) {
+        self.deps.quorum_timeout.set_fails_in_outage(fails);
+    }
+
     /// Sets whether this node takes write delegations in zones of every mode, and so acknowledges changes that only it
     /// uses before they are replicated.
     pub fn set_write_delegation(&self, is_allowed: bool) {
@@ -288,6 +294,13 @@ impl ZoneManager {
     /// The size limit of the cache of the zones' stores, if it is in use.
     pub(super) fn cache_limit(&self) -> Option<u64> {
         self.deps.stores.resources.cache_limit()
+    }
+
+    /// Frees this node's replicas of content that enough other members have, unless it is pinned. Returns their size.
+    #[doc(hidden)]
+    pub fn trim(&self, joined: &JoinedZone) -> Result<u64> {
+        let freed = self.offline().pinned_blobs(joined).and_then(|pinned| integrity::surplus::free(joined, &pinned));
+        freed.map_err(|error| self.engine.error("free surplus replicas in", error))
     }
 
     /// Deletes this node's copies of other members' dead content. Returns the bytes freed.

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::cluster::node::{JoinedZone, heartbeat};
-use crate::cluster::raft::{Consensus, MemberId, Refusal, Replica, Role};
+use crate::cluster::raft::{Consensus, MemberId, OutageGate, Refusal, Replica, Role};
 use crate::cluster::rpc;
 use crate::cluster::rpc::CallError;
 use crate::cluster::rpc::links::ClientLinks;
@@ -53,6 +53,8 @@ pub struct LockSessionDeps {
 
 /// Manages this node's lock session in a zone and, on the leader, expires those of other members.
 pub struct LockSessionManager {
+    /// Set once the zone is assembled.
+    pub(crate) gate: std::sync::OnceLock<Arc<OutageGate>>,
     parts: LockSessionDeps,
     own: Mutex<OwnSession>,
     renewals: Mutex<Renewals>,
@@ -186,6 +188,7 @@ impl LockSessionManager {
         let number = first_session_number(parts.replica.session());
         let own = OwnSession { number, until: None, used: Instant::now() };
         LockSessionManager {
+            gate: Default::default(),
             parts,
             own: Mutex::new(own),
             renewals: Mutex::default(),
@@ -323,6 +326,9 @@ impl LockSessions for LockSessionManager {
     fn begin(&self) -> Result<LockSession> {
         if self.ended.load(Ordering::Acquire) {
             return Err(Error::Unavailable("this node is shutting down".into()));
+        }
+        if let Some(gate) = self.gate.get() {
+            gate.check()?;
         }
         let until = Instant::now() + BEGIN_TIMEOUT;
         loop {

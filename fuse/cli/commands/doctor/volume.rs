@@ -10,6 +10,7 @@ use nexus_mount::mounting::{Liveness, probe, table};
 
 use super::finding::{Finding, Level};
 use crate::commands::status::{VolumeState, query_all};
+use crate::commands::zone::OwnerMismatch;
 use crate::output::{count, duration, shell_word, size};
 
 /// Less free space than this is low on any disk.
@@ -110,6 +111,14 @@ fn running(status: &Status) -> Vec<Finding> {
         let message = format!("store {} is in memory, so its content is lost when the daemon exits", store.name);
         Finding::new(Level::Warning, "stores", message, "keep files that matter in another store")
     }));
+    // A daemon without mounts has paths that are not this machine's.
+    if !status.mounts.is_empty() {
+        for path in status.shared_zones.iter().filter_map(|zone| zone.mounts.first()) {
+            if let Some(OwnerMismatch { problem, fix }) = OwnerMismatch::at(path) {
+                problems.push(Finding::new(Level::Warning, "owners", problem, fix));
+            }
+        }
+    }
     let stores = match status.remote_stores().count() as u64 {
         0 => "all content is in the data directory".to_owned(),
         number => format!("{}; no recent request has failed", count(number, "store")),

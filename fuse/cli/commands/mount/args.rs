@@ -98,7 +98,7 @@ pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
     (
         "remount",
         "Change an existing mount: the flags of mount(8), and backlog, full, consistency, zone_commit, \
-         zone_timeout, zone_errno, verify and the options of the scrub",
+         zone_timeout, zone_outage, zone_errno, verify and the options of the scrub",
     ),
     ("allow_other", "Let other users use the mount. Always on when root mounts, except with root_only"),
     (
@@ -157,7 +157,12 @@ pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
          that only this node uses commit shortly after they return. fsync always waits for the commit [default: sync]",
     ),
     ("zone_timeout=SECONDS", "How long a change in a zone waits for a quorum, 1 to 3600 [default: 30]"),
-    ("zone_errno=EIO|EROFS", "The error that a change returns after zone_timeout [default: EIO]"),
+    (
+        "zone_outage=wait|fail",
+        "While a quorum is known to be out of reach, a change waits for zone_timeout, or fails as soon as a new probe \
+         has confirmed that. Eventual zones go offline instead [default: wait]",
+    ),
+    ("zone_errno=EIO|EROFS", "The error that a change returns without a quorum [default: EIO]"),
     (
         "server=HOST:PORT, token_file=FILE, tls_ca=FILE",
         "The same as the flags of these names: mount the files of a server. In fstab, the source is the server",

@@ -15,6 +15,7 @@ mod ls;
 mod mode;
 mod mount;
 mod open;
+mod owner;
 mod recover;
 mod remove_member;
 mod replicas;
@@ -37,6 +38,7 @@ pub(super) use common::{Outcome, Target, parse_ttl, volume_of};
 pub(super) use ls::zone_table;
 pub(super) use mode::{describe_ids, describe_mode, parse_mode};
 pub(super) use mount::{check_on_mount, on_empty_directory};
+pub(super) use owner::{OwnerMismatch, parse_account};
 pub(super) use replicas::parse_replicas;
 pub(super) use status::describe_offline;
 
@@ -79,6 +81,8 @@ pub fn run(args: &ZoneArgs) -> CommandResult {
         ZoneCommand::TransferLeader(args) => transfer_leader::run(args),
         ZoneCommand::Locate(args) => locate::run(args),
         ZoneCommand::Replicas(args) => replicas::run(args),
+        ZoneCommand::Trim(args) => replicas::trim(args),
+        ZoneCommand::Owner(args) => owner::run(args),
         ZoneCommand::Mode(args) => mode::run(args),
         ZoneCommand::Store(args) => store::run(args),
         ZoneCommand::Backup(args) => backup::run(args),
@@ -103,7 +107,7 @@ pub fn run(args: &ZoneArgs) -> CommandResult {
 pub const GROUPS: help::Groups = &[
     ("Inspection", &["ls", "status", "watch", "digest", "lost", "audit"]),
     ("Membership", &["invite", "open", "remove-member", "leave", "transfer-leader", "locate"]),
-    ("Settings", &["replicas", "mode", "store", "backup"]),
+    ("Settings", &["replicas", "trim", "owner", "mode", "store", "backup"]),
     ("Offline work", &["offline", "online", "sync", "conflicts", "resolve", "pin", "unpin"]),
     ("Lifecycle", &["create", "mount", "unmount", "restore", "destroy", "recover", "repair"]),
 ];
@@ -123,6 +127,8 @@ enum ZoneCommand {
     TransferLeader(transfer_leader::TransferLeaderArgs),
     Locate(locate::LocateArgs),
     Replicas(replicas::ReplicasArgs),
+    Trim(replicas::TrimArgs),
+    Owner(owner::OwnerArgs),
     Mode(mode::ModeArgs),
     Store(store::StoreArgs),
     Backup(backup::BackupArgs),

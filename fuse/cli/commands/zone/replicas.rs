@@ -1,22 +1,31 @@
-//! `nexus-fuse zone replicas`: sets how many nodes keep a copy of the content.
+//! `nexus-fuse zone replicas` and `zone trim`: set how many nodes keep a copy of the content, and free further copies.
 
 use std::path::PathBuf;
 
 use clap::Args;
 use nexus::config::input;
-use nexus_control::ZoneRequest;
+use nexus_control::{ZoneRequest, calls};
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 
-use super::common::{CommonArgs, Outcome};
+use super::common::{CommonArgs, Outcome, ZoneSelector};
 use crate::exit::CommandResult;
-use crate::output::count;
+use crate::output::{count, size};
 
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse zone replicas project 3
 
 From then on, fsync and close return once the written content is on that many nodes. Existing
-content is copied in the background; `zone status` shows how much is left.";
+content is copied in the background; `zone status` shows how much is left. A lower count deletes
+nothing until `zone trim`.";
+
+const TRIM_EXAMPLES: &str = "\
+Examples:
+  nexus-fuse zone trim project
+
+Surplus replicas are left by a lower `zone replicas`, by `warmup` and former pins, and by a member
+that was away. Each is freed once as many other members as the zone requires have served the same
+bytes. Pinned content stays, and so does what this node wrote.";
 
 /// Set how many nodes keep a copy of the content
 #[derive(Args, Debug, Clone)]
@@ -43,6 +52,23 @@ pub fn run(args: &ReplicasArgs) -> CommandResult {
         target.send(|name| ZoneRequest::SetReplicas { name, replicas })?;
         let message = format!("zone {zone} now keeps its content on {}", count(replicas.into(), "node"));
         Ok(Outcome::message(zone, message).with("replicas", replicas))
+    })
+}
+
+/// Free this node's replicas of content that enough other members have
+#[derive(Args, Debug, Clone)]
+#[command(after_help = TRIM_EXAMPLES)]
+pub struct TrimArgs {
+    #[command(flatten)]
+    selector: ZoneSelector,
+}
+
+/// Runs `zone trim`.
+pub fn trim(args: &TrimArgs) -> CommandResult {
+    args.selector.run("verifying the other members' copies", |target, zone| {
+        let bytes = target.call(calls::trim_zone)?;
+        let message = format!("freed {} of surplus replicas of zone {zone}", size(bytes));
+        Ok(Outcome::message(zone, message).with("freed_bytes", bytes))
     })
 }
 

@@ -12,6 +12,7 @@ use serde::Serialize;
 use super::common::{Target, ZoneSelector, probe, volume_of};
 use super::ls::{open_error, state};
 use super::mode::{describe_ids, describe_mode};
+use super::owner::describe_owner;
 use super::store::show::{self, stores_of};
 use crate::exit::CommandResult;
 use crate::output::{condition_line, count, duration, field, section, size, table};
@@ -62,7 +63,11 @@ pub fn run(args: &StatusArgs) -> CommandResult {
             .unwrap_or_else(|| error!(NotFound, "the zone no longer exists").hint("see `nexus-fuse zone ls`")));
     }
     let stores = stores_of(&volume)?;
-    let zones: Vec<_> = zones.into_iter().map(|zone| ShownZone { zone, store: stores.get(&zone.id) }).collect();
+    // Daemons before 0.4.0 do not know the request, and only administrators may make it.
+    let owner_of =
+        |zone: &SharedZoneStatus| volume.call(nexus_control::calls::zone_owner(zone.id.clone())).ok().flatten();
+    let zones: Vec<_> =
+        zones.into_iter().map(|zone| ShownZone { zone, store: stores.get(&zone.id), owner: owner_of(zone) }).collect();
     lines.extend(zones.iter().map(|zone| describe(zone, args.verbose)).collect::<Vec<_>>().join(&String::new()));
     args.selector.common.format.print(&lines, &zones)
 }
@@ -73,15 +78,16 @@ struct ShownZone<'a> {
     #[serde(flatten)]
     zone: &'a SharedZoneStatus,
     store: Option<&'a ZoneStoreStatus>,
+    owner: Option<nexus::zones::Account>,
 }
 
-fn describe(&ShownZone { zone, store }: &ShownZone<'_>, verbose: bool) -> Vec<String> {
+fn describe(&ShownZone { zone, store, owner }: &ShownZone<'_>, verbose: bool) -> Vec<String> {
     let advice = match zone {
         SharedZoneStatus { offline: Some(_), .. } => "",
         SharedZoneStatus { removed: true, .. } => {
             " by another member: `nexus-fuse zone leave` deletes this node's copy"
         }
-        SharedZoneStatus { has_quorum: false, .. } => ": changes wait",
+        SharedZoneStatus { has_quorum: false, .. } => ": changes wait or fail",
         SharedZoneStatus { lacks_room: true, .. } => ": replication to this node and local changes wait for disk space",
         _ => "",
     };
@@ -99,6 +105,7 @@ fn describe(&ShownZone { zone, store }: &ShownZone<'_>, verbose: bool) -> Vec<St
         lines.push(field("Retention", format!("{} for the changes of absent members", duration(sec))));
     }
     lines.push(field("Owners", describe_ids(&zone.ids)));
+    lines.extend(owner.map(|owner| field("Owner", describe_owner(owner))));
     lines.push(field("Replicas", replicas(zone)));
     lines.extend(store.into_iter().flat_map(show::fields));
     if zone.commands < ZONE_CONTENT_VERSION && !zone.removed {

@@ -14,7 +14,7 @@ mod requests;
 mod saved;
 mod sink;
 mod tracked;
-mod watchers;
+pub(super) mod watchers;
 mod writeback_cache;
 mod zones;
 
@@ -55,6 +55,7 @@ pub use sink::BlockingInvalidator;
 use sink::{HelperFactory, ZoneSink};
 pub(crate) use tracked::{edit_listener_for_tracked, listener_for_overlay, listener_for_tracked};
 use watchers::Watchers;
+pub(crate) use watchers::directories::{ANNOUNCE_BEGIN, ANNOUNCE_END, ANNOUNCE_REPLY};
 pub(crate) use watchers::{HeldEvents, WAKE_TIME, wake_watchers};
 use writeback_cache::WritebackCache;
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use nexus_fuse_transport::abi::ROOT_ID;
-use nexus_kernel::fs::InvalidationSink;
+use nexus_kernel::fs::{ChangeEvent, InvalidationSink};
 use nexus_kernel::model::MAX_FILE_BYTES;
 use nexus_kernel::vfs::{CachePolicy, Invalidation};
 use nexus_kernel::{FileId, Ino, ZoneIndex};
@@ -45,6 +45,10 @@ pub trait BlockingInvalidator: Send + Sync {
 
     /// Has Linux report a change of the files at paths below the mount point to inotify.
     fn touch(&self, _paths: &[PathBuf]) {}
+
+    /// Has Linux report the directories at paths below the mount point to inotify as new.
+    #[doc(hidden)]
+    fn announce(&self, _paths: &[PathBuf]) {}
 }
 
 /// Starts a [`BlockingInvalidator`], which ends when it is dropped.
@@ -337,13 +341,18 @@ impl InvalidationSink for ZoneSink {
 
     fn replaced(&self) {
         if !self.is_local {
-            self.with(|handler| handler.invalidator.replaced());
+            self.with(|handler| {
+                handler.invalidator.replaced();
+                watchers::replaced(handler, self.zone);
+            });
         }
     }
 
     fn accompanied(&self) {
         self.set_shared(true);
-        self.replaced();
+        if !self.is_local {
+            self.with(|handler| handler.invalidator.replaced());
+        }
     }
 
     fn alone(&self) {
@@ -360,9 +369,13 @@ impl InvalidationSink for ZoneSink {
         }
     }
 
+    fn named_directory(&self, dir: FileId, name: &[u8], event: &ChangeEvent<'_>) {
+        self.with(|handler| watchers::named_directory(handler, (dir, name.into()), event));
+    }
+
     fn edited(&self, files: &[FileId]) {
         self.with(|handler| {
-            watchers::changed(handler, files);
+            watchers::edited(handler, self.zone, files);
             handler.replay.record_files(files);
         });
     }

@@ -22,6 +22,7 @@ impl FuseHandler {
         });
         let call = self.callers.begin(header, effect).ok_or(Error::Interrupted)?;
         let _in_flight = returns_inode(&operation).then(|| self.in_flight.begin());
+        super::watchers::note_own_directory(self, header, &operation);
         let reply = self.check_path(header, &operation).and_then(|()| self.dispatch(header, operation));
         if matches!(reply, Err(Error::Stale)) {
             self.stale_paths.refuse(header.pid, matches!(operation, Operation::Open { .. }), Instant::now());

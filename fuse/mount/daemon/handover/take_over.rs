@@ -103,6 +103,7 @@ impl Takeover {
                 options = options.remounted(&change);
             }
             options.zone_timeout = change.zone_timeout.or(options.zone_timeout);
+            options.zone_outage_fails = change.zone_outage_fails.or(options.zone_outage_fails);
             options.zone_async = change.zone_async.or(options.zone_async);
             options.zone_close = change.zone_close.or(options.zone_close);
             policy = change.room_policy(policy);

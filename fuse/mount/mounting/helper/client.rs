@@ -195,6 +195,10 @@ impl BlockingInvalidator for Helper {
         self.has_writers(paths.iter().map(Into::into).collect());
     }
 
+    fn announce(&self, paths: &[PathBuf]) {
+        self.call(&Request::Announce(paths.iter().map(Into::into).collect()));
+    }
+
     fn touch(&self, paths: &[PathBuf]) {
         self.call(&Request::Touch(paths.iter().map(Into::into).collect()));
     }

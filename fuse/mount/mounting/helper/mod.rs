@@ -113,6 +113,8 @@ enum Request {
     HasWriters(Vec<std::ffi::OsString>),
     /// Takes paths below the mount point. A helper that was adopted from an older daemon does not know it.
     Touch(Vec<std::ffi::OsString>),
+    /// Takes the paths of new directories. Like `Touch`, it is never sent to an adopted helper.
+    Announce(Vec<std::ffi::OsString>),
     /// Calls syncfs(2) on the mount.
     Sync,
     /// Calls statfs(2), which Linux always passes on.

@@ -51,6 +51,7 @@ pub fn run() -> io::Result<()> {
             Request::InvalidateAll(batch) => notifier.all(&batch),
             Request::HasWriters(paths) => return Response::Writers(writers::probe(&probed, &paths)),
             Request::Touch(paths) => return outcome(touch::all(&probed, &paths)),
+            Request::Announce(paths) => return outcome(touch::announce(&probed, &paths)),
             Request::Sync => return outcome(probed.open_root().and_then(|root| Ok(rustix::fs::syncfs(root)?))),
             Request::RoundTrip => return outcome(probed.open_root().and_then(|root| Ok(rustix::fs::fstatfs(root)?))),
             _ => {}
@@ -76,7 +77,9 @@ pub fn run() -> io::Result<()> {
             Request::InvalidatePages { .. } | Request::InvalidateEntry { .. } | Request::InvalidateAll(_) => {
                 &invalidations
             }
-            Request::HasWriters(_) | Request::Touch(_) | Request::Sync | Request::RoundTrip => &invalidations,
+            Request::HasWriters(_) | Request::Touch(_) | Request::Announce(_) | Request::Sync | Request::RoundTrip => {
+                &invalidations
+            }
             Request::TryLock { .. } | Request::Unlock { .. } | Request::TestLock { .. } => &locks,
         };
         server.in_progress.fetch_add(1, Ordering::SeqCst);

@@ -12,11 +12,14 @@ from polling import wait_until
 LIBC = ctypes.CDLL(None)
 # IN_MODIFY, IN_ATTRIB, and the events of names.
 CHANGES = 0x3C6
+# IN_CREATE with IN_ISDIR.
+NEW_DIRECTORY = 0x40000100
 
 
 class Watcher:
     def __init__(self, path):
         self.descriptor, self.names = LIBC.inotify_init(), []
+        self.directories: list[str] = []
         assert LIBC.inotify_add_watch(self.descriptor, bytes(path), CHANGES) >= 0
 
     def read(self):
@@ -25,6 +28,8 @@ class Watcher:
             while data:
                 length = struct.unpack_from("I", data, 12)[0]
                 self.names.append(data[16 : 16 + length].rstrip(b"\0").decode())
+                if struct.unpack_from("I", data, 4)[0] == NEW_DIRECTORY:
+                    self.directories.append(self.names[-1])
                 data = data[16 + length :]
         return self.names
 
@@ -32,6 +37,12 @@ class Watcher:
         """Waits for events with these names. The empty name is the watched file or directory itself."""
         wait_until(f"it hears of {names}", lambda: set(names) <= set(self.read()))
         self.names.clear()
+
+    def hears_of_directories(self, *names: str) -> None:
+        """Waits until these directories, and no others, have been reported as new."""
+        wait_until(f"it hears of the directories {names}", lambda: self.read() and set(names) <= set(self.directories), 20)
+        assert sorted(self.directories) == sorted(names), self.directories
+        self.directories.clear()
 
     def close(self):
         os.close(self.descriptor)
@@ -91,6 +102,47 @@ def watchers_hear_of_other_members():
     watcher.close()
     other.finish()
     volume.finish()
+
+
+def watchers_hear_of_new_directories() -> None:
+    volume, zone = start("z")
+    nexus("share", zone, "--mode", "eventual")
+    (other,) = share(volume, 1)
+    theirs, watcher = other.point / "z", Watcher(zone)
+    (theirs / "made/inner").mkdir(parents=True)
+    (theirs / "file").touch()
+    inside = spawn("sh", "-c", "read line; /bin/pwd -P", cwd=zone / "made", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    watcher.hears_of_directories("made")
+    assert inside.communicate("\n")[0] == f"{zone}/made\n"
+    (theirs / "made/inner").rename(theirs / "moved")
+    watcher.hears_of_directories("moved")
+
+    for name, absent in [("merged", other), ("missed", volume)]:
+        absent.run("zone", "sync", "z", "--wait")
+        absent.run("zone", "offline", "z")
+        (theirs / name).mkdir()
+        absent.run("zone", "online", "z")
+        watcher.hears_of_directories(name)
+
+    further, top = volume.add("further"), Watcher(volume.point)
+    (further / "local").mkdir()
+    top.hears_of_directories("local")
+    (further / "z/beside").mkdir()
+    (zone / "own").mkdir()
+    (theirs / "last").mkdir()
+    watcher.hears_of_directories("beside", "own", "last")
+
+    # An announcement that comes too late must not bring its directory back.
+    for number in range(200):
+        (theirs / f"brief{number}").mkdir()
+        (theirs / f"brief{number}").rmdir()
+    (theirs / "end").touch()
+    watcher.hears("end")
+    assert not list(zone.glob("brief*"))
+    watcher.close()
+    top.close()
+    other.finish()
+    volume.finish(further)
 
 
 def watchers_survive_a_flood_that_changes_no_file():

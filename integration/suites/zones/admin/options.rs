@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::zones::{Cluster, Node, TIMEOUT, errno, expect};
+use crate::zones::{Cluster, Node, PROMPT, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
-use nexus_harness::tool::wait_until;
+use nexus_harness::tool::{Tool, wait_until};
 
 fn remount(node: &Node, options: &str) -> Check {
     let options = format!("remount,{options}");
@@ -77,5 +77,43 @@ pub fn without_quorum(lab: &Lab) -> Check {
     ensure!(output.code != 0 && output.err.contains("in the trash"), "{output:?}");
     ensure!(alone.has_in_trash("zone")?, "the zone is not in the trash");
     cluster.at_mut(1)?.mount.start()?;
+    cluster.finish()
+}
+
+/// `join` warns of a zone of two. In an outage, the option that `status` names makes every kind of change fail at once
+/// and for good, and the first change after the other member's return succeeds.
+pub fn fails_at_once(lab: &Lab) -> Check {
+    let mut cluster = Cluster::new(lab, 1)?;
+    let second = Node::new(lab, "second")?;
+    let joined = second.join(&cluster.at(0)?.invite()?).run()?;
+    for advice in ["both must be up", "zone invite zone --witness", "zone mode zone eventual"] {
+        ensure!(joined.err.contains(advice), "{joined:?}");
+    }
+    cluster.nodes.push(second);
+    cluster.at_mut(1)?.stop()?;
+    let alone = cluster.at(0)?;
+    cluster.await_status_text(0, "remount,zone_outage=fail")?;
+    remount(alone, "zone_outage=fail")?;
+    cluster.await_status_text(0, "changes fail at once")?;
+    expect(&alone.path("before"), b"from before")?;
+    for change in [
+        "mkdir new",
+        "echo x >new",
+        "echo x >before",
+        "echo x >>before",
+        "echo x | dd of=before conv=notrunc",
+        "chmod 600 before",
+        "mv before new",
+        "rm before",
+        "flock before true",
+    ] {
+        let began = Instant::now();
+        let ended = Tool::shell(change).within(&alone.zone).run()?;
+        ensure!(ended.code != 0 && began.elapsed() < PROMPT, "{change} took {:?}: {ended:?}", began.elapsed());
+    }
+    cluster.at_mut(1)?.start_again()?;
+    fs::write(cluster.at(0)?.path("after"), "x")?;
+    expect(&cluster.at(1)?.path("before"), b"from before")?;
+    ensure!(!cluster.at(1)?.path("new").exists(), "a refused change has taken effect");
     cluster.finish()
 }

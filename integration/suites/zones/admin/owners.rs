@@ -12,6 +12,7 @@ pub fn cases() -> Vec<Case> {
         ("owners: each member's own user owns the files of an ordinary user's zone", "people"),
         ("owners: mapped files carry no privileges", "privileges"),
         ("owners: names are mapped between members", "names"),
+        ("owners: a member chooses its own user in a zone of any kind", "chosen"),
     ];
     tests.map(|(name, test)| Case::new(name, move |lab| run(lab, test))).into()
 }

@@ -103,6 +103,10 @@ people() {
     share plain --ids numeric
     has b plain "$ANN $ANN 755"
     prints "Permission denied" on b touch b/plain/file
+    on b nexus-fuse zone owner b/plain --set "$BEN:$BEN"
+    on b touch b/plain/file
+    has a plain/file "$ANN $ANN 644"
+    on b nexus-fuse mount -o remount,zone_outage=fail b
     stop b
     stop a
 }
@@ -183,6 +187,35 @@ names() {
     prints "user:$THIRD:rw-" getfacl -n a/zone/before
     stop b
     stop a
+}
+
+chosen() {
+    local ids guest=61009
+    start a 0 "$ADDRESS_A"
+    start b 0 "$ADDRESS_B"
+    for ids in numeric names own; do
+        install -d -o "$ANN" -g "$ANN" "a/$ids"
+        as "$ANN" sh -ec "umask 077; echo ann >a/$ids/before"
+        install -o "$guest" -g "$guest" -m 600 /dev/null "a/$ids/namesake"
+        SUDO_UID=$guest prints "zone owner b/$ids --set $guest" share "$ids" --ids "$ids"
+        SUDO_UID=$guest prints "b/$ids --set $guest" on b nexus-fuse doctor b
+        on b nexus-fuse zone owner "b/$ids" --set "$guest"
+        as "$guest" sh -ec "echo guest >>b/$ids/before; echo new >b/$ids/new"
+        has b "$ids/new" "$guest $guest 644"
+        [ "$ids" != own ] || continue
+        as "$ANN" sh -ec "echo ann >>a/$ids/new"
+        prints "Permission denied" as "$guest" cat "b/$ids/namesake"
+    done
+    SUDO_UID=$guest lacks "zone owner" on b nexus-fuse doctor b
+    prints "user $guest" on b nexus-fuse zone status b/numeric
+    prints "no such user" on b nexus-fuse zone owner b/numeric --set nobody-here
+    stop b
+    start b 0 "$ADDRESS_B"
+    wait_until has b numeric/before "$guest $guest 600"
+    stop a
+    on b nexus-fuse zone owner b/numeric --reset
+    has b numeric/before "$ANN $ANN 600"
+    stop b
 }
 
 "$1"

@@ -8,3 +8,4 @@ pub mod losses;
 pub mod missing;
 pub mod repair;
 pub mod replication;
+pub mod room;

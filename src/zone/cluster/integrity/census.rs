@@ -27,7 +27,7 @@ use crate::cluster::node::probe::probe_others;
 use crate::cluster::node::{JoinedZone, Probe};
 use crate::cluster::raft::{Member, MemberId};
 use crate::cluster::replication::sources::bucket_of;
-use crate::cluster::replication::{Ranges, serving};
+use crate::cluster::replication::{Ranges, room, serving};
 use crate::cluster::rpc::{PeerClient, PeerHealth};
 use crate::cluster::store::records::DAMAGED;
 
@@ -268,7 +268,11 @@ struct Counter<'a> {
 impl Counter<'_> {
     fn begin(joined: &JoinedZone, others: BTreeMap<MemberId, Member>) -> Result<Counter<'_>> {
         let probes = joined.block_on(probe_others(joined));
-        let health = PeerHealth { withheld_bytes: joined.integrity.withheld_bytes(), ..PeerHealth::default() };
+        let health = PeerHealth {
+            withheld_bytes: joined.integrity.withheld_bytes(),
+            refuses_copies: room::shortage(joined).is_some(),
+            ..PeerHealth::default()
+        };
         let mut holders = vec![Holder { id: joined.member(), writer: joined.writer(), health, client: None }];
         let mut absent = BTreeMap::new();
         for (id, about) in &others {

@@ -5,6 +5,7 @@
 //! | [`census`] | Counts the good copies of each live range. Health, repair, leaving and `zone lost` all use it |
 //! | `presence` | Notices members that are gone, or whose content has changed |
 //! | `verification` | Reads the remaining copies before a member deletes its own |
+//! | [`surplus`] | Frees the replicas that exceed the replica count |
 //! | [`digests`] | Compares the members' states |
 //! | [`resync`] | Replaces a state that has diverged |
 //! | [`released_grants`], `released_replicas` | Repair what releases before 0.3.0 did to large imports |
@@ -15,6 +16,7 @@ pub(crate) mod presence;
 pub mod released_grants;
 pub mod released_replicas;
 pub mod resync;
+pub mod surplus;
 pub(crate) mod verification;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,6 +95,8 @@ pub(crate) struct Integrity {
     pub digests: Comparison,
     last_census: Mutex<Option<CensusTotals>>,
     verification: Mutex<Option<verification::Verification>>,
+    /// Held while surplus replicas are freed.
+    trimming: Mutex<()>,
     /// Ranges of this node's blobs that the zone's files refer to, and that only the operator can grant.
     withheld: Mutex<BlobRanges>,
     /// Doubtful ranges of this node's replicas that only the operator can accept.
@@ -111,6 +115,7 @@ impl Integrity {
             presence: Presence::default(),
             last_census: Mutex::default(),
             verification: Mutex::default(),
+            trimming: Mutex::default(),
             withheld: Mutex::default(),
             unconfirmed: Mutex::default(),
             inventory_changes: AtomicU64::new(u64::from_be_bytes(random()?) / 2 + 1),

@@ -25,7 +25,7 @@ use crate::cluster::raft::{
     AppliedState, MemberId, Position, ProcessId, QuiesceOffer, Vote, WITNESS_VERSION, version_key,
 };
 use crate::cluster::replication::serving::{self, Gaps};
-use crate::cluster::replication::{Part, Ranges};
+use crate::cluster::replication::{Part, Ranges, room};
 use crate::cluster::rpc::links::Frames;
 use crate::cluster::rpc::{
     Admission, BlobRange, BoxStream, Caller, JoinRequest, Joined, Padded, Peer, PeerAuthorizer, Proposal, Resolved,
@@ -226,8 +226,7 @@ impl Peer for ZoneNode {
                 if record.is_some_and(|record| blobs.any(|blob| blob.origin().0 != record.writer)) {
                     return Err(rpc::RpcError::Denied("a member may replicate only its own content".into()));
                 }
-                let bytes: u64 = parts.iter().map(|part| part.bytes.len() as u64).sum();
-                let kept = self.parts.content.check_space(bytes);
+                let kept = room::admit_parts(&joined, &parts);
                 let kept = kept.and_then(|()| self.replica_store.put_confirmed(joined.index(), &parts, &durable));
                 kept.map_err(|error| refused(&error))
             })
@@ -387,6 +386,21 @@ impl Peer for ZoneNode {
         Box::pin(async move {
             let events = self.zone_for_caller(&caller)?.watch(from)?;
             Ok(Box::pin(events.map(Ok)) as BoxStream<_>)
+        })
+    }
+
+    fn replica_bytes(&self, zone: ZoneId, token: pki::invite::Token) -> RpcFuture<'_, u64> {
+        Box::pin(async move {
+            let joined = self.find_zone(zone)?;
+            let now_s = u64::try_from(self.parts.clock.now().sec).unwrap_or(0);
+            let bytes = tokio::task::block_in_place(|| {
+                match history::read(&**joined.zone(), |state| read::<InviteRecord>(state, &invite_key(&token.hash())))?
+                {
+                    Some(invite) if now_s < invite.expires_s => room::newcomer_bytes(&joined),
+                    _ => Err(Error::NotFound),
+                }
+            });
+            bytes.map_err(|error| refused(&error))
         })
     }
 

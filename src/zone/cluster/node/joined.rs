@@ -31,6 +31,7 @@ use crate::cluster::raft::{
 };
 use crate::cluster::replication::grants::BlobGrants;
 use crate::cluster::replication::replicator::{Replicator, ReplicatorDeps, encode_replicas};
+use crate::cluster::replication::room::Room;
 use crate::cluster::replication::{ReplicaStore, locators, replica_cleanup, replica_repair};
 use crate::cluster::rpc::links::ClientLinks;
 
@@ -56,6 +57,7 @@ pub struct JoinedZone {
     listeners: Arc<dyn Listeners>,
     writer: u32,
     pub(crate) integrity: Integrity,
+    pub(crate) room: Arc<Room>,
     pub(crate) probes: Probes,
     pub(crate) dormancy: Dormancy,
     /// The [`Replica::record_changes`] at which the zone was last found not to be destroyed.
@@ -241,6 +243,7 @@ impl JoinedZone {
         };
         let zone = Arc::new(RaftZone::new(raft, parts.zone.clone())?);
         let _ = rejections.zone.set(Arc::downgrade(&zone));
+        let _ = lock_manager.gate.set(zone.gate.clone());
         zone.set_lock_sessions(lock_manager.clone());
         Ok(JoinedZone {
             index,
@@ -258,6 +261,7 @@ impl JoinedZone {
             incarnations,
             feed,
             replica_store: node.replica_store.clone(),
+            room: node.room.clone(),
             content: parts.content.clone(),
             integrity,
             runtime: node.handle.clone(),

@@ -46,6 +46,7 @@ use crate::cluster::raft::{
     Role, SharedMemory, WITNESS_VERSION, version_key,
 };
 use crate::cluster::replication::ReplicaStore;
+use crate::cluster::replication::room::{JoinSpace, Room};
 use crate::cluster::rpc::{CallError, JoinClient, Limits, ServedZones, Server, ServerParts, Timing};
 use crate::cluster::store::ObjectAccess;
 use crate::wal::Wal;
@@ -182,6 +183,7 @@ pub struct ZoneNode {
     process: ProcessId,
     pub(crate) zone_dirs: ZoneDirs,
     rejected: Arc<RejectedDir>,
+    pub(crate) room: Arc<Room>,
     flusher: Arc<Flusher>,
     memory: Arc<SharedMemory>,
     pub(crate) replica_store: Arc<ReplicaStore>,
@@ -225,6 +227,7 @@ impl ZoneNode {
             process: ProcessId(random()?),
             zone_dirs,
             rejected: Arc::new(rejected),
+            room: Arc::default(),
             flusher,
             memory: SharedMemory::new(
                 parts.replica.cache_bytes.saturating_mul(MEMORY_SHARES),
@@ -489,6 +492,14 @@ impl ZoneNode {
     /// Joins the invitation's zone. Returns once this node has caught up and is a voter.
     pub fn join(&self, invite: &Invite) -> Result<Arc<JoinedZone>> {
         self.join_as(invite, self.about())
+    }
+
+    /// Compares the replicas that joining would bring with the room for them. The invitation stays valid.
+    #[doc(hidden)]
+    pub fn join_space(&self, invite: &Invite) -> Result<JoinSpace> {
+        let client = JoinClient::invited(invite, self.parts.clock.clone(), self.handle.clone(), Timing::default());
+        let needed_bytes = self.handle.block_on(client.replica_bytes(invite)).map_err(|error| join_error(&error))?;
+        Ok(JoinSpace { needed_bytes, room_bytes: self.room.left_bytes(&*self.parts.content)? })
     }
 
     /// Joins the invitation's zone as a witness, which votes but stores no files.

@@ -15,6 +15,7 @@ use tokio::sync::Semaphore;
 use super::ZoneNode;
 use super::joined::JoinedZone;
 use crate::cluster::raft::{Member, MemberId, Role, is_in_contact};
+use crate::cluster::replication::room::{self, Urgency};
 use crate::cluster::rpc::{CallError, PeerHealth};
 
 /// How long a member has to respond. Covers a new connection (three round trips) at the longest supported latency.
@@ -83,9 +84,13 @@ impl ZoneNode {
         let replica = joined.zone().replica();
         let digest = joined.integrity.digests.own().unwrap_or_default();
         let status = joined.zone().group().status();
+        let shortage = room::shortage(joined);
         Ok(PeerHealth {
             applied: replica.applied(),
-            disk_full: replica.room.is_stalled() || self.parts.content.check_space(1).is_err(),
+            disk_full: replica.room.is_stalled()
+                || self.parts.content.check_space(1).is_err()
+                || shortage == Some(Urgency::NewWrite),
+            refuses_copies: shortage.is_some(),
             stopped: status.role == Role::Stopped,
             cannot_reach_caller: false,
             leader: status.leader.filter(|_| is_in_contact(&status)),

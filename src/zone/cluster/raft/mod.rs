@@ -14,7 +14,7 @@
 //! | `state` | The state machine, Raft snapshots and witnesses. |
 //! | `engine` | Implements [`Consensus`] with openraft, which no other module refers to. |
 //! | `quiescence`, `failover` | Stop an idle group's timers; replace a leader that has exited or is unreachable. |
-//! | `reachability` | Tells a lost quorum from a slow or one-way link. |
+//! | `reachability`, `outage_gate` | Tell a lost quorum from a slow or one-way link; refuse changes while it is lost. |
 
 mod consensus;
 mod copies;
@@ -24,6 +24,7 @@ mod failover;
 mod log;
 mod messages;
 mod offline;
+mod outage_gate;
 mod pause;
 mod proposal;
 mod quiescence;
@@ -49,11 +50,14 @@ pub use log::group_log::{GroupLog, GroupState};
 pub use log::unapplied::UnappliedEntries;
 pub use messages::{Append, AppendReply, Link, Links, Refusal, TransferLeader, VoteReply, VoteRequest};
 pub use offline::{InFlight, LocalBranch, MergePause, ServedZone, Switch, check_no_nested_zones};
+pub(crate) use outage_gate::OutageGate;
 pub use pause::{LEASE as PAUSE_LEASE, Pause};
 pub use proposal::batch::{Batch, DedupResult, Session};
 pub use quiescence::{ProcessId, QuiesceOffer, Quiescence, QuiescenceConfig, Timers};
 pub(crate) use read::outage::is_in_contact;
 pub use settings::Settings;
+#[doc(hidden)]
+pub use settings::local_owner::Account;
 pub(crate) use state::budget::SharedMemory;
 pub(crate) use state::check::CHECK_KEY;
 pub(crate) use state::listener::RejectedChanges;

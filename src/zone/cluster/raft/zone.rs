@@ -30,11 +30,13 @@ use super::delegation::{CommitOnClose, Delegate};
 use super::failover::FastFailover;
 use super::messages::{Links, Refusal};
 use super::offline::{Route, Switch, nested_zones_error, offline_error};
+use super::outage_gate::OutageGate;
 use super::pause::is_detached;
 use super::proposal::proposer::Proposer;
 use super::proposal::queue::{ProposalQueue, outcome_unknown};
 use super::read::barrier::{Lag, ReadBarrier};
 use super::read::outage::Outage;
+use super::settings::local_owner::LocalOwner;
 use super::settings::{NameMap, Settings};
 use super::state::checkpointer::Checkpointer;
 use super::state::replica::Replica;
@@ -104,6 +106,8 @@ pub struct RaftZone {
     pub(super) behind: Arc<WriteBehindBuffer>,
     on_close: CommitOnClose,
     names: Arc<NameMap>,
+    local_owner: LocalOwner,
+    pub(crate) gate: Arc<OutageGate>,
     /// The user and group that run this node.
     user: (u32, u32),
     clock: Arc<dyn Clock>,
@@ -127,6 +131,7 @@ impl RaftZone {
     /// Assembles a zone and starts its tasks.
     pub fn new(parts: RaftParts, config: RaftZoneConfig) -> Result<RaftZone> {
         let RaftParts { replica, group, links, content, copies, clock, runtime, folder } = parts;
+        let local_owner = LocalOwner::load(folder.as_deref())?;
         let proposer = Proposer::start(replica.clone(), group.clone(), links, runtime);
         let shared = Arc::new(Shared { replica, group, closed: AtomicBool::new(false) });
         let proposals =
@@ -144,10 +149,20 @@ impl RaftZone {
         let route = Arc::new(Route::new(delegate.clone()));
         let behind = Arc::new(WriteBehindBuffer::new(route.clone(), DELAY));
         let checkpointer = Checkpointer::start(&shared.replica, config.checkpoint_idle, proposals.proposer().runtime());
+        let outage = Outage::default();
+        let gate = Arc::new(OutageGate {
+            timeout: config.patience.clone(),
+            replica: shared.replica.clone(),
+            group: shared.group.clone(),
+            proposals: proposals.clone(),
+            outage: outage.clone(),
+        });
         Ok(RaftZone {
             names: Arc::new(NameMap::new(shared.replica.clone(), proposals.clone())),
             user: (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw()),
-            on_close: CommitOnClose { buffer: behind.clone(), delegate: delegate.clone() },
+            on_close: CommitOnClose { buffer: behind.clone(), delegate: delegate.clone(), gate: gate.clone() },
+            local_owner,
+            gate,
             shared,
             proposals,
             delegate,
@@ -155,7 +170,7 @@ impl RaftZone {
             behind,
             clock,
             time: SteadyTime::default(),
-            outage: Outage::default(),
+            outage,
             lag: Lag::default(),
             inos,
             config,
@@ -171,7 +186,13 @@ impl RaftZone {
 
     /// The settings that all members follow.
     pub fn settings(&self) -> Settings<'_> {
-        Settings { replica: self.replica(), proposals: &self.proposals, delegate: &self.delegate, names: &self.names }
+        Settings {
+            replica: self.replica(),
+            proposals: &self.proposals,
+            delegate: &self.delegate,
+            names: &self.names,
+            local_owner: &self.local_owner,
+        }
     }
 
     /// Takes this member offline, and back online.
@@ -285,6 +306,12 @@ impl RaftZone {
         }
     }
 
+    /// Whether changes fail without waiting while the quorum is out of reach.
+    #[doc(hidden)]
+    pub fn fails_in_outage(&self) -> bool {
+        self.config.patience.fails_in_outage()
+    }
+
     /// Whether reads have waited for entries that this member has still not applied.
     #[doc(hidden)]
     pub fn is_behind(&self) -> bool {
@@ -378,11 +405,11 @@ impl Zone for RaftZone {
     }
 
     fn owners(&self) -> Result<Option<Owners>> {
-        Ok(match self.replica().settings().ids {
+        Ok(self.local_owner.apply(match self.replica().settings().ids {
             ZoneIds::Numeric => None,
             ZoneIds::Own => Some(Owners::Sole { uid: self.user.0, gid: self.user.1 }),
             ZoneIds::Names => Some(Owners::Mapped(self.names.clone())),
-        })
+        }))
     }
 
     fn behind(&self) -> Option<&dyn WriteBehind> {

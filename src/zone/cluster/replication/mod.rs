@@ -10,6 +10,8 @@ pub(crate) mod replica_cleanup;
 pub(crate) mod replica_repair;
 pub(crate) mod replica_store;
 pub(crate) mod replicator;
+#[doc(hidden)]
+pub mod room;
 pub(crate) mod serving;
 mod shared_content;
 mod shortfall;

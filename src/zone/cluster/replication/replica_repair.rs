@@ -15,6 +15,7 @@ use nexus_kernel::query::scan::zone_blobs;
 use nexus_kernel::{BlobId, Command, Error, Result, Table, Zone};
 
 use super::replica_store::{Part, Ranges};
+use super::room::Urgency;
 use super::shortfall::Target;
 use super::sources::{RecentFailures, Sources};
 use crate::cluster::integrity::census::{self, BlobCopies, Holder};
@@ -210,6 +211,11 @@ impl Pass {
         let here = copies.held.get(&self.joined.member()).cloned().unwrap_or_default();
         for holder in by_preference(holders, copies) {
             let Some(client) = &holder.client else { continue };
+            if holder.health.refuses_copies {
+                // It may have room at a later pass.
+                self.outcome.can_improve = true;
+                continue;
+            }
             let wanted = lacking(copies, holder, self.wanted).within(&here);
             if !wanted.is_empty() && self.copy(copies.blob, |pass| pass.send(client, copies.blob, &wanted)) {
                 copies.held.entry(holder.id).or_default().add_all(&wanted);
@@ -239,6 +245,11 @@ impl Pass {
         let mut fetched = Ranges::default();
         for holder in by_preference(holders, copies) {
             if holder.writer == writer || holder.is_released_build() || holder.health.disk_full {
+                continue;
+            }
+            if holder.health.refuses_copies {
+                // It may have room at a later pass.
+                self.outcome.can_improve = true;
                 continue;
             }
             let wanted = lacking(copies, holder, self.wanted);
@@ -299,7 +310,8 @@ impl Pass {
         let joined = &self.joined;
         let sources = Sources::in_zones(std::slice::from_ref(joined), blob, self.failures.clone())?;
         for (start, wanted) in by_chunk(ranges) {
-            joined.content().check_space(wanted.iter().map(|range| range.end - range.start).sum())?;
+            let len = wanted.iter().map(|range| range.end - range.start).sum();
+            joined.room.admit(joined.content(), len, Urgency::Background)?;
             let needed = wanted.last().map_or(0, |last| last.end - start);
             let chunk = joined.block_on(sources.chunk(start, needed));
             let mut parts = Vec::new();

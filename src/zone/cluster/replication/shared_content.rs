@@ -23,6 +23,7 @@ use nexus_kernel::{BlobId, Error, Ino, ReadSet, Result, StoreId, Zone, ZoneIndex
 use parking_lot::Mutex;
 
 use super::replica_store::{Part, Ranges, ReplicaStore};
+use super::room::Urgency;
 use super::sources::{RecentFailures, Sources};
 use super::transfer_window::TransferWindow;
 use crate::cluster::node::ZoneNode;
@@ -149,7 +150,7 @@ impl SharedContent {
         for (blob, ranges) in wanted {
             let here = node.replica_store.ranges(zone, blob)?;
             for (start, end) in ranges.iter().flat_map(|(start, end)| here.missing(start, end)) {
-                self.local.check_space(end - start)?;
+                node.room.admit(&*self.local, end - start, Urgency::Background)?;
                 for offset in (start..end).step_by(CHUNK as usize) {
                     let mut bytes = vec![0; CHUNK.min(end - offset) as usize];
                     self.read_to_copy(blob, offset, &mut bytes)?;

@@ -357,6 +357,7 @@ pub(super) fn to_health(health: PeerHealth) -> proto::MemberHealth {
         under_replicated_bytes: health.under_replicated_bytes,
         inventory_version: health.inventory_version,
         lost_bytes: health.lost_bytes,
+        refuses_copies: health.refuses_copies,
         withheld_bytes: health.withheld_bytes,
         digest_index: health.digest_index,
         digest: health.digest,
@@ -373,6 +374,7 @@ pub(super) fn health(health: proto::MemberHealth) -> PeerHealth {
         under_replicated_bytes: health.under_replicated_bytes,
         inventory_version: health.inventory_version,
         lost_bytes: health.lost_bytes,
+        refuses_copies: health.refuses_copies,
         withheld_bytes: health.withheld_bytes,
         digest_index: health.digest_index,
         digest: health.digest,
@@ -572,7 +574,7 @@ pub(super) fn to_resolved(resolved: Resolved) -> proto::ResolveReply {
             zone: Some(address(zone)),
         }),
     };
-    proto::ResolveReply { outcome: Some(outcome) }
+    proto::ResolveReply { outcome: Some(outcome), replica_bytes: 0 }
 }
 
 /// Validates the reply to a request with `requested` path components.

@@ -24,6 +24,8 @@ use crate::cluster::raft::Member;
 
 /// Maximum number of attempts when following redirects to the leader.
 const MAX_HOPS: usize = 5;
+/// How long a join waits to learn the size of its replicas.
+const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An anonymous client of a zone. It trusts exactly the members certified by the CA with the given fingerprint.
 pub struct JoinClient {
@@ -81,9 +83,18 @@ impl JoinClient {
     pub async fn resolve(&self, components: Vec<Vec<u8>>, timeout: Duration) -> Result<Resolved, CallError> {
         let requested = components.len();
         let components = components.into_iter().map(Bytes::from).collect();
-        let request = proto::ResolveRequest { header: convert::to_header(self.zone.zone), components };
+        let request =
+            proto::ResolveRequest { header: convert::to_header(self.zone.zone), components, token: Bytes::new() };
         let reply = with_timeout(timeout, self.api(self.zone.addresses.clone())?.resolve(request)).await?;
         Ok(convert::resolved(reply, requested)?)
+    }
+
+    /// Asks how many bytes of replicas a new member would get. Releases before 0.4.0 answer 0.
+    pub(crate) async fn replica_bytes(&self, invite: &Invite) -> Result<u64, CallError> {
+        let token = Bytes::copy_from_slice(&invite.token.0);
+        let request =
+            proto::ResolveRequest { header: convert::to_header(self.zone.zone), components: Vec::new(), token };
+        Ok(with_timeout(SIZE_TIMEOUT, self.api(self.zone.addresses.clone())?.resolve(request)).await?.replica_bytes)
     }
 
     fn api(&self, addresses: Vec<String>) -> Result<ZoneApiServiceClient<Channel>, CallError> {

@@ -261,6 +261,9 @@ pub struct PeerHealth {
     /// Bytes that it has, but does not serve until its operator allows it.
     #[doc(hidden)]
     pub withheld_bytes: u64,
+    /// Whether it takes no more copies of existing content, to leave room for new writes.
+    #[doc(hidden)]
+    pub refuses_copies: bool,
     /// The number of log entries in the last state that it has hashed for a comparison, or 0.
     #[doc(hidden)]
     pub digest_index: u64,
@@ -417,6 +420,12 @@ pub trait Peer: Send + Sync + 'static {
     /// Streams the changes from the index `from`, or from now. A slow reader exerts no backpressure: it misses changes
     /// and gets an event that says so.
     fn watch(&self, caller: Caller, from: Option<u64>) -> RpcFuture<'_, BoxStream<Result<WatchEvent, RpcError>>>;
+
+    /// The bytes of replicas that a new member would get. The caller is unauthenticated, so it needs a valid token.
+    #[doc(hidden)]
+    fn replica_bytes(&self, _zone: ZoneId, _token: Token) -> RpcFuture<'_, u64> {
+        Box::pin(std::future::ready(Ok(0)))
+    }
 
     /// Resolves a path of at most 4,096 valid components from the zone's root. The caller may be unauthenticated, so
     /// the reply must reveal only what the next step needs.

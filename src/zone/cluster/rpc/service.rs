@@ -24,6 +24,7 @@ use super::refusals::Reason;
 use super::server::Connection;
 use super::{convert, convert_watch};
 use crate::cluster::pki::identity::ZoneId;
+use crate::cluster::pki::invite::Token;
 
 const TRANSPORT: &str = "/nexus.zone.v1.ZoneTransportService/";
 const API: &str = "/nexus.zone.v1.ZoneApiService/";
@@ -487,7 +488,12 @@ impl ZoneApiService for Service {
         let zone = self.0.check(request.header.as_ref())?;
         let components = convert::components(request.components).map_err(|error| self.0.malformed(error))?;
         let resolved = self.0.run_handler(self.0.shared.parts.peer.resolve(zone, components)).await?;
-        Ok(Response::new(convert::to_resolved(resolved)))
+        let mut reply = convert::to_resolved(resolved);
+        if let Ok(token) = <[u8; 32]>::try_from(&*request.token) {
+            reply.replica_bytes =
+                self.0.run_handler(self.0.shared.parts.peer.replica_bytes(zone, Token(token))).await?;
+        }
+        Ok(Response::new(reply))
     }
 
     async fn query(&self, request: Request<proto::QueryRequest>) -> Reply<proto::QueryReply> {

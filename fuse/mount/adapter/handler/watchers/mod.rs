@@ -2,6 +2,9 @@
 //!
 //! Linux reports only what passes through the mount itself. So a helper process sets the modification time of each
 //! changed file and directory to [`WAKE_TIME`], which the daemon acknowledges without storing it.
+//! A recursive watcher also needs to hear of new [`directories`].
+
+pub(in crate::adapter) mod directories;
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -9,13 +12,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use nexus_fuse_transport::{SetAttr, SetTime, Time};
+use nexus_fuse_transport::{Header, Operation, SetAttr, SetTime, Time};
+use nexus_kernel::fs::{ChangeEvent, DirEntry};
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::names::first_name;
 use nexus_kernel::vfs::{Handle, Invalidation};
-use nexus_kernel::{FileId, RequestContext};
+use nexus_kernel::{Clock, FileId, FileSystem, RequestContext, SystemClock, Timestamp, ZoneIndex};
 use nexus_server::gate;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
 use super::paths::{directory_path, entry_path};
 use super::{BlockingInvalidator, FuseHandler};
@@ -41,6 +45,8 @@ type Link = (FileId, Box<[u8]>);
 pub(super) struct Watchers {
     device: (u32, u32),
     pending: Mutex<Pending>,
+    /// The threads of the helper that are announcing a directory, each with the node of its parent.
+    announcers: RwLock<HashMap<u32, u64>>,
 }
 
 #[derive(Default)]
@@ -49,9 +55,45 @@ struct Pending {
     files: HashSet<FileId>,
     /// Names that were added, replaced or removed.
     names: HashSet<Link>,
+    /// Names that may lead to directories which did not have them.
+    directories: HashSet<Link>,
+    /// Set if names were missed: the directories that were made since then count as new.
+    missed_since: Option<Timestamp>,
+    /// When the last batch was taken.
+    last_batch: Timestamp,
+    /// What other members have changed in zones that are offline, and so do not show it yet.
+    offline: HashMap<ZoneIndex, Unseen>,
+    /// The directories that were named through this mount, and that their zone is going to report all the same.
+    own: HashSet<Link>,
     has_thread: bool,
     /// The merges, restores and undos whose changes Linux may still have cached the old names of.
     patches: usize,
+}
+
+#[derive(Default)]
+struct Unseen {
+    files: HashSet<FileId>,
+    directories: HashSet<Link>,
+}
+
+impl Pending {
+    fn is_empty(&self) -> bool {
+        self.files.is_empty() && self.names.is_empty() && self.directories.is_empty() && self.missed_since.is_none()
+    }
+
+    fn add_directory(&mut self, link: Link) {
+        if self.directories.len() < MAX_PENDING {
+            self.directories.insert(link);
+        } else {
+            self.missed_since.get_or_insert(self.last_batch);
+        }
+    }
+}
+
+/// Adds items to a set until it has [`MAX_PENDING`].
+fn add_bounded<T: Eq + std::hash::Hash>(set: &mut HashSet<T>, items: impl IntoIterator<Item = T>) {
+    let room = MAX_PENDING.saturating_sub(set.len());
+    set.extend(items.into_iter().take(room));
 }
 
 /// Holds a mount's events back. A touch that finds a cached absence of the name would report nothing.
@@ -75,7 +117,8 @@ impl Drop for HeldEvents {
 /// Starts waking the watchers of the owner's mount with this device number.
 pub(crate) fn wake_watchers(handler: &FuseHandler, device: (u32, u32)) {
     if !handler.options.is_view {
-        let _ = handler.watchers.set(Watchers { device, pending: Mutex::default() });
+        let pending = Mutex::new(Pending { last_batch: SystemClock.now(), ..Pending::default() });
+        let _ = handler.watchers.set(Watchers { device, pending, announcers: RwLock::default() });
     }
 }
 
@@ -87,22 +130,88 @@ pub(super) fn is_wake_up(handler: &FuseHandler, set: &SetAttr) -> bool {
 /// Records a change of a local file. It does not block.
 pub(super) fn local_change(handler: &FuseHandler, change: &Invalidation<'_>) {
     match *change {
-        Invalidation::Attributes(file) | Invalidation::Content(file, _) => changed(handler, &[file]),
+        Invalidation::Attributes(file) | Invalidation::Content(file, _) => {
+            record(handler, |pending| add_bounded(&mut pending.files, [file]))
+        }
         Invalidation::Entry { dir, name, .. } if handler.known(dir).is_some() => record(handler, |pending| {
             // Directories are few, and each stands for any number of names.
             pending.files.extend((pending.files.len() < 2 * MAX_PENDING).then_some(dir));
             pending.names.extend((pending.names.len() < MAX_PENDING).then(|| (dir, name.into())));
+            pending.add_directory((dir, name.into()));
         }),
         Invalidation::Entry { .. } => {}
     }
 }
 
-/// Records that files or directories have changed. It does not block.
-pub(super) fn changed(handler: &FuseHandler, files: &[FileId]) {
+/// Records that files or directories of a replicated zone have changed. It does not block.
+pub(super) fn edited(handler: &FuseHandler, zone: ZoneIndex, files: &[FileId]) {
     record(handler, |pending| {
-        let room = MAX_PENDING.saturating_sub(pending.files.len());
-        pending.files.extend(files.iter().take(room));
+        let set = if is_offline(handler, zone) {
+            &mut pending.offline.entry(zone).or_default().files
+        } else {
+            &mut pending.files
+        };
+        add_bounded(set, files.iter().copied());
     });
+}
+
+/// Records that a directory of a replicated zone may have got a name. It does not block.
+pub(super) fn named_directory(handler: &FuseHandler, link: Link, event: &ChangeEvent<'_>) {
+    let zone = link.0.zone();
+    // Linux holds every directory that is watched.
+    if handler.known(link.0).is_none() {
+        return;
+    }
+    record(handler, |pending| {
+        if event.ours && pending.own.remove(&link) {
+            return;
+        }
+        if is_offline(handler, zone) {
+            add_bounded(&mut pending.offline.entry(zone).or_default().directories, [link]);
+        } else {
+            pending.add_directory(link);
+        }
+    });
+}
+
+/// Notes a request that names a directory of a replicated zone, since Linux reports that by itself.
+pub(super) fn note_own_directory(handler: &FuseHandler, header: &Header, operation: &Operation<'_>) {
+    let (dir, name) = match *operation {
+        Operation::Mkdir { name, .. } => (handler.view.node(header.node), name),
+        Operation::Rename { new_parent, new_name, .. } => (handler.view.node(new_parent), new_name),
+        _ => return,
+    };
+    if let Some(watchers) = handler.watchers.get()
+        && (handler.sink(dir.zone()).is_shared() || is_offline(handler, dir.zone()))
+    {
+        let own = &mut watchers.pending.lock().own;
+        // The names of files and of failed requests are never taken out.
+        if own.len() >= MAX_PENDING {
+            own.clear();
+        }
+        own.insert((dir, name.into()));
+    }
+}
+
+/// Records that a replicated zone is online again, or that a Raft snapshot has replaced its state. It does not block.
+pub(super) fn replaced(handler: &FuseHandler, zone: ZoneIndex) {
+    record(handler, |pending| {
+        if is_offline(handler, zone) {
+            return;
+        }
+        let unseen = pending.offline.remove(&zone).unwrap_or_default();
+        add_bounded(&mut pending.files, unseen.files);
+        add_bounded(&mut pending.directories, unseen.directories);
+        pending.missed_since.get_or_insert(pending.last_batch);
+    });
+}
+
+fn is_offline(handler: &FuseHandler, zone: ZoneIndex) -> bool {
+    handler.volume.as_ref().is_some_and(|volume| volume.router().zone(zone).is_ok_and(|zone| zone.is_offline()))
+}
+
+fn is_watched(handler: &FuseHandler, watched: &HashSet<u64>, file: FileId) -> bool {
+    handler.known(file).is_some() && watched.contains(&handler.shown_ino(file))
 }
 
 fn record(handler: &FuseHandler, add: impl FnOnce(&mut Pending)) {
@@ -123,13 +232,23 @@ fn run(this: &Weak<FuseHandler>, mut watches: Watches) {
         let Some(handler) = this.upgrade().filter(|handler| !handler.has_ended()) else { return };
         let Some(watchers) = handler.watchers.get() else { return };
         let mut pending = watchers.pending.lock();
-        if pending.files.is_empty() && pending.names.is_empty() {
+        if pending.is_empty() {
             pending.has_thread = active.elapsed() < IDLE;
             if pending.has_thread { continue } else { return }
         }
         drop(pending);
         active = Instant::now();
-        let Some(watched) = watches.inodes() else { continue };
+        let Some(mut watched) = watches.inodes() else { continue };
+        let new = directories::take_batch(&handler, watchers, &mut watches);
+        if !new.is_empty() {
+            if let Some(_no_restart) = gate::try_enter() {
+                helper = helper.or_else(|| handler.start_helper());
+                helper.iter().for_each(|helper| helper.announce(&new));
+            }
+            // Watchers that have added these directories by then also hear of the files in them.
+            std::thread::sleep(DELAY);
+            watched = watches.inodes().unwrap_or(watched);
+        }
         let paths = take_batch(&handler, watchers, &watched);
         if let Some(_no_restart) = gate::try_enter().filter(|_| !paths.is_empty()) {
             helper = helper.or_else(|| handler.start_helper());
@@ -150,7 +269,7 @@ fn take_batch(handler: &FuseHandler, watchers: &Watchers, watched: &HashSet<u64>
     if watched.is_empty() {
         return Vec::new();
     }
-    let is_watched = |file: FileId| handler.known(file).is_some() && watched.contains(&handler.shown_ino(file));
+    let is_watched = |file: FileId| is_watched(handler, watched, file);
     let (mut dirs, mut links, mut unnamed) = (Vec::new(), names, HashSet::new());
     links.retain(|(dir, _)| is_watched(*dir));
     for file in files {
@@ -175,8 +294,7 @@ fn take_batch(handler: &FuseHandler, watchers: &Watchers, watched: &HashSet<u64>
     paths.extend(links.by_ref().take(BATCH).filter_map(|(dir, name)| entry_path(handler, dir, &name)));
     let mut pending = watchers.pending.lock();
     pending.files.extend(dirs);
-    let room = MAX_PENDING.saturating_sub(pending.names.len());
-    pending.names.extend(links.take(room));
+    add_bounded(&mut pending.names, links);
     paths
 }
 
@@ -192,31 +310,45 @@ fn find_names(
     files: &HashSet<FileId>,
     is_watched: &dyn Fn(FileId) -> bool,
 ) -> HashMap<FileId, Link> {
-    let (mut found, mut budget) = (HashMap::new(), MAX_LISTED);
-    let Some(volume) = handler.volume.as_deref() else { return found };
-    let is_near = |dir: &FileId| is_watched(*dir) && files.iter().any(|file| file.zone() == dir.zone());
-    for dir in handler.lookups.all().into_iter().map(|node| handler.view.node(node)).filter(is_near) {
+    let mut found = HashMap::new();
+    let is_near = |dir: FileId| is_watched(dir) && files.iter().any(|file| file.zone() == dir.zone());
+    list_known(handler, &is_near, &mut |dir, entry| {
+        if files.contains(&entry.node) {
+            found.insert(entry.node, (dir, Box::from(&*entry.name)));
+        }
+        if found.len() < files.len() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    found
+}
+
+/// Visits up to [`MAX_LISTED`] entries of the directories that Linux holds, and that `is_wanted` selects.
+fn list_known(
+    handler: &FuseHandler,
+    is_wanted: &dyn Fn(FileId) -> bool,
+    visit: &mut dyn FnMut(FileId, DirEntry) -> ControlFlow<()>,
+) {
+    let Some(volume) = handler.volume.as_deref() else { return };
+    let mut budget = MAX_LISTED;
+    for dir in handler.lookups.all().into_iter().map(|node| handler.view.node(node)).filter(|dir| is_wanted(*dir)) {
         let mut cookie = 0;
-        while budget > 0 && found.len() < files.len() {
+        while budget > 0 {
             let start = cookie;
-            let mut visit = |entry: nexus_kernel::fs::DirEntry| {
-                (cookie, budget) = (entry.cookie, budget.saturating_sub(1));
-                found.extend(files.contains(&entry.node).then(|| (entry.node, (dir, Box::from(&*entry.name)))));
-                ControlFlow::Continue(())
-            };
-            let listed = nexus_kernel::FileSystem::readdir(
+            let listed = FileSystem::readdir(
                 volume,
                 &RequestContext::ROOT,
                 dir,
                 Handle::NONE,
                 start,
                 false,
-                &mut visit,
+                &mut |entry: DirEntry| {
+                    cookie = entry.cookie;
+                    budget = if visit(dir, entry).is_break() { 0 } else { budget.saturating_sub(1) };
+                    ControlFlow::Continue(())
+                },
             );
             if listed.is_err() || cookie == start {
                 break;
             }
         }
     }
-    found
 }

@@ -8,6 +8,7 @@ use nexus_kernel::{Ino, Result, Timestamp};
 
 use super::writers::Writers;
 use super::{Delegate, Policy};
+use crate::cluster::raft::outage_gate::OutageGate;
 use crate::cluster::raft::proposal::queue::outcome_unknown;
 use crate::cluster::raft::write_behind::WriteBehindBuffer;
 
@@ -15,6 +16,7 @@ use crate::cluster::raft::write_behind::WriteBehindBuffer;
 pub struct CommitOnClose {
     pub buffer: Arc<WriteBehindBuffer>,
     pub delegate: Arc<Delegate>,
+    pub gate: Arc<OutageGate>,
 }
 
 impl CommitOnClose {
@@ -50,6 +52,7 @@ impl WriteBehind for CommitOnClose {
 
     fn write(&self, write: FileWrite) -> Result<Inode> {
         self.writers().check(write.ino, write.handle)?;
+        self.gate.check()?;
         self.buffer.write(write)
     }
 

@@ -52,6 +52,9 @@ impl Zone for ServedZone {
         if self.is_offline() && !is_local {
             return without_zone();
         }
+        if is_local || matches!(command, Command::SetLock { .. }) {
+            self.0.gate.check()?;
+        }
         self.0.propose_after_writes(command, || {
             route.change(|branch| match branch {
                 None => route.delegate.propose(command),
@@ -164,6 +167,7 @@ impl Zone for ServedZone {
     }
 
     fn allocate_ino(&self) -> Result<Ino> {
+        self.0.gate.check()?;
         let allocate =
             || self.0.route.change(|branch| branch.map_or_else(|| self.0.allocate_ino(), |b| b.allocate_ino()));
         match allocate() {

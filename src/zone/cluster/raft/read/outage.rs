@@ -65,6 +65,11 @@ impl Outage {
         state.is_active
     }
 
+    /// Makes the next [`Outage::confirm`] search again.
+    pub fn expire_search(&self) {
+        self.search.lock().ended = None;
+    }
+
     /// Whether the outage still lasts. It ends if `search` finds a voter that accepts connections, other than those
     /// that it is given. The probe would notice that only after its reconnect backoff.
     pub fn confirm(&self, search: impl FnOnce(&BTreeSet<MemberId>) -> BTreeSet<MemberId>) -> bool {

@@ -1,11 +1,12 @@
 //! [`Settings`]: changes the settings of a replicated zone.
 
 mod accounts;
+pub(super) mod local_owner;
 mod names;
 
 use std::time::{Duration, Instant};
 
-use nexus_kernel::{Command, Error, MetaRead, Result};
+use nexus_kernel::{Command, Error, Ino, MetaRead, Result};
 
 use super::delegation::{AccessSet, Delegate, DelegationRecord};
 use super::log::entry::MemberId;
@@ -15,6 +16,7 @@ use super::state::replica::Replica;
 use super::state::settings::{IDS_KEY, MODE_KEY, ZoneIds, ZoneMode, ZoneSettings};
 use super::state::versions::{BEFORE_ANNOUNCEMENTS, announced};
 
+use local_owner::{Account, Choice, LocalOwner};
 pub(super) use names::NameMap;
 
 /// The polling interval while waiting for write delegations to end.
@@ -26,6 +28,7 @@ pub struct Settings<'a> {
     pub(super) proposals: &'a ProposalQueue,
     pub(super) delegate: &'a Delegate,
     pub(super) names: &'a NameMap,
+    pub(super) local_owner: &'a LocalOwner,
 }
 
 impl Settings<'_> {
@@ -52,6 +55,21 @@ impl Settings<'_> {
     pub fn init_ids(&self, ids: ZoneIds) -> Result<()> {
         self.check_members(ZoneSettings { ids, ..ZoneSettings::default() })?;
         if ids == ZoneIds::default() { Ok(()) } else { self.store(IDS_KEY, Some(ids.name())) }
+    }
+
+    /// The local user and group that stand for the zone's owner on this member, if it has chosen any.
+    #[doc(hidden)]
+    pub fn local_owner(&self) -> Option<Account> {
+        self.local_owner.get().map(|choice| choice.local)
+    }
+
+    /// Chooses who stands for the present owner of the zone's root on this member. It needs no quorum.
+    #[doc(hidden)]
+    pub fn set_local_owner(&self, local: Option<Account>) -> Result<()> {
+        let root = self.replica.state().inode(Ino::ROOT)?;
+        let root = root.ok_or_else(|| Error::Unavailable("this node has none of the zone's files".into()))?;
+        let stored = Account { uid: root.uid, gid: root.gid };
+        self.local_owner.set(local.map(|local| Choice { stored, local }))
     }
 
     /// In a zone that maps names, records those of the owners of the files that were just imported from `source`.
