@@ -8,6 +8,7 @@ use std::time::Duration;
 use nexus_errors::CodedError;
 use nexus_kernel::error::{Error, Result};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::azure::AzureConfigKey;
 use object_store::client::{HttpClient, HttpConnector};
 use object_store::list::PaginatedListStore;
 use object_store::memory::InMemory;
@@ -57,6 +58,29 @@ impl Default for CloudOptions {
             throttled_deadline: None,
             follows_redirects: true,
         }
+    }
+}
+
+impl CloudOptions {
+    /// The service that requests for `url` go to, also if the environment or a profile names it. `None` is the default one.
+    #[doc(hidden)]
+    pub fn resolved_endpoint(&self, url: &StoreUrl) -> Result<Option<String>> {
+        let environment = Environment::of_process();
+        let endpoint = match url.provider {
+            Provider::S3 => {
+                let (builder, _) = credentials::s3(&url.bucket, self, &environment).map_err(unavailable)?;
+                let keys = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
+                keys.iter().find_map(|key| builder.get_config_value(key))
+            }
+            Provider::Gcs => self.endpoint.clone().or(environment.get("GOOGLE_BASE_URL").map(str::to_owned)),
+            Provider::Azure => {
+                let (builder, _) = credentials::azure(self, &environment).map_err(unavailable)?;
+                let keys = [AzureConfigKey::Endpoint, AzureConfigKey::AccountName];
+                keys.iter().find_map(|key| builder.get_config_value(key))
+            }
+            Provider::Folder | Provider::Memory => None,
+        };
+        Ok(endpoint.map(|endpoint| endpoint.trim_end_matches('/').to_owned()))
     }
 }
 

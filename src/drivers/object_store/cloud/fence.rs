@@ -12,6 +12,8 @@
 //! still notices a takeover at its next check, but two that open at the same moment can both write until then. The
 //! object records this choice in an extra line, so it also holds for later mounts and for a restored volume.
 
+mod takeover;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -22,6 +24,7 @@ use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutOptions, UpdateVersion};
 use parking_lot::Mutex;
 
+use self::takeover::Takeover;
 use super::adapter::Fencing;
 use super::{CloudStore, Provider, Remote, StoreUrl};
 use crate::object_store::Predecessor;
@@ -96,6 +99,7 @@ struct Claim {
     mark: Mark,
     version: UpdateVersion,
     fencing: Fencing,
+    takeover: Option<Takeover>,
 }
 
 impl CloudStore {
@@ -128,6 +132,10 @@ impl CloudStore {
 
     /// Returns whether the prefix has that claim, after writing it if `predecessor` describes what is there.
     pub fn take_shared_claim(&self, predecessor: Predecessor) -> Result<bool> {
+        self.replace_shared_claim(predecessor, None)
+    }
+
+    fn replace_shared_claim(&self, predecessor: Predecessor, mut takeover: Option<Takeover>) -> Result<bool> {
         let ours = self.fence.as_ref().and_then(|fence| fence.claimed.lock().clone()).ok_or(Error::ReadOnly)?;
         let remote = self.opening();
         self.run(async move {
@@ -139,7 +147,8 @@ impl CloudStore {
                         remote.name
                     )));
                 }
-                Some(Claim { mark, version, fencing }) => {
+                Some(Claim { mark, version, fencing, takeover: earlier }) => {
+                    takeover = takeover.or(earlier);
                     remote.counters.fencing.get_or_init(|| fencing);
                     let may_replace = match &predecessor {
                         Predecessor::Nobody => false,
@@ -152,7 +161,7 @@ impl CloudStore {
                     PutMode::Update(version)
                 }
             };
-            match put(&remote, &ours, mode).await {
+            match put(&remote, &ours, takeover, mode).await {
                 Err(Error::Exists | Error::Conflict) => Ok(read(&remote).await? == Some(ours)),
                 written => written.map(|()| true),
             }
@@ -186,10 +195,19 @@ impl Fence {
     pub(super) async fn claim(self, remote: Arc<Remote>) -> Result<()> {
         let stored = read_version(&remote).await?;
         let record = ClaimRecord::read(&self.claimant.file)?;
+        if stored.as_ref().is_some_and(|claim| record.is_fenced_by(claim)) {
+            remote.counters.is_taken_over.store(true, std::sync::atomic::Ordering::Relaxed);
+            return Err(taken(&remote.name));
+        }
         let next = decide(&remote.name, &self.claimant, stored.as_ref().map(|claim| &claim.mark), &record)?;
-        self.meet_precondition(&remote).await?;
-        ClaimRecord { before: stored.as_ref().map(|claim| claim.mark.clone()), now: Some(next.clone()) }
-            .write(&self.claimant.file)?;
+        let mut takeover = stored.as_ref().and_then(|claim| claim.takeover);
+        let pending = record.pending_takeover();
+        match pending.and_then(|pending| pending.word.parse().ok()) {
+            Some(first_id) => takeover = Some(Takeover { epoch: next.epoch, first_id }),
+            None => self.meet_precondition(&remote).await?,
+        }
+        let before = pending.or(stored.as_ref().map(|claim| &claim.mark)).cloned();
+        ClaimRecord { before, now: Some(next.clone()) }.write(&self.claimant.file)?;
         let is_first = stored.is_none();
         let mode = match stored {
             None => PutMode::Create,
@@ -198,14 +216,14 @@ impl Fence {
                 PutMode::Update(claim.version)
             }
         };
-        match put(&remote, &next, mode).await {
+        match put(&remote, &next, takeover, mode).await {
             Ok(()) => {}
             // The conflict may be with our own put, if it was retried.
             Err(Error::Exists | Error::Conflict) if read(&remote).await?.as_ref() == Some(&next) => {}
             Err(Error::Exists | Error::Conflict) => return Err(taken(&remote.name)),
             Err(error) => return Err(error),
         }
-        if is_first && !remote.is_volatile {
+        if is_first && !remote.is_volatile || pending.is_some() {
             // Record that the claim exists. From now on, an empty prefix means a missing disk or an emptied bucket.
             ClaimRecord { before: Some(next.clone()), now: Some(next.clone()) }.write(&self.claimant.file)?;
         }
@@ -341,18 +359,19 @@ async fn read_version(remote: &Remote) -> Result<Option<Claim>> {
     let bytes = got.bytes().await.map_err(|error| remote.failed(&error))?;
     let mut lines = std::str::from_utf8(&bytes).map_err(|_| foreign())?.lines();
     let mark = Mark::parse(&mut lines).ok_or_else(foreign)?;
+    let takeover = lines.clone().find_map(Takeover::parse);
     let fencing = if lines.any(|line| line == UNFENCED) { Fencing::Off } else { Fencing::On };
-    Ok(Some(Claim { mark, version, fencing }))
+    Ok(Some(Claim { mark, version, fencing, takeover }))
 }
 
-async fn put(remote: &Remote, mark: &Mark, mode: PutMode) -> Result<()> {
+async fn put(remote: &Remote, mark: &Mark, takeover: Option<Takeover>, mode: PutMode) -> Result<()> {
     use std::sync::atomic::Ordering;
     remote.counters.puts.fetch_add(1, Ordering::Relaxed);
     let key = remote.key("NEXUS");
-    let text = match remote.fencing() {
-        Fencing::On => mark.text(),
-        Fencing::Off => format!("{}{UNFENCED}\n", mark.text()),
-    };
+    let mut text = mark.text() + &takeover.map(Takeover::line).unwrap_or_default();
+    if remote.fencing() == Fencing::Off {
+        text += &format!("{UNFENCED}\n");
+    }
     let put = remote.objects.put_opts(&key, text.into(), remote.conditional(mode)).await;
     put.map(drop).map_err(|error| remote.failed(&error))
 }

@@ -16,6 +16,7 @@ mod fence;
 mod limits;
 mod probe;
 mod read_coalescer;
+mod time;
 mod transport;
 mod upload;
 
@@ -208,7 +209,9 @@ impl CloudStore {
         let fence = Fence::new(claimant, precondition);
         let claimed = self.run(fence.clone().claim(self.opening()));
         *self.open_error.get_mut() = match &claimed {
-            Err(Error::Unavailable(why)) => Some(why.clone()),
+            Err(Error::Unavailable(why)) if !self.remote.counters.is_taken_over.load(Ordering::Relaxed) => {
+                Some(why.clone())
+            }
             _ => None,
         };
         match claimed {

@@ -25,7 +25,7 @@ impl Environment {
         Environment { variables: variables.filter(|(_, value)| !value.is_empty()).collect(), home }
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<&str> {
+    pub fn get(&self, name: &str) -> Option<&str> {
         self.variables.get(name).map(String::as_str)
     }
 

@@ -36,6 +36,7 @@ pub use reply::CopyStatus;
 use super::connect::{CONNECT_TIMEOUT, CloudOptions};
 use super::credentials::HttpSettings;
 use super::limits::Limiter;
+use super::time::ReplyDate;
 use operation::Operation;
 use sender::Sender;
 
@@ -189,6 +190,9 @@ impl Transport {
             true => self.sender.send(request.clone()).await,
             false => self.inner.execute(request.clone()).await,
         };
+        if let (Some(date), Ok(reply)) = (request.extensions().get::<ReplyDate>(), &reply) {
+            date.set_from(reply.headers());
+        }
         reply::check(operation, request, reply.map_err(|error| Fault::of_connection(operation, &error))?).await
     }
 }
