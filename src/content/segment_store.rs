@@ -258,6 +258,35 @@ impl SegmentStore {
         self.stores.remove(id).map(|store| (Arc::clone(&store.objects), store.shape))
     }
 
+    /// Sends the new content of store `from` to `to`, which may be the same again. A remote `from` is then only read.
+    #[doc(hidden)]
+    pub fn redirect(&self, from: StoreId, to: StoreId) -> Result<()> {
+        // A batch of copies has one target.
+        let _pass = self.gc_lock.lock();
+        self.stores.redirect(from, to)?;
+        self.stores.close_segments(|open| open.id.store() == from);
+        Ok(())
+    }
+
+    /// The store that receives the content that is placed in `store`.
+    #[doc(hidden)]
+    pub fn target(&self, store: StoreId) -> StoreId {
+        self.stores.target(store)
+    }
+
+    /// Numbers new blobs from `first` on, after a takeover. Those among `listed` that the other side has made since are
+    /// garbage here.
+    #[doc(hidden)]
+    pub fn continue_at(&self, first: u64, listed: &BTreeSet<BlobId>) -> Result<()> {
+        let mut counter = self.segments.counter();
+        let theirs = counter.next()..first;
+        counter.skip_to(first)?;
+        drop(counter);
+        let is_theirs = |id: &BlobId| id.origin().0 == self.ctx.config.writer && theirs.contains(&id.origin().1);
+        self.deletions.condemn(listed.iter().copied().filter(is_theirs));
+        Ok(())
+    }
+
     /// A store's request counters, or `None` if it is not mounted or keeps none.
     pub fn traffic(&self, id: StoreId) -> Option<StoreStats> {
         self.stores.get(id).ok()?.objects.traffic()

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use bytes::Bytes;
 use nexus_kernel::model::{FsyncLevel, Placement};
@@ -51,6 +52,8 @@ pub struct MountedStore {
     pub uploads: GroupCommit<BlobId>,
     /// How many uploads run at once.
     pub concurrency: UploadConcurrency,
+    /// The store that receives the content placed here, which is usually this one.
+    target: AtomicU16,
     /// Other nodes' stores in the same bucket, by address. They are kept because they cache their objects' layouts.
     peer_stores: Mutex<BTreeMap<String, Arc<dyn ObjectStore>>>,
 }
@@ -60,7 +63,7 @@ impl MountedStore {
     pub fn new(id: StoreId, objects: Arc<dyn ObjectStore>, shape: StoreShape, sizes: StreamSizes) -> MountedStore {
         let streams = Mutex::new(WriteStreams::new(sizes));
         let (uploads, concurrency, peer_stores) = Default::default();
-        MountedStore { id, objects, shape, streams, uploads, concurrency, peer_stores }
+        MountedStore { id, objects, shape, streams, uploads, concurrency, target: AtomicU16::new(id.0), peer_stores }
     }
 
     /// The store of another node at `address`; caches [`ObjectStore::neighbour`].
@@ -119,6 +122,16 @@ impl StoreTable {
         self.0.read().get(&id).cloned().ok_or(Error::NoStore)
     }
 
+    /// Sends the new content of store `from` to `to`.
+    pub fn redirect(&self, from: StoreId, to: StoreId) -> Result<()> {
+        self.get(from).map(|store| store.target.store(to.0, Ordering::Relaxed))
+    }
+
+    /// The store that receives the content that is placed in `id`.
+    pub fn target(&self, id: StoreId) -> StoreId {
+        self.0.read().get(&id).map_or(id, |store| StoreId(store.target.load(Ordering::Relaxed)))
+    }
+
     /// The store that a blob belongs to.
     pub fn of(&self, blob: BlobId) -> Result<Arc<MountedStore>> {
         self.get(blob.store())
@@ -136,7 +149,8 @@ impl StoreTable {
 
     /// Whether fsync of a file with this placement waits for the upload.
     pub fn fsync_uploads(&self, placement: Placement) -> bool {
-        self.0.read().get(&placement.store).is_some_and(|store| store.fsync_uploads(placement.fsync))
+        let target = self.target(placement.store);
+        self.0.read().get(&target).is_some_and(|store| store.fsync_uploads(placement.fsync))
     }
 
     /// Whether a blob belongs to a remote store.

@@ -64,6 +64,7 @@ impl SegmentWriter {
 
     /// Writes file data, waiting for disk space or uploads if necessary.
     pub fn write(&self, hint: WriteHint, data: &[u8]) -> Result<Staged> {
+        let hint = WriteHint { store: self.stores.target(hint.store), ..hint };
         let (mut wait, mut is_retry, has_drawn) = (WaitState::default(), false, Cell::new(false));
         loop {
             if let Err(full) = self.space.waiter.check_backlog(hint.store, data.len() as u64) {

@@ -56,3 +56,15 @@ pub fn verify(blob: BlobId, bytes: &[u8]) -> Result<()> {
 pub fn path(dir: &Path, blob: BlobId) -> PathBuf {
     Layout::new(dir).sum(blob)
 }
+
+/// Encodes the CRC-32C of each 64 KiB of a blob as [`export`] does.
+#[doc(hidden)]
+pub fn from_frames(blob: BlobId, len: u64, frames: Vec<u32>) -> Vec<u8> {
+    FrameChecksums::from_frames(blob, len, MAX_FRAME_BYTES, frames).encode()
+}
+
+/// The length of a sealed blob according to its checksums, which takes no request.
+#[doc(hidden)]
+pub fn blob_len(store: &SegmentStore, blob: BlobId) -> Result<u64> {
+    Ok(store.checksums.load(blob)?.len)
+}

@@ -66,6 +66,7 @@ impl Batch {
 impl Reclaimer {
     /// Writes a copy and returns its location. The batch pins it until the commit.
     pub(super) fn store_copy(&self, batch: &mut Batch, data: &[u8], progress: &mut Progress) -> Result<BlobSlice> {
+        batch.target = self.store.stores.target(batch.target);
         if !self.store.stores.is_remote_store(batch.target) {
             let staged = self.store.writer.write_copy(batch.target, batch.domain, data)?;
             // A copy is never longer than one slice.

@@ -31,6 +31,9 @@ use crate::zones::{ZoneSet, is_own};
 /// Page size when listing a store.
 const LIST_BLOBS: usize = 1024;
 
+/// The ids of a store's new owner begin further than this above those of the fenced one.
+const OWN_IDS: u64 = 1 << 16;
+
 /// Runs startup recovery.
 pub struct Recovery {
     ctx: Arc<Context>,
@@ -88,6 +91,11 @@ impl Recovery {
                 continue;
             }
             match list_sealed(&*store.objects) {
+                Ok(listed) if store.objects.traffic().is_some_and(|traffic| traffic.is_taken_over) => {
+                    // Counting on from the new owner's blobs would take the ids of its next ones.
+                    let end = self.segments.counter().next() + OWN_IDS;
+                    sealed.extend(listed.into_iter().filter(|(id, _)| id.origin().1 < end || known.contains_key(id)));
+                }
                 Ok(listed) => sealed.extend(listed),
                 Err(Error::Unavailable(why)) => {
                     tracing::warn!(

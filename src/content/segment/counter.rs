@@ -72,6 +72,12 @@ impl BlobCounter {
         }
     }
 
+    /// Durably skips the numbers below `first`.
+    pub fn skip_to(&mut self, first: u64) -> Result<()> {
+        self.next = self.next.max(first);
+        self.store(self.limit.max(self.next))
+    }
+
     /// The next number to be allocated.
     pub fn next(&self) -> u64 {
         self.next

@@ -183,6 +183,8 @@ impl DeletionQueue {
         }
         reach("delete.began");
         match self.stores.get(id) {
+            // It is only read, and its owner decides what to delete.
+            Ok(store) if !store.is_local() && self.stores.target(id) != id => {}
             Ok(store) => block_on(store.objects.delete_all(blobs))?,
             // The store was removed, which requires it to be empty.
             Err(Error::NoStore) => {}
