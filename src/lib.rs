@@ -75,7 +75,16 @@ pub mod backup {
     pub use crate::volume::backup::lost_files::path as lost_files_path;
     pub use crate::volume::backup::remote::Backups;
     #[cfg(feature = "cloud")]
+    #[doc(hidden)]
+    pub use crate::volume::restore::{PreparedView, list_backups, prepare_view, remove_view};
+    #[cfg(feature = "cloud")]
     pub use crate::volume::restore::{RestoreOptions, Restored, restore, restore_with};
+    #[doc(hidden)]
+    pub use crate::volume::{
+        backup::listing::{BackupChoice, ListedBackup},
+        backup::remote::keeping::KeptSummary,
+        backup_view::ShownBackup,
+    };
 }
 
 /// Consistency checks (`fsck`).

@@ -4,6 +4,7 @@
 //! [`nexus_control`]; the daemon itself is in [`nexus_mount::daemon`].
 
 mod args;
+mod backup_args;
 mod commands;
 mod confined;
 mod endpoint;

@@ -43,6 +43,8 @@ pub use nexus_remote::lines::{MAX_REQUEST_BYTES, VERSION};
 pub use progress::with_progress;
 pub use quotas::{QuotaRequest, QuotaStatus};
 pub use reply::{MountedTree, Parts, Reply};
+#[doc(hidden)]
+pub use request::BackupRequest;
 pub use request::{Request, StoreLimitsText, StorePlace};
 #[doc(hidden)]
 pub use runs::{AddedStep, StepCause, UndoRecord};

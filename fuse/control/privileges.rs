@@ -49,7 +49,7 @@ impl Request {
             FlushFiles { .. } | Residency { .. } | Warm { .. } | Evict { .. } => Level::Operator,
             Placement { .. } | Place { .. } | Migrate { .. } => Level::Operator,
             Checkpoint | Gc | Garbage | Scrub { .. } | Check { .. } => Level::Admin,
-            StoreAdd { .. } | StoreSet { .. } | StoreRemove { .. } => Level::Admin,
+            StoreAdd { .. } | StoreSet { .. } | StoreRemove { .. } | Backups { .. } => Level::Admin,
             Attach { .. } | AttachKeepingMtime { .. } | AttachmentSet { .. } | Detach { .. } => Level::Admin,
             Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } | Restart { .. } => Level::Admin,
             Suspend { .. } | Resume | Unmount | ServeRun { .. } | PrivatePaths | MakeDirectory { .. } => Level::Admin,
@@ -94,7 +94,7 @@ impl Request {
                     | ZoneRequest::StoreBackups { .. }
                     | ZoneRequest::RestoreFromStore { .. }
             ),
-            Quota { .. } => false,
+            Quota { .. } | Backups { .. } => false,
             Runs { ask: RunRequest::SetProcesses { .. } } => true,
             Runs { ask: RunRequest::Start { run } } => run.project.is_some(),
             Runs { ask } => matches!(ask, RunRequest::Limit { .. } | RunRequest::DropVersions { .. }),
@@ -121,6 +121,7 @@ impl Request {
             }
             Sync | Checkpoint | Flush { .. } | FlushFiles { .. } | Warm { .. } | Evict { .. } => false,
             Services { .. } | ServeRun { .. } | Connect { .. } | FindDirectory { .. } => false,
+            Backups { ask } => *ask != super::BackupRequest::List,
             Gc | Place { .. } | Migrate { .. } | StoreAdd { .. } | StoreSet { .. } | StoreRemove { .. } => true,
             Attach { .. } | AttachKeepingMtime { .. } | AttachmentSet { .. } | Detach { .. } => true,
             Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } | Restart { .. } => true,
@@ -207,6 +208,7 @@ fn zone_level(request: &ZoneRequest) -> Level {
         KeptBackups | RestoreBackup { .. } | ForgetBackup { .. } => Level::Admin,
         SetMode { .. } | SetRetention { .. } | Audit | Changes { .. } | Digest { .. } => Level::Admin,
         ShareWithStore { .. } | CreateWithStore { .. } | SetStore { .. } | KeepBackups { .. } => Level::Admin,
+        ClaimStore { .. } => Level::Admin,
         ApproveStore { .. } | RevokeStore { .. } | StoreBackups { .. } | RestoreFromStore { .. } => Level::Admin,
         Stores | Sync { .. } | Conflicts { .. } | Pins { .. } => Level::Operator,
         Owner { .. } | SetOwner { .. } | Trim { .. } | JoinSpace { .. } => Level::Admin,

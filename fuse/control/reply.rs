@@ -103,6 +103,9 @@ pub enum Reply {
     },
     /// Reply to [`super::Request::Status`].
     Status(Box<Status>),
+    /// The kept backups of a volume, oldest first.
+    #[doc(hidden)]
+    Backups { backups: Vec<nexus::backup::ListedBackup> },
     /// Reply to [`super::Request::Gc`].
     Reclaimed {
         /// Bytes freed.

@@ -17,6 +17,12 @@ pub enum Request {
     Checkpoint,
     /// Run garbage collection now.
     Gc,
+    /// Ask about or change the volume's backups.
+    #[doc(hidden)]
+    Backups {
+        /// What to do.
+        ask: BackupRequest,
+    },
     /// Count what [`Request::Gc`] would free.
     Garbage,
     /// Verify the checksums of the next batch of sealed blobs.
@@ -345,4 +351,21 @@ pub struct StoreLimitsText {
     /// Download bandwidth in bytes per second, or `none`.
     #[serde(default)]
     pub download: Option<String>,
+}
+
+/// A request about a volume's backups. `name` is that of a store.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
+pub enum BackupRequest {
+    /// List the kept backups.
+    List,
+    /// Set how long earlier backups are kept.
+    Keep { name: String, keep_sec: u64 },
+    /// Begin backups in an added store, and move some of the local content there.
+    UseStore { name: String },
+    /// Take a store from another copy of the volume.
+    Claim { name: String, force: bool },
+    /// Give up what the volume and its zones keep for the previous owners of their stores.
+    EndTakeovers,
 }

@@ -200,6 +200,18 @@ pub struct BackupStatus {
     /// The zones whose files this node has, but does not back up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub zones_left_out: Vec<String>,
+    /// The name of the store that holds the backups.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store: Option<String>,
+    /// The earlier backups.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kept: Option<nexus::backup::KeptSummary>,
+    /// The backup that this mount shows, if it was made with `--from`.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shown: Option<nexus::backup::ShownBackup>,
 }
 
 /// A store's configuration, upload backlog, and request counters since the daemon started.

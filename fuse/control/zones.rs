@@ -385,6 +385,14 @@ pub enum ZoneRequest {
         /// The zone.
         name: String,
     },
+    /// Take the zone's store back from a restored or recovered copy.
+    #[doc(hidden)]
+    ClaimStore {
+        /// The zone.
+        name: String,
+        /// Whether to go ahead although the store lacks objects.
+        force: bool,
+    },
     /// List the backups in a zone's store.
     #[doc(hidden)]
     StoreBackups {

@@ -20,6 +20,7 @@
 
 mod admission;
 pub mod attachments;
+mod backups;
 pub mod distro;
 pub mod exports;
 pub mod front_end;

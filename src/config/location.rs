@@ -11,6 +11,9 @@ pub const NO_FENCING: &str = "x-nexus.no-fencing";
 /// The mount option that turns fencing on for the default store.
 pub const FENCING: &str = "x-nexus.fencing";
 
+/// The start of the mount option that sets for how many seconds earlier backups are kept.
+pub const KEEP_BACKUPS: &str = "x-nexus.keep-backups=";
+
 /// The location of a store and the settings for using it. It holds no secrets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoreLocation {

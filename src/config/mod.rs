@@ -55,6 +55,8 @@ pub use distro::{Distro, ServiceList};
 pub use drivers::{Drivers, MetastoreKind, ObjectStoreKind};
 pub use environment::Environment;
 pub use limits::{Count, LimitsChange, Rate};
+#[doc(hidden)]
+pub use location::KEEP_BACKUPS;
 pub(crate) use location::check_endpoint;
 pub use location::{FENCING, NO_FENCING, StoreLocation};
 pub use nexus_drivers::object_store::{Compression, CredentialsFile, StoreLimits, StoreUrl};

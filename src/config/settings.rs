@@ -18,7 +18,7 @@ use super::environment::Environment;
 use super::input::{self, DataPath};
 use super::last_mount::LastMount;
 use super::limits::{Count, LimitsChange, Rate};
-use super::location::{FENCING, NO_FENCING, StoreLocation};
+use super::location::{FENCING, KEEP_BACKUPS, NO_FENCING, StoreLocation};
 use super::memory::{self, MemoryPlan};
 use super::service_stores::{CacheStoreLocation, RecordStoreLocation, ServiceStoreConfig};
 use super::units::{BackupTimes, ByteSize};
@@ -432,6 +432,12 @@ impl Config {
     pub fn node_name(&self) -> String {
         let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
         if name.is_empty() { "node".to_owned() } else { name }
+    }
+
+    /// How long earlier backups are to be kept from now on, if the options say so.
+    pub(crate) fn keep_backups(&self) -> Option<std::time::Duration> {
+        let seconds = self.options.rsplit(',').find_map(|option| option.trim().strip_prefix(KEEP_BACKUPS))?;
+        seconds.parse().ok().map(std::time::Duration::from_secs)
     }
 
     /// Reads and resolves all settings; see [`Settings::layered`].

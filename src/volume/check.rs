@@ -36,9 +36,10 @@ impl Checker {
     /// Checks the root zone and its content.
     pub fn check_root(&mut self, engine: &Engine) -> nexus_kernel::Result<()> {
         let has_zones = has_zones(engine.path());
+        let keeps_backups = engine.dir.format().allows_earlier_backups();
         let summary = nexus_content::check(&*engine.root, &engine.content, self.deep, &mut |finding| {
-            // A blob that the root zone does not use may belong to a replicated zone.
-            if !(has_zones && is_unused_blob(&finding)) {
+            // A blob that the root zone does not use may belong to a replicated zone, or to an earlier backup.
+            if !((has_zones || keeps_backups) && is_unused_blob(&finding)) {
                 self.add("", &finding);
             }
         })?;

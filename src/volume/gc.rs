@@ -45,6 +45,11 @@ impl GarbageCollector {
         self.scrubber.start(self.backups.shared_remote())
     }
 
+    /// Adds backups that have just begun to the background scrub.
+    pub(super) fn scrub_backups(&self) -> Result<()> {
+        self.scrubber.start_on_backups(self.backups.shared_remote()).map_err(|error| self.engine.error("scrub", error))
+    }
+
     /// Stops the background threads and waits for them.
     pub(super) fn stop(&self) {
         self.scrubber.stop();
@@ -53,17 +58,22 @@ impl GarbageCollector {
         }
     }
 
-    /// Frees all unreferenced content now, without a grace period. Returns the bytes of disk space freed.
+    /// Frees all unreferenced content now, without a grace period, and drops the earlier backups unless a time to
+    /// keep them is set. Returns the bytes of disk space freed.
     pub fn reclaim(&self) -> Result<u64> {
         // This disk comes first, since a zone's store may be down.
-        let own = self.reclaim_own()?;
+        let own = self.reclaim_own_with(BackupManager::back_up_and_drop_default)?;
         let in_zone_stores =
             self.zones.collect_stores().map_err(|error| self.engine.error("collect garbage of", error))?;
         Ok(own.saturating_add(in_zone_stores))
     }
 
-    /// Frees what is on this disk and in the volume's own stores.
+    /// Frees what is on this disk and in the volume's own stores, unless a kept backup needs it.
     pub(super) fn reclaim_own(&self) -> Result<u64> {
+        self.reclaim_own_with(BackupManager::back_up)
+    }
+
+    fn reclaim_own_with(&self, back_up: fn(&BackupManager) -> Result<()>) -> Result<u64> {
         let engine = &self.engine;
         engine.fs.reap_now().map_err(|error| engine.error("free the unlinked files of", error))?;
         maintenance::collect(&self.catalog)?;
@@ -71,11 +81,12 @@ impl GarbageCollector {
         let reclaimer = engine.reclaimer(ReclaimConfig { drop_grace_ms: 0, idle_seal_ms: 0, ..self.config() });
         let replicas = self.zones.free_dead_replicas().map_err(|error| engine.error("free the replicas of", error))?;
         let freed = replicas.saturating_add(self.run_passes(&reclaimer)?);
-        if engine.content.retained().is_empty() {
+        let has_retired = self.backups.remote().is_some_and(|backups| backups.summary().retained_bytes > 0);
+        if engine.content.retained().is_empty() && !has_retired {
             return Ok(freed);
         }
         // A new backup releases the content that only the previous one refers to.
-        self.backups.back_up()?;
+        back_up(&self.backups)?;
         Ok(freed.saturating_add(self.run_passes(&reclaimer)?))
     }
 

@@ -47,6 +47,10 @@ kinds! {
     StoreFenced = "store_fenced",
     /// Content has waited a long time for its store.
     StoreBehind = "store_behind",
+    /// A store is only read, because the volume was restored from a copy.
+    StoreUnclaimed = "store_unclaimed",
+    /// The backups' clocks disagree, or the time to keep them cannot be read.
+    BackupSetting = "backup_setting",
     /// Metadata backups fail.
     BackupFailing = "backup_failing",
     /// An attached bucket is not mounted.

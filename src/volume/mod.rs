@@ -16,6 +16,7 @@
 
 mod atomic_file;
 pub(crate) mod backup;
+pub(crate) mod backup_view;
 pub(crate) mod cache;
 pub(crate) mod check;
 pub mod data_dir;
@@ -52,6 +53,7 @@ use nexus_services::ServiceRegistry;
 
 use self::backup::BackupManager;
 use self::backup::remote::Backups;
+use self::backup_view::{BackupView, ShownBackup};
 use self::cache::{CacheManager, Flushed};
 use self::check::{CheckReport, Checker};
 use self::data_dir::{DataDir, Identity};
@@ -79,6 +81,7 @@ pub struct Volume {
     stores: Arc<StoreManager>,
     gc: Arc<GarbageCollector>,
     backups: Arc<BackupManager>,
+    view: Option<Arc<BackupView>>,
     #[cfg(test)]
     service_stores: Arc<service_stores::ServiceStores>,
     engine: Arc<Engine>,
@@ -144,6 +147,12 @@ impl Volume {
         self.backups.remote()
     }
 
+    /// The backup that this volume shows, if it was mounted with `--from`.
+    #[doc(hidden)]
+    pub fn shown_backup(&self) -> Option<&ShownBackup> {
+        self.view.as_ref().map(|view| &view.record.shown)
+    }
+
     /// The path of the data directory.
     pub fn path(&self) -> &Path {
         self.dir.path()
@@ -198,11 +207,19 @@ impl Volume {
 
     /// Returns the volume's usage and health. Does not wait for stores or other nodes.
     pub fn state(&self) -> VolumeState {
-        state::collect(&self.engine, &self.stores, &self.backups, &self.zones)
+        let mut state = state::collect(&self.engine, &self.stores, &self.backups, &self.zones);
+        if let Some(view) = &self.view {
+            state.conditions = view.conditions();
+            state.problems = health::problems(&state.conditions);
+        }
+        state
     }
 
     /// Checks the volume and its zones for damage. A `deep` check also reads all content and the local backups.
     pub fn check(&self, deep: bool) -> Result<CheckReport> {
+        if let Some(view) = &self.view {
+            return view.check(&self.engine, deep).map_err(|error| self.engine.error("check", error));
+        }
         let mut checker = Checker::new(deep);
         let checked = checker.check_root(&self.engine).and_then(|()| self.zones.check(&mut checker));
         checked.map_err(|error| self.engine.error("check", error))?;

@@ -13,8 +13,11 @@ use nexus_services::{Context, ServiceRegistry, UsageLog};
 
 use super::backup::BackupManager;
 use super::backup::local::LocalBackups;
+use super::backup::remote::backup_store;
+use super::backup::repository::BackupRepository;
+use super::backup_view::BackupView;
 use super::cache::CacheManager;
-use super::data_dir::DataDir;
+use super::data_dir::{DataDir, Layout};
 use super::engine::Engine;
 use super::gc::GarbageCollector;
 use super::placement::PlacementManager;
@@ -94,27 +97,43 @@ fn open(
     simulation: Option<&Simulation>,
     saved: Option<&SavedFs>,
 ) -> Result<Volume> {
+    let is_view = Layout::of(dir.path()).view().exists();
+    let purpose = if is_view { Purpose::Check } else { purpose };
+    let options = FsOptions { read_only: options.read_only || is_view, ..options };
     let (path, is_serving) = (&dir.path().to_owned(), purpose == Purpose::Serve);
     #[cfg(feature = "services")]
     let resumes_services = service_stores.is_some();
     let service_stores = ServiceStores::new(&dir, service_stores.unwrap_or(&ServiceStoreConfig::default()))
         .map_err(failed(path, "set up the services' stores"))?;
     let service_stores = Arc::new(service_stores);
-    let Storage { clock, content, stores, wal, root, remote_backup, local_backup, .. } =
+    let Storage { clock, content, stores, wal, root, remote_backup, recorder, local_backup, .. } =
         recover(&dir, config, purpose, simulation)?;
 
     let mut startup = ZoneStartup::new(&dir, config, &wal, &content, &clock, &stores);
     if is_serving {
         startup.open_zones(saved.is_some()).map_err(failed(path, "open the replicated zones"))?;
     }
-    let (zones, all_content) = (startup.zone_set(root.clone()), startup.content());
-    content.recover_zone_set(&zones).map_err(failed(path, "recover the content store"))?;
+    let (zones, mut all_content) = (startup.zone_set(root.clone()), startup.content());
+    let mut view = None;
+    match stores.connector.connection(backup_store(path)?) {
+        Some(store) if is_view => {
+            let repository = BackupRepository::new(store.objects, store.is_plain, &Layout::of(path).cache_of(store.id));
+            let repository = repository.map_err(|why| crate::error::Error::refused("the backup", why))?;
+            let opened =
+                BackupView::open(path, content.clone(), repository).map_err(failed(path, "open the backup"))?;
+            all_content = view.insert(Arc::new(opened)).clone();
+        }
+        _ => content.recover_zone_set(&zones).map_err(failed(path, "recover the content store"))?,
+    }
     if is_serving {
         finish_interrupted_patches(&*root).map_err(failed(path, "finish an interrupted merge, restore or undo"))?;
     }
     let fs = NexusFs::resume(root.clone(), all_content.clone(), options, saved);
     let fs = Arc::new(fs.map_err(failed(path, "start the file system"))?);
     startup.connect(&fs);
+    if let Some(view) = &view {
+        view.attach_zones(&fs).map_err(failed(path, "open the zones of the backup"))?;
+    }
     if is_serving
         && !fs.is_read_only()
         && let Err(error) = fs.empty_detached(ZoneIndex(0))
@@ -150,6 +169,7 @@ fn open(
     let backups = BackupManager::start(
         engine.clone(),
         remote_backup,
+        recorder,
         local_backup,
         service_stores.clone(),
         zones.backups(),
@@ -189,6 +209,7 @@ fn open(
         stores,
         gc,
         backups,
+        view,
         #[cfg(test)]
         service_stores,
         engine,

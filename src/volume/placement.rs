@@ -88,6 +88,11 @@ impl PlacementManager {
         }
         let failed = |error| engine.error("migrate content of", error);
         let target = self.stores.list().require(store)?;
+        if engine.content.target(target) != target {
+            let problem =
+                error!(InvalidState, "store {store} takes no content, which goes to the store of the backups");
+            return Err(Error::refused("cannot migrate", problem));
+        }
         let reclaimer =
             engine.reclaimer(ReclaimConfig { idle_seal_ms: 0, idle_seal_bytes: 1, ..tuning::reclaim_config() });
         // Content that waits for upload takes space on this disk.

@@ -10,6 +10,7 @@ use nexus_content::{ContentConfig, SegmentStore};
 use nexus_drivers::disk::RealDisk;
 use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::{Clock, Metastore, SystemClock, ZoneIndex};
+use nexus_zone::backup::{Changes, Recorder};
 use nexus_zone::{Access, LocalZone, Truncation, Wal, ZoneConfig, ZoneParts};
 
 use super::backup::{local, remote};
@@ -25,7 +26,7 @@ use crate::error::{Error, Result};
 pub(super) enum Purpose {
     /// Normal use.
     Serve,
-    /// A read-only check.
+    /// A read-only check, or the view of a backup.
     Check,
     /// Planning a repair: a damaged WAL is read up to the damage.
     PlanRepair,
@@ -44,6 +45,8 @@ pub(super) struct Storage {
     pub truncation: Option<Truncation>,
     pub root: Arc<LocalZone>,
     pub remote_backup: Option<remote::Parts>,
+    /// In a volume without remote backups, so that it can begin them.
+    pub recorder: Option<Arc<Recorder>>,
     pub local_backup: Option<local::Parts>,
 }
 
@@ -71,6 +74,10 @@ pub(super) fn recover(
     check_features(dir)?;
     let (path, identity, layout) = (dir.path(), dir.identity(), Layout::of(dir.path()));
     let (is_serving, is_durable) = (purpose == Purpose::Serve, !identity.is_ephemeral());
+    let is_view = layout.view().exists();
+    if is_view && purpose != Purpose::Check {
+        return Err(Error::ReadOnly(path.to_owned()));
+    }
     if !is_durable {
         root_zone::clear(&layout)?;
     }
@@ -89,7 +96,7 @@ pub(super) fn recover(
     let Simulation { disk, clock, content, wal: wal_config, zone } = simulation.cloned().unwrap_or_else(real);
 
     let mut stores = StoreOpener::new(dir, config, memory.content, is_serving)?;
-    let (objects, uncached) = stores.open_default(dir, config, disk.clone())?;
+    let objects = stores.open_default(dir, config, disk.clone())?;
     let content_config = ContentConfig {
         writer: identity.writer,
         restored_below: layout.restored_below()?,
@@ -97,9 +104,14 @@ pub(super) fn recover(
         fsync_uploads: config.store_fsync != FsyncLevel::Local,
         ..content
     };
-    let content = SegmentStore::open(disk.clone(), objects, clock.clone(), path, content_config)
+    let content = SegmentStore::open(disk.clone(), objects.clone(), clock.clone(), path, content_config)
         .map_err(failed(path, "open the content store"))?;
-    stores.mount_added(dir, &content)?;
+    stores.mount_added(dir, config, &content)?;
+    if let Some(location) = identity.cloud.as_ref().filter(|_| is_view && stores.list.stores().is_empty()) {
+        // The objects of a zone's store have this store's id.
+        let mounted = content.mount_store(staging::ID, objects, tuning::shape(FsyncLevel::Store, location));
+        mounted.map_err(failed(path, "open the store"))?;
+    }
     if staging::path(path).exists() {
         staging::mount(path, disk.clone(), &content).map_err(failed(path, "open the staging store"))?;
     }
@@ -112,10 +124,16 @@ pub(super) fn recover(
             .ok(),
         false => None,
     };
-    let remote_backup = match uncached {
-        Some(store) if is_serving && is_durable => remote::Parts::open(dir, config, store, &mut metastore)?,
-        _ => None,
-    };
+    let mut remote_backup = None;
+    let mut recorder = None;
+    if is_serving && is_durable {
+        match stores.connector.connection(remote::backup_store(path)?) {
+            Some(store) => {
+                remote_backup = remote::Parts::open(dir, config, store, &mut metastore, &mut stores.warnings)?
+            }
+            None => metastore = recorder.insert(Arc::new(Recorder::new(metastore, Changes::all()))).clone(),
+        }
+    }
 
     let (wal, truncation) = match purpose {
         // A WAL that zones share is never truncated: other members rely on the entries that this node acknowledged.
@@ -135,7 +153,7 @@ pub(super) fn recover(
     let zone_config = ZoneConfig { access: if is_writable { Access::ReadWrite } else { Access::ReadOnly }, ..zone };
     let parts = ZoneParts { zone: ZoneIndex(0), log: wal.clone(), metastore: metastore.clone(), clock: clock.clone() };
     let root = Arc::new(root_zone::open_zone(dir, parts, zone_config)?);
-    Ok(Storage { clock, content, stores, metastore, wal, truncation, root, remote_backup, local_backup })
+    Ok(Storage { clock, content, stores, metastore, wal, truncation, root, remote_backup, recorder, local_backup })
 }
 
 /// Returns a function that wraps the error of a step of opening the volume at `path`.

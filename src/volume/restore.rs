@@ -1,45 +1,50 @@
-//! Restores a volume from the metadata backups in its default store.
+//! Restores a volume from the metadata backups in its store, and takes its stores over.
 //!
 //! The volume is assembled in `restoring/` inside the data directory, where no mount takes it for a volume. Its files
 //! then move up one level, `FORMAT` last.
 
+mod load;
+mod source;
+mod view;
+
 use std::fs;
-use std::io::{BufReader, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nexus_content::checksum_transfer;
 use nexus_drivers::disk::RealDisk;
-use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
-use nexus_drivers::object_store::{Claimant, CloudStore};
-use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
+use nexus_drivers::object_store::Claimant;
+use nexus_errors::error;
 use nexus_kernel::fs::FsOptions;
-use nexus_kernel::model::{Blob, BlobState, decode};
-use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::util::text::{Printable, printable};
-use nexus_kernel::{BlobId, Metastore, StoreId, Table, Timestamp, ZoneIndex};
-use nexus_zone::backup::{Header, apply};
+use nexus_kernel::{Clock, StoreId, SystemClock, Timestamp, ZoneIndex};
 
+pub use self::source::list_backups;
+pub use self::view::{PreparedView, prepare_view, remove_view};
+
+use self::load::{BackedUpZone, Loaded};
+use self::source::{Source, decrypted};
 use super::Volume;
-use super::backup::chain_state::{record_last_number, record_time};
+use super::backup::chain_state::{last_number, record_last_number, record_time};
+use super::backup::client::{first_id_after, list_objects};
+use super::backup::clock::BackupClock;
+use super::backup::listing::{BackupChoice, Listing};
 use super::backup::lost_files;
-use super::backup::remote::sections::{Section, newest_intact, next_section};
-use super::backup::remote::{LOADED_SERVICES, checksums, database};
-use super::backup::repository::{BackupRepository, chain_of, is_damage};
-use super::data_dir::{DataDir, Found, Identity, Layout, id_text, parse_format};
+use super::backup::remote::backup_store;
+use super::backup::remote::history::{History, KEEP_FILE, Keep};
+use super::backup::remote::sections::intact;
+use super::backup::repository::BackupRepository;
+use super::backup::retention::{NextIds, UNKNOWN_IDS};
+use super::data_dir::{DataDir, Found, Layout, id_text};
 use super::repair::repair_metadata;
-use super::stores::{StoreList, cloud};
+use super::stores::{StoreList, cloud, unclaimed};
+use crate::config::Config;
 use crate::config::last_mount::{self, LastMount};
-use crate::config::{ByteSize, Config, StoreLocation};
 use crate::error::{Error, Result};
-use crate::volume::atomic_file::{create_private_dir, write_atomically};
+use crate::volume::atomic_file::write_atomically;
 
 /// The subdirectory in which the volume is assembled.
 const WORK_DIR: &str = "restoring";
-/// An upper bound on the blobs that the volume may have uploaded, or begun to, since its newest backup. The blob
-/// counter skips this many ids.
-const MAX_BLOBS_SINCE_BACKUP: u64 = 1 << 20;
 
 /// The result of a restore.
 #[derive(Clone, Debug)]
@@ -59,8 +64,11 @@ pub struct Restored {
 #[non_exhaustive]
 pub struct RestoreOptions {
     /// If the newest backup of the metadata is damaged, takes the newest intact one. If there is none, leaves out the
-    /// zones that the damage affects. The restored volume deletes what was left out from its stores.
+    /// zones that the damage affects. The restored volume deletes what was left out after a week.
     pub salvage: bool,
+    /// Takes an earlier backup. The later ones stay.
+    #[doc(hidden)]
+    pub at: Option<BackupChoice>,
 }
 
 /// Restores the volume whose default store is `config.cloud` into `config.data`, which must not hold a volume. This
@@ -71,9 +79,6 @@ pub fn restore(config: &Config, progress: &mut dyn FnMut(&str)) -> Result<Restor
 
 /// Restores a volume as [`restore`] does, with these options.
 pub fn restore_with(config: &Config, options: RestoreOptions, progress: &mut dyn FnMut(&str)) -> Result<Restored> {
-    let Some(location) = &config.cloud else {
-        return Err(Error::setting("restore", "give the volume's store, such as s3://BUCKET/PREFIX"));
-    };
     let work = config.data.join(WORK_DIR);
     // Remove the remains of an interrupted attempt.
     if let Err(error) = fs::remove_dir_all(&work)
@@ -87,7 +92,7 @@ pub fn restore_with(config: &Config, options: RestoreOptions, progress: &mut dyn
         return Err(Error::refused("restore", problem));
     }
     let existed = config.data.exists();
-    let restored = restore_into(config, location, options, &work, progress);
+    let restored = restore_into(config, options, &work, progress);
     if restored.is_err() {
         let _ = fs::remove_dir_all(&work);
         if !existed {
@@ -99,90 +104,44 @@ pub fn restore_with(config: &Config, options: RestoreOptions, progress: &mut dyn
 
 fn restore_into(
     config: &Config,
-    location: &StoreLocation,
     options: RestoreOptions,
     work: &Path,
     progress: &mut dyn FnMut(&str),
 ) -> Result<Restored> {
-    let location = location.clone().with_key_fingerprint()?;
-    let store = cloud::store_to_read(&config.data, &location)?;
-    let store_error = |why| Error::refused(format!("store {}", location.url), why);
-    let Some(owner) = store.owner().map_err(|error| cloud::failed_at(&config.data, &location, error))? else {
-        return Err(store_error(error!(NotFound, "no volume has its content there")));
-    };
-    cloud::check_not_of_zone(&location, Some(&owner))?;
     create_dir(work)?;
     let layout = Layout::of(work);
-    let repository = open_repository(Arc::new(store), &location, &layout.cache).map_err(store_error)?;
-    let failed = |error| match error {
-        // Not `Error::Damaged`, which would suggest running fsck on a volume that does not exist yet.
-        nexus_kernel::Error::Corrupt(problem) => store_error(CodedError::new(ErrorCode::Damaged, problem)),
-        other => cloud::failed_at(&config.data, &location, other),
-    };
-    let numbers = repository.numbers().map_err(failed)?;
-    let Some(newest) = numbers.last() else {
-        let key = match location.coding.key {
-            Some(_) => " that this key opens: the last key in the key source must be the volume's own",
-            None => "; if its content is encrypted, give --store-key",
-        };
-        return Err(store_error(error!(NotFound, "volume {owner} has no backup of its metadata there{key}")));
-    };
-    let unreadable = |error| match error {
-        nexus_kernel::Error::Corrupt(_) | nexus_kernel::Error::NotFound if is_damage(&error) && !options.salvage => {
-            let problem = match error {
-                nexus_kernel::Error::Corrupt(problem) => problem,
-                _ => "a backup of the metadata is missing".to_owned(),
-            };
-            store_error(CodedError::new(ErrorCode::Damaged, problem).hint("--salvage restores what is still intact"))
-        }
-        other => failed(other),
-    };
-    let mut notes = Vec::new();
-    let mut chosen = *newest;
+    let source = Source::open(config, &layout.cache)?;
+    cloud::check_not_of_zone(&source.location, Some(&source.owner))?;
+    let repository = source.repository.clone();
+    let failed = |error| source.failed(error);
+    let advice = if options.salvage { "" } else { "--salvage restores what is still intact" };
+    let mut listing = source.listing(advice)?;
+    let wanted = listing.choose(options.at).map_err(|why| source.refused(why))?;
+    let mut chosen = wanted;
     if options.salvage {
         progress("verifying the backups");
-        chosen = newest_intact(&repository, &numbers).map_err(failed)?.unwrap_or(chosen);
+        let intact = intact(&repository, &listing.numbers).map_err(failed)?;
+        chosen = intact.iter().copied().rfind(|number| *number <= wanted).unwrap_or(wanted);
+        listing.backups.retain(|backup| intact.contains(&backup.number));
     }
-    if chosen != *newest {
+    let loaded = load::volume(&source, &listing, chosen, options, work, advice)?;
+    prepare_takeover(&source, &listing, &loaded, progress)?;
+    let Loaded { dir, mut header, zones, mut notes, .. } = loaded;
+    if chosen != wanted {
         notes.push("later backups are damaged, so the changes since that time are lost".to_owned());
     }
-    let (chain, header) = chain_of(&repository, chosen).map_err(unreadable)?;
-    let identity = identity_of(&header, &location, work)?;
-    if id_text(&identity.id) != owner {
-        return Err(store_error(error!(
-            Conflict,
-            "the backup there is of volume {}, not of {owner}",
-            id_text(&identity.id)
-        )));
+    if let Some(listed) = listing.entry(chosen).filter(|_| options.at.is_some()) {
+        header.taken = listed.time();
     }
-    for (name, bytes) in header.files.iter().filter(|(name, _)| name != "FORMAT") {
-        let dir = if name == LOADED_SERVICES { layout.services() } else { work.to_owned() };
-        create_private_dir(&dir).map_err(|error| Error::io(format!("create {}", dir.display()), error))?;
-        let path = dir.join(Path::new(name).file_name().unwrap_or_default());
-        write_atomically(&path, bytes).map_err(failed)?;
-    }
-    let dir = DataDir::create_as(work, identity)?;
-    progress(&format!("{} files and directories, in {} backups", header.inodes, chain.len()));
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    let AppliedChain { zones, unchecked_bytes } =
-        apply_chain(&disk, &layout, &repository, &chain, dir.identity().writer, options).map_err(unreadable)?;
-    if unchecked_bytes > 0 {
-        notes.push(format!(
-            "the backup has no checksums for {} of content (those of releases before 0.3.0 have none), so damage that \
-             it has suffered in a store without compression or encryption goes unnoticed",
-            ByteSize(unchecked_bytes)
-        ));
-    }
-    record_last_number(&layout.last_backup, *newest).map_err(failed)?;
     record_time(&layout, Some(header.taken));
-    adopt_claims(&dir, &location, &layout)?;
     let mut lossy = Vec::new();
     // Backups stay on whatever the setting: turning them off deletes them, and an interrupted restore could not be
     // repeated.
     let store_backup = LastMount::read(work).unwrap_or_default().inherited_backup();
     // The other settings were those of the lost machine, and need no warning here.
     let _ = fs::remove_file(work.join(last_mount::FILE));
-    let config = Config { data: work.to_owned(), cloud: None, store_backup, ..config.clone() };
+    let store_key = config.store_key.clone().filter(|_| dir.identity().cloud.is_some());
+    let config = Config { data: work.to_owned(), cloud: None, store_key, store_backup, ..config.clone() };
     let open = |dir| Volume::open(dir, &config, FsOptions::default());
     let opened = open(dir);
     let is_complete = match &opened {
@@ -206,6 +165,13 @@ fn restore_into(
         }
         open(dir)?
     };
+    // The store is fenced now, so no other process can add a backup.
+    if let Some(backups) = volume.backups()
+        && repository.numbers().map_err(failed)?.last() > Some(&last_number(&layout.last_backup).map_err(failed)?)
+    {
+        notes.push("another daemon still had the volume open: its most recent changes are not restored".to_owned());
+        backups.take_over(layout.restored_below()?, &|| Ok(())).map_err(failed)?;
+    }
     notes.extend_from_slice(volume.store_manager().startup_warnings());
     let inodes = header.inodes + zones.iter().map(|zone| zone.header.inodes.saturating_sub(1)).sum::<u64>();
     if !zones.is_empty() {
@@ -214,14 +180,6 @@ fn restore_into(
     notes.extend(restore_zones(&volume, &zones, &repository)?);
     let lost = lost_files::record(&volume.engine).map_err(failed)?;
     lossy.extend(lost.into_iter().filter(|file| file.zone != ZoneIndex(0)).map(|file| file.path));
-    for zone in zones.iter().filter(|zone| zone.is_held_back && zone.header.inodes > 0) {
-        let name = zone.header.files.first().map(|(_, name)| name.as_slice()).unwrap_or_default();
-        notes.push(format!(
-            "zone {} is {} s older than that, because the content of other members was still being copied",
-            Printable(name),
-            header.taken.sec - zone.header.taken.sec
-        ));
-    }
     drop(zones);
     if layout.zone_images().exists() {
         fs::remove_dir_all(layout.zone_images()).map_err(|error| Error::io("remove the zones' images", error))?;
@@ -233,22 +191,10 @@ fn restore_into(
             printable(&branch.name)
         ));
     }
-    // The store is fenced now, so no other process can add a backup.
-    if repository.numbers().map_err(failed)?.last() != Some(newest) {
-        notes.push("another daemon still had the volume open: its most recent changes are not restored".to_owned());
-    }
     volume.close()?;
     drop(volume);
     move_up(work)?;
     Ok(Restored { taken: header.taken, inodes, lossy, notes })
-}
-
-/// A zone of the backup.
-struct BackedUpZone {
-    header: Header,
-    /// Whether the newest backup has left it at the state of an earlier one, whose header this is.
-    is_held_back: bool,
-    metastore: RedbMetastore,
 }
 
 #[cfg(feature = "cluster")]
@@ -292,152 +238,59 @@ fn create_dir(path: &Path) -> Result<()> {
     fs::create_dir_all(path).map_err(|error| Error::io(format!("create {}", path.display()), error))
 }
 
-fn open_repository(store: Arc<CloudStore>, location: &StoreLocation, scratch: &Path) -> CodedResult<BackupRepository> {
-    match location.coding.keys().or_code(ErrorCode::InvalidInput)? {
-        Some(keys) => BackupRepository::new(
-            location.coding.wrap(store, Some(keys), scratch).or_code(ErrorCode::Io)?,
-            false,
-            scratch,
-        ),
-        // An unencrypted store compresses backups in the same format as the repository itself does.
-        None => BackupRepository::new(store, true, scratch),
-    }
-}
-
-/// The identity recorded in the backup, updated with the store's current location.
-fn identity_of(header: &Header, location: &StoreLocation, work: &Path) -> Result<Identity> {
-    let format = header.files.iter().find(|(name, _)| name == "FORMAT");
-    let Some((_, text)) = format else {
-        return Err(Error::Damaged { path: work.to_owned(), problem: "the backup has no FORMAT".to_owned() });
-    };
-    let mut identity = parse_format(work, text)?;
-    if let Some(recorded) = &mut identity.cloud {
-        recorded.url = location.url.clone();
-        recorded.endpoint = location.endpoint.clone().or(recorded.endpoint.take());
-        recorded.region = location.region.clone().or(recorded.region.take());
-        if let (Some(key), Some(now)) = (&mut recorded.coding.key, &location.coding.key) {
-            key.source = now.source.clone();
-        }
-    }
-    Ok(identity)
-}
-
-/// The result of [`apply_chain`].
-struct AppliedChain {
-    /// The zones of the newest backup.
-    zones: Vec<BackedUpZone>,
-    /// The content that this volume wrote, and for which the chain has no checksums.
-    unchecked_bytes: u64,
-}
-
-/// Applies the backup chain to a new metastore, the services' database and the checksum files, and sets the blob counter
-/// above every id that may have been used.
-fn apply_chain(
-    disk: &Arc<dyn Disk>,
-    layout: &Layout,
-    repository: &BackupRepository,
-    chain: &[u64],
-    writer: u32,
-    options: RestoreOptions,
-) -> nexus_kernel::Result<AppliedChain> {
-    disk.create_dir_all(&layout.meta)?;
-    let open = |path: &Path| RedbMetastore::open_or_create(disk.clone(), path, RedbOptions::default());
-    let metastore = open(&layout.root_meta)?;
-    let mut database_hash = None;
-    let mut zones: Vec<BackedUpZone> = Vec::new();
-    for number in chain {
-        let mut earlier = std::mem::take(&mut zones);
-        let mut is_in_zones = false;
-        let applied = repository.read(*number, |backup: &mut dyn Read| {
-            let mut backup = BufReader::with_capacity(1 << 20, backup);
-            apply(&mut backup, &metastore)?;
-            loop {
-                is_in_zones = true;
-                let (id, mut bytes) = match next_section(&mut backup)? {
-                    None => return Ok(()),
-                    Some(Section::Zone { id, bytes }) => (id, bytes),
-                    Some(Section::Checksums(bytes)) => {
-                        checksums::read_section(bytes, &mut |blob, file| write_checksums(layout, blob, file))?;
-                        continue;
-                    }
-                    Some(Section::Database(mut bytes)) => {
-                        // The database comes first, so after a zone this is the damaged start of another one.
-                        is_in_zones = !zones.is_empty();
-                        database_hash = database::restore::apply(&mut bytes, layout)?.or(database_hash);
-                        continue;
-                    }
-                };
-                let (metastore, last) = match earlier.extract_if(.., |zone| zone.header.volume == id).next() {
-                    Some(zone) => (zone.metastore, Some(zone.header)),
-                    None => {
-                        disk.create_dir_all(&layout.zone_images())?;
-                        (open(&layout.zone_images().join(format!("{}-{number}.redb", id_text(&id))))?, None)
-                    }
-                };
-                let header = apply(&mut bytes, &metastore)?;
-                let is_held_back = header.taken == Timestamp::default();
-                let header = if is_held_back { last.unwrap_or(header) } else { header };
-                zones.push(BackedUpZone { header, is_held_back, metastore });
-            }
-        });
-        match applied {
-            // The zones that are left out start afresh in the next backup, and are not restored unless that has all of them.
-            Err(error @ nexus_kernel::Error::Corrupt(_)) if options.salvage && is_in_zones && is_damage(&error) => {}
-            applied => applied?,
-        }
-    }
-    database_hash.map_or(Ok(()), |hash| database::restore::verify(layout, hash))?;
-    // The store may still have unused blobs from after an earlier restore.
-    let mut highest = layout.restored_below().map_err(|error| nexus_kernel::Error::Corrupt(error.to_string()))?;
-    let mut unchecked_bytes = 0;
-    for metastore in zones.iter().map(|zone| &zone.metastore).chain([&metastore]) {
-        metastore.snapshot()?.scan(Table::Blob, &[], &[0xff; 9], &mut |key, value| {
-            let blob = key.try_into().map_or(BlobId::NONE, |id| BlobId(u64::from_be_bytes(id)));
-            let (by, counter) = blob.origin();
-            if by == writer {
-                highest = counter.max(highest);
-                // A backup may go ahead without an open blob of an added store. That is reported as missing.
-                if !checksum_transfer::path(&layout.folder, blob).exists()
-                    && let Ok(record) = decode::<Blob>("blob", value)
-                    && (record.state == BlobState::Sealed || blob.store() == StoreId(0))
-                {
-                    unchecked_bytes += record.live;
-                }
-            }
-            std::ops::ControlFlow::Continue(())
-        })?;
-    }
-    // One call instead of one for each checksum file.
-    let synced = fs::File::open(&layout.folder).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
-    synced.map_err(|error| nexus_kernel::Error::from_io("sync the restored checksums", &error))?;
-    nexus_content::init_blob_counter(disk.clone(), &layout.folder, writer, highest + MAX_BLOBS_SINCE_BACKUP)?;
-    write_atomically(&layout.restored, format!("{}\n", highest + MAX_BLOBS_SINCE_BACKUP).as_bytes())?;
-    Ok(AppliedChain { zones, unchecked_bytes })
-}
-
-/// Writes the checksum file of a blob, without syncing it.
-fn write_checksums(layout: &Layout, blob: BlobId, file: &[u8]) -> nexus_kernel::Result<()> {
-    let path = checksum_transfer::path(&layout.folder, blob);
-    let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, file));
-    written.map_err(|error| nexus_kernel::Error::from_io(format!("write {}", path.display()), &error))
-}
-
-/// Adopts the claims that the stores currently hold, as if this directory had made them. For an unreachable store, that
-/// happens once it responds.
-fn adopt_claims(dir: &DataDir, location: &StoreLocation, layout: &Layout) -> Result<()> {
-    let list = StoreList::load(dir.path())?;
-    let others = list.stores().iter().filter(|store| !store.place.url.is_volatile());
-    for (id, location) in others.map(|store| (store.id, &store.place)).chain([(StoreId(0), location)]) {
-        // A bucket that was emptied starts afresh. An empty directory does not, since it may be a disk that is not
-        // mounted.
-        if location.url.is_bucket() && matches!(cloud::owner(dir.path(), location), Ok(None)) {
+/// Makes the first opening of the volume take its stores over, and keep all that they have. For an unreachable store,
+/// that happens once it responds.
+fn prepare_takeover(source: &Source, listing: &Listing, loaded: &Loaded, progress: &mut dyn FnMut(&str)) -> Result<()> {
+    let failed = |error| source.failed(error);
+    let work = loaded.dir.path();
+    let identity = loaded.dir.identity();
+    let layout = Layout::of(work);
+    let list = StoreList::load(work)?;
+    let added =
+        list.stores().iter().filter(|store| !store.place.url.is_volatile()).map(|store| (store.id, &store.place));
+    let mut only_read = unclaimed::read(work).map_err(failed)?;
+    let mut first_id = loaded.highest_id + UNKNOWN_IDS;
+    let mut claimants = Vec::new();
+    for (id, location) in identity.cloud.iter().map(|location| (StoreId(0), location)).chain(added) {
+        let has_backups = id == backup_store(work)?;
+        if loaded.is_copy && !has_backups || only_read.contains(&id) {
+            only_read.insert(id);
+            unclaimed::write(work, &only_read).map_err(failed)?;
             continue;
         }
-        let (volume, file) = (id_text(&dir.identity().id), layout.claim_of(id));
-        let followed = Claimant { volume, word: String::new(), file }.follow_any();
-        followed.map_err(|error| cloud::failed_at(dir.path(), location, error))?;
+        let store = Arc::new(cloud::store_to_read(work, location)?);
+        match store.owner() {
+            // A bucket that was emptied starts afresh. An empty directory does not, since it may be a disk that is not
+            // mounted.
+            Ok(None) if location.url.is_bucket() => continue,
+            Ok(None) | Err(_) if !has_backups => {}
+            _ => {
+                let objects = list_objects(&*decrypted(store.clone(), location, &layout.cache)?).map_err(failed)?;
+                first_id = first_id.max(first_id_after(&*store, &objects, identity.writer).map_err(failed)?);
+            }
+        }
+        progress(&format!("taking over {}", printable(&location.url.to_string())));
+        claimants.push(Claimant { volume: id_text(&identity.id), word: String::new(), file: layout.claim_of(id) });
     }
-    Ok(())
+    let now = BackupClock::default().read(SystemClock.now(), &cloud::store_to_read(work, &source.location)?);
+    let write = || {
+        for claimant in &claimants {
+            claimant.plan_takeover(first_id)?;
+        }
+        let next_ids = NextIds { blob: first_id, copy: source.repository.next_copy()? };
+        let history = History::after_takeover(Some(listing), next_ids, now);
+        history.save(work)?;
+        record_last_number(&layout.last_backup, history.head)?;
+        if !work.join(KEEP_FILE).exists() {
+            Keep::NEWEST.write(work)?;
+        }
+        nexus_content::init_blob_counter(Arc::new(RealDisk::new()), work, identity.writer, first_id)?;
+        write_atomically(&layout.restored, format!("{first_id}\n").as_bytes())?;
+        // One call instead of one for each checksum file.
+        let synced = fs::File::open(work).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
+        synced.map_err(|error| nexus_kernel::Error::from_io("sync the restored checksums", &error))
+    };
+    write().map_err(failed)
 }
 
 /// Moves the contents of `work` into its parent directory, and restricts that to its owner.

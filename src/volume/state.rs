@@ -12,12 +12,12 @@ use nexus_kernel::query::scan::find_blob;
 use nexus_kernel::{BlobId, ContentStore, Zone, ZoneIndex};
 use nexus_zone::WalStats;
 
-use super::backup::remote::Backups;
+use super::backup::remote::{Backups, TAKEN_OVER};
 use super::backup::{BackupManager, lost_files};
 use super::engine::Engine;
 use super::health::{Condition, ConditionKind, problems};
 use super::store_manager::StoreManager;
-use super::stores::DEFAULT_STORE;
+use super::stores::{DEFAULT_STORE, unclaimed};
 use super::zones::{ZoneManager, ZoneReport};
 use super::{scrub, stalls};
 
@@ -131,9 +131,13 @@ fn store_conditions(stores: &StoreManager, backups: Option<&Backups>) -> Vec<Con
         let why = backups?.failure()?;
         Some(format!("the metadata could not be backed up (retrying): {why}"))
     });
-    conditions.extend(backup.map(|why| Condition::new(ConditionKind::BackupFailing, why).of_store(DEFAULT_STORE)));
+    let of_backups = stores.backup_store().unwrap_or_default();
+    conditions.extend(backup.map(|why| Condition::new(ConditionKind::BackupFailing, why).of_store(&of_backups)));
+    for warning in backups.map(Backups::warnings).unwrap_or_default() {
+        conditions.push(Condition::new(ConditionKind::BackupSetting, warning).of_store(&of_backups).warning());
+    }
     if let Some(store) = stores.lagging_for(UPLOAD_OVERDUE) {
-        let meanwhile = match store == DEFAULT_STORE {
+        let meanwhile = match store == of_backups {
             true => "the metadata is not backed up, and deleted content takes up space in every store",
             false => "that content exists only on this disk",
         };
@@ -145,13 +149,16 @@ fn store_conditions(stores: &StoreManager, backups: Option<&Backups>) -> Vec<Con
         conditions.push(Condition::new(ConditionKind::StoreBehind, message).of_store(&store).warning());
     }
     let added = stores.added();
+    for name in added.iter().filter(|other| stores.is_unclaimed(other.store.id)).map(|other| &other.store.name) {
+        conditions
+            .push(Condition::new(ConditionKind::StoreUnclaimed, unclaimed::warning(name)).of_store(name).warning());
+    }
     let traffic = added.iter().map(|other| (other.store.name.as_str(), other.traffic));
     for (name, traffic) in traffic.chain(stores.default_traffic().map(|traffic| (DEFAULT_STORE, traffic))) {
         if traffic.is_taken_over {
-            let message = format!(
-                "store {name} was taken over by another copy of this volume: this copy can no longer write to it. \
-                     Unmount it; if the other copy is gone for good, `nexus-fuse restore` brings back the newest backup"
-            );
+            // The other troubles of that store follow from this one.
+            conditions.retain(|condition| condition.store.as_deref() != Some(name));
+            let message = format!("store {name} {TAKEN_OVER}");
             conditions.push(Condition::new(ConditionKind::StoreFenced, message).of_store(name));
         }
     }

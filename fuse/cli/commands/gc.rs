@@ -2,12 +2,14 @@
 
 use clap::Args;
 use nexus_client::find;
-use nexus_control::calls;
+use nexus_control::format::rfc3339;
+use nexus_control::{BackupRequest, calls};
 use serde_json::json;
 
 use crate::args::VolumeSelector;
+use crate::commands::zone::store::show::{kept_backups, stores_of};
 use crate::exit::CommandResult;
-use crate::output::{Format, size, table};
+use crate::output::{Format, count, duration, size, table};
 use crate::progress::Progress;
 
 const EXAMPLES: &str = "\
@@ -15,7 +17,9 @@ Examples:
   nexus-fuse gc /mnt/nexus
   nexus-fuse gc --dry-run /mnt/nexus    # only show what would be freed
 
-The daemon also collects garbage in the background.";
+The daemon also collects garbage in the background.
+
+To free their content, it drops the volume's earlier backups, unless --keep-backups was set.";
 
 /// Free the space of deleted content now
 #[derive(Args, Debug, Clone)]
@@ -26,6 +30,9 @@ pub struct GcArgs {
     /// Only show what would be freed
     #[arg(short = 'n', long)]
     dry_run: bool,
+    /// Also free what is kept for 7 days after a restore, so that the other side can no longer take its store back
+    #[arg(long, conflicts_with = "dry_run")]
+    end_takeover: bool,
     #[command(flatten)]
     format: Format,
 }
@@ -34,8 +41,22 @@ pub struct GcArgs {
 pub fn run(args: &GcArgs) -> CommandResult {
     let volume = find::by_name(args.volume.name(), None)?;
     if !args.dry_run {
+        if args.end_takeover {
+            volume.send(BackupRequest::EndTakeovers)?;
+        }
+        // The daemon of an earlier release keeps none.
+        let backups = || volume.call(calls::list_backups()).unwrap_or_default();
+        let mut dropped = backups();
         let bytes = Progress::during("collecting garbage", || volume.call(calls::gc()))?;
-        return args.format.print(&[format!("freed {}", size(bytes))], &json!({ "freed_bytes": bytes }));
+        let kept = backups();
+        dropped.retain(|backup| kept.iter().all(|kept| kept.number != backup.number));
+        let times: Vec<String> = dropped.iter().map(|backup| rfc3339(backup.time())).collect();
+        let mut lines = vec![format!("freed {}", size(bytes))];
+        if let (Some(first), Some(last)) = (times.first(), times.last()) {
+            lines.push(format!("dropped {}, from {first} to {last}", count(times.len() as u64, "backup")));
+        }
+        lines.extend(still_kept(&volume, args));
+        return args.format.print(&lines, &json!({ "freed_bytes": bytes, "dropped_backups": times }));
     }
     let calls::Garbage { dead, dead_bytes, sparse, sparse_bytes, unknown } =
         Progress::during("looking for garbage", || volume.call(calls::garbage()))?;
@@ -51,5 +72,24 @@ pub fn run(args: &GcArgs) -> CommandResult {
         "compactable_bytes": sparse_bytes,
         "unknown_files": unknown,
     });
-    args.format.print(&table(["TYPE", "COUNT", "RECLAIMABLE"], rows), &json)
+    let mut lines = table(["TYPE", "COUNT", "RECLAIMABLE"], rows);
+    lines.extend(still_kept(&volume, args));
+    args.format.print(&lines, &json)
+}
+
+/// Says what the stores keep for backups and takeovers.
+fn still_kept(volume: &find::Volume, args: &GcArgs) -> Vec<String> {
+    let kept = volume.call(calls::status()).ok().and_then(|status| status.backup?.kept).unwrap_or_default();
+    let of_zones = stores_of(volume).unwrap_or_default().into_values().filter_map(|store| store.takeover_seconds);
+    let mut lines = Vec::new();
+    if let Some(sec) = of_zones.chain(kept.takeover_seconds).max() {
+        lines
+            .push(format!("all from before the takeover stays for another {}, or until --end-takeover", duration(sec)));
+    }
+    if kept.is_default && args.dry_run && kept.count > 1 {
+        lines.push(format!("gc drops the earlier backups, which hold {}", size(kept.retained_bytes)));
+    } else if !kept.is_default && kept.keep_seconds > 0 && kept.retained_bytes > 0 {
+        lines.push(format!("{} stay, since {}", size(kept.retained_bytes), kept_backups(kept.keep_seconds)));
+    }
+    lines
 }

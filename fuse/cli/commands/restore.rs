@@ -4,22 +4,27 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus::Config;
-use nexus::backup::{RestoreOptions, lost_files_path, restore_with};
+use nexus::backup::{BackupChoice, RestoreOptions, list_backups, lost_files_path, restore_with};
 use nexus::config::{KeySource, StoreUrl, input};
 use nexus_kernel::util::text::printable;
 use nexus_mount::daemon::logger::rfc3339;
+use serde_json::json;
 
 use crate::args::{NO_FENCING_HELP, hidden_mount_flag};
+use crate::backup_args::{AT_HELP, parse_choice};
 use crate::exit::CommandResult;
-use crate::output::{count, print_lines};
+use crate::output::{Format, count, table};
 use crate::progress::Progress;
 use crate::volume_args::VolumeArgs;
 
 const EXAMPLES: &str = "\
 Examples:
+  nexus-fuse restore s3://bucket/prefix --list
   nexus-fuse restore s3://bucket/prefix --region eu-west-1 --volume far
   nexus-fuse mount /mnt/far --volume far
-  nexus-fuse restore s3://bucket/prefix --store-key file:/root/key --data /srv/far
+  nexus-fuse restore s3://bucket/prefix --store-key file:/root/key --data /srv/far --at 2h
+
+This takes the store over. To get files back, or to rehearse, use `nexus-fuse mount DIR --from URL`.
 
 A volume created with --store backs up its metadata to that store: every minute if it has changed
 (--store-backup), at a `flush` of the whole mount, and at unmount. `nexus-fuse status` shows the age
@@ -32,6 +37,7 @@ Anything written after the newest backup is lost with the machine, even if it wa
 Files whose content is missing or damaged in the store are listed, and reading those parts fails.
 
 If the volume is still mounted somewhere, that daemon is fenced and can no longer change the store.
+For 7 days nothing that was there is deleted, and `nexus-fuse store claim` there takes it back.
 A zone that was backed up returns as a new zone with one member. If other members still have the
 old one, remove the lost machine there (`zone remove-member`), and join again.";
 
@@ -61,9 +67,36 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "SOURCE")]
     store_key: Option<KeySource>,
     /// If the newest backup of the metadata is damaged, restore the newest intact one, or else leave out the damaged
-    /// zones. What is left out is then deleted from the store
+    /// zones. What is left out is deleted from the store after 7 days
     #[arg(long)]
     salvage: bool,
+    #[arg(long, help = AT_HELP, value_name = "TIME|NUMBER", value_parser = parse_choice)]
+    at: Option<BackupChoice>,
+    /// List the backups in the store of a volume or a zone, and change nothing
+    #[arg(long, conflicts_with_all = ["at", "salvage"])]
+    list: bool,
+    #[command(flatten)]
+    format: Format,
+}
+
+/// Says what a restore has done to the `kind` of owner that the store had, and how `claim` undoes that.
+pub(super) fn takeover_notice(kind: &str, url: &StoreUrl, claim: &str) -> String {
+    format!(
+        "{url} is taken over: if the {kind} still runs elsewhere, it can no longer upload or back up. For 7 days, \
+         `nexus-fuse {claim}` there takes the store back. To only read a backup, use `nexus-fuse mount DIR --from {url}`"
+    )
+}
+
+fn list(config: &Config, format: Format) -> CommandResult {
+    let mut rows = Vec::new();
+    let mut backups = Vec::new();
+    for backup in Progress::during("listing the backups", || list_backups(config))? {
+        let time = rfc3339(backup.time());
+        backups.push(json!({ "number": backup.number, "time": time, "complete": backup.is_complete }));
+        let state = if backup.is_complete { "complete" } else { "lacks content" };
+        rows.push([time, backup.number.to_string(), state.to_owned()]);
+    }
+    format.print(&table(["TIME", "NUMBER", "STATE"], rows), &json!({ "backups": backups }))
 }
 
 /// Runs the command.
@@ -81,9 +114,13 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
         ..VolumeArgs::default()
     };
     let config = flags.settings().and_then(|settings| Config::load(None, settings))?;
+    if args.list {
+        return list(&config, args.format);
+    }
     let progress = Progress::spinner("restoring the metadata");
     let mut options = RestoreOptions::default();
     options.salvage = args.salvage;
+    options.at = args.at;
     let restored = restore_with(&config, options, &mut |text| progress.suspend(|| eprintln!("{text}")));
     drop(progress);
     let restored = restored?;
@@ -96,6 +133,7 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
     let mut lines = vec![
         format!("restored {} files and directories as of {} into {data}", restored.inodes, rfc3339(restored.taken)),
         format!("Mount them with `nexus-fuse mount DIR{selector}`"),
+        takeover_notice("volume", &args.url, "store claim"),
     ];
     lines.extend(restored.notes.iter().map(|note| format!("note: {note}")));
     if !restored.lossy.is_empty() {
@@ -107,5 +145,11 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
             lines.push(format!("  ... ({} lists them all)", printable(&lost_files_path(&config.data))));
         }
     }
-    print_lines(&lines)
+    let json = json!({
+        "time": rfc3339(restored.taken),
+        "inodes": restored.inodes,
+        "incomplete_files": restored.lossy,
+        "notes": restored.notes,
+    });
+    args.format.print(&lines, &json)
 }

@@ -4,9 +4,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use nexus::backup::KeptSummary;
 use nexus::state::{Condition, ConditionKind};
 use nexus::stores::DEFAULT_STORE;
 use nexus_client::{connect, find};
+use nexus_control::format::rfc3339;
 use nexus_control::{
     AttachmentStatus, ControlError, Health, PrivateFolder, ServerStatus, Status, Token, ZoneStoreMap, calls,
 };
@@ -307,10 +309,21 @@ fn summary(status: &Status, zone_stores: &ZoneStoreMap) -> Vec<String> {
     let (available, total) = (size(status.space.available_bytes), size(status.space.total_bytes));
     lines.push(field("Local disk", format!("{available} available of {total}")));
     lines.extend(uploads(status).map(|uploads| field("Uploads", uploads)));
-    if let Some(backup) = &status.backup {
+    if status.backup.is_none() && status.store.is_none() && status.stores.iter().any(|store| !store.volatile) {
+        lines.push(field(
+            "Backup",
+            "none, so the stores alone cannot restore it (see `nexus-fuse store set --backups`)",
+        ));
+    }
+    if let Some(shown) = status.backup.as_ref().and_then(|backup| backup.shown.as_ref()) {
+        lines
+            .push(field("Backup", format!("this is {} as of {}", printable(&shown.url), rfc3339(shown.backup.time()))));
+    } else if let Some(backup) = &status.backup {
         let age = backup.age_sec.map_or("none yet".to_owned(), |age| format!("{} old", duration(age)));
         let late = match backup.late_store.as_deref() {
-            Some(DEFAULT_STORE) => "; the next one waits for pending uploads".to_owned(),
+            Some(store) if store == backup.store.as_deref().unwrap_or(DEFAULT_STORE) => {
+                "; the next one waits for pending uploads".to_owned()
+            }
             Some(store) => format!("; omits content pending upload to store {store}"),
             None => String::new(),
         };
@@ -319,6 +332,7 @@ fn summary(status: &Status, zone_stores: &ZoneStoreMap) -> Vec<String> {
             names => format!("; without zone {} (see `nexus-fuse zone backup`)", printable(&names)),
         };
         lines.push(field("Backup", age + &late + &left_out));
+        lines.extend(backup.kept.as_ref().and_then(kept_line));
     }
     for zone in &status.shared_zones {
         if let Some(store) = zone_stores.get(&zone.id) {
@@ -335,6 +349,17 @@ fn summary(status: &Status, zone_stores: &ZoneStoreMap) -> Vec<String> {
     )));
     lines.extend(section(zone_table(&status.shared_zones, &[], &[])));
     lines
+}
+
+fn kept_line(kept: &KeptSummary) -> Option<String> {
+    let since = rfc3339(nexus_kernel::Timestamp { sec: kept.oldest?, nsec: 0 });
+    let rule = match (kept.takeover_seconds, kept.keep_seconds) {
+        (Some(sec), _) => format!("all from before the takeover for another {}", duration(sec)),
+        (None, 0) => "only the newest (see --keep-backups)".to_owned(),
+        (None, sec) => format!("for {}{}", if kept.is_default { "up to " } else { "" }, duration(sec)),
+    };
+    let backups = count(kept.count, "backup");
+    Some(field("Kept", format!("{backups} since {since}, with {} of old content; {rule}", size(kept.retained_bytes))))
 }
 
 fn server_lines(server: &ServerStatus) -> Vec<String> {

@@ -263,6 +263,10 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
             "Requests to a store or an attached bucket fail. Ends when a transfer succeeds, or a minute after the \
              last failure."
         }
+        ConditionKind::StoreUnclaimed => "A store is only read, because the volume was restored from a copy.",
+        ConditionKind::BackupSetting => {
+            "This machine's clock and the store's disagree, or the time to keep backups cannot be read."
+        }
         ConditionKind::StoreFenced => "Another copy of the volume or zone has claimed the store.",
         ConditionKind::StoreBehind => "Content has awaited upload for a minute (warning) or a day (error).",
         ConditionKind::BackupFailing => "Metadata backups fail.",

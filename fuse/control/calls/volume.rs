@@ -8,12 +8,18 @@ use super::call::{Answer, Call, calls, reader, records, unexpected};
 use crate::attachments::SpecLimits;
 use crate::quotas::{QuotaRequest, QuotaStatus};
 use crate::reply::Reply;
-use crate::request::{Request, StoreLimitsText};
+use crate::request::{BackupRequest, Request, StoreLimitsText};
 use crate::status::Status;
 
 impl From<QuotaRequest> for Request {
     fn from(ask: QuotaRequest) -> Request {
         Request::Quota { ask }
+    }
+}
+
+impl From<BackupRequest> for Request {
+    fn from(ask: BackupRequest) -> Request {
+        Request::Backups { ask }
     }
 }
 
@@ -53,6 +59,12 @@ calls! { Request -> Reply:
     find_mount = FindMount { device: (u32, u32) } -> crate::MountedTree, Reply::Mount { shows } => shows;
     find_directory = FindDirectory { path: RawPath } -> u64, Reply::Directory { inode } => inode;
     make_directory = MakeDirectory { path: RawPath } -> u64, Reply::Directory { inode } => inode;
+}
+
+calls! { BackupRequest -> Reply:
+    list_backups = List -> Vec<nexus::backup::ListedBackup>, Reply::Backups { backups } => backups;
+    back_up_to = UseStore { name: String } -> Flushed;
+    claim_store = Claim { name: String, force: bool } -> String, Reply::Text { text } => text;
 }
 
 calls! { QuotaRequest -> Reply:

@@ -128,6 +128,8 @@ pub(super) fn for_later_start(plan: &Plan, extras: &Extras) -> (Plan, Extras) {
     let mut plan = plan.clone();
     let mut extras = extras.clone();
     plan.config.accept_outdated = false;
+    let lasting = plan.config.options.split(',').filter(|option| !option.starts_with(nexus::config::KEEP_BACKUPS));
+    plan.config.options = lasting.collect::<Vec<_>>().join(",");
     plan.config.store_limits = Default::default();
     extras.composition.services = None;
     (plan, extras)

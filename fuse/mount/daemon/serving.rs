@@ -71,6 +71,11 @@ pub(super) fn serve_opened(
         tracing::warn!("{note}");
         notes.push(note);
     }
+    if volume.shown_backup().is_some() {
+        notes.extend(mounts.zones.elsewhere().iter().map(|zone| {
+            format!("this backup lacks the files of zone {}: if that has a store, mount a backup from there", zone.name)
+        }));
+    }
     if let Err(error) = &socket {
         notes.push(format!("cannot create the control socket ({error}), so status and fsck cannot reach the daemon"));
     }
@@ -142,6 +147,7 @@ pub(super) fn serve_opened(
         aborted.clear_if_dead();
     }
     let closed = close(&volume).and(ended.map(drop));
+    nexus::backup::remove_view(volume.path());
     if mounts.set.all().iter().any(|mount| mount.mounted.is_served())
         || mounts.branches.is_any_served()
         || mounts.set.has_runs()

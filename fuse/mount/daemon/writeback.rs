@@ -106,6 +106,7 @@ fn relation(request: &Request) -> Relation {
         FindDirectory { .. } | FindMount { .. } => Independent,
         Ui { .. } | UiListen { .. } | UiStop => Independent,
         Gc | Garbage | Scrub { .. } | Check { .. } | Warm { .. } | Evict { .. } => Independent,
+        Backups { .. } => Independent,
         StoreAdd { .. } | StoreSet { .. } | StoreRemove { .. } | AttachmentSet { .. } | Detach { .. } => Independent,
         // Linux unmounts, or turns read-only, only after the last writer has closed its file.
         Remount { .. } | RemountAt { .. } | Suspend { .. } | Resume | Unmount => Independent,

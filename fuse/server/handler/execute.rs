@@ -71,6 +71,7 @@ impl VolumeServer {
         let Sender { caller, naming } = sender;
         let exports = self.served.mounts.exports();
         self.daemon.admit(&request)?;
+        crate::backups::check_allowed(self.volume(), &request)?;
         let mounts = naming.mount_map(&*self.served.mounts);
         let served = Served { paths_from_root: naming.is_root(), ..(*self.served).clone() };
         let of_runs = runs::Context { served: &served, runs: &self.runs, caller, mounts: &mounts };
@@ -125,6 +126,7 @@ impl VolumeServer {
             Request::Sync => Ok(self.volume().sync().map(|()| Reply::Done)?),
             Request::Checkpoint => Ok(self.volume().checkpoint().map(|()| Reply::Done)?),
             Request::Gc => Ok(Reply::Reclaimed { bytes: self.volume().reclaim()? }),
+            Request::Backups { ask } => crate::backups::answer(self.volume(), ask),
             Request::Garbage => {
                 let Garbage { dead, dead_bytes, sparse, sparse_bytes, unknown } = self.volume().gc().dry_run()?;
                 Ok(Reply::Garbage { dead, dead_bytes, sparse, sparse_bytes, unknown })

@@ -8,9 +8,9 @@ use nexus_control::{
     Activity, AttachmentStatus, BackupStatus, ContentStatus, Health, SpaceStatus, Status, StoreStatus, ZoneStatus,
     ZoneStoreMap,
 };
+use nexus_kernel::StoreId;
 use nexus_kernel::ports::object_store::StoreStats;
 use nexus_kernel::util::text::printable;
-use nexus_kernel::{Clock, StoreId, SystemClock, Timestamp};
 
 use super::VolumeServer;
 use crate::health::{attachment_conditions, service_condition};
@@ -123,15 +123,20 @@ impl VolumeServer {
     }
 
     fn backup(&self) -> Option<BackupStatus> {
-        let newest = self.volume().backups()?.newest();
-        let age = |taken: Timestamp| u64::try_from(SystemClock.now().sec - taken.sec).unwrap_or(0);
+        if let Some(shown) = self.volume().shown_backup() {
+            return Some(BackupStatus { shown: Some(shown.clone()), ..BackupStatus::default() });
+        }
+        let backups = self.volume().backups()?;
         let manager = self.volume().zone_manager();
         let mut zones = manager.running_node().map(|node| node.zones()).unwrap_or_default();
         zones.retain(|joined| !joined.is_witness() && !manager.lifecycle().is_backed_up(joined));
         // A zone with a store backs itself up.
         zones.retain(|joined| !matches!(manager.stores().status(joined), Ok(Some(_))));
         Some(BackupStatus {
-            age_sec: newest.map(age),
+            age_sec: backups.age_s(),
+            store: self.volume().store_manager().backup_store(),
+            kept: Some(backups.summary()),
+            shown: None,
             late_store: self.volume().store_manager().lagging_store(),
             zones_left_out: zones.iter().map(|joined| joined.name().to_owned()).collect(),
         })

@@ -64,6 +64,7 @@ impl Zones {
             | ZoneRequest::SetMode { name, .. }
             | ZoneRequest::SetStore { name, .. }
             | ZoneRequest::KeepBackups { name, .. }
+            | ZoneRequest::ClaimStore { name, .. }
             | ZoneRequest::SetRetention { name, .. }
             | ZoneRequest::Open { name, .. }
             | ZoneRequest::Destroy { name, here: false, .. }
@@ -191,10 +192,7 @@ impl Zones {
                 self.writable_zone(&name)?.set_replicas(replicas)?;
                 Ok(Reply::Done)
             }
-            ZoneRequest::Backup { enabled: true, .. } if self.volume.backups().is_none() => {
-                Err(error!(InvalidState, "this volume makes no backups")
-                    .hint("it must have been created with --store, and be mounted without `--store-backup none`"))
-            }
+            ZoneRequest::Backup { enabled: true, .. } if self.volume.backups().is_none() => Err(crate::backups::none()),
             ZoneRequest::Backup { name, enabled } => {
                 done(self.volume.zone_manager().lifecycle().set_backed_up(&*self.named(&name)?, enabled))
             }
@@ -224,6 +222,9 @@ impl Zones {
             }
             ZoneRequest::ApproveStore { name, access } => {
                 store::approve(&self.volume, &self.writable_zone(&name)?, access).map(|()| Reply::Done)
+            }
+            ZoneRequest::ClaimStore { name, force } => {
+                done(self.volume.zone_manager().stores().claim(&self.writable_zone(&name)?, force))
             }
             ZoneRequest::RevokeStore { name } => done(self.volume.zone_manager().stores().revoke(&self.named(&name)?)),
             ZoneRequest::StoreBackups { place } => store::backups(&self.volume, place),

@@ -67,6 +67,7 @@ impl Zones {
                 let joined = node.as_ref().and_then(|node| node.zone(ZoneId(place.target.zone)));
                 // A witness has no files to show.
                 let joined = joined.filter(|joined| !joined.is_witness()).map(|joined| joined.index());
+                let joined = joined.or_else(|| self.in_backup(&place.target));
                 found.extend(locations.iter().filter_map(|location| {
                     let path = location.show(&path)?;
                     let target = place.target.clone();
@@ -84,6 +85,13 @@ impl Zones {
         }
         found.cold_sort_by(|one, other| one.path.cmp(&other.path));
         found
+    }
+
+    /// The index of a zone, if the volume shows a backup that has it.
+    fn in_backup(&self, target: &MountTarget) -> Option<ZoneIndex> {
+        self.volume.shown_backup()?;
+        let mut zones = self.volume.fs().router().zones().into_iter();
+        zones.find(|(_, zone)| zone.info().id == target.zone).map(|(index, _)| index)
     }
 
     /// Zones that have a mount point in the volume, but that this node has not joined.

@@ -2,6 +2,7 @@
 //! unresponsive or corrupt.
 
 mod backlog;
+mod backups;
 mod failpoints;
 mod flush;
 mod limits;
@@ -51,6 +52,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(local_stores::cases());
     cases.extend(limits::cases());
     cases.extend(restore::cases());
+    cases.extend(backups::cases());
     cases.extend(zones::cases());
     cases.extend(upload::cases());
     cases.extend(flush::cases());

@@ -77,11 +77,9 @@ fn with_lost_content(zone: &dyn Zone, first: u64, end: u64) -> Result<BTreeSet<I
     Ok(found)
 }
 
-#[cfg(any(feature = "cloud", feature = "cluster"))]
 pub(in crate::volume) use survey::*;
 
 /// Finds the files after a restore.
-#[cfg(any(feature = "cloud", feature = "cluster"))]
 mod survey {
     use std::collections::HashMap;
 
@@ -121,7 +119,7 @@ mod survey {
     }
 
     /// One path from the volume's root for each zone that has any, by the zones' ids.
-    fn mount_points(engine: &Engine) -> Result<HashMap<[u8; 16], String>> {
+    pub fn mount_points(engine: &Engine) -> Result<HashMap<[u8; 16], String>> {
         let zones = engine.fs.router().zones();
         let mut places = HashMap::from([(engine.root.info().id, String::new())]);
         let mut pending = vec![(ZoneIndex(0), String::new())];

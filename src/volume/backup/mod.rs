@@ -1,30 +1,52 @@
-//! [`BackupManager`]: the two kinds of metadata backup that an open volume maintains.
+//! Backups: the rules that volumes and zones share, and [`BackupManager`], which makes those of an open volume.
 //!
-//! [`remote`] backups go to the default store and survive the loss of this machine. [`local`] backups stay in the data
-//! directory and survive damage to the metastore. Both are chains of one full and several incremental backups
-//! ([`chain_state`]), kept in a [`repository`].
+//! ```text
+//! volume | zone -> take a state -> upload its content -> store it -> expire earlier ones -> delete objects
+//!                     (clock)                          (repository)         (retention)
+//!                                                            '-> listing -> mount --from, restore
+//! ```
+//!
+//! A volume's [`remote`] backups go to a store and survive the loss of this machine. Its [`local`] backups stay in the
+//! data directory and survive damage to the metastore. All are chains of one full and several incremental backups.
+
+#![cfg_attr(
+    not(all(feature = "cloud", feature = "cluster")),
+    allow(dead_code, reason = "some of the shared rules serve only stores or zones")
+)]
 
 pub(super) mod chain_state;
+pub(crate) mod client;
+pub(crate) mod clock;
+pub(crate) mod index;
+pub(crate) mod listing;
 pub(super) mod local;
 pub(crate) mod lost_files;
+#[cfg(feature = "cluster")]
+pub(super) mod manifest;
 pub(crate) mod remote;
 pub(super) mod repository;
+pub(crate) mod retention;
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use nexus_errors::error;
 use nexus_kernel::util::interrupt::run_detached;
 use nexus_kernel::util::worker::{Stop, Worker};
+use nexus_zone::backup::Recorder;
 use parking_lot::Mutex;
 
+use self::client::Connection;
 use self::local::LocalBackups;
 use self::remote::Backups;
+use self::remote::history::{KEEP_FILE, Keep};
 use self::remote::zones::SharedZones;
+use super::atomic_file::write_atomically;
 use super::data_dir::Layout;
 use super::engine::Engine;
 use super::service_stores::ServiceStores;
 use crate::config::BackupTimes;
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// How long an explicit request for a backup waits.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,7 +54,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Owns a volume's metadata backups and the threads that make them.
 pub(super) struct BackupManager {
     workers: Mutex<Vec<Worker>>,
-    remote: Option<Arc<Backups>>,
+    remote: OnceLock<Arc<Backups>>,
+    /// For backups that begin while the volume is open.
+    recorder: Option<Arc<Recorder>>,
+    services: Arc<ServiceStores>,
+    shared: Option<Weak<dyn SharedZones>>,
+    schedule: BackupTimes,
     local: Option<Arc<LocalBackups>>,
     engine: Arc<Engine>,
 }
@@ -43,52 +70,87 @@ impl BackupManager {
     pub fn start(
         engine: Arc<Engine>,
         remote: Option<remote::Parts>,
+        recorder: Option<Arc<Recorder>>,
         local: Option<Arc<LocalBackups>>,
         services: Arc<ServiceStores>,
         shared: Option<Weak<dyn SharedZones>>,
         schedule: BackupTimes,
     ) -> Result<BackupManager> {
-        let remote = remote.map(|parts| Arc::new(Backups::new(parts, &engine, services, shared)));
         let mut workers = Vec::new();
-        if let Some(remote) = &remote {
-            if schedule == BackupTimes::Fsync {
-                let remote = remote.clone();
-                engine.fs.back_up_with(Box::new(move || {
-                    let remote = remote.clone();
-                    // The backup continues if the caller is killed, because other callers may share it.
-                    run_detached(move || remote.ensure()).unwrap_or(Err(nexus_kernel::Error::Interrupted))
-                }));
-            }
-            if let Some(interval) = schedule.every() {
-                workers.push(remote.start(interval).map_err(|error| engine.error("back up the metadata of", error))?);
-            }
-        }
         if let Some(local) = &local {
             local::keep_format(engine.path());
             workers.push(local.start().map_err(|error| engine.error("back up the metadata of", error))?);
         }
-        Ok(BackupManager { workers: Mutex::new(workers), remote, local, engine })
+        let workers = Mutex::new(workers);
+        let this =
+            BackupManager { workers, remote: OnceLock::new(), recorder, services, shared, schedule, local, engine };
+        if let Some(parts) = remote {
+            this.start_remote(parts)?;
+        }
+        Ok(this)
+    }
+
+    fn start_remote(&self, parts: remote::Parts) -> Result<()> {
+        let failed = |error| self.engine.error("back up the metadata of", error);
+        let backups = Backups::new(parts, &self.engine, self.services.clone(), self.shared.clone()).map_err(failed)?;
+        let remote = self.remote.get_or_init(|| Arc::new(backups));
+        if self.schedule == BackupTimes::Fsync {
+            let remote = remote.clone();
+            self.engine.fs.back_up_with(Box::new(move || {
+                let remote = remote.clone();
+                // The backup continues if the caller is killed, because other callers may share it.
+                run_detached(move || remote.ensure()).unwrap_or(Err(nexus_kernel::Error::Interrupted))
+            }));
+        }
+        if let Some(interval) = self.schedule.every() {
+            self.workers.lock().push(remote.start(interval).map_err(failed)?);
+        }
+        Ok(())
+    }
+
+    /// Begins the backups of a volume that has made none, in an added store. That gets the local content too.
+    pub fn begin_in(&self, store: Connection) -> Result<()> {
+        let engine = &self.engine;
+        let failed = |error| engine.error("begin the backups of", error);
+        let Some(recorder) = self.recorder.clone().filter(|_| self.schedule != BackupTimes::Never) else {
+            let problem = error!(InvalidState, "the volume is in memory, or is mounted with `--store-backup none`");
+            return Err(Error::refused("backups", problem));
+        };
+        let parts = remote::Parts::new(&engine.dir, store, recorder)?;
+        if !engine.path().join(KEEP_FILE).exists() {
+            Keep::Default.write(engine.path()).map_err(failed)?;
+        }
+        let id = parts.store.id;
+        write_atomically(&engine.path().join(remote::STORE_FILE), format!("{id}\n").as_bytes()).map_err(failed)?;
+        engine.content.redirect(nexus_kernel::StoreId(0), id).map_err(failed)?;
+        self.start_remote(parts)
     }
 
     /// The remote backups, if the volume makes any.
     pub fn remote(&self) -> Option<&Backups> {
-        self.remote.as_deref()
+        self.remote.get().map(|remote| &**remote)
     }
 
     /// The remote backups, for another thread.
     pub fn shared_remote(&self) -> Option<Arc<Backups>> {
-        self.remote.clone()
+        self.remote.get().cloned()
     }
 
     /// Makes a remote backup of the current metadata, if the volume makes any.
     pub fn back_up(&self) -> Result<()> {
-        let Some(remote) = &self.remote else { return Ok(()) };
+        let Some(remote) = self.remote.get() else { return Ok(()) };
         remote.make(&Stop::after(REQUEST_TIMEOUT)).map_err(|error| self.engine.error("back up the metadata of", error))
+    }
+
+    /// Makes a remote backup, and drops the earlier ones unless the user has set a time to keep them.
+    pub fn back_up_and_drop_default(&self) -> Result<()> {
+        let Some(remote) = self.remote.get() else { return Ok(()) };
+        remote.make_and_drop_default().map_err(|error| self.engine.error("back up the metadata of", error))
     }
 
     /// Uploads all pending content and backs it up, if the volume makes remote backups.
     pub fn finish(&self, timeout: Duration) -> Result<()> {
-        let Some(remote) = &self.remote else { return Ok(()) };
+        let Some(remote) = self.remote.get() else { return Ok(()) };
         // A periodic backup that still waits would only be superseded.
         self.stop();
         tracing::info!("waiting up to {} s for the last uploads and their backup", timeout.as_secs());
@@ -114,7 +176,7 @@ impl BackupManager {
 
     /// Makes the final backups and saves the chain state. The root zone must be closed, and the WAL still open.
     pub fn close(&self) -> Result<()> {
-        if let Some(remote) = &self.remote {
+        if let Some(remote) = self.remote.get() {
             remote.close().map_err(|error| self.engine.error("save the backup state of", error))?;
         }
         if let Some(local) = &self.local {

@@ -71,6 +71,16 @@ impl BackupRepository {
         list(&*self.list, BlobId(FIRST_COPY - 1), BlobId::BEFORE_CONTENT)
     }
 
+    /// A number above those of all copies.
+    pub fn next_copy(&self) -> Result<u64> {
+        Ok(self.copies()?.last().map_or(FIRST_COPY, |last| last + 1))
+    }
+
+    /// Reads a range of an object.
+    pub fn get(&self, number: u64, range: std::ops::Range<u64>) -> Result<Bytes> {
+        block_on(self.objects.get(BlobId(number), range))
+    }
+
     /// Stores a backup atomically and returns its size. Fails with [`Error::Exists`] if the number is taken.
     pub fn put(&self, number: u64, file: File) -> Result<u64> {
         let len = file.metadata().map_err(|error| Error::from_io("stat a backup", &error))?.len();
@@ -115,12 +125,11 @@ impl BackupRepository {
         salvage(&*self.objects, BlobId(number))
     }
 
-    /// Deletes the backups before `number`, which starts a new chain.
-    pub fn delete_before(&self, number: u64) {
-        let old = self.numbers().map(|all| all.into_iter().filter(|old| *old < number).collect::<Vec<_>>());
-        if let Err(error) = old.and_then(|old| self.delete(&old)) {
-            tracing::warn!("cannot delete old metadata backups yet: {error}");
-        }
+    /// Deletes the backups that are not needed. Returns whether that has worked.
+    pub fn delete_unless(&self, is_needed: &dyn Fn(u64) -> bool) -> bool {
+        let old = self.numbers().map(|all| all.into_iter().filter(|old| !is_needed(*old)).collect::<Vec<_>>());
+        let deleted = old.and_then(|old| self.delete(&old));
+        deleted.inspect_err(|error| tracing::warn!("cannot delete old metadata backups yet: {error}")).is_ok()
     }
 
     /// Deletes backups.

@@ -16,8 +16,10 @@ use crate::volume::atomic_file::write_atomically;
 
 /// The format of a volume that has never had a snapshot, a schedule, a branch or a quota.
 pub const FORMAT_VERSION: u32 = 1;
-/// The format of all other volumes. A build that knows only the first would change files without saving their history.
+/// The format of a volume that has. A build that knows only the first would change files without saving their history.
 const HISTORY_FORMAT_VERSION: u32 = 2;
+/// The format of a volume that may keep more than its newest backup. An earlier build would delete the others' content.
+const BACKUPS_FORMAT_VERSION: u32 = 3;
 
 pub(crate) const FORMAT: &str = "FORMAT";
 pub(super) const FORMAT_NEW: &str = "FORMAT.new";
@@ -72,23 +74,40 @@ pub(super) fn format_text(identity: &Identity) -> String {
 #[derive(Debug)]
 pub(crate) struct FormatGate {
     dir: PathBuf,
-    is_raised: Mutex<bool>,
+    /// The format is known to be at least this.
+    version: Mutex<u32>,
 }
 
 impl FormatGate {
     pub(super) fn new(dir: PathBuf) -> FormatGate {
-        FormatGate { dir, is_raised: Mutex::new(false) }
+        FormatGate { dir, version: Mutex::new(FORMAT_VERSION) }
     }
 
     /// Durably sets `FORMAT` and its copy to the format with history, unless that has been done.
     pub fn allow_history(&self) -> nexus_kernel::Result<()> {
-        let mut is_raised = self.is_raised.lock();
-        if *is_raised {
+        self.raise(HISTORY_FORMAT_VERSION)
+    }
+
+    /// Durably sets `FORMAT` and its copy to the format with earlier backups, unless that has been done.
+    pub fn allow_earlier_backups(&self) -> nexus_kernel::Result<()> {
+        self.raise(BACKUPS_FORMAT_VERSION)
+    }
+
+    /// Whether the volume may have the format with earlier backups.
+    pub fn allows_earlier_backups(&self) -> bool {
+        *self.version.lock() >= BACKUPS_FORMAT_VERSION
+            || fs::read(self.dir.join(FORMAT)).map_or(true, |text| keeps_earlier_backups(&text))
+    }
+
+    fn raise(&self, wanted: u32) -> nexus_kernel::Result<()> {
+        let mut version = self.version.lock();
+        if *version >= wanted {
             return Ok(());
         }
         let (format, copy) = (self.dir.join(FORMAT), Layout::of(&self.dir).format_copy());
         let old = fs::read_to_string(&format).map_err(|error| nexus_kernel::Error::from_io("read FORMAT", &error))?;
-        let new = format!("{FORMAT_TITLE}{HISTORY_FORMAT_VERSION}\n{}", old.split_once('\n').unwrap_or_default().1);
+        let wanted = if keeps_earlier_backups(old.as_bytes()) { BACKUPS_FORMAT_VERSION } else { wanted };
+        let new = format!("{FORMAT_TITLE}{wanted}\n{}", old.split_once('\n').unwrap_or_default().1);
         // The copy is first, so that a repair never brings the old format back.
         if fs::read(&copy).is_ok_and(|text| text != new.as_bytes()) {
             write_atomically(&copy, new.as_bytes())?;
@@ -96,9 +115,14 @@ impl FormatGate {
         if old != new {
             write_atomically(&format, new.as_bytes())?;
         }
-        *is_raised = true;
+        *version = wanted;
         Ok(())
     }
+}
+
+/// Whether the text of a `FORMAT` file is that of a volume that may keep earlier backups.
+pub(crate) fn keeps_earlier_backups(text: &[u8]) -> bool {
+    text.starts_with(format!("{FORMAT_TITLE}{BACKUPS_FORMAT_VERSION}\n").as_bytes())
 }
 
 /// Formats an id as a 36-character UUID.
@@ -121,7 +145,7 @@ pub(crate) fn parse_format(path: &Path, text: &[u8]) -> Result<Identity> {
         .next()
         .and_then(|line| line.strip_prefix(FORMAT_TITLE))
         .ok_or_else(|| damaged("does not begin with \"nexus volume format\""))?;
-    if [FORMAT_VERSION, HISTORY_FORMAT_VERSION].iter().all(|known| version != known.to_string()) {
+    if (FORMAT_VERSION..=BACKUPS_FORMAT_VERSION).all(|known| version != known.to_string()) {
         return Err(Error::OtherVersion { path: path.to_owned(), found: version.to_owned(), known: FORMAT_VERSION });
     }
     let mut field = |name: &str| -> Result<&str> {

@@ -76,6 +76,11 @@ impl Layout {
         self.meta.join("zone-images")
     }
 
+    /// Exists only in the temporary data directory of a mounted backup.
+    pub(crate) fn view(&self) -> PathBuf {
+        self.folder.join("backup.view")
+    }
+
     /// The directory of the services' files.
     pub(crate) fn services(&self) -> PathBuf {
         self.folder.join("services")

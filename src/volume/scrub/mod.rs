@@ -97,14 +97,19 @@ impl Scrubber {
 
     /// Starts the background threads.
     pub fn start(&self, backups: Option<Arc<Backups>>) -> Result<()> {
+        let shared = self.shared.clone();
+        *self.thread.lock() = Some(Worker::spawn("nexus-scrub", move |stop| shared.run(stop))?);
+        self.start_on_backups(backups)
+    }
+
+    /// Starts the thread that verifies the backups.
+    pub fn start_on_backups(&self, backups: Option<Arc<Backups>>) -> Result<()> {
         if let Some(backups) = backups {
             let Shared { engine, policy, .. } = &*self.shared;
             let path = engine.path().join("scrub.backups");
             let cycle = BackupCycle { backups, policy: policy.clone(), clock: engine.clock.clone(), path };
             *self.backups_thread.lock() = Some(Worker::spawn_detachable("nexus-scrub", move |stop| cycle.run(stop))?);
         }
-        let shared = self.shared.clone();
-        *self.thread.lock() = Some(Worker::spawn("nexus-scrub", move |stop| shared.run(stop))?);
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! [`StoreManager`]: lists, adds, removes and limits the stores of an open volume.
 
+mod claim;
 mod usage;
 
 use std::io::ErrorKind;
@@ -21,6 +22,7 @@ use super::stores::{NamedStore, StoreList, StoreOpener, resolve_symlinks};
 use crate::config::{ByteSize, LimitsChange, StoreLimits, StoreLocation};
 use crate::error::{Error, Result};
 use crate::volume::backup::BackupManager;
+use crate::volume::backup::remote::backup_store;
 use crate::volume::data_dir::Layout;
 use crate::volume::engine::Engine;
 use crate::volume::gc::GarbageCollector;
@@ -171,7 +173,7 @@ impl StoreManager {
 
     /// Removes a store that holds no content of the volume and that no placement names, and deletes the volume's
     /// ownership marker in it. Content that only snapshots and branches have is first moved to the default
-    /// store. Returns a warning if the marker had to stay.
+    /// store. Returns a warning if backups were dropped, or the marker had to stay.
     pub fn remove(&self, name: &str) -> Result<Option<String>> {
         let engine = &self.engine;
         engine.check_writable()?;
@@ -180,6 +182,12 @@ impl StoreManager {
                 return Err(refused(
                     name,
                     error!(InvalidState, "the volume was made with it, so it cannot be removed"),
+                ));
+            }
+            Some(id) if id == backup_store(engine.path())? => {
+                return Err(refused(
+                    name,
+                    error!(InvalidState, "it has the volume's backups, so it cannot be removed"),
                 ));
             }
             Some(id) => id,
@@ -206,8 +214,10 @@ impl StoreManager {
                 self.gc.reclaim_own()?;
             }
         }
-        let mut list = self.list();
         self.check_unused(name, id)?;
+        let dropped = self.drop_backups_in(name, id)?;
+        let is_claimed = !self.is_unclaimed(id);
+        let mut list = self.list();
         // Check again once no new content can go there.
         let unmounted = engine.content.unmount_store(id);
         let usage = self.usage(id);
@@ -226,10 +236,29 @@ impl StoreManager {
         if let Err(error) = self.backups.back_up() {
             tracing::warn!("the metadata backups still name store {name}: {error}");
         }
-        let released = unmounted.map_or(Ok(()), |(objects, _)| nexus_kernel::block_on(objects.release()));
+        let released =
+            unmounted.filter(|_| is_claimed).map_or(Ok(()), |(objects, _)| nexus_kernel::block_on(objects.release()));
         self.connector.remove(id);
         self.remove_local_files(name, id);
-        Ok(released.err().map(|error| release_warning(&url.unwrap_or_default(), &error)))
+        let unreleased = released.err().map(|error| release_warning(&url.unwrap_or_default(), &error));
+        Ok(dropped.into_iter().chain(unreleased).reduce(|first, second| format!("{first}; {second}")))
+    }
+
+    /// Drops the earlier backups that have content in a store, and says so.
+    fn drop_backups_in(&self, name: &str, id: StoreId) -> Result<Option<String>> {
+        let Some(backups) = self.backups.remote() else { return Ok(None) };
+        match backups.expire_users_of(id).map_err(|error| self.engine.error("expire backups of", error))? {
+            Some(0) => Ok(None),
+            Some(count) => {
+                self.gc.reclaim_own()?;
+                Ok(Some(format!("the oldest backups ({count}) needed it, and were dropped")))
+            }
+            None => {
+                let problem = error!(Busy, "kept backups have content there")
+                    .hint("wait until they expire, or shorten --keep-backups with `nexus-fuse store set`");
+                Err(refused(name, problem))
+            }
+        }
     }
 
     /// Locks the store list. No store can be added or removed while the guard is held.

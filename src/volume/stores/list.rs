@@ -265,6 +265,15 @@ impl StoreList {
         Ok(())
     }
 
+    /// Records where a store is now, durably.
+    #[cfg(feature = "cloud")]
+    pub(crate) fn set_location(&mut self, id: StoreId, place: StoreLocation) -> Result<()> {
+        if let Some(store) = self.stores.iter_mut().find(|store| store.id == id) {
+            store.place = place;
+        }
+        self.save()
+    }
+
     fn save(&self) -> Result<()> {
         let written = ListFile {
             last_id: self.last_id,

@@ -7,6 +7,7 @@ pub(crate) mod opened;
 mod opener;
 mod path;
 pub(crate) mod staging;
+pub(super) mod unclaimed;
 
 pub use list::{DEFAULT_STORE, NamedStore, StoreList};
 pub(super) use opener::StoreOpener;

@@ -11,10 +11,11 @@ use nexus_kernel::{ObjectStore, StoreId};
 use super::cloud::Connector;
 use super::list::StoreList;
 use super::opened::{Access, check_local};
+use super::unclaimed;
 use crate::config::last_mount::{LastMount, StoreFlag};
 use crate::config::{ByteSize, Config, DEFAULT_STORE_CACHE, ObjectStoreKind, fsync_name};
 use crate::error::{Error, Result};
-use crate::volume::backup::remote::UncachedStore;
+use crate::volume::backup::remote::backup_store;
 use crate::volume::data_dir::{DataDir, Layout};
 use crate::volume::tuning;
 
@@ -40,19 +41,19 @@ impl StoreOpener {
         Ok(StoreOpener { list, connector, memory, warnings: Vec::new(), is_writable })
     }
 
-    /// Opens the default store. A remote store is also returned without its cache, for metadata backups.
+    /// Opens the default store.
     pub fn open_default(
         &mut self,
         dir: &DataDir,
         config: &Config,
         disk: Arc<dyn Disk>,
-    ) -> Result<(Arc<dyn ObjectStore>, Option<UncachedStore>)> {
+    ) -> Result<Arc<dyn ObjectStore>> {
         match dir.identity().drivers.object_store {
             ObjectStoreKind::Local => {
                 let store = LocalDiskStore::open(disk, &Layout::of(dir.path()).blobs);
-                Ok((Arc::new(store.map_err(|error| failed(dir, "open the object store", error))?), None))
+                Ok(Arc::new(store.map_err(|error| failed(dir, "open the object store", error))?))
             }
-            ObjectStoreKind::Memory => Ok((Arc::new(MemoryStore::new()), None)),
+            ObjectStoreKind::Memory => Ok(Arc::new(MemoryStore::new())),
             ObjectStoreKind::Cloud => {
                 let limits = config.store_limits.apply_to(self.list.default_limits());
                 if self.is_writable {
@@ -60,21 +61,37 @@ impl StoreOpener {
                 }
                 let opened = self.connector.open_default(dir, limits, self.access(!dir.is_finished()))?;
                 self.warnings.extend(opened.away);
-                if self.is_writable {
-                    self.warnings.extend(record_settings(dir, config)?);
-                }
-                Ok((opened.objects, Some(opened.below)))
+                Ok(opened.objects)
             }
         }
     }
 
     /// Opens the added stores and registers them with the content store.
-    pub fn mount_added(&mut self, dir: &DataDir, content: &SegmentStore) -> Result<()> {
+    pub fn mount_added(&mut self, dir: &DataDir, config: &Config, content: &SegmentStore) -> Result<()> {
+        let of_backups = backup_store(dir.path())?;
+        let unclaimed = unclaimed::read(dir.path()).map_err(|error| failed(dir, "open the stores", error))?;
+        let redirect = |from| content.redirect(from, of_backups).map_err(|error| failed(dir, "mount a store", error));
         for store in self.list.stores() {
-            let opened = self.connector.open_added(dir, store, self.access(false))?;
+            let opened = match self.connector.open_added(dir, store, self.access(false)) {
+                Err(error) if store.id != of_backups && Layout::of(dir.path()).view().exists() => {
+                    self.warnings.push(format!("content in store {} cannot be read: {error}", store.name));
+                    continue;
+                }
+                opened => opened?,
+            };
             self.warnings.extend(opened.away);
             let mounted = content.mount_store(store.id, opened.objects, tuning::shape(store.fsync, &store.place));
             mounted.map_err(|error| failed(dir, "mount a store", error))?;
+            if self.is_writable && unclaimed.contains(&store.id) {
+                redirect(store.id)?;
+                self.warnings.push(unclaimed::warning(&store.name));
+            }
+        }
+        if self.connector.connection(of_backups).is_some() && self.is_writable {
+            redirect(StoreId(0))?;
+            self.warnings.extend(record_settings(dir, config)?);
+        } else if config.keep_backups().is_some() && self.is_writable {
+            self.warnings.push("--keep-backups has no effect, because this volume has no store for backups".to_owned());
         }
         Ok(())
     }

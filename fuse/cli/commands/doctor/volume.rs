@@ -191,7 +191,9 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
         StoreUnreachable => {
             ("stores", "find the cause with `nexus-fuse store test URL`; requests resume by themselves")
         }
-        StoreFenced => ("stores", "unmount this copy of the volume, and use the one that has claimed the store"),
+        StoreFenced => ("stores", "take the store back as the message says, or use the copy that has claimed it"),
+        StoreUnclaimed => ("stores", "claim the store once the original volume is gone, or migrate its content away"),
+        BackupSetting => ("stores", "correct the clock or the setting that the message names"),
         StoreBehind => ("stores", "check the store and its --upload-limit; `nexus-fuse flush` waits for the uploads"),
         AttachmentNotMounted => {
             ("stores", "fix what the daemon's log names and mount again, or `nexus-fuse detach` it")

@@ -180,7 +180,7 @@ struct Settings {
 }
 
 /// Parses a time, or a duration before `now_sec`, into seconds since 1970.
-pub(super) fn parse_since(text: &str, now_sec: i64) -> CodedResult<i64> {
+fn parse_since(text: &str, now_sec: i64) -> CodedResult<i64> {
     let text = input::clean(text);
     // No duration has a hyphen, and every date has.
     if !text.contains('-') {

@@ -5,12 +5,15 @@ use std::path::PathBuf;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches};
 use nexus::Settings;
+use nexus::backup::BackupChoice;
 use nexus::config::input::{self, HostPort};
+use nexus::config::{KEEP_BACKUPS, StoreUrl};
 use nexus_client::values::typed_path;
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_fuse_transport::Choice;
 
 use crate::args::hidden_mount_flag;
+use crate::backup_args::{AT_HELP, parse_choice, parse_keep_time};
 use crate::output::PROGRAM;
 use crate::server_args::{SERVER_OPTIONS, ServerArgs, listen_address};
 use crate::volume_args::VolumeArgs;
@@ -47,14 +50,21 @@ impl Args for RemoteArgs {
 
 impl RemoteArgs {
     pub fn check(&self) -> CodedResult<()> {
-        let is_refused = |id: &str| !APPLICABLE.contains(&id) && self.given.iter().any(|given| given == id);
+        self.check_only(&APPLICABLE, "a remote mount")
+    }
+
+    /// Refuses all arguments but those with these ids, which apply to a `kind` of mount.
+    pub fn check_only(&self, applicable: &[&str], kind: &str) -> CodedResult<()> {
+        let is_refused = |id: &str| !applicable.contains(&id) && self.given.iter().any(|given| given == id);
         let command = MountArgs::augment_args(clap::Command::new(PROGRAM));
         match command.get_arguments().find(|arg| is_refused(arg.get_id().as_str())).and_then(clap::Arg::get_long) {
-            Some(flag) => Err(error!(InvalidInput, "--{flag} does not apply to a remote mount").hint("leave it out")),
+            Some(flag) => Err(error!(InvalidInput, "--{flag} does not apply to {kind}").hint("leave it out")),
             None => Ok(()),
         }
     }
 }
+
+const BACKUP_OPTIONS: &str = "Backup options";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -66,6 +76,7 @@ Examples:
   nexus-fuse mount /srv/bob --as bob              # only what bob may read, of a mounted volume
   nexus-fuse mount /mnt/team --server hub:7421 --token-file bob.token    # the files of a server
   nexus-fuse mount /mnt/nexus --volume far --store s3://bucket/prefix --region eu-west-1
+  nexus-fuse mount /mnt/then --from s3://bucket/prefix --at 14:00        # a backup, read-only
   NEXUS_METASTORE=memory nexus-fuse mount /mnt/scratch --data /tmp/scratch
 
 A volume that is already mounted can be mounted again, on another mount point and with other
@@ -199,6 +210,16 @@ pub struct MountArgs {
     /// The volume and its settings.
     #[command(flatten)]
     pub volume: VolumeArgs,
+    /// Mount a backup from the store of a volume or a zone, read-only. Nothing changes there. `restore URL --list` shows
+    /// the times
+    #[arg(long, value_name = "URL", value_parser = input::store_url, help_heading = BACKUP_OPTIONS)]
+    pub from: Option<StoreUrl>,
+    #[arg(long, help = AT_HELP, value_name = "TIME|NUMBER", value_parser = parse_choice, requires = "from", help_heading = BACKUP_OPTIONS)]
+    pub at: Option<BackupChoice>,
+    /// How long the store keeps earlier backups and their content, such as 12h or 30d; 0 keeps only the newest. Saved
+    /// with the volume [default: for a new volume a day, within a size limit and until `gc`]
+    #[arg(long, value_name = "TIME", value_parser = parse_keep_time, help_heading = BACKUP_OPTIONS)]
+    pub keep_backups: Option<u64>,
     /// Mount the view of this user or agent, in which only what it may read exists. The volume must be mounted already.
     /// The same as -o as=
     #[arg(long = "as", value_name = "PRINCIPAL", conflicts_with = "foreground")]
@@ -253,6 +274,7 @@ impl MountArgs {
         options.extend(self.transport.map(|choice| format!("transport={choice}")));
         options.extend(self.listen.map(|address| format!("listen={address}")));
         options.extend(self.advertise.iter().map(|address| format!("advertise={address}")));
+        options.extend(self.keep_backups.map(|seconds| format!("{KEEP_BACKUPS}{seconds}")));
         options.extend(self.http.map(|address| format!("http={address}")));
         options.extend(self.principal.iter().map(|principal| format!("as={principal}")));
         options.join(",")

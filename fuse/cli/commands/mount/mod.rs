@@ -1,6 +1,7 @@
 //! `nexus-fuse mount`, and the `mount.fuse.nexus` helper that mount(8) calls.
 
 pub mod args;
+mod backup;
 mod remote;
 
 use std::io::IsTerminal;
@@ -33,6 +34,9 @@ const REMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the command.
 pub fn run(args: &MountArgs) -> CommandResult {
+    if let Some(url) = &args.from {
+        return backup::run(args, url);
+    }
     if let Some(result) = remote::run(args) {
         return result;
     }
@@ -99,6 +103,9 @@ pub fn run_helper(call: &MountCall) -> CodedResult<()> {
     let args = MountArgs {
         target: call.target.clone(),
         volume,
+        from: None,
+        at: None,
+        keep_backups: None,
         principal: None,
         transport: None,
         listen: None,
@@ -159,6 +166,10 @@ fn start(plan: &Plan, extras: &Extras) -> CodedResult<Ready> {
             "the volume is mounted already, and --serve takes effect only at its first mount"
         )
         .hint("unmount it"));
+    }
+    if plan.config.options.contains(nexus::config::KEEP_BACKUPS) {
+        return Err(error!(InvalidState, "the volume is mounted already")
+            .hint("leave out --keep-backups, and give it to `nexus-fuse store set`"));
     }
     if let Some(url) = plan.config.cloud.as_ref().map(|store| store.url.to_string())
         && status.store.as_ref().is_none_or(|store| store.url != url)

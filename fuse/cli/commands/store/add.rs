@@ -7,10 +7,12 @@ use nexus::cloud::NO_FENCING_RISK;
 use nexus::config::{Compression, KeySource, compression_name, fsync_name, parse_compression, parse_fsync};
 use nexus_client::find;
 use nexus_control::{Request, StorePlace};
+use nexus_errors::Context;
 use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::util::text::printable;
 
 use super::common::TIMEOUT;
+use super::set::{BACKUPS_HELP, begin_backups};
 use crate::args::{LimitArgs, LocationArgs};
 use crate::exit::CommandResult;
 use crate::output::print_lines;
@@ -21,7 +23,7 @@ Examples:
   nexus-fuse store add archive s3://bucket/prefix --region eu-west-1 --mount /mnt/nexus
   nexus-fuse store add near s3://bucket/x --endpoint http://10.0.0.5:9000 --fsync local
   nexus-fuse store add theirs s3://bucket/z --credentials-file /etc/nexus/theirs --profile work
-  nexus-fuse store add disk file:///media/disk/nexus
+  nexus-fuse store add disk file:///media/disk/nexus --backups
   nexus-fuse store add slow s3://bucket/y --max-requests 4 --upload-limit 2M --download-limit 10M
 
 The store is usable at once and at every later mount, but receives no content until you select it
@@ -55,6 +57,8 @@ pub struct AddArgs {
     key: Option<KeySource>,
     #[command(flatten)]
     limits: LimitArgs,
+    #[arg(long, help = BACKUPS_HELP)]
+    backups: bool,
     /// A mount point, data directory or volume name [default: the default volume, else the nearest mount]
     #[arg(long, value_name = "VOLUME")]
     mount: Option<PathBuf>,
@@ -83,10 +87,20 @@ pub fn run(args: &AddArgs) -> CommandResult {
         limits: args.limits.to_text(),
     };
     Progress::during("contacting the store", || volume.request(&request, TIMEOUT))?;
-    let mut lines = vec![
-        format!("added store {name} ({url}) to {}", volume.name()),
-        format!("Send a directory's new content there with `nexus-fuse place DIR {name}`"),
-    ];
+    let mut lines = vec![format!("added store {name} ({url}) to {}", volume.name())];
+    if args.backups {
+        lines.push(begin_backups(&volume, name).context("the store is added, but has no backup")?);
+    } else {
+        lines.push(format!("Send a directory's new content there with `nexus-fuse place DIR {name}`"));
+        if !url.is_volatile()
+            && volume.status(TIMEOUT).is_ok_and(|status| status.store.is_none() && status.backup.is_none())
+        {
+            lines.push(format!(
+                "The volume has no backup, so that content is lost with this machine: `nexus-fuse store set {name} \
+                 --backups` begins backups"
+            ));
+        }
+    }
     match credentials {
         Some(from) => lines.push(format!("The daemon reads its credentials from {}", printable(&from.file))),
         None if url.is_bucket() => lines.push(

@@ -1,6 +1,7 @@
 //! `nexus-fuse store`: the subcommands that manage a volume's stores.
 
 mod add;
+mod claim;
 mod common;
 mod ls;
 mod rm;
@@ -11,6 +12,7 @@ use clap::{Args, Subcommand};
 
 use crate::exit::CommandResult;
 
+pub(super) use claim::OTHER_SIDE;
 pub(super) use common::{describe_limits, store_table};
 
 const EXAMPLES: &str = "\
@@ -36,6 +38,7 @@ pub fn run(args: &StoreArgs) -> CommandResult {
         StoreCommand::Test(args) => test::run(args),
         StoreCommand::Add(args) => add::run(args),
         StoreCommand::Set(args) => set::run(args),
+        StoreCommand::Claim(args) => claim::run(args),
         StoreCommand::Ls(args) => ls::run(args),
         StoreCommand::Rm(args) => rm::run(args),
     }
@@ -46,6 +49,7 @@ enum StoreCommand {
     Test(test::TestArgs),
     Add(add::AddArgs),
     Set(set::SetArgs),
+    Claim(claim::ClaimArgs),
     Ls(ls::LsArgs),
     Rm(rm::RmArgs),
 }

@@ -4,12 +4,11 @@ use std::fs;
 
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
-use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
 use nexus_harness::tree;
 
 use super::files::{FILE_BYTES, TestFile, verify_all, while_writing, write};
-use super::fixture::{Bucket, await_condition, await_health, await_store, flush, join, store_status, tiny};
+use super::fixture::{Bucket, await_condition, await_health, await_store, flush, join, store_status};
 use crate::zones::{Cluster, Node, TIMEOUT};
 
 /// Backs the zone up, and returns the time of that backup.
@@ -198,34 +197,6 @@ pub fn recovered_without_access(lab: &Lab) -> Check {
     bob.ok(&format!("zone store zone --approve {}", bucket.endpoint_flag()))?;
     ensure!(bucket.claim()? != old_claim, "the approval has not fenced the store");
     Ok(())
-}
-
-/// The store is a directory, since S3 refuses requests with a wrong time.
-pub fn clock_ahead(lab: &Lab) -> Check {
-    let store = Scratch::new(&lab.scratch, "store")?;
-    let url = format!("file://{}/zone", store.path().display());
-    let mut cluster = Cluster::customised(lab, 2, tiny)?;
-    let alice = cluster.at_mut(0)?;
-    alice.ok(&format!("zone store zone {url} --keep-backups 1h"))?;
-    let deleted = write(alice, "deleted")?;
-    let time = back_up(alice)?;
-    deleted.remove(&alice.zone)?;
-    alice.ok("gc .")?;
-    flush(alice)?;
-
-    alice.stop()?;
-    alice.mount.set_variable("LD_PRELOAD", &crate::store::faketime()?.replace("libfaketime", "libfaketimeMT"));
-    alice.mount.set_variable("FAKETIME", "+5h");
-    alice.mount.set_variable("FAKETIME_DONT_FAKE_MONOTONIC", "1");
-    alice.start_again()?;
-    write(alice, "later")?;
-    ensure!(back_up(alice)? > time + 3600, "the clock is not ahead");
-    alice.ok("gc .")?;
-    cluster.finish()?;
-
-    let restored = Node::new(lab, "restored")?;
-    restored.ok(&format!("zone restore {url} zone --at @{time}"))?;
-    deleted.verify(&restored.zone)
 }
 
 /// A restored volume or parent zone has such mount points too.

@@ -32,7 +32,6 @@ pub fn cases() -> Vec<Case> {
         Case::new("store: zone recover fences the members that were given up", backups::recovered).long(),
         Case::new("store: a recovery that is interrupted still fences", backups::interrupted_recovery),
         Case::new("store: a recovery without access says that it has not fenced", backups::recovered_without_access),
-        Case::new("store: one clock that is ahead expires no backup", backups::clock_ahead),
         Case::new("store: a restore onto a mount point is refused before it fences", backups::onto_mount_point),
         Case::new("store: snapshots, branches and open files keep objects, and the rest goes", collection::holders),
         Case::new("store: sparse objects are compacted without a command", collection::in_background).long(),

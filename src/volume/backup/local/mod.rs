@@ -190,7 +190,7 @@ impl LocalBackups {
         };
         *chain = chain.with((number, header.taken), bytes, 0, header.base.is_some());
         if header.base.is_none() {
-            self.parts.repository.delete_before(number);
+            self.parts.repository.delete_unless(&|other| other >= number);
         }
         Ok(applied)
     }

@@ -1,4 +1,4 @@
-//! [`Backups`]: backs up a volume's metadata to its default store, so that the volume survives the loss of this
+//! [`Backups`]: backs up a volume's metadata to one of its stores, so that the volume survives the loss of this
 //! machine.
 //!
 //! Invariants:
@@ -7,7 +7,7 @@
 //!   exception is content that an added store has not accepted for a minute, since such a store may be offline for
 //!   weeks.
 //! - A backup pins the content of its state until that is uploaded. On a slow link backups get rarer, but stay complete.
-//! - Content that the newest backup refers to is not deleted until there is a newer backup (`SegmentStore::retain`).
+//! - Content is not deleted while a kept backup refers to it (`SegmentStore::retain`).
 //! - The first backup of a chain is full. Each later one holds the changes since its predecessor.
 //! - The services' database in a backup is no newer than the metadata. Its grants name inodes, and after a restore the
 //!   numbers of newer ones would go to other files.
@@ -15,45 +15,53 @@
 
 pub(crate) mod checksums;
 pub(crate) mod database;
+pub(crate) mod history;
+pub(crate) mod keeping;
 mod parts;
 mod scrub;
 pub(crate) mod sections;
+mod uploads;
 pub(crate) mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::ControlFlow;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use nexus_content::{SegmentStore, Sent, ZoneSet};
+use nexus_content::{Reclaimer, SegmentStore, ZoneSet};
 use nexus_kernel::model::{Blob, BlobState, decode};
 use nexus_kernel::ports::metastore::MetaSnapshot;
-use nexus_kernel::query::scan::find_blob;
 use nexus_kernel::util::worker::{Stop, Worker};
 use nexus_kernel::{BlobId, ContentStore, Error, MetaRead, Result, StoreId, Table, Timestamp, Zone};
 use nexus_zone::LocalZone;
 use nexus_zone::backup::{Changes, Header};
 use parking_lot::{Mutex, MutexGuard};
 
-pub(crate) use parts::Parts;
 pub use parts::UncachedStore;
+pub(crate) use parts::{Parts, STORE_FILE, UNCLAIMED_FILE, backup_store};
 
 use self::checksums::ChecksumBackup;
 use self::database::{DatabaseBackup, Delta};
+use self::history::{History, KEEP_FILE};
+use self::uploads::Lag;
 use self::zones::{CopyTimes, SharedZones, ZoneSections};
 use super::chain_state::{Chain, last_number, record_last_number, record_time, recorded_time, save_state};
+use super::clock::{BackupClock, Moment, from_ms};
+use super::index::Index;
 use super::repository::{BackupRepository, append_section, write_file};
+use super::retention::{Kept, NextIds, Retention};
 use crate::config::{ByteSize, last_mount};
-use crate::volume::data_dir::Layout;
+use crate::volume::data_dir::{FormatGate, Layout};
 use crate::volume::engine::Engine;
 use crate::volume::service_stores::ServiceStores;
 
 /// The configuration files of the data directory that each backup includes.
-const FILES: [&str; 8] = [
+pub(crate) const FILES: &[&str] = &[
     "FORMAT",
     "stores",
     "attachments.json",
@@ -61,6 +69,9 @@ const FILES: [&str; 8] = [
     "backup.kept",
     "record-store",
     last_mount::FILE,
+    KEEP_FILE,
+    STORE_FILE,
+    UNCLAIMED_FILE,
     LOADED_SERVICES,
 ];
 /// The list of loaded services, the only one of those files that is in a subdirectory.
@@ -83,12 +94,15 @@ const BRIEF_COPY_TIME: Duration = Duration::from_secs(2);
 const IMPROVE_TIME: Duration = Duration::from_secs(15);
 /// How often a backup checks whether content has been uploaded.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The default store, which also holds the backups.
-const DEFAULT_STORE_ID: StoreId = StoreId(0);
 /// The message for an outdated copy of a data directory.
 pub(crate) const OUTDATED_COPY: &str = "the volume was used after this copy of its data directory was made, and continuing with the \
     copy would delete what was written since. `nexus-fuse restore` brings back the newest backup, if the volume was made \
     with --store; `mount --accept-outdated` continues with this copy, if no other was mounted since it was made";
+
+/// What follows the name of a store that has another owner now.
+pub(crate) const TAKEN_OVER: &str = "was taken over by another copy of this volume, as `restore` does. New changes stay on \
+    this disk, and fsync fails. Take it back within 7 days with `nexus-fuse store claim`, or copy what the other side \
+    lacks";
 
 /// Makes the remote metadata backups of an open volume.
 pub struct Backups {
@@ -100,6 +114,18 @@ pub struct Backups {
     /// All zones that use the content.
     users: ZoneSet,
     shared: Option<Weak<dyn SharedZones>>,
+    mover: Reclaimer,
+    format: Arc<FormatGate>,
+    clock: Arc<BackupClock>,
+    /// Changed only while the chain is locked.
+    history: Mutex<History>,
+    /// The blob counter when the volume was opened.
+    first_blob: u64,
+    /// The starts of the kept chains when the others were last deleted.
+    swept_chains: Mutex<Option<BTreeSet<u64>>>,
+    /// Backups were dropped from the history, and the store still lists them.
+    is_index_outdated: AtomicBool,
+    is_claim_wanted: AtomicBool,
     /// Locked while a backup is being made.
     chain: Mutex<Chain>,
     newest: Mutex<Option<Timestamp>>,
@@ -129,6 +155,8 @@ enum Occasion {
     Fsync,
     /// The timer or a user.
     Regular,
+    /// An explicit `gc`.
+    Collect,
     /// The end of the volume, when other members cannot be reached any more.
     Close,
 }
@@ -139,6 +167,18 @@ struct Parcel {
     files: Vec<(String, Vec<u8>)>,
     database: Option<Delta>,
     zones: ZoneSections,
+    now: Moment,
+    occasion: Occasion,
+    /// Otherwise it only records that backups have expired.
+    is_changed: bool,
+}
+
+/// A backup that the store has accepted.
+struct StoredBackup {
+    number: u64,
+    bytes: u64,
+    /// The backups that it lists.
+    retention: Retention,
 }
 
 /// The result of an attempt to make a backup.
@@ -154,20 +194,6 @@ enum Attempt {
     Discarded,
 }
 
-/// A store that content is waiting for.
-#[derive(Clone, Copy)]
-struct Lag {
-    since: Instant,
-    /// Whether the store failed to respond to an upload.
-    is_unreachable: bool,
-}
-
-impl Lag {
-    fn now() -> Lag {
-        Lag { since: Instant::now(), is_unreachable: false }
-    }
-}
-
 impl Backups {
     /// Must be called before the volume's GC starts.
     pub(super) fn new(
@@ -175,10 +201,18 @@ impl Backups {
         engine: &Engine,
         services: Arc<ServiceStores>,
         shared: Option<Weak<dyn SharedZones>>,
-    ) -> Backups {
+    ) -> Result<Backups> {
+        if parts.dir.join(KEEP_FILE).exists() {
+            engine.dir.format().allow_earlier_backups()?;
+        }
         engine.content.retain();
+        let history = History::load(&parts.dir);
+        let clock = Arc::<BackupClock>::default();
+        if let Some(moment) = history.moment {
+            clock.resume(moment);
+        }
         if let Some(zones) = shared.as_ref().and_then(Weak::upgrade) {
-            zones.connect(&parts.repository);
+            zones.connect(&parts.repository, &clock);
         }
         let last_stored = AtomicU64::new(parts.chain.newest.map_or(0, |(number, _)| number));
         let (chain, layout) = (parts.chain, Layout::of(&parts.dir));
@@ -186,11 +220,19 @@ impl Backups {
         let newest_number = chain.newest.map(|(number, _)| number);
         let checksums = ChecksumBackup::new(engine.content.clone(), &layout, newest_number);
         let database = DatabaseBackup::new(services, layout, newest_number);
-        let is_newest = AtomicBool::new(parts.is_newest);
+        let is_newest = AtomicBool::new(parts.store.is_newest);
         let (chain, newest, is_outdated) = (Mutex::new(chain), Mutex::new(newest), AtomicBool::new(false));
         let (taken, stored, urgent, late, failure) = Default::default();
-        Backups {
+        Ok(Backups {
             parts,
+            mover: engine.rewriter(),
+            format: engine.dir.format().clone(),
+            clock,
+            history: Mutex::new(history),
+            first_blob: engine.content.blobs_made(),
+            swept_chains: Mutex::default(),
+            is_index_outdated: AtomicBool::new(false),
+            is_claim_wanted: AtomicBool::new(false),
             root: engine.root.clone(),
             content: engine.content.clone(),
             database,
@@ -208,7 +250,13 @@ impl Backups {
             urgent,
             late,
             failure,
-        }
+        })
+    }
+
+    /// The store that holds the backups.
+    #[doc(hidden)]
+    pub fn store_id(&self) -> StoreId {
+        self.parts.store.id
     }
 
     /// The time of the state that a restore would recover now.
@@ -284,7 +332,8 @@ impl Backups {
             let now = (self.root.stats().map(|stats| stats.last).ok(), self.files().ok(), zones);
             if now == seen
                 && !self.is_damaged.load(Ordering::Relaxed)
-                && self.not_kept(self.content.retained()).is_empty()
+                && !self.has_new_garbage()
+                && !self.has_expired(Occasion::Regular)
                 && !self.database.may_have_changed()
             {
                 continue;
@@ -303,6 +352,9 @@ impl Backups {
     }
 
     fn make_next(&self, chain: &mut Chain, stop: &Stop, occasion: Occasion) -> Result<()> {
+        if self.move_local_content(stop)? > 0 {
+            return Err(Error::Interrupted);
+        }
         for _ in 0..MAX_ATTEMPTS {
             let number = self.taken.fetch_add(1, Ordering::SeqCst) + 1;
             // No state taken from now on refers to these blobs.
@@ -321,18 +373,20 @@ impl Backups {
                         *self.failure.lock() = Some(error.to_string());
                         return Err(error);
                     }
+                    self.drop_damaged()?;
                     *chain = Chain::default();
                     return self.make_next(chain, stop, occasion);
                 }
                 self.stored.store(number, Ordering::SeqCst);
-                if held_back.is_none() {
-                    self.content.release_retained(self.not_kept(free));
+                // An fsync leaves this to the timer.
+                if occasion != Occasion::Fsync {
+                    self.release(held_back.is_none().then_some(free))?;
                 }
                 if let Some(error) = left_out.or(held_back).or(incomplete) {
                     if self.failure.lock().replace(error.to_string()).is_none() {
                         tracing::warn!("the backup is incomplete (retrying): {error}");
                     }
-                    return if occasion == Occasion::Regular { Err(error) } else { Ok(()) };
+                    return if occasion == Occasion::Fsync { Ok(()) } else { Err(error) };
                 }
                 *self.failure.lock() = None;
                 return Ok(());
@@ -342,14 +396,6 @@ impl Backups {
             }
         }
         Err(Error::Unavailable("files keep being replaced while uploads fail, so the previous backup stays".to_owned()))
-    }
-
-    /// Those of `blobs` that no kept backup of a zone needs.
-    fn not_kept(&self, blobs: BTreeSet<BlobId>) -> BTreeSet<BlobId> {
-        match self.shared() {
-            Some(zones) => &blobs - &zones.kept_blobs(),
-            None => blobs,
-        }
     }
 
     fn shared(&self) -> Option<Arc<dyn SharedZones>> {
@@ -391,8 +437,8 @@ impl Backups {
     }
 
     fn warn_of_old_backup(&self, cause: &str) {
-        let missing = match self.newest() {
-            Some(taken) => format!("lack any changes of the last {} s", (self.root.now().sec - taken.sec).max(1)),
+        let missing = match self.age_s() {
+            Some(age_s) => format!("lack any changes of the last {} s", age_s.max(1)),
             None => "find nothing".to_owned(),
         };
         tracing::warn!(
@@ -410,6 +456,11 @@ impl Backups {
             // The collector has stopped, so waiting for an upload is of no use.
             match self.back_up_metastore(&mut chain, delta, &Stop::after(Duration::ZERO), Occasion::Close) {
                 Ok(Attempt::Stored { held_back, incomplete }) => {
+                    if !self.is_damaged.load(Ordering::Relaxed)
+                        && let Err(error) = self.release(held_back.is_none().then(|| self.content.retained()))
+                    {
+                        tracing::warn!("cannot save the list of the kept backups: {error}");
+                    }
                     if let Some(error) = left_out.or(held_back).or(incomplete) {
                         tracing::warn!("the final metadata backup is incomplete: {error}");
                     }
@@ -442,24 +493,39 @@ impl Backups {
         occasion: Occasion,
     ) -> Result<Attempt> {
         if !self.is_newest.load(Ordering::Relaxed) {
-            // The store was unreachable when the volume was opened.
+            // The store was unreachable or taken over when the volume was opened.
+            if self.parts.store.client.was_taken_from(&Layout::of(&self.parts.dir).claim_of(self.store_id()))? {
+                return Err(Error::Unavailable(format!("its store {TAKEN_OVER}")));
+            }
             if is_outdated(&self.parts.dir, &self.parts.repository.numbers()?)? {
                 self.is_outdated.store(true, Ordering::Relaxed);
                 return Err(Error::Unavailable(OUTDATED_COPY.to_owned()));
             }
             self.is_newest.store(true, Ordering::Relaxed);
         }
+        self.catch_up(self.read_clock())?;
         let (changes, state) = self.parts.recorder.take()?;
+        let now = self.read_clock();
         let make = || {
-            let zones = self.capture_zones(chain, occasion)?;
+            let mut zones = self.capture_zones(chain, occasion)?;
+            zones.blobs.extend(live_blobs(&*state)?);
+            if zones.blobs.iter().any(|(id, _)| self.is_local(*id)) {
+                let problem = "some content could not be moved out of the data directory: see the log";
+                zones.incomplete.get_or_insert(Error::Io(problem.to_owned()));
+            }
             self.is_damaged.fetch_or(zones.is_chain_damaged, Ordering::Relaxed);
             let stored = Attempt::Stored { held_back: zones.held_back.clone(), incomplete: zones.incomplete.clone() };
             // Read last, so that the list of stores names every store that the states refer to.
             let files = self.files()?;
-            let is_changed =
-                zones.is_changed || !changes.is_empty() || database.as_ref().is_some_and(|delta| delta.is_changed);
-            if is_changed || chain.newest.is_none() || chain.files != hash_files(&files) {
-                if !self.store(chain, Parcel { state, files, database, zones }, &changes, stop)? {
+            let is_changed = zones.is_changed
+                || !changes.is_empty()
+                || database.as_ref().is_some_and(|delta| delta.is_changed)
+                || chain.newest.is_none()
+                || chain.files != hash_files(&files)
+                || self.history.lock().retention.backups.is_empty();
+            if is_changed || self.has_expired(occasion) {
+                let parcel = Parcel { state, files, database, zones, now, occasion, is_changed };
+                if !self.store(chain, parcel, &changes, stop)? {
                     return Ok(Attempt::Discarded);
                 }
                 self.shared().inspect(|zones| zones.confirm(&self.parts.repository));
@@ -475,7 +541,7 @@ impl Backups {
 
     fn capture_zones(&self, chain: &Chain, occasion: Occasion) -> Result<ZoneSections> {
         let times = match occasion {
-            Occasion::Regular => CopyTimes { new: COPY_TIME, improve: Some(IMPROVE_TIME) },
+            Occasion::Regular | Occasion::Collect => CopyTimes { new: COPY_TIME, improve: Some(IMPROVE_TIME) },
             Occasion::Fsync => CopyTimes { new: BRIEF_COPY_TIME, improve: None },
             Occasion::Close => CopyTimes { new: Duration::ZERO, improve: None },
         };
@@ -486,7 +552,7 @@ impl Backups {
 
     /// Returns `false` if the parcel refers to content that will never be uploaded.
     fn store(&self, chain: &mut Chain, parcel: Parcel, changes: &Changes, stop: &Stop) -> Result<bool> {
-        let Parcel { state, files, database, zones } = parcel;
+        let Parcel { state, files, database, zones, now, occasion, is_changed } = parcel;
         let is_full = chain.base().is_none();
         // The old chain goes on while it has the last state of a zone.
         let base = match is_full && zones.held_back.is_some() {
@@ -494,16 +560,18 @@ impl Backups {
             false => chain.base(),
         };
         // An earlier process may have given that chain up as damaged.
-        if is_full && base.is_some() && !self.is_chain_intact()? {
+        if is_full && base.is_some() && self.drop_damaged()? {
             self.is_damaged.store(true, Ordering::Relaxed);
         }
+        let usage = state.usage()?;
         let header =
-            Header { volume: self.parts.volume, taken: self.root.now(), base, inodes: state.usage()?.inodes, files };
+            Header { volume: self.parts.volume, taken: from_ms(now.time_ms), base, inodes: usage.inodes, files };
+        let next_ids = NextIds { blob: self.content.blobs_made(), copy: zones.next_copy };
         let everything = Changes::all();
         let path = Layout::of(&self.parts.dir).backup.with_extension("new");
         let file = write_file(&path, &header, if is_full { &everything } else { changes }, &*state)?;
-        let mut blobs = open_blobs(&*state)?;
-        blobs.extend(zones.open_blobs);
+        let open = zones.blobs.iter().filter(|(id, blob)| blob.state == BlobState::Open && !self.is_local(*id));
+        let blobs: Vec<_> = open.map(|(id, blob)| (*id, blob.len)).collect();
         self.content.backup_pins().narrow(blobs.iter().map(|(blob, _)| *blob).collect());
         // The read transaction keeps the metastore from reusing space, and the wait below may be long.
         drop(state);
@@ -514,7 +582,36 @@ impl Backups {
         }
         // Only now do all blobs of the state have their checksums.
         let covered = self.checksums.append(&file, is_full)?;
-        let (number, bytes) = self.put(chain, file)?;
+        let all_blobs = Vec::from_iter(zones.blobs.iter().map(|(id, _)| *id));
+        let is_complete = zones.incomplete.is_none()
+            && self.late.lock().is_empty()
+            && !self.content.missing().iter().any(|id| all_blobs.contains(id));
+        if !is_complete && !Index::follows(&header) {
+            // The last complete backup stays, so this one needs the newer format.
+            return self.keep_earlier_backups().map(|()| false);
+        }
+        let has_entry = is_changed || is_full;
+        let keep = if Index::follows(&header) { self.keep(occasion) } else { history::Keep::NEWEST };
+        let plan = |number, stored_bytes| {
+            let history = self.history.lock();
+            let entry = Kept {
+                number,
+                chain_start: if base.is_some() { history.chain_start() } else { number },
+                time_ms: now.time_ms,
+                replaced_ms: None,
+                next_ids,
+                is_complete,
+                live_bytes: usage.allocated + zones.live_bytes,
+                stored_bytes,
+            };
+            history.plan(has_entry.then_some(entry), keep, now.elapsed_ms)
+        };
+        let StoredBackup { number, bytes, retention } = self.put(chain, &header, file, &plan)?;
+        let mut history = self.history.lock();
+        history.record(number, retention, zones.held_back.is_none().then_some(&all_blobs));
+        history.is_last_transient = has_entry && occasion == Occasion::Fsync;
+        drop(history);
+        self.is_index_outdated.store(false, Ordering::Relaxed);
         self.checksums.record(covered);
         *chain = chain.with((number, header.taken), bytes, hash_files(&header.files), !is_full);
         self.is_damaged.fetch_and(base.is_some(), Ordering::Relaxed);
@@ -522,14 +619,19 @@ impl Backups {
         self.database.record(database, is_full);
         *self.newest.lock() = Some(header.taken);
         record_time(&Layout::of(&self.parts.dir), Some(header.taken));
-        if base.is_none() && number > 1 {
-            self.parts.repository.delete_before(number);
-        }
         Ok(true)
     }
 
-    /// Stores a backup under the next free number. Returns the number and the size.
-    fn put(&self, chain: &Chain, file: File) -> Result<(u64, u64)> {
+    /// Stores a backup under the next free number. `plan` gives the backups that stay, from its number and size.
+    fn put(
+        &self,
+        chain: &Chain,
+        header: &Header,
+        file: File,
+        plan: &dyn Fn(u64, u64) -> Retention,
+    ) -> Result<StoredBackup> {
+        let failed = |error| Error::from_io("write a backup of the metadata", &error);
+        let len = file.metadata().map_err(failed)?.len();
         let last_number_path = Layout::of(&self.parts.dir).last_backup;
         let mut number = match chain.newest {
             Some((number, _)) => number + 1,
@@ -539,19 +641,24 @@ impl Backups {
         };
         loop {
             record_last_number(&last_number_path, number)?;
-            let again = file.try_clone().map_err(|error| Error::from_io("write a backup of the metadata", &error))?;
+            let retention = plan(number, len);
+            if Index::follows(header) {
+                let section = Index::of(&retention, &self.parts.store.origin).to_section()?;
+                file.set_len(len).and_then(|()| file.write_all_at(&section, len)).map_err(failed)?;
+            }
+            let again = file.try_clone().map_err(failed)?;
             match self.parts.repository.put(number, again) {
                 // An earlier attempt succeeded after all. That is harmless: a restore follows the chain of the newest
                 // backup.
                 Err(Error::Exists) => number += 1,
-                stored => return stored.map(|bytes| (number, bytes)),
+                stored => return stored.map(|bytes| StoredBackup { number, bytes, retention }),
             }
         }
     }
 
     fn files(&self) -> Result<Vec<(String, Vec<u8>)>> {
         let mut files = Vec::new();
-        for name in FILES {
+        for name in FILES.iter().copied() {
             match std::fs::read(self.parts.dir.join(name)) {
                 Ok(bytes) => files.push((name.to_owned(), bytes)),
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
@@ -559,89 +666,6 @@ impl Backups {
             }
         }
         Ok(files)
-    }
-
-    /// Waits until `blobs` are in their stores. Returns `false` if one was deleted before its upload.
-    fn await_content(&self, blobs: &[(BlobId, u64)], stop: &Stop) -> Result<bool> {
-        let (mut has_requested_upload, mut skipped) = (false, BTreeSet::new());
-        for (blob, len) in blobs {
-            let store = blob.store();
-            while !skipped.contains(&store) {
-                // Before `sent`, because an upload in between seals the record.
-                let was_wanted = self.is_wanted(*blob);
-                let (sent, is_unreachable) = match self.content.sent(*blob, *len) {
-                    // In a restored volume, only the store knows whether it has the blob.
-                    Err(Error::Unavailable(_)) if store != DEFAULT_STORE_ID => (Sent::Waits, true),
-                    sent => (sent?, false),
-                };
-                match sent {
-                    Sent::Yes => break,
-                    Sent::Waits if !has_requested_upload && self.urgent.load(Ordering::SeqCst) > 0 => {
-                        has_requested_upload = true;
-                        self.send(blobs)?;
-                    }
-                    Sent::Waits if was_wanted? => {
-                        if self.should_skip(store, is_unreachable) {
-                            skipped.insert(store);
-                        } else if !stop.sleep(POLL_INTERVAL) {
-                            return Err(Error::Interrupted);
-                        }
-                    }
-                    // The live files have lost it too, so no later state would be more complete.
-                    Sent::Never if self.is_wanted(*blob)? => break,
-                    // Files that keep being replaced in a store that is offline must not hold up all others.
-                    Sent::Waits | Sent::Never
-                        if store != DEFAULT_STORE_ID && self.should_skip(store, is_unreachable) =>
-                    {
-                        skipped.insert(store);
-                    }
-                    // A blob that no file uses is not uploaded, even if it is held for a zone that failed to open.
-                    Sent::Waits | Sent::Never => return Ok(false),
-                }
-            }
-        }
-        self.late.lock().retain(|store, _| skipped.contains(store));
-        Ok(true)
-    }
-
-    /// Records that content is waiting for a store. Returns whether the backup should go ahead without it.
-    fn should_skip(&self, store: StoreId, is_unreachable: bool) -> bool {
-        let mut all = self.late.lock();
-        let late = all.entry(store).or_insert_with(Lag::now);
-        late.is_unreachable |= is_unreachable;
-        store != DEFAULT_STORE_ID && (late.is_unreachable || late.since.elapsed() >= ADDED_STORE_TIMEOUT)
-    }
-
-    /// Uploads the blobs now, except to added stores that are already lagging.
-    fn send(&self, blobs: &[(BlobId, u64)]) -> Result<()> {
-        let mut by_store: BTreeMap<StoreId, Vec<BlobId>> = BTreeMap::new();
-        for (blob, _) in blobs {
-            by_store.entry(blob.store()).or_default().push(*blob);
-        }
-        for (store, blobs) in by_store {
-            if store != DEFAULT_STORE_ID && self.late.lock().contains_key(&store) {
-                continue;
-            }
-            match self.content.upload(&blobs) {
-                Err(Error::Unavailable(why)) if store != DEFAULT_STORE_ID => {
-                    tracing::warn!("metadata backups continue without the content for an added store: {why}");
-                    self.late.lock().insert(store, Lag { is_unreachable: true, ..Lag::now() });
-                }
-                sent => sent?,
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether the collector would upload a blob: a file has content in it, or it was pinned in time.
-    fn is_wanted(&self, id: BlobId) -> Result<bool> {
-        let is_pinned = self.content.backup_pins().needs(id);
-        for zone in self.users.all() {
-            if find_blob(&*zone, id)?.is_some_and(|blob| blob.live > 0 || is_pinned && blob.state == BlobState::Open) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 }
 
@@ -662,15 +686,15 @@ fn hash_files(files: &[(String, Vec<u8>)]) -> u64 {
     hasher.finish()
 }
 
-/// The open blobs that files have content in, with their lengths. These may not be uploaded yet.
-fn open_blobs(state: &dyn MetaRead) -> Result<Vec<(BlobId, u64)>> {
+/// The blobs that files have content in.
+fn live_blobs(state: &dyn MetaRead) -> Result<Vec<(BlobId, Blob)>> {
     let mut found = Vec::new();
     state.try_scan(Table::Blob, &[], &[0xff; 9], &mut |key, value| {
         let blob: Blob = decode("blob", value)?;
-        if let (BlobState::Open, Ok(id)) = (blob.state, key.try_into())
+        if let Ok(id) = key.try_into()
             && blob.live > 0
         {
-            found.push((BlobId(u64::from_be_bytes(id)), blob.len));
+            found.push((BlobId(u64::from_be_bytes(id)), blob));
         }
         Ok(ControlFlow::Continue(()))
     })?;

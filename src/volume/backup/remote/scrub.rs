@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use nexus_kernel::Result;
 use nexus_kernel::util::worker::Stop;
 
-use super::sections::newest_intact;
+use super::sections::intact;
 use super::{Backups, Chain};
 use crate::volume::backup::REQUEST_TIMEOUT;
 
@@ -29,9 +29,9 @@ impl Backups {
     pub(crate) fn scrub(&self, after: u64) -> Result<ScrubStep> {
         let repository = &self.parts.repository;
         let mut step = ScrubStep { after: None, copy_bytes: 0, damage: Vec::new() };
-        if after == 0 && !self.is_chain_intact()? {
+        if after == 0 && !self.damaged_backups()?.is_empty() {
             let mut chain = self.lock_chain(&Stop::after(REQUEST_TIMEOUT))?;
-            if !self.is_chain_intact()? {
+            if self.drop_damaged()? {
                 step.damage.push("a backup of the metadata in the store is damaged or missing".to_owned());
                 *chain = Chain::default();
                 self.is_damaged.store(true, Ordering::Relaxed);
@@ -70,10 +70,26 @@ impl Backups {
         Ok(step)
     }
 
-    pub(super) fn is_chain_intact(&self) -> Result<bool> {
-        let stored = self.last_stored.load(Ordering::SeqCst);
+    /// Stops listing the backups that cannot be restored, and returns whether there are any. The chain must be locked.
+    pub(super) fn drop_damaged(&self) -> Result<bool> {
+        self.catch_up(self.read_clock())?;
+        let damaged = self.damaged_backups()?;
+        if !damaged.is_empty() {
+            let mut history = self.history.lock();
+            history.retention.backups.retain(|backup| !damaged.contains(&backup.number));
+            history.is_last_transient = false;
+            self.is_index_outdated.store(true, Ordering::Relaxed);
+        }
+        Ok(!damaged.is_empty())
+    }
+
+    fn damaged_backups(&self) -> Result<Vec<u64>> {
+        let mut wanted = Vec::from_iter(self.list().iter().map(|backup| backup.number));
+        wanted.push(self.last_stored.load(Ordering::SeqCst));
         let numbers = self.parts.repository.numbers()?;
-        let newest = numbers.last().copied().unwrap_or(0).max(stored);
-        Ok(newest_intact(&self.parts.repository, &numbers)?.unwrap_or(0) == newest)
+        wanted.extend(numbers.last());
+        let intact = intact(&self.parts.repository, &numbers)?;
+        wanted.retain(|number| *number != 0 && intact.binary_search(number).is_err());
+        Ok(wanted)
     }
 }

@@ -9,6 +9,7 @@ use nexus_zone::backup::{read_header, verify};
 use super::checksums;
 use super::database::ChunkHashes;
 use super::zones::MAGIC as ZONE_MAGIC;
+use crate::volume::backup::index::{self, Index};
 use crate::volume::backup::repository::{BackupRepository, is_damage};
 
 /// The bytes of a section. They must be read to the section's end, and no further.
@@ -29,6 +30,8 @@ pub(crate) enum Section<'a> {
     },
     /// The checksums of blobs, from after the section's magic.
     Checksums(&'a mut dyn Read),
+    /// The list of the kept backups, from after the section's magic.
+    Index(&'a mut dyn Read),
 }
 
 impl Section<'_> {
@@ -38,6 +41,7 @@ impl Section<'_> {
             Section::Database(mut bytes) => database.verify_section(&mut bytes),
             Section::Zone { mut bytes, .. } => verify(&mut bytes).map(drop),
             Section::Checksums(bytes) => checksums::read_section(bytes, &mut |_, _| Ok(())),
+            Section::Index(bytes) => Index::read_section(bytes).map(drop),
         }
     }
 }
@@ -51,6 +55,9 @@ pub(crate) fn next_section(backup: &mut dyn Read) -> Result<Option<Section<'_>>>
     }
     if magic == checksums::MAGIC {
         return Ok(Some(Section::Checksums(backup)));
+    }
+    if magic == index::MAGIC {
+        return Ok(Some(Section::Index(backup)));
     }
     if magic != ZONE_MAGIC {
         return Ok(Some(Section::Database(Cursor::new(magic).chain(backup))));
@@ -72,8 +79,8 @@ impl Read for Recording<'_> {
     }
 }
 
-/// Reads the backups with these ascending numbers. Returns the newest one that is intact, and builds only on such.
-pub(crate) fn newest_intact(repository: &BackupRepository, numbers: &[u64]) -> Result<Option<u64>> {
+/// Reads the backups with these ascending numbers. Returns those that are intact, and build only on such.
+pub(crate) fn intact(repository: &BackupRepository, numbers: &[u64]) -> Result<Vec<u64>> {
     let mut intact = BTreeMap::<u64, ChunkHashes>::new();
     for number in numbers {
         let verified = repository.read(*number, |object| {
@@ -93,5 +100,5 @@ pub(crate) fn newest_intact(repository: &BackupRepository, numbers: &[u64]) -> R
             Err(error) => return Err(error),
         }
     }
-    Ok(intact.into_keys().next_back())
+    Ok(intact.into_keys().collect())
 }

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use super::{TransferBudget, dir_store};
 use crate::config::{Config, FENCING, NO_FENCING, StoreLimits, StoreLocation};
 use crate::error::{Error, Result};
+use crate::volume::backup::client::Connection;
 use crate::volume::data_dir::{DataDir, Layout, id_text};
 use crate::volume::stores::list::{DEFAULT_STORE, NamedStore, StoreList, check_no_overlap};
 use crate::volume::stores::opened::{Access, OpenedStore};
@@ -20,25 +21,45 @@ pub(in crate::volume) struct Connector {
     config: Config,
     memory: Arc<TransferMemory>,
     limiters: Mutex<BTreeMap<StoreId, Arc<Limiter>>>,
+    connections: Mutex<BTreeMap<StoreId, Connection>>,
 }
 
 impl Connector {
     pub fn new(config: &Config, memory: Arc<TransferMemory>) -> Connector {
-        Connector { config: config.clone(), memory, limiters: Mutex::default() }
+        Connector { config: config.clone(), memory, limiters: Mutex::default(), connections: Mutex::default() }
     }
 
     /// Opens the volume's default store.
     pub fn open_default(&self, dir: &DataDir, limits: StoreLimits, access: Access) -> Result<OpenedStore> {
         let share = self.share(limits);
         self.limiters.lock().insert(StoreId(0), share.limiter.clone());
-        super::open(dir, &self.config, &Layout::of(dir.path()), access, share)
+        let location = super::default_location(dir, &self.config)?;
+        self.open(dir, &self.config, (StoreId(0), &location), access, share)
     }
 
     /// Opens a store that is in the volume's list.
     pub fn open_added(&self, dir: &DataDir, store: &NamedStore, access: Access) -> Result<OpenedStore> {
         let share = self.share(store.limits);
         self.limiters.lock().insert(store.id, share.limiter.clone());
-        super::open_place(dir, &self.config, (store.id, &store.place), &Layout::of(dir.path()), access, share)
+        self.open(dir, &self.config, (store.id, &store.place), access, share)
+    }
+
+    fn open(
+        &self,
+        dir: &DataDir,
+        config: &Config,
+        store: (StoreId, &StoreLocation),
+        access: Access,
+        share: TransferBudget,
+    ) -> Result<OpenedStore> {
+        let (opened, connection) = super::connect(dir, config, store, &Layout::of(dir.path()), access, share)?;
+        self.connections.lock().insert(connection.id, connection);
+        Ok(opened)
+    }
+
+    /// An open store without its cache; `None` for one in the data directory.
+    pub fn connection(&self, id: StoreId) -> Option<Connection> {
+        self.connections.lock().get(&id).cloned()
     }
 
     /// Validates and claims a new store, and records it in `list`.
@@ -78,16 +99,17 @@ impl Connector {
         // The volume's own fencing option applies only to its default store.
         let config = Config { options: if fencing { FENCING } else { NO_FENCING }.to_owned(), ..self.config.clone() };
         let (share, access) = (self.share(store.limits), Access::Change { new: true });
-        let opened = super::open_place(dir, &config, (store.id, &store.place), &layout, access, share.clone())?;
+        let opened = self.open(dir, &config, (store.id, &store.place), access, share.clone())?;
         list.add(store.clone())?;
         created.keep();
         self.limiters.lock().insert(store.id, share.limiter);
         Ok(opened)
     }
 
-    /// Drops the limiter of a store that was removed.
+    /// Drops the limiter and the client of a store that was removed.
     pub fn remove(&self, id: StoreId) {
         self.limiters.lock().remove(&id);
+        self.connections.lock().remove(&id);
     }
 
     /// The limits in force for a store; `None` for one in the data directory.

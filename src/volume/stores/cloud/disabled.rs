@@ -9,6 +9,7 @@ use super::list::{DEFAULT_STORE, NamedStore, StoreList};
 use super::opened::{Access, OpenedStore, check_local};
 use crate::config::{Config, StoreLimits, StoreLocation};
 use crate::error::{Error, Result};
+use crate::volume::backup::client::Connection;
 use crate::volume::data_dir::DataDir;
 
 fn unsupported(store: impl std::fmt::Display) -> Error {
@@ -41,6 +42,10 @@ impl Connector {
 
     pub fn add(&self, _: &DataDir, _: &mut StoreList, store: &NamedStore, _: bool) -> Result<OpenedStore> {
         Err(unsupported(&store.name))
+    }
+
+    pub fn connection(&self, _: StoreId) -> Option<Connection> {
+        None
     }
 
     pub fn remove(&self, _: StoreId) {}

@@ -18,10 +18,12 @@ use nexus_kernel::{ObjectStore, StoreId};
 
 pub(in crate::volume) use self::connector::Connector;
 use super::opened::{Access, OpenedStore, check_local};
+use super::unclaimed;
 use crate::config::{
     BackupTimes, Codec, Compression, Config, FENCING, KeySource, NO_FENCING, StoreLimits, StoreLocation,
 };
 use crate::error::{Error, Result};
+use crate::volume::backup::client::Connection;
 use crate::volume::backup::remote::{self, UncachedStore};
 use crate::volume::backup::repository;
 use crate::volume::data_dir::{DataDir, Found, Layout, id_text, random_u64};
@@ -80,17 +82,21 @@ pub fn open(
     access: Access,
     budget: TransferBudget,
 ) -> Result<OpenedStore> {
+    open_place(dir, config, (StoreId(0), &default_location(dir, config)?), layout, access, budget)
+}
+
+/// The location of the default store, with the overrides from `config` applied.
+fn default_location(dir: &DataDir, config: &Config) -> Result<StoreLocation> {
     let Some(location) = &dir.identity().cloud else {
         return Err(Error::Damaged { path: dir.path().to_owned(), problem: "FORMAT names no store".to_owned() });
     };
-    let location = StoreLocation {
+    Ok(StoreLocation {
         coding: effective_codec(location, config)?,
         url: location.url.clone(),
         endpoint: config.endpoint.clone().or_else(|| location.endpoint.clone()),
         region: config.region.clone().or_else(|| location.region.clone()),
         credentials: location.credentials.clone(),
-    };
-    open_place(dir, config, (StoreId(0), &location), layout, access, budget)
+    })
 }
 
 /// The codec of the default store, with the overrides from `config` applied.
@@ -141,6 +147,18 @@ pub fn open_place(
     access: Access,
     budget: TransferBudget,
 ) -> Result<OpenedStore> {
+    Ok(connect(dir, config, (id, location), layout, access, budget)?.0)
+}
+
+/// Does the work of [`open_place`], and also returns what backups and takeovers need.
+fn connect(
+    dir: &DataDir,
+    config: &Config,
+    (id, location): (StoreId, &StoreLocation),
+    layout: &Layout,
+    access: Access,
+    budget: TransferBudget,
+) -> Result<(OpenedStore, Connection)> {
     let identity = dir.identity();
     let failed = |error| failed_at(dir.path(), location, error);
     let refused = |why| Error::refused(format!("store {}", location.url), why);
@@ -159,17 +177,34 @@ pub fn open_place(
         if is_plain { Ok(store) } else { coding.wrap(store, keys.clone(), &scratch).or_code(ErrorCode::Io) }
     };
     let coded = |store| code(store).map_err(refused);
-    let Access::Change { new } = access else {
-        let objects = coded(Arc::new(store))?;
-        let below = UncachedStore { objects: objects.clone(), is_plain, is_newest: false };
-        return Ok(OpenedStore { below, objects, away: None });
+    let finish = |store: CloudStore, is_newest, away| {
+        let client = Arc::new(store);
+        let uncached = coded(client.clone())?;
+        let mut objects = uncached.clone();
+        if access != Access::Look || layout.view().exists() {
+            let total = rustix::fs::statvfs(dir.path()).map_or(0, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
+            let limits = CacheLimits { bytes: config.store_cache, keep_free: (total / KEEP_FREE.0).min(KEEP_FREE.1) };
+            objects =
+                Arc::new(CachedStore::within(objects, &layout.cache_of(id), limits, budget.memory).map_err(failed)?);
+        }
+        let below = UncachedStore { objects: uncached.clone(), is_plain, is_newest };
+        let connection = Connection { id, client, objects: uncached, is_plain, is_newest, origin: origin(location)? };
+        Ok((OpenedStore { objects, below, away }, connection))
     };
-    let mut is_newest = new;
-    if id == StoreId(0) && !new && config.store_backup != BackupTimes::Never {
+    let Access::Change { new } = access else { return finish(store, false, None) };
+    let random = || random_u64().map_err(|error| Error::io("read random numbers", error));
+    let word = format!("{:016x}{:016x}", random()?, random()?);
+    let claimant = Claimant { volume: id_text(&identity.id), word, file: layout.claim_of(id) };
+    if unclaimed::read(dir.path()).map_err(failed)?.contains(&id) {
+        store.leave_unclaimed(claimant);
+        return finish(store, false, None);
+    }
+    let mut is_newest = new || !dir.is_finished();
+    if id == remote::backup_store(dir.path())? && !is_newest && config.store_backup != BackupTimes::Never {
         // This check also precedes the claim. For an unreachable store it is repeated before the first backup, and
         // nothing is deleted from the store until that backup is made.
         let read_only = store_to_read(dir.path(), location)?;
-        if matches!(read_only.owner(), Ok(Some(_))) {
+        if matches!(read_only.owner(), Ok(Some(_))) && read_only.was_taken_from(&claimant.file) != Ok(true) {
             check_newest(dir.path(), &*coded(Arc::new(read_only))?).map_err(|error| match error {
                 nexus_kernel::Error::Corrupt(problem) => refused(CodedError::new(ErrorCode::Conflict, problem)),
                 other => failed(other),
@@ -177,12 +212,13 @@ pub fn open_place(
             is_newest = true;
         }
     }
-    let random = || random_u64().map_err(|error| Error::io("read random numbers", error));
-    let word = format!("{:016x}{:016x}", random()?, random()?);
     let is_checked = !new && !config.accept_outdated && !location.url.is_volatile();
     let precondition = is_checked.then(|| no_foreign_objects(dir, layout, (id, location), code.clone())).transpose()?;
     let mut away = None;
-    match store.claim_if(Claimant { volume: id_text(&identity.id), word, file: layout.claim_of(id) }, precondition) {
+    match store.claim_if(claimant, precondition) {
+        Err(nexus_kernel::Error::Unavailable(_)) if !new && store.traffic().is_some_and(|seen| seen.is_taken_over) => {
+            away = Some(format!("{} {}", location.url, remote::TAKEN_OVER));
+        }
         Err(nexus_kernel::Error::Unavailable(why)) if !new => {
             let note =
                 format!("{why}; continuing with the local content; the rest becomes available when the store responds");
@@ -197,11 +233,18 @@ pub fn open_place(
     if !store.is_fenced() {
         tracing::warn!("{}: {NO_FENCING_RISK}", location.url);
     }
-    let total = rustix::fs::statvfs(dir.path()).map_or(0, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
-    let limits = CacheLimits { bytes: config.store_cache, keep_free: (total / KEEP_FREE.0).min(KEEP_FREE.1) };
-    let store = coded(Arc::new(store))?;
-    let cached = CachedStore::within(store.clone(), &layout.cache_of(id), limits, budget.memory).map_err(failed)?;
-    Ok(OpenedStore { objects: Arc::new(cached), below: UncachedStore { objects: store, is_plain, is_newest }, away })
+    finish(store, is_newest, away)
+}
+
+/// The service that a store's requests go to, unless that is its provider's default.
+pub(crate) fn resolved_endpoint(location: &StoreLocation) -> Result<Option<String>> {
+    let failed = |error| Error::Kernel { what: format!("use the store {}", location.url), error };
+    options(location)?.resolved_endpoint(&location.url).map_err(failed)
+}
+
+/// A text that is the same for two locations only if they are the same store.
+pub(crate) fn origin(location: &StoreLocation) -> Result<String> {
+    Ok(format!("{} {}", location.url, resolved_endpoint(location)?.unwrap_or_default()))
 }
 
 /// Fails if the store has a newer backup than the data directory knows. Using such an outdated directory would delete
@@ -252,7 +295,7 @@ pub fn check_new(config: &Config) -> Result<()> {
             format!("store {}", location.url),
             error!(
                 AlreadyExists,
-                "volume {} has its content there. If its data directory is lost, `nexus-fuse restore {}` \
+                "volume {} has its content there, and `nexus-fuse mount DIR --from URL` shows its files. If its data directory is lost, `nexus-fuse restore {}` \
                  brings it back (with the same --data or --volume, --endpoint and --store-key); for a new \
                  volume, choose a separate prefix",
                 nexus_kernel::util::text::printable(&volume),

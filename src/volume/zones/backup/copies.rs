@@ -1,6 +1,6 @@
 //! [`Copies`]: the index of the objects in this node's store that hold other members' content.
 //!
-//! Each object holds ranges of one blob, and is deleted when no backed-up zone uses that blob any more. The blob's writer
+//! Each object holds ranges of one blob, and is deleted when no kept backup uses that blob any more. The blob's writer
 //! compacts it, which also bounds the waste here. A damaged or doubtful object stays until better ones replace it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +39,8 @@ pub(super) struct Copies {
     objects: BTreeMap<(BlobId, u64), Entry>,
     /// The numbers in the store, once it has been listed.
     listed: Option<BTreeSet<u64>>,
+    /// The objects that only earlier backups may need.
+    pub unused: BTreeSet<u64>,
     is_saved: bool,
 }
 
@@ -63,6 +65,7 @@ impl Copies {
             scratch: layout.backup.with_extension("copy"),
             objects: BTreeMap::new(),
             listed: None,
+            unused: BTreeSet::new(),
             is_saved: true,
         };
         if let Ok(bytes) = std::fs::read(&copies.released_index) {
@@ -182,11 +185,12 @@ impl Copies {
         Ok(number)
     }
 
-    /// Deletes the objects that are not needed.
+    /// Takes the objects that are not needed out of the index, and lists them as unused.
     pub fn retain(&mut self, repository: &BackupRepository, needed: &Needed) -> Result<()> {
+        let earlier = std::mem::take(&mut self.unused);
         let mut unused = self.listed(repository)?.clone();
         if needed.is_incomplete {
-            unused = self.numbers();
+            unused = &earlier | &self.numbers();
         }
         self.forget_objects(|blob, number| {
             !needed.kept.contains(&number) && (!needed.blobs.contains(&blob) || needed.replaced.contains(&number))
@@ -195,8 +199,17 @@ impl Copies {
         unused.retain(|number| !used.contains(number) && !needed.kept.contains(number));
         // The index must not outlive an object, whose number can be used again.
         self.save()?;
-        repository.delete(&Vec::from_iter(unused.iter().copied()))?;
-        self.listed(repository)?.retain(|number| !unused.contains(number));
+        self.unused = unused;
+        Ok(())
+    }
+
+    /// Deletes unused objects.
+    pub fn delete(&mut self, repository: &BackupRepository, numbers: &[u64]) -> Result<()> {
+        repository.delete(numbers)?;
+        for number in numbers {
+            self.unused.remove(number);
+            self.listed(repository)?.remove(number);
+        }
         Ok(())
     }
 

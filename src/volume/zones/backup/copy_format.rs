@@ -135,6 +135,11 @@ pub(super) fn examine(object: &[u8]) -> Option<Contents> {
     Some(Contents { blob: header.blob, quality: header.quality, pieces, is_whole })
 }
 
+/// The blob that an object has content of, if `start` includes its intact header.
+pub(super) fn blob_in(start: &[u8]) -> Option<BlobId> {
+    decode::<Header>("copy", first_header(start)?).ok().map(|header| header.blob)
+}
+
 fn first_header(object: &[u8]) -> Option<&[u8]> {
     let (stamp, rest) = object.get(MAGIC.len()..)?.split_first_chunk()?;
     let (len, hash) = parse_stamp(stamp)?;

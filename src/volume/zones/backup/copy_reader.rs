@@ -11,7 +11,7 @@ use nexus_zone::cluster::replication::Ranges;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::copy_format::{Quality, StoredPiece, examine};
+use super::copy_format::{Quality, StoredPiece, blob_in, examine};
 use crate::volume::backup::repository::BackupRepository;
 
 /// The intact copies in a store.
@@ -99,6 +99,60 @@ impl CopyReader {
         } else {
             Err(Error::Unavailable("a copy of another member's content has changed meanwhile: try again".to_owned()))
         }
+    }
+}
+
+/// Reads copies as [`CopyReader`] does, but downloads only those of the blobs that are asked for.
+pub(in crate::volume) struct LazyCopyReader {
+    repository: BackupRepository,
+    /// The objects of each blob, once their headers have been read.
+    numbers: Option<BTreeMap<BlobId, BTreeSet<u64>>>,
+    readers: BTreeMap<BlobId, CopyReader>,
+    /// The blobs whose readers hold an object in memory, the latest last.
+    recent: Vec<BlobId>,
+}
+
+impl LazyCopyReader {
+    /// Enough for most headers.
+    const START_BYTES: u64 = 64 << 10;
+    const CACHED_OBJECTS: usize = 4;
+
+    pub fn new(repository: BackupRepository) -> LazyCopyReader {
+        LazyCopyReader { repository, numbers: None, readers: BTreeMap::new(), recent: Vec::new() }
+    }
+
+    pub fn read(&mut self, blob: BlobId, offset: u64, out: &mut [u8]) -> Result<()> {
+        if self.numbers.is_none() {
+            self.numbers = Some(self.read_headers()?);
+        }
+        if !self.readers.contains_key(&blob) {
+            let numbers = self.numbers.as_ref().and_then(|all| all.get(&blob)).ok_or(Error::NotFound)?;
+            self.readers.insert(blob, CopyReader::open(&self.repository, numbers)?);
+        }
+        self.recent.retain(|other| *other != blob);
+        self.recent.push(blob);
+        if self.recent.len() > Self::CACHED_OBJECTS
+            && let Some(oldest) = self.readers.get(&self.recent.remove(0))
+        {
+            *oldest.last.lock() = Default::default();
+        }
+        self.readers.get(&blob).ok_or(Error::NotFound)?.read(blob, offset, out)
+    }
+
+    fn read_headers(&self) -> Result<BTreeMap<BlobId, BTreeSet<u64>>> {
+        let repository = &self.repository;
+        let mut numbers = BTreeMap::<BlobId, BTreeSet<u64>>::new();
+        for number in repository.copies()? {
+            let start = repository.size(number).and_then(|len| repository.get(number, 0..len.min(Self::START_BYTES)));
+            let blob = match start.ok().and_then(|start| blob_in(&start)) {
+                None => examine(&repository.salvage(number)?.bytes).map(|contents| contents.blob),
+                known => known,
+            };
+            if let Some(blob) = blob {
+                numbers.entry(blob).or_default().insert(number);
+            }
+        }
+        Ok(numbers)
     }
 }
 

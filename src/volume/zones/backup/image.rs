@@ -5,7 +5,7 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nexus_kernel::model::{self, Blob, BlobState, Extent, Usage, ZoneInfo, history_keys, keys};
+use nexus_kernel::model::{self, Blob, Extent, Usage, ZoneInfo, history_keys, keys};
 use nexus_kernel::ports::metastore::{Key, MetaSnapshot, Visitor};
 use nexus_kernel::{BlobId, Ino, MetaRead, Result, Table, Zone};
 use nexus_zone::backup::Changes;
@@ -30,8 +30,8 @@ pub struct Image {
 /// The content that an [`Image`] refers to.
 #[derive(Default)]
 pub struct Blobs {
-    /// This node's blobs that may not be uploaded yet, with their lengths.
-    pub own_open: Vec<(BlobId, u64)>,
+    /// This node's blobs.
+    pub own: Vec<(BlobId, Blob)>,
     /// The blobs of other members.
     pub foreign: Vec<BlobId>,
     /// The parts of those that changed extents refer to.
@@ -49,7 +49,7 @@ impl Image {
             let blob: Blob = model::decode("blob", value)?;
             match key.try_into().map(|id| BlobId(u64::from_be_bytes(id))) {
                 Ok(id) if blob.live > 0 && is_foreign(id) => found.foreign.push(id),
-                Ok(id) if blob.live > 0 && blob.state == BlobState::Open => found.own_open.push((id, blob.len)),
+                Ok(id) if blob.live > 0 => found.own.push((id, blob)),
                 _ => {}
             }
             Ok(ControlFlow::Continue(()))

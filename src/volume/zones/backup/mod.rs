@@ -8,7 +8,7 @@
 mod copier;
 mod copies;
 mod copy_format;
-mod copy_reader;
+pub(in crate::volume) mod copy_reader;
 mod coverage;
 pub(super) mod image;
 pub(super) mod kept;
@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use nexus_kernel::util::text::printable;
 use nexus_kernel::util::worker::Worker;
-use nexus_kernel::{BlobId, Clock, ContentStore, Error, MetaRead, Result, Zone};
+use nexus_kernel::{BlobId, Clock, ContentStore, Error, MetaRead, Result, Timestamp};
 use nexus_zone::backup::{Changes, Header};
 use nexus_zone::cluster::node::{JoinedZone, ZoneNode, ZoneReport};
 use nexus_zone::cluster::pki::ZoneId;
@@ -37,6 +37,7 @@ pub use self::kept::{KEEP_TIME, KeptBackup, KeptReason};
 use self::kept::{KeptBackups, Record};
 use self::tracked::{Prepared, Round, Tracked};
 use crate::volume::atomic_file::write_atomically;
+use crate::volume::backup::clock::BackupClock;
 use crate::volume::backup::remote::zones::{CopyTimes, MAGIC, SharedZones, ZoneSections};
 use crate::volume::backup::repository::{BackupRepository, is_damage, temporary_file};
 use crate::volume::data_dir::Layout;
@@ -56,6 +57,8 @@ pub(super) struct ZoneBackups {
     /// Reads the content of all members.
     content: Arc<dyn ContentStore>,
     clock: Arc<dyn Clock>,
+    /// Corrects `clock`, if the volume makes backups.
+    backup_clock: OnceLock<Arc<BackupClock>>,
     /// Where the backups go, if the volume makes any.
     repository: OnceLock<BackupRepository>,
     /// The node while it runs. Afterwards, the final backup uses the zones that were open last.
@@ -92,6 +95,7 @@ impl ZoneBackups {
             writer,
             content,
             clock,
+            backup_clock: OnceLock::new(),
             repository: OnceLock::new(),
             node: Mutex::default(),
             choosing: Mutex::default(),
@@ -223,7 +227,7 @@ impl ZoneBackups {
         }
         self.kept.change(|records| {
             records.retain(|record| !record.is_for(zone, KeptReason::Destroyed));
-            records.push(Record::new(zone, name, KeptReason::Destroyed, self.clock.now()));
+            records.push(Record::new(zone, name, KeptReason::Destroyed, self.now()));
         })
     }
 
@@ -237,6 +241,11 @@ impl ZoneBackups {
     pub fn forget_kept(&self, backup: &KeptBackup) -> Result<()> {
         let _not_in_use = self.kept.begin_restoring();
         self.kept.change(|records| records.retain(|record| record.about != *backup))
+    }
+
+    fn now(&self) -> Timestamp {
+        let local = self.clock.now();
+        self.backup_clock.get().map_or(local, |clock| clock.correct(local))
     }
 
     fn list_path(&self) -> PathBuf {
@@ -277,7 +286,7 @@ impl ZoneBackups {
                 return Err(Error::Io(problem));
             }
             if !self.kept.records()?.iter().any(|record| record.is_for(id, KeptReason::LastComplete)) {
-                let record = Record::new(id, &tracked.name, KeptReason::LastComplete, self.clock.now());
+                let record = Record::new(id, &tracked.name, KeptReason::LastComplete, self.now());
                 self.kept.set_aside(round.repository, round.copies, record)?;
             }
             tracked.has_kept_last_complete = true;
@@ -287,7 +296,7 @@ impl ZoneBackups {
 
     /// Removes the kept backups that have expired, and those of zones whose next backup is complete.
     fn expire(&self, zones: &BTreeMap<ZoneId, Tracked>) -> Result<()> {
-        let now = self.clock.now();
+        let now = self.now();
         self.kept.change(|records| {
             records.retain_mut(|record| match zones.get(&ZoneId(record.zone)) {
                 // Its deletion may still be under way, or was interrupted.
@@ -319,12 +328,13 @@ fn header_of(zone: ZoneId, name: &str) -> Header {
 }
 
 impl SharedZones for ZoneBackups {
-    fn connect(&self, repository: &BackupRepository) {
+    fn connect(&self, repository: &BackupRepository, clock: &Arc<BackupClock>) {
+        self.backup_clock.get_or_init(|| clock.clone());
         self.repository.get_or_init(|| repository.clone());
     }
 
     fn position(&self) -> Vec<u64> {
-        let now = self.clock.now().sec;
+        let now = self.now().sec;
         let expired = self.kept.records().unwrap_or_default().iter().filter(|kept| kept.about.expires <= now).count();
         let mut position = vec![self.unfinished.load(Ordering::Relaxed), expired as u64];
         if let Some(node) = self.node.lock().clone() {
@@ -367,7 +377,7 @@ impl SharedZones for ZoneBackups {
             let mut header = header_of(*id, &tracked.name);
             match self.prepare(*id, tracked, &mut round) {
                 Ok(Prepared { image, blobs, replaced }) => {
-                    header.taken = image.zone.now();
+                    header.taken = self.now();
                     header.inodes = image.usage()?.inodes;
                     if tracked.is_incomplete() {
                         header.files.push((INCOMPLETE_ENTRY.to_owned(), Vec::new()));
@@ -377,7 +387,8 @@ impl SharedZones for ZoneBackups {
                     tracked.is_captured = true;
                     // Copies are deleted only after a backup.
                     sections.is_changed |= !tracked.pending.is_empty() || !replaced.is_empty();
-                    sections.open_blobs.extend(blobs.own_open);
+                    sections.blobs.extend(blobs.own);
+                    sections.live_bytes += image.usage()?.allocated;
                     sections.incomplete = tracked.problem().map(Error::Io).or(sections.incomplete);
                     needed.blobs.extend(blobs.foreign);
                     needed.replaced.extend(replaced);
@@ -408,6 +419,7 @@ impl SharedZones for ZoneBackups {
         out.flush().map_err(|error| Error::from_io("write the backup of a zone", &error))?;
         drop(out);
         round.copies.save()?;
+        sections.next_copy = round.copies.listed(repository)?.last().map_or(0, |last| last + 1);
         if sections.held_back.is_none() {
             *last_needed = Some(needed);
         }
@@ -425,6 +437,22 @@ impl SharedZones for ZoneBackups {
         if let Err(error) = copies.retain(repository, &needed) {
             tracing::warn!("cannot delete old copies of other members' content yet: {error}");
         }
+    }
+
+    fn unused_copies(&self) -> BTreeSet<u64> {
+        self.state.lock().copies.as_ref().map(|copies| copies.unused.clone()).unwrap_or_default()
+    }
+
+    fn delete_copies(&self, repository: &BackupRepository, numbers: &[u64]) {
+        if let Some(copies) = &mut self.state.lock().copies
+            && let Err(error) = copies.delete(repository, numbers)
+        {
+            tracing::warn!("cannot delete old copies of other members' content yet: {error}");
+        }
+    }
+
+    fn forget_listing(&self) {
+        self.state.lock().copies = None;
     }
 
     fn kept_blobs(&self) -> BTreeSet<BlobId> {

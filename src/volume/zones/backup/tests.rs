@@ -52,6 +52,7 @@ impl Store {
         copier.improve(&extents, until).unwrap();
         let replaced = copies.replaced(BLOB, &FILES.to_vec()).into_iter().collect();
         copies.retain(repository, &Needed { blobs: [BLOB].into(), replaced, ..Needed::default() }).unwrap();
+        copies.delete(repository, &Vec::from_iter(copies.unused.clone())).unwrap();
     }
 }
 
@@ -119,7 +120,7 @@ fn the_backup_of_a_destroyed_zone_expires_after_the_stated_time() {
     let store = Store::new();
     let (_source, content) = member_with(&FILES);
     let backups = ZoneBackups::new(Layout::of(store.dir.path()), 1, Arc::new(content), Arc::new(SystemClock));
-    backups.connect(&store.repository);
+    backups.connect(&store.repository, &Arc::default());
     let destroyed_at = |id: u8, name: &str, ago: Duration| {
         let time = Timestamp { sec: SystemClock.now().sec - ago.as_secs() as i64, nsec: 0 };
         Record::new(ZoneId([id; 16]), name, KeptReason::Destroyed, time)

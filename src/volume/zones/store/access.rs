@@ -13,7 +13,8 @@ use parking_lot::Mutex;
 
 use super::bucket::{Bucket, Claim};
 use super::zone_store::ZoneStore;
-use super::{approval, restore, upload};
+use super::{approval, upload};
+use crate::volume::backup::retention::UNKNOWN_IDS;
 
 /// How often a store that works is checked.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -199,7 +200,7 @@ fn pending_token(store: &ZoneStore) -> Result<Option<String>> {
 fn finish_recovery(store: &ZoneStore) -> Result<()> {
     let Some(token) = pending_token(store)? else { return Ok(()) };
     // The token comes last, so that both steps are repeated after a crash.
-    upload::fence(store, restore::UNKNOWN_IDS)?;
+    upload::fence(store, UNKNOWN_IDS)?;
     store.update(&SETTING, |old| {
         let mut setting = old.ok_or(Error::NoStore)?;
         if setting.token != token {

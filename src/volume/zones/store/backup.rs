@@ -4,32 +4,32 @@
 //! in members' blobs. Their bytes are uploaded first, and the backup's [`Manifest`] says where they went.
 //!
 //! A backup is recorded as begun *before* its state is taken. Every object that it needs is therefore retired with at
-//! least its number, and stays until the horizon has passed that.
+//! least its number, and stays until that has expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufReader;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use nexus_kernel::model::{self, Extent, keys};
+use nexus_kernel::model::{Extent, keys};
 use nexus_kernel::query::scan::BlobExtent;
 use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Error, Ino, MetaRead, ReadSet, Result, Table, Zone, machine};
 use nexus_zone::backup::{Changes, Header};
 use nexus_zone::cluster::store::records::{
-    self, BACKUP_WANTED, BACKUPS, Backup, CHANGED, Forward, Forwards, Generation, HORIZON, MEMBER_HORIZONS, OBJECTS,
-    Object, RETIRED, SETTING, Setting,
+    self, BACKUP_WANTED, BACKUPS, Backup, CHANGED, Forward, Forwards, Generation, HORIZON, OBJECT_IDS, OBJECTS,
+    RETIRED, SETTING,
 };
 use nexus_zone::or_tiny;
-use serde::{Deserialize, Serialize};
 
+use super::history::{self, DETAILS, Details, History};
 use super::zone_store::ZoneStore;
 use super::{access, collect, migration, upload, verify};
+use crate::volume::backup::clock::{Moment, from_ms};
+use crate::volume::backup::manifest::Manifest;
 use crate::volume::backup::repository::{chain_of, is_damage, write_file};
 use crate::volume::zones::backup::image::Image;
 
-/// The entry of a backup's header that has its manifest.
-const MANIFEST_ENTRY: &str = "zone-store-1";
 /// The most backups that build on one full backup.
 const MAX_CHAIN: u32 = 1000;
 /// While more than this waits for upload, as after `share`, a backup would only repeat the uploads.
@@ -40,28 +40,6 @@ const MAX_DELAY_INTERVALS: u64 = 5;
 /// The least time between two backups that nobody has asked for.
 pub fn interval() -> Duration {
     or_tiny(Duration::from_secs(60), Duration::from_secs(1))
-}
-
-/// What a restore needs besides the zone's records.
-#[derive(Serialize, Deserialize)]
-pub struct Manifest {
-    pub name: String,
-    pub setting: Setting,
-    /// Earlier backups have expired, even if they still exist.
-    pub horizon: u64,
-    /// Where the bytes of members' blobs are.
-    pub forwards: BTreeMap<BlobId, Forwards>,
-    /// The objects that those lead to, which may be newer than the state.
-    pub objects: BTreeMap<BlobId, Object>,
-}
-
-impl Manifest {
-    pub fn of(header: &Header) -> Result<Manifest> {
-        let entry = header.files.iter().find(|(name, _)| name == MANIFEST_ENTRY);
-        let (_, bytes) = entry
-            .ok_or_else(|| Error::UnknownVersion("the backup is not in a format that this version knows".into()))?;
-        model::decode("manifest of a backup", bytes)
-    }
 }
 
 /// This node's latest backups, on which its next one can build.
@@ -117,17 +95,22 @@ pub fn request(store: &ZoneStore) -> Result<u64> {
 pub fn is_due(store: &ZoneStore) -> Result<bool> {
     let last = store.read(records::last_backup)?;
     if store.read(|state| CHANGED.get(state))?.is_none() && newest(store)? == Some(last) {
-        if missing_bytes(store, last)? > 0 || verify::has_lost_content(store)? {
+        if store.read(|state| RETIRED.last(state, u64::MAX, |_| true))?.is_none() {
             return Ok(false);
         }
         // Only a backup can say that earlier ones have expired.
-        let horizon = horizon_at(store, store.resources.now_s())?;
-        return Ok(
-            Some(horizon) > store.read(|state| HORIZON.get(state))? && !collect::unneeded(store, horizon)?.is_empty()
+        let mut history = History::read(store, u64::MAX)?;
+        let unneeded = collect::unneeded(store, &history.retention, last)?.len();
+        history.add(
+            last + 1,
+            details(store, history::now(store)?, missing_bytes(store, last)?)?,
+            store.setting()?.keep_s,
         );
+        return Ok(collect::unneeded(store, &history.retention, last)?.len() > unneeded);
     }
     let pending_bytes: u64 = store.pending()?.values().sum();
-    let intervals = store.resources.now_s().abs_diff(newest(store)?.unwrap_or(0)) / interval().as_secs();
+    let now_s = store.clock.correct(store.resources.clock.now()).sec.unsigned_abs();
+    let intervals = now_s.abs_diff(history::time_s(store, newest(store)?.unwrap_or(0))?) / interval().as_secs();
     Ok(match intervals {
         0 => false,
         1..MAX_DELAY_INTERVALS => pending_bytes <= upload::object_bytes(),
@@ -135,47 +118,21 @@ pub fn is_due(store: &ZoneStore) -> Result<bool> {
     })
 }
 
-/// The oldest backup that must be kept beside a new one with this number. A second full member must agree, if there is
-/// one, so that one clock that is ahead expires nothing.
-fn horizon_at(store: &ZoneStore, number: u64) -> Result<u64> {
-    let keep_s = store.setting()?.keep_s;
-    if keep_s == 0 {
-        return Ok(number);
-    }
-    let mut others = Vec::new();
-    for (id, about) in store.zone().group().status().membership.members {
-        if id != store.joined.member() && !about.witness {
-            others.push(store.read(|state| MEMBER_HORIZONS.get(state, id.0))?.unwrap_or(0));
-        }
-    }
-    Ok(own_horizon(store, keep_s)?.min(others.into_iter().max().unwrap_or(u64::MAX)))
-}
-
-/// Tells the other members which backups have expired according to this node's clock.
-pub fn publish_horizon(store: &ZoneStore) -> Result<()> {
-    let keep_s = store.setting()?.keep_s;
-    if keep_s == 0 {
-        return Ok(());
-    }
-    let member = store.joined.member().0;
-    let published = store.read(|state| MEMBER_HORIZONS.get(state, member))?;
-    let horizon = own_horizon(store, keep_s)?;
-    if horizon != published.unwrap_or(0) {
-        store.try_commit(&MEMBER_HORIZONS.swap(member, published.as_ref(), Some(&horizon))?)?;
-    }
-    Ok(())
-}
-
-/// The complete backup that was the newest `keep_s` ago, according to this node's clock.
-fn own_horizon(store: &ZoneStore, keep_s: u64) -> Result<u64> {
-    let end = store.resources.now_s().saturating_sub(keep_s);
-    let is_complete = |backup: &Backup| matches!(backup, Backup::Stored { missing_bytes: 0, .. });
-    Ok(store.read(|state| BACKUPS.last(state, end, is_complete))?.unwrap_or(0))
+/// Describes a backup whose objects have all been recorded.
+fn details(store: &ZoneStore, moment: Moment, missing_bytes: u64) -> Result<Details> {
+    let next = store.read(|state| OBJECT_IDS.get(state))?.map_or(store.ids.start, |ids| ids.next);
+    Ok(Details {
+        moment,
+        next_id: next.origin().1,
+        is_complete: missing_bytes == 0 && !verify::has_lost_content(store)?,
+    })
 }
 
 /// Makes a backup. Returns `false` if it has to be tried again, because of what other members did meanwhile.
 pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
-    let number = store.resources.now_s().max(store.read(records::last_backup)?.saturating_add(1));
+    let moment = history::now(store)?;
+    let taken = from_ms(moment.time_ms);
+    let number = u64::try_from(taken.sec).unwrap_or(0).max(store.read(records::last_backup)?.saturating_add(1));
     if !store.try_commit(&BACKUPS.swap(number, None, Some(&Backup::Begun))?)? {
         return Ok(false);
     }
@@ -199,7 +156,6 @@ pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
     if SETTING.get(&*state)?.as_ref() != Some(&setting) {
         return Ok(false);
     }
-    let taken = store.zone().now();
     let mut manifest = Manifest {
         name: store.joined.name().to_owned(),
         setting,
@@ -208,16 +164,16 @@ pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
         objects: BTreeMap::new(),
     };
     let Some(missing_bytes) = add_pending(store, number, &*state, &mut manifest)? else { return Ok(false) };
-    // Earlier backups may have what has been lost since.
-    if missing_bytes == 0 && !verify::has_lost_content(store)? {
-        manifest.horizon = manifest.horizon.max(horizon_at(store, number)?.min(number));
-    }
+    let details = details(store, moment, missing_bytes)?;
+    let mut history = History::read(store, number)?;
+    history.add(number, details, manifest.setting.keep_s);
+    manifest.horizon = history.exceptions.horizon();
     let header = Header {
         volume: store.joined.id().0,
         taken,
         base: base.as_ref().map(|chain| chain.last),
         inodes: state.usage()?.inodes,
-        files: vec![(MANIFEST_ENTRY.to_owned(), model::encode(&manifest)?.into())],
+        files: manifest.entries(&history.exceptions)?,
     };
     let image = Image { state, zone: store.joined.zone().clone(), checks_grants: false };
     let mut file = write_file(&store.resources.scratch_file()?, &header, &changes, &image)?;
@@ -229,13 +185,14 @@ pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
         stored => stored?,
     };
     reach("zone-store.backed-up");
+    store.try_commit(&DETAILS.swap(number, None, Some(&details))?)?;
     let stored = Backup::Stored { generation, is_full: base.is_none(), missing_bytes };
     if !store.try_commit(&BACKUPS.swap(number, Some(&Backup::Begun), Some(&stored))?)? {
         return Ok(false);
     }
     // The first horizon ends the volume's backups of the zone, which may have what this one lacks.
-    if missing_bytes == 0 && old_horizon != Some(manifest.horizon) {
-        store.update(&HORIZON, |horizon| Ok(manifest.horizon.max(horizon.unwrap_or(0))))?;
+    if missing_bytes == 0 || old_horizon.is_some() {
+        history.commit(store)?;
     }
     *chain = match base {
         _ if old_horizon.is_none() => None,

@@ -8,18 +8,17 @@ use bytes::Bytes;
 use nexus_drivers::object_store::Predecessor;
 use nexus_errors::{CodedResult, ErrorCode};
 use nexus_kernel::ports::object_store::BlobSource;
-use nexus_kernel::{BlobId, Error, ObjectStore, Result, block_on};
+use nexus_kernel::{BlobId, Error, ObjectStore, Result};
 use nexus_zone::cluster::node::JoinedZone;
 
 use super::resources::Resources;
 use crate::config::StoreLocation;
+use crate::volume::backup::client::{StoreClient, list_objects};
 use crate::volume::backup::repository::BackupRepository;
 use crate::volume::data_dir::random_u64;
 
 /// The owner that a store's claim names is this, followed by the zone's id.
 pub const OWNER_PREFIX: &str = "zone-";
-/// Objects per list request.
-const PAGE_OBJECTS: usize = 1000;
 
 /// The claim that a connection needs in the store in order to write or delete.
 #[derive(Clone, PartialEq, Eq, Default)]
@@ -54,6 +53,7 @@ pub trait Ownership: Send + Sync {
 pub struct Bucket {
     pub claim: Claim,
     pub ownership: Arc<dyn Ownership>,
+    pub client: Arc<dyn StoreClient>,
     pub objects: Arc<dyn ObjectStore>,
     pub backups: BackupRepository,
 }
@@ -82,7 +82,7 @@ impl Bucket {
             objects = location.coding.wrap(objects, keys, &scratch).or_code(ErrorCode::Io)?;
         }
         let backups = BackupRepository::new(objects.clone(), is_plain, &scratch)?;
-        Ok(Bucket { claim, ownership: store, objects, backups })
+        Ok(Bucket { claim, client: store.clone(), ownership: store, objects, backups })
     }
 
     #[cfg(not(feature = "cloud"))]
@@ -92,15 +92,7 @@ impl Bucket {
 
     /// Lists the backups and the objects, with their lengths where the listing shows them.
     pub fn list(&self) -> Result<BTreeMap<BlobId, Option<u64>>> {
-        let mut found = BTreeMap::new();
-        loop {
-            let after = found.last_key_value().map_or(BlobId::NONE, |(id, _)| *id);
-            let page = block_on(self.objects.list(after, PAGE_OBJECTS))?;
-            if page.is_empty() {
-                return Ok(found);
-            }
-            found.extend(page.into_iter().map(|listed| (listed.id, listed.len)));
-        }
+        list_objects(&*self.objects)
     }
 }
 

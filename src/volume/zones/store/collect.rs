@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Command, MetaRead, Result, Zone, block_on};
-use nexus_zone::cluster::store::records::{self, BACKUPS, Backup, DAMAGED, HORIZON, OBJECTS, RETIRED, Retired};
+use nexus_zone::cluster::store::records::{self, BACKUPS, DAMAGED, OBJECTS, RETIRED, Retired};
 
+use super::history::{DETAILS, History};
 use super::zone_store::ZoneStore;
-use super::{access, upload};
+use super::{access, backup, upload};
+use crate::volume::backup::retention::Retention;
 
 /// An object with less than this percentage of live bytes is compacted.
 const COMPACT_BELOW_PERCENT: u64 = 50;
@@ -67,12 +69,16 @@ impl Collector {
     }
 }
 
-/// Lists retired objects that no backup from `horizon` on needs, nor any offline branch.
-pub fn unneeded(store: &ZoneStore, horizon: u64) -> Result<BTreeMap<BlobId, Retired>> {
-    let horizon = horizon.min(store.read(offline_horizon)?);
+/// Lists the objects that were retired before the backup `newest`, and that no kept backup or offline branch needs.
+pub fn unneeded(store: &ZoneStore, retention: &Retention, newest: u64) -> Result<BTreeMap<BlobId, Retired>> {
+    let horizon = newest.min(store.read(offline_horizon)?);
     let mut found = BTreeMap::new();
     RETIRED.for_each(store.zone(), |id, retired| {
-        if retired.last_backup < horizon && store.ids.contains(&BlobId(id)) && found.len() < BATCH_OBJECTS {
+        if retired.last_backup < horizon
+            && store.ids.contains(&BlobId(id))
+            && found.len() < BATCH_OBJECTS
+            && !retention.needs_object(BlobId(id), retired.last_backup)
+        {
             found.insert(BlobId(id), retired);
         }
     })?;
@@ -87,30 +93,29 @@ fn offline_horizon(state: &dyn MetaRead) -> Result<u64> {
     Ok(BACKUPS.last(state, oldest.created.sec.try_into().unwrap_or(0), |_| true)?.unwrap_or(0))
 }
 
-/// The number below which no backup is needed: that of the full one on which the oldest kept one builds.
-fn first_needed_backup(state: &dyn MetaRead) -> Result<u64> {
-    let end = HORIZON.get(state)?.map_or(0, |horizon| horizon.saturating_add(1));
-    Ok(BACKUPS.last(state, end, |backup| matches!(backup, Backup::Stored { is_full: true, .. }))?.unwrap_or(0))
-}
-
 /// Deletes expired backups, and a batch of the objects that only they needed. Returns the bytes of those objects, if there
 /// were any.
 ///
 /// Both decisions are committed and final, so it does no harm if this node acts on them long after it was deposed.
 pub fn delete_expired(store: &ZoneStore) -> Result<Option<u64>> {
     let generation = store.setting()?.current.generation;
-    let first_needed = store.read(first_needed_backup)?;
+    // First, so that the history has every backup up to it.
+    let newest = backup::newest(store)?.unwrap_or(0);
+    let retention = History::read(store, u64::MAX)?.retention;
     let mut backups = BTreeMap::new();
     BACKUPS.for_each(store.zone(), |number, backup| {
-        if number < first_needed {
+        if !retention.needs_backup(number) {
             backups.insert(number, backup);
         }
     })?;
     access::with_bucket(store, generation, |bucket| bucket.backups.delete(&Vec::from_iter(backups.keys().copied())))?;
     for (number, backup) in &backups {
+        if let Some(details) = store.read(|state| DETAILS.get(state, *number))? {
+            store.try_commit(&DETAILS.swap(*number, Some(&details), None)?)?;
+        }
         store.try_commit(&BACKUPS.swap(*number, Some(backup), None)?)?;
     }
-    let objects = unneeded(store, store.read(|state| HORIZON.get(state))?.unwrap_or(0))?;
+    let objects = unneeded(store, &retention, newest)?;
     if objects.is_empty() {
         return Ok(None);
     }
@@ -141,7 +146,8 @@ pub fn sweep(store: &ZoneStore, listing: &BTreeMap<BlobId, Option<u64>>) -> Resu
     for (id, len) in unknown {
         store.try_commit(&RETIRED.swap(id.0, None, Some(&Retired { last_backup, len }))?)?;
     }
-    let first_needed = BlobId(store.read(first_needed_backup)?).min(BlobId::BEFORE_CONTENT);
-    let expired: Vec<u64> = listing.range(..first_needed).map(|(id, _)| id.0).collect();
+    let retention = History::read(store, u64::MAX)?.retention;
+    let backups = listing.range(..BlobId::BEFORE_CONTENT).map(|(id, _)| id.0);
+    let expired: Vec<u64> = backups.filter(|number| !retention.needs_backup(*number)).collect();
     access::with_bucket(store, store.setting()?.current.generation, |bucket| bucket.backups.delete(&expired))
 }

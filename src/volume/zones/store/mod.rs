@@ -5,7 +5,7 @@
 //! | `registry`, `resources`, `zone_store` | The state of the node and of each zone |
 //! | `approval`, `bucket`, `access` | Which stores this node may use, and its connections to them |
 //! | `backlog`, `upload`, `own_content`, `reader` | The write path and the read path |
-//! | `backup`, `restore`, `collect`, `verify`, `migration` | The maintainer's jobs |
+//! | `backup`, `history`, `restore`, `collect`, `verify`, `migration` | The maintainer's jobs |
 //! | `tasks`, `status` | When those run, and how they fare |
 
 mod access;
@@ -14,6 +14,7 @@ mod backlog;
 mod backup;
 mod bucket;
 mod collect;
+mod history;
 mod migration;
 mod own_content;
 mod reader;
@@ -33,7 +34,7 @@ use std::time::Duration;
 use nexus_drivers::object_store::Predecessor;
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_kernel::model::FileKind;
-use nexus_kernel::query::history;
+use nexus_kernel::query::history::read;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{BlobId, FileId, Ino, ReadSet, Zone, block_on};
 use nexus_zone::cluster::node::JoinedZone;
@@ -64,8 +65,7 @@ pub struct NewZoneStore {
 
 /// Whether a zone has a store with a backup in it.
 pub(super) fn backs_itself_up(joined: &JoinedZone) -> bool {
-    joined.store_writer().is_some()
-        && matches!(history::read(&**joined.zone(), |state| HORIZON.get(state)), Ok(Some(_)))
+    joined.store_writer().is_some() && matches!(read(&**joined.zone(), |state| HORIZON.get(state)), Ok(Some(_)))
 }
 
 /// Operations on the stores of zones; see [`ZoneManager::stores`].
@@ -136,8 +136,8 @@ impl ZoneStores<'_> {
 
     /// The Unix times of the backups in a zone's store, oldest first.
     pub fn backups(&self, location: &StoreLocation) -> Result<Vec<i64>> {
-        let numbers = self.archive(location).and_then(|archive| archive.kept_backups()).map_err(in_store(location))?;
-        Ok(numbers.into_iter().filter_map(|number| number.try_into().ok()).collect())
+        let listing = self.archive(location).and_then(|archive| archive.listing()).map_err(in_store(location))?;
+        Ok(listing.backups.iter().map(|backup| backup.time().sec).collect())
     }
 
     /// Creates a new zone from the newest backup, or the newest up to the Unix time `at`, and mounts it at the empty
@@ -145,7 +145,7 @@ impl ZoneStores<'_> {
     pub fn restore(&self, location: &StoreLocation, at: Option<i64>, dir: FileId) -> Result<RestoredZone> {
         self.zones.engine.check_writable()?;
         self.zones.snapshot_checks().check_live(dir)?;
-        // The mount comes after the fence, which cannot be taken back.
+        // The mount comes after the fence, which disturbs the old zone.
         let failed = |error| self.zones.engine.error("restore a zone of", error);
         let inode = self.zones.engine.fs.getattr(dir).map_err(failed)?.inode;
         if inode.kind != FileKind::Directory || inode.size > 0 || dir.ino() == Ino::ROOT {
@@ -167,6 +167,19 @@ impl ZoneStores<'_> {
         // The new zone is unfinished for a while, and must not be taken for an interrupted share.
         let _sharing = self.zones.share_lock.lock();
         self.archive(location).and_then(|archive| archive.restore(self.zones, at, dir)).map_err(in_store(location))
+    }
+
+    /// Takes a zone's store back from a restored or recovered copy.
+    pub fn claim(&self, joined: &Arc<JoinedZone>, force: bool) -> Result<()> {
+        self.with_store(joined, |store| restore::take_back(store, force))
+    }
+
+    /// Gives up what the zones keep for the previous owners of their stores.
+    pub fn end_takeovers(&self) -> Result<()> {
+        for store in self.registry().all() {
+            history::end_takeover(&store).map_err(|error| refused(&store.joined, error.into()))?;
+        }
+        Ok(())
     }
 
     /// Keeps the members that a recovered zone has left behind from changing its store.
@@ -259,7 +272,7 @@ impl ZoneStores<'_> {
         zone.be_current(ReadSet::Anything)?;
         zone.settings().check_store_support()?;
         let location = self.complete(&new.location)?;
-        let old = history::read(&**zone, |state| SETTING.get(state))?;
+        let old = read(&**zone, |state| SETTING.get(state))?;
         let setting = match &old {
             Some(old) if old.current == approval::address_of(&location, old.current.generation) => return Ok(()),
             Some(old) => next_setting(old, &location)?,

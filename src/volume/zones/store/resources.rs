@@ -141,11 +141,6 @@ impl Resources {
         Ok(self.scratch()?.join(self.scratch_files.fetch_add(1, Ordering::Relaxed).to_string()))
     }
 
-    /// The time in Unix seconds.
-    pub fn now_s(&self) -> u64 {
-        u64::try_from(self.clock.now().sec).unwrap_or(0)
-    }
-
     /// Calls `work` for the items in parallel, until one call fails. Each call may hold one object in memory.
     pub fn for_each_object<T: Sync>(&self, items: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
         let next = AtomicUsize::new(0);

@@ -1,29 +1,25 @@
-//! Turns a backup in a zone's store into a new zone, which takes the store over. No content is copied.
+//! Turns a backup in a zone's store into a new zone, which takes the store over, or takes it back for the old one. No
+//! content is copied.
 
-use std::io::BufReader;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use nexus_drivers::object_store::Predecessor;
 use nexus_errors::{CodedError, CodedResult, ErrorCode, error};
-use nexus_kernel::model::{self, Blob, BlobState, Extent, keys};
-use nexus_kernel::ports::metastore::Durability;
 use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::util::text::printable;
-use nexus_kernel::{
-    BlobId, Command, Error, FileId, Ino, MetaRead, Metastore, Result, Table, WriteBatch, Zone, block_on,
-};
-use nexus_zone::backup::read_header;
+use nexus_kernel::{BlobId, Command, Error, FileId, Ino, MetaRead, Metastore, Result, Table, Zone, block_on};
 use nexus_zone::cluster::node::JoinedZone;
-use nexus_zone::cluster::store::records::{BACKUPS, Backup, DAMAGED, Forwards, HORIZON, OBJECTS, SETTING, Setting};
+use nexus_zone::cluster::store::records::{DAMAGED, OBJECT_IDS, OBJECTS, ObjectIds, RECOVERY_TOKEN, SETTING, Setting};
 
-use super::backup::Manifest;
 use super::bucket::{self, Bucket, Claim};
 use super::resources::Resources;
 use super::zone_store::ZoneStore;
-use super::{access, approval, upload, verify};
+use super::{access, approval, history, verify};
 use crate::config::{StoreLocation, parse_compression};
-use crate::volume::backup::repository::{chain_of, is_damage};
+use crate::volume::backup::client::{check_nothing_missing, first_id_after};
+use crate::volume::backup::listing::{BackupChoice, Listing};
+use crate::volume::backup::manifest::{self, Manifest};
+use crate::volume::backup::repository::is_damage;
+use crate::volume::backup::retention::UNKNOWN_IDS;
 use crate::volume::zones::backup::kept::temporary_metastore;
 use crate::volume::zones::backup::restore;
 use crate::volume::zones::{RestoredZone, ZoneManager, share};
@@ -32,8 +28,6 @@ use crate::volume::zones::{RestoredZone, ZoneManager, share};
 const BATCH_RECORDS: usize = 256;
 /// How many of the oldest objects, and of the newest, a restore decrypts.
 const KEY_SAMPLES: usize = 32;
-/// An upper bound on the object ids that a fenced zone may have taken, beyond those that are known.
-pub const UNKNOWN_IDS: u64 = 1 << 20;
 
 /// A store whose zone this node is no member of.
 pub struct Archive {
@@ -54,36 +48,23 @@ impl Archive {
         }
     }
 
-    /// The numbers of the backups that have not expired, in ascending order.
-    pub fn kept_backups(&self) -> CodedResult<Vec<u64>> {
-        let backups = &self.bucket.backups;
-        let numbers = backups.numbers()?;
-        for newest in numbers.iter().rev() {
-            match backups.read(*newest, read_header) {
-                Err(error) if is_damage(&error) => {}
-                header => {
-                    let horizon = Manifest::of(&header?)?.horizon;
-                    return Ok(numbers.iter().copied().filter(|number| *number >= horizon).collect());
-                }
-            }
+    /// The backups that have not expired.
+    pub fn listing(&self) -> CodedResult<Listing> {
+        match Listing::read(&self.bucket.backups) {
+            Ok(Some(listing)) => Ok(listing),
+            Err(error) if !is_damage(&error) || matches!(error, Error::UnknownVersion(_)) => Err(error.into()),
+            _ => Err(error!(NotFound, "it has no backup that can be read")
+                .hint("give --store-key with the zone's own key if the store is encrypted, and none otherwise")),
         }
-        let problem = error!(NotFound, "it has no backup that can be read");
-        Err(problem.hint("give --store-key with the zone's own key if the store is encrypted, and none otherwise"))
     }
 
     /// Creates a zone from the newest backup, or the newest up to the time `at`, and mounts it at `dir`.
     pub fn restore(&self, zones: &ZoneManager, at: Option<i64>, dir: FileId) -> CodedResult<RestoredZone> {
-        let kept = self.kept_backups()?;
-        let Some(number) =
-            kept.iter().copied().rfind(|number| at.is_none_or(|at| i128::from(*number) <= i128::from(at)))
-        else {
-            return Err(
-                error!(NotFound, "it has no backup from that time or before").hint("--list shows those that it has")
-            );
-        };
+        let listing = self.listing()?;
+        let number = listing.choose(at.map(|sec| BackupChoice::Until(sec.saturating_mul(1000).saturating_add(999))))?;
         let resources = &zones.deps.stores.resources;
         let image = temporary_metastore(&resources.scratch_file()?)?;
-        let manifest = self.load(number, &image).map_err(|error| match error {
+        let manifest = manifest::load(&self.bucket.backups, number, &image).map_err(|error| match error {
             error if is_damage(&error) => {
                 error!(Damaged, "the backup cannot be read: {error}").hint("--at chooses an earlier one")
             }
@@ -91,29 +72,27 @@ impl Archive {
         })?;
         let writer = manifest.setting.writer;
         if let Some(old) = zones.joined().iter().find(|joined| joined.store_writer() == Some(writer)) {
-            return Err(error!(Conflict, "this node is still a member of its zone {}", printable(old.name()))
-                .hint("leave or destroy that zone first, or restore on another volume"));
+            return Err(error!(Conflict, "this node is still a member of its zone {}", printable(old.name())).hint(
+                "`nexus-fuse mount DIR --from URL` shows a backup; to restore one, leave or destroy that zone first",
+            ));
         }
         if writer == zones.engine.writer() {
             return Err(error!(Conflict, "this volume has the store's writer id").hint("restore on another volume"));
         }
-        follow_forwards(&image, &manifest)?;
         let state = image.snapshot()?;
         let joined =
             restore::begin(zones, &restore::unused_name(zones, &manifest.name), &*state)?.ok_or(Error::Stale)?;
-        let filled = self.fill(zones, &joined, &*state, &manifest).and_then(|()| {
-            let kept_now = self.kept_backups()?;
-            if !kept_now.contains(&number) {
+        let filled = self.fill(zones, &joined, &*state, &manifest).and_then(|kept_now| {
+            if kept_now.choose(Some(BackupChoice::Number(number))).is_err() {
                 return Err(error!(Conflict, "the zone was still running, and that backup has expired meanwhile")
                     .hint("the zone is fenced by now, so repeat the command"));
             }
-            self.continue_after(&*zones.deps.stores.of_zone(&joined)?, &kept_now)?;
             zones.drivers.attach(&joined)?;
             zones.lifecycle().mount(&joined, dir).map_err(|error| {
                 CodedError::from(error)
                     .hint("the old zone is fenced by now, so repeat the command with another directory")
             })?;
-            Ok(kept_now.last() != kept.last())
+            Ok(kept_now.newest() != listing.newest())
         });
         if filled.is_err()
             && let Err(error) = zones.sharing().roll_back(&joined)
@@ -137,22 +116,14 @@ impl Archive {
         Ok(RestoredZone { zone: joined, notes })
     }
 
-    fn load(&self, number: u64, image: &dyn Metastore) -> Result<Manifest> {
-        let (chain, header) = chain_of(&self.bucket.backups, number)?;
-        for link in chain {
-            self.bucket.backups.read(link, |bytes| nexus_zone::backup::apply(&mut BufReader::new(bytes), image))?;
-        }
-        Manifest::of(&header)
-    }
-
-    /// Imports the files and their objects, and then fences the old zone.
+    /// Imports the files and their objects, and then fences the old zone. Returns the backups that it has left.
     fn fill(
         &self,
         zones: &ZoneManager,
         joined: &Arc<JoinedZone>,
         state: &dyn MetaRead,
         manifest: &Manifest,
-    ) -> CodedResult<()> {
+    ) -> CodedResult<Listing> {
         let used = Vec::from_iter(share::blobs_below(state, Ino::ROOT).map_err(restore::export_failed)?);
         for some in used.chunks(BATCH_RECORDS) {
             let mut pairs = Vec::new();
@@ -186,24 +157,55 @@ impl Archive {
         let bucket = Bucket::connect(resources, &location, Claim::of(joined, &setting.token), None)?;
         approval::Approvals::load(resources, joined)?.add(setting.current.generation, location)?;
         joined.zone().propose(&SETTING.swap(None, &setting)?)?;
-        if !bucket.ownership.take(Predecessor::Owner(self.owner.clone()))? {
+        self.take_over(&*zones.deps.stores.of_zone(joined)?, &bucket)
+    }
+
+    /// Fences the store's owner with the claim of `bucket`. The zone then numbers its objects and backups above that
+    /// owner's, and keeps them all. Returns those backups.
+    fn take_over(&self, store: &ZoneStore, bucket: &Bucket) -> CodedResult<Listing> {
+        let _no_maintenance = store.maintenance.lock();
+        let (writer, _) = store.ids.start.origin();
+        let own_next = store.read(|state| OBJECT_IDS.get(state))?.map_or(store.ids.start, |ids| ids.next);
+        let first_id = first_id_after(&*bucket.client, &bucket.list()?, writer)?.max(own_next.origin().1 + UNKNOWN_IDS);
+        let next = BlobId::in_store(writer, store.ids.start.store(), first_id);
+        if !store.ids.contains(&next) {
+            return Err(error!(LimitExceeded, "it has been taken over so often that its object ids are used up"));
+        }
+        store.update(&OBJECT_IDS, |_| Ok(ObjectIds { next, floor: next }))?;
+        if !bucket.client.take_over_shared(&self.owner, first_id)? {
             return Err(error!(Conflict, "another node has restored it meanwhile"));
         }
         reach("zone-store.fenced");
-        Ok(())
+        let listing = self.listing()?;
+        history::inherit(store, &*bucket.client, &listing, first_id)?;
+        Ok(listing)
     }
+}
 
-    /// Makes the new zone number its objects and backups above those of the old one, whose backups stay for the
-    /// retention time.
-    fn continue_after(&self, store: &ZoneStore, kept: &[u64]) -> Result<()> {
-        let highest = self.bucket.list()?.range(store.ids.clone()).next_back().map_or(store.ids.start, |(id, _)| *id);
-        upload::fence(store, highest.0 - store.ids.start.0 + UNKNOWN_IDS)?;
-        if let (Some(oldest), Some(newest)) = (kept.first(), kept.last()) {
-            store.zone().propose(&HORIZON.swap(None, oldest)?)?;
-            store.zone().propose(&BACKUPS.swap(*newest, None, Some(&Backup::Begun))?)?;
-        }
-        Ok(())
+/// Takes the store of a fenced zone back. Unless `force`d, it changes nothing if objects of the live files are gone.
+pub fn take_back(store: &ZoneStore, force: bool) -> CodedResult<()> {
+    store.zone().confirm_quorum()?;
+    access::check(store)?;
+    let setting = store.setting()?;
+    let approvals = approval::Approvals::load(&store.resources, &store.joined)?;
+    let location = approvals.find(&setting.current).ok_or_else(access::not_approved)?;
+    match store.access.problem(setting.current.generation) {
+        Some(access::Problem::Fenced) => {}
+        Some(problem) => return Err(problem.to_error().into()),
+        None => return Err(error!(InvalidState, "no restore has taken its store")),
     }
+    let archive = Archive::open(&store.resources, location.clone())?;
+    if Manifest::of(&archive.listing()?.header)?.setting.writer != setting.writer {
+        return Err(error!(Conflict, "{} belongs to an unrelated zone now", location.url));
+    }
+    if !force {
+        check_nothing_missing(verify::list(store)?.missing.len())?;
+    }
+    // No member has this token until the end, so none deletes anything before the zone knows what to keep.
+    let token = bucket::new_token()?;
+    archive.take_over(store, &Bucket::connect(&store.resources, &location, Claim::of(&store.joined, &token), None)?)?;
+    store.update(&RECOVERY_TOKEN, |_| Ok(token.clone()))?;
+    Ok(access::check(store)?)
 }
 
 /// Reads from the oldest and newest objects of an encrypted store, so that `status` reports a key that is missing after
@@ -222,31 +224,4 @@ fn try_keys(store: &ZoneStore) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Points the extents in members' blobs at the objects that have their bytes, or else marks them as lost.
-fn follow_forwards(image: &dyn Metastore, manifest: &Manifest) -> Result<()> {
-    let objects = BlobId::zone_objects(manifest.setting.writer);
-    let mut batch = WriteBatch::default();
-    for (id, object) in &manifest.objects {
-        let blob = Blob { store: id.store(), state: BlobState::Sealed, len: object.len, live: 0 };
-        batch.writes.push((Table::Blob, keys::blob(*id), Some(model::encode(&blob)?)));
-        batch.writes.push((Table::Sys, keys::sys(&OBJECTS.key(id.0)), Some(model::encode(object)?)));
-    }
-    let none = Forwards::default();
-    image.snapshot()?.try_scan(Table::Extent, &[], &[0xff; 9], &mut |key, value| {
-        let extent: Extent = model::decode("extent", value)?;
-        if extent.blob.is_some() && !objects.contains(&extent.blob) {
-            let (ino, offset) = keys::parse_pair(key)?;
-            for part in manifest.forwards.get(&extent.blob).unwrap_or(&none).follow(extent.blob_offset, extent.len) {
-                let key = keys::pair(ino, offset + (part.from_offset - extent.blob_offset));
-                batch.writes.push((Table::Extent, key, Some(model::encode(&part.to)?)));
-            }
-        }
-        if batch.writes.len() >= BATCH_RECORDS {
-            image.commit(&std::mem::take(&mut batch), Durability::Buffered)?;
-        }
-        Ok(ControlFlow::Continue(()))
-    })?;
-    image.commit(&batch, Durability::Buffered)
 }

@@ -8,7 +8,7 @@ use nexus_zone::cluster::store::records::{Address, RETIRED, Setting};
 use serde::{Deserialize, Serialize};
 
 use super::zone_store::ZoneStore;
-use super::{access, backlog, backup, migration, verify};
+use super::{access, backlog, backup, history, migration, verify};
 use crate::config::ByteSize;
 use crate::volume::health::{Condition, ConditionKind};
 
@@ -43,6 +43,8 @@ pub struct ZoneStoreStatus {
     /// The Unix time of the newest backup in this store.
     pub last_backup: Option<i64>,
     pub keep_backups_seconds: u64,
+    /// How much longer the previous owner can take the store back.
+    pub takeover_seconds: Option<u64>,
     pub problem: Option<String>,
 }
 
@@ -59,7 +61,11 @@ pub fn status(store: &ZoneStore) -> Result<ZoneStoreStatus> {
         backlog_limit_bytes: backlog::limit_bytes(store)?,
         moving_from: earlier.into_iter().map(|address| address.url).collect(),
         moving_bytes: migration::remaining(store)?.values().sum(),
-        last_backup: backup::newest(store)?.and_then(|number| number.try_into().ok()),
+        last_backup: backup::newest(store)?
+            .map(|number| history::time_s(store, number))
+            .transpose()?
+            .map(u64::cast_signed),
+        takeover_seconds: history::takeover_time_left(store)?.map(|time| time.as_secs()),
         keep_backups_seconds: keep_s,
         problem: conditions(store)?.into_iter().find(Condition::is_error).map(|condition| condition.message),
         ..ZoneStoreStatus::default()
@@ -119,7 +125,8 @@ pub fn conditions(store: &ZoneStore) -> Result<Vec<Condition>> {
     let own_problem = store.access.problem(setting.current.generation);
     if own_problem == Some(access::Problem::Fenced) {
         let what = "was taken over by a restored or recovered copy of the zone, so nothing more is uploaded or backed up. \
-                    Copy out what that copy lacks, then leave this zone and join that one";
+                    Take it back within 7 days with `nexus-fuse zone store ZONE --claim`, or copy out what that copy lacks, \
+                    then leave this zone and join that one";
         return Ok(vec![current(ConditionKind::StoreFenced, what.to_owned())]);
     }
     if let Err(error) = check_reachable(store) {
@@ -147,6 +154,9 @@ pub fn conditions(store: &ZoneStore) -> Result<Vec<Condition>> {
              `nexus-fuse zone store ZONE --approve`"
         );
         found.push(current(ConditionKind::StoreUnreachable, what));
+    }
+    if let Some(warning) = store.clock.warning() {
+        found.push(current(ConditionKind::BackupSetting, format!("shows another time: {warning}")).warning());
     }
     let failures = store.failures.lock().clone();
     let is_stalled = failures.stalled_since.is_some_and(|since| since.elapsed() >= UPLOAD_WARNING);

@@ -151,7 +151,6 @@ impl Maintenance {
         if store.members.obstacle().is_some() {
             return Ok(Outlook::Busy);
         }
-        backup::publish_horizon(store)?;
         if !access::is_usable(store)? {
             store.suspects.lock().clear();
             return Ok(Outlook::Idle);

@@ -18,6 +18,7 @@ use serde::Serialize;
 
 use super::resources::Resources;
 use super::{access, backlog, tasks, upload};
+use crate::volume::backup::clock::BackupClock;
 
 /// One zone with a store, on this node.
 pub struct ZoneStore {
@@ -27,6 +28,7 @@ pub struct ZoneStore {
     /// The ids that its objects can have.
     pub ids: Range<BlobId>,
     pub access: access::Access,
+    pub clock: BackupClock,
     pub backlog: backlog::Backlog,
     pub uploads: upload::Uploads,
     /// Objects that a read has found missing or damaged.
@@ -58,6 +60,7 @@ impl ZoneStore {
             resources,
             ids: BlobId::zone_objects(writer),
             access: Default::default(),
+            clock: Default::default(),
             backlog: Default::default(),
             uploads: Default::default(),
             suspects: Mutex::default(),

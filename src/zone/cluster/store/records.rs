@@ -32,11 +32,11 @@ pub const OBJECTS: Numbered<Object> = Numbered::at("store/object/");
 pub const RETIRED: Numbered<Retired> = Numbered::at("store/retired/");
 /// The ranges of an object that the store lacks or has wrong, by its id.
 pub const DAMAGED: Numbered<Vec<Range<u64>>> = Numbered::at("store/damaged/");
-/// By the backup's number, which is the Unix time of its start.
+/// By the backup's number, which is the Unix time of its start unless an earlier one has a higher number.
 pub const BACKUPS: Numbered<Backup> = Numbered::at("store/backup/");
 /// By the member's id.
 pub const MEMBERS: Numbered<MemberAccess> = Numbered::at("store/member/");
-/// The oldest backup that must be kept according to a member's clock, by that member's id.
+/// By the member's id. Only members of release 0.3.0 write and read it, to agree on what has expired.
 pub const MEMBER_HORIZONS: Numbered<u64> = Numbered::at("store/member-horizon/");
 /// By the source blob, the object and the offset in that.
 pub(super) const FORWARDS: Numbered<Vec<Forward>> = Numbered::at("store/forward/");
@@ -264,7 +264,7 @@ pub struct Single<T> {
 }
 
 impl<T: Serialize + DeserializeOwned> Single<T> {
-    const fn at(key: &'static str) -> Self {
+    pub const fn at(key: &'static str) -> Self {
         Single { key, value: PhantomData }
     }
 
@@ -285,7 +285,7 @@ pub struct Numbered<T> {
 }
 
 impl<T: Serialize + DeserializeOwned> Numbered<T> {
-    const fn at(prefix: &'static str) -> Self {
+    pub const fn at(prefix: &'static str) -> Self {
         Numbered { prefix, value: PhantomData }
     }
 
@@ -294,7 +294,7 @@ impl<T: Serialize + DeserializeOwned> Numbered<T> {
     }
 
     /// The number in a key, if that is a key of these records.
-    pub(super) fn number(&self, key: &[u8]) -> Option<u64> {
+    pub fn number(&self, key: &[u8]) -> Option<u64> {
         let digits = std::str::from_utf8(key.strip_prefix(self.prefix.as_bytes())?).ok()?;
         u64::from_str_radix(digits, 16).ok()
     }

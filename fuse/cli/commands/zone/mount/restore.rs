@@ -3,15 +3,14 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use nexus::config::input;
 use nexus_control::StorePlace;
 use nexus_control::calls::{self, Call, RestoredZone};
 use nexus_errors::{CodedResult, error};
-use nexus_kernel::{Clock, SystemClock};
 use serde_json::json;
 
 use super::{ZoneAndPath, on_empty_directory};
-use crate::commands::log::parse_since;
+use crate::backup_args::{AT_HELP, parse_time_ms};
+use crate::commands::restore::takeover_notice;
 use crate::commands::zone::backup::time;
 use crate::commands::zone::common::{Outcome, Target, volume_of};
 use crate::commands::zone::damage::lost;
@@ -32,7 +31,8 @@ Examples:
   nexus-fuse zone restore s3://team/data /mnt/nexus/data --at 2h
 
 With the URL of a zone's store, it makes a new zone whose only member is this node. That zone takes
-the store over: if the old one still runs, it is fenced, and can no longer upload or back up.
+the store over: if the old one still runs, it is fenced, and can no longer upload or back up, until
+`zone store ZONE --claim` there. To only read a backup, use `nexus-fuse mount DIR --from URL`.
 The exit status is 1 if the zone is restored but some of its content cannot be read.";
 
 const USAGE: &str = "nexus-fuse zone restore [OPTIONS] [ZONE] <PATH>
@@ -50,8 +50,7 @@ pub struct RestoreArgs {
     /// List the backups in the store at URL, and change nothing
     #[arg(long, conflicts_with_all = ["second", "at", "from_backup"])]
     list: bool,
-    /// Take the store's newest backup at or before this time: 2026-01-31T09:00:00Z, an age such as 2h, or @UNIXSECONDS
-    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "from_backup")]
+    #[arg(long, help = AT_HELP, value_name = "TIME", value_parser = parse_time, conflicts_with = "from_backup")]
     at: Option<i64>,
     /// The volume whose daemon reads the store [default: that of PATH, else the nearest mount]
     #[arg(long, value_name = "VOLUME")]
@@ -90,6 +89,7 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
         return Err(error!(InvalidInput, "give an empty directory after the store's URL, or --list"));
     }
     restore(args, |inode| calls::restore_from_store(place, args.at, inode))?;
+    warn(&takeover_notice("zone", &url, "zone store ZONE --claim"));
     let target = Target::find(Some(args.placement.directory()), None)?;
     let problem = stores_of(&target.volume)?.remove(&target.zone.id).and_then(|store| store.problem);
     if let Some(problem) = &problem {
@@ -124,10 +124,7 @@ fn list(args: &RestoreArgs, place: StorePlace) -> CommandResult {
 
 /// Parses a time or an age into Unix seconds.
 fn parse_time(text: &str) -> CodedResult<i64> {
-    match input::clean(text).strip_prefix('@') {
-        Some(seconds) => seconds.parse().map_err(|_| error!(InvalidInput, "expected whole seconds since 1970 after @")),
-        None => parse_since(text, SystemClock.now().sec),
-    }
+    Ok(parse_time_ms(text)?.div_euclid(1000))
 }
 
 #[cfg(test)]

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus::config::{Compression, KeySource, StoreUrl, compression_name, input, parse_compression};
-use nexus_client::values::seconds;
 use nexus_control::{StoreAccess, StorePlace, ZoneStoreSetup};
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 
+use crate::backup_args::parse_keep_time;
 use crate::output::warn;
 
 /// The heading of these flags in the help.
@@ -114,11 +114,6 @@ impl NewStoreFlags {
         };
         Ok(Some(Box::new(ZoneStoreSetup { place: self.flags.to_place(url)?, keep_backups_sec: self.keep_backups })))
     }
-}
-
-/// Parses the time for which backups are kept, into seconds. Only 0 needs no unit.
-pub fn parse_keep_time(text: &str) -> CodedResult<u64> {
-    if input::clean(text) == "0" { Ok(0) } else { seconds(text) }
 }
 
 /// Parses an argument that is either a store's URL or a zone, and returns `None` for a zone.

@@ -16,6 +16,7 @@ use serde_json::json;
 
 use super::common::{CommonArgs, Outcome, Target};
 use crate::commands::flush::flush_all;
+use crate::commands::store::OTHER_SIDE;
 use crate::exit::CommandResult;
 use crate::output::{field, size, warn};
 use crate::progress::Progress;
@@ -35,6 +36,7 @@ Examples:
   nexus-fuse zone store data --keep-backups 30d
   nexus-fuse zone store data --approve --endpoint https://minio.example:9000
   nexus-fuse zone store data --revoke
+  nexus-fuse zone store data --claim                  # after a restore elsewhere
 
 The store holds the content of all members and the zone's backups, so the zone can be larger than
 its members' disks. `nexus-fuse zone restore URL PATH` needs only the store and its key.
@@ -57,7 +59,7 @@ pub struct StoreArgs {
     url: Option<StoreUrl>,
     /// How long the store keeps earlier backups and their content, such as 12h or 30d; 0 keeps only the newest
     /// [default: unchanged, at first 7d]
-    #[arg(long, value_name = "TIME", value_parser = flags::parse_keep_time)]
+    #[arg(long, value_name = "TIME", value_parser = crate::backup_args::parse_keep_time)]
     keep_backups: Option<u64>,
     /// Allow a move from an encrypted store to one without --store-key
     #[arg(long, conflicts_with_all = ["store_key", "approve", "revoke"])]
@@ -71,6 +73,12 @@ pub struct StoreArgs {
     /// Stop this member from using the store directly
     #[arg(long, conflicts_with_all = ["approve", "keep_backups", "wait"])]
     revoke: bool,
+    /// Take the store back after somebody has restored the zone elsewhere
+    #[arg(long, conflicts_with_all = ["approve", "revoke", "keep_backups", "url"])]
+    claim: bool,
+    /// Claim it although it lacks content of the zone's files
+    #[arg(long, requires = "claim")]
+    force: bool,
     #[command(flatten)]
     common: CommonArgs,
     #[command(flatten)]
@@ -106,7 +114,7 @@ pub fn run(args: &StoreArgs) -> CommandResult {
             .hint("give --store-key, or --no-encryption to upload the content in the clear"));
     }
     Progress::during("updating the zone's store", || target.volume.send(change))?;
-    if args.wait {
+    if args.wait || args.claim {
         wait(&target).context("the change is made, but waiting for the store failed")?;
     }
     let store = required_status(&target)?;
@@ -116,6 +124,8 @@ pub fn run(args: &StoreArgs) -> CommandResult {
     } else if args.revoke {
         warn_if_inaccessible(&target);
         format!("this member of zone {name} no longer uses the store {address} directly")
+    } else if args.claim {
+        format!("zone {name} has its store {address} back. {OTHER_SIDE}")
     } else if url.is_some() {
         describe_new_store(name, before.as_ref(), &store, args.wait)
     } else {
@@ -132,8 +142,8 @@ impl StoreArgs {
             return Ok(Some(ZoneRequest::ApproveStore { name, access: self.flags.access.to_access(url)? }));
         }
         if let Some(url) = url {
-            if self.revoke {
-                return Err(error!(InvalidInput, "--revoke takes no URL"));
+            if self.revoke || self.claim {
+                return Err(error!(InvalidInput, "--revoke and --claim take no URL"));
             }
             let setup = ZoneStoreSetup { place: self.flags.to_place(url)?, keep_backups_sec: self.keep_backups };
             return Ok(Some(ZoneRequest::SetStore { name, setup: Box::new(setup) }));
@@ -141,6 +151,9 @@ impl StoreArgs {
         self.flags.check_unused("give the URL of a new store, or --approve for the present one")?;
         if self.revoke {
             return Ok(Some(ZoneRequest::RevokeStore { name }));
+        }
+        if self.claim {
+            return Ok(Some(ZoneRequest::ClaimStore { name, force: self.force }));
         }
         Ok(self.keep_backups.map(|keep_sec| ZoneRequest::KeepBackups { name, keep_sec }))
     }

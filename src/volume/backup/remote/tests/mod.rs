@@ -1,6 +1,7 @@
 //! Tests of losing and restoring volumes whose default store is a directory.
 
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use nexus_kernel::FileId;
 use nexus_kernel::fs::{Caller, FsOptions, OpenOptions};
@@ -18,6 +19,7 @@ use crate::error::Error as VolumeError;
 mod completeness;
 mod damage;
 mod frozen_copy;
+mod kept;
 mod outdated_copies;
 #[cfg(feature = "services")]
 mod services;
@@ -230,8 +232,9 @@ fn backups_are_incremental_and_closing_makes_one() {
         );
     }
     // The full backup of a new chain replaces the old chain, and content that only the old one referred to is freed.
-    assert_eq!(fixture.backups(), 1, "{:?}", fixture.objects());
+    volume.backups().unwrap().end_takeover().unwrap();
     volume.reclaim().unwrap();
+    assert!(fixture.backups() <= 2, "{:?}", fixture.objects());
     assert_eq!(fixture.objects().len(), fixture.backups(), "{:?}", fixture.objects());
 }
 
@@ -245,6 +248,7 @@ fn the_backup_after_a_crash_is_full() {
     volume.sync().unwrap();
     drop(volume);
     let volume = fixture.open("first");
+    volume.backups().unwrap().set_keep_time(Duration::ZERO).unwrap();
     write(&volume, "three", b"3");
     flush(&volume).unwrap();
     assert_eq!(fixture.backups(), 1);
@@ -307,8 +311,9 @@ fn a_restore_fences_the_previous_owner() {
     let error = flush(&old).unwrap_err().to_string();
     assert!(error.contains("taken over"), "{error}");
     drop(old);
-    let error = fixture.try_open(&fixture.config("first")).err().unwrap();
-    assert!(matches!(&error, VolumeError::Refused(why) if why.message().contains("restore")), "{error}");
+    let old = fixture.open("first");
+    assert_eq!(read(&old, "late"), Some(vec![2; 10_000]));
+    assert!(flush(&old).unwrap_err().to_string().contains("taken over"));
     assert_eq!(read(&fixture.open("second"), "file"), Some(vec![1; 10_000]));
 }
 
@@ -395,9 +400,20 @@ fn collect_without(volume: &Volume) {
 fn backups_and_gc_continue_while_an_added_store_is_offline() {
     let fixture = Fixture::new();
     let (volume, dir, away) = back_up_without(&fixture);
-    let before = fixture.objects().len();
+    // The last complete backup keeps its content, but holds back nothing newer.
+    let objects = || fixture.objects().len() - fixture.backups();
+    let before = objects();
+    volume.placement_manager().set(&[FileId::ROOT], Some("default"), None).unwrap();
+    write(&volume, "brief", &[5; 10_000]);
+    let backups = volume.backups().unwrap();
+    backups.ensure().unwrap();
+    assert_eq!(objects(), before + 1);
+    remove(&volume, "brief");
     collect_without(&volume);
-    assert!(fixture.objects().len() < before, "the deleted file's object is still there: {:?}", fixture.objects());
+    backups.make_and_drop_default().unwrap();
+    collect_without(&volume);
+    assert_eq!(objects(), before);
+    assert_eq!(Vec::from_iter(backups.list().iter().map(|backup| backup.is_complete)), [true, false]);
     lose(volume);
     std::fs::rename(&away, &dir).unwrap();
     let restored = fixture.restore("second").unwrap();

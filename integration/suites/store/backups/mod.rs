@@ -1,0 +1,171 @@
+//! What every kind of backup promises. Each case runs on all of them.
+
+mod fixture;
+
+use std::fs;
+
+use nexus_harness::case::Case;
+use nexus_harness::failure::{Check, ensure};
+use nexus_harness::lab::Lab;
+use nexus_harness::tool::{Tool, wait_until};
+use nexus_harness::tree;
+
+use self::fixture::{BackedUp, Kind, Site, write_files};
+use super::TIMEOUT;
+
+/// The cases of this module.
+pub fn cases() -> Vec<Case> {
+    let mut cases = Vec::new();
+    for (kind, of) in [
+        (Kind::Volume, "a volume"),
+        (Kind::LocalVolume, "a volume that began locally"),
+        (Kind::ZoneInVolume, "a zone in a volume"),
+        (Kind::ZoneWithStore, "a zone with a store"),
+    ] {
+        let case = |name, body: fn(&Lab, Kind) -> Check| {
+            Case::new(format!("backups: {name}, of {of}"), move |lab| body(lab, kind))
+        };
+        cases.extend([
+            case("earlier ones survive a crash, and mounting them changes nothing", earlier),
+            case("one that expires while it is mounted says so", expiry),
+            case("a takeover is taken back, and both sides keep their files", takeover),
+            case("restoring a copy leaves the original alone", copy),
+            case("a wrong clock neither misdates nor expires them", wrong_clock),
+        ]);
+    }
+    cases
+}
+
+fn earlier(lab: &Lab, kind: Kind) -> Check {
+    let mut files = BackedUp::new(lab, kind, Site::Directory)?;
+    let first = files.replace_files("first")?;
+    files.cluster.at_mut(0)?.mount.kill()?;
+    files.cluster.at_mut(0)?.mount.start()?;
+    let second = files.replace_files("second")?;
+    for node in files.cluster.nodes.iter().rev() {
+        node.ok("gc .")?;
+    }
+    files.cluster.nodes.iter_mut().try_for_each(|node| node.mount.kill())?;
+
+    let store = files.scratch.path().join("store");
+    let before = tree::read(&store)?;
+    files.verify(&first)?;
+    let mut view = files.view("")?;
+    second.compare(&view.dir)?;
+    let point = view.mount.point();
+    view.mount.program().arg("status").arg(point).ok()?;
+    view.mount.program().arg("warmup").arg(&view.dir).ok()?;
+    for words in [&["gc"][..], &["flush"], &["mount", "-o", "remount,rw"]] {
+        let refused = view.mount.program().args(words).arg(point).run()?;
+        ensure!(refused.code == 1 && refused.err.contains("only shows a backup"), "{words:?}: {refused:?}");
+    }
+    let written = fs::write(view.dir.join("new"), "").map_err(|error| error.kind());
+    ensure!(written == Err(std::io::ErrorKind::ReadOnlyFilesystem), "a write gives {written:?}");
+    view.mount.stop()?;
+    ensure!(fs::read_dir(view.mount.data())?.count() == 0, "the backup's metadata and cache stay on this disk");
+    ensure!(tree::read(&store)? == before, "looking has changed the store");
+    ensure!(files.view("--at @1000").is_err_and(|stop| stop.reason().contains("no backup from")), "too early a time");
+    Ok(())
+}
+
+fn expiry(lab: &Lab, kind: Kind) -> Check {
+    let files = BackedUp::new(lab, kind, Site::Bucket)?;
+    let first = files.replace_files("first")?;
+    let mut view = files.view("")?;
+    files.replace_files("second")?;
+    files.owner()?.ok("gc .")?;
+    files.owner()?.ok(&files.keep_command("1s"))?;
+    let big = view.dir.join("first-0/big");
+    wait_until("the content of the expired backup is deleted", TIMEOUT, || {
+        files.owner()?.ok("gc .")?;
+        Ok(view.mount.program().arg("fsck").arg(view.mount.point()).run()?.out.contains("first-0/big"))
+    })?;
+    ensure!(!files.times()?.contains(&first.time), "a backup without its objects is listed");
+    ensure!(fs::read(big).is_err_and(|error| error.raw_os_error() == Some(5)), "reading it does not give EIO");
+    let status = view.mount.program().arg("status").arg(view.mount.point()).run()?;
+    ensure!(status.code == 1 && status.out.contains("has expired"), "{status:?}");
+    view.mount.stop()?;
+    files.verify(&files.back_up(files.owner()?)?)
+}
+
+fn takeover(lab: &Lab, kind: Kind) -> Check {
+    let mut files = BackedUp::new(lab, kind, Site::Bucket)?;
+    let first = files.replace_files("first")?;
+    let second = files.replace_files("second")?;
+    files.owner()?.refuses(files.claim_command(), "no restore has taken")?;
+    Tool::shell("echo synced >synced; sync synced").within(&files.owner()?.zone).ok()?;
+
+    let other = files.restore(&first)?;
+    other.ok(&files.keep_command("0"))?;
+    write_files(&other, "theirs", "*")?;
+    let said = other.ok("gc .")?;
+    ensure!(said.contains("--end-takeover"), "gc does not say what it keeps: {said}");
+    let theirs = files.back_up(&other)?;
+    files.verify(&second)?;
+
+    let owner = files.cluster.at_mut(0)?;
+    write_files(owner, "fenced", "none")?;
+    owner.mount.kill()?;
+    owner.mount.start()?;
+    write_files(owner, "mounted-again", "none")?;
+    ensure!(owner.command("flush --mount .").run()?.code == 1, "the fenced side reports a backup");
+    let status = owner.command("status .").run()?;
+    ensure!(status.code == 1 && status.out.contains("claim"), "{status:?}");
+
+    let owner = files.owner()?;
+    owner.ok(files.claim_command())?;
+    owner.ok(&files.keep_command("0"))?;
+    owner.ok("gc .")?;
+    owner.ok("status .")?;
+    ensure!(fs::read(owner.path("synced"))? == b"synced\n", "a synced file has changed");
+    for state in [&files.back_up(owner)?, &theirs, &first] {
+        files.verify(state)?;
+    }
+
+    write_files(&other, "late", "none")?;
+    ensure!(other.command("flush --mount .").run()?.code == 1, "both sides can write to the store");
+    owner.ok("gc . --end-takeover")?;
+    ensure!(!files.times()?.contains(&theirs.time), "the other side's backup stays");
+    other.refuses(files.claim_command(), "--force")?;
+    files.verify(&files.replace_files("last")?)
+}
+
+fn copy(lab: &Lab, kind: Kind) -> Check {
+    let mut files = BackedUp::new(lab, kind, Site::Directory)?;
+    let first = files.replace_files("first")?;
+    Tool::shell("cp -a store store-copy").within(files.scratch.path()).ok()?;
+    let original = files.location.clone();
+    files.location += "-copy";
+    let other = files.restore(&first)?;
+    other.ok(&files.keep_command("0"))?;
+    write_files(&other, "theirs", "*")?;
+    other.ok("gc . --end-takeover")?;
+    files.verify(&files.back_up(&other)?)?;
+    files.location = original;
+    files.verify(&files.replace_files("second")?)?;
+    files.verify(&first)
+}
+
+/// The store is a directory, since S3 refuses requests with a wrong time.
+fn wrong_clock(lab: &Lab, kind: Kind) -> Check {
+    let mut files = BackedUp::new(lab, kind, Site::Directory)?;
+    let now = || Tool::shell("date -u -d '1 minute' +%FT%T").ok();
+    let mut states = vec![files.replace_files("first")?];
+    for (name, offset) in [("ahead", "+5h"), ("behind", "-3m"), ("right", "+0")] {
+        let owner = files.cluster.at_mut(0)?;
+        owner.stop()?;
+        owner.mount.set_variable("LD_PRELOAD", &super::faketime()?.replace("libfaketime", "libfaketimeMT"));
+        owner.mount.set_variable("FAKETIME", offset);
+        owner.mount.set_variable("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        owner.mount.start()?;
+        owner.mount.remove_variable("LD_PRELOAD");
+        let state = files.replace_files(name)?;
+        let is_later = states.iter().all(|earlier| earlier.time < state.time);
+        ensure!(is_later && state.time < now()?, "with the clock {name}, a backup has the time {}", state.time);
+        states.push(state);
+        files.owner()?.ok("gc .")?;
+        let status = files.owner()?.command("status .").run()?.out;
+        ensure!(status.contains("the store's: correct") == (name != "right"), "with the clock {name}: {status}");
+    }
+    states.iter().try_for_each(|state| files.verify(state))
+}

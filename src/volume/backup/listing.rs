@@ -1,0 +1,155 @@
+//! [`Listing`]: the backups that a store offers, of a volume or a zone. It only reads.
+
+use nexus_errors::{CodedResult, error};
+use nexus_kernel::{Error, Result, Timestamp};
+use nexus_zone::backup::{Header, read_header};
+use serde::{Deserialize, Serialize};
+
+use super::clock::{from_ms, to_ms};
+use super::index::Index;
+use super::repository::{BackupRepository, is_damage};
+
+/// A backup that can be mounted or restored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ListedBackup {
+    /// Later backups have higher numbers.
+    pub number: u64,
+    /// The Unix time of its state.
+    pub time_ms: i64,
+    /// Whether the stores had all of its content when it was made.
+    pub is_complete: bool,
+}
+
+impl ListedBackup {
+    /// The time of its state.
+    pub fn time(&self) -> Timestamp {
+        from_ms(self.time_ms)
+    }
+}
+
+/// Selects a backup.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BackupChoice {
+    /// The newest one up to this Unix time in milliseconds.
+    Until(i64),
+    /// The one with this number.
+    Number(u64),
+}
+
+/// The backups that have not expired.
+pub struct Listing {
+    /// Oldest first.
+    pub backups: Vec<ListedBackup>,
+    /// All backups' objects, including those that others only build on.
+    pub numbers: Vec<u64>,
+    /// The newest header that can be read.
+    pub header: Header,
+    /// That of a volume, unless it keeps only its newest backup.
+    pub index: Option<Index>,
+}
+
+impl Listing {
+    /// Reads the list from the newest backup that has an intact one. Returns `None` if there is no backup.
+    pub fn read(repository: &BackupRepository) -> Result<Option<Listing>> {
+        let numbers = repository.numbers()?;
+        let mut backups = Vec::new();
+        let mut newest_header = None;
+        let mut index = None;
+        let mut damage = None;
+        for number in numbers.iter().rev().copied() {
+            let read = repository.read(number, read_header).and_then(|header| {
+                newest_header.get_or_insert_with(|| header.clone());
+                #[cfg(feature = "cluster")]
+                if super::manifest::is_of_zone(&header) {
+                    return super::manifest::listed(&header, &numbers);
+                }
+                if !Index::follows(&header) {
+                    return Ok(vec![ListedBackup { number, time_ms: to_ms(header.taken), is_complete: true }]);
+                }
+                Ok(index.insert(Index::read(repository, number)?).backups())
+            });
+            match read {
+                Ok(listed) => {
+                    backups = listed;
+                    break;
+                }
+                Err(error) if is_damage(&error) && !matches!(error, Error::UnknownVersion(_)) => damage = Some(error),
+                Err(error) => return Err(error),
+            }
+        }
+        let Some(header) = newest_header else { return damage.map_or(Ok(None), Err) };
+        backups.retain(|backup| numbers.binary_search(&backup.number).is_ok());
+        put_times_in_order(&mut backups);
+        Ok(Some(Listing { backups, numbers, header, index }))
+    }
+
+    /// The highest number in the store. That backup may be damaged.
+    pub fn newest(&self) -> u64 {
+        self.numbers.last().copied().unwrap_or(0)
+    }
+
+    /// The number of the chosen backup, or of the newest.
+    pub fn choose(&self, choice: Option<BackupChoice>) -> CodedResult<u64> {
+        let (found, wanted) = match choice {
+            None => return Ok(self.newest()),
+            Some(BackupChoice::Until(time_ms)) => {
+                (self.backups.iter().rfind(|backup| backup.time_ms <= time_ms), "from that time or before")
+            }
+            Some(BackupChoice::Number(number)) => {
+                (self.backups.iter().find(|backup| backup.number == number), "with that number")
+            }
+        };
+        let missing =
+            || error!(NotFound, "it has no backup {wanted}").hint("`nexus-fuse restore URL --list` shows all");
+        found.map(|backup| backup.number).ok_or_else(missing)
+    }
+
+    /// The entry for the state that a backup has. A backup that only records an expiry has none of its own.
+    pub fn entry(&self, number: u64) -> Option<ListedBackup> {
+        self.backups.iter().rfind(|backup| backup.number <= number).copied()
+    }
+}
+
+/// Corrects the dates from a wrong clock that had no other to be compared with. The longest ascending sequence of dates
+/// is taken to be right, and each other backup gets a date just before the next right one.
+pub fn put_times_in_order(backups: &mut [ListedBackup]) {
+    // For each length of a sequence, the lowest time with which one ends.
+    let mut ends: Vec<i64> = Vec::new();
+    let mut lengths = Vec::new();
+    for backup in &*backups {
+        let shorter = ends.partition_point(|end| *end < backup.time_ms);
+        match ends.get_mut(shorter) {
+            Some(end) => *end = backup.time_ms,
+            None => ends.push(backup.time_ms),
+        }
+        lengths.push(shorter + 1);
+    }
+    let mut wanted = ends.len();
+    let mut next_ms = ends.last().map_or(0, |end| end.saturating_add(backups.len() as i64));
+    for (backup, length) in backups.iter_mut().zip(lengths).rev() {
+        next_ms = next_ms.saturating_sub(1);
+        if length == wanted {
+            wanted -= 1;
+            next_ms = next_ms.min(backup.time_ms);
+        }
+        backup.time_ms = next_ms;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dates_that_are_out_of_order_get_those_of_their_neighbours() {
+        let ordered = |times: [i64; 5]| {
+            let mut backups = times.map(|time_ms| ListedBackup { number: 0, time_ms, is_complete: true });
+            put_times_in_order(&mut backups);
+            backups.map(|backup| backup.time_ms)
+        };
+        assert_eq!(ordered([100, 200, 300, 400, 500]), [100, 200, 300, 400, 500]);
+        assert_eq!(ordered([100, 9000, 9100, 400, 500]), [100, 398, 399, 400, 500]);
+        assert_eq!(ordered([100, 200, 7, 400, 500]), [100, 200, 399, 400, 500]);
+        assert_eq!(ordered([100, 200, 300, 7, 8]), [100, 200, 300, 303, 304]);
+    }
+}

@@ -1,0 +1,277 @@
+//! Keeps a volume's earlier backups: its settings, the deletion of what has expired, and taking its stores back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use nexus_content::checksum_transfer;
+use nexus_kernel::util::worker::Stop;
+use nexus_kernel::{BlobId, Result, StoreId, Zone};
+use serde::{Deserialize, Serialize};
+
+use super::history::{History, KEEP_FILE, Keep};
+use super::{Backups, Chain, Occasion};
+use crate::volume::backup::REQUEST_TIMEOUT;
+use crate::volume::backup::chain_state::{last_number, record_last_number};
+use crate::volume::backup::clock::Moment;
+use crate::volume::backup::listing::{ListedBackup, Listing, put_times_in_order};
+use crate::volume::backup::repository::is_damage;
+use crate::volume::backup::retention::NextIds;
+use crate::volume::data_dir::Layout;
+
+/// What a volume keeps beside its newest backup.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeptSummary {
+    /// The number of backups that can be mounted or restored.
+    pub count: u64,
+    /// The Unix time of the oldest.
+    pub oldest: Option<i64>,
+    /// How long a backup stays after the next one was made.
+    pub keep_seconds: u64,
+    /// Whether that time is the default, which has a cap in bytes and gives way to `gc`.
+    pub is_default: bool,
+    /// The content that only backups still need, before compression.
+    pub retained_bytes: u64,
+    /// How much longer the previous owner can take the store back.
+    pub takeover_seconds: Option<u64>,
+}
+
+#[doc(hidden)]
+impl Backups {
+    /// The kept backups, oldest first.
+    pub fn list(&self) -> Vec<ListedBackup> {
+        let mut listed = Vec::new();
+        for kept in &self.history.lock().retention.backups {
+            listed.push(ListedBackup { number: kept.number, time_ms: kept.time_ms, is_complete: kept.is_complete });
+        }
+        put_times_in_order(&mut listed);
+        listed
+    }
+
+    pub fn summary(&self) -> KeptSummary {
+        let keep = self.keep(Occasion::Regular);
+        let listed = self.list();
+        let history = self.history.lock();
+        let time_left = history.retention.takeover.and_then(|takeover| takeover.time_left(self.elapsed_ms()));
+        KeptSummary {
+            count: listed.len() as u64,
+            oldest: listed.first().map(|oldest| oldest.time().sec),
+            keep_seconds: keep.time().as_secs(),
+            is_default: keep == Keep::Default,
+            retained_bytes: history.retired.values().map(|object| object.len).sum(),
+            takeover_seconds: time_left.map(|time| time.as_secs()),
+        }
+    }
+
+    /// The age of the newest backup in seconds.
+    pub fn age_s(&self) -> Option<u64> {
+        Some(u64::try_from(self.clock.correct(self.root.now()).sec - self.newest()?.sec).unwrap_or(0))
+    }
+
+    /// Sets how long a backup is kept after the next one was made.
+    pub fn set_keep_time(&self, time: Duration) -> Result<()> {
+        Keep::For(time).write(&self.parts.dir)?;
+        self.format.allow_earlier_backups()
+    }
+
+    /// Gives up what was kept for the store's previous owner.
+    pub fn end_takeover(&self) -> Result<()> {
+        let _chain = self.lock_chain(&Stop::after(REQUEST_TIMEOUT))?;
+        self.catch_up(self.read_clock())?;
+        if let Some(takeover) = &mut self.history.lock().retention.takeover {
+            takeover.is_reversible = false;
+            self.is_index_outdated.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
+
+impl Backups {
+    /// Makes a backup for an explicit `gc`, after which only those stay that the user has asked for.
+    pub(crate) fn make_and_drop_default(&self) -> Result<()> {
+        let stop = Stop::after(REQUEST_TIMEOUT);
+        self.make_next(&mut *self.lock_chain(&stop)?, &stop, Occasion::Collect)
+    }
+
+    /// Expires the earlier backups with content in a store that is to be removed, and returns their number. Returns
+    /// `None` instead if the user has asked to keep them.
+    pub(crate) fn expire_users_of(&self, store: StoreId) -> Result<Option<usize>> {
+        let _chain = self.lock_chain(&Stop::after(REQUEST_TIMEOUT))?;
+        let may_expire = self.keep(Occasion::Collect) == Keep::NEWEST;
+        let mut history = self.history.lock();
+        let there = history.retired.iter().filter(|(id, _)| **id > BlobId::BEFORE_CONTENT && id.store() == store);
+        let users = there.filter_map(|(id, object)| history.retention.last_to_need(*id, object.last_backup));
+        let Some(last) = users.map(|backup| backup.number).max() else { return Ok(Some(0)) };
+        if !may_expire {
+            return Ok(None);
+        }
+        self.is_index_outdated.store(true, Ordering::Relaxed);
+        Ok(Some(history.retention.backups.extract_if(.., |backup| backup.number <= last).count()))
+    }
+
+    /// Calls `claim`, and from then on keeps all that the other side had stored. New blobs begin at `first_id`.
+    pub(crate) fn take_over(&self, first_id: u64, claim: &dyn Fn() -> Result<()>) -> Result<()> {
+        // The backup in progress waits for uploads that only the claim can allow.
+        self.is_claim_wanted.store(true, Ordering::SeqCst);
+        let chain = self.lock_chain(&Stop::after(REQUEST_TIMEOUT));
+        self.is_claim_wanted.store(false, Ordering::SeqCst);
+        let mut chain = chain?;
+        *chain = Chain::default();
+        self.keep_earlier_backups()?;
+        let inherit = || {
+            let listing = self.intact_listing()?;
+            let next_ids = NextIds { blob: first_id, copy: self.parts.repository.next_copy()? };
+            let history = History::after_takeover(listing.as_ref(), next_ids, self.read_clock());
+            history.save(&self.parts.dir)?;
+            let path = Layout::of(&self.parts.dir).last_backup;
+            record_last_number(&path, history.head.max(last_number(&path)?))?;
+            *self.history.lock() = history;
+            Result::Ok(())
+        };
+        // Before the claim in case of a crash, and after it for the other side's last backup.
+        inherit()?;
+        let claimed = claim();
+        self.is_newest.store(true, Ordering::Relaxed);
+        self.is_outdated.store(false, Ordering::Relaxed);
+        if let Some(zones) = self.shared() {
+            zones.forget_listing();
+        }
+        claimed.and(inherit())
+    }
+
+    /// Says why no backup expires, or that a clock is wrong.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let unreadable = self.setting().err().map(|error| {
+            format!("no backup expires, because {error}: use `nexus-fuse store set STORE --keep-backups TIME`")
+        });
+        unreadable.into_iter().chain(self.clock.warning()).collect()
+    }
+
+    fn setting(&self) -> std::io::Result<Keep> {
+        match Keep::read(&self.parts.dir)? {
+            Some(keep) => Ok(keep),
+            None if self.format.allows_earlier_backups() => {
+                Err(std::io::Error::other(format!("{KEEP_FILE} is missing")))
+            }
+            None => Ok(Keep::NEWEST),
+        }
+    }
+
+    pub(super) fn keep(&self, occasion: Occasion) -> Keep {
+        match self.setting() {
+            Ok(Keep::Default) if occasion == Occasion::Collect => Keep::NEWEST,
+            Ok(keep) => keep,
+            Err(_) => Keep::For(Duration::from_secs(u32::MAX.into())),
+        }
+    }
+
+    /// Locks earlier releases out, which would delete all but the newest backup.
+    pub(super) fn keep_earlier_backups(&self) -> Result<()> {
+        if self.keep(Occasion::Regular) == Keep::NEWEST {
+            Keep::NEWEST.write(&self.parts.dir)?;
+        }
+        self.format.allow_earlier_backups()
+    }
+
+    pub(super) fn read_clock(&self) -> Moment {
+        self.clock.read(self.root.now(), &*self.parts.store.client)
+    }
+
+    fn elapsed_ms(&self) -> u64 {
+        self.clock.estimate().unwrap_or_default().elapsed_ms
+    }
+
+    /// Completes the record from the store, once.
+    pub(super) fn catch_up(&self, now: Moment) -> Result<()> {
+        let head = match &*self.history.lock() {
+            History { is_current: true, .. } => return Ok(()),
+            history => history.head,
+        };
+        let mut listing = None;
+        let mut next_ids = NextIds { blob: self.first_blob, copy: 0 };
+        if head < last_number(&Layout::of(&self.parts.dir).last_backup)? {
+            listing = self.intact_listing()?;
+            next_ids.copy = self.parts.repository.next_copy()?;
+        }
+        self.history.lock().catch_up(listing.as_ref(), next_ids, now);
+        Ok(())
+    }
+
+    /// The store's listing, unless no backup has an intact header.
+    fn intact_listing(&self) -> Result<Option<Listing>> {
+        match Listing::read(&self.parts.repository) {
+            Err(error) if is_damage(&error) => Ok(None),
+            listing => listing,
+        }
+    }
+
+    /// Whether the store lists backups that have expired. Only another backup can say so.
+    pub(super) fn has_expired(&self, occasion: Occasion) -> bool {
+        let keep = self.keep(occasion);
+        let history = self.history.lock();
+        self.is_index_outdated.load(Ordering::Relaxed)
+            || history.plan(None, keep, self.elapsed_ms()) != history.retention
+    }
+
+    /// Whether any content has died since the last backup was made.
+    pub(super) fn has_new_garbage(&self) -> bool {
+        let unused = self.not_kept(self.content.retained());
+        let history = self.history.lock();
+        unused.iter().any(|id| !history.retired.contains_key(id))
+    }
+
+    /// Saves the record, and deletes what no kept backup needs. The newest one has none of the `dead` blobs; they are
+    /// unknown if it has left a zone as an earlier one has it.
+    pub(super) fn release(&self, dead: Option<BTreeSet<BlobId>>) -> Result<()> {
+        let repository = &self.parts.repository;
+        let zones = self.shared();
+        let mut unneeded = BTreeSet::new();
+        if let Some(dead) = dead {
+            let mut unused = self.not_kept(dead);
+            unused.extend(zones.iter().flat_map(|zones| zones.unused_copies()).map(BlobId));
+            let lengths = self.lengths_of_new(&unused);
+            unneeded = self.history.lock().retire(&unused, &lengths);
+        }
+        let mut history = self.history.lock();
+        history.is_last_transient = false;
+        history.moment = self.clock.estimate();
+        if self.format.allows_earlier_backups() {
+            history.save(&self.parts.dir)?;
+        }
+        let retention = history.retention.clone();
+        drop(history);
+        self.content.release_retained(unneeded.split_off(&BlobId::BEFORE_CONTENT));
+        if let Some(zones) = zones {
+            zones.delete_copies(repository, &Vec::from_iter(unneeded.iter().map(|id| id.0)));
+        }
+        // A listing can be expensive, so it waits until a whole chain has expired.
+        let chains: BTreeSet<u64> = retention.backups.iter().map(|backup| backup.chain_start).collect();
+        let mut swept = self.swept_chains.lock();
+        if swept.as_ref() != Some(&chains) && repository.delete_unless(&|number| retention.needs_backup(number)) {
+            *swept = Some(chains);
+        }
+        Ok(())
+    }
+
+    /// The lengths of those objects that are not retired yet, as far as they can be told.
+    fn lengths_of_new(&self, unused: &BTreeSet<BlobId>) -> BTreeMap<BlobId, u64> {
+        let mut lengths = BTreeMap::new();
+        for id in unused.iter().filter(|id| !self.history.lock().retired.contains_key(id)) {
+            let len = match *id <= BlobId::BEFORE_CONTENT {
+                true => self.parts.repository.size(id.0),
+                false => checksum_transfer::blob_len(&self.content, *id),
+            };
+            lengths.insert(*id, len.unwrap_or(0));
+        }
+        lengths
+    }
+
+    /// Those of `blobs` that no kept backup of a zone needs.
+    fn not_kept(&self, blobs: BTreeSet<BlobId>) -> BTreeSet<BlobId> {
+        match self.shared() {
+            Some(zones) => &blobs - &zones.kept_blobs(),
+            None => blobs,
+        }
+    }
+}

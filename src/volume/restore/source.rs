@@ -1,0 +1,98 @@
+//! [`Source`]: a store whose backups are read, of a volume or a zone. It needs no right to write.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use nexus_drivers::object_store::CloudStore;
+use nexus_errors::{CodedError, ErrorCode, OrCode, error};
+use nexus_kernel::ObjectStore;
+use nexus_kernel::util::text::printable;
+
+use crate::config::{Config, StoreLocation};
+use crate::error::{Error, Result};
+use crate::volume::backup::listing::{ListedBackup, Listing};
+use crate::volume::backup::repository::{BackupRepository, is_damage};
+use crate::volume::stores::cloud;
+
+/// Lists the backups in the store `config.cloud`, oldest first.
+pub fn list_backups(config: &Config) -> Result<Vec<ListedBackup>> {
+    Ok(Source::open(config, &std::env::temp_dir())?.listing("")?.backups)
+}
+
+pub(super) struct Source {
+    pub location: StoreLocation,
+    /// The volume or zone that its claim names.
+    pub owner: String,
+    pub repository: BackupRepository,
+    /// The data directory that errors name.
+    data: PathBuf,
+}
+
+impl Source {
+    pub fn open(config: &Config, scratch: &Path) -> Result<Source> {
+        let Some(location) = &config.cloud else {
+            return Err(Error::setting("restore", "give the volume's store, such as s3://BUCKET/PREFIX"));
+        };
+        let location = location.clone().with_key_fingerprint()?;
+        let store = cloud::store_to_read(&config.data, &location)?;
+        let Some(owner) = store.owner().map_err(|error| cloud::failed_at(&config.data, &location, error))? else {
+            return Err(refused(&location, error!(NotFound, "no volume has its content there")));
+        };
+        // An unencrypted store compresses backups in the same format as the repository itself does.
+        let objects = decrypted(Arc::new(store), &location, scratch)?;
+        let repository = BackupRepository::new(objects, location.coding.key.is_none(), scratch);
+        let repository = repository.map_err(|why| refused(&location, why))?;
+        Ok(Source { location, owner, repository, data: config.data.clone() })
+    }
+
+    /// Fails if there is no backup. `advice` is for the case that all are damaged.
+    pub fn listing(&self, advice: &str) -> Result<Listing> {
+        Listing::read(&self.repository).map_err(|error| self.unreadable(error, advice))?.ok_or_else(|| {
+            let key = match self.location.coding.key {
+                Some(_) => " that this key opens: the last key in the key source must be its own",
+                None => "; if its content is encrypted, give --store-key",
+            };
+            self.refused(error!(NotFound, "{} has no backup of its metadata there{key}", printable(&self.owner)))
+        })
+    }
+
+    pub fn refused(&self, why: CodedError) -> Error {
+        refused(&self.location, why)
+    }
+
+    pub fn failed(&self, error: nexus_kernel::Error) -> Error {
+        match error {
+            // Not `Error::Damaged`, which would suggest running fsck on a volume that does not exist yet.
+            nexus_kernel::Error::Corrupt(problem) => self.refused(CodedError::new(ErrorCode::Damaged, problem)),
+            other => cloud::failed_at(&self.data, &self.location, other),
+        }
+    }
+
+    /// Wraps the error of reading a backup, with `advice` if that is damaged.
+    pub fn unreadable(&self, error: nexus_kernel::Error, advice: &str) -> Error {
+        let problem = match &error {
+            _ if advice.is_empty() || !is_damage(&error) => return self.failed(error),
+            nexus_kernel::Error::Corrupt(problem) => problem,
+            nexus_kernel::Error::NotFound => "a backup of the metadata is missing",
+            _ => return self.failed(error),
+        };
+        self.refused(error!(Damaged, "{problem}").hint(advice))
+    }
+}
+
+/// The store under the real names of its objects.
+pub(super) fn decrypted(
+    store: Arc<CloudStore>,
+    location: &StoreLocation,
+    scratch: &Path,
+) -> Result<Arc<dyn ObjectStore>> {
+    let wrapped = location.coding.keys().or_code(ErrorCode::InvalidInput).and_then(|keys| match keys {
+        Some(keys) => location.coding.wrap(store, Some(keys), scratch).or_code(ErrorCode::Io),
+        None => Ok(store),
+    });
+    wrapped.map_err(|why| refused(location, why))
+}
+
+fn refused(location: &StoreLocation, why: CodedError) -> Error {
+    Error::refused(format!("store {}", location.url), why)
+}
