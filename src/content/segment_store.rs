@@ -206,8 +206,9 @@ impl SegmentStore {
     /// Reconciles the stored content with the metadata, and then accepts writes. `zones` must be all the zones that use
     /// this store, with their WAL replayed.
     ///
-    /// Fails with [`nexus_kernel::Error::Corrupt`] if a blob is missing or truncated. Unreferenced blobs are queued for
-    /// GC. A replicated zone may not have applied all of its commands yet; if there is one, they are kept until it has.
+    /// Fails with [`nexus_kernel::Error::Corrupt`] if a segment is missing or truncated. Such a sealed blob is listed in
+    /// [`SegmentStore::missing`] instead. Unreferenced blobs are queued for GC. A replicated zone may not have applied all
+    /// of its commands yet; if there is one, they are kept until it has.
     pub fn recover(&self, zones: &[Arc<dyn Zone>]) -> Result<()> {
         self.recover_zone_set(&ZoneSet::new(zones.to_vec()))
     }

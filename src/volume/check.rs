@@ -2,8 +2,9 @@
 
 use nexus_content::{CheckSummary, Finding, NO_FILE, Severity};
 
-use super::data_dir::has_zones;
+use super::data_dir::{Layout, has_zones};
 use super::engine::Engine;
+use super::scrub::affected::{self, AffectedFiles};
 use crate::config::ByteSize;
 
 /// The maximum number of findings that a check lists individually.
@@ -44,6 +45,27 @@ impl Checker {
             }
         })?;
         self.add_checked(describe(&summary));
+        match self.name_affected_files(engine) {
+            // Damaged metadata has its own findings.
+            Err(nexus_kernel::Error::Corrupt(_)) => Ok(()),
+            named => named,
+        }
+    }
+
+    fn name_affected_files(&mut self, engine: &Engine) -> nexus_kernel::Result<()> {
+        let find = |blobs: &[_]| AffectedFiles::find(&*engine.root, &engine.content, &Layout::of(engine.path()), blobs);
+        let missing = find(&engine.content.missing())?;
+        let wrong = find(&Vec::from_iter(engine.integrity().damaged_blobs()))?;
+        let cached = &missing.all - &missing.uncached;
+        for (files, what) in [
+            (cached, "content is missing from its store; the mounted volume uploads the copy in its cache"),
+            (missing.uncached, "content is missing, and can be read again once its blob is back"),
+            (wrong.all, "content is damaged"),
+        ] {
+            for name in affected::names(&*engine.root, &files, None)? {
+                self.add("", &Finding { severity: Severity::Note, text: format!("{name}: {what}") });
+            }
+        }
         Ok(())
     }
 

@@ -177,6 +177,12 @@ impl Condition {
         Condition { kind, severity: Severity::Error, store, zone, zone_id, member, member_id, message: message.into() }
     }
 
+    /// A file in the data directory cannot be read. `error` names it, and `effect` says why that matters.
+    #[doc(hidden)]
+    pub fn unreadable(error: &dyn fmt::Display, effect: &str) -> Condition {
+        Condition::new(ConditionKind::DiskError, format!("{error}; {effect}"))
+    }
+
     /// Lowers the severity to a warning.
     pub fn warning(self) -> Condition {
         Condition { severity: Severity::Warning, ..self }

@@ -145,7 +145,7 @@ fn restore_into(
     let open = |dir| Volume::open(dir, &config, FsOptions::default());
     let opened = open(dir);
     let is_complete = match &opened {
-        Ok(volume) => volume.engine.content.never_sent().is_empty(),
+        Ok(volume) => volume.engine.content.never_sent().is_empty() && volume.engine.content.missing().is_empty(),
         Err(error) => !matches!(error, Error::Damaged { .. }),
     };
     let volume = if is_complete {

@@ -35,8 +35,8 @@ To undo a repair, put the copy back before the next mount.
 
 A repair deletes no content: files without a name go to /lost+found. If part of a file's content
 is lost, the rest is kept, reading the lost part returns EIO, the file is listed, and the exit
-status is 1. If you can still recover the missing content, do that first. A damaged metastore is
-rebuilt from its local backup and the WAL.";
+status is 1. An object that a store has lost can still be put back afterwards; a file of the data
+directory must be put back first. A damaged metastore is rebuilt from its local backup and the WAL.";
 
 /// Check a volume for damage, and optionally repair it
 #[derive(Args, Debug, Clone)]
@@ -134,7 +134,7 @@ fn repair(volume: &find::Volume, args: &FsckArgs) -> CommandResult {
     let config = config(data, args)?;
     if args.dry_run {
         let report = Progress::during("planning repairs", || nexus::repair::dry_run(&config)).map_err(repair_error)?;
-        let (mut lines, ok) = (repair_lines(&report, "would be"), report.repairs.is_empty());
+        let (mut lines, ok) = (repair_lines(&report, "would be"), report.repairs.is_empty() && report.lossy.is_empty());
         lines.push(format!(
             "{name}: {} would be made; nothing was changed",
             count(report.repairs.len() as u64, "repair")
@@ -146,11 +146,14 @@ fn repair(volume: &find::Volume, args: &FsckArgs) -> CommandResult {
         Progress::during("repairing", || nexus::repair::repair(&config, args.deep)).map_err(repair_error)?;
     let mut lines = repair_lines(&report, "is");
     let repairs = count(report.repairs.len() as u64, "repair");
+    let has_damage = Check::damage(&after.findings) > 0;
     // There is no backup if the metastore was missing, or did not need changing.
     let backup = report.backup.as_ref().filter(|backup| backup.exists()).map(|backup| backup.to_string_lossy());
     lines.push(match &backup {
         Some(backup) => format!("{name}: {repairs}; the previous metadata is saved as {backup}"),
-        None if report.backup.is_none() && report.repairs.is_empty() => format!("{name}: nothing needed a repair"),
+        None if report.backup.is_none() && report.repairs.is_empty() && !has_damage => {
+            format!("{name}: nothing needed a repair")
+        }
         None => format!("{name}: {repairs}"),
     });
     let after = Check::new(after.findings, after.checked);

@@ -107,17 +107,12 @@ fn repaired(lab: &Lab) -> Check {
         fs::remove_file(blob)?;
     }
     fs::remove_dir_all(far.mount.data().join("cache"))?;
-    ensure!(far.mount.start().is_err(), "a volume that has lost content was mounted without an error");
-    far.mount.clear().or_else(|_| far.mount.kill())?;
-    let words = far.mount.log_tail();
-    ensure!(words.contains("is missing, though files refer to"), "the mount printed {words}");
     ensure!(fsck(&far, &[])?.code == 1, "fsck finds nothing");
     let dry = fsck(&far, &["--repair", "--dry-run"])?;
     ensure!(dry.code == 1 && dry.out.contains("/lost would be gone"), "{dry:?}");
     let repaired = fsck(&far, &["--repair"])?;
     ensure!(repaired.code == 1 && repaired.out.contains("part of /lost is gone"), "{repaired:?}");
     ensure!(!repaired.out.contains("/kept"), "{repaired:?}");
-    far.mount.fsck().during("after the repair")?;
     far.mount.start().during("after the repair")?;
     far.expect("kept", &kept)?;
     let errno = fs::read(far.mount.point().join("lost")).err().and_then(|error| error.raw_os_error());

@@ -7,6 +7,7 @@ mod failpoints;
 mod flush;
 mod limits;
 mod local_stores;
+mod lost_objects;
 mod maintenance;
 mod placement;
 mod restore;
@@ -46,6 +47,7 @@ pub fn cases() -> Vec<Case> {
     let mut cases = placement::cases();
     cases.extend(unreachable::cases());
     cases.extend(backlog::cases());
+    cases.extend(lost_objects::cases());
     cases.extend(maintenance::cases());
     cases.extend(transform::cases());
     cases.extend(failpoints::cases());

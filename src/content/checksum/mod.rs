@@ -8,8 +8,9 @@ pub mod transfer;
 
 use std::sync::Arc;
 
+use nexus_kernel::model::BlobState;
 use nexus_kernel::ports::disk::{DiskFile, replace_on_disk};
-use nexus_kernel::{BlobId, Error, Result, block_on};
+use nexus_kernel::{BlobId, Error, Result, StoreId, block_on};
 use parking_lot::Mutex;
 
 use crate::context::Context;
@@ -52,6 +53,14 @@ impl ChecksumStore {
     /// Whether the blob definitely has no checksum file.
     pub fn is_missing(&self, blob: BlobId) -> bool {
         matches!(self.ctx.disk.open(&self.ctx.layout.sum(blob)), Err(Error::NotFound))
+    }
+
+    /// Whether a blob that has no segment once reached its store. Its record can still be open then.
+    pub fn was_sealed(&self, blob: BlobId, recorded: BlobState) -> bool {
+        // A backup waits for the default store, but may have no checksums.
+        recorded == BlobState::Sealed
+            || !self.is_missing(blob)
+            || self.ctx.was_restored(blob) && blob.store() == StoreId(0)
     }
 
     /// Reads a blob's checksum file, bypassing the cache.

@@ -14,6 +14,7 @@ use nexus_kernel::{BlobId, Error, Result, Zone};
 use super::batch::{Batch, Batches};
 use super::{GcState, LAST_RESORT_LIVE_PERCENT, Progress, Reclaimer, Urgency};
 use crate::integrity::defects::{Defect, WHOLE_BLOB};
+use crate::integrity::extents_within;
 use crate::metadata::{BlobExtent, KnownBlob, blob_extents, find_blob, known_blobs, known_blobs_exactly};
 
 /// Maximum bytes copied at a time, and so held in memory.
@@ -132,7 +133,14 @@ impl Reclaimer {
 
     /// Whether this node owns the blob and can compact it.
     pub(super) fn may_compact(&self, id: BlobId, state: &GcState) -> bool {
-        self.is_own(id) && !self.zones.holds(id) && !state.excluded.contains(&id)
+        self.is_own(id) && !self.zones.holds(id) && !state.excluded.contains(&id) && !self.is_unreadable(id)
+    }
+
+    /// Whether live bytes of a blob are known to be damaged or missing, so that copying it would fail.
+    fn is_unreadable(&self, id: BlobId) -> bool {
+        let damage = self.store.segments.defects.ranges(id, Defect::DAMAGE);
+        let is_affected = |zone: &Arc<dyn Zone>| extents_within(&**zone, id, &damage).is_ok_and(|all| !all.is_empty());
+        !damage.is_empty() && self.zones.all().iter().any(is_affected)
     }
 
     /// Moves the live data of `blobs` to new blobs in the same stores.

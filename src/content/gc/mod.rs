@@ -312,9 +312,9 @@ impl Reclaimer {
                 let len = match self.store.reader.len_as_sealed(id) {
                     Ok(len) => len.max(blob.len),
                     // Missing but without live data: it is dropped like any other dead blob.
-                    Err(Error::NotFound) if blob.live == 0 => blob.len,
+                    Err(Error::NotFound | Error::Corrupt(_)) if blob.live == 0 => blob.len,
                     // Missing with live data: reads and fsck report it.
-                    Err(Error::NotFound) => continue,
+                    Err(Error::NotFound | Error::Corrupt(_)) => continue,
                     // Uploaded before the volume was restored, so only its store knows the length. A later pass
                     // retries.
                     Err(Error::Unavailable(_)) => {

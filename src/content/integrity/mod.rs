@@ -6,7 +6,10 @@
 //! - In place, if the blob is a local file and the copies make a damaged frame match its checksum again.
 //! - By [`crate::Reclaimer::rewrite`], which moves the affected extents to a new blob. That is needed for an object in a
 //!   store, and when the damage is in bytes of the frame that the zone does not refer to, and so has no copy of.
+//!
+//! In any zone, an object that its store has lost is repaired from this node's cache; see `cached_copy`.
 
+mod cached_copy;
 pub(crate) mod defects;
 mod range_set;
 mod scrub;

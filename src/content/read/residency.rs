@@ -7,6 +7,7 @@ use std::sync::Arc;
 use nexus_kernel::{BlobId, Error, Ino, Result, Zone, block_on};
 
 use crate::context::Context;
+use crate::integrity::defects::{Defect, WHOLE_BLOB};
 use crate::metadata::{BlobExtent, file_extents};
 use crate::segment::table::SegmentTable;
 use crate::store_table::StoreTable;
@@ -142,7 +143,9 @@ impl ResidencyManager {
     pub fn evict(&self, blobs: impl Iterator<Item = BlobId>) -> Result<u64> {
         let mut bytes = 0;
         for blob in blobs {
-            if !self.is_foreign(blob) && !self.segments.contains(blob) {
+            // The cache may have the only good copy.
+            let is_missing = self.segments.defects.affects(blob, &[Defect::Missing], &WHOLE_BLOB);
+            if !self.is_foreign(blob) && !self.segments.contains(blob) && !is_missing {
                 bytes += self.stores.of(blob)?.objects.evict(blob);
             }
         }

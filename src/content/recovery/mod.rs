@@ -111,6 +111,11 @@ impl Recovery {
         let mut never_sent = BTreeSet::new();
         for (id, blob) in &known {
             match self.check_present(*id, blob, sealed.get(id).copied()) {
+                // The cache may have it, or it may return. Until then only its own files are affected.
+                Err(_) if self.was_stored(*id, blob) => {
+                    tracing::error!("blob {:016x} is missing from its store, or truncated", id.0);
+                    self.segments.defects.add_missing(*id, sealed.get(id).copied().unwrap_or(0));
+                }
                 // Backups do not wait for an additional store that is unreachable.
                 Err(error) if self.ctx.was_restored(*id) && id.store() != StoreId(0) => {
                     tracing::error!("content was lost with the volume's original disk: {error}");
@@ -210,6 +215,10 @@ impl Recovery {
     /// The length of a blob's segment or of its `sealed` object, whichever is longer.
     fn present_bytes(&self, id: BlobId, sealed: Option<u64>) -> Option<u64> {
         sealed.max(self.segments.get(id).map(|segment| segment.tail()))
+    }
+
+    fn was_stored(&self, id: BlobId, blob: &KnownBlob) -> bool {
+        !self.segments.contains(id) && self.checksums.was_sealed(id, blob.state)
     }
 
     fn check_present(&self, id: BlobId, blob: &KnownBlob, sealed: Option<u64>) -> Result<()> {

@@ -1,20 +1,22 @@
-//! The list of files that lack content since a restore. The volume is not healthy while any of them is left as it is.
+//! The list of files that lack content since a restore or repair. The volume is not healthy while any is left as it is.
 //!
 //! Each line of `lost-files` in the data directory has a zone's id, an inode number and a path, separated by tabs.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{BufRead, BufReader};
+use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use nexus_kernel::model::{self, Extent, keys};
 use nexus_kernel::query::scan::pages;
-use nexus_kernel::{BlobId, Ino, Result, Table, Zone};
+use nexus_kernel::util::state_file;
+use nexus_kernel::{BlobId, Error, Ino, Result, Table, Zone};
 
+use crate::volume::atomic_file::write_atomically;
 use crate::volume::data_dir::id_text;
 use crate::volume::engine::Engine;
 use crate::volume::health::{Condition, ConditionKind};
+pub(in crate::volume) use crate::volume::scrub::affected::paths_of;
 
 /// The number of files that the condition names.
 const MAX_NAMED: usize = 3;
@@ -24,22 +26,54 @@ pub fn path(data: &Path) -> PathBuf {
     data.join("lost-files")
 }
 
+/// A line of the list.
+struct Entry {
+    zone: String,
+    ino: Ino,
+    path: String,
+}
+
+impl Entry {
+    fn parse(line: &str) -> Option<Entry> {
+        let (zone, rest) = line.split_once('\t')?;
+        let (ino, path) = rest.split_once('\t')?;
+        Some(Entry { zone: zone.to_owned(), ino: Ino(ino.parse().ok()?), path: path.to_owned() })
+    }
+}
+
+fn read(path: &Path) -> io::Result<Option<Vec<Entry>>> {
+    state_file::read(path, |bytes| {
+        String::from_utf8_lossy(bytes).lines().map(Entry::parse).collect::<Option<_>>().ok_or("a line is malformed")
+    })
+}
+
+/// Lists the files that lack content in the volume's own zone, and keeps the entries of other zones.
+pub(in crate::volume) fn record_own(engine: &Engine) -> Result<()> {
+    let file = path(engine.path());
+    let own = id_text(&engine.root.info().id);
+    let mut entries = read(&file).map_err(|error| Error::Io(error.to_string()))?.unwrap_or_default();
+    entries.retain(|entry| entry.zone != own);
+    for (ino, path) in paths_of(&*engine.root, &with_lost_content(&*engine.root, 0, u64::MAX)?)? {
+        entries.push(Entry { zone: own.clone(), ino, path });
+    }
+    let lines: Vec<_> =
+        entries.iter().map(|Entry { zone, ino, path }| format!("{zone}\t{}\t{path}\n", ino.0)).collect();
+    write_atomically(&file, lines.concat().as_bytes())
+}
+
 /// Reports the listed files that still lack content, and removes the list when there are none.
 pub(in crate::volume) fn condition(engine: &Engine) -> Option<Condition> {
     let path = path(engine.path());
-    let list = BufReader::new(File::open(&path).ok()?);
+    let list = match read(&path) {
+        Ok(list) => list?,
+        Err(error) => return Some(Condition::unreadable(&error, "it lists files that lack content")),
+    };
     let zones = engine.fs.router().zones();
     let mut named = Vec::new();
-    for line in list.lines() {
-        let line = line.ok()?;
-        let mut fields = line.splitn(3, '\t');
-        let (Some(id), Some(Ok(ino)), Some(file)) = (fields.next(), fields.next().map(str::parse), fields.next())
-        else {
-            continue;
-        };
-        let Some((_, zone)) = zones.iter().find(|(_, zone)| id_text(&zone.info().id) == id) else { continue };
-        if is_lost(&**zone, Ino(ino)).unwrap_or(true) {
-            named.push(file.to_owned());
+    for entry in list {
+        let Some((_, zone)) = zones.iter().find(|(_, zone)| id_text(&zone.info().id) == entry.zone) else { continue };
+        if is_lost(&**zone, entry.ino).unwrap_or(true) {
+            named.push(entry.path);
         }
         if named.len() == MAX_NAMED {
             break;
@@ -53,7 +87,7 @@ pub(in crate::volume) fn condition(engine: &Engine) -> Option<Condition> {
         return None;
     }
     let message = format!(
-        "files lack content since the restore, and reading it fails, such as {}: replace or delete the files that {} lists",
+        "files lack content since a restore or repair, and reading it fails, such as {}: replace or delete the files that {} lists",
         named.join(", "),
         path.display()
     );
@@ -84,12 +118,9 @@ mod survey {
     use std::collections::HashMap;
 
     use nexus_kernel::ZoneIndex;
-    use nexus_kernel::model::FileKind;
-    use nexus_kernel::query::tree::{Next, walk_zone};
     use nexus_kernel::util::text::Printable;
 
     use super::*;
-    use crate::volume::atomic_file::write_atomically;
 
     /// A name of a file that lacks content.
     pub struct LostFile {
@@ -136,30 +167,5 @@ mod survey {
             }
         }
         Ok(places)
-    }
-
-    /// Returns all paths of these files from their zone's root, sorted and printable.
-    pub fn paths_of(zone: &dyn Zone, files: &BTreeSet<Ino>) -> Result<Vec<(Ino, String)>> {
-        let mut found = Vec::new();
-        if files.is_empty() {
-            return Ok(found);
-        }
-        let mut dirs = HashMap::from([(Ino::ROOT, String::new())]);
-        walk_zone(zone, Ino::ROOT, |entry| {
-            let ino = entry.dentry.ino;
-            let is_dir = entry.dentry.kind == FileKind::Directory;
-            if is_dir || files.contains(&ino) {
-                let parent = dirs.get(&entry.parent).map_or("", String::as_str);
-                let path = format!("{parent}/{}", Printable(&entry.dentry.name));
-                if is_dir {
-                    dirs.insert(ino, path);
-                } else {
-                    found.push((ino, path));
-                }
-            }
-            Ok(Next::Continue)
-        })?;
-        found.sort_by(|one, other| one.1.cmp(&other.1));
-        Ok(found)
     }
 }

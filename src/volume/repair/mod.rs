@@ -15,11 +15,13 @@ use nexus_kernel::ports::metastore::{Durability, WriteBatch};
 use nexus_zone::Truncation;
 
 pub use self::check::offline;
-use super::backup::chain_state;
+use super::Volume;
 use super::backup::local::{self, Damage};
+use super::backup::{chain_state, lost_files};
 use super::check::CheckReport;
 use super::data_dir::{DataDir, FORMAT, Layout, has_zones, parse_format};
 use super::recovery::{self, Purpose, unused_name};
+use super::scrub::affected::{self, AffectedFiles};
 use crate::config::{Config, MetastoreKind};
 use crate::error::{Error, Result};
 use crate::volume::atomic_file::write_atomically;
@@ -65,6 +67,8 @@ pub fn repair(config: &Config, deep: bool) -> Result<(RepairReport, CheckReport)
         first.push(line);
     }
     let dir = open_data_dir(config)?;
+    #[cfg(feature = "cloud")]
+    first.extend(super::stores::cloud::lost_claim::repair(&dir, config)?);
     if let Some(damage) = damage(&dir)? {
         let (layout, line) = (Layout::of(dir.path()), describe_rebuild(&damage));
         let aside = unused_name(&layout.root_meta);
@@ -84,7 +88,12 @@ pub fn repair(config: &Config, deep: bool) -> Result<(RepairReport, CheckReport)
             Ok(())
         }),
     )?;
-    drop(dir);
+    if plan.lossy.is_empty() {
+        drop(dir);
+    } else {
+        let volume = Volume::open_to_check(dir, config)?;
+        lost_files::record_own(&volume.engine).map_err(|error| volume.engine.error("list the lost files of", error))?;
+    }
     let checked = offline(config, deep)?;
     let repairs = first.into_iter().chain(plan.repairs).collect();
     Ok((RepairReport { repairs, lossy: plan.lossy, backup }, checked))
@@ -108,6 +117,13 @@ pub(super) fn repair_metadata(
     // It fails if the zone's counter is out of range, which the repair corrects.
     let first_new_ino = storage.root.allocate_ino().unwrap_or(nexus_kernel::Ino::ROOT);
     let mut plan = nexus_content::plan_repair_from(&*storage.root, &storage.content, first_new_ino).map_err(failed)?;
+    let missing = storage.content.missing();
+    let files = AffectedFiles::find(&*storage.root, &storage.content, &Layout::of(dir.path()), &missing);
+    // If the metadata is too damaged for this, the check after the repair names them.
+    if let Ok(names) = files.and_then(|files| affected::names(&*storage.root, &files.uncached, None)) {
+        plan.lossy.retain(|name| !names.contains(name));
+        plan.lossy.splice(..0, names);
+    }
     if let Some(truncation) = &storage.truncation {
         plan.repairs.insert(0, describe_truncation(truncation));
     }

@@ -117,7 +117,7 @@ fn a_repair_lists_files_with_lost_content_and_keeps_the_rest() {
     assert_eq!(blobs.len(), 2, "{blobs:?}");
     let content = fs::read(&blobs[0]).unwrap();
     fs::remove_file(&blobs[0]).unwrap();
-    assert!(matches!(crate::check::offline(&config, false), Err(Error::Damaged { .. })));
+    assert!(crate::check::offline(&config, false).unwrap().findings[0].contains("is missing"));
     let (report, after) = repair(&config, true).unwrap();
     let (gone, kept) = if content[0] == 1 { ("first", "second") } else { ("second", "first") };
     assert_eq!(report.lossy, [format!("/{gone}")]);
@@ -128,6 +128,7 @@ fn a_repair_lists_files_with_lost_content_and_keeps_the_rest() {
     assert_eq!(attr.inode.size, 100_000);
     let read = volume.fs().read(attr.node, 0, 0, &mut [0; 4096]);
     assert!(matches!(read, Err(nexus_kernel::Error::Io(_))), "{read:?}");
+    assert!(volume.state().problems.concat().contains(gone));
     volume.reclaim().unwrap();
     volume.close().unwrap();
 }

@@ -1,15 +1,20 @@
 //! The conditions for content that is known to be damaged or missing on this node.
 
+use std::time::{Duration, Instant};
+
 use nexus_content::integrity::{Integrity, LiveRanges, RangeSet};
 use nexus_kernel::BlobId;
 
+use super::affected::{self, AffectedFiles};
 use crate::config::ByteSize;
+use crate::volume::data_dir::Layout;
 use crate::volume::engine::Engine;
 use crate::volume::health::{Condition, ConditionKind};
 use crate::volume::zones::ZoneManager;
 
-/// What the user can do about damage outside zones.
-const LOCAL_ADVICE: &str = "`nexus-fuse fsck --deep` names the files; restore them from a backup, or delete them";
+/// How many files a condition names, and how long it may look for their paths.
+const MAX_NAMED: usize = 3;
+const NAMING_TIME: Duration = Duration::from_millis(300);
 
 /// Some blobs, and how many of their bytes are affected.
 #[derive(Default)]
@@ -48,9 +53,10 @@ pub fn conditions(engine: &Engine, zones: &ZoneManager) -> Vec<Condition> {
     }
     if let Some(first) = missing.local.blobs.first() {
         problems.push(format!(
-            "{} content files are missing, truncated or without their checksums, such as {:016x}: {LOCAL_ADVICE}",
+            "{} content files are missing, truncated or without their checksums, such as {:016x}{}",
             missing.local.blobs.len(),
-            first.0
+            first.0,
+            local_advice(engine, &missing.local.blobs)
         ));
     }
     if let Some(first) = wrong.replicated.blobs.first() {
@@ -63,9 +69,10 @@ pub fn conditions(engine: &Engine, zones: &ZoneManager) -> Vec<Condition> {
     }
     if let Some(first) = wrong.local.blobs.first() {
         problems.push(format!(
-            "{} of content is damaged, such as in blob {:016x}: {LOCAL_ADVICE}",
+            "{} of content is damaged, such as in blob {:016x}{}",
             ByteSize(wrong.local.bytes),
-            first.0
+            first.0,
+            local_advice(engine, &wrong.local.blobs)
         ));
     }
     problems.extend(zones.replica_integrity().problem());
@@ -81,6 +88,20 @@ pub fn conditions(engine: &Engine, zones: &ZoneManager) -> Vec<Condition> {
         conditions.push(condition(message).warning());
     }
     conditions
+}
+
+/// Names some files with damage in these blobs, and says what to do.
+fn local_advice(engine: &Engine, blobs: &[BlobId]) -> String {
+    let first = blobs.get(..MAX_NAMED).unwrap_or(blobs);
+    let files = AffectedFiles::find(&*engine.root, &engine.content, &Layout::of(engine.path()), first);
+    let names = files.and_then(|files| affected::names(&*engine.root, &files.all, Some(Instant::now() + NAMING_TIME)));
+    let mut names = names.unwrap_or_default();
+    names.truncate(MAX_NAMED);
+    let examples = if names.is_empty() { String::new() } else { format!(", affecting {}", names.join(", ")) };
+    format!(
+        "{examples}: `nexus-fuse fsck --deep` names the files. They recover if the cache has the content or the blob is \
+         put back; otherwise restore them from a backup, or delete them"
+    )
 }
 
 impl Damage {

@@ -1,16 +1,18 @@
 //! [`Scrubber`]: verifies all content, on demand and in the background, and has what is damaged repaired.
 
+pub(super) mod affected;
 mod backups;
 mod cycle;
 mod health;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nexus_content::Scrubbed;
 use nexus_content::integrity::{Scrubbable, scrub_step};
 use nexus_kernel::util::worker::{Stop, Worker};
-use nexus_kernel::{BlobId, ContentStore, Result};
+use nexus_kernel::{BlobId, ContentStore, Result, Zone};
 use parking_lot::Mutex;
 
 use self::backups::BackupCycle;
@@ -26,6 +28,10 @@ const STEP_BYTES: u64 = 64 << 20;
 const TICK: Duration = Duration::from_secs(1);
 /// While damage remains, the delay between rounds of repairs doubles up to this.
 const MAX_REPAIR_DELAY: Duration = Duration::from_secs(20);
+/// A round stops asking stores for missing objects after this many that are still missing.
+const MAX_FRUITLESS_LOOKUPS: usize = 16;
+/// Once a range has failed, copying from the cache stops after this long.
+const REWRITE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Which content the background scrub verifies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -87,6 +93,8 @@ struct RepairSchedule {
     rounds: u32,
     /// `None` if no defect is known.
     due: Option<Instant>,
+    /// The missing object at which the next round begins to look.
+    next_missing: BlobId,
 }
 
 impl Scrubber {
@@ -150,10 +158,11 @@ impl Shared {
         let holders: [&dyn Scrubbable; 3] = [&own, &replicas, self.zones.stored_objects()];
         let mut cycles =
             [Place::Local, Place::Remote].map(|place| Cycle::load(place, self.engine.path(), self.now_s()));
-        let mut repairs = RepairSchedule { events: 0, rounds: 0, due: Some(Instant::now()) };
+        let mut repairs =
+            RepairSchedule { events: 0, rounds: 0, due: Some(Instant::now()), next_missing: BlobId::NONE };
         let mut pause = TICK;
         while stop.sleep(pause) {
-            self.repair_if_due(&mut repairs);
+            self.repair_if_due(&mut repairs, stop);
             let policy = *self.policy.lock();
             pause = TICK;
             for cycle in &mut cycles {
@@ -169,11 +178,52 @@ impl Shared {
         u64::try_from(self.engine.clock.now().sec).unwrap_or(0)
     }
 
+    fn recheck(&self, blob: BlobId) {
+        if let Err(error) = self.engine.integrity().recheck(blob) {
+            tracing::debug!("cannot verify blob {:016x} again: {error}", blob.0);
+        }
+    }
+
+    /// Asks the stores whether missing objects have returned. They take turns, from `next` on.
+    fn look_for(&self, missing: &BTreeSet<BlobId>, next: &mut BlobId, stop: &Stop) {
+        let mut fruitless = 0;
+        for blob in missing.range(*next..).chain(missing.range(..*next)) {
+            *next = *blob;
+            if fruitless == MAX_FRUITLESS_LOOKUPS || stop.is_due() {
+                return;
+            }
+            self.recheck(*blob);
+            if !self.engine.integrity().missing_ranges(*blob).is_empty() {
+                fruitless += 1;
+            }
+        }
+    }
+
+    /// Stores again what the cache has of a damaged or missing object: all of it, or else the ranges that files need.
+    fn repair_from_cache(&self, blob: BlobId) -> Result<()> {
+        let engine = &self.engine;
+        let integrity = engine.integrity();
+        if engine.fs.is_read_only() || !integrity.is_remote(blob) {
+            return Ok(());
+        }
+        if integrity.upload_from_cache(blob)? {
+            tracing::warn!("blob {:016x} was missing from its store, and has been uploaded from the cache", blob.0);
+        }
+        let damage = engine.content.damaged_ranges(blob).into_iter().collect();
+        let intact = integrity.intact_in_cache(blob, &integrity.live(blob, &damage)?.local)?;
+        let root: Arc<dyn Zone> = engine.root.clone();
+        let bytes = engine.rewriter().rewrite(&root, blob, &intact, Instant::now() + REWRITE_TIMEOUT)?;
+        if bytes > 0 {
+            tracing::warn!("{bytes} damaged or missing bytes of blob {:016x} are restored from the cache", blob.0);
+        }
+        Ok(())
+    }
+
     /// Runs a round of repairs after new damage, and from time to time while any remains.
-    fn repair_if_due(&self, schedule: &mut RepairSchedule) {
+    fn repair_if_due(&self, schedule: &mut RepairSchedule, stop: &Stop) {
         let events = self.engine.content.damage_events() + self.zones.replica_integrity().damage_events();
         if events != schedule.events {
-            *schedule = RepairSchedule { events, rounds: 0, due: Some(Instant::now()) };
+            *schedule = RepairSchedule { events, rounds: 0, due: Some(Instant::now()), ..*schedule };
         }
         if schedule.due.is_none_or(|due| Instant::now() < due) {
             return;
@@ -181,15 +231,19 @@ impl Shared {
         schedule.rounds = schedule.rounds.saturating_add(1);
         let integrity = self.engine.integrity();
         let mut blobs = integrity.damaged_blobs();
-        blobs.extend(self.engine.content.missing());
-        for blob in &blobs {
-            // Requests to a store cost money, so they become ever rarer.
-            if (!integrity.is_remote(*blob) || schedule.rounds.is_power_of_two())
-                && let Err(error) = integrity.recheck(*blob)
-            {
-                tracing::debug!("cannot verify blob {:016x} again: {error}", blob.0);
+        let mut missing = BTreeSet::from_iter(self.engine.content.missing());
+        blobs.extend(&missing);
+        missing.retain(|blob| integrity.is_remote(*blob));
+        for blob in blobs.iter().take_while(|_| !stop.is_due()) {
+            // Downloads cost money, so they become ever rarer.
+            if !integrity.is_remote(*blob) || schedule.rounds.is_power_of_two() && !missing.contains(blob) {
+                self.recheck(*blob);
+            }
+            if let Err(error) = self.repair_from_cache(*blob) {
+                tracing::debug!("cannot repair blob {:016x} from the cache: {error}", blob.0);
             }
         }
+        self.look_for(&missing, &mut schedule.next_missing, stop);
         let is_repaired = self.zones.repair_content();
         let delay = MAX_REPAIR_DELAY.min(TICK.saturating_mul(2u32.saturating_pow(schedule.rounds)));
         schedule.due = (!is_repaired || !blobs.is_empty()).then(|| Instant::now() + delay);

@@ -93,6 +93,36 @@ pub fn reported(lab: &Lab) -> Check {
     cluster.finish()
 }
 
+/// One object is in a cache, one is put back by hand, and the zone goes on meanwhile.
+pub fn returning(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let cluster = bucket.zone(1, "")?;
+    let alice = cluster.at(0)?;
+    let files = upload(&cluster)?;
+    let [cached, deleted, _] = &files;
+    alice.ok(&format!("warmup zone/{}", cached.name))?;
+    let cached_objects = find(bucket.server.dir(), &cached.sample())?;
+    let Some(object) = find(bucket.server.dir(), &deleted.sample())?.pop() else { fail!("there is no object") };
+    let original = fs::read(&object)?;
+    delete_object(&bucket, cached)?;
+    fs::remove_file(&object)?;
+    alice.command("fsck .").run()?;
+    wait_until("the cached object is back", TIMEOUT, || Ok(cached_objects.iter().all(|path| path.exists())))?;
+    await_condition(alice, "zone_content_lost")?;
+    alice.ok("gc .")?;
+    fs::write(&object, original)?;
+    await_health(&cluster)?;
+
+    let claim = bucket.claim()?;
+    fs::remove_file(bucket.server.claim("zone"))?;
+    write(alice, "later")?;
+    wait_until("the claim is back", TIMEOUT, || Ok(bucket.claim().is_ok_and(|now| now == claim)))?;
+    await_health(&cluster)?;
+    flush(alice)?;
+    verify_all(alice, &files)?;
+    cluster.finish()
+}
+
 /// A move pads what is lost with zeros, so the listing of the new store looks complete.
 pub fn after_move(lab: &Lab) -> Check {
     let first = Bucket::start(lab)?;

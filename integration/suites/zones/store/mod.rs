@@ -42,6 +42,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("store: a writer caches its uploaded content after an outage", outages::late_fetch).long(),
         Case::new("store: damaged and missing objects are repaired from a cache", damage::repaired).long(),
         Case::new("store: damaged and missing objects without a copy are reported", damage::reported),
+        Case::new("store: lost objects and a lost claim come back", damage::returning),
         Case::new("store: a loss is still reported after a move and a restore", damage::after_move),
         Case::new("store: a member without the newest key reads through others, and says so", privacy::rotated_key),
     ];

@@ -146,8 +146,15 @@ impl Checker<'_> {
 
     /// Checks a blob's actual length `len` against its record. Returns whether the blob exists and is long enough.
     fn check_file(&mut self, store: &SegmentStore, id: BlobId, blob: &Blob, len: Result<u64>) -> Result<bool> {
+        let note_missing = |from| {
+            // Garbage collection may have deleted it since the check began.
+            if !store.reader.is_gone(id) {
+                store.segments.defects.add_missing(id, from);
+            }
+        };
         match len {
             Ok(len) if len < blob.len && blob.live > 0 => {
+                note_missing(len);
                 self.damage(format_args!(
                     "blob {:016x}: has {len} bytes, files refer to bytes up to {}",
                     id.0, blob.len
@@ -163,11 +170,17 @@ impl Checker<'_> {
                 }
                 Ok(true)
             }
-            Err(Error::NotFound) if blob.live == 0 => {
+            Err(Error::NotFound | Error::Corrupt(_)) if blob.live == 0 => {
                 self.note(format_args!("blob {:016x}: is missing, but has no live data", id.0));
                 Ok(false)
             }
+            Err(Error::Corrupt(text)) => {
+                note_missing(0);
+                self.damage(text);
+                Ok(false)
+            }
             Err(Error::NotFound) => {
+                note_missing(0);
                 self.damage(format_args!("blob {:016x}: is missing, with {} bytes of live data", id.0, blob.live));
                 Ok(false)
             }

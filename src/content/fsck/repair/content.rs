@@ -14,6 +14,7 @@ use crate::segment::table::BlobPhase;
 /// Looks up the actual state of blobs, once each.
 pub(super) struct BlobLookup<'a> {
     store: &'a SegmentStore,
+    records: BTreeMap<BlobId, Blob>,
     known: RefCell<BTreeMap<BlobId, Option<StoredBlob>>>,
 }
 
@@ -25,8 +26,8 @@ struct StoredBlob {
 }
 
 impl BlobLookup<'_> {
-    pub fn new(store: &SegmentStore) -> BlobLookup<'_> {
-        BlobLookup { store, known: RefCell::default() }
+    pub fn new(store: &SegmentStore, records: BTreeMap<BlobId, Blob>) -> BlobLookup<'_> {
+        BlobLookup { store, records, known: RefCell::default() }
     }
 
     /// Returns how many of an extent's first bytes its blob contains. An extent without a blob lacks none.
@@ -37,7 +38,19 @@ impl BlobLookup<'_> {
         Ok(self.of(extent.blob)?.map_or(0, |stored| stored.len).saturating_sub(extent.blob_offset).min(extent.len))
     }
 
-    /// Returns `None` only if the blob definitely does not exist.
+    /// The length with which a blob reached a remote store that outlasts the process.
+    fn uploaded_len(&self, blob: BlobId) -> Option<u64> {
+        let SegmentStore { stores, reader, checksums, .. } = self.store;
+        let record = self.records.get(&blob)?;
+        if stores.of(blob).ok()?.shape.volatile || !reader.is_fetched(blob) || !checksums.was_sealed(blob, record.state)
+        {
+            return None;
+        }
+        Some(checksums.get(blob).map_or(record.len, |sums| sums.len))
+    }
+
+    /// Returns `None` only if the blob is gone for good. An uploaded one counts as whole, since the cache may have it and
+    /// the store may get it back.
     fn of(&self, blob: BlobId) -> Result<Option<StoredBlob>> {
         if let Some(known) = self.known.borrow().get(&blob) {
             return Ok(*known);
@@ -49,7 +62,18 @@ impl BlobLookup<'_> {
                 blob.store()
             )));
         }
-        let stored = match self.store.reader.blob_len(blob) {
+        let mut found = self.store.reader.blob_len(blob);
+        if let Some(uploaded) = self.uploaded_len(blob) {
+            let present = match found {
+                Err(Error::NotFound | Error::Corrupt(_)) => 0,
+                other => other?,
+            };
+            if present < uploaded {
+                self.store.segments.defects.add_missing(blob, present);
+            }
+            found = Ok(present.max(uploaded));
+        }
+        let stored = match found {
             Ok(len) => Some(StoredBlob { len, sealed: self.store.segments.phase_of(blob) == BlobPhase::NotASegment }),
             Err(Error::NotFound) => None,
             Err(error) => return Err(error),

@@ -8,6 +8,7 @@
 //! - An inode without a name is linked into `/lost+found`.
 //! - Data without an inode gets a new one.
 //! - A range whose data is gone is marked with [`BlobId::LOST`], so that reading it fails instead of returning zeros.
+//! - A range in an object that a remote store lacks keeps its address. [`SegmentStore::missing`] lists that object.
 //!
 //! The exception is a snapshot or branch that is beyond repair; see `history`.
 
@@ -60,7 +61,7 @@ pub fn plan_repair_from(zone: &dyn Zone, store: &SegmentStore, first_new_ino: In
     let now = zone.now();
     zone.read(&mut |state| {
         let (model, unreadable) = Model::load(state)?;
-        let lookup = BlobLookup::new(store);
+        let lookup = BlobLookup::new(store, model.blobs.clone());
         let mut repair =
             Repair { model, now, first_new_ino, messages: Vec::new(), lost_found: None, lossy: BTreeMap::new() };
         for text in &unreadable.texts {

@@ -217,6 +217,16 @@ impl Shared {
         Ok(len)
     }
 
+    /// Takes note of the length that the store has reported, which changes if an object is truncated or put back.
+    fn learn_len(&self, id: BlobId, len: u64) {
+        let mut state = self.state.lock();
+        let cached_len = state.blobs.get(&id).map_or(len, |cached| cached.len);
+        if cached_len < len {
+            self.remove(&mut state, id);
+        }
+        state.lens.insert(id, len.max(cached_len));
+    }
+
     /// Fetches whatever is missing of a range. Returns its parts in order, and the cache file if any part is in it.
     fn find(&self, id: BlobId, range: &Range<u64>) -> Result<(Vec<Part>, Option<Arc<File>>)> {
         let all = |bytes: Bytes| (vec![Part::Memory(bytes)], None);

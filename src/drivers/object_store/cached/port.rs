@@ -45,7 +45,7 @@ impl ObjectStore for CachedStore {
     }
 
     fn head<'a>(&'a self, id: BlobId) -> BoxFuture<'a, Result<BlobInfo>> {
-        self.0.store.head(id)
+        Box::pin(async move { self.0.store.head(id).await.inspect(|info| self.0.learn_len(id, info.len)) })
     }
 
     fn delete<'a>(&'a self, id: BlobId) -> BoxFuture<'a, Result<()>> {
@@ -69,7 +69,11 @@ impl ObjectStore for CachedStore {
     fn list<'a>(&'a self, after: BlobId, limit: usize) -> BoxFuture<'a, Result<Vec<Listed>>> {
         Box::pin(async move {
             let page = self.0.store.list(after, limit).await?;
-            self.0.state.lock().lens.extend(page.iter().filter_map(|line| Some((line.id, line.len?))));
+            for line in &page {
+                if let Some(len) = line.len {
+                    self.0.learn_len(line.id, len);
+                }
+            }
             Ok(page)
         })
     }

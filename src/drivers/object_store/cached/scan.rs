@@ -33,7 +33,13 @@ pub fn scan(dir: &Path, unit: u64) -> Result<Vec<(BlobId, Frames, u64)>> {
         else {
             continue;
         };
-        let file = OpenOptions::new().read(true).write(true).open(entry.path()).map_err(failed)?;
+        let file = match OpenOptions::new().read(true).write(true).open(entry.path()) {
+            Ok(file) => file,
+            Err(error) => {
+                tracing::warn!("cannot open {}, so the store is read instead: {error}", entry.path().display());
+                continue;
+            }
+        };
         let meta = file.metadata().map_err(failed)?;
         if meta.len() == 0 {
             // A crash happened before the file was given the blob's length, so it would report a wrong one.

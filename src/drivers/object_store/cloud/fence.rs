@@ -8,6 +8,8 @@
 //! A file in the data directory records the previous claim and the one about to be written, so an open that was
 //! interrupted between the two writes can be resumed.
 //!
+//! A claim object that has been lost is put back if the other objects prove that the prefix is still this owner's.
+//!
 //! Without fencing, for services that lack conditional puts, the object is compared first and then replaced. A daemon
 //! still notices a takeover at its next check, but two that open at the same moment can both write until then. The
 //! object records this choice in an extra line, so it also holds for later mounts and for a restored volume.
@@ -65,11 +67,15 @@ impl Claimant {
 /// block.
 pub type Precondition = Arc<dyn Fn() -> Result<()> + Send + Sync>;
 
+/// Decides from the objects in a store without a claim whether the claimant was its last owner. It may block.
+pub(super) type Proof = Arc<dyn Fn(CloudStore) -> Result<bool> + Send + Sync>;
+
 /// One daemon's claim on a prefix.
 #[derive(Clone)]
 pub struct Fence {
     claimant: Claimant,
     precondition: Option<Precondition>,
+    proof: Option<Proof>,
     /// The precondition's rejection, after which it is not called again.
     unmet: Arc<OnceLock<String>>,
     claimed: Arc<Mutex<Option<Mark>>>,
@@ -110,6 +116,19 @@ impl CloudStore {
             self.remote.counters.fencing.get_or_init(|| if is_on { Fencing::On } else { Fencing::Off });
         }
         self
+    }
+
+    /// Lets the store put back a lost claim if `proof` holds for [`CloudStore::ignoring_claim`].
+    #[doc(hidden)]
+    pub fn with_proof(mut self, proof: impl Fn(CloudStore) -> Result<bool> + Send + Sync + 'static) -> CloudStore {
+        self.proof = Some(Arc::new(proof));
+        self
+    }
+
+    /// Returns a read-only client that lists the store even if it has no claim. It works as long as this one exists.
+    #[doc(hidden)]
+    pub fn ignoring_claim(&self) -> CloudStore {
+        CloudStore::on(self.handle.clone(), self.remote.ignoring_claim())
     }
 
     /// Whether the store relies on conditional writes, as far as that is known yet.
@@ -170,6 +189,12 @@ impl CloudStore {
 }
 
 impl Remote {
+    /// A volatile store is not expected to have a claim.
+    fn ignoring_claim(&self) -> Remote {
+        let plain = Remote::plain(self.objects.clone(), self.name.clone(), self.prefix.clone());
+        Remote { is_volatile: true, counters: self.counters.clone(), coalescer: self.coalescer.clone(), ..plain }
+    }
+
     pub(super) fn fencing(&self) -> Fencing {
         self.counters.fencing.get().copied().unwrap_or(Fencing::On)
     }
@@ -188,13 +213,37 @@ impl Remote {
 impl Fence {
     pub(super) fn new(claimant: Claimant, precondition: Option<Precondition>) -> Fence {
         let (unmet, claimed, claiming, passed) = Default::default();
-        Fence { claimant, precondition, unmet, claimed, claiming, passed }
+        Fence { claimant, precondition, proof: None, unmet, claimed, claiming, passed }
+    }
+
+    pub(super) fn with_proof(self, proof: Option<Proof>) -> Fence {
+        Fence { proof, ..self }
+    }
+
+    /// Reads the claim. If there is none and the proof holds, `last` is put back first.
+    async fn read_or_put_back(&self, remote: &Remote, last: Option<&Mark>) -> Result<Option<Claim>> {
+        let stored = read_version(remote).await?;
+        let (None, Some(last), Some(proof)) = (&stored, last, self.proof.clone()) else { return Ok(stored) };
+        if remote.counters.is_taken_over.load(std::sync::atomic::Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let store = CloudStore::on(tokio::runtime::Handle::current(), remote.ignoring_claim());
+        let is_proven = tokio::task::spawn_blocking(move || proof(store)).await;
+        if is_proven.map_err(|error| Error::Io(error.to_string()))?? {
+            match put(remote, last, None, PutMode::Create).await {
+                Ok(()) => tracing::warn!("{} had lost the object NEXUS, which has been put back", remote.name),
+                Err(Error::Exists | Error::Conflict) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        // In any case, since a concurrent upload may have put it back and so spoiled the proof.
+        read_version(remote).await
     }
 
     /// Takes over the prefix if it belongs to this volume or to none.
     pub(super) async fn claim(self, remote: Arc<Remote>) -> Result<()> {
-        let stored = read_version(&remote).await?;
         let record = ClaimRecord::read(&self.claimant.file)?;
+        let stored = self.read_or_put_back(&remote, record.before.as_ref().and(record.now.as_ref())).await?;
         if stored.as_ref().is_some_and(|claim| record.is_fenced_by(claim)) {
             remote.counters.is_taken_over.store(true, std::sync::atomic::Ordering::Relaxed);
             return Err(taken(&remote.name));
@@ -265,7 +314,7 @@ impl Fence {
             }
         };
         let began = Instant::now();
-        let stored = read(&remote).await;
+        let stored = self.read_or_put_back(&remote, Some(&mark)).await.map(|claim| claim.map(|claim| claim.mark));
         let is_ours = stored.as_ref().is_ok_and(|stored| stored.as_ref() == Some(&mark));
         *self.passed.lock() = (is_ours && began.elapsed() >= SLOW_CHECK).then_some(began);
         match stored? {
@@ -292,7 +341,7 @@ fn decide(name: &str, claimant: &Claimant, stored: Option<&Mark>, record: &Claim
             Some(now) if record.before.is_none() && now.epoch == 1 => Ok(mark(1)),
             Some(_) => Err(Error::Corrupt(format!(
                 "{name} is empty, though this volume has its content there: it is another bucket, its disk is not \
-                 mounted, or it was emptied"
+                 mounted, or it was emptied. If it only lacks the object NEXUS, another copy of the volume has used it since"
             ))),
         };
     };
@@ -348,7 +397,8 @@ async fn read_version(remote: &Remote) -> Result<Option<Claim>> {
     };
     let foreign = || {
         Error::Corrupt(format!(
-            "{} has an object NEXUS that this version of Nexus did not create: choose another prefix",
+            "{} has an object NEXUS that this version of Nexus did not create: choose another prefix. If this is your \
+             store and the object is damaged, delete it, and it is put back",
             remote.name
         ))
     };

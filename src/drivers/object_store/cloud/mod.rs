@@ -71,6 +71,7 @@ pub struct CloudStore {
     runtime: Option<Runtime>,
     handle: Handle,
     fence: Option<Fence>,
+    proof: Option<fence::Proof>,
     /// Limits the memory that uploads use.
     memory: Arc<StoreMemory>,
     limiter: Option<Arc<Limiter>>,
@@ -189,6 +190,7 @@ impl CloudStore {
             runtime: None,
             handle,
             fence: None,
+            proof: None,
             memory: StoreMemory::alone(),
             limiter: None,
             opening: None,
@@ -206,7 +208,7 @@ impl CloudStore {
 
     /// Like [`CloudStore::claim`], but only if `precondition` holds.
     pub fn claim_if(&mut self, claimant: Claimant, precondition: Option<Precondition>) -> Result<()> {
-        let fence = Fence::new(claimant, precondition);
+        let fence = Fence::new(claimant, precondition).with_proof(self.proof.clone());
         let claimed = self.run(fence.clone().claim(self.opening()));
         *self.open_error.get_mut() = match &claimed {
             Err(Error::Unavailable(why)) if !self.remote.counters.is_taken_over.load(Ordering::Relaxed) => {
@@ -370,7 +372,8 @@ impl Remote {
         match fence::read(self).await {
             Ok(Some(_)) => Error::NotFound,
             Ok(None) => Error::Unavailable(format!(
-                "{} has lost its ownership claim, so missing objects are not treated as deleted",
+                "{} has lost its ownership claim, so missing objects are not treated as deleted. If only the object NEXUS is \
+                 gone, the next upload, mount or `nexus-fuse fsck --repair` puts it back",
                 self.name
             )),
             Err(error) => error,

@@ -3,6 +3,7 @@
 
 mod connector;
 mod dir_store;
+pub(in crate::volume) mod lost_claim;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -214,6 +215,7 @@ fn connect(
     }
     let is_checked = !new && !config.accept_outdated && !location.url.is_volatile();
     let precondition = is_checked.then(|| no_foreign_objects(dir, layout, (id, location), code.clone())).transpose()?;
+    store = store.with_proof(lost_claim::proof(dir, id, code.clone()));
     let mut away = None;
     match store.claim_if(claimant, precondition) {
         Err(nexus_kernel::Error::Unavailable(_)) if !new && store.traffic().is_some_and(|seen| seen.is_taken_over) => {

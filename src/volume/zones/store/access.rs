@@ -8,12 +8,15 @@ use std::time::{Duration, Instant};
 use nexus_drivers::object_store::{Predecessor, TransformStore};
 use nexus_errors::CodedResult;
 use nexus_kernel::{ContentStore, Error, Result};
-use nexus_zone::cluster::store::records::{Generation, MEMBERS, MemberAccess, RECOVERY_TOKEN, SETTING, Setting};
+use nexus_zone::cluster::store::records::{
+    BACKUPS, Generation, MEMBERS, MemberAccess, RECOVERY_TOKEN, SETTING, Setting,
+};
 use parking_lot::Mutex;
 
 use super::bucket::{Bucket, Claim};
 use super::zone_store::ZoneStore;
 use super::{approval, upload};
+use crate::volume::backup::repository;
 use crate::volume::backup::retention::UNKNOWN_IDS;
 
 /// How often a store that works is checked.
@@ -211,9 +214,25 @@ fn finish_recovery(store: &ZoneStore) -> Result<()> {
     Ok(())
 }
 
+/// Puts back a lost claim if the store's newest backup is this zone's own. That rules out a wrong or emptied bucket, and one
+/// that a restored copy has taken over.
+fn put_back_claim(store: &ZoneStore, bucket: &Bucket) -> Result<()> {
+    if bucket.ownership.owner()?.is_none()
+        && let Some(newest) = repository::numbers(&*bucket.unclaimed)?.last()
+        && store.read(|state| BACKUPS.get(state, *newest))?.is_some()
+        && bucket.ownership.take(Predecessor::Nobody)?
+    {
+        tracing::warn!("zone {}: its store had lost the object NEXUS, which has been put back", store.joined.name());
+    }
+    Ok(())
+}
+
 /// Returns whether the store is approved.
 fn check_one(store: &ZoneStore, setting: &Setting, generation: Generation) -> std::result::Result<bool, Problem> {
     let Some(bucket) = connection(store, generation).map_err(Problem::Failed)? else { return Ok(false) };
+    if matches!(store.access.problem(generation), Some(Problem::Failed(_))) {
+        put_back_claim(store, &bucket).map_err(Problem::Failed)?;
+    }
     if !bucket.ownership.take(Predecessor::Tokens(setting.revoked_tokens.clone())).map_err(Problem::Failed)? {
         return Err(Problem::Fenced);
     }

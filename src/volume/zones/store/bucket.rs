@@ -56,6 +56,8 @@ pub struct Bucket {
     pub client: Arc<dyn StoreClient>,
     pub objects: Arc<dyn ObjectStore>,
     pub backups: BackupRepository,
+    /// Lists the store even if it has no claim.
+    pub unclaimed: Arc<dyn ObjectStore>,
 }
 
 impl Bucket {
@@ -78,11 +80,13 @@ impl Bucket {
         let scratch = resources.scratch()?;
         let is_plain = location.coding.is_plain();
         let mut objects: Arc<dyn ObjectStore> = store.clone();
+        let mut unclaimed: Arc<dyn ObjectStore> = Arc::new(store.ignoring_claim());
         if !is_plain {
+            unclaimed = location.coding.wrap(unclaimed, keys.clone(), &scratch).or_code(ErrorCode::Io)?;
             objects = location.coding.wrap(objects, keys, &scratch).or_code(ErrorCode::Io)?;
         }
         let backups = BackupRepository::new(objects.clone(), is_plain, &scratch)?;
-        Ok(Bucket { claim, client: store.clone(), ownership: store, objects, backups })
+        Ok(Bucket { claim, client: store.clone(), ownership: store, objects, backups, unclaimed })
     }
 
     #[cfg(not(feature = "cloud"))]

@@ -5,13 +5,13 @@ use std::ops::Range;
 
 use nexus_content::integrity::{Scrubbable, StoredBlob, Verification, extents_within};
 use nexus_kernel::util::text::printable;
-use nexus_kernel::{BlobId, Error, ReadSet, Result};
+use nexus_kernel::{BlobId, Error, ReadSet, Result, block_on};
 use nexus_zone::cluster::store::records::{DAMAGED, Generation, Object};
 
-use super::bucket::Bucket;
+use super::bucket::{Bucket, ObjectSource};
 use super::registry::Registry;
 use super::zone_store::ZoneStore;
-use super::{access, backup, upload};
+use super::{access, backup, reader, upload};
 use crate::volume::backup::repository::salvage;
 use crate::volume::check::Checker;
 
@@ -89,10 +89,23 @@ pub fn repair_suspects(store: &ZoneStore) -> Result<()> {
 fn repair(store: &ZoneStore, id: BlobId) -> Result<()> {
     if check(store, id)? {
         tracing::error!("zone {}: object {:016x} in its store is missing or damaged", store.joined.name(), id.0);
-        upload::move_all(store, &upload::batches_of(store, vec![id])?)?;
+        if !upload_from_caches(store, id)? || check(store, id)? {
+            upload::move_all(store, &upload::batches_of(store, vec![id])?)?;
+        }
         store.members.request_census();
     }
     Ok(())
+}
+
+/// Uploads a missing object under its old id if a member has all of it, so that the kept backups are whole again too.
+fn upload_from_caches(store: &ZoneStore, id: BlobId) -> Result<bool> {
+    let object = store.object(id)?;
+    let Some(bytes) = reader::from_caches(store, id, &object) else { return Ok(false) };
+    let mut source = ObjectSource::new(bytes.into(), None);
+    match access::with_bucket(store, object.generation, |bucket| block_on(bucket.objects.put(id, &mut source))) {
+        Err(Error::Exists) => Ok(false),
+        stored => stored.map(|()| true),
+    }
 }
 
 /// Lists the current store, and makes suspects of the live objects that it lacks.

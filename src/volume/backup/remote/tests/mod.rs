@@ -323,10 +323,16 @@ fn the_backup_after_a_repair_is_full() {
     let volume = fixture.open("first");
     write(&volume, "gone", &[1; 10_000]);
     flush(&volume).unwrap();
+    let gone = volume.fs().lookup(FileId::ROOT, b"gone").unwrap().node;
+    assert_eq!(volume.fs().write(gone, 0, 0, b"never uploaded", false), Ok(14));
     volume.close().unwrap();
     drop(volume);
-    let is_backup = |path: &Path| path.file_name().unwrap().to_str().unwrap().starts_with("000000");
-    fixture.objects().iter().filter(|path| !is_backup(path)).for_each(|path| std::fs::remove_file(path).unwrap());
+    for entry in std::fs::read_dir(fixture.dir.path().join("first/segments")).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "seg") {
+            std::fs::remove_file(path).unwrap();
+        }
+    }
     let (repaired, _) = crate::repair::repair(&fixture.config("first"), false).unwrap();
     assert_eq!(repaired.lossy, ["/gone"]);
     let volume = fixture.open("first");
@@ -454,6 +460,8 @@ fn content_that_was_never_uploaded_is_reported_once_its_store_is_back() {
     let (repaired, _) = crate::repair::repair(&fixture.config("second"), false).unwrap();
     assert_eq!(repaired.lossy, ["/lost"]);
     let volume = fixture.open("second");
+    assert!(volume.state().problems.concat().contains("/lost"));
+    remove(&volume, "lost");
     assert_eq!(volume.state().problems, Vec::<String>::new());
 }
 
