@@ -221,7 +221,7 @@ fn snapshot_level(request: &SnapshotRequest) -> Level {
     match request {
         Create { .. } | List { .. } | Restore { .. } | Remove { .. } | Diff { .. } => Level::Operator,
         ListNamed { .. } | SetSchedule { .. } | Schedules { .. } | KnownSchedules => Level::Operator,
-        SetScheduleWithRetention { .. } | Space => Level::Operator,
+        SetScheduleWithRetention { .. } | AddSchedule { .. } | Space => Level::Operator,
         FindReferences { .. } => Level::Admin,
         CreateBranch { at: None, .. } | Branches | RemoveBranches { .. } | DiscardBranches { .. } => Level::Agent,
         Merge { .. } | MergeWithMarkers { .. } | MergeCommits { .. } => Level::Agent,

@@ -27,6 +27,7 @@ mod renewals;
 mod retention;
 #[doc(hidden)]
 pub mod rules;
+mod schedules;
 mod space;
 mod types;
 pub mod units;

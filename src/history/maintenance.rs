@@ -3,7 +3,7 @@
 //! Every step infers its work from the stored state and can be repeated, so it may be interrupted anywhere, and all
 //! members of a zone may run it. The work that is the same for all of them is normally left to the leader.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,7 @@ use nexus_kernel::util::worker::Stop;
 use nexus_kernel::{Error as KernelError, Ino, Lsn, Result as KernelResult, SnapshotId, Timestamp};
 
 use super::catalog::{Catalog, Timeline};
+use super::schedules::{self, Times};
 use super::{renewals, retention};
 use crate::error::Result;
 use crate::zone_quotas;
@@ -41,6 +42,8 @@ const STAGING_TIMEOUT_SECS: u64 = 3600;
 const FOLLOWER_INTERVAL: Duration = Duration::from_secs(60);
 /// How long an automatic snapshot must be overdue for a follower to take it.
 const FOLLOWER_DELAY_SECS: u64 = 30;
+/// A snapshot's expiry cannot express lifetimes much beyond this.
+const LONGEST_LIFETIME_SECS: u64 = 1 << 62;
 /// The number of records of a removed branch that one command deletes.
 const SWEEP_STEP_RECORDS: u32 = 1024;
 /// With less free space than this, a removal does not leave the freeing to the background.
@@ -56,8 +59,8 @@ struct Progress {
     head: Option<HistoryHead>,
     /// The directories that have snapshots, each with its path at the newest.
     homes: HashMap<Ino, Vec<u8>>,
-    /// When the newest automatic snapshot of each directory was taken.
-    latest: HashMap<Ino, Timestamp>,
+    /// When the newest automatic snapshot of each directory was taken, for each lifetime in seconds.
+    latest: BTreeMap<(Ino, u64), Timestamp>,
     next_expiry: Option<Timestamp>,
     /// The head and the log position when the last search for unneeded history began.
     pruned: Option<(HistoryHead, Lsn)>,
@@ -68,6 +71,15 @@ struct Progress {
     leftovers_after: Option<Instant>,
     follower_after: Option<Instant>,
     retry_after: Option<Instant>,
+}
+
+impl Progress {
+    /// Whether a directory has a snapshot that is recent enough for a schedule, and lasts long enough.
+    fn has_recent(&self, dir: Ino, times: Times, now: Timestamp, delay_secs: u64) -> bool {
+        let mut lasting = self.latest.range((dir, times.keep_secs.min(LONGEST_LIFETIME_SECS))..=(dir, u64::MAX));
+        // A clock that has been set back must not stop the schedule.
+        lasting.any(|(_, taken)| now.sec.abs_diff(taken.sec) < times.every_secs.saturating_add(delay_secs))
+    }
 }
 
 /// Runs until it is stopped.
@@ -174,7 +186,7 @@ fn tick(
     }
     for (dir, path) in &progress.homes {
         if let Some(successor) = timeline.find_home(*dir, path).map_err(failed)?.filter(|home| home != dir) {
-            catalog.propose(timeline, HistoryOp::Rehome { from: *dir, to: successor }).map_err(failed)?;
+            schedules::rehome(catalog, timeline, *dir, successor).map_err(failed)?;
             progress.head = None;
         }
     }
@@ -191,7 +203,9 @@ fn tick(
 fn summarize(timeline: &Timeline, progress: &mut Progress) -> KernelResult<()> {
     let snapshots = read(&*timeline.zone, history::all_snapshots)?;
     let automatic = snapshots.iter().filter(|snapshot| snapshot.kind == SnapshotKind::Automatic);
-    progress.latest = automatic.map(|snapshot| (snapshot.home, snapshot.created)).collect();
+    let lifetime =
+        |snapshot: &Snapshot| snapshot.expires.map_or(u64::MAX, |end| end.sec.abs_diff(snapshot.created.sec));
+    progress.latest = automatic.map(|snapshot| ((snapshot.home, lifetime(snapshot)), snapshot.created)).collect();
     progress.next_expiry = snapshots.iter().filter_map(|snapshot| snapshot.expires).min();
     progress.homes = snapshots.into_iter().map(|snapshot| (snapshot.home, snapshot.path)).collect();
     Ok(())
@@ -214,12 +228,12 @@ fn detach_removed(catalog: &Catalog, timeline: &Timeline) -> KernelResult<()> {
 fn take_scheduled(catalog: &Catalog, timeline: &Timeline, progress: &mut Progress, delay_secs: u64) -> Result<()> {
     let failed = |error| catalog.error("take an automatic snapshot", error);
     for (dir, schedule) in read(&*timeline.zone, history::schedules).map_err(failed)? {
-        let every_secs = schedule.every_secs.saturating_add(delay_secs);
-        // A clock that has been set back must not stop the schedule.
-        let is_recent = |progress: &Progress| {
-            progress.latest.get(&dir).is_some_and(|latest| timeline.zone.now().sec.abs_diff(latest.sec) < every_secs)
+        let all = schedules::all_of(&*timeline.zone, dir, &schedule).map_err(failed)?;
+        let due_lifetime = |progress: &Progress| {
+            let due = all.iter().filter(|times| !progress.has_recent(dir, **times, timeline.zone.now(), delay_secs));
+            due.map(|times| times.keep_secs).max()
         };
-        if is_recent(progress) {
+        if due_lifetime(progress).is_none() {
             continue;
         }
         let Some(home) = timeline.find_home(dir, &schedule.path).map_err(failed)? else { continue };
@@ -233,10 +247,10 @@ fn take_scheduled(catalog: &Catalog, timeline: &Timeline, progress: &mut Progres
         timeline.catch_up();
         summarize(timeline, progress).map_err(failed)?;
         if home != dir {
-            catalog.propose(timeline, HistoryOp::Rehome { from: dir, to: home }).map_err(failed)?;
-        } else if !is_recent(progress) {
-            match catalog.take_automatic(timeline, dir, schedule.keep_secs) {
-                Err(_) if summarize(timeline, progress).is_ok() && is_recent(progress) => {}
+            schedules::rehome(catalog, timeline, dir, home).map_err(failed)?;
+        } else if let Some(keep_secs) = due_lifetime(progress) {
+            match catalog.take_automatic(timeline, dir, keep_secs) {
+                Err(_) if summarize(timeline, progress).is_ok() && due_lifetime(progress).is_none() => {}
                 taken => drop(taken?),
             }
         }

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use crate::catalog::{self, Catalog, Timeline};
 use crate::error::{Error, Result};
+use crate::schedules::{self, Times};
 use crate::types::{FrontEnd, Place, Schedule, Selector, SnapshotInfo, SnapshotSpace};
 use crate::{maintenance, names, renewals, space};
 
@@ -299,7 +300,7 @@ impl SnapshotManager {
         let _exclusive = catalog.begin_snapshot(dir)?;
         let timeline = catalog.timeline_of(dir)?;
         let failed = |error| catalog.error("change the schedule", error);
-        let Some(Schedule { every, keep }) = schedule else {
+        let Some(schedule) = schedule else {
             let all = read(&*timeline.zone, schedules).map_err(failed)?;
             let is_here =
                 |(home, found): &(Ino, model::Schedule)| timeline.find_home(*home, &found.path) == Ok(Some(dir.ino()));
@@ -309,22 +310,11 @@ impl SnapshotManager {
                 .ok_or(Error::refused("the directory", error!(NotFound, "it has no schedule")))?;
             return catalog
                 .propose(&timeline, HistoryOp::SetSchedule { dir, schedule: None })
-                .map(drop)
+                .and_then(|_| schedules::remove_further(&*timeline.zone, dir))
                 .map_err(failed);
         };
-        let every_secs = every.as_secs();
-        let keep_secs = keep.as_secs();
-        if every_secs == 0 || keep < every {
-            return Err(Error::setting("the schedule", "--every must be at least 1s, and --keep at least as long"));
-        }
-        if keep_secs / every_secs >= u64::from(MAX_SNAPSHOTS) {
-            let problem = error!(
-                LimitExceeded,
-                "it would keep {} snapshots, and the limit is {MAX_SNAPSHOTS}",
-                keep_secs / every_secs + 1
-            );
-            return Err(Error::refused("the schedule", problem));
-        }
+        let Times { every_secs, keep_secs } = schedule.into();
+        schedules::check(&[schedule.into()])?;
         if retention.keep_at_least >= MAX_SNAPSHOTS {
             let problem = error!(LimitExceeded, "--keep-at-least must be below the limit of {MAX_SNAPSHOTS} snapshots");
             return Err(Error::refused("the schedule", problem));
@@ -346,7 +336,37 @@ impl SnapshotManager {
             ),
             error => failed(error),
         })?;
+        schedules::remove_further(&*timeline.zone, dir.ino()).map_err(failed)?;
         timeline.zone.sync().map_err(failed)
+    }
+
+    /// Adds a schedule to those of a directory, or replaces the added one with the same interval.
+    #[doc(hidden)]
+    pub fn add_schedule(&self, dir: FileId, schedule: Schedule) -> Result<()> {
+        let catalog = &self.catalog;
+        let exclusive = catalog.begin_snapshot(dir)?;
+        let timeline = catalog.timeline_of(dir)?;
+        let zone = &*timeline.zone;
+        let failed = |error| catalog.error("add the schedule", error);
+        timeline.catch_up();
+        let Some(first) = schedules::first_of(zone, dir.ino()).map_err(failed)? else {
+            drop(exclusive);
+            return self.set_schedule(dir, Some(schedule));
+        };
+        let new = Times::from(schedule);
+        let mut all = schedules::all_of(zone, dir.ino(), &first).map_err(failed)?;
+        if new.every_secs == first.every_secs && new.keep_secs != first.keep_secs {
+            let problem = error!(AlreadyExists, "the directory's first schedule has this interval")
+                .hint("set it without --add, and then add the others again");
+            return Err(Error::refused("the schedule", problem));
+        }
+        match all.iter_mut().find(|old| old.every_secs == new.every_secs) {
+            Some(old) => *old = new,
+            None => all.push(new),
+        }
+        schedules::check(&all)?;
+        catalog.take_automatic(&timeline, dir.ino(), new.keep_secs)?;
+        schedules::set_further(zone, dir.ino(), first, all.split_off(1)).and_then(|()| zone.sync()).map_err(failed)
     }
 
     /// Returns the retention of a schedule that [`SnapshotManager::schedules`] has listed.
@@ -361,7 +381,7 @@ impl SnapshotManager {
         Ok(Retention::default())
     }
 
-    /// Lists the directories that have automatic snapshots.
+    /// Lists the directories that have automatic snapshots, once for each of their schedules.
     pub fn schedules(&self) -> Result<Vec<(Place, Schedule)>> {
         self.catalog.timelines()?.iter().for_each(Timeline::catch_up);
         self.known_schedules()
@@ -374,12 +394,11 @@ impl SnapshotManager {
         let failed = |error| self.catalog.error("list the schedules", error);
         for timeline in self.catalog.timelines()? {
             for (dir, stored) in read(&*timeline.zone, schedules).map_err(failed)? {
-                let every = Duration::from_secs(stored.every_secs);
-                let keep = Duration::from_secs(stored.keep_secs);
-                found.push((
-                    self.catalog.place(&timeline, dir, &stored.path).map_err(failed)?,
-                    Schedule { every, keep },
-                ));
+                let place = self.catalog.place(&timeline, dir, &stored.path).map_err(failed)?;
+                for times in schedules::all_of(&*timeline.zone, dir, &stored).map_err(failed)? {
+                    let every = Duration::from_secs(times.every_secs);
+                    found.push((place.clone(), Schedule { every, keep: Duration::from_secs(times.keep_secs) }));
+                }
             }
         }
         Ok(found)
@@ -414,7 +433,7 @@ impl SnapshotManager {
             None => self.create_home(timeline, snapshot)?,
         };
         if home != snapshot.home {
-            self.catalog.propose(timeline, HistoryOp::Rehome { from: snapshot.home, to: home })?;
+            schedules::rehome(&self.catalog, timeline, snapshot.home, home)?;
         }
         Ok(home)
     }

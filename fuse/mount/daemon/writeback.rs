@@ -141,7 +141,12 @@ fn snapshot_relation(request: &SnapshotRequest) -> Relation {
     match request {
         List { .. } | ListNamed { .. } | Remove { .. } | Schedules { .. } | KnownSchedules => Independent,
         Branches | MountBranch { .. } | RemoveBranches { .. } | UnmountBranches { .. } => Independent,
-        Create { .. } | SetSchedule { .. } | CreateBranch { .. } | Diff { .. } | Merge { dry_run: true, .. } => Reads,
+        Create { .. }
+        | SetSchedule { .. }
+        | AddSchedule { .. }
+        | CreateBranch { .. }
+        | Diff { .. }
+        | Merge { dry_run: true, .. } => Reads,
         Space | FindReferences { .. } | ExpireBranch { .. } | AcceptIncomplete { .. } => Independent,
         SetScheduleWithRetention { .. } => Reads,
         MergeWithMarkers { dry_run: true, .. } | PreviewRestore { .. } | DiscardBranches { .. } => Reads,

@@ -79,6 +79,10 @@ pub fn handle(
             manager.set_schedule_with_retention(dir, Some(to_schedule(schedule)), retention)?;
             Ok(SnapshotReply::Done)
         }
+        SnapshotRequest::AddSchedule { dir, schedule } => {
+            manager.add_schedule(directory(served, &dir)?, to_schedule(schedule))?;
+            Ok(SnapshotReply::Done)
+        }
         SnapshotRequest::Space => Ok(SnapshotReply::Space(manager.space(SPACE_TIMEOUT)?)),
         SnapshotRequest::FindReferences { name, dirs } => {
             let branch = manager.open_branch(&name)?;

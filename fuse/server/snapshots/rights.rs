@@ -61,9 +61,9 @@ pub fn check_rights(
         }
         // Like the used space in `status`, it names no file.
         SnapshotRequest::Space => Ok(()),
-        SnapshotRequest::SetSchedule { dir, .. } | SnapshotRequest::SetScheduleWithRetention { dir, .. } => {
-            on_dir(dir, Action::Write)
-        }
+        SnapshotRequest::SetSchedule { dir, .. }
+        | SnapshotRequest::AddSchedule { dir, .. }
+        | SnapshotRequest::SetScheduleWithRetention { dir, .. } => on_dir(dir, Action::Write),
         SnapshotRequest::Restore { snapshot, .. } | SnapshotRequest::PreviewRestore { snapshot, .. } => {
             on_name(snapshot, Action::Write)
         }

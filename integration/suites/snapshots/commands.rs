@@ -24,6 +24,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a read-only mount refuses the commands that change things", read_only),
         Case::new("a directory in an attached bucket is refused, and an agent that may write it is warned of", bucket),
         Case::new("automatic snapshots are taken and expire", automatic),
+        Case::new("a directory has several schedules at once", several_schedules),
         Case::new("the oldest automatic snapshots give way to max-size, and status shows their space", max_size),
         Case::new("keep-at-least outlasts keep and max-size", keep_at_least),
     ]
@@ -225,6 +226,35 @@ fn automatic(lab: &Lab) -> Check {
         Ok(!first.exists() && listed.any(|entry| has_content(&entry.path().join("a"), "later\n").is_ok()))
     })?;
     ensure!(fixture.json("snapshot auto project --off")? == json!([]), "the schedule remains");
+    fixture.finish()
+}
+
+fn several_schedules(lab: &Lab) -> Check {
+    let fixture = Fixture::new(lab)?;
+    let count = |line: &str| -> Check<usize> { Ok(fixture.json(line)?.as_array().map_or(0, Vec::len)) };
+    let times_of = |lifetime: i64| -> Check<Vec<i64>> {
+        let mut times = Vec::new();
+        for snapshot in fixture.json("snapshot ls")?.as_array().into_iter().flatten() {
+            times.extend(snapshot["created"].as_i64().filter(|created| snapshot["expires"] == created + lifetime));
+        }
+        Ok(times)
+    };
+    fixture.ok("snapshot auto project --every 1s --keep 1m")?;
+    fixture.ok("snapshot auto project --every 3s --keep 2m --add")?;
+    ensure!(count("snapshot auto project --every 3s --keep 1h --add")? == 2, "an interval has two schedules");
+    fixture.refuses("snapshot auto project --every 2s --keep 30d --add", "the limit is")?;
+    fixture.refuses("snapshot auto project --every 1s --keep 1h --add", "without --add")?;
+    // Both pass to the directory's successor.
+    fs::remove_dir_all(&fixture.project)?;
+    fs::create_dir(&fixture.project)?;
+    wait_until("both have taken snapshots", Duration::from_secs(60), || {
+        Ok(times_of(3600)?.len() >= 3 && times_of(60)?.len() >= 3)
+    })?;
+    let lasting = times_of(3600)?;
+    ensure!(lasting.is_sorted_by(|earlier, later| later - earlier >= 3), "{lasting:?}");
+    ensure!(count("snapshot auto project --every 1s --keep 1m")? == 1, "the added schedule was not replaced");
+    fixture.ok("snapshot auto project --every 1d --keep 30d --add")?;
+    ensure!(count("snapshot auto project --off")? == 0, "a schedule remains");
     fixture.finish()
 }
 

@@ -27,6 +27,9 @@ pub enum SnapshotRequest {
     SetSchedule { dir: FileRef, schedule: Option<ScheduleTimes> },
     /// Start or change automatic snapshots of a directory, with bounds on their size and number.
     SetScheduleWithRetention { dir: FileRef, schedule: ScheduleTimes, retention: Retention },
+    /// Add a schedule to those of a directory.
+    #[doc(hidden)]
+    AddSchedule { dir: FileRef, schedule: ScheduleTimes },
     /// Measure the content that all snapshots hold. Returns [`SnapshotReply::Space`].
     Space,
     /// Search a branch for links that leave it, and for text that names one of the absolute paths `dirs` or something
@@ -85,6 +88,7 @@ impl SnapshotRequest {
         use SnapshotRequest::*;
         match self {
             Create { dir, .. } | SetSchedule { dir, .. } | SetScheduleWithRetention { dir, .. } => vec![dir],
+            AddSchedule { dir, .. } => vec![dir],
             List { dir, .. } | Schedules { dir } => dir.iter_mut().collect(),
             Restore { snapshot, .. } | PreviewRestore { snapshot, .. } => snapshot.dir.iter_mut().collect(),
             Remove { snapshots, .. } => snapshots.iter_mut().flat_map(|name| &mut name.dir).collect(),

@@ -19,6 +19,7 @@ const EXAMPLES: &str = "\
 Examples:
   nexus-fuse snapshot auto /mnt/nexus/project --every 15m --keep 7d
   nexus-fuse snapshot auto /mnt/nexus/project --every 15m --keep 7d --max-size 10G --keep-at-least 4
+  nexus-fuse snapshot auto /mnt/nexus/project --every 1d --keep 90d --add
   nexus-fuse snapshot auto                            # list the schedules
   nexus-fuse snapshot auto /mnt/nexus/project --off
 
@@ -43,6 +44,9 @@ pub struct AutoArgs {
     /// Keep this many of the newest, whatever --keep and --max-size say
     #[arg(long, value_name = "N", requires = "every")]
     keep_at_least: Option<u32>,
+    /// Keep the directory's other schedules, instead of replacing them. Its limits cover the snapshots of all
+    #[arg(long, requires = "every", conflicts_with_all = ["max_size", "keep_at_least", "off"])]
+    add: bool,
     /// Take no more snapshots. The existing ones still expire
     #[arg(long, requires = "dir", conflicts_with_all = ["every", "keep", "max_size", "keep_at_least"])]
     off: bool,
@@ -61,7 +65,12 @@ pub fn run(args: &AutoArgs) -> CommandResult {
             max_bytes: args.max_size.and_then(SizeLimit::finite),
             keep_at_least: args.keep_at_least.unwrap_or(0),
         };
-        if let Some(schedule) = schedule.filter(|_| retention != Retention::default()) {
+        if let Some(schedule) = schedule.filter(|_| args.add) {
+            match volume.send(SnapshotRequest::AddSchedule { dir, schedule }) {
+                Err(error) if find::is_unknown_request(&error) => return Err(find::needs_newer_daemon("--add")),
+                sent => sent?,
+            }
+        } else if let Some(schedule) = schedule.filter(|_| retention != Retention::default()) {
             match volume.send(SnapshotRequest::SetScheduleWithRetention { dir, schedule, retention }) {
                 Err(error) if find::is_unknown_request(&error) => {
                     return Err(find::needs_newer_daemon("--max-size or --keep-at-least"));
