@@ -20,6 +20,7 @@ use nexus_client::connect::{has_server, server_flags};
 use nexus_client::find::Volume;
 use nexus_control::{PrivateFolder, RawPath, RunStatus, calls};
 use nexus_errors::{CodedError, CodedResult, Context, error};
+use nexus_kernel::util::state_file;
 use nexus_mount::daemon::{Ready, Reporter, spawn};
 use nexus_sandbox::{Connection, Detached};
 use parking_lot::Mutex;
@@ -99,8 +100,11 @@ pub struct Description {
 
 impl Record {
     fn read(name: &str) -> CodedResult<Record> {
-        let record = std::fs::read(path_of(name, "json")?).ok().and_then(|json| serde_json::from_slice(&json).ok());
-        record.ok_or_else(|| {
+        let record = state_file::read(&path_of(name, "json")?, |json| {
+            // It is empty until its sandbox has started.
+            if json.is_empty() { Ok(None) } else { serde_json::from_slice(json).map(Some) }
+        })?;
+        record.flatten().ok_or_else(|| {
             error!(NotFound, "there is no sandbox {name}").hint(format!("`nexus-fuse run --detach {name}` starts one"))
         })
     }

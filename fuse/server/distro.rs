@@ -8,6 +8,7 @@ use nexus::data_dir::{DataDir, Found};
 use nexus::{Config, Volume};
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
+use nexus_kernel::util::state_file;
 use nexus_kernel::util::text::printable;
 
 /// Passes the services on to a background daemon. It gets no distro, because the command has run [`check`] already.
@@ -103,7 +104,12 @@ pub fn load_services(
 /// Remembers a record store that is a server. Returns a note if the volume has records that `current` lacks.
 fn track_record_store(data: &Path, current: &RecordStoreLocation) -> Option<String> {
     let file = data.join("record-store");
-    let earlier = std::fs::read_to_string(&file).ok();
+    let earlier = match state_file::read_text(&file, |text| Some(text.to_owned())) {
+        Ok(earlier) => earlier,
+        Err(error) => {
+            return Some(format!("the volume's last record store is unknown, and {current} is used: {error}"));
+        }
+    };
     if *current == RecordStoreLocation::Sqlite {
         return Some(format!(
             "the users, grants, hooks and audit log in {} are not used: the record store is SQLite. Start again with \

@@ -13,6 +13,7 @@ use std::time::SystemTime;
 
 use nexus_drivers::object_store::ObjectInfo;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
+use nexus_kernel::util::state_file;
 use nexus_kernel::{Error, Result};
 use serde::{Deserialize, Serialize};
 
@@ -120,8 +121,10 @@ impl Staged {
             let record = path.with_extension(KEPT);
             if !record.try_exists()? {
                 fs::remove_file(path)?;
-            } else if path.extension().is_none() {
-                let Record { key, size, etag } = serde_json::from_slice(&fs::read(record)?)?;
+            } else if path.extension().is_none()
+                && let Some(Record { key, size, etag }) =
+                    state_file::read(&record, |json| serde_json::from_slice(json))?
+            {
                 let file = Arc::new(File::options().read(true).write(true).open(&path)?);
                 let metadata = file.metadata()?;
                 let staged =
@@ -132,10 +135,10 @@ impl Staged {
         Ok(kept)
     }
 
-    /// Counts the kept files in `dir`.
+    /// Counts the kept files in `dir`. If it cannot be listed, that counts as one, so that it is not deleted.
     pub fn count_kept(dir: &Path) -> usize {
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        entries.filter(|entry| entry.path().extension().is_some_and(|kind| kind == KEPT)).count()
+        let Ok(names) = state_file::list(dir) else { return 1 };
+        names.iter().filter(|name| Path::new(name).extension().is_some_and(|kind| kind == KEPT)).count()
     }
 }
 

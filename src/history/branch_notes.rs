@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use nexus_kernel::BranchId;
+use nexus_kernel::util::state_file;
 
 use crate::catalog::Catalog;
 use crate::clients::BranchClients;
@@ -21,6 +22,8 @@ pub(crate) const NOTES_DIR: &str = "branch-notes";
 const CREATOR: &str = "creator";
 /// Has the time in seconds since 1970.
 const EXPIRES: &str = "expires";
+/// Has the time at which an expired branch was last seen in use.
+pub(crate) const USED: &str = "used";
 
 /// The notes about a branch.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -62,12 +65,18 @@ impl Catalog {
 }
 
 /// Reads a note that has a time. The end of time counts as none.
-pub(crate) fn read_time(path: &Path) -> Option<i64> {
-    fs::read_to_string(path).ok()?.parse().ok().filter(|time| *time != i64::MAX)
+pub(crate) fn read_time(path: &Path) -> io::Result<Option<i64>> {
+    Ok(state_file::read_text(path, |text| text.parse().ok())?.filter(|time| *time != i64::MAX))
 }
 
+/// A branch whose note cannot be read does not expire. [`Notes::unreadable`] reports it.
 pub(crate) fn expiry(dir: &Path) -> Option<i64> {
-    read_time(&dir.join(EXPIRES))
+    read_time(&dir.join(EXPIRES)).ok()?
+}
+
+fn read_lineage(dir: &Path) -> io::Result<Vec<String>> {
+    let parse = |text: &str| Some(text.lines().map(str::to_owned).collect());
+    Ok(state_file::read_text(&dir.join(CREATOR), parse)?.unwrap_or_default())
 }
 
 /// Reads and writes the notes of a volume's branches, from [`SnapshotManager::notes`].
@@ -78,11 +87,24 @@ impl Notes<'_> {
     pub fn branch_notes(&self, id: u64) -> BranchNotes {
         let dir = self.0.catalog.notes_dir(BranchId(id));
         BranchNotes {
-            lineage: fs::read_to_string(dir.join(CREATOR)).unwrap_or_default().lines().map(str::to_owned).collect(),
+            // Without its creator, only the volume's owner can use it.
+            lineage: read_lineage(&dir).unwrap_or_default(),
             expires: expiry(&dir),
             kept_until: self.kept_until(id),
             incomplete: self.0.catalog.incompleteness(BranchId(id)),
             is_behind_client: self.0.catalog.behind_clients.lock().contains(&BranchId(id)),
+        }
+    }
+
+    /// Returns an error for each branch whose creator or expiry cannot be read.
+    #[doc(hidden)]
+    pub fn unreadable(&self) -> Vec<io::Error> {
+        let all = self.0.catalog.engine.dir.path().join(NOTES_DIR);
+        let check =
+            |dir: PathBuf| read_lineage(&dir).and(read_time(&dir.join(EXPIRES))).and(read_time(&dir.join(USED)));
+        match state_file::list(&all) {
+            Ok(names) => names.iter().filter_map(|name| check(all.join(name)).err()).collect(),
+            Err(error) => vec![error],
         }
     }
 

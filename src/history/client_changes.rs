@@ -275,7 +275,11 @@ impl Catalog {
     }
 
     fn abandoned_files(&self, branch: BranchId) -> Option<String> {
-        let files = self.clients_of(branch).open_files.abandoned();
+        let open_files = &self.clients_of(branch).open_files;
+        if let Some(error) = open_files.read_error() {
+            return Some(format!("any file may be half written ({error})"));
+        }
+        let files = open_files.abandoned();
         if files.is_empty() {
             return None;
         }
@@ -283,7 +287,10 @@ impl Catalog {
     }
 
     fn lost_changes(&self, branch: BranchId) -> Option<String> {
-        let Record { principal, failure, .. } = self.clients_of(branch).records.abandoned().into_values().next()?;
+        let Record { principal, failure, .. } = match self.clients_of(branch).records.abandoned() {
+            Ok(records) => records.into_values().next()?,
+            Err(error) => return Some(error.to_string()),
+        };
         Some(match failure {
             Some(Failure::Lost(reason)) => {
                 format!("changes of {principal} were lost after their calls had returned ({reason})")
@@ -372,7 +379,8 @@ impl Notes<'_> {
         let why = self.0.catalog.incompleteness(branch);
         let clients = self.0.catalog.clients_of(branch);
         clients.open_files.accept();
-        let removed = clients.records.abandoned().into_keys().try_for_each(|client| clients.records.remove(client));
+        let abandoned = clients.records.abandoned();
+        let removed = abandoned.and_then(|all| all.into_keys().try_for_each(|client| clients.records.remove(client)));
         removed.map(|()| why).map_err(|error| self.0.catalog.error("accept the branch", error))
     }
 }

@@ -11,7 +11,7 @@ use nexus_kernel::command::HistoryOp;
 use nexus_kernel::model::Branch;
 use nexus_kernel::util::cold::ColdSort;
 
-use crate::branch_notes::{NOTES_DIR, Notes, expiry, read_time};
+use crate::branch_notes::{NOTES_DIR, Notes, USED, expiry, read_time};
 use crate::clients::note::write_note;
 use crate::error::Result;
 use crate::names;
@@ -19,8 +19,7 @@ use crate::names;
 const KEEP_SEC: i64 = 3 * 24 * 3600;
 /// Each branch holds one of the snapshots that a zone can have. Beyond this number, the oldest go early.
 const MAX_KEPT: usize = 1024;
-/// The note that says when an expired branch was last seen in use, to within `USED_INTERVAL_SEC`.
-const USED: &str = "used";
+/// How often the use of an expired branch is recorded.
 const USED_INTERVAL_SEC: i64 = 600;
 /// How long before the expiry clients are warned.
 const WARNINGS: [Notice; 2] = [Notice { sec: 60, text: "a minute" }, Notice { sec: 15 * 60, text: "15 minutes" }];
@@ -48,7 +47,9 @@ impl Notes<'_> {
     pub fn kept_until(&self, id: u64) -> Option<i64> {
         let dir = self.0.catalog.notes_dir(BranchId(id));
         let expired = expiry(&dir).filter(|expires| *expires <= self.now_sec())?;
-        Some(expired.max(read_time(&dir.join(USED)).unwrap_or(expired)).saturating_add(KEEP_SEC))
+        // If the note cannot be read, the branch may have been used just now.
+        let used = read_time(&dir.join(USED)).unwrap_or(Some(self.now_sec()));
+        Some(expired.max(used.unwrap_or(expired)).saturating_add(KEEP_SEC))
     }
 
     /// What the clients of the branch with this id are told if it has expired, or is about to.

@@ -33,14 +33,15 @@ fn units(store: &Store, record: &Record) -> Vec<Unit> {
     units
 }
 
+/// Without a record that can be read, nothing counts as a download.
 pub fn size_bytes(store: &Store) -> u64 {
-    units(store, &store.record()).iter().map(|unit| unit.measure.size_bytes).sum()
+    store.record().map_or(0, |record| units(store, &record).iter().map(|unit| unit.measure.size_bytes).sum())
 }
 
 /// Removes the least recently used downloads of a locked store that is not in use, until `wanted_bytes` are free.
 /// Returns how many are.
 pub fn free(store: &Store, wanted_bytes: u64) -> io::Result<u64> {
-    let mut record = store.record();
+    let mut record = store.record()?;
     let mut units = units(store, &record);
     units.sort_by_key(|unit| unit.measure.used_sec);
     // After an interruption, a unit is whole or gone.
@@ -68,14 +69,14 @@ pub fn trim(stores: &Stores, own: &Store, limit_bytes: u64) -> io::Result<u64> {
         return Ok(0);
     }
     let mut all = stores.all();
-    let total_bytes: u64 = all.iter().map(|store| store.record().download_bytes).sum();
+    let total_bytes: u64 = all.iter().map(|store| store.record().map_or(0, |record| record.download_bytes)).sum();
     if total_bytes <= limit_bytes {
         return Ok(0);
     }
     // The user may have deleted some by hand since they were measured.
     let excess_bytes = all.iter().map(size_bytes).sum::<u64>().saturating_sub(limit_bytes);
-    all.retain(|store| store.record().download_bytes > 0);
-    all.sort_by_cached_key(|store| store.record().measured_at);
+    all.retain(|store| store.record().is_ok_and(|record| record.download_bytes > 0));
+    all.sort_by_cached_key(|store| store.record().ok().map(|record| record.measured_at));
     let mut freed_bytes = 0;
     for store in all {
         let _lock = store.lock()?;
@@ -87,7 +88,7 @@ pub fn trim(stores: &Stores, own: &Store, limit_bytes: u64) -> io::Result<u64> {
 }
 
 fn update_size(store: &Store) -> io::Result<u64> {
-    let last = store.record();
+    let last = store.record()?;
     let is_recent = last.measured_at.is_some_and(|at| at.elapsed().is_ok_and(|age| age < MEASURE_INTERVAL));
     if is_recent && last.measured_in > QUICK {
         return Ok(last.download_bytes);
@@ -98,7 +99,7 @@ fn update_size(store: &Store) -> io::Result<u64> {
     if download_bytes > 0 || last.download_bytes > 0 {
         let _lock = store.lock()?;
         let measured_at = Some(SystemTime::now());
-        store.write_record(&Record { download_bytes, measured_at, measured_in, ..store.record() })?;
+        store.write_record(&Record { download_bytes, measured_at, measured_in, ..store.record()? })?;
     }
     Ok(download_bytes)
 }

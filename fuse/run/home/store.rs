@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 use nexus_control::{PrivateFolder, RawPath};
 use nexus_errors::CodedResult;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
+use nexus_kernel::util::state_file;
 use serde::{Deserialize, Serialize};
 
 use super::tree;
@@ -115,9 +116,8 @@ impl Store {
         tree::children(&self.runs()).iter().any(|dir| is_locked(&dir.join(LOCK)))
     }
 
-    /// Without a record that can be read, nothing counts as a download.
-    pub fn record(&self) -> Record {
-        fs::read(self.dir.join(RECORD)).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+    pub fn record(&self) -> io::Result<Record> {
+        Ok(state_file::read(&self.dir.join(RECORD), |json| serde_json::from_slice(json))?.unwrap_or_default())
     }
 
     pub fn write_record(&self, record: &Record) -> io::Result<()> {

@@ -38,7 +38,7 @@ pub fn list() -> CodedResult<Vec<Usage>> {
         }
         let download_bytes = downloads::size_bytes(&store);
         all.push(Usage {
-            project: store.record().project,
+            project: store.record().ok().and_then(|record| record.project),
             folder: RawPath(store.dir),
             cache_folder: RawPath(store.cache_dir),
             kept_bytes: total_bytes.saturating_sub(download_bytes),

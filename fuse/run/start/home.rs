@@ -95,7 +95,7 @@ impl OpenHome {
 fn new_dir(plan: &LastingHome) -> io::Result<RunDir> {
     let store = &plan.store;
     let _lock = store.lock()?;
-    let old = store.record();
+    let old = store.record()?;
     let mut record = old.clone();
     record.project.clone_from(&plan.record.project);
     record.downloads.extend(plan.record.downloads.iter().cloned());

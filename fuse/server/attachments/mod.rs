@@ -20,6 +20,7 @@ use nexus_kernel::model::InodeFlags;
 use nexus_kernel::ports::object_store::StoreStats;
 use nexus_kernel::protocol::FileMetadataProtocol;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
+use nexus_kernel::util::state_file;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::{MountTable, PinnedDir, is_attached};
 use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
@@ -46,6 +47,10 @@ struct Saved {
     keep_mtime: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     ignores_conditions: bool,
+}
+
+fn read_saved(data: &Path) -> std::io::Result<Vec<Saved>> {
+    Ok(state_file::read(&data.join(Spec::FILE), |json| serde_json::from_slice(json))?.unwrap_or_default())
 }
 
 struct Active {
@@ -107,6 +112,8 @@ pub struct Attachments {
     prefetcher: Mutex<Weak<ObjectPrefetcher>>,
     memory: Arc<TransferMemory>,
     active: Mutex<Vec<Active>>,
+    /// Why the saved list could not be read. Nothing may replace it then.
+    list_error: Mutex<Option<String>>,
 }
 
 impl Attachments {
@@ -119,6 +126,7 @@ impl Attachments {
             prefetcher: Mutex::default(),
             memory: volume.store_manager().transfer_memory().clone(),
             active: Mutex::default(),
+            list_error: Mutex::default(),
         }
     }
 
@@ -222,15 +230,14 @@ impl Attachments {
         self.data.join(Spec::FILE)
     }
 
-    /// Whether [`Attachments::restore`] would find any.
+    /// Whether [`Attachments::restore`] may find any.
     pub fn are_any_saved(volume: &Volume) -> bool {
-        !Attachments::saved_paths(volume).is_empty()
+        !read_saved(volume.path()).is_ok_and(|saved| saved.is_empty())
     }
 
     /// The directories that [`Attachments::restore`] would cover, from the volume's root.
     pub fn saved_paths(volume: &Volume) -> Vec<PathBuf> {
-        let text = fs::read(volume.path().join(Spec::FILE)).unwrap_or_default();
-        let saved = serde_json::from_slice::<Vec<Saved>>(&text).unwrap_or_default();
+        let saved = read_saved(volume.path()).unwrap_or_default();
         saved.into_iter().map(|saved| current_path(volume.fs(), &saved.spec).unwrap_or(saved.spec.path)).collect()
     }
 
@@ -245,13 +252,9 @@ impl Attachments {
         if !self.active.lock().is_empty() {
             return;
         }
-        let specs: Vec<Saved> = match fs::read(self.file()) {
-            Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
-                tracing::error!("cannot parse {} ({error}): no bucket is attached", printable(&self.file()));
-                Vec::new()
-            }),
-            Err(_) => Vec::new(),
-        };
+        let read = read_saved(&self.data);
+        *self.list_error.lock() = read.as_ref().err().map(ToString::to_string);
+        let Ok(specs) = read else { return };
         let mut active = self.active.lock();
         active.extend(specs.into_iter().map(|Saved { spec, keep_mtime, ignores_conditions }| Active {
             ignores_conditions,
@@ -281,6 +284,9 @@ impl Attachments {
 
     /// Attaches a bucket at the absolute path `target`, optionally with modification times in object metadata.
     pub fn attach_with(&self, target: &Path, spec: Spec, keep_mtime: bool) -> CodedResult<()> {
+        if let Some(condition) = self.list_condition() {
+            return Err(error!(Damaged, "{}", condition.message));
+        }
         let path = self.volume_path(target);
         let path = path
             .ok_or_else(|| error!(InvalidInput, "{} is not a directory below the mount point", printable(&target)))?;
@@ -511,6 +517,13 @@ impl Attachments {
         }
         self.save(&active)?;
         Ok(limits.into())
+    }
+
+    /// Reports a saved list that could not be read.
+    pub(crate) fn list_condition(&self) -> Option<Condition> {
+        let error = self.list_error.lock().clone()?;
+        let message = format!("{error}; no bucket is attached until you repair or delete that file, and mount again");
+        Some(Condition::new(ConditionKind::AttachmentNotMounted, message))
     }
 
     /// A warning for each attachment whose service ignores conditional writes.

@@ -28,6 +28,12 @@ impl VolumeServer {
         conditions.extend(attachment_conditions(&attachments));
         conditions.extend(self.volume().service_manager().troubles().into_iter().map(service_condition));
         conditions.extend(self.served.attachments.warnings());
+        conditions.extend(self.served.attachments.list_condition());
+        conditions.extend(self.runs.conditions());
+        for error in self.volume().snapshots().notes().unreadable() {
+            conditions
+                .push(nexus::state::Condition::unreadable(&error, "its branch is kept: repair or delete that note"));
+        }
         conditions.extend(self.daemon.conditions());
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -105,7 +111,8 @@ impl VolumeServer {
     pub fn unmounted(&self) -> Vec<String> {
         let buckets = attachment_conditions(&self.served.attachments.list());
         let kinds = [ConditionKind::ZoneNotMounted, ConditionKind::AttachmentNotMounted];
-        let all = self.served.zones.conditions().into_iter().chain(buckets);
+        let all =
+            self.served.zones.conditions().into_iter().chain(buckets).chain(self.served.attachments.list_condition());
         all.filter(|found| kinds.contains(&found.kind)).map(|found| printable(&found.message).to_string()).collect()
     }
 

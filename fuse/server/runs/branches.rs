@@ -10,7 +10,7 @@ use nexus_control::{
     BranchStatus, CommitStatus, ConflictLinesStatus, DirectoryStatus, MergeSide, Parts, PathSelection, RawPath,
     RunKind, RunState, RunStatus, SnapshotReply, SnapshotRequest, UnmergedStatus,
 };
-use nexus_errors::{CodedResult, Context as _, error};
+use nexus_errors::{CodedError, CodedResult, Context as _, error};
 use nexus_history::ExcludesFile;
 use nexus_history::rules::{names, path};
 use nexus_hostfs::{Branch, BranchCommits, Diff, Filter, MergeRequest, Tree};
@@ -46,6 +46,10 @@ fn check_name(name: &str) -> CodedResult<()> {
     names::check(name).with_context(|| format!("invalid branch name {name:?}"))
 }
 
+fn no_such_branch(name: &str) -> CodedError {
+    error!(NotFound, "no tracked directory has a branch {name:?}").hint("`nexus-fuse branch ls` lists them")
+}
+
 impl Branches {
     pub fn new(data: &Path) -> Branches {
         Branches { dir: data.join("branches"), open: Mutex::default() }
@@ -60,9 +64,7 @@ impl Branches {
     }
 
     fn read(&self, name: &str) -> CodedResult<Stored> {
-        self.find(name)?.ok_or_else(|| {
-            error!(NotFound, "no tracked directory has a branch {name:?}").hint("`nexus-fuse branch ls` lists them")
-        })
+        self.find(name)?.ok_or_else(|| no_such_branch(name))
     }
 
     pub fn exists(&self, name: &str) -> bool {
@@ -120,17 +122,24 @@ impl Branches {
         Tree::open(&dir, Some(branch)).with_context(cannot)
     }
 
-    fn list(&self) -> Vec<BranchStatus> {
-        let describe = |entry: fs::DirEntry| {
-            let name = entry.file_name().into_string().ok()?;
-            let Stored { directory, created, .. } = self.read(&name).ok()?;
-            let parent = Some(DirectoryStatus { directory_deleted: !directory.0.is_dir(), directory, in_branch: None });
-            let age_sec = (now_sec() - created).max(0).unsigned_abs();
-            Some(BranchStatus { name, parent, created, age_sec, depth: 1, ..BranchStatus::default() })
-        };
-        let mut all: Vec<_> = fs::read_dir(&self.dir).into_iter().flatten().flatten().filter_map(describe).collect();
+    fn list(&self) -> CodedResult<Vec<BranchStatus>> {
+        let mut all = Vec::new();
+        for name in state_file::list(&self.dir).context("cannot list the branches")? {
+            let mut status = BranchStatus { name, depth: 1, ..BranchStatus::default() };
+            match self.find(&status.name) {
+                Ok(None) => continue,
+                Ok(Some(Stored { directory, created, .. })) => {
+                    status.parent =
+                        Some(DirectoryStatus { directory_deleted: !directory.0.is_dir(), directory, in_branch: None });
+                    status.created = created;
+                    status.age_sec = (now_sec() - created).max(0).unsigned_abs();
+                }
+                Err(error) => status.incomplete = Some(error.to_string()),
+            }
+            all.push(status);
+        }
         all.sort_by(|one, other| one.name.cmp(&other.name));
-        all
+        Ok(all)
     }
 
     fn remove(&self, runs: &Runs, name: &str) -> CodedResult<()> {
@@ -190,7 +199,7 @@ pub(super) fn answer(
     let branches = &runs.branches;
     runs.recover();
     match request {
-        SnapshotRequest::Branches => Ok(SnapshotReply::Branches(branches.list())),
+        SnapshotRequest::Branches => Ok(SnapshotReply::Branches(branches.list()?)),
         SnapshotRequest::List { .. } | SnapshotRequest::ListNamed { .. } => Ok(SnapshotReply::Snapshots(Vec::new())),
         SnapshotRequest::Schedules { .. } | SnapshotRequest::KnownSchedules => Ok(SnapshotReply::Schedules(Vec::new())),
         SnapshotRequest::Diff { from, to: None, selection, detail } => {
@@ -320,7 +329,13 @@ fn remove(
     let _no_start = runs.starting.lock();
     let is_merge = |run: &RunStatus| run.merged_branch.as_ref().is_some_and(|name| names.contains(name));
     let _reading = runs.ledger.pin(|| runs.ledger.all().into_iter().filter(is_merge).map(|run| run.number).collect());
-    names.iter().try_for_each(|name| runs.branches.read(name).and_then(|_| check_unused(runs, name, None)))?;
+    for name in names {
+        // One that cannot be read counts as unmerged.
+        if !runs.branches.exists(name) {
+            return Err(no_such_branch(name));
+        }
+        check_unused(runs, name, None)?;
+    }
     let mut unmerged: Vec<_> = names
         .iter()
         .map(|name| {

@@ -3,6 +3,7 @@
 //! Each run has a directory `runs/NUMBER`, with its [`RunStatus`] in `run.json`. A run whose status cannot be read is
 //! not loaded, but keeps its number and all its files.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -60,43 +61,64 @@ impl Drop for Reading<'_> {
     }
 }
 
-/// After a power cut, the status of a run that had not synced anything yet may be missing or blank.
-fn read_status(home: &Path) -> io::Result<Option<RunStatus>> {
-    let parse = |json: &[u8]| {
-        if json.iter().all(|byte| *byte == 0) { Ok(None) } else { serde_json::from_slice(json).map(Some) }
-    };
-    Ok(state_file::read(&home.join(STATUS), parse)?.flatten())
+/// A run whose status cannot be read.
+pub(super) struct Unreadable {
+    pub number: u64,
+    pub cause: String,
 }
 
+impl Unreadable {
+    pub fn error(&self) -> CodedError {
+        let Unreadable { number, cause } = self;
+        error!(Damaged, "the record of run {number} could not be loaded ({cause})").hint(format!(
+            "its files are kept: repair the record, or give the run up with `nexus-fuse runs --drop {number}`"
+        ))
+    }
+}
+
+fn expired(number: u64) -> RunStatus {
+    let mut run = RunStatus::default();
+    run.number = number;
+    run.state = RunState::Expired;
+    run
+}
+
+/// A directory without a status is left from a start or removal that was interrupted.
+fn read_status(dir: &Path, number: u64) -> io::Result<RunStatus> {
+    let stored = state_file::read(&dir.join(number.to_string()).join(STATUS), |json| serde_json::from_slice(json))?;
+    let mut run = stored.unwrap_or_else(|| expired(number));
+    // Every field has a default, so any JSON object parses.
+    if run.number != number {
+        return Err(io::Error::other(format!("{}/{number}/{STATUS} is not the record of that run", printable(dir))));
+    }
+    // The client of an unlisted run may come back, or may be gone for good.
+    if run.started == 0 && run.state == RunState::Running {
+        run.state = RunState::Finished;
+        run.expires = run.expires.max(now_sec() + RETURN_SEC);
+    }
+    // Release 0.2.0 named the branch only in the command.
+    if run.kind == RunKind::Merge && run.merged_branch.is_none() && !run.command.ends_with(" --commits") {
+        run.merged_branch = run.command.strip_prefix("merge ").map(str::to_owned);
+    }
+    Ok(run)
+}
+
+fn numbers(dir: &Path) -> io::Result<Vec<u64>> {
+    Ok(state_file::list(dir)?.iter().filter_map(|name| name.parse().ok()).collect())
+}
+
+/// Leaves out what [`Ledger::unreadable`] reports.
 fn read_all(dir: &Path) -> BTreeMap<u64, RunStatus> {
-    let read = |entry: fs::DirEntry| {
-        let number = entry.file_name().to_str()?.parse().ok()?;
-        let stored = match read_status(&entry.path()) {
-            Ok(stored) => stored,
-            Err(error) => {
-                tracing::error!("run {number} is kept, but cannot be listed or undone: {error}");
-                return None;
-            }
-        };
-        let mut lost = RunStatus::default();
-        (lost.number, lost.state) = (number, RunState::Expired);
-        let mut run: RunStatus = stored.unwrap_or(lost);
-        // The client of an unlisted run may come back, or may be gone for good.
-        if run.started == 0 && run.state == RunState::Running {
-            run.state = RunState::Finished;
-            run.expires = run.expires.max(now_sec() + RETURN_SEC);
-        }
-        // Release 0.2.0 named the branch only in the command.
-        if run.kind == RunKind::Merge && run.merged_branch.is_none() && !run.command.ends_with(" --commits") {
-            run.merged_branch = run.command.strip_prefix("merge ").map(str::to_owned);
-        }
-        Some((number, run))
-    };
-    fs::read_dir(dir).into_iter().flatten().flatten().filter_map(read).collect()
+    let read = |number| Some((number, read_status(dir, number).ok()?));
+    numbers(dir).unwrap_or_default().into_iter().filter_map(read).collect()
+}
+
+fn stored_limit(dir: &Path) -> io::Result<Option<u64>> {
+    state_file::read(&dir.join(LIMIT), |json| serde_json::from_slice(json))
 }
 
 fn read_limit(dir: &Path) -> u64 {
-    match state_file::read(&dir.join(LIMIT), |json| serde_json::from_slice(json)) {
+    match stored_limit(dir) {
         Ok(limit_bytes) => limit_bytes.unwrap_or(DEFAULT_LIMIT_BYTES),
         Err(error) => {
             tracing::error!("no run makes room for later ones until the limit is set again: {error}");
@@ -185,17 +207,32 @@ impl Ledger {
     }
 
     pub fn get(&self, number: u64) -> CodedResult<RunStatus> {
-        let found = self.runs.lock().get(&number).filter(|run| run.started > 0).cloned();
-        match found {
-            Some(run) => Ok(run),
-            None if self.is_unreadable(number) => {
-                let cause =
-                    read_status(&self.home(number)).err().map(|error| format!(" ({error})")).unwrap_or_default();
-                Err(error!(Damaged, "the record of run {number} could not be loaded{cause}")
-                    .hint("its saved versions are kept, and the daemon tries again at its next start"))
-            }
-            None => Err(no_such_run(number)),
+        self.load_again(number).map_err(|run| run.error())?;
+        self.runs.lock().get(&number).filter(|run| run.started > 0).cloned().ok_or_else(|| no_such_run(number))
+    }
+
+    /// Loads a run that could not be read earlier.
+    fn load_again(&self, number: u64) -> Result<(), Unreadable> {
+        if !self.is_unreadable(number) {
+            return Ok(());
         }
+        let run = read_status(&self.dir, number).map_err(|error| Unreadable { number, cause: error.to_string() })?;
+        if run.state == RunState::Running {
+            return Err(Unreadable {
+                number,
+                cause: "it was interrupted, and the daemon's next start recovers it".into(),
+            });
+        }
+        if let Entry::Vacant(place) = self.runs.lock().entry(number) {
+            self.used_bytes.fetch_add(place.insert(run).saved_bytes, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Loads the runs that have become readable, and returns the others.
+    pub fn unreadable(&self) -> CodedResult<Vec<Unreadable>> {
+        let all = numbers(&self.dir).context("cannot list the runs")?;
+        Ok(all.into_iter().filter_map(|number| self.load_again(number).err()).collect())
     }
 
     /// Whether a run is not loaded, and not known to be gone either.
@@ -264,6 +301,15 @@ impl Ledger {
         let _ = fs::remove_dir_all(self.home(number));
     }
 
+    /// Removes the files of a run that cannot be read. Its number stays in use.
+    pub fn give_up(&self, number: u64) -> CodedResult<()> {
+        let run = expired(number);
+        write_json(&self.home(number).join(STATUS), &run, true)?;
+        self.runs.lock().insert(number, run);
+        self.expire(number);
+        Ok(())
+    }
+
     /// Removes the saved versions of a finished run.
     pub fn expire(&self, number: u64) {
         let mut freed = 0;
@@ -326,6 +372,12 @@ impl Ledger {
     /// The part of the free disk space that steps may take.
     pub fn spare_disk_bytes(&self) -> u64 {
         free_bytes(&self.dir).unwrap_or(u64::MAX) / 4
+    }
+
+    pub fn check_limit(&self) -> CodedResult<()> {
+        stored_limit(&self.dir)
+            .map(drop)
+            .context("saved versions have no limit until `nexus-fuse runs --expire-above` sets one")
     }
 
     pub fn set_limit(&self, limit_bytes: u64) -> CodedResult<()> {
@@ -492,8 +544,12 @@ mod tests {
 
     #[test]
     fn a_run_with_an_unreadable_record_keeps_its_number_and_files() {
-        let damages: [fn(&Path) -> io::Result<()>; 2] =
-            [|path| fs::write(path, "{\"numb"), |path| fs::create_dir(path)];
+        let damages: [fn(&Path) -> io::Result<()>; 4] = [
+            |path| fs::write(path, ""),
+            |path| fs::write(path, "{}"),
+            |path| fs::write(path, "{\"numb"),
+            |path| fs::create_dir(path),
+        ];
         for damage in damages {
             let data = tempfile::tempdir().unwrap();
             Ledger::new(data.path()).add(finished_run(), false).unwrap();

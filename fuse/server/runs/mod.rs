@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use nexus::state::{Condition, ConditionKind};
 use nexus_control::{PortGrant, PortOutcome, PrivateFolder, RunState, RunStatus};
 use nexus_errors::{CodedResult, error};
 use nexus_hostfs::held::HeldStore;
@@ -149,6 +150,16 @@ impl Runs {
         self.private.is_some()
     }
 
+    /// A warning for each run that cannot be read. It is no error, since a power cut can blank a record that is new.
+    pub(crate) fn conditions(&self) -> Vec<Condition> {
+        let mut errors = match self.ledger.unreadable() {
+            Ok(runs) => runs.iter().map(ledger::Unreadable::error).collect(),
+            Err(error) => vec![error],
+        };
+        errors.extend(self.ledger.check_limit().err());
+        errors.iter().map(|error| Condition::new(ConditionKind::DiskError, error.to_string()).warning()).collect()
+    }
+
     pub(crate) fn mark_busy(&self) -> Busy<'_> {
         self.requests.fetch_add(1, Ordering::SeqCst);
         Busy(self)
@@ -191,7 +202,8 @@ impl Runs {
         if let Some(run) = self.ledger.all().into_iter().rfind(|run| run.agent == agent && run.generation == generation)
         {
             let keep_sec = run.expires.saturating_sub(run.started).unsigned_abs();
-            let work = StepLog::read(&self.ledger, &run).map(|log| log.last_work()).unwrap_or_default();
+            let work = StepLog::read(&self.ledger, &run).and_then(|log| log.last_work());
+            let work = work.inspect_err(|error| tracing::warn!("{error}")).unwrap_or_default();
             let active = Active {
                 agent: run.agent,
                 generation,

@@ -17,7 +17,7 @@ use nexus_services::{RunStart, StartedRun};
 use super::diffs::{Changes, Format, RunDiff};
 use super::history::{RunHistory, UndoOptions};
 use super::in_volume::VolumeHistory;
-use super::ledger::versions_gone;
+use super::ledger::{Unreadable, versions_gone};
 use super::steps::log::StepLog;
 use super::steps::{self, revert, timeline};
 use super::tracked::{self, TrackedHistory};
@@ -59,9 +59,15 @@ pub(crate) fn answer(
         }
         RunRequest::List => {
             runs.ledger.remove_expired();
+            let unreadable = runs.ledger.unreadable()?;
             let mut all = context.all_runs();
             for run in all.iter_mut().rev().filter(|run| run.changes.is_none()).take(MAX_COUNTED) {
                 *run = counted(context, run.clone());
+            }
+            if context.caller.is_admin() {
+                for run in &unreadable {
+                    all.insert(all.partition_point(|other| other.number < run.number), stand_in(run));
+                }
             }
             Ok(RunReply::Runs(all))
         }
@@ -91,7 +97,11 @@ pub(crate) fn answer(
             versions::send(context, &context.run(number)?, &path, version, parts).map(|()| RunReply::Done)
         }
         RunRequest::DropVersions { number } => {
-            context.history(&context.run(number)?).drop_versions()?;
+            if context.caller.is_admin() && runs.ledger.unreadable()?.iter().any(|run| run.number == number) {
+                runs.ledger.give_up(number)?;
+            } else {
+                context.history(&context.run(number)?).drop_versions()?;
+            }
             Ok(RunReply::Space(runs.ledger.space()))
         }
         RunRequest::HeldNotices { number: None } => Ok(RunReply::Notices(Vec::new())),
@@ -168,6 +178,15 @@ pub(crate) fn answer(
         }
         _ => Err(error!(UnknownRequest, "the daemon does not know this request about runs")),
     }
+}
+
+/// What a list shows of a run whose record cannot be read.
+fn stand_in(unreadable: &Unreadable) -> RunStatus {
+    let mut run = RunStatus::default();
+    run.number = unreadable.number;
+    run.state = RunState::Interrupted;
+    run.command = format!("({})", unreadable.cause);
+    run
 }
 
 /// Refuses the older request to start a run if the agent has network rules or limits, since its sender applies none.
@@ -375,6 +394,7 @@ fn is_foreign(context: &Context<'_>, name: &str) -> CodedResult<bool> {
 }
 
 pub(super) fn find(context: &Context<'_>, selector: &RunSelector) -> CodedResult<Vec<RunStatus>> {
+    let unreadable = context.runs.ledger.unreadable()?;
     let mut all = context.all_runs().into_iter();
     let (found, missing): (Vec<_>, _) = match selector {
         RunSelector::Number(number) => return Ok(vec![context.run(*number)?]),
@@ -395,6 +415,14 @@ pub(super) fn find(context: &Context<'_>, selector: &RunSelector) -> CodedResult
             (Vec::from_iter(all.rfind(|run| run.agent == *name)), format!("agent {name} has no run"))
         }
     };
+    let may_be_meant = |run: &&Unreadable| match selector {
+        RunSelector::Number(_) | RunSelector::Numbers(_) => false,
+        RunSelector::Agent(_) => true,
+        RunSelector::LastIn(_) | RunSelector::LastOf(_) => found.iter().all(|last| last.number < run.number),
+    };
+    if let Some(run) = unreadable.iter().find(may_be_meant) {
+        return Err(run.error().context("cannot tell which run is meant without --run"));
+    }
     if found.is_empty() { Err(error!(NotFound, "{missing}").hint("`nexus-fuse runs` lists them")) } else { Ok(found) }
 }
 

@@ -226,6 +226,11 @@ pub(super) fn recorder(runs: &Runs, run: &RunStatus) -> CodedResult<Arc<Recorder
     if let Some(active) = runs.active.lock().get(&run.number).and_then(|active| active.tracked.as_ref()) {
         return Ok(active.recorder.clone());
     }
+    // Opening would start a new journal, in which the run has changed nothing.
+    let journal = runs.ledger.home(run.number).join("journal");
+    if run.saved_bytes > 0 && journal.metadata().is_ok_and(|file| file.len() == 0) {
+        return Err(error!(Damaged, "{} is damaged: it is empty", printable(&journal)));
+    }
     let budget = Arc::new(Unlimited(Some(runs.ledger.clone())));
     Recorder::open(tree(runs, run)?, &runs.ledger.home(run.number), budget)
         .with_context(|| format!("cannot read the record of run {}", run.number))

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 use nexus::zones::DEFAULT_PORT;
 use nexus_errors::{CodedResult, Context};
+use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
+use nexus_kernel::util::state_file;
 
 use super::{ZoneAddress, Zones};
 
@@ -17,11 +19,12 @@ impl Zones {
         self.volume.path().join("zones").join("listen")
     }
 
-    pub(super) fn saved_address(&self) -> Option<ZoneAddress> {
-        let text = std::fs::read_to_string(self.address_file()).ok()?;
-        let mut lines = text.lines();
-        let address = lines.next()?.parse().ok()?;
-        Some(ZoneAddress { listen: address, advertised: lines.map(str::to_owned).collect() })
+    pub(super) fn saved_address(&self) -> CodedResult<Option<ZoneAddress>> {
+        let saved = state_file::read_text(&self.address_file(), |text| {
+            let mut lines = text.lines();
+            Some(ZoneAddress { listen: lines.next()?.parse().ok()?, advertised: lines.map(str::to_owned).collect() })
+        });
+        saved.context("the last address is unknown, so give --listen")
     }
 
     pub(super) fn listen(&self, address: SocketAddr, advertised: Vec<String>) -> CodedResult<()> {
@@ -35,8 +38,9 @@ impl Zones {
         let kept = SocketAddr::new(address.ip(), bound.port());
         let lines: Vec<String> = std::iter::once(kept.to_string()).chain(advertised).collect();
         let dir = self.volume.path().join("zones");
+        let text = lines.join("\n") + "\n";
         let written = std::fs::create_dir_all(&dir)
-            .and_then(|()| std::fs::write(self.address_file(), format!("{}\n", lines.join("\n"))));
+            .and_then(|()| AtomicFile::new(&self.address_file()).write(text.as_bytes(), SyncScope::Full).map(drop));
         written.with_context(|| format!("cannot write {}", self.address_file().display()))
     }
 
@@ -58,6 +62,8 @@ impl Zones {
         if self.volume.zone_manager().running_node().is_some_and(|node| node.listening().is_some()) {
             return Ok(());
         }
+        // The other members expect this node at the saved address, which a new one would replace.
+        self.saved_address()?;
         let any = |port| SocketAddr::new(IpAddr::from([0, 0, 0, 0]), port);
         // Another daemon on this machine may be using the default port.
         self.listen(any(DEFAULT_PORT), Vec::new()).or_else(|_| self.listen(any(0), Vec::new()))

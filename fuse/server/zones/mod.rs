@@ -130,8 +130,11 @@ impl Zones {
     /// Listens on an address and advertises others, or else does so as last time.
     pub fn start_listening(&self, address: Option<ZoneAddress>) -> CodedResult<()> {
         // Reuse the saved address, because that is where the other members expect this node.
-        let address = address.or_else(|| self.saved_address());
-        let listening = address.map_or(Ok(()), |address| self.listen(address.listen, address.advertised));
+        let address = if address.is_some() { Ok(address) } else { self.saved_address() };
+        let listening = match address {
+            Ok(Some(address)) => self.listen(address.listen, address.advertised),
+            other => other.map(drop),
+        };
         *self.listen_error.lock() = listening.clone().err().map(|error| error.to_string());
         listening.map_err(|error| error.reword(|error| format!("{error}; other nodes can't reach this one")))
     }

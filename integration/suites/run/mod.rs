@@ -76,6 +76,9 @@ const TRACKED_CASES: &[&str] = &[
     "tracked undo of several projects names them and is taken back at once",
     "tracked renames move back whole and leave no links",
     "tracked merges lose no staged excluded or undone work",
+    "tracked runs and branches with unreadable records are listed and not passed over",
+    "tracked records are damaged in turn",
+    "records are damaged in turn in a volume with a zone",
     "presets and numbered runs work in a volume",
 ];
 /// Those of `presets/worktrees.sh`, which run as an ordinary user.
@@ -330,6 +333,8 @@ fn run(lab: &Lab, name: &str, uid: u32) -> Check {
         .env("TERMINAL", include_str!("terminal.py"))
         .env("PEERS", include_str!("peers.py"))
         .env("MODEL", include_str!("model.py"))
+        .env("RECORDS", include_str!("records.py"))
+        .env("FORMATS", include_str!("../../../docs/internals/formats.md"))
         .env("SEED", lab.seed.to_string())
         .env("ROUNDS", lab.scale(lab.shorten(1, 2), 40).to_string())
         .env("FSX_OPERATIONS", lab.shorten("400", "1500"))

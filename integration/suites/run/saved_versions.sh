@@ -188,3 +188,48 @@ tracked_merges_lose_no_staged_excluded_or_undone_work() {
     echo mine >>src/auth.rs
     fails 'src/auth.rs' nexus-fuse branch rm --if-merged moved
 }
+
+tracked_runs_and_branches_with_unreadable_records_are_listed_and_not_passed_over() {
+    new_project
+    inside --project . --branch work <<<'put draft text'
+    inside --project . <<<'put first 1'
+    inside --project . <<<'rm README'
+    inside --project . <<<'put third 3'
+    stop_private_daemon
+    chmod 0 "$private/runs/3/run.json"
+    : >"$private/runs/4/run.json"
+    echo '{' >"$private/branches/work/branch.json"
+    has runs/4/run.json "$(nexus-fuse runs)"
+    fails 'cannot tell which run' nexus-fuse undo
+    nexus-fuse runs --drop 4
+    fails runs/3/run.json nexus-fuse undo
+    chmod 600 "$private/runs/3/run.json"
+
+    # A flipped byte is no torn end, at which the journal would be cut.
+    local journal=$private/runs/3/journal
+    cp "$journal" /tmp/journal
+    sed -i s/README/READMF/ "$journal"
+    fails 'journal is damaged' nexus-fuse undo
+    : >"$journal"
+    fails 'journal is damaged' nexus-fuse undo
+    cp /tmp/journal "$journal"
+    nexus-fuse undo
+    holds README hello
+    holds first 1
+
+    has work/branch.json "$(nexus-fuse branch ls 2>&1)"
+    fails branch.json nexus-fuse branch rm --if-merged work
+    nexus-fuse branch rm work
+    lists "$private/branches"
+}
+
+tracked_records_are_damaged_in_turn() {
+    new_project
+    export private
+    export -f stop_private_daemon private_pid wait_until
+    python3 -c "$RECORDS" private
+    # It reports the damage as errors.
+    rm "$private/daemon.log"
+}
+
+records_are_damaged_in_turn_in_a_volume_with_a_zone() { python3 -c "$RECORDS" volume; }

@@ -52,16 +52,19 @@ pub struct DefectList {
     entries: RwLock<Entries>,
     /// Held while the file is replaced. Locked before `entries`.
     saving: Mutex<()>,
+    is_incomplete: bool,
+    read_error: Mutex<Option<String>>,
 }
 
 impl DefectList {
-    /// Loads the list. If that fails it starts empty, since checksums reveal the damage again.
+    /// Loads the list. If that fails it starts empty, and is [incomplete](DefectList::is_incomplete).
     pub fn open(disk: Arc<dyn Disk>, path: PathBuf) -> DefectList {
+        let mut read_error = None;
         let entries = match load(&*disk, &path) {
             Ok(entries) => entries,
             Err(Error::NotFound) => Entries::new(),
             Err(error) => {
-                tracing::error!("cannot read {} ({error}); run `nexus-fuse scrub` to rebuild it", path.display());
+                read_error = Some(format!("cannot read {}: {error}", path.display()));
                 Entries::new()
             }
         };
@@ -72,7 +75,21 @@ impl DefectList {
             events: AtomicU64::new(0),
             entries: RwLock::new(entries),
             saving: Mutex::new(()),
+            is_incomplete: read_error.is_some(),
+            read_error: Mutex::new(read_error),
         }
+    }
+
+    /// Whether an earlier process may have known of further defects.
+    pub fn is_incomplete(&self) -> bool {
+        self.is_incomplete
+    }
+
+    /// Why the file could not be read, until the user has deleted it. It is not replaced meanwhile.
+    pub fn read_error(&self) -> Option<String> {
+        let mut error = self.read_error.lock();
+        error.take_if(|_| matches!(self.disk.open(&self.path), Err(Error::NotFound)));
+        error.clone()
     }
 
     /// A counter that grows whenever damage is found or repaired.
@@ -163,7 +180,7 @@ impl DefectList {
 
     /// Saves the list after entries of one kind have changed. If that fails, the next change tries again.
     fn save(&self, changed: Defect) {
-        if changed == Defect::Missing {
+        if changed == Defect::Missing || self.read_error().is_some() {
             return;
         }
         let _saving = self.saving.lock();

@@ -80,6 +80,11 @@ impl Integrity {
         Defect::WRONG.iter().flat_map(|defect| self.store.segments.defects.blobs(*defect)).collect()
     }
 
+    /// Why the list of known damage could not be read.
+    pub fn list_error(&self) -> Option<String> {
+        self.store.segments.defects.read_error()
+    }
+
     /// The wrong bytes of a blob.
     pub fn wrong_ranges(&self, blob: BlobId) -> RangeSet {
         self.store.segments.defects.ranges(blob, Defect::WRONG)

@@ -55,7 +55,11 @@ impl BlobReader {
     /// Fills `buf` from `offset` in a blob. A range that is known to be damaged is served only if it verifies again.
     pub fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         let range = offset..offset.saturating_add(buf.len() as u64);
-        if self.verifies_all.load(Ordering::Relaxed) || self.segments.defects.affects(blob, Defect::WRONG, &range) {
+        let defects = &self.segments.defects;
+        if self.verifies_all.load(Ordering::Relaxed)
+            || defects.is_incomplete()
+            || defects.affects(blob, Defect::WRONG, &range)
+        {
             self.read_verified(blob, offset, buf)
         } else {
             self.read_unverified(blob, offset, buf)

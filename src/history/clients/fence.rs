@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fs, io};
 
+use nexus_kernel::util::state_file;
 use nexus_kernel::{Error, Result, ZoneIndex};
 use nexus_zone::ChangeGuard;
 use parking_lot::{Condvar, Mutex, RwLock};
@@ -55,7 +56,8 @@ impl Records {
             unfinished: Mutex::default(),
             finished: Condvar::new(),
         };
-        for (client, record) in records.abandoned() {
+        // If they cannot be listed, the branch counts as incomplete.
+        for (client, record) in records.abandoned().unwrap_or_default() {
             if record.failure.is_none() {
                 records.begin(client);
             }
@@ -78,15 +80,17 @@ impl Records {
     }
 
     /// The records whose changes have failed, or whose clients are gone.
-    pub fn abandoned(&self) -> BTreeMap<u128, Record> {
-        let load = |entry: fs::DirEntry| {
-            let client = u128::from_str_radix(entry.file_name().to_str()?.strip_suffix(SUFFIX)?, 16).ok()?;
+    pub fn abandoned(&self) -> Result<BTreeMap<u128, Record>> {
+        let load = |name: &String| {
+            let client = u128::from_str_radix(name.strip_suffix(SUFFIX)?, 16).ok()?;
             // First, because a client that leaves in order removes its record before its session ends.
             let is_connected = self.states.lock().get(&client).is_some_and(|state| state.strong_count() > 0);
-            let record = Record::load(&entry.path()).filter(|record| record.failure.is_some() || !is_connected)?;
+            let record =
+                Record::load(&self.dir.join(name)).filter(|record| record.failure.is_some() || !is_connected)?;
             Some((client, record))
         };
-        fs::read_dir(&self.dir).into_iter().flatten().flatten().filter_map(load).collect()
+        let names = state_file::list(&self.dir).map_err(|error| Error::Io(error.to_string()))?;
+        Ok(names.iter().filter_map(load).collect())
     }
 
     pub fn begin(&self, client: u128) {

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use nexus_kernel::Result;
-use parking_lot::Mutex;
+use nexus_kernel::util::state_file;
+use nexus_kernel::{Error, Result};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::note::write_note;
 
@@ -21,26 +22,34 @@ pub struct Owner {
 
 pub struct ClientIds {
     path: PathBuf,
-    all: Mutex<BTreeSet<Owner>>,
+    /// `None` until the note has been read.
+    all: Mutex<Option<BTreeSet<Owner>>>,
 }
 
 impl ClientIds {
-    pub fn load(dir: &Path) -> ClientIds {
-        let path = dir.join(NOTE);
+    pub fn new(dir: &Path) -> ClientIds {
+        ClientIds { path: dir.join(NOTE), all: Mutex::default() }
+    }
+
+    fn lock(&self) -> Result<MappedMutexGuard<'_, BTreeSet<Owner>>> {
         let parse = |line: &str| {
             let (uid, gid) = line.split_once(' ')?;
             Some(Owner { uid: uid.parse().ok()?, gid: gid.parse().ok()? })
         };
-        let all = std::fs::read_to_string(&path).unwrap_or_default().lines().filter_map(parse).collect();
-        ClientIds { path, all: Mutex::new(all) }
+        let mut all = self.all.lock();
+        if all.is_none() {
+            let read = state_file::read_text(&self.path, |text| text.lines().map(parse).collect());
+            *all = read.map_err(|error| Error::Io(error.to_string()))?;
+        }
+        Ok(MutexGuard::map(all, Option::get_or_insert_default))
     }
 
-    pub fn all(&self) -> BTreeSet<Owner> {
-        self.all.lock().clone()
+    pub fn all(&self) -> Result<BTreeSet<Owner>> {
+        Ok(self.lock()?.clone())
     }
 
     pub fn add(&self, owner: Owner) -> Result<()> {
-        let mut all = self.all.lock();
+        let mut all = self.lock()?;
         if all.len() < MAX_IDS && all.insert(owner) {
             let lines: Vec<_> = all.iter().map(|Owner { uid, gid }| format!("{uid} {gid}")).collect();
             write_note(&self.path, &lines.join("\n"), true)?;

@@ -28,7 +28,7 @@ impl BranchClients {
         BranchClients {
             records: Arc::new(fence::Records::load(dir)),
             open_files: open_files::OpenFiles::load(dir),
-            ids: ids::ClientIds::load(dir),
+            ids: ids::ClientIds::new(dir),
         }
     }
 }

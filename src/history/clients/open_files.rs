@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nexus_kernel::util::state_file;
 use nexus_kernel::{Error, Ino, Result};
 use parking_lot::{Condvar, Mutex, RwLock};
 
@@ -67,6 +68,8 @@ impl Slot {
 struct Table {
     path: PathBuf,
     file: Option<File>,
+    /// Why the note could not be read. It is not replaced until somebody accepts the branch as it is.
+    read_error: Option<String>,
     /// By line.
     slots: BTreeMap<usize, Slot>,
     /// The blank lines.
@@ -100,7 +103,9 @@ impl Table {
 
     /// After a failure the table still serves this process, and the next change writes all of it.
     fn save(&mut self, index: usize) {
-        if let Err(error) = self.write(index) {
+        if self.read_error.is_none()
+            && let Err(error) = self.write(index)
+        {
             self.file = None;
             tracing::warn!("cannot record the open files of a branch: {error}");
         }
@@ -141,9 +146,13 @@ pub struct OpenFiles {
 impl OpenFiles {
     pub fn load(dir: &Path) -> OpenFiles {
         let path = dir.join(NOTE);
-        let text = std::fs::read(&path).unwrap_or_default();
-        let slots = String::from_utf8_lossy(&text).lines().filter_map(Slot::parse).enumerate().collect();
-        let table = Mutex::new(Table { path, slots, ..Table::default() });
+        // A power cut can leave zeros.
+        let is_used = |line: &&str| !line.trim_matches([' ', '\0']).is_empty();
+        let parse = |text: &str| text.lines().filter(is_used).map(Slot::parse).collect::<Option<Vec<_>>>();
+        let read = state_file::read_text(&path, parse);
+        let read_error = read.as_ref().err().map(ToString::to_string);
+        let slots = read.ok().flatten().into_iter().flatten().enumerate().collect();
+        let table = Mutex::new(Table { path, slots, read_error, ..Table::default() });
         OpenFiles { table, closed: Condvar::new(), opening: RwLock::new(()) }
     }
 
@@ -220,7 +229,15 @@ impl OpenFiles {
     /// Forgets the abandoned files, and lets the next merge take the open ones.
     pub fn accept(&self) {
         self.supersede(|_, slot| slot.state == SlotState::Abandoned);
-        self.table.lock().is_accepted = true;
+        let mut table = self.table.lock();
+        table.is_accepted = true;
+        if table.read_error.take().is_some() {
+            table.save(0);
+        }
+    }
+
+    pub fn read_error(&self) -> Option<String> {
+        self.table.lock().read_error.clone()
     }
 
     pub fn take_acceptance(&self) -> bool {

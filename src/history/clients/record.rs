@@ -5,9 +5,11 @@
 //! number in use. The other lines have the principal, the reserved inode numbers, and the reason and kind of a failure.
 //! Only a failure is synced, since a client notices a power loss by itself.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::path::Path;
+
+use nexus_kernel::util::state_file;
 
 /// 0.2.0 stores no kind, and marks a fenced client with this reason.
 const RELEASED_FENCED: &str = "it was out of reach when somebody else opened the branch for writing";
@@ -83,15 +85,12 @@ impl Record {
 
     /// Reads a record. One that is damaged counts as a failure.
     pub fn load(path: &Path) -> Option<Record> {
-        let damaged = || Record {
+        let damaged = |error: io::Error| Record {
             principal: "a client".to_owned(),
-            failure: Some(Failure::Lost("the record of its progress is damaged".to_owned())),
+            failure: Some(Failure::Lost(format!("the record of its progress is damaged: {error}"))),
             ..Record::default()
         };
-        match fs::read_to_string(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            read => Some(read.ok().and_then(|text| Record::parse(&text)).unwrap_or_else(damaged)),
-        }
+        state_file::read_text(path, Record::parse).unwrap_or_else(|error| Some(damaged(error)))
     }
 }
 

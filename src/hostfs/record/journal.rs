@@ -16,6 +16,8 @@ const FILE: &str = "journal";
 const MAGIC: &[u8] = b"nexus journal 2\n";
 /// Format 1 has fewer kinds of entries, and is otherwise the same.
 const MAGIC_1: &[u8] = b"nexus journal 1\n";
+/// What a part of the file that has not reached the disk looks like.
+const GAP: &[u8] = &[0; 16];
 /// While changes go on, the file's modification time is renewed this often.
 const RENEWAL: Duration = Duration::from_millis(10);
 
@@ -33,8 +35,8 @@ pub struct Journal {
 impl Journal {
     /// Opens or creates the journal in a directory. A torn last entry is dropped.
     pub fn open(home: &Path) -> Result<Journal> {
-        let mut file =
-            OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(home.join(FILE)).or_error()?;
+        let opened = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(home.join(FILE));
+        let mut file = opened.map_err(|error| Error::from_io(format!("open {}", home.join(FILE).display()), &error))?;
         let inode = Status::of(&file)?.inode;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).or_error()?;
@@ -44,6 +46,9 @@ impl Journal {
             Some(mut rest) => {
                 while let Some(entry) = take_entry(&mut rest) {
                     record.apply(entry);
+                }
+                if !is_torn(rest)? {
+                    return Err(Error::Io(format!("{} is damaged", home.join(FILE).display())));
                 }
                 bytes.len() - rest.len()
             }
@@ -87,8 +92,7 @@ impl Journal {
             OpenOptions::new().write(true).open(path).and_then(|mut file| file.write_all(MAGIC)).or_error()?;
             self.is_format_1 = false;
         }
-        let body = postcard::to_allocvec(&entry).map_err(|error| Error::Io(format!("encode an entry: {error}")))?;
-        let frame = [&(body.len() as u32).to_le_bytes()[..], &crc32c::crc32c(&body).to_le_bytes(), &body].concat();
+        let frame = encode(&entry)?;
         self.file.write_all(&frame).or_error().inspect_err(|_| drop(self.file.set_len(self.len)))?;
         self.len += frame.len() as u64;
         self.renewed = Instant::now();
@@ -109,6 +113,19 @@ impl Journal {
         self.append(Entry::Synced)?;
         self.file.sync_data().or_error()
     }
+}
+
+fn encode(entry: &Entry) -> Result<Vec<u8>> {
+    let body = postcard::to_allocvec(entry).map_err(|error| Error::Io(format!("encode an entry: {error}")))?;
+    Ok([&(body.len() as u32).to_le_bytes()[..], &crc32c::crc32c(&body).to_le_bytes(), &body].concat())
+}
+
+/// Whether a crash explains the bytes after the last good entry. It cannot harm what a sync has covered, unless it has
+/// interrupted that sync, which leaves zeros.
+fn is_torn(rest: &[u8]) -> Result<bool> {
+    let synced = encode(&Entry::Synced)?;
+    let Some(at) = rest.windows(synced.len()).position(|window| window == synced) else { return Ok(true) };
+    Ok(at + synced.len() == rest.len() && rest.windows(GAP.len()).any(|window| window == GAP))
 }
 
 fn take_entry(bytes: &mut &[u8]) -> Option<Entry> {

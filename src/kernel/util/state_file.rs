@@ -24,3 +24,18 @@ pub fn read<T, E: Display>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, E
         }
     }
 }
+
+/// Returns the names in a directory of such files, or none if it does not exist. An error names the directory.
+pub fn list(dir: &Path) -> io::Result<Vec<String>> {
+    let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
+    match fs::read_dir(dir).and_then(|entries| entries.map(name).collect()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(io::Error::new(error.kind(), format!("cannot read {}: {error}", printable(dir)))),
+        names => names,
+    }
+}
+
+/// Reads a file of text as [`read`] does. `parse` returns `None` if the text is malformed.
+pub fn read_text<T>(path: &Path, parse: impl FnOnce(&str) -> Option<T>) -> io::Result<Option<T>> {
+    read(path, |bytes| str::from_utf8(bytes).ok().and_then(parse).ok_or("its text is malformed"))
+}

@@ -42,9 +42,7 @@ impl Entry {
 }
 
 fn read(path: &Path) -> io::Result<Option<Vec<Entry>>> {
-    state_file::read(path, |bytes| {
-        String::from_utf8_lossy(bytes).lines().map(Entry::parse).collect::<Option<_>>().ok_or("a line is malformed")
-    })
+    state_file::read_text(path, |text| text.lines().map(Entry::parse).collect())
 }
 
 /// Lists the files that lack content in the volume's own zone, and keeps the entries of other zones.

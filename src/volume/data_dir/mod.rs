@@ -253,9 +253,9 @@ impl Drop for DataDir {
     }
 }
 
-/// Whether the volume at `path` is a member of any replicated zone.
+/// Whether the volume at `path` is a member of any replicated zone, or may be.
 pub fn has_zones(path: &Path) -> bool {
-    fs::read_dir(path.join("zones")).is_ok_and(|mut entries| entries.next().is_some())
+    !nexus_kernel::util::state_file::list(&path.join("zones")).is_ok_and(|names| names.is_empty())
 }
 
 fn check_drivers(path: &Path, found: &Found, wanted: Drivers, cloud: Option<&StoreLocation>) -> Result<()> {

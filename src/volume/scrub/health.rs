@@ -79,6 +79,10 @@ pub fn conditions(engine: &Engine, zones: &ZoneManager) -> Vec<Condition> {
 
     let condition = |message| Condition::new(ConditionKind::ContentMissing, message);
     let mut conditions: Vec<_> = problems.into_iter().map(condition).collect();
+    if let Some(error) = integrity.list_error() {
+        conditions
+            .push(Condition::unreadable(&error, "it lists damaged content: delete it, and run `nexus-fuse scrub`"));
+    }
     if let Some(dir) = integrity.diverged_dir() {
         let message = format!(
             "zone content without checksums differed from its copy on another member, which is now used: this node's \

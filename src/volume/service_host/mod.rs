@@ -19,6 +19,7 @@ use nexus_kernel::command::HistoryOp;
 use nexus_kernel::model::{Attempt, SnapshotKind};
 use nexus_kernel::ports::cache_store::CacheStore;
 use nexus_kernel::ports::record_store::RecordStore;
+use nexus_kernel::util::state_file;
 use nexus_kernel::{Clock, FileId, Ino, NexusFs, ZoneIndex};
 use nexus_services::steps::{PickText, Revert};
 use nexus_services::{
@@ -52,16 +53,16 @@ impl VolumeHost {
         resume: bool,
     ) -> Result<Services> {
         let path = stores.state_dir().map(|dir| dir.join(LOADED));
-        let remembered = path.and_then(|path| match std::fs::read(&path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            read => Some(read.inspect_err(|error| tracing::error!("{}: {error}", path.display())).unwrap_or_default()),
-        });
+        let parse = |text: &str| Some(text.split_whitespace().map(str::to_owned).collect::<Vec<_>>());
+        // Going on would serve the files without the hooks and the audit log, and replace the list.
+        let remembered = path.map_or(Ok(None), |path| state_file::read_text(&path, parse));
+        let remembered = remembered.map_err(|error| nexus_kernel::Error::Io(error.to_string()))?;
         // Other nodes may have stored hooks that apply here too.
         let has_records = (remembered.is_some() || stores.has_server()).into();
         let host = VolumeHost { stores, snapshots, engine, zones, has_records };
         let services = Services::new(Arc::new(host), registry)?;
         if let Some(names) = remembered.filter(|_| resume) {
-            services.resume(String::from_utf8_lossy(&names).split_whitespace().map(str::to_owned).collect());
+            services.resume(names);
         }
         Ok(services)
     }

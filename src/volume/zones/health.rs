@@ -182,6 +182,9 @@ fn rejection_conditions(rejections: &Rejections, reports: &[ZoneReport]) -> Vec<
         );
         conditions.push(Condition::new(ConditionKind::ZoneChangesRejected, message).of_zone(name, Some(id)));
     }
+    if let Some(error) = &rejections.read_error {
+        conditions.push(Condition::unreadable(error, "it may have changes that a zone has rejected"));
+    }
     if rejections.has_failed {
         let message = "a zone has rejected changes that programs on this node had made, and they could not be kept: \
                        see the daemon's log";

@@ -204,7 +204,7 @@ fn row(run: &RunStatus) -> [String; 7] {
     let branch = run.branch.as_ref().map(|branch| format!(" (branch {branch})")).unwrap_or_default();
     [
         run.number.to_string(),
-        time(run.started),
+        or_dash((run.started > 0).then(|| time(run.started))),
         word(json!(run.state)),
         or_dash(Some(&run.agent)),
         format!("{}{branch}", printable(&run.directory.0)),

@@ -1,7 +1,7 @@
 //! [`StepLog`]: the file in which a run's steps and undos are appended, as lines of JSON.
 
 use std::collections::HashMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use nexus_control::{ChangeCounts, RunPart, RunStatus, StepCause, UndoRecord};
 use nexus_errors::{CodedResult, Context as _, error};
 use nexus_hostfs::Span;
+use nexus_kernel::util::state_file;
 use serde::{Deserialize, Serialize};
 
 use super::activity::{PathPrograms, Summary, Work};
@@ -117,6 +118,23 @@ fn mark_in_status(run: &RunStatus, checkpoint: u32) -> Mark {
     Mark { cause: StepCause::Checkpoint, checkpoint: Some(checkpoint), ..mark }
 }
 
+/// Whether a crash or a full disk explains an error: those cut JSON short, or leave zeros in it.
+fn is_torn(json: &[u8], error: &serde_json::Error) -> bool {
+    error.is_eof() || json.contains(&0)
+}
+
+/// Skips torn lines, whose requests have failed.
+fn parse_entries(bytes: &[u8]) -> serde_json::Result<Vec<Entry>> {
+    let mut entries = Vec::new();
+    for line in bytes.split(|byte| *byte == b'\n') {
+        match serde_json::from_slice(line) {
+            Err(error) if is_torn(line, &error) => {}
+            entry => entries.push(entry?),
+        }
+    }
+    Ok(entries)
+}
+
 impl StepLog {
     pub(in crate::runs) fn read(ledger: &Ledger, run: &RunStatus) -> CodedResult<StepLog> {
         let mut log = StepLog {
@@ -125,12 +143,10 @@ impl StepLog {
             start: mark_in_status(run, 0),
             ..StepLog::default()
         };
-        let bytes = match fs::read(log.home.join(FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            read => read.with_context(|| format!("cannot read the steps of run {}", run.number))?,
-        };
-        // A crash or a full disk may have torn a line, whose request has then failed.
-        for entry in bytes.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()) {
+        let entries = state_file::read(&log.home.join(FILE), parse_entries);
+        for entry in
+            entries.with_context(|| format!("cannot load the steps of run {}", run.number))?.unwrap_or_default()
+        {
             match entry {
                 Entry::Mark(mark) => log.marks.push(mark),
                 Entry::Work { step, summary } => drop(log.summaries.insert(step, summary)),
@@ -174,9 +190,9 @@ impl StepLog {
     }
 
     /// What [`StepLog::end_step`] has recorded of the last step.
-    pub fn last_work(&self) -> Work {
+    pub fn last_work(&self) -> CodedResult<Work> {
         let step = self.last().step;
-        Work { summary: self.summaries.get(&step).cloned(), paths: self.programs(step) }
+        Ok(Work { summary: self.summaries.get(&step).cloned(), paths: self.programs(step)? })
     }
 
     fn programs_file(&self, step: u32) -> PathBuf {
@@ -184,8 +200,12 @@ impl StepLog {
     }
 
     /// The programs of a step that has ended. A crash may have lost them.
-    pub fn programs(&self, step: u32) -> Vec<PathPrograms> {
-        fs::read(self.programs_file(step)).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+    pub fn programs(&self, step: u32) -> CodedResult<Vec<PathPrograms>> {
+        let parse = |json: &[u8]| match serde_json::from_slice(json) {
+            Err(error) if is_torn(json, &error) => Ok(Vec::new()),
+            parsed => parsed,
+        };
+        Ok(state_file::read(&self.programs_file(step), parse)?.unwrap_or_default())
     }
 
     fn all(&self) -> impl DoubleEndedIterator<Item = &Mark> {
@@ -243,7 +263,7 @@ mod tests {
         let log = StepLog::read(&ledger, &run).unwrap();
         assert_eq!(log.extent(RunPart::Step(1)).unwrap().span(), Span { since: 0, until: Some(1) });
 
-        fs::write(log.home.join(FILE), "\n{\"mark\":{\"po").unwrap();
+        std::fs::write(log.home.join(FILE), "\n{\"mark\":{\"po").unwrap();
         log.add_mark(Mark { point: 2, step: 3, ..Mark::default() }).unwrap();
         log.add_mark(Mark { point: 3, step: 3, checkpoint: Some(2), ..Mark::default() }).unwrap();
         run.points.push(Default::default());

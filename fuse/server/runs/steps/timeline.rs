@@ -29,7 +29,7 @@ pub fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) ->
     let run = only_run(context, selector, RunPart::Since(0))?;
     let mut log = StepLog::read(&context.runs.ledger, &run)?;
     let last = log.last().step;
-    let mut programs = only.map(|step| log.programs(step)).unwrap_or_default();
+    let mut programs = only.map(|step| log.programs(step)).transpose()?.unwrap_or_default();
     if let Ok(activity) = context.runs.activity(run.number) {
         let work = activity.peek();
         log.summaries.extend(work.summary.map(|summary| (last, summary)));

@@ -181,7 +181,7 @@ impl SnapshotManager {
             }
             None => self.view(branch.zone.clone(), branch.top),
         };
-        let clients = self.catalog.clients_of(fork.id()?).ids.all();
+        let clients = self.catalog.clients_of(fork.id()?).ids.all()?;
         if !clients.is_empty() {
             let first_new_ino = start.point.usage.next_ino;
             new.owners =

@@ -50,10 +50,11 @@ impl Claims {
         for name in [FILES, CLAIMS] {
             fs::create_dir_all(home.join(name)).or_error()?;
         }
-        for entry in fs::read_dir(home.join(CLAIMS)).or_error()?.flatten() {
+        for entry in fs::read_dir(home.join(CLAIMS)).or_error()? {
+            let entry = entry.or_error()?;
             // A power cut may have emptied one that was not synced.
             if entry.path().extension().is_none()
-                && let Ok(Some(claim)) = json::read::<Claim>(&entry.path())
+                && let Some(claim) = json::read::<Claim>(&entry.path())?
             {
                 claims.index(claim);
             }

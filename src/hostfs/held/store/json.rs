@@ -3,21 +3,23 @@
 use std::path::Path;
 
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
+use nexus_kernel::util::state_file;
 use nexus_kernel::{Error, Result};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::disk::{OrError, unless_absent};
+use crate::disk::OrError;
 
 pub const RECORD: &str = "held.json";
 
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    let Some(bytes) = unless_absent(std::fs::read(path).or_error())? else { return Ok(None) };
-    // A power cut has come before its first sync.
-    if bytes.is_empty() {
-        return Ok(None);
+    // It is blank if a power cut has come before its first sync.
+    let parse = |json: &[u8]| if json.iter().all(|byte| *byte == 0) { Ok(None) } else { serde_json::from_slice(json) };
+    match state_file::read(path, parse) {
+        Ok(value) => Ok(value.flatten()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotADirectory => Ok(None),
+        Err(error) => Err(Error::Io(error.to_string())),
     }
-    serde_json::from_slice(&bytes).map_err(|error| Error::Io(format!("{} is damaged: {error}", path.display())))
 }
 
 pub fn write(path: &Path, value: &impl Serialize, sync: SyncScope) -> Result<()> {

@@ -9,6 +9,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use nexus_kernel::model::{decode, encode};
+use nexus_kernel::util::state_file;
 use nexus_kernel::{BlobId, Error, Result};
 use nexus_zone::cluster::replication::Ranges;
 use serde::{Deserialize, Serialize};
@@ -58,7 +59,7 @@ pub(super) struct Needed {
 }
 
 impl Copies {
-    pub fn load(layout: &Layout) -> Copies {
+    pub fn load(layout: &Layout) -> Result<Copies> {
         let mut copies = Copies {
             index: layout.backup.with_extension("index"),
             released_index: layout.backup.with_extension("copies"),
@@ -68,16 +69,29 @@ impl Copies {
             unused: BTreeSet::new(),
             is_saved: true,
         };
-        if let Ok(bytes) = std::fs::read(&copies.released_index) {
-            for (number, header) in decode::<BTreeMap<u64, ReleasedHeader>>("copies", &bytes).unwrap_or_default() {
+        // Without the index, the copies would look unused.
+        let failed = |error| Error::Io(format!("{error}; if you delete it, the zones' content is copied again"));
+        let parse_released = |bytes: &[u8]| decode::<BTreeMap<u64, ReleasedHeader>>("copies", bytes);
+        if let Some(released) = state_file::read(&copies.released_index, parse_released).map_err(failed)? {
+            for (number, header) in released {
                 let entry = Entry { ranges: header.ranges, quality: Quality::Doubtful };
                 copies.objects.insert((header.blob, number), entry);
             }
             copies.is_saved = false;
-        } else if let Ok(bytes) = std::fs::read(&copies.index) {
-            copies.objects = decode("copies", &bytes).unwrap_or_default();
+        } else if let Some(objects) =
+            state_file::read(&copies.index, |bytes| decode("copies", bytes)).map_err(failed)?
+        {
+            copies.objects = objects;
         }
-        copies
+        Ok(copies)
+    }
+
+    /// Loads them into `slot`, unless it has them.
+    pub fn load_once<'a>(slot: &'a mut Option<Copies>, layout: &Layout) -> Result<&'a mut Copies> {
+        match slot {
+            Some(copies) => Ok(copies),
+            None => Ok(slot.insert(Copies::load(layout)?)),
+        }
     }
 
     pub fn save(&mut self) -> Result<()> {

@@ -363,7 +363,7 @@ impl SharedZones for ZoneBackups {
         let mut round = Round {
             repository,
             content: &*self.content,
-            copies: copies.get_or_insert_with(|| Copies::load(&self.layout)),
+            copies: Copies::load_once(copies, &self.layout)?,
             writer: self.writer,
             copy_until: began + times.new,
             improve_until: times.improve.map(|time| began + time),
@@ -433,8 +433,8 @@ impl SharedZones for ZoneBackups {
         }
         state.stored = Some(state.zones.keys().copied().collect());
         let Some(needed) = state.needed.take() else { return };
-        let copies = state.copies.get_or_insert_with(|| Copies::load(&self.layout));
-        if let Err(error) = copies.retain(repository, &needed) {
+        let copies = Copies::load_once(&mut state.copies, &self.layout);
+        if let Err(error) = copies.and_then(|copies| copies.retain(repository, &needed)) {
             tracing::warn!("cannot delete old copies of other members' content yet: {error}");
         }
     }
@@ -461,7 +461,7 @@ impl SharedZones for ZoneBackups {
 
     fn objects(&self) -> Result<BTreeSet<u64>> {
         let mut state = self.state.lock();
-        let mut numbers = state.copies.get_or_insert_with(|| Copies::load(&self.layout)).numbers();
+        let mut numbers = Copies::load_once(&mut state.copies, &self.layout)?.numbers();
         numbers.extend(self.kept.records()?.iter().filter_map(|record| record.object));
         Ok(numbers)
     }
@@ -489,6 +489,6 @@ impl SharedZones for ZoneBackups {
         }
         self.unfinished.fetch_add(1, Ordering::Relaxed);
         self.kept.distrust(number);
-        state.copies.get_or_insert_with(|| Copies::load(&self.layout)).mark_damaged(number)
+        Copies::load_once(&mut state.copies, &self.layout)?.mark_damaged(number)
     }
 }

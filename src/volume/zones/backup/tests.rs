@@ -29,7 +29,7 @@ impl Store {
     }
 
     fn copies(&self) -> Copies {
-        Copies::load(&Layout::of(self.dir.path()))
+        Copies::load(&Layout::of(self.dir.path())).unwrap()
     }
 
     fn reader(&self) -> CopyReader {

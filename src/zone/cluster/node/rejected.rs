@@ -14,6 +14,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use nexus_kernel::model::BlobSlice;
+use nexus_kernel::util::state_file;
 use nexus_kernel::util::text::Printable;
 use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Result};
 use parking_lot::Mutex;
@@ -50,6 +51,8 @@ pub struct Rejections {
     pub counts: BTreeMap<String, usize>,
     /// Whether this process has failed to keep one.
     pub has_failed: bool,
+    /// Why the directory cannot be listed.
+    pub read_error: Option<io::Error>,
 }
 
 /// Receives the rejected changes of one zone.
@@ -231,12 +234,14 @@ impl RejectedDir {
     /// Counts the rejections that the user has not deleted.
     pub fn rejections(&self) -> Rejections {
         let mut counts = BTreeMap::new();
-        for entry in fs::read_dir(&self.path).into_iter().flatten().flatten() {
-            if let Some(zone) = entry.file_name().to_string_lossy().split('-').nth(1) {
+        let names = state_file::list(&self.path);
+        for name in names.iter().flatten() {
+            if let Some(zone) = name.split('-').nth(1) {
                 *counts.entry(zone.to_owned()).or_default() += 1;
             }
         }
-        Rejections { path: self.path.clone(), counts, has_failed: self.has_failed.load(Ordering::Relaxed) }
+        let has_failed = self.has_failed.load(Ordering::Relaxed);
+        Rejections { path: self.path.clone(), counts, has_failed, read_error: names.err() }
     }
 
     /// Durably writes one rejection, and returns its directory.

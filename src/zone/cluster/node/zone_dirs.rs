@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use nexus_kernel::model;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_kernel::util::cold::ColdSort;
+use nexus_kernel::util::state_file;
 use nexus_kernel::{Error, Result, ZoneIndex};
 use serde::{Deserialize, Serialize};
 
@@ -81,6 +82,14 @@ fn failed(what: &str, path: &Path) -> impl FnOnce(io::Error) -> Error {
     move |error| Error::from_io(format_args!("{what} {}", path.display()), &error)
 }
 
+fn read_import_parent(dir: &Path) -> io::Result<Option<[u8; 16]>> {
+    state_file::read(&dir.join(IMPORTING), |bytes| bytes.try_into())
+}
+
+fn read_trashed(dir: &Path) -> io::Result<Option<i64>> {
+    state_file::read_text(&dir.join(TRASHED), |text| text.trim().parse().ok())
+}
+
 impl ZoneDirs {
     /// Uses `path`, which is created when first needed.
     pub fn new(path: PathBuf) -> ZoneDirs {
@@ -133,6 +142,8 @@ impl ZoneDirs {
             }
             other => other.map_err(failed("read", &dir.join(name))),
         };
+        // A zone that may be half imported or in the trash must not open as an ordinary one.
+        read_import_parent(dir).and(read_trashed(dir)).map_err(|error| Error::Corrupt(error.to_string()))?;
         let key =
             String::from_utf8(read(KEY)?).map_err(|_| Error::Corrupt("the zone's key file is not UTF-8".into()))?;
         Ok(ZoneFiles {
@@ -195,12 +206,14 @@ impl ZoneDirs {
     pub fn add_incarnation(&self, index: ZoneIndex, number: u64) -> Result<Vec<u64>> {
         let dir = self.0.join(index.to_string());
         let path = dir.join(INCARNATIONS);
-        let stored = match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            other => other.map_err(failed("read", &path))?,
+        // With another history, this node would count as an outdated copy for good.
+        let parse = |bytes: &[u8]| match bytes.as_chunks::<8>() {
+            (all @ [_, ..], []) => Ok(all.iter().copied().map(u64::from_be_bytes).collect::<Vec<_>>()),
+            _ => Err("it has the wrong length"),
         };
-        let numbers = stored.chunks_exact(8).filter_map(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
-        let mut numbers: Vec<u64> = numbers.chain([number]).collect();
+        let mut numbers =
+            state_file::read(&path, parse).map_err(|error| Error::Io(error.to_string()))?.unwrap_or_default();
+        numbers.push(number);
         numbers.drain(..numbers.len().saturating_sub(MAX_INCARNATIONS));
         replace(&dir, INCARNATIONS, &numbers.iter().flat_map(|number| number.to_be_bytes()).collect::<Vec<u8>>())?;
         Ok(numbers)
@@ -208,7 +221,7 @@ impl ZoneDirs {
 
     /// Returns the parent zone's id if the zone's import has not finished.
     pub fn import_parent(&self, index: ZoneIndex) -> Option<[u8; 16]> {
-        fs::read(self.0.join(index.to_string()).join(IMPORTING)).ok().and_then(|bytes| bytes.try_into().ok())
+        read_import_parent(&self.of(index)).inspect_err(|error| tracing::error!("{error}")).ok()?
     }
 
     /// Records that the zone's import has finished.
@@ -232,8 +245,7 @@ impl ZoneDirs {
 
     /// Returns the Unix time at which a zone was moved to the trash, if it is there.
     pub fn trashed(&self, index: ZoneIndex) -> Option<i64> {
-        let text = fs::read_to_string(self.0.join(index.to_string()).join(TRASHED)).ok()?;
-        text.trim().parse().ok()
+        read_trashed(&self.of(index)).inspect_err(|error| tracing::error!("{error}")).ok()?
     }
 
     fn deleted_path(&self, index: ZoneIndex) -> PathBuf {
