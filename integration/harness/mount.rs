@@ -80,8 +80,13 @@ impl Mount {
 
     /// Adds arguments to the `mount` command.
     pub fn with_arguments(mut self, arguments: &[&str]) -> Mount {
-        self.arguments.extend(arguments.iter().map(|argument| (*argument).to_owned()));
+        self.add_arguments(arguments);
         self
+    }
+
+    /// Adds arguments in place, from the next start on.
+    pub fn add_arguments(&mut self, arguments: &[&str]) {
+        self.arguments.extend(arguments.iter().map(|argument| (*argument).to_owned()));
     }
 
     /// Removes arguments, from the next start on.

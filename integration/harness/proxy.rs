@@ -31,6 +31,8 @@ pub enum Link {
     RepliesStalled,
     /// Each direction of each connection is limited to this many bytes per second.
     Slow(u64),
+    /// All requests together are limited to this many bytes per second.
+    SlowUplink(u64),
     /// One bit is flipped in each large piece of a reply.
     Corrupting,
     /// Each connection is closed after this many bytes of replies.
@@ -51,6 +53,8 @@ pub struct Proxy {
 struct Shared {
     state: Mutex<State>,
     changed: Condvar,
+    /// When the slow uplink has carried all that it was given.
+    uplink_free_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
@@ -215,11 +219,23 @@ impl Shared {
         });
     }
 
+    fn take_uplink(&self, bytes: u64, rate: u64) {
+        let now = Instant::now();
+        let mut free_at = self.uplink_free_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let end = free_at.unwrap_or(now).max(now) + Duration::from_micros(bytes * 1_000_000 / rate.max(1));
+        *free_at = Some(end);
+        drop(free_at);
+        thread::sleep(end - now);
+    }
+
     fn receive(&self, mut flow: Flow, sender: &mpsc::SyncSender<Piece>) {
         let mut buffer = vec![0; PIECE_BYTES];
         let mut total_bytes = 0;
         loop {
-            let is_small = matches!(self.lock().link, Link::Slow(_) | Link::Corrupting | Link::Truncating(_));
+            let is_small = matches!(
+                self.lock().link,
+                Link::Slow(_) | Link::SlowUplink(_) | Link::Corrupting | Link::Truncating(_)
+            );
             let limit = if is_small { SMALL_PIECE_BYTES } else { PIECE_BYTES };
             let count = (&*flow.from).read(buffer.get_mut(..limit).unwrap_or_default()).unwrap_or(0);
             let mut bytes = buffer.get(..count).unwrap_or_default().to_vec();
@@ -232,6 +248,7 @@ impl Shared {
             match link {
                 // Waiting here, before the queue, gives the sender backpressure.
                 Link::Slow(rate) => thread::sleep(Duration::from_micros(count as u64 * 1_000_000 / rate.max(1))),
+                Link::SlowUplink(rate) if !flow.is_reply => self.take_uplink(count as u64, rate),
                 Link::Corrupting if flow.is_reply && count >= MIN_CORRUPTED_BYTES => {
                     if let Some(byte) = bytes.last_mut() {
                         *byte ^= 0x10;

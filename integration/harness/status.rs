@@ -158,6 +158,19 @@ pub fn volume(mount: &Mount) -> Check<Value> {
     Ok(parse::<Value>(&output)?.pointer("/0/running").cloned().unwrap_or_default())
 }
 
+/// The message of a condition of this kind in `status`, if there is one.
+pub fn condition(mount: &Mount, kind: &str) -> Check<Option<String>> {
+    let status = volume(mount)?;
+    let mut conditions = status.pointer("/health/conditions").and_then(Value::as_array).into_iter().flatten();
+    let found = conditions.find(|condition| condition.get("kind").is_some_and(|found| found == kind));
+    Ok(found.and_then(|condition| condition.get("message")?.as_str()).map(str::to_owned))
+}
+
+/// The errors in `status`.
+pub fn problems(mount: &Mount) -> Check<Vec<String>> {
+    Ok(serde_json::from_value(volume(mount)?.pointer("/health/problems").cloned().unwrap_or_default())?)
+}
+
 /// A counter of the volume's first remote store, such as `puts` or `bytes_down`.
 pub fn store_counter(mount: &Mount, name: &str) -> Check<u64> {
     let status = volume(mount)?;

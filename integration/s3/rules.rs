@@ -5,6 +5,7 @@
 //! | key `nexus-expired` | `ExpiredToken` |
 //! | key `nexus-reader`, to change anything | `AccessDenied` |
 //! | bucket `abroad`, signed for another region than eu-west-1 | `AuthorizationHeaderMalformed` |
+//! | a deletion, while the file `deny-deletions` is beside the buckets | `AccessDenied` |
 //! | a missing bucket | `NoSuchBucket`; s3s-fs would create it at the first upload |
 //! | a date that is more than 15 minutes off | `RequestTimeTooSkewed` |
 //!
@@ -71,7 +72,8 @@ impl S3Access for Rules {
             return Err(s3_error!(AuthorizationHeaderMalformed, "The region is wrong; expecting '{region}'"));
         }
         let reads = ["Get", "Head", "List"].iter().any(|begins| operation.starts_with(begins));
-        if credentials.access_key == "nexus-reader" && !reads {
+        let is_refused_deletion = operation.starts_with("Delete") && self.dir.join("deny-deletions").exists();
+        if credentials.access_key == "nexus-reader" && !reads || is_refused_deletion {
             return Err(s3_error!(AccessDenied, "Access Denied"));
         }
         Ok(())

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use nexus_kernel::model::BlobSlice;
 use nexus_kernel::ports::disk::{Disk, DiskFile};
-use nexus_kernel::ports::object_store::StoreStats;
+use nexus_kernel::ports::object_store::{Observed, StoreStats};
 use nexus_kernel::{BlobId, Clock, Ino, ObjectStore, Result, StoreId, Zone};
 use parking_lot::Mutex;
 
@@ -291,6 +291,12 @@ impl SegmentStore {
     /// A store's request counters, or `None` if it is not mounted or keeps none.
     pub fn traffic(&self, id: StoreId) -> Option<StoreStats> {
         self.stores.get(id).ok()?.objects.traffic()
+    }
+
+    /// What the requests to a store have shown.
+    #[doc(hidden)]
+    pub fn observed(&self, id: StoreId) -> Option<Observed> {
+        Some(self.stores.get(id).ok()?.objects.observed())
     }
 
     /// The size limit of a store's cache on this disk.

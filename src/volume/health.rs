@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use nexus_kernel::ports::object_store::Observed;
 use serde::{Deserialize, Serialize};
 
 /// Declares the kinds, each with its name in JSON and metrics.
@@ -131,6 +132,10 @@ kinds! {
     ZoneBackupUnchecked = "zone_backup_unchecked",
     /// A backup of a zone that was to be kept was damaged.
     ZoneBackupLost = "zone_backup_lost",
+    /// A store refuses deletions, so garbage stays there.
+    StoreRefusesDeletions = "store_refuses_deletions",
+    /// A bucket keeps deleted objects as old versions, and no lifecycle rule is known to remove them.
+    StoreKeepsVersions = "store_keeps_versions",
 }
 
 /// Whether a condition makes the volume unhealthy.
@@ -207,6 +212,19 @@ impl Condition {
     pub fn is_error(&self) -> bool {
         self.severity == Severity::Error
     }
+}
+
+/// The warnings about a store in which garbage stays.
+pub(super) fn garbage_warnings(observed: Observed) -> Vec<Condition> {
+    let mut warnings = Vec::new();
+    if let Some(why) = observed.refused_deletion {
+        let message = format!("{why}. Uploads and backups go on, but garbage stays until deletions are allowed");
+        warnings.push(Condition::new(ConditionKind::StoreRefusesDeletions, message).warning());
+    }
+    if let Some(message) = observed.kept_versions {
+        warnings.push(Condition::new(ConditionKind::StoreKeepsVersions, message).warning());
+    }
+    warnings
 }
 
 /// The messages of the conditions that are errors. A volume is healthy if there are none.

@@ -233,6 +233,7 @@ impl Volume {
     /// next start has nothing to recover.
     pub fn close(&self) -> Result<()> {
         let engine = &self.engine;
+        engine.fs.set_hard(false);
         self.stores.begin_closing();
         self.backups.stop();
         self.zones.begin_closing();

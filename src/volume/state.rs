@@ -15,7 +15,7 @@ use nexus_zone::WalStats;
 use super::backup::remote::{Backups, TAKEN_OVER};
 use super::backup::{BackupManager, lost_files};
 use super::engine::Engine;
-use super::health::{Condition, ConditionKind, problems};
+use super::health::{Condition, ConditionKind, garbage_warnings, problems};
 use super::store_manager::StoreManager;
 use super::stores::{DEFAULT_STORE, unclaimed};
 use super::zones::{ZoneManager, ZoneReport};
@@ -121,6 +121,7 @@ pub(super) fn collect(
         state.conditions.push(Condition::new(DiskFull, problem));
     }
     state.conditions.extend(store_conditions(stores, backups.remote()));
+    state.conditions.extend(kept_garbage(engine, stores));
     state.problems = problems(&state.conditions);
     state
 }
@@ -161,6 +162,16 @@ fn store_conditions(stores: &StoreManager, backups: Option<&Backups>) -> Vec<Con
             let message = format!("store {name} {TAKEN_OVER}");
             conditions.push(Condition::new(ConditionKind::StoreFenced, message).of_store(name));
         }
+    }
+    conditions
+}
+
+fn kept_garbage(engine: &Engine, stores: &StoreManager) -> Vec<Condition> {
+    let list = stores.list();
+    let mut conditions = Vec::new();
+    for id in list.ids() {
+        let (Some(name), Some(observed)) = (list.name(id), engine.content.observed(id)) else { continue };
+        conditions.extend(garbage_warnings(observed).into_iter().map(|warning| warning.of_store(name)));
     }
     conditions
 }

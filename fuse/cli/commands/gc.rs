@@ -1,7 +1,8 @@
 //! `nexus-fuse gc`: frees the space of deleted content now.
 
 use clap::Args;
-use nexus_client::find;
+use nexus::state::ConditionKind;
+use nexus_client::{find, notice};
 use nexus_control::format::rfc3339;
 use nexus_control::{BackupRequest, calls};
 use serde_json::json;
@@ -48,6 +49,7 @@ pub fn run(args: &GcArgs) -> CommandResult {
         let backups = || volume.call(calls::list_backups()).unwrap_or_default();
         let mut dropped = backups();
         let bytes = Progress::during("collecting garbage", || volume.call(calls::gc()))?;
+        warn_of_kept_versions(&volume);
         let kept = backups();
         dropped.retain(|backup| kept.iter().all(|kept| kept.number != backup.number));
         let times: Vec<String> = dropped.iter().map(|backup| rfc3339(backup.time())).collect();
@@ -92,4 +94,14 @@ fn still_kept(volume: &find::Volume, args: &GcArgs) -> Vec<String> {
         lines.push(format!("{} stay, since {}", size(kept.retained_bytes), kept_backups(kept.keep_seconds)));
     }
     lines
+}
+
+/// Says so if the freed space does not come back. The collection has succeeded even if there is no status.
+fn warn_of_kept_versions(volume: &find::Volume) {
+    let Ok(status) = volume.call(calls::status()) else { return };
+    for condition in &status.health.conditions {
+        if condition.kind == ConditionKind::StoreKeepsVersions {
+            notice::warn(&condition.message);
+        }
+    }
 }

@@ -316,6 +316,10 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
         ConditionKind::MemberOneWay => "A member responds, but cannot connect to this node.",
         ConditionKind::ZoneOutdated => "The data directory is a copy or an older state of a member that has run since.",
         ConditionKind::ZoneNotBackedUp => "The zone had backups, and no member makes any now. A warning.",
+        ConditionKind::StoreRefusesDeletions => "A store refuses deletions, so garbage stays there. A warning.",
+        ConditionKind::StoreKeepsVersions => {
+            "A bucket has versioning, and no known rule removes old versions. A warning."
+        }
         ConditionKind::ZoneBackupLost => "A kept backup of a zone was damaged, and is lost. A warning.",
         ConditionKind::ZoneBackupUnchecked => {
             "The zone's backup has copies that release 0.2.0 may have filled with zeros. A warning."

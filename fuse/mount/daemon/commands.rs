@@ -198,6 +198,9 @@ impl MountCommands {
         if let Some(is_on) = options.zone_close {
             self.mounts.volume.zone_manager().set_commit_on_close(is_on);
         }
+        if let Some(is_hard) = options.hard {
+            fs.set_hard(is_hard);
+        }
         if let Some(read_only) = options.zone_read_only {
             fs.set_no_majority_read_only(read_only);
         }

@@ -141,6 +141,7 @@ pub(super) fn run_on(
         FsOptions { atime: options.atime_policy(), read_only: options.is_read_only(), caching_client: true };
     let volume = Arc::new(Volume::open_with(folder, &plan.config, &extras.stores, fs_options)?);
     volume.cache_manager().set_disk_full_policy(options.room_policy(DiskFullPolicy::default()));
+    volume.fs().set_hard(options.hard == Some(true));
     volume.gc().set_verify_policy(options.verify_policy(volume.gc().verify_policy()));
     // After a crash, the inner mount points stay closed from before the first mount until their own mounts are back.
     // Programs would otherwise write into the directories beneath them.

@@ -126,6 +126,7 @@ pub(super) fn serve_opened(
         Err(problem) => main_loop(&receiver, &running, None, Some(Event::Terminate)).and(Err(problem.into())),
     };
     drop(http);
+    volume.fs().set_hard(false);
     // Tasks, clients and runs use the branches and zones, so they end first.
     running.runner.stop();
     running.server.clients().stop();
@@ -193,6 +194,7 @@ fn main_loop(
                 if let Some(http) = http {
                     http.set_stopping();
                 }
+                running.volume.fs().set_hard(false);
                 // The locks of commands and clients keep the plain mount busy.
                 running.runner.stop();
                 running.server.clients().stop();

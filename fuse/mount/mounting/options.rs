@@ -118,6 +118,9 @@ pub struct MountOptions {
     pub backlog_bytes: Option<u64>,
     /// `full=enospc|wait`: what a write does when there is no space for it.
     pub when_full: Option<WhenFull>,
+    /// `hard`, `soft`: whether reads and syncs wait while a store is unavailable.
+    #[doc(hidden)]
+    pub hard: Option<bool>,
     /// `verify`, `noverify`: whether reads of local content outside zones are verified.
     pub verify: Option<bool>,
     /// `scrub=all|local|off`: what the background scrub verifies.
@@ -320,6 +323,8 @@ impl MountOptions {
             "readdir32" => self.readdir32 = true,
             "supervised" => self.supervised = true,
             "writeback" => self.writeback = true,
+            "hard" => self.hard = Some(true),
+            "soft" => self.hard = Some(false),
             "verify" => self.verify = Some(true),
             "noverify" => self.verify = Some(false),
             "nocreate" => self.nocreate = true,
@@ -333,11 +338,12 @@ impl MountOptions {
         true
     }
 
-    /// The disk-full policy: `base`, overridden by `backlog=` and `full=`.
+    /// The disk-full policy: `base`, overridden by `backlog=` and `full=`, whose default follows `hard` or `soft`.
     pub fn room_policy(&self, base: DiskFullPolicy) -> DiskFullPolicy {
+        let implied = self.hard.map(|is_hard| if is_hard { WhenFull::Wait } else { WhenFull::Refuse });
         DiskFullPolicy {
             backlog_bytes: self.backlog_bytes.or(base.backlog_bytes),
-            when_full: self.when_full.unwrap_or(base.when_full),
+            when_full: self.when_full.or(implied).unwrap_or(base.when_full),
         }
     }
 
@@ -377,6 +383,8 @@ impl MountOptions {
             ("zone_commit", differs(self.zone_async, first.zone_async) || differs(self.zone_close, first.zone_close)),
             ("backlog", differs(self.backlog_bytes, first.backlog_bytes)),
             ("full", differs(self.when_full, first.when_full)),
+            ("hard", self.hard == Some(true) && first.hard != Some(true)),
+            ("soft", self.hard == Some(false) && first.hard == Some(true)),
             ("verify", self.verify.is_some_and(|verify| verify != first.verify.unwrap_or_default())),
             ("scrub", differs(self.scrub, first.scrub)),
             ("scrub_rate", differs(self.scrub_bytes_per_s, first.scrub_bytes_per_s)),

@@ -186,7 +186,8 @@ impl Emulator {
         }
     }
 
-    fn bucket(&self, what: &str, more: &[&str]) -> Check<String> {
+    /// Runs a command of `bucket.py` on MinIO.
+    pub fn bucket(&self, what: &str, more: &[&str]) -> Check<String> {
         let tool = Tool::python(include_str!("bucket.py"));
         tool.args([what, &self.endpoint(), MINIO_USER, MINIO_KEY, BUCKET]).args(more).ok()
     }

@@ -3,21 +3,28 @@
 //! Whatever the network does, no data may be lost or read wrongly, and the request counts in `status` must match what a
 //! provider would bill.
 
+mod bills;
 mod corruption;
 mod crash;
+mod database;
 mod fixture;
+mod hard;
 mod providers;
 mod quirky;
 mod request_counts;
 mod requests;
+mod site;
 mod slow;
 mod unreachable;
 
 use nexus_harness::case::Case;
 
+use crate::clouds::emulator::Cloud;
+use site::Owner;
+
 /// The cases of this suite.
 pub fn cases() -> Vec<Case> {
-    vec![
+    let mut cases = vec![
         Case::new("reported request counts match the traffic", request_counts::bill).alone(),
         Case::new("a cold tar of small files fetches whole objects", request_counts::cold_tar),
         Case::new("a slow link causes no timeouts", slow::slow_link).long(),
@@ -34,5 +41,27 @@ pub fn cases() -> Vec<Case> {
         Case::new("provider that ignores conditions", providers::ignored_conditions),
         Case::new("provider with archived and compressed objects", providers::archived_gzip),
         Case::new("provider attached in a slim container", providers::in_container),
-    ]
+        Case::new("a slow uplink is waited for despite a broken connection", slow::broken_connection).long(),
+        Case::new("a slow uplink is waited for by members with and without access", slow::members),
+        Case::new("one member scrubs a zone's bucket", bills::one_scrubber),
+        Case::new("PostgreSQL outlasts an outage, and loses no commit with its machine", database::without_loss),
+        Case::new("PostgreSQL commits locally, and is restored to an earlier commit", database::local_commits).long(),
+    ];
+    for owner in [Owner::Volume, Owner::Zone] {
+        cases.extend([
+            Case::new(format!("{owner}: refused deletions stop no upload"), move |lab| {
+                bills::refused_deletions(lab, owner)
+            }),
+            Case::new(format!("{owner}: versioning is reported until a rule expires versions"), move |lab| {
+                bills::versioning(lab, owner)
+            })
+            .requires(|lab| Cloud::Minio.needs_server(lab)),
+            Case::new(format!("{owner}: a hard mount waits for its store"), move |lab| hard::waits(lab, owner)),
+            Case::new(format!("{owner}: an uplink of 1.6 Mbit/s fails no write"), move |lab| {
+                slow::full_objects(lab, owner)
+            })
+            .long(),
+        ]);
+    }
+    cases
 }

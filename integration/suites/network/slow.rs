@@ -1,10 +1,17 @@
 //! A link so slow that one request takes longer than the store's inactivity timeout.
 
-use super::fixture::{Fixture, write};
-use nexus_harness::failure::{Check, ensure};
+use std::thread;
+use std::time::Duration;
+
+use super::fixture::{Fixture, expect, write};
+use super::site::{Owner, Site, tiny};
+use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::proxy::Link;
 use nexus_harness::status;
+
+/// 1.6 Mbit/s, in bytes per second.
+const UPLINK: u64 = 200_000;
 
 /// An 8 MiB object takes 40 seconds. It is uploaded at the first attempt, and a write that exceeds the backlog waits
 /// for it.
@@ -21,4 +28,47 @@ pub fn slow_link(lab: &Lab) -> Check {
     ensure!(stored >= 8000 << 10 && failed == 0, "{stored} bytes are stored, after {failed} failed attempts");
     fixture.proxy.set(Link::Up);
     fixture.finish(&[])
+}
+
+/// With the default sizes, several objects share the link, and none is finished for minutes.
+pub fn full_objects(lab: &Lab, owner: Owner) -> Check {
+    let site = Site::start(lab, owner, |mount| mount.with_options("backlog=40M"))?;
+    site.proxy.set(Link::SlowUplink(UPLINK));
+    std::fs::write(site.node.path("large"), vec![1; 56 << 20]).during(format!("writing to a {owner}"))?;
+    site.proxy.set(Link::Up);
+    site.node.ok("flush --mount .").map(drop)
+}
+
+/// An upload breaks off after it has taken longer than a request's deadline. Neither the write nor its fsync fails.
+pub fn broken_connection(lab: &Lab) -> Check {
+    let site = Site::start(lab, Owner::Volume, |mount| mount.with_options("backlog=8M"))?;
+    site.proxy.set(Link::SlowUplink(UPLINK));
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            thread::sleep(Duration::from_secs(33));
+            site.proxy.cut();
+        });
+        for number in 0..32 {
+            std::fs::write(site.node.path(&number.to_string()), vec![number; 250 << 10])?;
+        }
+        write(&site.node.path("last"), lab.seed, 256 << 10).map(drop)
+    })
+}
+
+/// No object is finished for longer than a write waits without progress, which is 20 seconds with tiny sizes.
+pub fn members(lab: &Lab) -> Check {
+    let site = Site::start(lab, Owner::Zone, |mount| tiny(mount).with_options("backlog=1M"))?;
+    let other = site.join(lab, |mount| tiny(mount).with_options("backlog=1M"))?;
+    other.ok("zone store zone --revoke")?;
+    // Each upload takes several requests, none of which times out.
+    site.proxy.delay(Duration::from_secs(15));
+    thread::scope(|scope| {
+        let direct = scope.spawn(|| write(&site.node.path("direct"), 1, 3 << 20));
+        let indirect = scope.spawn(|| write(&other.path("indirect"), 2, 3 << 20));
+        thread::sleep(Duration::from_secs(24));
+        site.proxy.delay(Duration::ZERO);
+        let (Ok(direct), Ok(indirect)) = (direct.join(), indirect.join()) else { fail!("a thread has panicked") };
+        expect(&other.path("direct"), &direct.during("with access")?)?;
+        expect(&site.node.path("indirect"), &indirect.during("without access")?)
+    })
 }

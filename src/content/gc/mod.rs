@@ -175,7 +175,7 @@ impl Reclaimer {
         self.finish_seals()?;
         // Dead segments are never uploaded. Drop them now, or they would appear to be pending.
         self.drop_dead(Urgency::LowSpace, &mut state, &mut progress)?;
-        self.delete_condemned(&mut state, &mut progress)?;
+        self.delete_condemned(Urgency::Routine, &mut state, &mut progress)?;
         state.end_pass().map_or(Ok(progress), Err)
     }
 
@@ -214,7 +214,7 @@ impl Reclaimer {
         }
         // Deleting dead blobs is cheap and frees space for the other steps.
         self.drop_dead(urgency, &mut state, progress)?;
-        self.delete_condemned(&mut state, progress)?;
+        self.delete_condemned(urgency, &mut state, progress)?;
         self.close_segments(urgency, &mut state)?;
         self.seal_settled(urgency, &mut budget, &mut state, progress)?;
         self.finish_seals()?;
@@ -222,7 +222,7 @@ impl Reclaimer {
             self.compact(urgency, &mut budget, &mut state, progress)?;
             let before = progress.freed_bytes;
             self.drop_dead(urgency, &mut state, progress)?;
-            self.delete_condemned(&mut state, progress)?;
+            self.delete_condemned(urgency, &mut state, progress)?;
             // Copies need space too, so what was just freed may allow further compaction.
             let again =
                 matches!(urgency, Urgency::LowSpace | Urgency::Full) && progress.freed_bytes > before && budget > 0;
@@ -374,10 +374,13 @@ impl Reclaimer {
     }
 
     /// Deletes condemned blobs, after a GC barrier ensures that no recovery will need them. Blobs in an unreachable
-    /// store wait for a later pass.
-    fn delete_condemned(&self, state: &mut GcState, progress: &mut Progress) -> Result<()> {
+    /// store wait for a later pass. So do those that a store refuses to delete, which fails only an explicit request.
+    fn delete_condemned(&self, urgency: Urgency, state: &mut GcState, progress: &mut Progress) -> Result<()> {
         let mut condemned = self.store.deletions.condemned();
         condemned.retain(|id| !self.zones.holds(*id) && self.store.deletions.may_delete(*id));
+        // A dead segment takes space on this disk, whatever its store says.
+        let now = self.now_ms();
+        condemned.retain(|id| !state.refuses_deletions(id.store(), now) || self.store.segments.contains(*id));
         if condemned.is_empty() || self.zones.holds_everything() {
             return Ok(());
         }
@@ -406,6 +409,11 @@ impl Reclaimer {
                         self.store.gc_totals.lock().freed_bytes += freed;
                         progress.deleted += some.len() as u64;
                         self.store.signal.freed();
+                    }
+                    Err(Error::Io(why)) if urgency != Urgency::Full && self.store.stores.is_remote_store(store) => {
+                        if state.refused_deletion_ms.insert(store, self.now_ms()).is_none() {
+                            tracing::warn!("garbage stays in a store for now: {why}");
+                        }
                     }
                     Err(error) => state.skip_store(store, error)?,
                 }

@@ -28,6 +28,8 @@ pub(super) struct GcState {
     pub(super) copy_tokens: TokenBucket,
     /// The end of the copy backoff for each store.
     backoff: HashMap<StoreId, u64>,
+    /// When each store that refuses deletions last did so.
+    pub(super) refused_deletion_ms: HashMap<StoreId, u64>,
     /// Rate limit on early uploads of small segments, in thousandths of an upload.
     early: HashMap<StoreId, TokenBucket>,
 }
@@ -86,6 +88,11 @@ impl GcState {
             early.take(TOKENS_PER_UPLOAD);
         }
         may
+    }
+
+    /// Whether a store has refused a deletion so recently that another would only cost requests.
+    pub(super) fn refuses_deletions(&self, store: StoreId, now_ms: u64) -> bool {
+        self.refused_deletion_ms.get(&store).is_some_and(|then| now_ms.abs_diff(*then) < BACKOFF_MS)
     }
 
     /// Whether the store is in backoff.

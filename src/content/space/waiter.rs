@@ -240,7 +240,7 @@ impl SpaceWaiter {
     fn uploads_are_progressing(&self, wait: &mut WaitState) -> bool {
         // Read in this order, so that an upload that completes right now shows up in one or the other.
         let is_sending = self.uploads.is_active();
-        let (progress, now) = (self.uploads.counter(), self.ctx.now_ms());
+        let (progress, now) = (self.upload_counter(), self.ctx.now_ms());
         match wait.progress {
             Some((before, since)) if before == progress => {
                 // A stalled request to a bucket times out by itself. Until one fails, the link is merely slow.
@@ -256,8 +256,14 @@ impl SpaceWaiter {
         }
     }
 
+    /// Changes whenever an upload advances. A store takes a whole segment at once, and may send it for minutes.
+    fn upload_counter(&self) -> u64 {
+        let sent_bytes: u64 = self.stores.all().iter().map(|store| store.objects.observed().sent_bytes).sum();
+        self.uploads.counter().wrapping_add(sent_bytes)
+    }
+
     fn record_progress(&self, wait: &mut WaitState) {
-        wait.progress = Some((self.uploads.counter(), self.ctx.now_ms()));
+        wait.progress = Some((self.upload_counter(), self.ctx.now_ms()));
         wait.failed_tries = self.failed_tries();
     }
 

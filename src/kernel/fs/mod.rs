@@ -14,6 +14,7 @@ mod invalidation;
 mod locks;
 mod ops;
 mod options;
+mod outages;
 mod prefetch;
 mod privileges;
 mod quota;
@@ -47,6 +48,7 @@ use handles::OpenCounts;
 use invalidation::InvalidationSinks;
 use locks::HeldLocks;
 use options::MountSettings;
+use outages::Outages;
 use prefetch::Prefetcher;
 use reaper::{Holder, Reaper};
 use watch::WriteWatch;
@@ -106,6 +108,7 @@ pub struct NexusFs {
     caching_client: bool,
     /// The last step of an fsync that waits for a remote store.
     backup: Arc<OnceLock<Backup>>,
+    outages: Arc<Outages>,
     /// Without a caching client, opens (read lock) and unlinks (write lock) exclude each other. An inode is then either
     /// seen as open and kept, or freed before it can be opened.
     open_gate: Arc<RwLock<()>>,
@@ -151,6 +154,7 @@ impl NexusFs {
             authorship: Authorship::default(),
             caching_client: options.caching_client,
             backup: Arc::default(),
+            outages: Arc::default(),
             open_gate: Arc::default(),
         };
         if let Some(saved) = saved {
@@ -188,6 +192,7 @@ impl NexusFs {
             authorship: Authorship::default(),
             caching_client: self.caching_client,
             backup: self.backup.clone(),
+            outages: self.outages.clone(),
             open_gate: self.open_gate.clone(),
         }
     }
@@ -207,6 +212,12 @@ impl NexusFs {
     /// effect.
     pub fn back_up_with(&self, backup: Backup) {
         let _ = self.backup.set(backup);
+    }
+
+    /// Sets whether reads and syncs on all mounts wait through an outage. It also applies to those that are waiting.
+    #[doc(hidden)]
+    pub fn set_hard(&self, is_hard: bool) {
+        self.outages.set_hard(is_hard);
     }
 
     /// Adds a local zone and frees its orphans from an earlier run.

@@ -99,6 +99,18 @@ pub struct StoreStats {
     pub is_taken_over: bool,
 }
 
+/// What a store's requests have shown so far.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Observed {
+    /// The bytes of large uploads that the network has taken, including those of unfinished and failed attempts.
+    pub sent_bytes: u64,
+    /// Why the latest deletion was refused, if it was.
+    pub refused_deletion: Option<String>,
+    /// A warning with its remedy, if the store keeps deleted objects as old versions for ever.
+    pub kept_versions: Option<String>,
+}
+
 /// A store of immutable blobs.
 ///
 /// Implementors guarantee:
@@ -108,7 +120,7 @@ pub struct StoreStats {
 /// - A read beyond the end of a blob fails with [`Error::Invalid`].
 /// - A read of a missing blob fails with [`Error::NotFound`]. That error is never returned by a store that is
 ///   unreachable ([`Error::Unavailable`]) or that is not the expected store.
-/// - Deleting a missing blob succeeds.
+/// - Deleting a missing blob succeeds. A deletion that a reachable store refuses fails with [`Error::Io`].
 pub trait ObjectStore: Send + Sync {
     /// Stores a blob.
     fn put<'a>(&'a self, id: BlobId, source: &'a mut dyn BlobSource) -> BoxFuture<'a, Result<()>>;
@@ -214,6 +226,11 @@ pub trait ObjectStore: Send + Sync {
     #[doc(alias = "stats")]
     fn traffic(&self) -> Option<StoreStats> {
         None
+    }
+    /// Returns what the requests have shown so far. Sends none.
+    #[doc(hidden)]
+    fn observed(&self) -> Observed {
+        Observed::default()
     }
     /// Block size: returns the size to which reads should be rounded, because a smaller read costs the same. A power of
     /// two from 4 KiB to 64 KiB.

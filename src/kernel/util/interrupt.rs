@@ -8,7 +8,7 @@
 //! A FUSE INTERRUPT only speeds up detection. Over io_uring, Linux 6.18 sends none for a signal that arrives before the
 //! daemon has taken the request, and Linux never reports a second signal. A waiting thread therefore polls `/proc`.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::fs;
 use std::future::Future;
@@ -63,6 +63,24 @@ struct Slot {
 
 thread_local! {
     static SLOT: RefCell<Option<(usize, Arc<Slot>)>> = const { RefCell::new(None) };
+    static IS_KILLABLE: Cell<bool> = const { Cell::new(false) };
+}
+
+/// While it exists, only a fatal signal cancels this thread's request, as in Linux's state `TASK_KILLABLE`.
+pub(crate) struct Killable {
+    was_killable: bool,
+}
+
+impl Killable {
+    pub fn enter() -> Killable {
+        Killable { was_killable: IS_KILLABLE.replace(true) }
+    }
+}
+
+impl Drop for Killable {
+    fn drop(&mut self) {
+        IS_KILLABLE.set(self.was_killable);
+    }
 }
 
 /// A guard that marks the current thread as handling a request until it is dropped.
@@ -169,7 +187,8 @@ impl Slot {
         // Without an INTERRUPT, the caller may not be blocked on this request at all, as with asynchronous I/O.
         match fs::read_to_string(format!("/proc/{caller}/status")) {
             Ok(status) if self.is_interrupted() || is_uninterruptible(&status) => {
-                has_fatal_signal(&status) || pending(&status) & TERMINATION_SIGNALS != 0 && self.grace_period_elapsed()
+                let is_asked_to_end = pending(&status) & TERMINATION_SIGNALS != 0 && !IS_KILLABLE.get();
+                has_fatal_signal(&status) || is_asked_to_end && self.grace_period_elapsed()
             }
             Ok(_) => false,
             Err(error) => self.is_interrupted() && error.kind() == std::io::ErrorKind::NotFound,

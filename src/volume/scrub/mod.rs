@@ -155,7 +155,9 @@ impl Shared {
     fn run(&self, stop: &Stop) {
         let own = self.engine.integrity();
         let replicas = self.zones.replica_integrity();
-        let holders: [&dyn Scrubbable; 3] = [&own, &replicas, self.zones.stored_objects()];
+        let objects = self.zones.objects_to_scrub();
+        // Listing the objects takes the job of scrubbing them, which the local cycle must not do.
+        let holders: [&[&dyn Scrubbable]; 2] = [&[&own, &replicas], &[&own, &replicas, &objects]];
         let mut cycles =
             [Place::Local, Place::Remote].map(|place| Cycle::load(place, self.engine.path(), self.now_s()));
         let mut repairs =
@@ -165,8 +167,8 @@ impl Shared {
             self.repair_if_due(&mut repairs, stop);
             let policy = *self.policy.lock();
             pause = TICK;
-            for cycle in &mut cycles {
-                if let Some(wait) = cycle.advance(&holders, &policy, self.now_s()) {
+            for (cycle, holders) in cycles.iter_mut().zip(holders) {
+                if let Some(wait) = cycle.advance(holders, &policy, self.now_s()) {
                     pause = pause.min(wait);
                 }
             }

@@ -81,6 +81,10 @@ impl ZoneManager {
         &NoReplicas
     }
 
+    pub fn objects_to_scrub(&self) -> NoReplicas {
+        NoReplicas
+    }
+
     pub fn flush_stores(&self) -> Result<()> {
         Ok(())
     }

@@ -271,6 +271,11 @@ impl ZoneManager {
         &*self.deps.stores
     }
 
+    /// The objects that fall to this member's background scrub.
+    pub(super) fn objects_to_scrub(&self) -> impl Scrubbable {
+        store::scrub::OwnTurn(&self.deps.stores)
+    }
+
     /// Waits until the zones' stores have all content, and a backup.
     pub(super) fn flush_stores(&self) -> KernelResult<()> {
         self.deps.stores.flush()

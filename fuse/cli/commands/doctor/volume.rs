@@ -202,6 +202,8 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
         AttachmentUnconditional => ("stores", "write to the bucket from one machine only, or keep locks in a zone"),
         BackupFailing => ("backup", "check the store with `nexus-fuse store test URL`, then run `nexus-fuse flush`"),
         ZoneNotBackedUp => ("backup", "run `nexus-fuse zone backup ZONE` on a member that has a store"),
+        StoreRefusesDeletions => ("store", "allow deletions below the store's prefix, or accept that it only grows"),
+        StoreKeepsVersions => ("store", "add the lifecycle rule with the provider's tools"),
         ZoneBackupLost => ("backup", "look for further damage with `nexus-fuse scrub`"),
         ZoneBackupUnchecked => ("backup", "bring the zone's members back, then run `nexus-fuse flush`"),
         ZoneNotOpen => {

@@ -108,7 +108,7 @@ pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
     ("context=, fscontext=, defcontext=, rootcontext=", "As in mount(8); ignored without SELinux"),
     (
         "remount",
-        "Change an existing mount: the flags of mount(8), and backlog, full, consistency, zone_commit, \
+        "Change an existing mount: the flags of mount(8), and backlog, full, hard, soft, consistency, zone_commit, \
          zone_timeout, zone_outage, zone_errno, verify and the options of the scrub",
     ),
     ("allow_other", "Let other users use the mount. Always on when root mounts, except with root_only"),
@@ -144,6 +144,11 @@ pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
         "full=enospc|wait",
         "When the disk or the backlog is full and nothing frees space, a write fails with ENOSPC, or waits until \
          there is space or the program is killed [default: enospc]",
+    ),
+    (
+        "hard, soft",
+        "While a store is unavailable, reads and fsync wait until it is back or the program is killed, or fail with EIO \
+         after 30 seconds. hard implies full=wait, and soft full=enospc [default: soft]",
     ),
     (
         "verify, noverify",

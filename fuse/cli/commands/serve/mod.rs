@@ -39,7 +39,7 @@ pub struct ServeArgs {
     serve: SocketAddr,
     #[command(flatten)]
     volume: VolumeArgs,
-    /// Those options of `mount` that concern the volume: ro, nocreate, noatime, sync, backlog, full, consistency and
+    /// Those options of `mount` that concern the volume: ro, nocreate, noatime, sync, backlog, full, hard, consistency and
     /// the ones for zones
     #[arg(short = 'o', long = "options", value_name = "OPTIONS")]
     options: Vec<String>,

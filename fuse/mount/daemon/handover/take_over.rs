@@ -106,6 +106,7 @@ impl Takeover {
             options.zone_outage_fails = change.zone_outage_fails.or(options.zone_outage_fails);
             options.zone_async = change.zone_async.or(options.zone_async);
             options.zone_close = change.zone_close.or(options.zone_close);
+            options.hard = change.hard.or(options.hard);
             policy = change.room_policy(policy);
             verify_policy = change.verify_policy(verify_policy);
         }
@@ -116,6 +117,7 @@ impl Takeover {
         let fs_options = FsOptions { atime: options.atime_policy(), read_only: state.read_only, caching_client: true };
         let volume = Arc::new(self.require(Volume::resume(dir, &plan.config, &extras.stores, fs_options, &state.fs)));
         volume.cache_manager().set_disk_full_policy(policy);
+        volume.fs().set_hard(options.hard == Some(true));
         volume.gc().set_verify_policy(verify_policy);
         volume.fs().handover().restore(&state.fs, now().saturating_sub(state.saved_at));
         let (mounts, first) = self.adopt(&volume, &options, state, events);

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use nexus_kernel::error::Result;
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, StoreStats};
+use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, Observed, StoreStats};
 
 use super::CachedStore;
 
@@ -126,6 +126,10 @@ impl ObjectStore for CachedStore {
 
     fn is_local(&self) -> bool {
         false
+    }
+
+    fn observed(&self) -> Observed {
+        self.0.store.observed()
     }
 
     fn traffic(&self) -> Option<StoreStats> {

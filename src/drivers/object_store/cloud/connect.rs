@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use nexus_errors::CodedError;
@@ -20,7 +19,7 @@ use super::credentials::{self, Environment, HttpSettings};
 use super::credentials_file::CredentialsFile;
 use super::directory::DirectoryStore;
 use super::failure::explain;
-use super::transport::{Connector, PayloadSigning};
+use super::transport::{Attempts, Connector, PayloadSigning};
 use super::url::{Provider, StoreUrl};
 
 /// The timeouts for connecting, and for keeping an idle connection.
@@ -119,23 +118,23 @@ fn http_options(options: &CloudOptions, http: &HttpSettings) -> ClientOptions {
     http.apply(client.with_connect_timeout(CONNECT_TIMEOUT).with_pool_idle_timeout(IDLE_TIMEOUT))
 }
 
-/// Builds the clients of a store, without sending a request. Failed attempts are counted in `failed`.
-pub fn connect(url: &StoreUrl, options: &CloudOptions, failed: &Arc<AtomicU64>) -> Result<Clients> {
+/// Builds the clients of a store, without sending a request.
+pub fn connect(url: &StoreUrl, options: &CloudOptions, attempts: &Arc<Attempts>) -> Result<Clients> {
     let only = |objects| Ok(Clients { objects, unsigned_client: None });
     match url.provider {
         Provider::Folder => only(Arc::new(DirectoryStore::new(Path::new(&url.bucket)))),
         Provider::Memory => only(Arc::new(InMemory::new())),
-        _ => connect_parts(url, options, failed)
+        _ => connect_parts(url, options, attempts)
             .map(|parts| Clients { objects: parts.objects, unsigned_client: parts.unsigned_client }),
     }
 }
 
-/// Builds all the clients of a bucket, without sending a request. Failed attempts are counted in `failed`.
-pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<AtomicU64>) -> Result<Parts> {
+/// Builds all the clients of a bucket, without sending a request.
+pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, attempts: &Arc<Attempts>) -> Result<Parts> {
     // This only fails if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let environment = Environment::of_process();
-    let connector = Connector::new(options, failed);
+    let connector = Connector::new(options, attempts);
     let retry = connector.resume_config();
     match url.provider {
         Provider::S3 => {

@@ -4,9 +4,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use nexus_kernel::ports::object_store::StoreStats;
+use parking_lot::Mutex;
 
 use super::adapter::Fencing;
 use super::limits::Limiter;
+use super::transport::Attempts;
+use super::versioning::Versioning;
 
 /// Shared by all clients of one store.
 #[derive(Default)]
@@ -17,13 +20,16 @@ pub(super) struct Counters {
     pub(super) lists: AtomicU64,
     pub(super) deletes: AtomicU64,
     pub(super) failures: AtomicU64,
-    /// Failed attempts, including those that were retried; see [`StoreStats::failed_tries`].
-    pub(super) failed_tries: Arc<AtomicU64>,
+    pub(super) attempts: Arc<Attempts>,
     pub(super) bytes_up: AtomicU64,
     pub(super) bytes_down: AtomicU64,
     pub(super) is_taken_over: AtomicBool,
     /// Set by the user, or else from the claim when that is read.
     pub(super) fencing: OnceLock<Fencing>,
+    /// Why the latest deletion was refused, if it was.
+    pub(super) refused_deletion: Mutex<Option<String>>,
+    /// Set for the services whose replies show whether a bucket keeps versions.
+    pub(super) versioning: OnceLock<Versioning>,
 }
 
 impl Counters {
@@ -38,7 +44,7 @@ impl Counters {
             lists: read(&self.lists),
             deletes: read(&self.deletes),
             failures: read(&self.failures),
-            failed_tries: read(&self.failed_tries),
+            failed_tries: read(&self.attempts.failed),
             throttled,
             throttled_ms,
             bytes_up: read(&self.bytes_up),

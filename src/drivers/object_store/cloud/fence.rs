@@ -28,6 +28,7 @@ use parking_lot::Mutex;
 
 use self::takeover::Takeover;
 use super::adapter::Fencing;
+use super::versioning::Age;
 use super::{CloudStore, Provider, Remote, StoreUrl};
 use crate::object_store::Predecessor;
 
@@ -411,6 +412,7 @@ async fn read_version(remote: &Remote) -> Result<Option<Claim>> {
     let mark = Mark::parse(&mut lines).ok_or_else(foreign)?;
     let takeover = lines.clone().find_map(Takeover::parse);
     let fencing = if lines.any(|line| line == UNFENCED) { Fencing::Off } else { Fencing::On };
+    remote.note_version(version.version.as_deref(), Age::Unknown).await;
     Ok(Some(Claim { mark, version, fencing, takeover }))
 }
 
@@ -423,7 +425,9 @@ async fn put(remote: &Remote, mark: &Mark, takeover: Option<Takeover>, mode: Put
         text += &format!("{UNFENCED}\n");
     }
     let put = remote.objects.put_opts(&key, text.into(), remote.conditional(mode)).await;
-    put.map(drop).map_err(|error| remote.failed(&error))
+    let stored = put.map_err(|error| remote.failed(&error))?;
+    remote.note_version(stored.version.as_deref(), Age::New).await;
+    Ok(())
 }
 
 impl Mark {

@@ -19,6 +19,7 @@ mod read_coalescer;
 mod time;
 mod transport;
 mod upload;
+mod versioning;
 
 use std::future::Future;
 use std::ops::Range;
@@ -29,7 +30,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, StoreStats};
+use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, Observed, StoreStats};
 use object_store::path::Path as Key;
 use object_store::{GetOptions, GetResult, ObjectStoreExt};
 use parking_lot::Mutex;
@@ -50,6 +51,7 @@ use limits::{Limited, Urgency};
 use read_coalescer::{BULK_BYTES, ReadCoalescer};
 use transport::{Cause, Fault};
 use upload::multipart_cleanup::MultipartCleanup;
+use versioning::{Age, Versioning};
 
 /// The timeout for requests while a volume is being opened. There may be one retry, so the wait can be about twice
 /// this.
@@ -133,7 +135,7 @@ impl CloudStore {
     pub fn limited(url: &StoreUrl, options: &CloudOptions, limiter: Arc<Limiter>) -> Result<CloudStore> {
         let (counters, coalescer) = (Arc::<Counters>::default(), Arc::<ReadCoalescer>::default());
         let remote = |options: &CloudOptions| -> Result<Remote> {
-            let clients = connect::connect(url, options, &counters.failed_tries)?;
+            let clients = connect::connect(url, options, &counters.attempts)?;
             let limited =
                 |client| Arc::new(Limited::new(client, limiter.clone())) as Arc<dyn object_store::ObjectStore>;
             Ok(Remote {
@@ -155,8 +157,12 @@ impl CloudStore {
             let throttled_deadline = options.throttled_deadline.or(Some(options.deadline));
             let options = CloudOptions { silence: timeout, deadline: timeout, throttled_deadline, ..options.clone() };
             store.opening = Some(Arc::new(remote(&options)?));
-            if let Some((s3, region)) = connect::connect_parts(url, &options, &counters.failed_tries)?.s3 {
+            if let Some((s3, region)) = connect::connect_parts(url, &options, &counters.attempts)?.s3 {
                 store.multipart_cleanup = Some(Arc::new(MultipartCleanup::new(s3, region, url, &options)?));
+            }
+            // Google gives every object a generation, whether or not the bucket keeps versions.
+            if url.provider != Provider::Gcs {
+                counters.versioning.get_or_init(|| Versioning::new(url, store.multipart_cleanup.clone()));
             }
         }
         store.leftovers = url.folder().map(directory::DirectoryStore::new);
@@ -435,6 +441,8 @@ impl Remote {
         }
     }
 
+    /// The claim has just been read, so an error is a refusal unless the service has not replied. Many buckets take
+    /// uploads and refuse deletions, which must not count as an outage.
     async fn delete_all(&self, ids: Vec<BlobId>) -> Result<()> {
         use futures_util::StreamExt;
         let requests = ids.len().div_ceil(self.deletes_at_once);
@@ -445,12 +453,29 @@ impl Remote {
         // Drain the stream, so that one failure does not prevent the other deletions.
         while let Some(one) = gone.next().await {
             let Err(error) = one else { continue };
-            match self.verify_not_found(self.failed(&error)).await {
+            let is_unanswered = Fault::behind(&error).is_some_and(|fault| fault.status.is_none());
+            let error = match explain(&self.name, &error) {
+                Error::Unavailable(why) if !is_unanswered => Error::Io(format!("a deletion was refused: {why}")),
+                _ => self.failed(&error),
+            };
+            match self.verify_not_found(error).await {
                 Error::NotFound => {}
                 error => outcome = outcome.and(Err(error)),
             }
         }
+        match &outcome {
+            Ok(()) => *self.counters.refused_deletion.lock() = None,
+            Err(Error::Io(why)) => *self.counters.refused_deletion.lock() = Some(why.clone()),
+            Err(_) => {}
+        }
         outcome
+    }
+
+    /// Takes note of the version id in a reply.
+    async fn note_version(&self, version: Option<&str>, age: Age) {
+        if let Some(versioning) = self.counters.versioning.get() {
+            versioning.note(version, age).await;
+        }
     }
 
     async fn list(&self, after: BlobId, limit: usize) -> Result<Vec<Listed>> {
@@ -561,6 +586,15 @@ impl ObjectStore for CloudStore {
 
     fn is_local(&self) -> bool {
         false
+    }
+
+    fn observed(&self) -> Observed {
+        let counters = &self.remote.counters;
+        Observed {
+            sent_bytes: counters.attempts.sent_bytes.load(Ordering::Relaxed),
+            refused_deletion: counters.refused_deletion.lock().clone(),
+            kept_versions: counters.versioning.get().and_then(Versioning::warning),
+        }
     }
 
     fn traffic(&self) -> Option<StoreStats> {

@@ -13,6 +13,7 @@ use object_store::{ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
 
 use super::adapter::Fencing;
 use super::failure::{NO_FENCING_ADVICE, is_unsupported_request};
+use super::versioning::Versioning;
 use super::{CloudStore, Remote};
 
 /// Bytes of the small object.
@@ -45,6 +46,22 @@ impl CloudStore {
                 failed => failed,
             };
             conditional.and(probe.remove(&[&probe.small]).await)
+        })
+    }
+
+    /// Checks that the store takes a new object named after `word`. If deletions are refused, that one stays, and
+    /// later checks with the same word only find it.
+    #[doc(hidden)]
+    pub fn try_write(&self, word: &str) -> Result<()> {
+        let probe = Probe::new(self.opening(), word);
+        self.run(async move {
+            if !probe.exists(&probe.small).await? {
+                probe.put().await?;
+            }
+            if let Err(error) = probe.remove(&[&probe.small]).await {
+                tracing::debug!("the object {} stays: {error}", probe.small);
+            }
+            Ok(())
         })
     }
 
@@ -273,10 +290,12 @@ impl Probe {
         self.remove(&[&self.small, &self.large]).await?;
         let took = started.elapsed();
         if self.exists(&self.small).await? {
-            Err(self.inconsistent("still has a deleted object"))
-        } else {
-            Ok(text(took))
+            return Err(self.inconsistent("still has a deleted object"));
         }
+        Ok(match self.remote.counters.versioning.get().and_then(Versioning::warning) {
+            Some(warning) => format!("{}, but {warning}", text(took)),
+            None => text(took),
+        })
     }
 
     /// Deletes in one request where the service allows, as GC does.

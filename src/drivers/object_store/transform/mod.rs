@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, StoreStats};
+use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, Observed, StoreStats};
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom, SystemRandom};
 
@@ -462,6 +462,10 @@ impl ObjectStore for TransformStore {
     fn neighbour(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
         let inner = self.inner.neighbour(address.strip_suffix(&self.coding())?)?;
         Some(Arc::new(TransformStore::new(inner, self.compression, self.keys.clone(), &self.scratch).ok()?))
+    }
+
+    fn observed(&self) -> Observed {
+        self.inner.observed()
     }
 
     fn traffic(&self) -> Option<StoreStats> {

@@ -17,6 +17,8 @@ const PLAN_EXTENTS: usize = 128;
 const READ_RETRIES: usize = 8;
 /// The maximum number of bytes per write command. Longer writes are split.
 const WRITE_CHUNK: usize = 8 << 20;
+/// Marks the volume's own reads. They count towards no open file's prefetching, and do not wait through an outage.
+const NO_ZONE: ZoneIndex = ZoneIndex(u16::MAX);
 
 impl NexusFs {
     /// Reads into `out` from `offset` and returns the number of bytes read. The read is short only at the end of the
@@ -24,6 +26,7 @@ impl NexusFs {
     pub fn read(&self, file: FileId, _handle: u64, offset: u64, out: &mut [u8]) -> Result<usize> {
         let (zone, ino) = self.router.resolve(file)?;
         let is_nonempty = !out.is_empty();
+        let _killable = self.outages.enter();
         let (inode, len) = self.read_into(&*zone, (file, ino), offset, out)?;
         if is_nonempty {
             self.touch(&*zone, ino, &inode);
@@ -34,8 +37,7 @@ impl NexusFs {
     /// Reads from a file of any zone, snapshot or branch, whether or not it is attached, without updating atime. Returns
     /// the number of bytes read, which is short only at the end of the file.
     pub fn read_from(&self, zone: &dyn Zone, ino: Ino, offset: u64, out: &mut [u8]) -> Result<usize> {
-        // No zone has this index, so the read counts towards no open file's prefetching.
-        self.read_into(zone, (FileId::new(ZoneIndex(u16::MAX), ino), ino), offset, out).map(|(_, len)| len)
+        self.read_into(zone, (FileId::new(NO_ZONE, ino), ino), offset, out).map(|(_, len)| len)
     }
 
     fn read_into(
@@ -97,7 +99,11 @@ impl NexusFs {
                             extent.blob
                         )));
                     }
-                    Err(error) => return Err(error),
+                    Err(error) if file.zone() == NO_ZONE => return Err(error),
+                    Err(error) => {
+                        self.outages.pause(error)?;
+                        continue 'resolve;
+                    }
                 }
             }
             slice(out, offset, at, plan.until)?.fill(0);

@@ -188,9 +188,22 @@ impl NexusFs {
     /// Makes the file durable, together with all changes that its zone acknowledged earlier.
     pub fn fsync(&self, file: FileId, _datasync: bool) -> Result<()> {
         let zone = self.router.zone(file.zone())?;
-        zone.sync_file(file.ino())?;
-        self.upload_if_required(&*zone, file.ino())?;
-        self.back_up_if_required(&*zone, file.ino())
+        self.sync_through_outages(&*zone, file.ino(), &|| {
+            self.upload_if_required(&*zone, file.ino())?;
+            self.back_up_if_required(&*zone, file.ino())
+        })
+    }
+
+    /// Syncs an inode in its zone, and then calls `in_store`, on a hard mount until the store is available.
+    fn sync_through_outages(&self, zone: &dyn Zone, ino: Ino, in_store: &dyn Fn() -> Result<()>) -> Result<()> {
+        let _killable = self.outages.enter();
+        loop {
+            zone.sync_file(ino)?;
+            let Err(error) = in_store() else { return Ok(()) };
+            self.outages.pause(error)?;
+            // A failed local disk gives the same error as an outage, but never ends.
+            self.content.sync()?;
+        }
     }
 
     /// Opens a directory and returns its handle.
@@ -209,8 +222,7 @@ impl NexusFs {
     /// Makes the directory durable, together with all changes that its zone acknowledged earlier.
     pub fn fsyncdir(&self, file: FileId, _datasync: bool) -> Result<()> {
         let zone = self.router.zone(file.zone())?;
-        zone.sync_file(file.ino())?;
-        self.back_up_if_required(&*zone, file.ino())
+        self.sync_through_outages(&*zone, file.ino(), &|| self.back_up_if_required(&*zone, file.ino()))
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use nexus_drivers::object_store::{Predecessor, TransformStore};
 use nexus_errors::CodedResult;
+use nexus_kernel::ports::object_store::Observed;
 use nexus_kernel::{ContentStore, Error, Result};
 use nexus_zone::cluster::store::records::{
     BACKUPS, Generation, MEMBERS, MemberAccess, RECOVERY_TOKEN, SETTING, Setting,
@@ -127,6 +128,14 @@ pub fn with_bucket<T>(
     requests(&bucket).inspect_err(|error| store.access.note(generation, error))
 }
 
+/// What this node's requests to the current store have shown.
+pub fn observed(store: &ZoneStore) -> Result<Observed> {
+    Ok(match connection(store, store.setting()?.current.generation) {
+        Ok(Some(bucket)) => bucket.objects.observed(),
+        Ok(None) | Err(_) => Observed::default(),
+    })
+}
+
 pub fn not_approved() -> Error {
     Error::Unavailable("this member has no access to the zone's store".into())
 }
@@ -238,7 +247,7 @@ fn check_one(store: &ZoneStore, setting: &Setting, generation: Generation) -> st
     }
     // A bucket that is full still serves its claim.
     if generation == setting.current.generation && store.access.problem(generation).is_some() {
-        bucket.ownership.try_changes().map_err(Problem::Failed)?;
+        bucket.ownership.try_write(&format!("{:016x}", store.joined.member().0)).map_err(Problem::Failed)?;
     }
     Ok(true)
 }

@@ -12,7 +12,7 @@ use nexus_kernel::util::text::printable;
 use nexus_zone::cluster::node::JoinedZone;
 use nexus_zone::cluster::store::records::{Address, Generation, Setting};
 
-use super::bucket::{Bucket, Claim};
+use super::bucket::{Bucket, Claim, new_token};
 use super::resources::Resources;
 use super::zone_store::ZoneStore;
 use crate::config::{
@@ -175,7 +175,7 @@ fn verify_and_add(
     if !bucket.ownership.take(Predecessor::Tokens(setting.revoked_tokens.clone()))? {
         return Err(error!(Conflict, "{} belongs to a volume, or to another copy of the zone", location.url));
     }
-    bucket.ownership.try_changes()?;
+    bucket.ownership.try_write(&new_token()?)?;
     Approvals::load(&store.resources, &store.joined)?.add(address.generation, location)
 }
 

@@ -1,11 +1,12 @@
 //! [`Backlog`]: bounds the content that waits for a zone's store on the members' disks.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nexus_content::WhenFull;
 use nexus_kernel::util::interrupt::is_cancelled;
 use nexus_kernel::{ContentStore, Error, Result};
 use nexus_zone::cluster::store::records::{MAX_OBJECT_BYTES, MEMBERS};
+use nexus_zone::or_tiny;
 use parking_lot::Mutex;
 
 use super::upload;
@@ -13,7 +14,7 @@ use super::zone_store::ZoneStore;
 
 /// The bound for each member, unless the mount sets one or a disk is small.
 const DEFAULT_LIMIT_BYTES: u64 = 1 << 30;
-/// A waiting write gives up once the backlog has not shrunk for this long, although the store seems to work.
+/// A waiting write gives up once uploads have not advanced for this long, although the store seems to work.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// It gives up sooner while no member can use the store.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -49,8 +50,7 @@ pub fn own_bytes(store: &ZoneStore) -> Result<u64> {
 
 /// Waits until `len` more bytes fit. Fails with [`Error::NoSpace`] if uploads have stopped, unless writes are to wait.
 pub fn admit(store: &ZoneStore, len: u64) -> Result<()> {
-    let mut last_bytes = 0;
-    let mut progress = Instant::now();
+    let mut progress = upload::Progress::start();
     loop {
         let mut credit = store.backlog.credit.lock();
         if *credit >= len {
@@ -67,17 +67,17 @@ pub fn admit(store: &ZoneStore, len: u64) -> Result<()> {
         if bytes < upload::object_bytes() {
             store.uploads.hurry();
         }
-        if bytes != last_bytes {
-            last_bytes = bytes;
-            progress = Instant::now();
-        }
         if is_cancelled() {
             return Err(Error::Interrupted);
         }
         let has_stopped = store.members.obstacle().is_some();
-        let timeout = if has_stopped || store.uploaders()?.is_empty() { OUTAGE_TIMEOUT } else { STALL_TIMEOUT };
+        let timeout = if has_stopped || store.uploaders()?.is_empty() {
+            OUTAGE_TIMEOUT
+        } else {
+            or_tiny(STALL_TIMEOUT, Duration::from_secs(20))
+        };
         let must_wait = store.resources.content.disk_full_policy().when_full == WhenFull::Wait && !has_stopped;
-        if progress.elapsed() >= timeout && !must_wait {
+        if progress.stalled_for(store, bytes)? >= timeout && !must_wait {
             return Err(Error::NoSpace);
         }
         std::thread::sleep(POLL_INTERVAL);

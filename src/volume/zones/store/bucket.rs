@@ -47,6 +47,9 @@ pub trait Ownership: Send + Sync {
 
     /// Fails unless the store accepts writes and deletions.
     fn try_changes(&self) -> Result<()>;
+
+    /// Fails unless the store accepts writes. If it refuses deletions, one small object stays for each `word`.
+    fn try_write(&self, word: &str) -> Result<()>;
 }
 
 /// A store, with its compression and encryption but without a cache.
@@ -112,6 +115,10 @@ impl Ownership for nexus_drivers::object_store::CloudStore {
 
     fn try_changes(&self) -> Result<()> {
         self.try_changes(&new_token()?)
+    }
+
+    fn try_write(&self, word: &str) -> Result<()> {
+        self.try_write(word)
     }
 }
 

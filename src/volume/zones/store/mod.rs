@@ -21,6 +21,7 @@ mod reader;
 mod registry;
 mod resources;
 mod restore;
+pub(super) mod scrub;
 mod status;
 mod tasks;
 mod upload;

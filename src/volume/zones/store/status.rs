@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::zone_store::ZoneStore;
 use super::{access, backlog, backup, history, migration, verify};
 use crate::config::ByteSize;
-use crate::volume::health::{Condition, ConditionKind};
+use crate::volume::health::{Condition, ConditionKind, garbage_warnings};
 
 /// How long content may wait without any upload, and changes without a backup, before `status` says so.
 const UPLOAD_WARNING: Duration = Duration::from_secs(60);
@@ -159,6 +159,12 @@ pub fn conditions(store: &ZoneStore) -> Result<Vec<Condition>> {
         found.push(current(ConditionKind::BackupSetting, format!("shows another time: {warning}")).warning());
     }
     let failures = store.failures.lock().clone();
+    let mut observed = access::observed(store)?;
+    // Only the maintainer tries again, and so learns that the garbage has gone.
+    if !failures.is_deletion_refused || !store.is_maintainer()? {
+        observed.refused_deletion = None;
+    }
+    found.extend(garbage_warnings(observed).into_iter().map(|warning| warning.of_zone(name, Some(store.joined.id()))));
     let is_stalled = failures.stalled_since.is_some_and(|since| since.elapsed() >= UPLOAD_WARNING);
     match failures.upload {
         Some(error) if is_stalled => {

@@ -40,6 +40,7 @@ pub struct Failures {
     pub upload: Option<Error>,
     pub backup: Option<Error>,
     pub maintenance: Option<Error>,
+    pub is_deletion_refused: bool,
     /// Since when content has waited without any of it being uploaded.
     pub stalled_since: Option<Instant>,
     /// Since when changes have waited for a backup.
@@ -76,6 +77,7 @@ pub struct Maintenance {
     collected_at: Option<u64>,
     chain: Option<backup::Chain>,
     collection: Pace,
+    deletion_refused_at: Option<Instant>,
     backups: Pace,
     repairs: Pace,
     next_sweep: Option<Instant>,
@@ -173,7 +175,10 @@ impl Maintenance {
         })?;
         if Instant::now() >= *self.next_sweep.get_or_insert_with(|| Instant::now() + FIRST_SWEEP_DELAY) {
             self.next_sweep = None;
-            collect::sweep(store, &verify::list(store)?.objects)?;
+            match collect::sweep(store, &verify::list(store)?.objects) {
+                Err(error) if is_refused_deletion(store, &error) => {}
+                swept => swept?,
+            }
             backup::verify_newest(store)?;
             self.next_sweep = Some(Instant::now() + SWEEP_INTERVAL);
         }
@@ -188,7 +193,9 @@ impl Maintenance {
         } else if !is_wanted && !backup::is_due(store)? {
             return Ok(());
         }
-        let made = self.backups.run(COLLECT_INTERVAL, || backup::make(store, &mut self.chain));
+        let made = self
+            .backups
+            .run(COLLECT_INTERVAL, || upload::with_heartbeat(store, || backup::make(store, &mut self.chain)));
         if made != Ok(None) {
             note(store, "back up to", &made, |failures| &mut failures.backup);
         }
@@ -201,12 +208,38 @@ impl Maintenance {
             return Ok(());
         }
         let has_more = self.collection.run(COLLECT_INTERVAL, || {
-            let has_deleted = collect::delete_expired(store)?.is_some();
-            Ok(self.collector.pass(store, collect::Urgency::Routine)? || has_deleted)
+            let may_have_more = delete(store, &mut self.deletion_refused_at)?;
+            Ok(self.collector.pass(store, collect::Urgency::Routine)? || may_have_more)
         })?;
         self.collected_at = (has_more == Some(false)).then_some(applied);
         Ok(())
     }
+}
+
+/// Deletes a batch of what has expired, unless the store has just refused that. Returns whether more may be left.
+fn delete(store: &ZoneStore, refused_at: &mut Option<Instant>) -> Result<bool> {
+    if refused_at.is_some_and(|at| at.elapsed() < or_tiny(REPAIR_INTERVAL, Duration::from_secs(1))) {
+        return Ok(true);
+    }
+    match collect::delete_expired(store) {
+        Err(error) if is_refused_deletion(store, &error) => {
+            if refused_at.replace(Instant::now()).is_none() {
+                tracing::warn!("garbage stays in the store of zone {} for now: {error}", store.joined.name());
+            }
+            store.failures.lock().is_deletion_refused = true;
+            Ok(true)
+        }
+        deleted => {
+            *refused_at = None;
+            store.failures.lock().is_deletion_refused = false;
+            Ok(deleted?.is_some())
+        }
+    }
+}
+
+/// Whether an error only means that garbage stays, so that all other work can go on.
+fn is_refused_deletion(store: &ZoneStore, error: &Error) -> bool {
+    matches!(error, Error::Io(_)) && access::observed(store).is_ok_and(|observed| observed.refused_deletion.is_some())
 }
 
 /// Collects all garbage that no kept backup needs, if this node has access. Returns the bytes freed in the store.
@@ -268,17 +301,12 @@ fn await_backup(store: &ZoneStore) -> Result<()> {
         return status::check_reachable(store);
     }
     let mut requested = None;
-    let mut last_bytes = 0;
-    let mut progress = Instant::now();
+    let mut progress = upload::Progress::start();
     loop {
         status::check_reachable(store)?;
         let left = store.pending()?.into_iter().filter(|(id, _)| at_start.contains_key(id));
         let bytes = left.map(|(_, bytes)| bytes).sum::<u64>();
         let all_bytes = bytes + migration::remaining(store)?.values().sum::<u64>();
-        if all_bytes != last_bytes {
-            last_bytes = all_bytes;
-            progress = Instant::now();
-        }
         match (requested, backup::newest(store)?) {
             (Some(after), Some(newest)) if newest > after => return status::check_complete(store, newest),
             // The backup uploads the rest.
@@ -286,7 +314,7 @@ fn await_backup(store: &ZoneStore) -> Result<()> {
             _ => {}
         }
         store.uploads.hurry();
-        if progress.elapsed() >= FLUSH_TIMEOUT || store.members.obstacle().is_some() {
+        if progress.stalled_for(store, all_bytes)? >= FLUSH_TIMEOUT || store.members.obstacle().is_some() {
             return Err(Error::Unavailable(
                 "uploads or the backup make no progress: see `nexus-fuse status` on each member".into(),
             ));

@@ -12,7 +12,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -23,7 +24,7 @@ use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Command, ContentStore, Error, Result, Zone, block_on};
 use nexus_zone::cluster::replication::Ranges;
 use nexus_zone::cluster::store::records::{
-    FRAME_BYTES, Forward, Forwards, MAX_OBJECT_BYTES, OBJECT_IDS, OBJECTS, Object, ObjectIds,
+    FRAME_BYTES, Forward, Forwards, HEARTBEAT, MAX_OBJECT_BYTES, OBJECT_IDS, OBJECTS, Object, ObjectIds,
 };
 use nexus_zone::or_tiny;
 use parking_lot::Mutex;
@@ -40,6 +41,10 @@ const MOVES_PER_COMMAND: usize = 1024;
 const ID_BLOCK: u64 = 64;
 /// How long a blob that no member can supply is left alone.
 const UNREADABLE_DELAY: Duration = Duration::from_secs(20);
+/// After this many uploads in a row have failed, one that is in flight no longer counts as progress.
+const MAX_FAILURES: u32 = 8;
+/// How often a slow upload tells the members that it goes on.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The length of a full object.
 pub fn object_bytes() -> u64 {
@@ -59,6 +64,8 @@ pub struct Uploads {
     ids: Mutex<Range<u64>>,
     waiting_since: Mutex<Option<Instant>>,
     is_hurried: AtomicBool,
+    /// The failures since the last upload that succeeded.
+    failures: AtomicU32,
     /// When each blob was found to be unreadable.
     unreadable: Mutex<BTreeMap<BlobId, Instant>>,
 }
@@ -209,7 +216,7 @@ fn upload(store: &ZoneStore, pack: &Pack<'_>) -> Result<()> {
     }
     let sources = pack.parts.iter().map(|part| part.batch.blob).filter(|blob| !blob.is_zone_object()).collect();
     let object = Object::of(&bytes, store.setting()?.current.generation, sources);
-    put(store, id, bytes.into())?;
+    with_heartbeat(store, || put(store, id, bytes.into()))?;
     let stored = access::with_bucket(store, object.generation, |bucket| block_on(bucket.objects.head(id)))?;
     if stored.len != object.len {
         return Err(Error::Io(format!("the store has {} bytes of an upload of {}", stored.len, object.len)));
@@ -266,6 +273,59 @@ fn read_object(store: &ZoneStore, id: BlobId, ranges: &Ranges, visit: &mut dyn F
         }
     }
     Ok(())
+}
+
+/// Runs `send`, and tells all members from time to time that it is still at work.
+///
+/// On a slow link, no object may be finished for minutes, and those who wait may be on other machines. A request in
+/// which no bytes move times out by itself.
+pub fn with_heartbeat<T>(store: &ZoneStore, send: impl FnOnce() -> Result<T>) -> Result<T> {
+    let failures = &store.uploads.failures;
+    let (sending, ended) = mpsc::channel::<()>();
+    let beat = move || {
+        while ended.recv_timeout(or_tiny(HEARTBEAT_INTERVAL, Duration::from_secs(3))) == Err(RecvTimeoutError::Timeout)
+        {
+            if failures.load(Ordering::Relaxed) < MAX_FAILURES
+                && let Err(error) = store.update(&HEARTBEAT, |count| Ok(count.unwrap_or(0).wrapping_add(1)))
+            {
+                tracing::debug!("zone {}: cannot report the progress of an upload: {error}", store.joined.name());
+            }
+        }
+    };
+    let result = std::thread::scope(|scope| {
+        let _sending = sending;
+        // Without the thread, only finished objects count as progress.
+        let _ = std::thread::Builder::new().name("nexus-heartbeat".into()).spawn_scoped(scope, beat);
+        send()
+    });
+    if result.is_ok() {
+        failures.store(0, Ordering::Relaxed);
+    } else {
+        failures.fetch_add(1, Ordering::Relaxed);
+    }
+    result
+}
+
+/// Follows the uploads of all members for somebody who waits.
+pub struct Progress {
+    left_bytes: u64,
+    heartbeat: Option<u64>,
+    changed: Instant,
+}
+
+impl Progress {
+    pub fn start() -> Progress {
+        Progress { left_bytes: 0, heartbeat: None, changed: Instant::now() }
+    }
+
+    /// The time since `left_bytes` last changed, or an upload was last known to go on.
+    pub fn stalled_for(&mut self, store: &ZoneStore, left_bytes: u64) -> Result<Duration> {
+        let heartbeat = store.read(|state| HEARTBEAT.get(state))?;
+        if left_bytes != self.left_bytes || heartbeat != self.heartbeat {
+            *self = Progress { left_bytes, heartbeat, changed: Instant::now() };
+        }
+        Ok(self.changed.elapsed())
+    }
 }
 
 /// Uploads an object, and leaves it in the cache if there is room.

@@ -131,7 +131,7 @@ pub struct Listing {
     pub missing: Vec<BlobId>,
 }
 
-fn live_objects(store: &ZoneStore) -> Result<Vec<StoredBlob>> {
+pub fn live_objects(store: &ZoneStore) -> Result<Vec<StoredBlob>> {
     let mut live = Vec::new();
     store.for_each_object(|id, blob| {
         if blob.live > 0 {

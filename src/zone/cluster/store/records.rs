@@ -25,6 +25,9 @@ pub const CHANGED: Single<bool> = Single::at("store/changed");
 pub const BACKUP_WANTED: Single<u64> = Single::at("store/wanted");
 /// The fencing token that the last `zone recover` has chosen. The store is not used until the setting has it too.
 pub const RECOVERY_TOKEN: Single<String> = Single::at("store/recovery-token");
+/// Grows while any member is busy with a slow upload.
+pub const HEARTBEAT: Single<u64> = Single::at("store/heartbeat");
+pub const SCRUBBER: Single<Scrubber> = Single::at("store/scrubber");
 
 /// By the object's id.
 pub const OBJECTS: Numbered<Object> = Numbered::at("store/object/");
@@ -79,6 +82,14 @@ pub struct Address {
     pub compression: String,
     /// Set if the store is encrypted.
     pub key_fingerprint: Option<String>,
+}
+
+/// The member whose background scrub verifies the objects.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Scrubber {
+    pub member: u64,
+    /// The last day on which it did so, in days since 1970.
+    pub day: u64,
 }
 
 /// Allocates the ids of objects, and fences uploads.

@@ -87,7 +87,7 @@ impl Bucket {
         memory: Arc<StoreMemory>,
     ) -> Result<Bucket> {
         let counters = Counters::default();
-        let parts = connect_parts(url, options, &counters.failed_tries)?;
+        let parts = connect_parts(url, options, &counters.attempts)?;
         let inner = Inner {
             objects: Arc::new(Limited::new(parts.objects, limiter.clone())),
             pages: Some(parts.pages),

@@ -32,6 +32,7 @@ pub use fault::{Cause, Fault};
 pub use listing_filter::ListingFilter;
 pub use payload_signing::PayloadSigning;
 pub use reply::CopyStatus;
+pub use xml::Element;
 
 use super::connect::{CONNECT_TIMEOUT, CloudOptions};
 use super::credentials::HttpSettings;
@@ -51,10 +52,19 @@ const SHORT_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a service counts as down after a request has run out of time without a reply.
 const OUTAGE_MEMORY: Duration = Duration::from_secs(5);
 
+/// Counts what single attempts do, whatever becomes of their requests.
+#[derive(Debug, Default)]
+pub struct Attempts {
+    /// Those that got no reply, or one that is worth a retry.
+    pub failed: AtomicU64,
+    /// The bytes of large bodies that connections have taken.
+    pub sent_bytes: AtomicU64,
+}
+
 /// Creates the HTTP clients of one bucket.
 #[derive(Clone, Debug)]
 pub struct Connector {
-    failed_tries: Arc<AtomicU64>,
+    attempts: Arc<Attempts>,
     silence: Duration,
     deadline: Duration,
     throttled_deadline: Duration,
@@ -65,10 +75,10 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// A connector with the timeouts of `options` that counts failed attempts in `failed_tries`.
-    pub fn new(options: &CloudOptions, failed_tries: &Arc<AtomicU64>) -> Connector {
+    /// A connector with the timeouts of `options` that counts in `attempts`.
+    pub fn new(options: &CloudOptions, attempts: &Arc<Attempts>) -> Connector {
         Connector {
-            failed_tries: failed_tries.clone(),
+            attempts: attempts.clone(),
             silence: options.silence,
             deadline: options.deadline,
             throttled_deadline: options.throttled_deadline.unwrap_or(options.deadline),
@@ -123,7 +133,7 @@ impl HttpConnector for Connector {
         } else {
             self.client_without_redirects(options, allows_http)?
         };
-        let sender = Sender::new(allows_http, self.silence, self.http.clone());
+        let sender = Sender::new(allows_http, self.silence, self.http.clone(), self.attempts.clone());
         Ok(HttpClient::new(Transport { inner, sender, settings: self.clone() }))
     }
 }
@@ -149,13 +159,19 @@ impl Transport {
         if request.headers().contains_key(RANGE) {
             request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
         }
-        let (operation, started) = (Operation::of(&request), Instant::now());
+        let operation = Operation::of(&request);
+        let mut started = Instant::now();
+        let moved = Arc::new(Mutex::new(started));
         let mut pause = FIRST_PAUSE;
         let unanswered_at = &self.settings.unanswered_at;
         let was_down = unanswered_at.lock().is_some_and(|at| at.elapsed() < OUTAGE_MEMORY);
         let limiter = request.extensions().get::<Arc<Limiter>>();
         loop {
-            let outcome = self.attempt(operation, &request).await;
+            let outcome = self.attempt(operation, &request, &moved).await;
+            if pause == FIRST_PAUSE {
+                // On a slow link, sending the body once can take longer than the deadline, and would leave no retry.
+                started = *moved.lock();
+            }
             let is_unanswered = outcome.as_ref().is_err_and(|fault| fault.status.is_none());
             if !is_unanswered {
                 *unanswered_at.lock() = None;
@@ -170,7 +186,7 @@ impl Transport {
                 deadline = deadline.min(SHORT_DEADLINE);
             }
             if !deadline.is_zero() || fault.status.is_none_or(|status| status.is_server_error()) {
-                self.settings.failed_tries.fetch_add(1, Ordering::Relaxed);
+                self.settings.attempts.failed.fetch_add(1, Ordering::Relaxed);
             }
             let remaining = deadline.saturating_sub(started.elapsed());
             if remaining.is_zero() {
@@ -185,9 +201,14 @@ impl Transport {
         }
     }
 
-    async fn attempt(&self, operation: Operation, request: &HttpRequest) -> Result<HttpResponse, Fault> {
+    async fn attempt(
+        &self,
+        operation: Operation,
+        request: &HttpRequest,
+        moved: &Arc<Mutex<Instant>>,
+    ) -> Result<HttpResponse, Fault> {
         let reply = match Sender::takes(request) {
-            true => self.sender.send(request.clone()).await,
+            true => self.sender.send(request.clone(), moved).await,
             false => self.inner.execute(request.clone()).await,
         };
         if let (Some(date), Ok(reply)) = (request.extensions().get::<ReplyDate>(), &reply) {

@@ -2,6 +2,7 @@
 //!
 //! The client library can only limit the time until the response, which an upload over a slow link would always exceed.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::super::connect::{CONNECT_TIMEOUT, IDLE_TIMEOUT};
 use super::super::credentials::HttpSettings;
+use super::Attempts;
 
 /// The bytes handed to the connection at a time.
 const PIECE: usize = 128 << 10;
@@ -27,12 +29,13 @@ pub struct Sender {
     allows_http: bool,
     silence: Duration,
     http: HttpSettings,
+    attempts: Arc<Attempts>,
 }
 
 impl Sender {
     /// A sender that fails a request after `silence` without progress.
-    pub fn new(allows_http: bool, silence: Duration, http: HttpSettings) -> Sender {
-        Sender { client: OnceLock::new(), allows_http, silence, http }
+    pub fn new(allows_http: bool, silence: Duration, http: HttpSettings, attempts: Arc<Attempts>) -> Sender {
+        Sender { client: OnceLock::new(), allows_http, silence, http, attempts }
     }
 
     /// Whether a request is large enough to need this sender.
@@ -40,16 +43,18 @@ impl Sender {
         request.method() == "PUT" && request.body().content_length() > PIECE
     }
 
-    /// Sends the request and reads the whole response.
-    pub async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    /// Sends the request and reads the whole response. Sets `moved` whenever the connection takes bytes.
+    pub async fn send(&self, request: HttpRequest, moved: &Arc<Mutex<Instant>>) -> Result<HttpResponse, HttpError> {
         let (mut head, body) = request.into_parts();
         head.headers.insert(reqwest::header::CONTENT_LENGTH, body.content_length().into());
         let parts: Vec<Bytes> = HttpResponseBody::new(body).bytes_stream().try_collect().await?;
         let began = Instant::now();
-        let moved = Arc::new(Mutex::new(began));
+        *moved.lock() = began;
+        let attempts = self.attempts.clone();
         let noted = moved.clone();
         let pieces = stream::iter(parts.into_iter().flat_map(pieces)).map(move |piece| {
             *noted.lock() = Instant::now();
+            attempts.sent_bytes.fetch_add(piece.len() as u64, Ordering::Relaxed);
             Ok::<_, HttpError>(piece)
         });
         let request = self.client()?.put(head.uri.to_string()).headers(head.headers);
@@ -118,8 +123,8 @@ mod tests {
         *request.uri_mut() = format!("http://{}/a", silent.local_addr().unwrap()).parse().unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let send = |allows_http| {
-            let sender = Sender::new(allows_http, Duration::from_millis(50), HttpSettings::default());
-            runtime.block_on(sender.send(request.clone())).unwrap_err().kind()
+            let sender = Sender::new(allows_http, Duration::from_millis(50), HttpSettings::default(), Arc::default());
+            runtime.block_on(sender.send(request.clone(), &Arc::new(Mutex::new(Instant::now())))).unwrap_err().kind()
         };
         assert_eq!(send(true), HttpErrorKind::Timeout);
         assert_eq!(send(false), HttpErrorKind::Unknown, "nothing is sent without TLS unless that was asked for");

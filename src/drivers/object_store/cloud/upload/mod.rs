@@ -10,13 +10,14 @@ use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
 use nexus_kernel::ports::object_store::{BlobSource, BoxFuture};
 use object_store::path::Path as Key;
-use object_store::{MultipartUpload, ObjectStoreExt, PutMode, PutPayload};
+use object_store::{MultipartUpload, ObjectStoreExt, PutMode, PutPayload, PutResult};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::super::transfer::PartMemory;
 use super::failure::{explain, is_unsupported_request};
 use super::fence::Fence;
+use super::versioning::Age;
 use super::{CloudStore, Remote};
 
 /// The part size. S3 requires at least 5 MiB, and allows 10,000 parts.
@@ -72,6 +73,12 @@ async fn put_whole(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource) 
 impl Remote {
     /// Creates an object in one request. Fails if it exists.
     pub(super) async fn put_new(&self, key: &Key, body: PutPayload) -> object_store::Result<()> {
+        let stored = self.put_unsigned_or_signed(key, body).await?;
+        self.note_version(stored.version.as_deref(), Age::New).await;
+        Ok(())
+    }
+
+    async fn put_unsigned_or_signed(&self, key: &Key, body: PutPayload) -> object_store::Result<PutResult> {
         let options = || self.conditional(PutMode::Create);
         let unsigned_client =
             self.unsigned_client.as_ref().filter(|_| !self.is_unsigned_refused.load(Ordering::Relaxed));
@@ -79,15 +86,15 @@ impl Remote {
             self.counters.puts.fetch_add(1, Ordering::Relaxed);
             match unsigned_client.put_opts(key, body.clone(), options()).await {
                 Err(error) if is_unsupported_request(&error) => {}
-                other => return other.map(drop),
+                other => return other,
             }
         }
         self.counters.puts.fetch_add(1, Ordering::Relaxed);
-        self.objects.put_opts(key, body, options()).await?;
+        let stored = self.objects.put_opts(key, body, options()).await?;
         if unsigned_client.is_some() && !self.is_unsigned_refused.swap(true, Ordering::Relaxed) {
             tracing::info!("{}: the service rejects unsigned bodies; signing them from now on", self.name);
         }
-        Ok(())
+        Ok(stored)
     }
 }
 

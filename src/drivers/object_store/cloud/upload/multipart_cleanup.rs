@@ -56,6 +56,11 @@ impl MultipartCleanup {
         self.send("DELETE", &begun.key, &[("uploadId", &begun.upload)]).await.map(drop)
     }
 
+    /// Reads the bucket's lifecycle configuration, for which the client library has no call either.
+    pub async fn lifecycle(&self) -> Result<String> {
+        self.send("GET", "", &[("lifecycle", "")]).await
+    }
+
     /// Sends a request for an object, or for the bucket if `key` is empty.
     async fn send(&self, method: &str, key: &str, query: &[(&str, &str)]) -> Result<String> {
         let bad =
