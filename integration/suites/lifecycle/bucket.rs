@@ -46,7 +46,7 @@ struct Gate {
 pub struct Bucket {
     gate: Arc<Gate>,
     proxies: Vec<Proxy>,
-    server: Emulator,
+    pub server: Emulator,
     _scratch: Scratch,
 }
 
@@ -78,11 +78,7 @@ impl Bucket {
     }
 
     pub fn with_credentials(&self, mount: Mount) -> Mount {
-        // The server has no TLS, and each client would parse all the system's certificates.
-        self.server
-            .with_credentials(mount)
-            .with_variable("SSL_CERT_FILE", "/dev/null")
-            .with_variable("SSL_CERT_DIR", "")
+        without_certificates(self.server.with_credentials(mount))
     }
 
     /// Sets the state of the network between all machines and the server.
@@ -109,6 +105,11 @@ impl Bucket {
         *self.gate.lock() = GateState::Open;
         self.gate.changed.notify_all();
     }
+}
+
+/// The server has no TLS, and each client would parse all the system's certificates.
+pub fn without_certificates(mount: Mount) -> Mount {
+    mount.with_variable("SSL_CERT_FILE", "/dev/null").with_variable("SSL_CERT_DIR", "")
 }
 
 impl Drop for Bucket {

@@ -13,6 +13,7 @@ use nexus_harness::tool::wait_until;
 use rustix::fs::{XattrFlags, removexattr, setxattr};
 use rustix::process::Signal;
 
+use super::backups::Scope;
 use super::bucket::Request;
 use super::checks::{self, Fault};
 use super::damage::{self, Place};
@@ -101,6 +102,7 @@ impl Player<'_> {
             Event::PauseCollector => self.depose_collectors(member, Absence::Suspended),
             Event::KillCollector => self.depose_collectors(member, Absence::Killed),
             Event::Outage => self.outage(),
+            Event::KeptBackups => self.kept_backups(member),
         }
     }
 
@@ -347,6 +349,30 @@ impl Player<'_> {
             zone.members.run(collector, &["flush"])?;
             zone.members.run(successor, &["fsck", "--deep"])?;
             on_all_files(zone, "evict")
+        })
+    }
+
+    fn kept_backups(&mut self, member: usize) -> Check {
+        let rounds = 2 * self.steps_of_work();
+        self.zone.back_up()?;
+        self.zone.step(format!("member {member} works while backups are kept, and each is mounted"), |zone| {
+            let mut backups = zone.members.backups(3600)?;
+            backups.record(zone.oracle.root())?;
+            zone.members.run(0, &["zone", "store", "zone", "--keep-backups", "1h"])?;
+            for _ in 0..rounds {
+                for _ in 0..OPERATIONS {
+                    let work = Work::draw(&mut self.random, zone.oracle.root(), &area(member))?;
+                    for change in work.in_single_changes(zone.oracle.root())? {
+                        zone.apply(member, &change)?;
+                        backups.record(zone.oracle.root())?;
+                    }
+                }
+                zone.members.run(member, &["flush"])?;
+                zone.members.run(0, &["gc"])?;
+            }
+            ensure!(backups.list()?.len() > rounds, "only these backups are kept: {:?}", backups.list()?);
+            backups.check(Scope::All)?;
+            zone.members.run(0, &["zone", "store", "zone", "--keep-backups", "0"]).map(drop)
         })
     }
 

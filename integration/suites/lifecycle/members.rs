@@ -16,6 +16,7 @@ use nexus_harness::status;
 use rustix::fs::FallocateFlags;
 use serde_json::Value;
 
+use super::backups::Backups;
 use super::bucket::Bucket;
 
 /// The number of machines.
@@ -168,6 +169,11 @@ impl Members {
     pub fn bucket(&self) -> Check<&Bucket> {
         let Some(bucket) = &self.bucket else { fail!("the zone has no store") };
         Ok(bucket)
+    }
+
+    /// A reader of the backups in the zone's own store, which must stay for `keep_s`.
+    pub fn backups(&self, keep_s: u64) -> Check<Backups> {
+        Backups::new(&self.lab, &self.bucket()?.server, self.bucket()?.url(), keep_s)
     }
 
     pub fn at(&self, number: usize) -> Check<&Node> {

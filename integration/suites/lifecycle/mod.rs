@@ -1,4 +1,4 @@
-//! The life of a zone, compared with a plain directory (I22 and I23).
+//! The life of a zone or a volume, compared with a plain directory (I22, I23 and I27).
 //!
 //! A seed chooses the zone's mode, the file work, and the order of the events: faults, and what an operator does. Three
 //! daemons with tiny memtables, segments and batches go through them. After each step, every member must have the
@@ -15,8 +15,11 @@
 //! | `members.rs` | The daemons, their disks and their network |
 //! | `bucket.rs` | The zone's own store on MinIO, and the faults of its network |
 //! | `damage.rs` | Finds content in a member's files, and flips a byte |
+//! | `backups.rs` | Mounts each listed backup, and compares it with the oracle's states |
+//! | `volume/` | The life of a plain volume on MinIO, with events of its own |
 //! | `real_tree.rs` | The same life with 100,000 real files and the default sizes |
 
+mod backups;
 mod bucket;
 mod checks;
 mod damage;
@@ -25,6 +28,7 @@ mod members;
 mod oracle;
 mod plan;
 mod real_tree;
+mod volume;
 mod work;
 mod zone;
 
@@ -53,13 +57,15 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
     for kind in [Kind::WithoutStore, Kind::WithStore] {
         cases.extend((lab.seed..).take(LONG_RUNS as usize).map(|seed| seeded(seed, Length::Long, kind).long()));
     }
+    cases.push(volume::seeded(lab.seed, Length::Short));
+    cases.extend((lab.seed..).take(LONG_RUNS as usize).map(|seed| volume::seeded(seed, Length::Long).long()));
     let real_tree = Case::new("a real tree is shared, loses a member, and is restored", real_tree::run).long().alone();
     cases.push(real_tree);
     cases
 }
 
 /// Runs the cases that `filter` selects. With an `amount`, it makes long runs with consecutive seeds instead, in
-/// zones that have a store if `--store` is given.
+/// zones that have a store if `--store` is given, or in volumes if the filter is `volume`.
 pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
     if amount.seeds.is_none() && amount.minutes.is_none() {
         return case::run(lab, &cases(lab), filter);
@@ -72,7 +78,9 @@ pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
         if start.elapsed() >= duration || tally.skipped > 0 {
             break;
         }
-        let result = case::run(lab, &[seeded(seed, Length::Long, kind)], &[]);
+        let next =
+            if filter == ["volume"] { volume::seeded(seed, Length::Long) } else { seeded(seed, Length::Long, kind) };
+        let result = case::run(lab, &[next], &[]);
         tally.passed += result.passed;
         tally.failed += result.failed;
         tally.skipped += result.skipped;

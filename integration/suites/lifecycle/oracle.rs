@@ -127,7 +127,7 @@ fn read(path: &Path, kind: Option<FileType>) -> io::Result<Entry> {
 }
 
 /// Reads an entry, and makes the daemon supply a file's bytes again.
-fn read_uncached(path: &Path, kind: Option<FileType>) -> io::Result<Entry> {
+pub fn read_uncached(path: &Path, kind: Option<FileType>) -> io::Result<Entry> {
     if !kind.is_some_and(|kind| kind.is_file()) {
         return read(path, kind);
     }

@@ -50,10 +50,12 @@ pub enum Event {
     KillCollector,
     /// The zone's store is down.
     Outage,
+    /// The zone keeps its backups for a while, and each is mounted from its store.
+    KeptBackups,
 }
 
 /// The events that need a zone with a store.
-const STORE_EVENTS: [Event; 3] = [Event::PauseCollector, Event::KillCollector, Event::Outage];
+const STORE_EVENTS: [Event; 4] = [Event::PauseCollector, Event::KillCollector, Event::Outage, Event::KeptBackups];
 /// The events that need a zone without one, since a store leaves content on the members' disks for only a moment.
 const DISK_EVENTS: [Event; 4] = [Event::FlipSegment, Event::FlipBlob, Event::FlipReplica, Event::FlipAll];
 
@@ -97,26 +99,36 @@ impl Plan {
             Kind::WithStore => Storage::Bucket { without_access: seed.is_multiple_of(2).then_some(COUNT - 1) },
         };
         let setup = Setup { mode: Mode::of_seed(seed), storage, is_tiny: true };
-        let mut left = match (length, kind) {
+        let all = match (length, kind) {
             (Length::Short, Kind::WithoutStore) => third_of(seed).to_vec(),
             (Length::Short, Kind::WithStore) => STORE_EVENTS.to_vec(),
             (Length::Long, Kind::WithoutStore) => all_except(&STORE_EVENTS),
             (Length::Long, Kind::WithStore) => all_except(&DISK_EVENTS),
         };
-        let mut events = Vec::new();
-        while !left.is_empty() {
-            events.push(left.swap_remove(random.below(left.len() as u64) as usize));
-        }
+        let mut events = shuffled(all, &mut random);
         if kind == Kind::WithStore {
             // Only a restore shows what the other events have done to the backups.
             events.push(Event::Restore);
         }
-        if let Ok(list) = std::env::var(ONLY_VARIABLE) {
-            let wanted = list.split_terminator(',').map(parse).collect::<Check<Vec<_>>>()?;
-            events.retain(|event| wanted.contains(event));
-        }
-        Ok(Plan { seed, length, setup, events })
+        Ok(Plan { seed, length, setup, events: selected(events)? })
     }
+}
+
+pub fn shuffled<E>(mut left: Vec<E>, random: &mut Random) -> Vec<E> {
+    let mut events = Vec::new();
+    while !left.is_empty() {
+        events.push(left.swap_remove(random.below(left.len() as u64) as usize));
+    }
+    events
+}
+
+/// Leaves out the events that [`ONLY_VARIABLE`] does not name, if it is set.
+pub fn selected<E: ValueEnum + PartialEq>(mut events: Vec<E>) -> Check<Vec<E>> {
+    if let Ok(list) = std::env::var(ONLY_VARIABLE) {
+        let wanted = list.split_terminator(',').map(parse).collect::<Check<Vec<E>>>()?;
+        events.retain(|event| wanted.contains(event));
+    }
+    Ok(events)
 }
 
 fn all_except(excluded: &[Event]) -> Vec<Event> {
@@ -129,8 +141,8 @@ fn third_of(seed: u64) -> &'static [Event] {
     THIRDS.get(index as usize).copied().unwrap_or_default()
 }
 
-fn parse(name: &str) -> Check<Event> {
-    match Event::from_str(name, false) {
+fn parse<E: ValueEnum>(name: &str) -> Check<E> {
+    match E::from_str(name, false) {
         Ok(event) => Ok(event),
         Err(_) => fail!("{ONLY_VARIABLE} has the unknown event {name:?}; names look like `flip-blob`"),
     }

@@ -19,6 +19,11 @@ const NOTES: &str = "notes";
 /// The upper bounds of the sizes of writes. They lie around the sizes of pages, tiny segments and fetched chunks.
 const SIZES: [u64; 8] = [1, 100, 100, 5_000, 5_000, 70_000, 300_000, 1_200_000];
 
+/// Linux sends a write as one request if it starts at a page boundary and has at most this many bytes, or if it stays
+/// within one page.
+const REQUEST_BYTES: u64 = 128 << 10;
+const PAGE_BYTES: u64 = 4096;
+
 /// Bytes that a seed stands for.
 #[derive(Clone, Copy, Debug)]
 pub struct Data {
@@ -130,6 +135,39 @@ impl Work {
         })
     }
 
+    /// Turns the operation into a like series, each of which is one change, so that no backup can have a part of it.
+    pub fn in_single_changes(&self, root: &Path) -> io::Result<Vec<Work>> {
+        let mut changes = Vec::new();
+        match self {
+            Work::Write(path, data) => {
+                changes.push(Work::Write(path.clone(), Data { len: 0, seed: 0 }));
+                changes.extend(requests(path, 0, *data));
+            }
+            Work::WriteAt { path, offset, data } => changes = requests(path, *offset, *data),
+            Work::Append(path, data) => changes = requests(path, fs::metadata(root.join(path))?.len(), *data),
+            Work::Save(path, data) | Work::Edit(path, data) => {
+                changes = Work::Write(temporary(path), *data).in_single_changes(root)?;
+                changes.push(Work::Rename { from: temporary(path), to: path.clone() });
+            }
+            Work::SmallFiles { directory, count, seed } => {
+                changes.push(Work::SmallFiles { directory: directory.clone(), count: 0, seed: 0 });
+                let mut random = Random::new((*seed).into());
+                for number in 0..*count {
+                    let file = Work::Write(directory.join(number.to_string()), Data::new(&mut random, 30 * number));
+                    changes.extend(file.in_single_changes(root)?);
+                }
+            }
+            Work::DeleteTree(directory) => {
+                changes.extend(list(&root.join(directory))?.keys().map(|name| Work::Delete(directory.join(name))));
+                changes.push(self.clone());
+            }
+            Work::Truncate(..) | Work::Rename { .. } | Work::Link { .. } | Work::Symlink { .. } | Work::Delete(_) => {
+                changes.push(self.clone());
+            }
+        }
+        Ok(changes)
+    }
+
     /// Applies the operation to the tree at `root`. An error of close(2) counts too.
     pub fn apply(&self, root: &Path) -> io::Result<()> {
         match self {
@@ -159,6 +197,20 @@ impl Work {
             Work::DeleteTree(directory) => fs::remove_dir_all(root.join(directory)),
         }
     }
+}
+
+/// Writes of as many bytes as `data` has, each of which is one request.
+fn requests(path: &Path, mut offset: u64, data: Data) -> Vec<Work> {
+    let mut random = Random::new(data.seed.into());
+    let mut writes = Vec::new();
+    let end = offset + data.len;
+    while offset < end {
+        let most = if offset.is_multiple_of(PAGE_BYTES) { REQUEST_BYTES } else { PAGE_BYTES - offset % PAGE_BYTES };
+        let data = Data::new(&mut random, most.min(end - offset));
+        writes.push(Work::WriteAt { path: path.to_owned(), offset, data });
+        offset += data.len;
+    }
+    writes
 }
 
 fn choose(random: &mut Random, paths: &[PathBuf]) -> Option<PathBuf> {

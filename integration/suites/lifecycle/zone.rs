@@ -149,7 +149,13 @@ impl Zone {
     pub fn back_up(&mut self) -> Check {
         // In a zone with a store, any member will do.
         let member = self.members.setup.keeper().unwrap_or(COUNT - 1);
-        self.step(format!("member {member} backs up"), |zone| zone.members.run(member, &["flush"]).map(drop))
+        self.step(format!("member {member} backs up"), |zone| {
+            zone.members.run(member, &["flush"])?;
+            if zone.members.setup.keeper().is_none() {
+                zone.members.backups(0)?.check_newest(zone.oracle.root())?;
+            }
+            Ok(())
+        })
     }
 
     pub fn restore(&mut self) -> Check {
