@@ -13,11 +13,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nexus_drivers::disk::RealDisk;
-use nexus_drivers::object_store::Claimant;
+use nexus_drivers::object_store::{Claimant, CloudStore};
 use nexus_errors::error;
 use nexus_kernel::fs::FsOptions;
 use nexus_kernel::util::text::{Printable, printable};
-use nexus_kernel::{Clock, StoreId, SystemClock, Timestamp, ZoneIndex};
+use nexus_kernel::{BlobId, Clock, ObjectStore, StoreId, SystemClock, Timestamp, ZoneIndex, block_on};
 
 pub use self::source::list_backups;
 pub use self::view::{PreparedView, prepare_view, remove_view};
@@ -258,21 +258,21 @@ fn prepare_takeover(source: &Source, listing: &Listing, loaded: &Loaded, progres
             unclaimed::write(work, &only_read).map_err(failed)?;
             continue;
         }
-        let store = Arc::new(cloud::store_to_read(work, location)?);
+        let store = cloud::store_to_read(work, location)?;
         match store.owner() {
             // A bucket that was emptied starts afresh. An empty directory does not, since it may be a disk that is not
             // mounted.
-            Ok(None) if location.url.is_bucket() => continue,
+            Ok(None) if location.url.is_bucket() && !has_backups && is_empty(&store) => continue,
             Ok(None) | Err(_) if !has_backups => {}
             _ => {
-                let objects = list_objects(&*decrypted(store.clone(), location, &layout.cache)?).map_err(failed)?;
-                first_id = first_id.max(first_id_after(&*store, &objects, identity.writer).map_err(failed)?);
+                let objects = list_objects(&*decrypted(&store, location, &layout.cache)?).map_err(failed)?;
+                first_id = first_id.max(first_id_after(&store, &objects, identity.writer).map_err(failed)?);
             }
         }
         progress(&format!("taking over {}", printable(&location.url.to_string())));
         claimants.push(Claimant { volume: id_text(&identity.id), word: String::new(), file: layout.claim_of(id) });
     }
-    let now = BackupClock::default().read(SystemClock.now(), &cloud::store_to_read(work, &source.location)?);
+    let now = BackupClock::default().read(SystemClock.now(), &source.store);
     let write = || {
         for claimant in &claimants {
             claimant.plan_takeover(first_id)?;
@@ -291,6 +291,10 @@ fn prepare_takeover(source: &Source, listing: &Listing, loaded: &Loaded, progres
         synced.map_err(|error| nexus_kernel::Error::from_io("sync the restored checksums", &error))
     };
     write().map_err(failed)
+}
+
+fn is_empty(store: &CloudStore) -> bool {
+    block_on(store.ignoring_claim().list(BlobId::NONE, 1)).is_ok_and(|listed| listed.is_empty())
 }
 
 /// Moves the contents of `work` into its parent directory, and restricts that to its owner.

@@ -19,7 +19,7 @@ pub trait StoreClient: Send + Sync {
     fn was_taken_from(&self, claim_file: &Path) -> Result<bool>;
     fn take_over(&self, first_id: u64) -> Result<()>;
     #[cfg(feature = "cluster")]
-    fn take_over_shared(&self, owner: &str, first_id: u64) -> Result<bool>;
+    fn take_over_shared(&self, owner: Option<&str>, first_id: u64) -> Result<bool>;
 }
 
 #[cfg(feature = "cloud")]
@@ -45,7 +45,7 @@ impl StoreClient for nexus_drivers::object_store::CloudStore {
     }
 
     #[cfg(feature = "cluster")]
-    fn take_over_shared(&self, owner: &str, first_id: u64) -> Result<bool> {
+    fn take_over_shared(&self, owner: Option<&str>, first_id: u64) -> Result<bool> {
         self.take_over_shared(owner, first_id)
     }
 }

@@ -12,6 +12,7 @@ use crate::config::{Config, StoreLocation};
 use crate::error::{Error, Result};
 use crate::volume::backup::listing::{ListedBackup, Listing};
 use crate::volume::backup::repository::{BackupRepository, is_damage};
+use crate::volume::data_dir::{FORMAT, id_text};
 use crate::volume::stores::cloud;
 
 /// Lists the backups in the store `config.cloud`, oldest first.
@@ -23,6 +24,7 @@ pub(super) struct Source {
     pub location: StoreLocation,
     /// The volume or zone that its claim names.
     pub owner: String,
+    pub store: CloudStore,
     pub repository: BackupRepository,
     /// The data directory that errors name.
     data: PathBuf,
@@ -35,14 +37,24 @@ impl Source {
         };
         let location = location.clone().with_key_fingerprint()?;
         let store = cloud::store_to_read(&config.data, &location)?;
-        let Some(owner) = store.owner().map_err(|error| cloud::failed_at(&config.data, &location, error))? else {
-            return Err(refused(&location, error!(NotFound, "no volume has its content there")));
-        };
+        let failed = |error| cloud::failed_at(&config.data, &location, error);
+        let owner = store.owner().map_err(failed)?;
         // An unencrypted store compresses backups in the same format as the repository itself does.
-        let objects = decrypted(Arc::new(store), &location, scratch)?;
+        let objects = decrypted(&store, &location, scratch)?;
         let repository = BackupRepository::new(objects, location.coding.key.is_none(), scratch);
         let repository = repository.map_err(|why| refused(&location, why))?;
-        Ok(Source { location, owner, repository, data: config.data.clone() })
+        // The backups are enough if the claim has been lost.
+        let owner = match owner {
+            Some(owner) => owner,
+            None => match Listing::read(&repository).map_err(failed)? {
+                Some(Listing { header, .. }) if header.files.iter().any(|(name, _)| name == FORMAT) => {
+                    id_text(&header.volume)
+                }
+                Some(listing) => format!("zone-{}", id_text(&listing.header.volume)),
+                None => return Err(refused(&location, error!(NotFound, "no volume has its content there"))),
+            },
+        };
+        Ok(Source { location, store, owner, repository, data: config.data.clone() })
     }
 
     /// Fails if there is no backup. `advice` is for the case that all are damaged.
@@ -80,12 +92,9 @@ impl Source {
     }
 }
 
-/// The store under the real names of its objects.
-pub(super) fn decrypted(
-    store: Arc<CloudStore>,
-    location: &StoreLocation,
-    scratch: &Path,
-) -> Result<Arc<dyn ObjectStore>> {
+/// The store under the real names of its objects, with or without a claim. It works as long as `store` exists.
+pub(super) fn decrypted(store: &CloudStore, location: &StoreLocation, scratch: &Path) -> Result<Arc<dyn ObjectStore>> {
+    let store = Arc::new(store.ignoring_claim());
     let wrapped = location.coding.keys().or_code(ErrorCode::InvalidInput).and_then(|keys| match keys {
         Some(keys) => location.coding.wrap(store, Some(keys), scratch).or_code(ErrorCode::Io),
         None => Ok(store),

@@ -133,7 +133,8 @@ fn takeover(lab: &Lab, kind: Kind) -> Check {
 fn copy(lab: &Lab, kind: Kind) -> Check {
     let mut files = BackedUp::new(lab, kind, Site::Directory)?;
     let first = files.replace_files("first")?;
-    Tool::shell("cp -a store store-copy").within(files.scratch.path()).ok()?;
+    // The copy has lost its claim too.
+    Tool::shell("cp -a store store-copy; rm store-copy/NEXUS").within(files.scratch.path()).ok()?;
     let original = files.location.clone();
     files.location += "-copy";
     let other = files.restore(&first)?;

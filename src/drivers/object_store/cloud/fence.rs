@@ -231,7 +231,7 @@ impl Fence {
         let store = CloudStore::on(tokio::runtime::Handle::current(), remote.ignoring_claim());
         let is_proven = tokio::task::spawn_blocking(move || proof(store)).await;
         if is_proven.map_err(|error| Error::Io(error.to_string()))?? {
-            match put(remote, last, None, PutMode::Create).await {
+            match put(remote, last, Takeover::before(last), PutMode::Create).await {
                 Ok(()) => tracing::warn!("{} had lost the object NEXUS, which has been put back", remote.name),
                 Err(Error::Exists | Error::Conflict) => {}
                 Err(error) => return Err(error),
@@ -249,11 +249,15 @@ impl Fence {
             remote.counters.is_taken_over.store(true, std::sync::atomic::Ordering::Relaxed);
             return Err(taken(&remote.name));
         }
-        let next = decide(&remote.name, &self.claimant, stored.as_ref().map(|claim| &claim.mark), &record)?;
+        let mut next = decide(&remote.name, &self.claimant, stored.as_ref().map(|claim| &claim.mark), &record)?;
         let mut takeover = stored.as_ref().and_then(|claim| claim.takeover);
         let pending = record.pending_takeover();
         match pending.and_then(|pending| pending.word.parse().ok()) {
-            Some(first_id) => takeover = Some(Takeover { epoch: next.epoch, first_id }),
+            Some(first_id) => {
+                // Above the fenced side's epoch, even if the claim object was lost.
+                next.epoch = next.epoch.max(first_id);
+                takeover = Some(Takeover { epoch: next.epoch, first_id });
+            }
             None => self.meet_precondition(&remote).await?,
         }
         let before = pending.or(stored.as_ref().map(|claim| &claim.mark)).cloned();

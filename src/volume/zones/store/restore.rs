@@ -18,7 +18,7 @@ use crate::config::{StoreLocation, parse_compression};
 use crate::volume::backup::client::{check_nothing_missing, first_id_after};
 use crate::volume::backup::listing::{BackupChoice, Listing};
 use crate::volume::backup::manifest::{self, Manifest};
-use crate::volume::backup::repository::is_damage;
+use crate::volume::backup::repository::{BackupRepository, is_damage};
 use crate::volume::backup::retention::UNKNOWN_IDS;
 use crate::volume::zones::backup::kept::temporary_metastore;
 use crate::volume::zones::backup::restore;
@@ -33,18 +33,31 @@ const KEY_SAMPLES: usize = 32;
 pub struct Archive {
     location: StoreLocation,
     bucket: Bucket,
-    owner: String,
+    /// `None` if the claim has been lost.
+    owner: Option<String>,
 }
 
 impl Archive {
     pub fn open(resources: &Resources, location: StoreLocation) -> CodedResult<Archive> {
-        let bucket = Bucket::connect(resources, &location, Claim::default(), None)?;
+        let mut bucket = Bucket::connect(resources, &location, Claim::default(), None)?;
         match bucket.ownership.owner()? {
-            Some(owner) if owner.starts_with(bucket::OWNER_PREFIX) => Ok(Archive { location, bucket, owner }),
+            Some(owner) if owner.starts_with(bucket::OWNER_PREFIX) => {
+                Ok(Archive { location, bucket, owner: Some(owner) })
+            }
             Some(_) => {
                 Err(error!(InvalidInput, "it is the store of a volume").hint("`nexus-fuse restore` brings that back"))
             }
-            None => Err(error!(NotFound, "no zone has its store there")),
+            None => {
+                bucket.objects = bucket.unclaimed.clone();
+                bucket.backups =
+                    BackupRepository::new(bucket.objects.clone(), location.coding.is_plain(), &resources.scratch()?)?;
+                match Listing::read(&bucket.backups)? {
+                    Some(listing) if manifest::is_of_zone(&listing.header) => {
+                        Ok(Archive { location, bucket, owner: None })
+                    }
+                    _ => Err(error!(NotFound, "no zone has its store there")),
+                }
+            }
         }
     }
 
@@ -166,13 +179,14 @@ impl Archive {
         let _no_maintenance = store.maintenance.lock();
         let (writer, _) = store.ids.start.origin();
         let own_next = store.read(|state| OBJECT_IDS.get(state))?.map_or(store.ids.start, |ids| ids.next);
-        let first_id = first_id_after(&*bucket.client, &bucket.list()?, writer)?.max(own_next.origin().1 + UNKNOWN_IDS);
+        let first_id =
+            first_id_after(&*bucket.client, &self.bucket.list()?, writer)?.max(own_next.origin().1 + UNKNOWN_IDS);
         let next = BlobId::in_store(writer, store.ids.start.store(), first_id);
         if !store.ids.contains(&next) {
             return Err(error!(LimitExceeded, "it has been taken over so often that its object ids are used up"));
         }
         store.update(&OBJECT_IDS, |_| Ok(ObjectIds { next, floor: next }))?;
-        if !bucket.client.take_over_shared(&self.owner, first_id)? {
+        if !bucket.client.take_over_shared(self.owner.as_deref(), first_id)? {
             return Err(error!(Conflict, "another node has restored it meanwhile"));
         }
         reach("zone-store.fenced");

@@ -10,6 +10,8 @@ use nexus_kernel::error::{Error, Result};
 use super::{ANY_EPOCH, Claim, ClaimRecord, Claimant, CloudStore, Fence, Mark, Predecessor, read_version};
 
 const PREFIX: &str = "takeover ";
+/// Every takeover skips at least this many ids.
+const MIN_FIRST_ID: u64 = 1 << 20;
 
 /// The latest takeover of a prefix.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -20,6 +22,11 @@ pub(super) struct Takeover {
 }
 
 impl Takeover {
+    /// An upper bound on the takeover that led to a claim, if one did. Its epoch was no less than its first id.
+    pub fn before(claim: &Mark) -> Option<Takeover> {
+        (claim.epoch >= MIN_FIRST_ID).then_some(Takeover { epoch: claim.epoch, first_id: claim.epoch })
+    }
+
     pub fn line(self) -> String {
         format!("{PREFIX}{} {}\n", self.epoch, self.first_id)
     }
@@ -100,8 +107,9 @@ impl CloudStore {
         })
     }
 
-    /// Replaces the claim of `owner` with a zone's. Returns whether the prefix has the zone's claim now.
-    pub fn take_over_shared(&self, owner: &str, first_id: u64) -> Result<bool> {
-        self.replace_shared_claim(Predecessor::Owner(owner.to_owned()), Some(Takeover { epoch: 1, first_id }))
+    /// Replaces the claim of `owner`, or a lost one, with a zone's. Returns whether the prefix has the zone's claim now.
+    pub fn take_over_shared(&self, owner: Option<&str>, first_id: u64) -> Result<bool> {
+        let predecessor = owner.map_or(Predecessor::Nobody, |owner| Predecessor::Owner(owner.to_owned()));
+        self.replace_shared_claim(predecessor, Some(Takeover { epoch: 1, first_id }))
     }
 }
