@@ -33,7 +33,7 @@ fn bytes(blobs: &[PathBuf]) -> u64 {
 
 fn emptied(lab: &Lab) -> Check {
     const FILES: usize = 2000;
-    let mut far = RemoteVolume::new(lab, "store")?;
+    let mut far = RemoteVolume::with(lab, "store", &["--keep-backups", "0"])?;
     let mut random = Random::new(far.seed);
     let point = far.mount.point().to_owned();
     let of = |i: usize| Random::new(lab.seed ^ ((i as u64 + 1) << 20));

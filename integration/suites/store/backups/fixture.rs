@@ -132,7 +132,7 @@ impl BackedUp {
         let mut view = self.view(&format!("--at {}", state.time))?;
         state.compare(&view.dir)?;
         view.mount.program().args(["fsck", "--deep"]).arg(view.mount.point()).ok()?;
-        view.mount.stop()
+        view.unmount()
     }
 
     /// Restores a backup on another machine.
@@ -165,6 +165,14 @@ impl BackedUp {
 
     pub fn claim_command(&self) -> &'static str {
         if self.kind == Kind::ZoneWithStore { "zone store zone --claim" } else { "store claim --mount ." }
+    }
+}
+
+impl View {
+    /// The command also unmounts the zones in it.
+    pub fn unmount(&mut self) -> Check {
+        self.mount.program().arg("umount").arg(self.mount.point()).ok()?;
+        self.mount.ended()
     }
 }
 

@@ -61,7 +61,7 @@ fn earlier(lab: &Lab, kind: Kind) -> Check {
     }
     let written = fs::write(view.dir.join("new"), "").map_err(|error| error.kind());
     ensure!(written == Err(std::io::ErrorKind::ReadOnlyFilesystem), "a write gives {written:?}");
-    view.mount.stop()?;
+    view.unmount()?;
     ensure!(fs::read_dir(view.mount.data())?.count() == 0, "the backup's metadata and cache stay on this disk");
     ensure!(tree::read(&store)? == before, "looking has changed the store");
     ensure!(files.view("--at @1000").is_err_and(|stop| stop.reason().contains("no backup from")), "too early a time");
@@ -84,7 +84,7 @@ fn expiry(lab: &Lab, kind: Kind) -> Check {
     ensure!(fs::read(big).is_err_and(|error| error.raw_os_error() == Some(5)), "reading it does not give EIO");
     let status = view.mount.program().arg("status").arg(view.mount.point()).run()?;
     ensure!(status.code == 1 && status.out.contains("has expired"), "{status:?}");
-    view.mount.stop()?;
+    view.unmount()?;
     files.verify(&files.back_up(files.owner()?)?)
 }
 

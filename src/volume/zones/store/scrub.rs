@@ -47,7 +47,10 @@ fn take_turn(store: &ZoneStore) -> Result<bool> {
     if access::connection(store, store.setting()?.current.generation)?.is_none() {
         return Ok(false);
     }
-    let own = Scrubber { member: store.joined.member().0, day: store.resources.now_s() / SECONDS_PER_DAY };
+    let own = Scrubber {
+        member: store.joined.member().0,
+        day: store.resources.clock.now().sec.unsigned_abs() / SECONDS_PER_DAY,
+    };
     let holder = store.read(|state| SCRUBBER.get(state))?;
     if holder == Some(own) {
         return Ok(true);
