@@ -30,29 +30,31 @@ pub fn slow_link(lab: &Lab) -> Check {
     fixture.finish(&[])
 }
 
-/// With the default sizes, several objects share the link, and none is finished for minutes.
+/// With enough memory, several full objects share the link, and none is finished for minutes.
 pub fn full_objects(lab: &Lab, owner: Owner) -> Check {
-    let site = Site::start(lab, owner, |mount| mount.with_options("backlog=40M"))?;
+    let site = Site::start(lab, owner, |mount| mount.with_options("backlog=40M,memory=1G"))?;
     site.proxy.set(Link::SlowUplink(UPLINK));
     std::fs::write(site.node.path("large"), vec![1; 56 << 20]).during(format!("writing to a {owner}"))?;
     site.proxy.set(Link::Up);
     site.node.ok("flush --mount .").map(drop)
 }
 
-/// An upload breaks off after it has taken longer than a request's deadline. Neither the write nor its fsync fails.
+/// A connection breaks under a blocked write, and then under an fsync whose upload has outlasted a request's deadline.
 pub fn broken_connection(lab: &Lab) -> Check {
     let site = Site::start(lab, Owner::Volume, |mount| mount.with_options("backlog=8M"))?;
-    site.proxy.set(Link::SlowUplink(UPLINK));
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            thread::sleep(Duration::from_secs(33));
-            site.proxy.cut();
-        });
-        for number in 0..32 {
-            std::fs::write(site.node.path(&number.to_string()), vec![number; 250 << 10])?;
-        }
-        write(&site.node.path("last"), lab.seed, 256 << 10).map(drop)
-    })
+    for (mib, cut_after_s, then_slow_s) in [(20_usize, 20, 35), (7, 36, 0)] {
+        site.proxy.set(Link::SlowUplink(UPLINK / 2));
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                thread::sleep(Duration::from_secs(cut_after_s));
+                site.proxy.cut();
+                thread::sleep(Duration::from_secs(then_slow_s));
+                site.proxy.set(Link::Up);
+            });
+            write(&site.node.path(&mib.to_string()), lab.seed, mib << 20).during(format!("writing {mib} MiB"))
+        })?;
+    }
+    Ok(())
 }
 
 /// No object is finished for longer than a write waits without progress, which is 20 seconds with tiny sizes.
