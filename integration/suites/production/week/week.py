@@ -96,7 +96,7 @@ class Week:
         self.morning = len(self.work.history)
         # One member must stay reachable.
         machine = self.chance.choice(self.machines[1:] if mishap == "move" else self.machines)
-        self.work.patience_seconds = 4 if mishap == "ctrl-c" else MAX_WAIT_SECONDS
+        self.work.ctrl_c_seconds = 4 if mishap == "ctrl-c" else MAX_WAIT_SECONDS
         stop = threading.Event()
         with ThreadPoolExecutor() as pool:
             people = [pool.submit(self.work.go_on, own, random.Random(self.chance.random()), stop) for own in self.machines]
@@ -111,7 +111,7 @@ class Week:
                 stop.set()
             for person in people:
                 person.result()
-        self.work.patience_seconds = MAX_WAIT_SECONDS
+        self.work.ctrl_c_seconds = MAX_WAIT_SECONDS
         self.evening()
 
     def evening(self) -> None:

@@ -59,7 +59,7 @@ class Work:
         self.history: list[str] = []
         self.totals: Counter[str] = Counter()
         # After this time, people press Ctrl-C.
-        self.patience_seconds: float = MAX_WAIT_SECONDS
+        self.ctrl_c_seconds: float = MAX_WAIT_SECONDS
         # A git that fails or is killed may leave its lock files, on any file system.
         self.has_git_failed = False
 
@@ -85,7 +85,7 @@ class Work:
         began = time.monotonic()
         process = machine.start(f"cd {APP}; {command}")
         try:
-            errors = process.communicate(timeout=self.patience_seconds)[1]
+            errors = process.communicate(timeout=self.ctrl_c_seconds)[1]
         except subprocess.TimeoutExpired:
             assert time.monotonic() - began < MAX_WAIT_SECONDS, f"{how} of {line} hangs"
             with contextlib.suppress(ProcessLookupError):
@@ -98,6 +98,8 @@ class Work:
             self.has_git_failed = True
         self.totals["acknowledged" if succeeded else "failed"] += 1
         self.note(f"{line} {how} {name}: status {process.returncode} after {time.monotonic() - began:.1f} s {' '.join(errors.split())[-100:]}")
+        if not succeeded:
+            print(self.history[-1])
         return succeeded
 
     def kept_directories(self) -> list[Path]:
