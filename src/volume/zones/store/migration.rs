@@ -38,7 +38,7 @@ pub fn advance(store: &ZoneStore, deadline: Instant) -> Result<bool> {
     let objects = Vec::from_iter(remaining(store)?.into_keys());
     for step in objects.chunks(STEP_OBJECTS) {
         let taken = Mutex::new(Vec::new());
-        store.resources.for_each_object(step, |id| match upload::with_heartbeat(store, || copy(store, *id)) {
+        upload::send_each(store, step, |id| match upload::with_heartbeat(store, || copy(store, *id)) {
             Err(Error::Exists) => {
                 taken.lock().push(*id);
                 Ok(())

@@ -45,6 +45,9 @@ const UNREADABLE_DELAY: Duration = Duration::from_secs(20);
 const MAX_FAILURES: u32 = 8;
 /// How often a slow upload tells the members that it goes on.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
+/// An upload that takes this long shows a saturated link, until one takes less than [`FAST_UPLOAD`].
+const SLOW_UPLOAD: Duration = Duration::from_secs(20);
+const FAST_UPLOAD: Duration = Duration::from_secs(4);
 
 /// The length of a full object.
 pub fn object_bytes() -> u64 {
@@ -64,6 +67,7 @@ pub struct Uploads {
     ids: Mutex<Range<u64>>,
     waiting_since: Mutex<Option<Instant>>,
     is_hurried: AtomicBool,
+    is_saturated: AtomicBool,
     /// The failures since the last upload that succeeded.
     failures: AtomicU32,
     /// When each blob was found to be unreadable.
@@ -124,7 +128,7 @@ pub fn round(store: &ZoneStore) -> Result<bool> {
     if !is_late && (packs.len() > 1 || !has_more) {
         packs.pop_if(|last| last.bytes < object_bytes());
     }
-    store.resources.for_each_object(&packs, |pack| upload(store, pack))?;
+    send_each(store, &packs, |pack| upload(store, pack))?;
     if is_late && !has_more {
         *uploads.waiting_since.lock() = None;
     }
@@ -162,7 +166,19 @@ pub fn batches_of(store: &ZoneStore, blobs: Vec<BlobId>) -> Result<Vec<Batch>> {
 
 /// Moves the extents into new objects. Those that cannot be read stay where they are.
 pub fn move_all(store: &ZoneStore, batches: &[Batch]) -> Result<()> {
-    store.resources.for_each_object(&plan(batches), |pack| upload(store, pack))
+    send_each(store, &plan(batches), |pack| upload(store, pack))
+}
+
+/// Calls `send` for the items in parallel, but one at a time while the link is saturated. Uploads that share such a
+/// link stall each other until they all time out.
+pub fn send_each<T: Sync>(store: &ZoneStore, mut items: &[T], send: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
+    while store.uploads.is_saturated.load(Ordering::Relaxed)
+        && let Some((first, rest)) = items.split_at_checked(1)
+    {
+        store.resources.for_each_object(first, &send)?;
+        items = rest;
+    }
+    store.resources.for_each_object(items, send)
 }
 
 fn plan(batches: &[Batch]) -> Vec<Pack<'_>> {
@@ -292,12 +308,17 @@ pub fn with_heartbeat<T>(store: &ZoneStore, send: impl FnOnce() -> Result<T>) ->
             }
         }
     };
+    let began = Instant::now();
     let result = std::thread::scope(|scope| {
         let _sending = sending;
         // Without the thread, only finished objects count as progress.
         let _ = std::thread::Builder::new().name("nexus-heartbeat".into()).spawn_scoped(scope, beat);
         send()
     });
+    let took = began.elapsed();
+    if took >= SLOW_UPLOAD || result.is_ok() && took < FAST_UPLOAD {
+        store.uploads.is_saturated.store(took >= SLOW_UPLOAD, Ordering::Relaxed);
+    }
     if result.is_ok() {
         failures.store(0, Ordering::Relaxed);
     } else {
