@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use nexus_content::SegmentStore;
+use nexus_content::{OthersContent, SegmentStore};
 use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
 use nexus_kernel::model::{BlobSlice, Extent, decode, keys};
@@ -184,6 +184,20 @@ impl BackupView {
             return self.copies.lock().read(blob, offset, out);
         }
         self.content.read(blob, offset, out)
+    }
+}
+
+/// What other members wrote to a zone in a volume's backup. It is read from the store each time.
+pub(super) struct UncachedCopies;
+
+impl OthersContent for UncachedCopies {
+    fn has(&mut self, _: BlobId, _: Range<u64>) -> Result<u64> {
+        Ok(0)
+    }
+
+    fn keep(&self, ranges: Vec<(BlobId, Range<u64>)>) -> Result<()> {
+        let why = "a volume's backup does not cache what other members wrote to a zone: copy those files instead";
+        if ranges.is_empty() { Ok(()) } else { Err(Error::Io(why.to_owned())) }
     }
 }
 

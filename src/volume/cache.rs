@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use nexus_content::{Cursor, DiskFullPolicy, ReclaimConfig, Residency};
+use nexus_content::{Cursor, DiskFullPolicy, OthersContent, ReclaimConfig, Residency};
 use nexus_kernel::{FileId, Ino, Zone, ZoneIndex};
 
 use super::backup::BackupManager;
+use super::backup_view::UncachedCopies;
 use super::engine::Engine;
 use super::store_manager::StoreManager;
 use super::zones::ZoneManager;
@@ -33,6 +34,8 @@ pub struct CacheManager {
     backups: Arc<BackupManager>,
     engine: Arc<Engine>,
     zones: Arc<ZoneManager>,
+    /// Whether the volume only shows a backup.
+    is_view: bool,
 }
 
 impl CacheManager {
@@ -41,8 +44,9 @@ impl CacheManager {
         stores: Arc<StoreManager>,
         backups: Arc<BackupManager>,
         zones: Arc<ZoneManager>,
+        is_view: bool,
     ) -> CacheManager {
-        CacheManager { stores, backups, engine, zones }
+        CacheManager { stores, backups, engine, zones, is_view }
     }
 
     /// Seals a batch of open segments, which uploads them if their store is remote. Call it with no `mark` first, then
@@ -87,16 +91,16 @@ impl CacheManager {
 
     /// Reports how much of the content of `files` is on this disk.
     pub fn residency(&self, files: &[FileId]) -> Result<Residency> {
-        let mut replicas = self.zones.replicas(self.origin_of(files)?);
-        let residency = self.engine.content.residency(&*self.zone_of(files)?, &mut replicas, &inos(files));
+        let mut replicas = self.replicas_of(files)?;
+        let residency = self.engine.content.residency(&*self.zone_of(files)?, &mut *replicas, &inos(files));
         residency.map_err(|error| self.engine.error("locate content of", error))
     }
 
     /// Fetches a batch of the content of `files` to this disk. Returns the bytes covered, and the cursor for the next
     /// step if there is more.
     pub fn warm(&self, files: &[FileId], from: Cursor) -> Result<(u64, Option<Cursor>)> {
-        let replicas = self.zones.replicas(self.origin_of(files)?);
-        let warmed = self.engine.content.warm(&*self.zone_of(files)?, &replicas, &inos(files), from, WARM_STEP_BYTES);
+        let replicas = self.replicas_of(files)?;
+        let warmed = self.engine.content.warm(&*self.zone_of(files)?, &*replicas, &inos(files), from, WARM_STEP_BYTES);
         warmed.map_err(|error| self.engine.error("fetch content of", error))
     }
 
@@ -129,6 +133,10 @@ impl CacheManager {
     /// Changes the disk-full policy, including for writes that are already waiting.
     pub fn set_disk_full_policy(&self, policy: DiskFullPolicy) {
         self.engine.content.set_disk_full_policy(policy);
+    }
+
+    fn replicas_of(&self, files: &[FileId]) -> Result<Box<dyn OthersContent + '_>> {
+        Ok(if self.is_view { Box::new(UncachedCopies) } else { Box::new(self.zones.replicas(self.origin_of(files)?)) })
     }
 
     /// Returns the zone that the files are in, or that their snapshot or branch was made from.

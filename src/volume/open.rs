@@ -205,7 +205,7 @@ fn open(
         services,
         snapshots,
         placement: PlacementManager::new(engine.clone(), stores.clone(), gc.clone()),
-        cache: CacheManager::new(engine.clone(), stores.clone(), backups.clone(), zones.clone()),
+        cache: CacheManager::new(engine.clone(), stores.clone(), backups.clone(), zones.clone(), is_view),
         stores,
         gc,
         backups,

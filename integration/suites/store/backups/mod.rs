@@ -54,7 +54,12 @@ fn earlier(lab: &Lab, kind: Kind) -> Check {
     second.compare(&view.dir)?;
     let point = view.mount.point();
     view.mount.program().arg("status").arg(point).ok()?;
-    view.mount.program().arg("warmup").arg(&view.dir).ok()?;
+    view.mount.program().arg("du").arg(&view.dir).ok()?;
+    let warmed = view.mount.program().arg("warmup").arg(&view.dir).run()?;
+    match kind {
+        Kind::ZoneInVolume => ensure!(warmed.code == 1 && warmed.err.contains("copy those files"), "{warmed:?}"),
+        _ => ensure!(warmed.code == 0, "{warmed:?}"),
+    }
     for words in [&["gc"][..], &["flush"], &["mount", "-o", "remount,rw"]] {
         let refused = view.mount.program().args(words).arg(point).run()?;
         ensure!(refused.code == 1 && refused.err.contains("only shows a backup"), "{words:?}: {refused:?}");

@@ -117,5 +117,5 @@ pub(crate) fn newcomer_bytes(joined: &JoinedZone) -> Result<u64> {
     if joined.copies().data_members().len() + 1 >= joined.copies().replica_count() {
         return joined.under_replicated_bytes();
     }
-    Ok(member_blobs(&**joined.zone())?.into_iter().map(|(_, blob)| blob.live).sum())
+    Ok(member_blobs(&**joined.zone())?.into_values().map(|blob| blob.live).sum())
 }
