@@ -21,16 +21,38 @@ use crate::volume_args::VolumeArgs;
 /// The arguments of `mount` that apply to a remote mount, by their ids. The others concern a volume.
 const APPLICABLE: [&str; 7] = ["target", "options", "transport", "log", "foreground", "supervise", "daemon"];
 
+/// The flags of `mount` for backups.
+#[derive(Args, Debug, Clone, Default)]
+#[command(about = None, long_about = None)]
+#[group(skip)]
+pub(super) struct BackupFlags {
+    /// Mount a backup from the store of a volume or a zone, read-only. Nothing changes there. `restore URL --list` shows
+    /// the times
+    #[arg(long, value_name = "URL", value_parser = input::store_url, help_heading = BACKUP_OPTIONS)]
+    pub from: Option<StoreUrl>,
+    #[arg(long, help = AT_HELP, value_name = "TIME|NUMBER", value_parser = parse_choice, requires = "from", help_heading = BACKUP_OPTIONS)]
+    pub at: Option<BackupChoice>,
+    /// How long the store keeps earlier backups and their content, such as 12h or 30d; 0 keeps only the newest. Saved
+    /// with the volume [default: for a new volume a day, within a size limit and until `gc`]
+    #[arg(long, value_name = "TIME", value_parser = parse_keep_time, help_heading = BACKUP_OPTIONS)]
+    pub keep_backups: Option<u64>,
+}
+
 /// Which arguments of `mount` were given, so that a remote mount can refuse those that it would ignore.
 #[derive(Debug, Clone, Default)]
 pub struct RemoteArgs {
     given: Vec<String>,
+    /// These are here because a new field of [`MountArgs`] would break the programs that construct it.
+    pub(super) backup: BackupFlags,
 }
 
 impl FromArgMatches for RemoteArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<RemoteArgs, clap::Error> {
         let given = matches.ids().filter(|id| matches.value_source(id.as_str()) == Some(ValueSource::CommandLine));
-        Ok(RemoteArgs { given: given.map(ToString::to_string).collect() })
+        Ok(RemoteArgs {
+            given: given.map(ToString::to_string).collect(),
+            backup: BackupFlags::from_arg_matches(matches)?,
+        })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -40,11 +62,11 @@ impl FromArgMatches for RemoteArgs {
 
 impl Args for RemoteArgs {
     fn augment_args(command: clap::Command) -> clap::Command {
-        command
+        BackupFlags::augment_args(command)
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
-        command
+        BackupFlags::augment_args_for_update(command)
     }
 }
 
@@ -215,16 +237,6 @@ pub struct MountArgs {
     /// The volume and its settings.
     #[command(flatten)]
     pub volume: VolumeArgs,
-    /// Mount a backup from the store of a volume or a zone, read-only. Nothing changes there. `restore URL --list` shows
-    /// the times
-    #[arg(long, value_name = "URL", value_parser = input::store_url, help_heading = BACKUP_OPTIONS)]
-    pub from: Option<StoreUrl>,
-    #[arg(long, help = AT_HELP, value_name = "TIME|NUMBER", value_parser = parse_choice, requires = "from", help_heading = BACKUP_OPTIONS)]
-    pub at: Option<BackupChoice>,
-    /// How long the store keeps earlier backups and their content, such as 12h or 30d; 0 keeps only the newest. Saved
-    /// with the volume [default: for a new volume a day, within a size limit and until `gc`]
-    #[arg(long, value_name = "TIME", value_parser = parse_keep_time, help_heading = BACKUP_OPTIONS)]
-    pub keep_backups: Option<u64>,
     /// Mount the view of this user or agent, in which only what it may read exists. The volume must be mounted already.
     /// The same as -o as=
     #[arg(long = "as", value_name = "PRINCIPAL", conflicts_with = "foreground")]
@@ -279,7 +291,7 @@ impl MountArgs {
         options.extend(self.transport.map(|choice| format!("transport={choice}")));
         options.extend(self.listen.map(|address| format!("listen={address}")));
         options.extend(self.advertise.iter().map(|address| format!("advertise={address}")));
-        options.extend(self.keep_backups.map(|seconds| format!("{KEEP_BACKUPS}{seconds}")));
+        options.extend(self.remote.backup.keep_backups.map(|seconds| format!("{KEEP_BACKUPS}{seconds}")));
         options.extend(self.http.map(|address| format!("http={address}")));
         options.extend(self.principal.iter().map(|principal| format!("as={principal}")));
         options.join(",")

@@ -57,7 +57,7 @@ pub fn run(args: &MountArgs, url: &StoreUrl) -> CommandResult {
     let flags = Settings { data: Some(parent), store: Some(url.clone()), ..args.volume.settings()? };
     let given = Settings::layered(args.volume.config.as_deref(), flags)?;
     let config = given.clone().resolve(&environment)?;
-    let view = Progress::during("reading the backup", || prepare_view(&config, args.at))?;
+    let view = Progress::during("reading the backup", || prepare_view(&config, args.remote.backup.at))?;
     // The view has recorded its stores, and nothing else of this machine's own volumes applies to it.
     let settings = Settings {
         data: Some(view.data.clone()),

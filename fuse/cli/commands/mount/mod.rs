@@ -34,7 +34,7 @@ const REMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the command.
 pub fn run(args: &MountArgs) -> CommandResult {
-    if let Some(url) = &args.from {
+    if let Some(url) = &args.remote.backup.from {
         return backup::run(args, url);
     }
     if let Some(result) = remote::run(args) {
@@ -103,9 +103,6 @@ pub fn run_helper(call: &MountCall) -> CodedResult<()> {
     let args = MountArgs {
         target: call.target.clone(),
         volume,
-        from: None,
-        at: None,
-        keep_backups: None,
         principal: None,
         transport: None,
         listen: None,
