@@ -84,6 +84,11 @@ impl Checker {
         self.findings.push(format!("damage: {problem}"));
     }
 
+    /// Records something that does not affect the current files.
+    pub fn add_note(&mut self, note: &str) {
+        self.findings.push(format!("note: {note}"));
+    }
+
     /// Adds to the summary of what was checked.
     pub fn add_checked(&mut self, summary: String) {
         self.checked.push(summary);

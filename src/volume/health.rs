@@ -50,7 +50,7 @@ kinds! {
     StoreBehind = "store_behind",
     /// A store is only read, because the volume was restored from a copy.
     StoreUnclaimed = "store_unclaimed",
-    /// The backups' clocks disagree, or the time to keep them cannot be read.
+    /// The backups' clocks disagree, the time to keep them cannot be read, or earlier ones have lost content.
     BackupSetting = "backup_setting",
     /// Metadata backups fail.
     BackupFailing = "backup_failing",

@@ -202,7 +202,15 @@ impl Volume {
     /// be discarded.
     #[doc(hidden)]
     pub fn finish_backups(&self, timeout: std::time::Duration) -> Result<()> {
-        self.backups.finish(timeout)
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let zones = self.zones.clone();
+                if backup::remote::run_with_timeout(timeout, move || zones.finish_backups()).is_none() {
+                    tracing::error!("timed out backing up the zones: their stores lack the latest changes");
+                }
+            });
+            self.backups.finish(timeout)
+        })
     }
 
     /// Returns the volume's usage and health. Does not wait for stores or other nodes.
@@ -225,6 +233,11 @@ impl Volume {
         checked.map_err(|error| self.engine.error("check", error))?;
         if deep && let Some(problem) = self.backups.verify_local() {
             checker.add_damage(&problem);
+        }
+        if let Some(backups) = self.backups.remote()
+            && let Some(loss) = backups.find_lost_objects().map_err(|error| self.engine.error("check", error))?
+        {
+            checker.add_note(&loss);
         }
         Ok(checker.into_report())
     }

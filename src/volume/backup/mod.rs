@@ -21,6 +21,7 @@ pub(crate) mod index;
 pub(crate) mod listing;
 pub(super) mod local;
 pub(crate) mod lost_files;
+pub(super) mod lost_objects;
 #[cfg(feature = "cluster")]
 pub(super) mod manifest;
 pub(crate) mod remote;

@@ -33,7 +33,7 @@ pub struct NextIds {
 
 impl NextIds {
     /// Whether an object may have existed at that moment.
-    fn covers(self, id: BlobId) -> bool {
+    pub(super) fn covers(self, id: BlobId) -> bool {
         if id <= BlobId::BEFORE_CONTENT { id.0 < self.copy } else { id.origin().1 < self.blob }
     }
 }

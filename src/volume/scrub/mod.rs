@@ -139,7 +139,7 @@ impl Scrubber {
 
     /// Verifies the next batch of blobs with ids above `after`, as fast as possible.
     pub fn step(&self, after: BlobId) -> Result<Scrubbed> {
-        scrub_step(
+        let mut scrubbed = scrub_step(
             &[
                 &self.shared.engine.integrity(),
                 &self.shared.zones.replica_integrity(),
@@ -147,7 +147,11 @@ impl Scrubber {
             ],
             after,
             STEP_BYTES,
-        )
+        )?;
+        if scrubbed.after.is_none() {
+            scrubbed.damage.extend(self.shared.zones.find_lost_objects()?);
+        }
+        Ok(scrubbed)
     }
 }
 

@@ -89,6 +89,14 @@ impl ZoneManager {
         Ok(())
     }
 
+    pub fn finish_backups(&self) -> Result<()> {
+        Ok(())
+    }
+
+    pub fn find_lost_objects(&self) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     pub fn flush_files(&self, _: ZoneIndex, _: &[nexus_kernel::Ino], _: bool) -> Result<u64> {
         Ok(0)
     }

@@ -281,6 +281,16 @@ impl ZoneManager {
         self.deps.stores.flush()
     }
 
+    /// Makes the last backups of the zones that have stores, and logs what they lack.
+    pub(super) fn finish_backups(&self) -> KernelResult<()> {
+        self.deps.stores.finish_backups()
+    }
+
+    /// Describes the content that the zones' earlier backups have lost.
+    pub(super) fn find_lost_objects(&self) -> KernelResult<Vec<String>> {
+        self.deps.stores.find_lost_objects()
+    }
+
     /// The bytes of a zone's files that its store lacks. With `upload`, waits until there are none.
     pub(super) fn flush_files(&self, zone: ZoneIndex, files: &[nexus_kernel::Ino], upload: bool) -> KernelResult<u64> {
         self.deps.stores.flush_files(zone, files, upload)

@@ -89,7 +89,8 @@ pub fn run(args: &AddArgs) -> CommandResult {
     Progress::during("contacting the store", || volume.request(&request, TIMEOUT))?;
     let mut lines = vec![format!("added store {name} ({url}) to {}", volume.name())];
     if args.backups {
-        lines.push(begin_backups(&volume, name).context("the store is added, but has no backup")?);
+        let added = format!("the store is added (`nexus-fuse store rm {name}` undoes that), but has no backup");
+        lines.push(begin_backups(&volume, name).context(added)?);
     } else {
         lines.push(format!("Send a directory's new content there with `nexus-fuse place DIR {name}`"));
         if !url.is_volatile()

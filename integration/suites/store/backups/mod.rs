@@ -7,8 +7,10 @@ use std::fs;
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
+use nexus_harness::mount::signal;
 use nexus_harness::tool::{Tool, wait_until};
 use nexus_harness::tree;
+use rustix::process::Signal;
 
 use self::fixture::{BackedUp, Kind, Site, write_files};
 use super::TIMEOUT;
@@ -31,8 +33,11 @@ pub fn cases() -> Vec<Case> {
             case("a takeover is taken back, and both sides keep their files", takeover),
             case("restoring a copy leaves the original alone", copy),
             case("a wrong clock neither misdates nor expires them", wrong_clock),
+            case("SIGTERM makes a last one", sigterm),
+            case("content that only earlier ones need is missed", lost_object),
         ]);
     }
+    cases.push(Case::new("backups: turning them off respects a set time", turned_off));
     cases
 }
 
@@ -54,7 +59,7 @@ fn earlier(lab: &Lab, kind: Kind) -> Check {
     second.compare(&view.dir)?;
     let point = view.mount.point();
     view.mount.program().arg("status").arg(point).ok()?;
-    view.mount.program().arg("du").arg(&view.dir).ok()?;
+    view.mount.program().args(["du", "--cached"]).arg(&view.dir).ok()?;
     let warmed = view.mount.program().arg("warmup").arg(&view.dir).run()?;
     match kind {
         Kind::ZoneInVolume => ensure!(warmed.code == 1 && warmed.err.contains("copy those files"), "{warmed:?}"),
@@ -71,6 +76,58 @@ fn earlier(lab: &Lab, kind: Kind) -> Check {
     ensure!(tree::read(&store)? == before, "looking has changed the store");
     ensure!(files.view("--at @1000").is_err_and(|stop| stop.reason().contains("no backup from")), "too early a time");
     Ok(())
+}
+
+fn sigterm(lab: &Lab, kind: Kind) -> Check {
+    let mut files = BackedUp::new(lab, kind, Site::Directory)?;
+    files.replace_files("first")?;
+    fs::write(files.owner()?.path("last"), "nine byte")?;
+    let owner = &mut files.cluster.at_mut(0)?.mount;
+    signal(owner.pid()?, Signal::TERM)?;
+    owner.ended()?;
+    let mut view = files.view("")?;
+    let last = fs::read_to_string(view.dir.join("last"));
+    ensure!(last.as_deref().ok() == Some("nine byte"), "the last backup has {last:?}");
+    view.unmount()
+}
+
+fn lost_object(lab: &Lab, kind: Kind) -> Check {
+    let files = BackedUp::new(lab, kind, Site::Directory)?;
+    let owner = files.owner()?;
+    owner.ok("flush --mount .")?;
+    fs::write(owner.path("old"), "only in a backup".repeat(10_000))?;
+    files.back_up(owner)?;
+    fs::remove_file(owner.path("old"))?;
+    wait_until("the content is retired", TIMEOUT, || {
+        owner.ok("gc .")?;
+        owner.ok("scrub .")?;
+        let in_store = |script| Tool::shell(script).within(files.scratch.path()).ok();
+        in_store("mkdir -p away; mv $(grep -rl 'only in a backup' store/blobs) away")?;
+        let scrubbed = owner.command("scrub .").run()?;
+        let is_missed = scrubbed.code == 1 && scrubbed.out.contains("may lack content");
+        for command in ["fsck .", "status ."].into_iter().filter(|_| is_missed) {
+            let said = owner.command(command).run()?;
+            ensure!(said.out.contains("may lack content"), "{command}: {said:?}");
+        }
+        in_store("mv away/* store/blobs").map(|_| is_missed)
+    })?;
+    owner.ok("scrub .")?;
+    ensure!(!owner.ok("status .")?.contains("may lack content"), "the warning stays although the object is back");
+    Ok(())
+}
+
+fn turned_off(lab: &Lab) -> Check {
+    let mut files = BackedUp::new(lab, Kind::LocalVolume, Site::Directory)?;
+    let first = files.replace_files("first")?;
+    let owner = &mut files.cluster.at_mut(0)?.mount;
+    owner.stop()?;
+    owner.add_arguments(&["--store-backup", "none"]);
+    ensure!(owner.start().is_err_and(|stop| stop.reason().contains("--keep-backups 0s")), "it is not refused");
+    files.verify(&first)?;
+    let owner = &mut files.cluster.at_mut(0)?.mount;
+    owner.add_arguments(&["--keep-backups", "0s"]);
+    owner.start()?;
+    owner.stop()
 }
 
 fn expiry(lab: &Lab, kind: Kind) -> Check {

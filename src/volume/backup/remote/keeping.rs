@@ -25,7 +25,7 @@ use crate::volume::data_dir::Layout;
 pub struct KeptSummary {
     /// The number of backups that can be mounted or restored.
     pub count: u64,
-    /// The Unix time of the oldest.
+    /// The Unix time of the oldest, rounded up so that `--at` finds it.
     pub oldest: Option<i64>,
     /// How long a backup stays after the next one was made.
     pub keep_seconds: u64,
@@ -56,7 +56,7 @@ impl Backups {
         let time_left = history.retention.takeover.and_then(|takeover| takeover.time_left(self.elapsed_ms()));
         KeptSummary {
             count: listed.len() as u64,
-            oldest: listed.first().map(|oldest| oldest.time().sec),
+            oldest: listed.first().map(|oldest| oldest.time_ms.saturating_add(999) / 1000),
             keep_seconds: keep.time().as_secs(),
             is_default: keep == Keep::Default,
             retained_bytes: history.retired.values().map(|object| object.len).sum(),
@@ -140,12 +140,13 @@ impl Backups {
         claimed.and(inherit())
     }
 
-    /// Says why no backup expires, or that a clock is wrong.
+    /// Says why no backup expires, that a clock is wrong, or that earlier backups have lost content.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let unreadable = self.setting().err().map(|error| {
             format!("no backup expires, because {error}: use `nexus-fuse store set STORE --keep-backups TIME`")
         });
-        unreadable.into_iter().chain(self.clock.warning()).collect()
+        let lost = self.lost_objects.describe(&self.history.lock().retention);
+        unreadable.into_iter().chain(self.clock.warning()).chain(lost).collect()
     }
 
     fn setting(&self) -> std::io::Result<Keep> {

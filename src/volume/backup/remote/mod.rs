@@ -53,6 +53,7 @@ use self::zones::{CopyTimes, SharedZones, ZoneSections};
 use super::chain_state::{Chain, last_number, record_last_number, record_time, recorded_time, save_state};
 use super::clock::{BackupClock, Moment, from_ms};
 use super::index::Index;
+use super::lost_objects::LostObjects;
 use super::repository::{BackupRepository, append_section, write_file};
 use super::retention::{Kept, NextIds, Retention};
 use crate::config::{ByteSize, last_mount};
@@ -119,6 +120,7 @@ pub struct Backups {
     clock: Arc<BackupClock>,
     /// Changed only while the chain is locked.
     history: Mutex<History>,
+    lost_objects: LostObjects,
     /// The blob counter when the volume was opened.
     first_blob: u64,
     /// The starts of the kept chains when the others were last deleted.
@@ -229,6 +231,7 @@ impl Backups {
             format: engine.dir.format().clone(),
             clock,
             history: Mutex::new(history),
+            lost_objects: LostObjects::default(),
             first_blob: engine.content.blobs_made(),
             swept_chains: Mutex::default(),
             is_index_outdated: AtomicBool::new(false),
@@ -670,7 +673,10 @@ impl Backups {
 }
 
 /// Returns `None` if `work` takes longer than `timeout`. Its thread is then left to end with the process.
-fn run_with_timeout(timeout: Duration, work: impl FnOnce() -> Result<()> + Send + 'static) -> Option<Result<()>> {
+pub(in crate::volume) fn run_with_timeout(
+    timeout: Duration,
+    work: impl FnOnce() -> Result<()> + Send + 'static,
+) -> Option<Result<()>> {
     let (sender, receiver) = std::sync::mpsc::channel();
     // The receiver may have timed out.
     match std::thread::Builder::new().name("nexus-backup".to_owned()).spawn(move || drop(sender.send(work()))) {

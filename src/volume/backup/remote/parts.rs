@@ -75,12 +75,12 @@ impl Parts {
             }
             _ => {}
         }
+        if config.store_backup == BackupTimes::Never {
+            warnings.extend(check_deletion(path)?);
+        }
         let (chain, changes) = take_state(&layout.backup, &**metastore).map_err(failed)?;
         let parts = Parts::new(dir, store, Arc::new(Recorder::new(metastore.clone(), changes)))?;
         if config.store_backup == BackupTimes::Never {
-            if History::load(path).retention.takeover.is_some_and(|takeover| takeover.is_reversible) {
-                warnings.push("without backups, nothing is kept for the store's previous owner any more".to_owned());
-            }
             forget(&path.join(history::FILE)).map_err(failed)?;
             record_time(&layout, None);
             delete_in_background(parts.repository);
@@ -89,4 +89,22 @@ impl Parts {
         *metastore = parts.recorder.clone();
         Ok(Some(Parts { chain, ..parts }))
     }
+}
+
+/// Refuses to delete backups that the user has asked to keep. Otherwise returns warnings about what is deleted.
+fn check_deletion(data: &std::path::Path) -> Result<Vec<String>> {
+    let retention = History::load(data).retention;
+    let mut warnings = Vec::new();
+    if !retention.backups.is_empty() {
+        if !matches!(Keep::read(data), Ok(None | Some(Keep::Default | Keep::NEWEST))) {
+            let why =
+                "`none` would delete the backups that are kept for a set time: add `--keep-backups 0s` to allow that";
+            return Err(Error::refused("store_backup", nexus_errors::error!(Conflict, "{why}")));
+        }
+        warnings.push("--store-backup none deletes all of the volume's backups".to_owned());
+    }
+    if retention.takeover.is_some_and(|takeover| takeover.is_reversible) {
+        warnings.push("without backups, nothing is kept for the store's previous owner any more".to_owned());
+    }
+    Ok(warnings)
 }

@@ -1,9 +1,10 @@
 //! Verifies the backups in the store, and the copies that they need. What is damaged is made again.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use nexus_kernel::Result;
 use nexus_kernel::util::worker::Stop;
+use nexus_kernel::{BlobId, Result};
 
 use super::sections::intact;
 use super::{Backups, Chain};
@@ -67,7 +68,23 @@ impl Backups {
                 problem.push_str(&format!("; {outcome}"));
             }
         }
+        if after == 0 {
+            step.damage.extend(self.find_lost_objects()?);
+        }
         Ok(step)
+    }
+
+    /// Looks for the content that only earlier backups need. Describes what the stores have lost of it.
+    pub(crate) fn find_lost_objects(&self) -> Result<Option<String>> {
+        let retired = self.history.lock().retired.clone();
+        let content = retired.range(BlobId::BEFORE_CONTENT..).filter(|(_, object)| object.len > 0);
+        let mut lost: BTreeMap<BlobId, u64> = content.map(|(id, object)| (*id, object.last_backup)).collect();
+        if !lost.is_empty() {
+            let stored = self.content.stored_blobs()?;
+            lost.retain(|id, _| !stored.contains_key(id));
+        }
+        *self.lost_objects.0.lock() = lost;
+        Ok(self.lost_objects.describe(&self.history.lock().retention))
     }
 
     /// Stops listing the backups that cannot be restored, and returns whether there are any. The chain must be locked.

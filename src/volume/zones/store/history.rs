@@ -124,6 +124,14 @@ impl History {
     }
 }
 
+/// Describes the content that earlier backups had lost at the last listing.
+pub fn describe_lost_objects(store: &ZoneStore) -> Result<Option<String>> {
+    if store.lost_objects.0.lock().is_empty() {
+        return Ok(None);
+    }
+    Ok(store.lost_objects.describe(&History::read(store, u64::MAX)?.retention))
+}
+
 /// Reads the clock of the zone's backups.
 pub fn now(store: &ZoneStore) -> Result<Moment> {
     access::with_bucket(store, store.setting()?.current.generation, |bucket| now_at(store, &*bucket.client))

@@ -20,7 +20,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::resources::{Resources, VolumeParts};
 use super::zone_store::ZoneStore;
-use super::{access, backlog, reader, status, tasks, verify};
+use super::{access, backlog, history, reader, status, tasks, verify};
 use crate::volume::check::Checker;
 use crate::volume::health::{Condition, ConditionKind};
 use crate::volume::zones::backup::ZoneBackups;
@@ -181,6 +181,23 @@ impl Registry {
 
     pub fn flush(&self) -> Result<()> {
         self.for_each(tasks::flush)
+    }
+
+    pub fn finish_backups(&self) -> Result<()> {
+        self.for_each(tasks::finish_backups)
+    }
+
+    pub fn find_lost_objects(&self) -> Result<Vec<String>> {
+        let mut found = Vec::new();
+        self.for_each(|store| {
+            if access::connection(store, store.setting()?.current.generation)?.is_some() {
+                verify::list(store)?;
+                let name = printable(store.joined.name());
+                found.extend(history::describe_lost_objects(store)?.map(|loss| format!("zone {name}: {loss}")));
+            }
+            Ok(())
+        })?;
+        Ok(found)
     }
 
     /// Returns the bytes of a zone's files that its store lacks. With `upload`, waits until there are none.

@@ -158,6 +158,9 @@ pub fn conditions(store: &ZoneStore) -> Result<Vec<Condition>> {
     if let Some(warning) = store.clock.warning() {
         found.push(current(ConditionKind::BackupSetting, format!("shows another time: {warning}")).warning());
     }
+    if let Some(loss) = history::describe_lost_objects(store)? {
+        found.push(current(ConditionKind::BackupSetting, format!("has lost old content: {loss}")).warning());
+    }
     let failures = store.failures.lock().clone();
     let mut observed = access::observed(store)?;
     // Only the maintainer tries again, and so learns that the garbage has gone.

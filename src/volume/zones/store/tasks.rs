@@ -289,6 +289,15 @@ pub fn flush(store: &ZoneStore) -> Result<()> {
     Ok(())
 }
 
+/// Backs up what the store lacks, before this machine shuts down.
+pub fn finish_backups(store: &ZoneStore) -> Result<()> {
+    if backup::is_current(store)? {
+        return Ok(());
+    }
+    let name = store.joined.name();
+    await_backup(store).inspect_err(|error| tracing::warn!("zone {name}: its store lacks the latest changes: {error}"))
+}
+
 fn await_backup(store: &ZoneStore) -> Result<()> {
     if let Some(obstacle) = store.members.obstacle() {
         return Err(Error::Unavailable(obstacle.into()));

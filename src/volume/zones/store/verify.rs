@@ -6,12 +6,12 @@ use std::ops::Range;
 use nexus_content::integrity::{Scrubbable, StoredBlob, Verification, extents_within};
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{BlobId, Error, ReadSet, Result, block_on};
-use nexus_zone::cluster::store::records::{DAMAGED, Generation, Object};
+use nexus_zone::cluster::store::records::{DAMAGED, Generation, Object, RETIRED};
 
 use super::bucket::{Bucket, ObjectSource};
 use super::registry::Registry;
 use super::zone_store::ZoneStore;
-use super::{access, backup, reader, upload};
+use super::{access, backup, history, reader, upload};
 use crate::volume::backup::repository::salvage;
 use crate::volume::check::Checker;
 
@@ -113,7 +113,12 @@ pub fn list(store: &ZoneStore) -> Result<Listing> {
     let generation = store.setting()?.current.generation;
     // Before the listing, which may lack later uploads.
     let live = live_objects(store)?;
+    let mut retired = BTreeMap::new();
+    RETIRED.for_each(store.zone(), |id, object| retired.extend([(BlobId(id), object.last_backup)]))?;
     let objects = access::with_bucket(store, generation, Bucket::list)?;
+    retired
+        .retain(|id, _| !objects.contains_key(id) && store.object(*id).is_ok_and(|old| old.generation == generation));
+    *store.lost_objects.0.lock() = retired;
     let mut missing = Vec::new();
     for blob in live {
         let is_listed = objects.get(&blob.id).is_some_and(|len| len.is_none_or(|len| len == blob.len));
@@ -176,6 +181,9 @@ pub(super) fn fsck(store: &ZoneStore, checker: &mut Checker) -> Result<()> {
         if let Some(damage) = examine(store, id)? {
             checker.add_damage(&damage);
         }
+    }
+    if let Some(loss) = history::describe_lost_objects(store)? {
+        checker.add_note(&format!("zone {name}: {loss}"));
     }
     let how = if checker.deep { "read" } else { "listed" };
     checker.add_checked(format!("zone {name}: {} objects in its store {how}", live.len()));

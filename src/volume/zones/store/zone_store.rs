@@ -19,6 +19,7 @@ use serde::Serialize;
 use super::resources::Resources;
 use super::{access, backlog, tasks, upload};
 use crate::volume::backup::clock::BackupClock;
+use crate::volume::backup::lost_objects::LostObjects;
 
 /// One zone with a store, on this node.
 pub struct ZoneStore {
@@ -33,6 +34,7 @@ pub struct ZoneStore {
     pub uploads: upload::Uploads,
     /// Objects that a read has found missing or damaged.
     pub suspects: Mutex<BTreeSet<BlobId>>,
+    pub lost_objects: LostObjects,
     /// Locked for as long as maintenance runs.
     pub maintenance: Mutex<tasks::Maintenance>,
     pub failures: Mutex<tasks::Failures>,
@@ -63,6 +65,7 @@ impl ZoneStore {
             clock: Default::default(),
             backlog: Default::default(),
             uploads: Default::default(),
+            lost_objects: LostObjects::default(),
             suspects: Mutex::default(),
             maintenance: Mutex::default(),
             failures: Mutex::default(),
