@@ -2,7 +2,7 @@
 //!
 //! The client library can only limit the time until the response, which an upload over a slow link would always exceed.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -20,6 +20,8 @@ use super::Attempts;
 const PIECE: usize = 128 << 10;
 /// The most extra time allowed for buffered bytes to drain, as a multiple of the inactivity timeout.
 const MAX_DRAIN_FACTOR: u32 = 6;
+/// Long enough for a retransmission.
+const MIN_TCP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends large bodies.
 #[derive(Debug)]
@@ -47,13 +49,16 @@ impl Sender {
     pub async fn send(&self, request: HttpRequest, moved: &Arc<Mutex<Instant>>) -> Result<HttpResponse, HttpError> {
         let (mut head, body) = request.into_parts();
         head.headers.insert(reqwest::header::CONTENT_LENGTH, body.content_length().into());
+        let unsent = Arc::new(AtomicUsize::new(body.content_length()));
         let parts: Vec<Bytes> = HttpResponseBody::new(body).bytes_stream().try_collect().await?;
         let began = Instant::now();
         *moved.lock() = began;
         let attempts = self.attempts.clone();
         let noted = moved.clone();
+        let left = unsent.clone();
         let pieces = stream::iter(parts.into_iter().flat_map(pieces)).map(move |piece| {
             *noted.lock() = Instant::now();
+            left.fetch_sub(piece.len(), Ordering::Relaxed);
             attempts.sent_bytes.fetch_add(piece.len() as u64, Ordering::Relaxed);
             Ok::<_, HttpError>(piece)
         });
@@ -63,9 +68,15 @@ impl Sender {
             let seen = *moved.lock();
             // The last bytes are still in buffers. The slower the upload has been, the longer they take to drain.
             let draining = (seen - began).min(self.silence * MAX_DRAIN_FACTOR);
-            match timeout_at(seen + self.silence + draining, &mut response).await {
+            // A full send buffer takes no more until a third of it has drained. Only Linux sees that progress, and it
+            // ends the connection if there is none.
+            let is_blocked = unsent.load(Ordering::Relaxed) > 0;
+            let deadline = seen + self.silence + if is_blocked { self.silence * MAX_DRAIN_FACTOR } else { draining };
+            match timeout_at(deadline.min(Instant::now() + self.silence), &mut response).await {
                 Ok(response) => return response.map_err(failed),
-                Err(late) if *moved.lock() == seen => return Err(HttpError::new(HttpErrorKind::Timeout, late)),
+                Err(late) if *moved.lock() == seen && Instant::now() >= deadline => {
+                    return Err(HttpError::new(HttpErrorKind::Timeout, late));
+                }
                 Err(_) => {}
             }
         }
@@ -75,7 +86,8 @@ impl Sender {
         if let Some(client) = self.client.get() {
             return Ok(client);
         }
-        let client = client_builder(&self.http, self.allows_http).build().map_err(failed)?;
+        let builder = client_builder(&self.http, self.allows_http).tcp_user_timeout(self.silence.max(MIN_TCP_TIMEOUT));
+        let client = builder.build().map_err(failed)?;
         Ok(self.client.get_or_init(|| client))
     }
 }
