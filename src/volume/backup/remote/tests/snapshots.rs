@@ -10,6 +10,14 @@ fn format_of(volume: &Volume) -> [String; 2] {
     paths.map(|path| std::fs::read_to_string(path).unwrap().lines().next().unwrap().to_owned())
 }
 
+/// Opens a new volume that keeps only its newest backup, and so has the lowest format.
+fn open_in_first_format(fixture: &Fixture, name: &str) -> Volume {
+    let config = Config { store_backup: BackupTimes::Never, ..fixture.config(name) };
+    fixture.try_open(&config).unwrap().close().unwrap();
+    std::fs::remove_file(config.data.join(super::super::history::KEEP_FILE)).unwrap();
+    fixture.open(name)
+}
+
 fn find(volume: &Volume, dir: FileId, path: &str) -> FileId {
     path.split('/').fold(dir, |dir, name| volume.fs().lookup(dir, name.as_bytes()).unwrap().node)
 }
@@ -51,7 +59,7 @@ fn live_bytes(volume: &Volume) -> u64 {
 #[test]
 fn only_the_first_snapshot_raises_the_format() {
     let fixture = Fixture::new();
-    let volume = fixture.open("data");
+    let volume = open_in_first_format(&fixture, "data");
     let (file, gone) = (write_in(&volume, FileId::ROOT, "file", b"x"), mkdir(&volume, "gone"));
     volume.fs().rmdir(FileId::ROOT, b"gone").unwrap();
     for (dir, name) in [(FileId::ROOT, "a/b"), (file, "s"), (gone, "s")] {
@@ -71,7 +79,7 @@ fn only_the_first_snapshot_raises_the_format() {
 #[test]
 fn a_restore_brings_back_snapshots_and_branches() {
     let fixture = Fixture::new();
-    let volume = fixture.open("lost");
+    let volume = open_in_first_format(&fixture, "lost");
     write(&volume, "old", &[1; 50_000]);
     flush(&volume).unwrap();
     volume.snapshots().create(FileId::ROOT, Some("s")).unwrap();
@@ -199,7 +207,7 @@ fn fallocate_in_a_branch_leaves_the_reservations_of_its_zone_alone() {
 #[cfg(feature = "cluster")]
 fn a_snapshot_in_a_zone_raises_the_format_and_its_branch_is_checked() {
     let fixture = Fixture::new();
-    let volume = fixture.open("data");
+    let volume = open_in_first_format(&fixture, "data");
     volume.zone_manager().listen("127.0.0.1:0".parse().unwrap(), Vec::new()).unwrap();
     let dir = mkdir(&volume, "dir");
     write_in(&volume, dir, "file", &[1; 5000]);
