@@ -2,9 +2,9 @@
 
 use nexus_content::{CheckSummary, Finding, NO_FILE, Severity};
 
+use super::affected::{self, AffectedFiles};
 use super::data_dir::{Layout, has_zones};
 use super::engine::Engine;
-use super::scrub::affected::{self, AffectedFiles};
 use crate::config::ByteSize;
 
 /// The maximum number of findings that a check lists individually.

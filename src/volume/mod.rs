@@ -14,6 +14,7 @@
 //!
 //! [`recovery`] and [`open`] build them. [`repair`] and `restore` work on volumes that are not open.
 
+mod affected;
 mod atomic_file;
 pub(crate) mod backup;
 pub(crate) mod backup_view;

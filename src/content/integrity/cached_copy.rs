@@ -9,25 +9,30 @@ use nexus_kernel::util::verified_read::{RangeChecksum, crc32c, indexes, overlap}
 use nexus_kernel::{BlobId, Error, ObjectStore, Result, block_on};
 
 use super::{Integrity, RangeSet, WHOLE_BLOB};
-use crate::checksum::format::FrameChecksums;
 
 /// What the cache has of a blob.
 struct CachedCopy {
     objects: Arc<dyn ObjectStore>,
-    sums: Arc<FrameChecksums>,
+    id: BlobId,
+    len: u64,
+    checksums: Vec<RangeChecksum>,
     /// How far an upload has read.
     offset: u64,
 }
 
 impl CachedCopy {
+    fn overlapping(&self, range: &Range<u64>) -> Vec<RangeChecksum> {
+        self.checksums.iter().filter(|checksum| overlap(&checksum.range(), range).is_some()).copied().collect()
+    }
+
     fn has(&self, range: Range<u64>) -> bool {
-        self.objects.cached(self.sums.id, range.clone()) >= range.end - range.start
+        self.objects.cached(self.id, range.clone()) >= range.end - range.start
     }
 
     /// Returns a frame if it matches its checksum. An unused part of a segment is a hole in the cache, and so is zeros.
     fn frame(&self, checksum: &RangeChecksum) -> Option<Bytes> {
         let bytes = if self.has(checksum.range()) {
-            block_on(self.objects.get(self.sums.id, checksum.range())).ok()?
+            block_on(self.objects.get(self.id, checksum.range())).ok()?
         } else {
             Bytes::from(vec![0; checksum.len as usize])
         };
@@ -35,19 +40,19 @@ impl CachedCopy {
     }
 
     fn is_whole(&self) -> bool {
-        self.sums.overlapping(&WHOLE_BLOB).iter().all(|checksum| self.frame(checksum).is_some())
+        self.checksums.iter().all(|checksum| self.frame(checksum).is_some())
     }
 }
 
 impl BlobSource for CachedCopy {
     fn len(&self) -> u64 {
-        self.sums.len
+        self.len
     }
 
     fn next(&mut self, max: usize) -> Result<Bytes> {
-        let wanted = self.offset..self.sums.len.min(self.offset.saturating_add(max as u64));
+        let wanted = self.offset..self.len.min(self.offset.saturating_add(max as u64));
         let mut bytes = Vec::with_capacity((wanted.end - wanted.start) as usize);
-        for checksum in self.sums.overlapping(&wanted) {
+        for checksum in self.overlapping(&wanted) {
             let Some(part) = overlap(&checksum.range(), &wanted) else { continue };
             let frame = self.frame(&checksum).ok_or_else(|| Error::Io("the cached copy is gone".into()))?;
             bytes.extend_from_slice(frame.get(indexes(&part, checksum.offset)).ok_or(Error::Invalid)?);
@@ -68,7 +73,13 @@ impl Integrity {
         }
         let objects = self.store.stores.of(blob)?.objects.clone();
         let sums = self.store.checksums.get(blob)?;
-        Ok((objects.cached(blob, 0..sums.len) > 0).then_some(CachedCopy { objects, sums, offset: 0 }))
+        Ok((objects.cached(blob, 0..len) > 0).then(|| CachedCopy {
+            objects,
+            id: blob,
+            len: sums.len,
+            checksums: sums.overlapping(&WHOLE_BLOB),
+            offset: 0,
+        }))
     }
 
     /// Uploads a missing object again if the cache has all of it, and returns whether it did. The object keeps its id, so
@@ -98,7 +109,7 @@ impl Integrity {
         let mut intact = RangeSet::default();
         let Some(copy) = self.cached_copy(blob)? else { return Ok(intact) };
         for range in ranges.to_vec() {
-            for checksum in copy.sums.overlapping(&range) {
+            for checksum in copy.overlapping(&range) {
                 if copy.has(checksum.range()) && copy.frame(&checksum).is_some() {
                     intact.add(checksum.range());
                 }

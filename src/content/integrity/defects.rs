@@ -139,11 +139,6 @@ impl DefectList {
         }
     }
 
-    /// Records ranges that have failed their checksums.
-    pub fn add_corrupt(&self, blob: BlobId, ranges: &[Range<u64>]) {
-        self.add(blob, Defect::Corrupt, ranges);
-    }
-
     /// Records that a blob is missing from `offset` on.
     pub fn add_missing(&self, blob: BlobId, offset: u64) {
         self.update(blob, Defect::Missing, |set| set.add(offset..u64::MAX));

@@ -13,6 +13,7 @@ use nexus_kernel::{BlobId, Error, ObjectStore, Result, block_on};
 use crate::checksum::ChecksumStore;
 use crate::checksum::format::{FrameChecksums, StreamVerifier};
 use crate::context::Context;
+use crate::integrity::defects::Defect;
 use crate::read::BlobReader;
 use crate::segment::Segment;
 use crate::segment::table::SegmentTable;
@@ -224,7 +225,7 @@ impl SegmentSource<'_> {
         if self.segment.has_unsynced_only_copy() {
             return expected.pass(bytes).map_err(|error| self.sealer.ctx.poison.set(error));
         }
-        self.sealer.segments.defects.add_corrupt(self.segment.id(), &expected.damaged_frames(bytes));
+        self.sealer.segments.defects.add(self.segment.id(), Defect::Corrupt, &expected.damaged_frames(bytes));
         Ok(())
     }
 

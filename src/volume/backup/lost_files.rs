@@ -12,11 +12,11 @@ use nexus_kernel::query::scan::pages;
 use nexus_kernel::util::state_file;
 use nexus_kernel::{BlobId, Error, Ino, Result, Table, Zone};
 
+pub(in crate::volume) use crate::volume::affected::paths_of;
 use crate::volume::atomic_file::write_atomically;
 use crate::volume::data_dir::id_text;
 use crate::volume::engine::Engine;
 use crate::volume::health::{Condition, ConditionKind};
-pub(in crate::volume) use crate::volume::scrub::affected::paths_of;
 
 /// The number of files that the condition names.
 const MAX_NAMED: usize = 3;

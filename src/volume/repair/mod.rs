@@ -16,12 +16,12 @@ use nexus_zone::Truncation;
 
 pub use self::check::offline;
 use super::Volume;
+use super::affected::{self, AffectedFiles};
 use super::backup::local::{self, Damage};
 use super::backup::{chain_state, lost_files};
 use super::check::CheckReport;
 use super::data_dir::{DataDir, FORMAT, Layout, has_zones, parse_format};
 use super::recovery::{self, Purpose, unused_name};
-use super::scrub::affected::{self, AffectedFiles};
 use crate::config::{Config, MetastoreKind};
 use crate::error::{Error, Result};
 use crate::volume::atomic_file::write_atomically;

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use nexus_content::integrity::{Integrity, LiveRanges, RangeSet};
 use nexus_kernel::BlobId;
 
-use super::affected::{self, AffectedFiles};
 use crate::config::ByteSize;
+use crate::volume::affected::{self, AffectedFiles};
 use crate::volume::data_dir::Layout;
 use crate::volume::engine::Engine;
 use crate::volume::health::{Condition, ConditionKind};

@@ -1,6 +1,5 @@
 //! [`Scrubber`]: verifies all content, on demand and in the background, and has what is damaged repaired.
 
-pub(super) mod affected;
 mod backups;
 mod cycle;
 mod health;

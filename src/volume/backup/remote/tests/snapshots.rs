@@ -96,7 +96,7 @@ fn a_restore_brings_back_snapshots_and_branches() {
 
     assert_eq!(fixture.restore("new").unwrap().lossy, [""; 0]);
     let volume = fixture.open("new");
-    assert_eq!(format_of(&volume), ["nexus volume format 2"; 2]);
+    assert_eq!(format_of(&volume), ["nexus volume format 3"; 2], "it keeps the backups of the previous owner");
     assert_eq!(live_bytes(&volume), 80_000);
     assert_healthy(&volume);
     assert_eq!(volume.snapshots().list(false).unwrap()[0].branches, 1, "the hold still matches");
