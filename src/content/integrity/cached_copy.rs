@@ -73,7 +73,7 @@ impl Integrity {
         }
         let objects = self.store.stores.of(blob)?.objects.clone();
         let sums = self.store.checksums.get(blob)?;
-        Ok((objects.cached(blob, 0..len) > 0).then(|| CachedCopy {
+        Ok((objects.cached(blob, 0..sums.len) > 0).then(|| CachedCopy {
             objects,
             id: blob,
             len: sums.len,

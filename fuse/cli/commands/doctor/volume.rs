@@ -187,7 +187,9 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
         DaemonUnreachable => ("daemon", "read daemon.log in the data directory, then unmount and mount the volume"),
         DiskError => ("disk", "repair the disk of the data directory, unmount, run `nexus-fuse fsck`, and mount again"),
         DiskFull => ("space", FREE_SPACE),
-        ContentMissing => ("disk", "list the affected files with `nexus-fuse fsck --deep`, and restore them from a backup"),
+        ContentMissing => {
+            ("disk", "list the affected files with `nexus-fuse fsck --deep`, and restore them from a backup")
+        }
         StoreUnreachable => {
             ("stores", "find the cause with `nexus-fuse store test URL`; requests resume by themselves")
         }
