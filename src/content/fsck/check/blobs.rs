@@ -161,6 +161,10 @@ impl Checker<'_> {
                 ));
                 Ok(false)
             }
+            Ok(len) if len < blob.len && blob.state == BlobState::Sealed => {
+                self.note(format_args!("blob {:016x}: is truncated, but has no live data", id.0));
+                Ok(false)
+            }
             Ok(len) => {
                 if blob.state == BlobState::Sealed
                     && store.segments.phase_of(id) == BlobPhase::NotASegment
