@@ -315,8 +315,14 @@ mod tests {
     #[test]
     fn every_request_has_a_sample() {
         let mut all = BTreeSet::from_iter(variants(json!({ "do": "?" })));
-        for (group, tag) in [("zone", "zone"), ("snapshots", "op"), ("quota", "op"), ("services", "op"), ("runs", "op")]
-        {
+        for (group, tag) in [
+            ("zone", "zone"),
+            ("snapshots", "op"),
+            ("quota", "op"),
+            ("services", "op"),
+            ("runs", "op"),
+            ("backups", "op"),
+        ] {
             assert!(all.remove(group));
             all.extend(
                 variants(json!({ "do": group, "ask": { tag: "?" } })).iter().map(|name| format!("{group} {name}")),

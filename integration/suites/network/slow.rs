@@ -41,8 +41,9 @@ pub fn full_objects(lab: &Lab, owner: Owner) -> Check {
 
 /// A connection breaks under a blocked write, and then under an fsync whose upload has outlasted a request's deadline.
 pub fn broken_connection(lab: &Lab) -> Check {
-    let site = Site::start(lab, Owner::Volume, |mount| mount.with_options("backlog=8M"))?;
     for (mib, cut_after_s, then_slow_s) in [(20_usize, 20, 35), (7, 36, 0)] {
+        // After a fast transfer, the proxy's receive buffer would swallow a whole object.
+        let site = Site::start(lab, Owner::Volume, |mount| mount.with_options("backlog=8M"))?;
         site.proxy.set(Link::SlowUplink(UPLINK / 2));
         thread::scope(|scope| {
             scope.spawn(|| {

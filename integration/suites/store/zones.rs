@@ -169,6 +169,7 @@ fn joined(lab: &Lab) -> Check {
     let refused = other.mount.program().args(["zone", "backup"]).arg(project(&other.mount)).run()?;
     ensure!(refused.code != 0 && refused.err.contains("makes no backups"), "{refused:?}");
 
+    command(&far.mount, "store set default --keep-backups 0 --mount .").ok()?;
     flush(&far.mount).ok()?;
     let without = backup_bytes(&far)?;
     let choose = |far: &RemoteVolume, flags: &[&str]| {
@@ -315,6 +316,7 @@ fn scrubbed(lab: &Lab) -> Check {
 fn upgraded(lab: &Lab) -> Check {
     const VERSION: &str = "NEXUS_COMMAND_VERSION";
     let (mut far, mut other) = start(lab, &[])?;
+    command(&far.mount, "store set default --keep-backups 0 --mount .").ok()?;
     // The writer keeps running, because a restart would compact its blob, which needs a new copy anyway.
     far.mount.stop()?;
     far.mount = far.mount.with_variable(VERSION, "15");
@@ -400,6 +402,7 @@ fn destroyed(lab: &Lab) -> Check {
     collect(&far)?;
     let said = restore(&mut far)?;
     ensure!(said.contains("the last backup of the destroyed zone project is kept"), "{said}");
+    command(&far.mount, "gc . --end-takeover").ok()?;
     comes_back(&far)?;
 
     command(&far.mount, "zone backup project --forget").ok()?;
