@@ -25,6 +25,7 @@ pub struct OpenedStore {
     /// The store, behind its cache.
     pub objects: Arc<dyn ObjectStore>,
     /// The store without its cache.
+    #[cfg_attr(not(feature = "cloud"), expect(dead_code, reason = "only programs read it, through `nexus::cloud`"))]
     pub below: UncachedStore,
     /// A warning for the user if the store is unreachable.
     pub away: Option<String>,
