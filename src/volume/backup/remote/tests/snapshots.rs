@@ -107,6 +107,7 @@ fn a_restore_brings_back_snapshots_and_branches() {
     drop(branch);
     volume.snapshots().remove_branch("b").unwrap();
     volume.snapshots().remove(&"s".into(), false).unwrap();
+    volume.backups().unwrap().end_takeover().unwrap();
     assert_eq!(live_bytes(&volume), 0);
     assert_eq!(fixture.objects().len(), fixture.backups());
 }
