@@ -187,13 +187,13 @@ fn open_files_are_bounded() {
 }
 
 #[test]
-fn a_missing_or_truncated_blob_fails_recovery() {
+fn a_lost_segment_fails_recovery_and_a_lost_object_is_recorded() {
     let rig = Rig::new();
     let ino = rig.create().unwrap();
     rig.write(ino, 0, &[1; 5000]).unwrap();
     let id = rig.extents(ino).unwrap()[0].1.blob;
     let name = format!("{:016x}", id.0);
-    let message = |rig: &Rig, change: &dyn Fn(&nexus_drivers::disk::SimDisk, &std::path::Path)| {
+    let reopen = |change: &dyn Fn(&nexus_drivers::disk::SimDisk, &std::path::Path)| {
         let disk = rig.disk.fork();
         let (path, _) = disk
             .files()
@@ -201,16 +201,18 @@ fn a_missing_or_truncated_blob_fails_recovery() {
             .find(|(p, _)| p.extension().is_none_or(|e| e == "seg") && p.to_string_lossy().contains(&name))
             .unwrap();
         change(&disk, &path);
-        match Rig::open(disk, rig.metadata.clone(), small()) {
-            Err(Error::Corrupt(text)) => text,
-            other => panic!("not refused: {:?}", other.err()),
-        }
+        Rig::open(disk, rig.metadata.clone(), small())
     };
     for sealed in [false, true] {
-        let gone = message(&rig, &|disk, path| disk.remove(path).unwrap());
-        assert!(gone.contains(&name) && gone.contains("missing"), "{gone}");
-        let short = message(&rig, &|disk, path| disk.open(path).unwrap().set_len(4000).unwrap());
-        assert!(short.contains(&name) && short.contains("4000"), "{short}");
+        let gone = reopen(&|disk, path| disk.remove(path).unwrap());
+        let short = reopen(&|disk, path| disk.open(path).unwrap().set_len(4000).unwrap());
+        for (opened, word) in [(gone, "missing"), (short, "4000")] {
+            match opened {
+                Ok(opened) if sealed => assert!(opened.store.missing().contains(&id), "{word}"),
+                Err(Error::Corrupt(text)) if !sealed => assert!(text.contains(&name) && text.contains(word), "{text}"),
+                other => panic!("sealed: {sealed}, {word}: {:?}", other.err()),
+            }
+        }
         if !sealed {
             rig.collect().unwrap();
         }
