@@ -1,6 +1,6 @@
 //! Replies early to killed callers of requests in a replicated zone.
 //!
-//! Linux keeps even a killed caller waiting for its reply, and a change that waits for a quorum cannot be withdrawn. So
+//! Linux keeps even a killed caller waiting for its reply, and a change that has reached a log cannot be withdrawn. So
 //! the caller gets EINTR early, and the request runs on detached.
 //!
 //! Later changes wait for detached ones. Otherwise a dead program's write could be applied after its lock was released,

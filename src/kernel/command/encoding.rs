@@ -13,7 +13,10 @@ use crate::error::{Error, Result};
 /// A command is encoded with the oldest version that has it, so that older builds can keep reading for as long as
 /// possible. Some versions add no commands and only signal capabilities: 8 witnesses, 9 read leases and 10 write
 /// delegations. Version 13 also stands for a zone's mode and its mapping of owners.
-pub const COMMAND_VERSION: u8 = ZONE_STORE_VERSION;
+pub const COMMAND_VERSION: u8 = SAVES_VERSION;
+/// The command version of release 0.4.0, whose members check the conditions of commands, and respect the pins of saves.
+#[doc(hidden)]
+pub const SAVES_VERSION: u8 = 18;
 /// The command version of release 0.3.0, whose zones can have a store.
 #[doc(hidden)]
 pub const ZONE_STORE_VERSION: u8 = 17;

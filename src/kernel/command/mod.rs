@@ -23,7 +23,9 @@ use crate::ports::clock::Timestamp;
 
 #[doc(hidden)]
 pub use crate::compat::command::*;
-pub use encoding::{COMMAND_VERSION, SAFE_CHANGES_VERSION, ZONE_CONTENT_VERSION, ZONE_STORE_VERSION, known_version};
+pub use encoding::{
+    COMMAND_VERSION, SAFE_CHANGES_VERSION, SAVES_VERSION, ZONE_CONTENT_VERSION, ZONE_STORE_VERSION, known_version,
+};
 pub use history::{
     BranchWrite, HISTORY_VERSION, HistoryOp, NewSnapshot, Patch, PatchInode, PatchName, Piece, RecordChange, StagingId,
 };

@@ -19,6 +19,7 @@ use crate::ids::{FileId, ZoneIndex};
 use crate::model::{Acl, Inode, MAX_FILE_BYTES, Protection, XATTR_ACL_ACCESS, XATTR_ACL_DEFAULT};
 use crate::ports::clock::Timestamp;
 use crate::ports::owners::{IdKind, Owners};
+use crate::ports::saves::SaveStep;
 use crate::ports::subtree_locks::Access;
 use crate::vfs::{
     Barrier, CacheControl, CachePolicy, DirSink, FileSystem, Handle, Invalidation, OpenFlags, Opened, Position,
@@ -146,7 +147,15 @@ impl NexusFs {
     }
 
     fn record_write(&self, file: FileId, handle: u64) -> Result<()> {
-        if self.is_read_only() { Ok(()) } else { self.authorship.record_write(&self.router, file, handle) }
+        if self.is_read_only() || self.authorship.is_owner() {
+            return Ok(());
+        }
+        self.in_save(file, SaveStep::Write, || self.authorship.record_write(&self.router, file, handle))
+    }
+
+    /// The step of a save that a write at an offset is.
+    fn write_step(&self, ctx: &RequestContext, file: FileId) -> SaveStep<'static> {
+        if ctx.is_writeback || self.has_locks(file) { SaveStep::Write } else { SaveStep::Overwrite }
     }
 
     fn timestamp(&self, file: FileId, time: Option<SetTime>) -> Result<Option<Timestamp>> {
@@ -293,6 +302,9 @@ impl FileSystem for NexusFs {
             self.release(file, number)?;
             return Err(Error::NotPermitted);
         }
+        if !flags.write {
+            self.in_save(file, SaveStep::Read, || Ok(()))?;
+        }
         let opened = self.opened(file, number, flags);
         if flags.truncate {
             self.report(WriteStep::Written(file));
@@ -313,7 +325,7 @@ impl FileSystem for NexusFs {
         let owners = self.owners(dir)?;
         let (caller, mode) = self.new_file(ctx, owners.as_ref(), mode, false)?;
         let (attr, number) =
-            self.change_entries(&[(dir, name)], || self.create_handle(&caller, dir, name, mode, options, flags.write))?;
+            self.change_entries(&[(dir, name)], || self.create_handle(&caller, dir, name, mode, options, flags))?;
         let attr = shown(owners.as_ref(), attr);
         if flags.write {
             self.watch.writers.open(attr.node);
@@ -331,7 +343,7 @@ impl FileSystem for NexusFs {
 
     fn read(&self, _: &RequestContext, file: FileId, handle: Handle, offset: u64, out: &mut [u8]) -> Result<usize> {
         self.await_patch(file, Access::File)?;
-        self.read(file, number(handle), offset, out)
+        self.in_save(file, SaveStep::Read, || self.read(file, number(handle), offset, out))
     }
 
     fn write(&self, ctx: &RequestContext, file: FileId, handle: Handle, at: Position, data: &[u8]) -> Result<usize> {
@@ -342,12 +354,14 @@ impl FileSystem for NexusFs {
         }
         let (written, range) = match at {
             Position::At(offset) => {
-                let written = self.write(file, number(handle), offset, data, ctx.drops_privileges)?;
+                let write = || self.write(file, number(handle), offset, data, ctx.drops_privileges);
+                let written = self.in_save(file, self.write_step(ctx, file), write)?;
                 (written, offset..offset.saturating_add(written as u64))
             }
             Position::End => {
                 let old_size = self.peek(file).map_or(0, |inode| inode.size);
-                (self.append(file, number(handle), data, ctx.drops_privileges)?, old_size..MAX_FILE_BYTES)
+                let append = || self.append(file, number(handle), data, ctx.drops_privileges);
+                (self.in_save(file, SaveStep::Write, append)?, old_size..MAX_FILE_BYTES)
             }
         };
         self.report(WriteStep::Written(file));
@@ -357,7 +371,8 @@ impl FileSystem for NexusFs {
 
     fn flush(&self, _: &RequestContext, file: FileId, handle: Handle, lock_owner: u64) -> Result<()> {
         // A reader does not wait for other processes' writes.
-        let flushed = if can_write(handle) { self.flush(file, number(handle)) } else { Ok(()) };
+        let flush = || self.flush(file, number(handle));
+        let flushed = if can_write(handle) { self.in_save(file, SaveStep::Commit, flush) } else { Ok(()) };
         self.local_locks.flush(file, handle, lock_owner);
         self.unlock_closed(file, lock_owner)?;
         flushed
@@ -369,15 +384,18 @@ impl FileSystem for NexusFs {
         if can_write(handle) && self.watch.writers.close(file) {
             self.report(WriteStep::Released(file));
         }
-        self.release(file, number(handle))
+        let release = || self.release(file, number(handle));
+        if can_write(handle) { self.in_save(file, SaveStep::Release(number(handle)), release) } else { release() }
     }
 
     fn fsync(&self, _: &RequestContext, file: FileId, handle: Handle, data_only: bool) -> Result<()> {
         let number = number(handle);
-        self.check_locks(file, number)?;
-        self.sync_writes(file, number)?;
-        self.fsync(file, data_only)?;
-        self.check_writeback_errors(file, number)
+        self.in_save(file, SaveStep::Commit, || {
+            self.check_locks(file, number)?;
+            self.sync_writes(file, number)?;
+            self.fsync(file, data_only)?;
+            self.check_writeback_errors(file, number)
+        })
     }
 
     fn fallocate(
@@ -392,7 +410,7 @@ impl FileSystem for NexusFs {
         self.check_writer(file, number(handle))?;
         self.record_write(file, number(handle))?;
         self.drop_privileges(ctx, file)?;
-        self.fallocate(file, op, offset, len)?;
+        self.in_save(file, self.write_step(ctx, file), || self.fallocate(file, op, offset, len))?;
         self.changed(file, Some(offset..MAX_FILE_BYTES))
     }
 
@@ -412,7 +430,8 @@ impl FileSystem for NexusFs {
         self.check_writer(to, number(to_handle))?;
         self.record_write(to, number(to_handle))?;
         self.drop_privileges(ctx, to)?;
-        let copied = self.copy_file_range(from, from_offset, to, to_offset, len)?;
+        let copy = || self.copy_file_range(from, from_offset, to, to_offset, len);
+        let copied = self.in_save(to, self.write_step(ctx, to), copy)?;
         self.changed(to, Some(to_offset..to_offset.saturating_add(copied))).map(|()| copied)
     }
 

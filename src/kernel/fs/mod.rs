@@ -39,6 +39,7 @@ use crate::ids::{BranchId, FileId, Ino, ZoneIndex};
 use crate::model::{Author, FileKind, Inode, InodeFlags};
 use crate::ports::content::ContentStore;
 use crate::ports::metastore::Metastore;
+use crate::ports::saves::SaveStep;
 use crate::ports::zone::Zone;
 use crate::router::{VfsRouter, View};
 use crate::vfs::LocalLocks;
@@ -413,6 +414,16 @@ impl NexusFs {
             after = last.ino();
             self.reaper.enqueue_all(page);
         }
+    }
+
+    /// Makes a call that can be part of a save, under the watch of the file's zone.
+    fn in_save<T>(&self, file: FileId, step: SaveStep<'_>, mut call: impl FnMut() -> Result<T>) -> Result<T> {
+        // The root zone is never replicated.
+        let zone = if file.zone() == ZoneIndex(0) { None } else { self.router.zone(file.zone()).ok() };
+        let Some(saves) = zone.as_deref().and_then(|zone| zone.saves()) else { return call() };
+        let mut value = None;
+        saves.run(file.ino(), step, &mut || call().map(|result| value = Some(result)))?;
+        value.ok_or(Error::Invalid)
     }
 
     /// Fails if the file system is read-only.

@@ -33,7 +33,7 @@ pub use history::pinned_extent;
 pub use locks::{lock_sessions, locks_ended, locks_of};
 pub use mounts::{DETACHED_PREFIX, FILLING_KEY, MOUNT_PREFIX, PAUSED_KEY};
 pub(crate) use protection::PROTECTION_VERSION;
-pub use protection::required_version;
+pub use protection::{REQUIRED_VERSION_KEY, required_version};
 use txn::Txn;
 pub use txn::{find_dentry, find_dentry_in};
 

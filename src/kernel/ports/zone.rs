@@ -16,6 +16,7 @@ use crate::ports::clock::Timestamp;
 use crate::ports::lock_sessions::LockSessions;
 use crate::ports::metastore::MetaRead;
 use crate::ports::owners::Owners;
+use crate::ports::saves::Saves;
 use crate::ports::subtree_locks::SubtreeLocks;
 use crate::ports::write_behind::WriteBehind;
 
@@ -224,6 +225,12 @@ pub trait Zone: Send + Sync {
     /// Write-behind: returns the buffer that batches writes, or `None` if proposing each write is cheap.
     #[doc(alias = "write_behind")]
     fn behind(&self) -> Option<&dyn WriteBehind> {
+        None
+    }
+
+    /// Returns what follows the steps of saves, if they can fail for lack of a quorum.
+    #[doc(hidden)]
+    fn saves(&self) -> Option<&dyn Saves> {
         None
     }
 

@@ -5,8 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use nexus_kernel::fs::ChangeEvent;
-use nexus_kernel::ports::content::ContentSync;
-use nexus_kernel::{Command, FileId, Ino, NexusFs, Result as KernelResult, ZoneIndex};
+use nexus_kernel::{Command, ContentStore, FileId, Ino, NexusFs, Result as KernelResult, ZoneIndex};
 use nexus_zone::cluster::node::Listeners;
 use nexus_zone::cluster::raft::{Change, Listener};
 use nexus_zone::cluster::store::ObjectAccess;
@@ -29,7 +28,7 @@ pub struct ZoneEvents {
     watcher: RwLock<Option<Arc<dyn Watcher>>>,
     fs: OnceLock<Weak<NexusFs>>,
     adopter: RwLock<Option<Adopter>>,
-    content: OnceLock<Arc<dyn ContentSync>>,
+    content: OnceLock<Arc<dyn ContentStore>>,
     objects: OnceLock<Weak<dyn ObjectAccess>>,
     format: OnceLock<Arc<FormatGate>>,
     /// The volume takes over the open files of another process.
@@ -162,6 +161,10 @@ impl Listeners for ZoneListeners {
         self.0.objects.get()?.upgrade()
     }
 
+    fn content(&self) -> Option<Arc<dyn ContentStore>> {
+        self.0.content.get().cloned()
+    }
+
     fn is_resuming(&self) -> bool {
         self.0.resumes.load(Ordering::Acquire) && self.0.fs().is_none_or(|fs| fs.handover().is_resuming())
     }
@@ -197,7 +200,7 @@ impl ZoneEvents {
     }
 
     /// Sets this node's content store. Must be called before any zone opens.
-    pub(super) fn set_content(&self, content: Arc<dyn ContentSync>) {
+    pub(super) fn set_content(&self, content: Arc<dyn ContentStore>) {
         let _ = self.content.set(content);
     }
 

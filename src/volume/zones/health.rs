@@ -60,7 +60,16 @@ fn examine(joined: &JoinedZone, offline: &Offline<'_>) -> CodedResult<(ZoneRepor
         conflicts: offline.conflict_count(joined)?,
         damage: integrity::damage(joined),
     };
-    let conditions = state.conditions(&report);
+    let mut conditions = state.conditions(&report);
+    if joined.waiting_texts() > 0 {
+        let message = format!(
+            "a save in zone {} has failed, and may have emptied its file. The earlier text will be kept with the rejected \
+             changes once the other members can be reached and this node's disk has space",
+            report.name
+        );
+        conditions
+            .push(Condition::new(ConditionKind::ZoneChangesRejected, message).of_zone(&report.name, Some(report.id)));
+    }
     Ok((report, conditions))
 }
 
@@ -176,8 +185,9 @@ fn rejection_conditions(rejections: &Rejections, reports: &[ZoneReport]) -> Vec<
     for (id, count) in &rejections.counts {
         let name = reports.iter().find(|report| report.id.to_string() == *id).map_or(id, |report| &report.name);
         let message = format!(
-            "zone {name} has rejected changes that programs on this node had made. They are kept in {} ({count} \
-             directories): read changes.txt in each, copy back what you need, then delete it",
+            "zone {name} has rejected changes that programs on this node had made, or their saves have displaced text. \
+             They are kept in {} ({count} directories): read changes.txt in each, copy back what you need, then \
+             delete it",
             rejections.path.display()
         );
         conditions.push(Condition::new(ConditionKind::ZoneChangesRejected, message).of_zone(name, Some(id)));

@@ -21,7 +21,8 @@ Examples:
 
 strong: a change returns when a quorum has it. fast: a change to files that only one member uses
 returns at once and commits shortly afterwards; fsync still waits for a quorum. Without a quorum,
-changes wait and then fail in both modes.
+changes wait and then fail in both modes. Use fast for imports and rebuildable trees with one
+writer: if that sleeps while others go on, its last changes can be rejected.
 
 eventual: as fast, but without a quorum a member goes on alone, and merges its changes on return.
 Where they conflict, both versions stay. After an absence longer than --keep, nothing is lost, but

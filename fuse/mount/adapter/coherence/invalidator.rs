@@ -267,6 +267,13 @@ impl Invalidator {
         self.shared.prune_names(notifier, &names);
     }
 
+    /// Prunes the dentries of these inodes now, unless they are in use.
+    pub fn prune(&self, nodes: &[u64]) {
+        if let Some(notifier) = self.notifier.get() {
+            self.shared.prune_names(notifier, nodes);
+        }
+    }
+
     /// Sends all pending attribute invalidations. Call before replying to a request for `node`.
     pub fn deliver(&self, node: u64) {
         let Some(notifier) = self.notifier.get() else { return };

@@ -74,6 +74,17 @@ impl StaleNames {
         self.state.lock().nodes.get(&node).is_some_and(|at| now.duration_since(*at) < STALE_FOR)
     }
 
+    /// The nodes that have recently lost a name, and when.
+    pub fn recent(&self, now: Instant) -> Vec<(u64, Instant)> {
+        let state = self.state.lock();
+        state
+            .nodes
+            .iter()
+            .filter(|(_, at)| now.duration_since(**at) < STALE_FOR)
+            .map(|(node, at)| (*node, *at))
+            .collect()
+    }
+
     /// Records that a thread got ESTALE for another reason.
     pub fn begin_retry(&self, thread: u32, now: Instant) {
         if thread != 0 {

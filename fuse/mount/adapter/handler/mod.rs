@@ -31,7 +31,8 @@ use parking_lot::{Mutex, RwLock};
 
 use super::cancel::Callers;
 use super::coherence::{
-    DirectoryLeases, InFlight, Invalidator, LookupCounts, NameCache, Pages, Patches, StaleNames, StalePaths, Writeback,
+    DirectoryLeases, InFlight, Invalidator, LookupCounts, NameCache, NameLeases, Pages, Patches, StaleNames,
+    StalePaths, Writeback,
 };
 use super::lock_waits::LockWaits;
 use super::patch::Progress;
@@ -126,6 +127,7 @@ pub struct FuseHandler {
     page_writes: PageWrites,
     /// Present with the mount option `writeback`.
     writeback_cache: Option<WritebackCache>,
+    name_leases: NameLeases,
     stale_names: StaleNames,
     stale_paths: StalePaths,
 
@@ -198,6 +200,7 @@ impl FuseHandler {
             writeback: Writeback::default(),
             page_writes: PageWrites::default(),
             writeback_cache: options.writeback.then(WritebackCache::default),
+            name_leases: NameLeases::default(),
             stale_names: StaleNames::default(),
             stale_paths: StalePaths::default(),
             this: this.clone(),

@@ -1,7 +1,7 @@
 //! Requests on replicated zones, where a cached name can be out of date and a caller can be killed long before its
 //! request completes.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use nexus_fuse_transport::{Forget, Handler, Header, Operation, Reply};
 use nexus_kernel::model::FileKind;
@@ -10,10 +10,12 @@ use nexus_kernel::{Error, FileId, RequestContext, Result};
 
 use super::FuseHandler;
 use crate::adapter::cancel::Effect;
-use crate::adapter::translate::context;
+use crate::adapter::translate::{LockKind, context, lock_kind};
 
 /// Most ancestors of a directory that are examined. Concurrent renames could make the walk endless.
 const MAX_ANCESTORS: usize = 64;
+/// How long a thread on a busy machine may take to store a reply.
+const MAX_STORE_DELAY: Duration = Duration::from_millis(200);
 
 impl FuseHandler {
     pub(super) fn dispatch_in_zone(&self, header: &Header, operation: Operation<'_>) -> Result<Reply> {
@@ -30,7 +32,8 @@ impl FuseHandler {
                 self.stale_names.begin_retry(header.pid, Instant::now());
             }
         }
-        let reply = reply?;
+        let mut reply = reply?;
+        self.follow_names(header, &operation, &mut reply);
         if call.claim_reply() {
             return Ok(reply);
         }
@@ -45,6 +48,38 @@ impl FuseHandler {
             self.release(&context(header), Handle(opened.handle))?;
         }
         Err(Error::Interrupted)
+    }
+
+    /// Records the name that a reply lets Linux cache, or holds back the grant of a lock while Linux has removed ones.
+    fn follow_names(&self, header: &Header, operation: &Operation<'_>, reply: &mut Reply) {
+        use Operation::*;
+        match (operation, reply) {
+            (Lookup { name } | Mknod { name, .. } | Link { name, .. }, Reply::Entry(entry)) => {
+                entry.ttl = self.name_leases.grant(header.node, name, entry.node, entry.ttl);
+            }
+            (Open { .. }, _) => self.name_leases.opened(header.node),
+            (Setlk { request, .. }, Reply::Done)
+                if matches!(lock_kind(request.lock.kind), Ok(LockKind::Take { .. })) =>
+            {
+                self.await_removed_names(header.node);
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns once Linux has dropped the names that other nodes removed before the lock on `locked` was granted.
+    fn await_removed_names(&self, locked: u64) {
+        let now = Instant::now();
+        let mut until = now;
+        for (node, lost) in self.stale_names.recent(now).into_iter().filter(|(node, _)| self.lookups.has(*node)) {
+            self.invalidator.prune(&[node]);
+            if self.handles.is_open(self.view.node(node)) || !self.is_regular(node) || !self.invalidator.can_prune() {
+                // The caller's thread may have stored the name of its own file some time after the removal.
+                let stored = if node == locked { now.min(lost + MAX_STORE_DELAY) } else { lost };
+                until = until.max(self.name_leases.recall(node, stored));
+            }
+        }
+        std::thread::sleep(until.saturating_duration_since(Instant::now()));
     }
 
     /// Opens a file, unless it may have been reached by a name that another node has removed.

@@ -2,6 +2,7 @@
 
 mod links;
 mod restored;
+mod saves;
 mod sleep;
 
 use std::fs;
@@ -17,7 +18,7 @@ use nexus_harness::status;
 use nexus_harness::tool::wait_until;
 
 pub fn cases() -> Vec<Case> {
-    vec![
+    let mut cases = vec![
         Case::new("absences: a member that is catching up serves no old text", links::catching_up)
             .requires(|_| needs_tbf()),
         Case::new("absences: reads are current as soon as a partition ends", links::healed),
@@ -37,7 +38,9 @@ pub fn cases() -> Vec<Case> {
         Case::new("absences: a restored laptop is found out under a leader that it does not know", |lab| {
             restored::laptop(lab, restored::Leader::JoinedSince)
         }),
-    ]
+    ];
+    cases.extend(saves::cases());
+    cases
 }
 
 /// The conditions of a node's volume.

@@ -17,7 +17,7 @@ use nexus_harness::tool::{Tool, wait_until};
 
 const TEXT: &[u8] = b"the saved text\n";
 
-fn start(lab: &Lab, mode: &str) -> Check<Cluster> {
+pub fn start(lab: &Lab, mode: &str) -> Check<Cluster> {
     let nodes = ["alice", "bob", "carol"].into_iter().map(|name| Node::new(lab, name));
     Cluster::of(nodes.collect::<Check<_>>()?, &["--mode", mode])
 }
@@ -97,7 +97,7 @@ pub fn conflict(lab: &Lab) -> Check {
     cluster.finish()
 }
 
-/// A colleague writes to the file in an eventual zone. If the member goes offline when it wakes, its text becomes a conflict copy.
+/// A colleague writes to the file in an eventual zone. The member's text becomes a conflict copy.
 pub fn eventual_conflict(lab: &Lab) -> Check {
     let cluster = start(lab, "eventual")?;
     save_and_sleep(&cluster)?;
@@ -112,7 +112,7 @@ pub fn eventual_conflict(lab: &Lab) -> Check {
     let mut paths = fs::read_dir(&alice.zone)?.flatten().map(|entry| entry.path());
     match paths.find(|path| path.to_string_lossy().contains("report.conflict-")) {
         Some(copy) => expect(&copy, TEXT)?,
-        None => expect(&await_rejected(alice, "-report")?, TEXT)?,
+        None => fail!("there is no conflict copy"),
     }
     drop(paths);
     cluster.finish()

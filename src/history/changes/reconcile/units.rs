@@ -194,6 +194,9 @@ impl<'a> Units<'a> {
             }
             return Ok(false);
         }
+        if is_repository {
+            release_locks(planner, &old, &mine, &theirs)?;
+        }
         let is_conflict = is_changed_locally && !mine.agrees_with(&theirs)?;
         planner.draft.displaced.extend(mine.files.into_values().map(|file| (file, is_conflict)));
         if is_conflict && my_members.is_empty() {
@@ -203,6 +206,22 @@ impl<'a> Units<'a> {
         }
         Ok(true)
     }
+}
+
+/// Removes the zone's lock files that the member has released while it was away. They would block git for good.
+fn release_locks(
+    planner: &mut Planner<'_>,
+    old: &UnitVersion<'_>,
+    mine: &UnitVersion<'_>,
+    theirs: &UnitVersion<'_>,
+) -> Result<()> {
+    for (key, file) in theirs.files.iter().filter(|(_, file)| !file.is_dir() && file.slot.name.ends_with(b".lock")) {
+        let has_it = |version: &UnitVersion<'_>| version.files.get(key).is_some_and(|other| other.ino == file.ino);
+        if has_it(old) && !has_it(mine) {
+            planner.remove(file)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether a file is in a repository, is a journal, or has one beside it.

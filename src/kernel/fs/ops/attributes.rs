@@ -8,6 +8,7 @@ use crate::fs::{Attr, Caller, FsStats, NexusFs, existing_inode, outcome_attr, qu
 use crate::ids::{FileId, Ino};
 use crate::model::{Inode, MAX_FILE_BYTES, keys, mode};
 use crate::ports::metastore::Table;
+use crate::ports::saves::SaveStep;
 use crate::ports::zone::Zone;
 
 /// The maximum number of extents that one truncation step frees, which bounds the size of a command.
@@ -37,15 +38,16 @@ impl NexusFs {
                 return Err(Error::FileTooLarge);
             }
             let fence = self.fence(file);
-            let command = Command::SetAttr { ino, change: *change, now: zone.now() };
             // The first step gets the author's entry, so that no data is cut without one.
             let mut is_first = true;
             let mut propose = |step| match std::mem::take(&mut is_first) {
                 true => self.authorship.propose(&*zone, fence.guard(step)),
                 false => zone.propose(&self.authorship.covered(fence.guard(step))),
             };
-            let cut = shrink_in_steps(&*zone, &mut propose, (ino, &inode), size, change.kill_privileges);
-            let cut = cut.and_then(|()| propose(command));
+            let cut = self.in_save(file, SaveStep::Resize(size), || {
+                shrink_in_steps(&*zone, &mut propose, (ino, &inode), size, change.kill_privileges)?;
+                propose(Command::SetAttr { ino, change: *change, now: zone.now() })
+            });
             return outcome_attr(file.zone(), &self.fenced(&*zone, fence, cut)?);
         }
         if let Some(inode) = self.buffer_noop_setattr(&*zone, ino, change)? {

@@ -11,10 +11,20 @@ use crate::machine;
 use crate::model::Name;
 use crate::model::{Dentry, FileKind, SNAPSHOTS_NAME, keys};
 use crate::ports::metastore::Table;
+use crate::ports::saves::SaveStep;
 use crate::ports::zone::Zone;
 
 /// The maximum length of a symlink target in bytes.
 pub(crate) const MAX_TARGET_BYTES: usize = 4095;
+
+/// The open that creates a file.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Creator {
+    /// The handle through which the file is about to be written, if any.
+    pub writer: Option<u64>,
+    /// Whether the program has asked for `O_EXCL`.
+    pub is_exclusive: bool,
+}
 
 impl NexusFs {
     /// Looks up a name, including "." and "..".
@@ -107,10 +117,10 @@ impl NexusFs {
 
     /// Creates a file of any type. It covers mknod(2), mkdir(2) and symlink(2).
     pub fn mknod(&self, caller: &Caller, parent: FileId, name: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
-        self.create_inode(caller, parent, name, kind, mode, None)
+        self.create_inode(caller, parent, name, kind, mode, Creator::default())
     }
 
-    /// Creates a file. `writer` is the handle through which it is about to be written, if any.
+    /// Creates a file.
     pub(super) fn create_inode(
         &self,
         caller: &Caller,
@@ -118,11 +128,12 @@ impl NexusFs {
         name: &[u8],
         kind: NewKind,
         mode: u32,
-        writer: Option<u64>,
+        creator: Creator,
     ) -> Result<Attr> {
         self.writable()?;
         let (zone, dir) = self.router.resolve(parent)?;
         directory_inode(&self.router, &*zone, dir)?;
+        let step = SaveStep::CreateExclusive { parent: dir, name };
         let name = checked_name(name)?;
         if let NewKind::Symlink(target) = &kind {
             match target.len() {
@@ -144,7 +155,15 @@ impl NexusFs {
             gid: caller.gid,
             now: zone.now(),
         };
-        with_writer(&*zone, ino, writer, || outcome_attr(parent.zone(), &self.authorship.propose(&*zone, command)?))
+        let create = |command| outcome_attr(parent.zone(), &self.authorship.propose(&*zone, command)?);
+        with_writer(&*zone, ino, creator.writer, || {
+            // Taking a failed create back would not be linearizable.
+            if creator.is_exclusive && !self.is_strict() {
+                self.in_save(FileId::new(parent.zone(), ino), step, || create(command.clone()))
+            } else {
+                create(command)
+            }
+        })
     }
 
     /// Removes a name of a non-directory.

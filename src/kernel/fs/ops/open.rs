@@ -1,5 +1,6 @@
 //! Operations on handles: open, create, flush, release and fsync.
 
+use super::namespace::Creator;
 use crate::command::{AttrChange, Command, NewKind, ReadSet};
 use crate::error::{Error, Result};
 use crate::fs::OpenOptions;
@@ -7,6 +8,7 @@ use crate::fs::{Attr, Caller, NexusFs, directory_inode, existing_inode, outcome_
 use crate::ids::{FileId, Ino};
 use crate::model::{FileKind, Inode};
 use crate::ports::zone::Zone;
+use crate::vfs::OpenFlags;
 use std::sync::atomic::Ordering;
 
 /// How often `create` retries when the name is created and removed concurrently.
@@ -84,10 +86,10 @@ impl NexusFs {
         mode: u32,
         options: OpenOptions,
     ) -> Result<(Attr, u64)> {
-        self.create_handle(caller, parent, name, mode, options, false)
+        self.create_handle(caller, parent, name, mode, options, OpenFlags::READ)
     }
 
-    /// Implements [`NexusFs::create`], with `is_writer` as for [`NexusFs::open_handle`].
+    /// Implements [`NexusFs::create`], for a program that has opened with `flags`.
     pub(in crate::fs) fn create_handle(
         &self,
         caller: &Caller,
@@ -95,12 +97,13 @@ impl NexusFs {
         name: &[u8],
         mode: u32,
         options: OpenOptions,
-        is_writer: bool,
+        flags: OpenFlags,
     ) -> Result<(Attr, u64)> {
         let _gate = (!self.caching_client).then(|| self.open_gate.read());
         for _ in 0..CREATE_TRIES {
             let handle = self.next_handle.fetch_add(1, Ordering::Relaxed);
-            match self.create_inode(caller, parent, name, NewKind::Regular, mode, is_writer.then_some(handle)) {
+            let creator = Creator { writer: flags.write.then_some(handle), is_exclusive: flags.exclusive };
+            match self.create_inode(caller, parent, name, NewKind::Regular, mode, creator) {
                 Ok(attr) => {
                     self.handles.open(attr.node);
                     return Ok((attr, handle));
@@ -108,7 +111,7 @@ impl NexusFs {
                 Err(refused @ (Error::Exists | Error::ReadOnly)) => match self.lookup(parent, name) {
                     Ok(_) if options.exclusive => return Err(Error::Exists),
                     Ok(found) => {
-                        let handle = match self.open_file(found.node, options, is_writer) {
+                        let handle = match self.open_file(found.node, options, flags.write) {
                             // Another node removed it after the lookup. The name is now free or refers to another file.
                             Err(Error::Stale) => continue,
                             opened => opened?,

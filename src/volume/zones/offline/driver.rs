@@ -206,6 +206,12 @@ impl Driver {
         switched
     }
 
+    fn go_offline_or_report(&self) {
+        if let Err(error) = self.go_offline(false) {
+            self.report(Some(format!("cannot go offline: {error}")));
+        }
+    }
+
     fn go_online(&self, branch: &OfflineBranch, pause: nexus_zone::cluster::raft::MergePause<'_>) -> Result<()> {
         let _switching = self.switching.lock();
         self.engine.fs.offline_locks().make_local(self.joined.index())?;
@@ -243,13 +249,17 @@ impl Driver {
             let is_stalled = returned < std::mem::replace(&mut started, now_started);
             let can_merge = !self.engine.fs.is_read_only() && !self.joined.is_removed() && !self.joined.is_ended();
             let may_switch = switch.is_offline() || self.is_eventual() && can_merge;
+            if may_switch && switch.needs_merge() && !stop.is_due() {
+                self.go_offline_or_report();
+                continue;
+            }
             if !may_switch || switch.is_in_contact() && !is_stalled || switch.is_connected(PROBE_TIMEOUT) {
                 outage = None;
                 continue;
             }
             let (now_started, returned) = switch.activity();
             if (returned < now_started || outage.get_or_insert(began).elapsed() >= IDLE_OUTAGE) && !stop.is_due() {
-                self.go_offline(false).unwrap_or_else(|error| self.report(Some(format!("cannot go offline: {error}"))));
+                self.go_offline_or_report();
                 outage = None;
             }
         }

@@ -17,7 +17,7 @@ use super::dormancy::Dormancy;
 use super::probe::{Probe, Probes};
 use super::rejected::ZoneRejections;
 use super::zone_dirs::ZoneFiles;
-use super::{Listeners, ZoneNode, orphans};
+use super::{Listeners, ZoneNode, orphans, saves};
 use crate::cluster::integrity::{Integrity, digests, released_replicas};
 use crate::cluster::locks::{self, LockSessionDeps, LockSessionManager};
 use crate::cluster::membership::incarnation::{self, PeerChecks};
@@ -192,6 +192,7 @@ impl JoinedZone {
         let rejections = Arc::new(ZoneRejections {
             last_created: Default::default(),
             dir: node.rejected.clone(),
+            listeners: Arc::downgrade(&parts.listeners),
             id: record.zone(),
             name: record.name.clone(),
             feed: feed.clone(),
@@ -244,6 +245,8 @@ impl JoinedZone {
         let zone = Arc::new(RaftZone::new(raft, parts.zone.clone())?);
         let _ = rejections.zone.set(Arc::downgrade(&zone));
         let _ = lock_manager.gate.set(zone.gate.clone());
+        let _ = zone.unfinished.host.set(rejections);
+        zone.unfinished.load(parts.listeners.is_resuming())?;
         zone.set_lock_sessions(lock_manager.clone());
         Ok(JoinedZone {
             index,
@@ -306,6 +309,7 @@ impl JoinedZone {
             spawn(Box::pin(locators::run(Arc::downgrade(self), node.parts.content.clone(), node.parts.writer))),
             spawn(Box::pin(lock_manager)),
             spawn(Box::pin(orphans)),
+            spawn(Box::pin(saves::run(Arc::downgrade(self)))),
         ]);
     }
 
@@ -353,6 +357,12 @@ impl JoinedZone {
     #[doc(hidden)]
     pub fn is_outdated(&self) -> bool {
         self.peer_checks.is_outdated()
+    }
+
+    /// Returns the number of failed saves whose old text is not yet kept with the rejected changes.
+    #[doc(hidden)]
+    pub fn waiting_texts(&self) -> usize {
+        self.zone.unfinished.waiting_texts()
     }
 
     /// Returns the cache of authorised peers.

@@ -16,6 +16,7 @@ mod orphans;
 pub(crate) mod pacing;
 pub(crate) mod probe;
 mod rejected;
+mod saves;
 pub(crate) mod stored;
 pub(crate) mod zone_dirs;
 
@@ -115,6 +116,12 @@ pub trait Listeners: Send + Sync {
     /// Returns this node's access to the stores of its zones.
     #[doc(hidden)]
     fn objects(&self) -> Option<Arc<dyn ObjectAccess>> {
+        None
+    }
+
+    /// Returns the content of all members, as programs read it.
+    #[doc(hidden)]
+    fn content(&self) -> Option<Arc<dyn ContentStore>> {
         None
     }
 

@@ -2,10 +2,12 @@
 //!
 //! Each rejection gets a directory `zones/rejected/<time>-<zone id>-<n>`. It has a list of the changes, and a file with
 //! the written bytes for each file that they wrote to. Nothing but the user deletes it, so it outlasts the membership.
+//! The text that a failed or outdated save has displaced is kept in the same way.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Write as _;
 use std::fs::{self, DirBuilder, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -16,19 +18,20 @@ use bytes::Bytes;
 use nexus_kernel::model::BlobSlice;
 use nexus_kernel::util::state_file;
 use nexus_kernel::util::text::Printable;
-use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Result};
+use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Result, Zone};
 use parking_lot::Mutex;
 
+use super::Listeners;
 use super::change_feed::ChangeFeed;
 use super::change_paths::{Link, paths_of};
 use crate::cluster::pki::ZoneId;
-use crate::cluster::raft::{RaftZone, RejectedChanges};
+use crate::cluster::raft::{MAX_KEPT_BYTES, OldText, RaftZone, RejectedChanges, SaveHost, ServedZone};
 use crate::ranges::Ranges;
 
 /// The name of the list of changes.
 const LIST: &str = "changes.txt";
-/// Once the kept files take this much space, further rejections are only listed.
-const MAX_KEPT_BYTES: u64 = 1 << 30;
+/// How the name of a directory begins while a text is copied into it.
+const INCOMPLETE: &str = ".incomplete.";
 /// The most bytes of a file's name that its copy takes over.
 const MAX_NAME_BYTES: usize = 200;
 
@@ -58,6 +61,7 @@ pub struct Rejections {
 /// Receives the rejected changes of one zone.
 pub struct ZoneRejections {
     pub dir: Arc<RejectedDir>,
+    pub listeners: Weak<dyn Listeners>,
     pub id: ZoneId,
     pub name: String,
     pub feed: Arc<ChangeFeed>,
@@ -79,7 +83,10 @@ enum Edit {
 
 impl RejectedChanges for ZoneRejections {
     fn keep(&self, commands: &[Command], cause: &str) {
-        let paths = self.paths(commands);
+        let paths = match self.zone.get().and_then(Weak::upgrade) {
+            Some(zone) => self.paths(&*zone, commands, &commands.iter().flat_map(Command::inodes).collect()),
+            None => Paths::default(),
+        };
         let mut list = format!("Zone {} did not accept these changes: {cause}.\n\n", self.name);
         let mut edits = BTreeMap::new();
         let mut is_empty = true;
@@ -104,9 +111,24 @@ impl RejectedChanges for ZoneRejections {
     }
 }
 
+impl SaveHost for ZoneRejections {
+    fn content(&self) -> Arc<dyn ContentStore> {
+        self.listeners.upgrade().and_then(|node| node.content()).unwrap_or_else(|| self.dir.content.clone())
+    }
+
+    fn keep_text(&self, text: &OldText, cause: &str) -> Result<()> {
+        let zone = self.zone.get().and_then(Weak::upgrade).ok_or(Error::Stale)?;
+        let paths = self.paths(&ServedZone::new(zone), &[], &BTreeSet::from([text.ino]));
+        let name = format!("{}.old", paths.copy_name(1, text.ino));
+        let list = format!("In zone {}, {cause}.\n\nThe earlier text of {}", self.name, paths.of(text.ino));
+        let path = self.dir.write_text(self.id, list, &name, text, &*self.content())?;
+        tracing::warn!("zone {}: {cause}; see {}", self.name, path.display());
+        Ok(())
+    }
+}
+
 impl ZoneRejections {
-    fn paths(&self, commands: &[Command]) -> Paths {
-        let Some(zone) = self.zone.get().and_then(Weak::upgrade) else { return Paths::default() };
+    fn paths(&self, zone: &dyn Zone, commands: &[Command], inodes: &BTreeSet<Ino>) -> Paths {
         // A file that another member has replaced has no name any more, and one that was rejected never had one.
         let mut former: HashMap<Ino, Link> = HashMap::new();
         for (_, named) in self.feed.removed_names(0) {
@@ -130,8 +152,7 @@ impl ZoneRejections {
             *self.last_created.lock() = created.into_iter().map(|(link, ino)| (ino, link)).collect();
         }
         former.extend(self.last_created.lock().clone());
-        let inodes: BTreeSet<Ino> = commands.iter().flat_map(Command::inodes).collect();
-        Paths(paths_of(&*zone, &inodes, &former).unwrap_or_else(|error| {
+        Paths(paths_of(zone, inodes, &former).unwrap_or_else(|error| {
             tracing::warn!("zone {}: cannot find the paths of rejected changes: {error}", self.name);
             HashMap::new()
         }))
@@ -226,8 +247,26 @@ fn add_edits(edits: &mut BTreeMap<Ino, Vec<Edit>>, command: &Command) {
     }
 }
 
+/// Durably writes the list of the rejection in `dir`.
+fn write_list(dir: &Path, list: &str) -> io::Result<()> {
+    let mut file = File::create(dir.join(LIST))?;
+    file.write_all(list.as_bytes())?;
+    file.sync_all()?;
+    sync_directories(dir)
+}
+
+fn sync_directories(dir: &Path) -> io::Result<()> {
+    dir.ancestors().take(3).try_for_each(|synced| File::open(synced)?.sync_all())
+}
+
 impl RejectedDir {
     pub fn new(path: PathBuf, content: Arc<dyn ContentStore>, clock: Arc<dyn Clock>) -> RejectedDir {
+        // Their texts are copied again.
+        for entry in fs::read_dir(&path).into_iter().flatten().flatten() {
+            if entry.file_name().to_string_lossy().starts_with(INCOMPLETE) {
+                let _ = fs::remove_dir_all(entry.path());
+            }
+        }
         RejectedDir { path, content, clock, writing: Mutex::new(()), has_failed: AtomicBool::new(false) }
     }
 
@@ -265,12 +304,48 @@ impl RejectedDir {
                 Err(error) => write!(list, "\nWhat was written to {} could not be kept: {error}.\n", paths.of(*ino)),
             };
         }
-        let mut file = File::create(dir.join(LIST)).map_err(failed)?;
-        file.write_all(list.as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
-        for synced in dir.ancestors().take(3) {
-            File::open(synced).and_then(|synced| synced.sync_all()).map_err(failed)?;
-        }
+        write_list(&dir, &list).map_err(failed)?;
         Ok(dir)
+    }
+
+    /// Durably writes a rejection with one text, called `name`, and returns its directory. It completes the last sentence
+    /// of `list`.
+    fn write_text(
+        &self,
+        zone: ZoneId,
+        list: String,
+        name: &str,
+        text: &OldText,
+        content: &dyn ContentStore,
+    ) -> Result<PathBuf> {
+        let failed = |error| Error::from_io(format_args!("write to {}", self.path.display()), &error);
+        let is_full = self.used_bytes() >= MAX_KEPT_BYTES;
+        let obstacle = text.unavailable_reason().or(is_full.then_some("the rejected changes take too much space"));
+        // Reading may wait for other members, and `status` must not count the directory meanwhile.
+        let staged = self.path.join(format!("{INCOMPLETE}{:016x}", RandomState::new().hash_one(())));
+        let write = || {
+            DirBuilder::new().recursive(true).mode(0o700).create(&staged).map_err(failed)?;
+            let mut list = list;
+            if let Some(obstacle) = obstacle {
+                let _ = writeln!(list, " could not be kept: {obstacle}.");
+            } else {
+                let file = File::create(staged.join(name)).map_err(failed)?;
+                text.read(content, &mut |offset, bytes| {
+                    // A large copy must leave the volume its reserve.
+                    if text.needs_blobs() {
+                        content.check_space((text.size - offset).min(MAX_KEPT_BYTES))?;
+                    }
+                    file.write_all_at(bytes, offset).map_err(failed)
+                })?;
+                file.set_len(text.size).and_then(|()| file.sync_all()).map_err(failed)?;
+                let _ = writeln!(list, " is in {name}.");
+            }
+            write_list(&staged, &list).map_err(failed)?;
+            let dir = self.create_dir(zone).map_err(failed)?;
+            fs::rename(&staged, &dir).and_then(|()| sync_directories(&dir)).map_err(failed)?;
+            Ok(dir)
+        };
+        write().inspect_err(|_| _ = fs::remove_dir_all(&staged))
     }
 
     fn create_dir(&self, zone: ZoneId) -> io::Result<PathBuf> {

@@ -9,6 +9,7 @@
 //! | `write_behind` | Buffers acknowledged file writes until they are proposed. |
 //! | `delegation` | Write delegations: a sole writer acknowledges changes before they commit. |
 //! | `offline` | Sends changes to a local branch while an eventual zone has no quorum. |
+//! | `saves` | Keeps a failed or outdated save from destroying text. |
 //! | `settings` | Changes the zone's mode, and maps its owners by name. |
 //! | `log` | Log entries, and their storage in the WAL. |
 //! | `state` | The state machine, Raft snapshots and witnesses. |
@@ -30,6 +31,7 @@ mod proposal;
 mod quiescence;
 mod reachability;
 mod read;
+mod saves;
 mod settings;
 mod state;
 #[cfg(test)]
@@ -55,6 +57,7 @@ pub use pause::{LEASE as PAUSE_LEASE, Pause};
 pub use proposal::batch::{Batch, DedupResult, Session};
 pub use quiescence::{ProcessId, QuiesceOffer, Quiescence, QuiescenceConfig, Timers};
 pub(crate) use read::outage::is_in_contact;
+pub(crate) use saves::{MAX_KEPT_BYTES, OldText, Recovery, SaveHost, Users};
 pub use settings::Settings;
 #[doc(hidden)]
 pub use settings::local_owner::Account;

@@ -33,9 +33,10 @@ use super::offline::{Route, Switch, nested_zones_error, offline_error};
 use super::outage_gate::OutageGate;
 use super::pause::is_detached;
 use super::proposal::proposer::Proposer;
-use super::proposal::queue::{ProposalQueue, outcome_unknown};
-use super::read::barrier::{Lag, ReadBarrier};
+use super::proposal::queue::{ProposalQueue, no_quorum, outcome_unknown};
+use super::read::barrier::{Lag, Passage, ReadBarrier};
 use super::read::outage::Outage;
+use super::saves::{Unfinished, is_pinned};
 use super::settings::local_owner::LocalOwner;
 use super::settings::{NameMap, Settings};
 use super::state::checkpointer::Checkpointer;
@@ -100,11 +101,12 @@ pub struct RaftParts {
 /// A replicated zone.
 pub struct RaftZone {
     shared: Arc<Shared>,
-    proposals: Arc<ProposalQueue>,
+    pub(super) proposals: Arc<ProposalQueue>,
     delegate: Arc<Delegate>,
     pub(super) route: Arc<Route>,
     pub(super) behind: Arc<WriteBehindBuffer>,
-    on_close: CommitOnClose,
+    pub(super) on_close: CommitOnClose,
+    pub(crate) unfinished: Unfinished,
     names: Arc<NameMap>,
     local_owner: LocalOwner,
     pub(crate) gate: Arc<OutageGate>,
@@ -136,6 +138,7 @@ impl RaftZone {
         let shared = Arc::new(Shared { replica, group, closed: AtomicBool::new(false) });
         let proposals =
             Arc::new(ProposalQueue::new(shared.replica.clone(), proposer, content, copies, config.patience.clone()));
+        let unfinished = Unfinished::new(folder.as_ref().map(|folder| folder.join("saves")));
         let inos = Arc::new(Mutex::new(0..0));
         let (replica, allowed) = (shared.replica.clone(), config.may_be_alone.clone());
         let delegate = Arc::new(Delegate::start(
@@ -163,6 +166,7 @@ impl RaftZone {
             on_close: CommitOnClose { buffer: behind.clone(), delegate: delegate.clone(), gate: gate.clone() },
             local_owner,
             gate,
+            unfinished,
             shared,
             proposals,
             delegate,
@@ -312,6 +316,17 @@ impl RaftZone {
         self.config.patience.fails_in_outage()
     }
 
+    /// Runs the close-to-open barrier.
+    pub(super) fn try_barrier(&self, interest: ReadSet<'_>) -> Result<Passage> {
+        if self.replica().disconnection.is_set() || self.barrier().is_in_outage() {
+            return Ok(Passage::Skipped);
+        }
+        if self.delegate.knows(interest) {
+            return Ok(Passage::NotNeeded);
+        }
+        self.barrier().close_to_open(interest)
+    }
+
     /// Whether reads have waited for entries that this member has still not applied.
     #[doc(hidden)]
     pub fn is_behind(&self) -> bool {
@@ -362,7 +377,9 @@ impl RaftZone {
 
 impl Zone for RaftZone {
     fn propose(&self, command: &Command) -> Result<Outcome> {
-        if matches!(command, Command::DropBlob { .. }) && self.replica().keeps_blobs.load(Ordering::Acquire) {
+        if let Command::DropBlob { blob } = command
+            && (self.replica().keeps_blobs.load(Ordering::Acquire) || is_pinned(self, *blob)?)
+        {
             // The collector takes this for a blob that is still in use.
             return Err(Error::Conflict);
         }
@@ -421,13 +438,7 @@ impl Zone for RaftZone {
     }
 
     fn catch_up(&self, interest: ReadSet<'_>) -> Result<bool> {
-        if self.replica().disconnection.is_set() || self.barrier().is_in_outage() {
-            return Ok(true);
-        }
-        if self.delegate.knows(interest) {
-            return Ok(false);
-        }
-        self.barrier().close_to_open(interest).map(|()| true)
+        Ok(self.try_barrier(interest)? != Passage::NotNeeded)
     }
 
     fn is_renaming(&self, name: Option<(Ino, &[u8])>) -> bool {
@@ -458,9 +469,7 @@ impl Zone for RaftZone {
             return Err(offline_error());
         }
         let confirmed = self.proposals.proposer().read_index(Instant::now() + self.config.read_patience);
-        confirmed
-            .map(drop)
-            .map_err(|_| Error::NoMajority("the zone has no quorum: see `nexus-fuse zone status`".into()))
+        confirmed.map(drop).map_err(|_| no_quorum())
     }
 
     fn is_leader(&self) -> bool {

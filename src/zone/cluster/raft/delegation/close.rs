@@ -28,6 +28,11 @@ impl CommitOnClose {
         self.writers().has_rejected()
     }
 
+    /// The handles that can write to a file.
+    pub fn writers_of(&self, ino: Ino) -> Vec<u64> {
+        self.writers().handles(ino)
+    }
+
     fn commit(&self) -> Result<()> {
         // A remount from `close` to `sync` can leave deferred changes, so both wait.
         if self.delegate.shared.policy() == Policy::Async {

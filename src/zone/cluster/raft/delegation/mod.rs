@@ -47,6 +47,7 @@ use nexus_kernel::{Command, Error, Ino, MetaRead, Name, Outcome, Result, Table, 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::proposal::queue::{ProposalQueue, outcome_unknown};
+use super::saves::Condition;
 use super::state::replica::Replica;
 use super::state::settings::ZoneMode;
 use super::write_behind::Sink;
@@ -56,7 +57,7 @@ use table::ends_delegation;
 use writers::{Writers, rejection};
 
 pub(crate) use close::CommitOnClose;
-pub(crate) use revocation::RevocationWatch;
+pub(crate) use revocation::{RevocationWatch, changes_content};
 pub use table::{
     AccessSet, DELEGATION_VERSION, DelegationRecord, DelegationScope, DelegationTable, can_speculate, holder_key,
     is_delegation_guard, recall_key, respects_delegations,
@@ -289,6 +290,11 @@ impl Delegate {
 
     /// Executes a command, speculatively if possible, and returns its result.
     pub fn propose(&self, command: &Command) -> Result<Outcome> {
+        self.propose_if(command, None)
+    }
+
+    /// Executes a command on a condition. Speculation need not check it, since no other member can have broken it.
+    pub(crate) fn propose_if(&self, command: &Command, condition: Option<&Condition>) -> Result<Outcome> {
         if !respects_delegations(command) {
             if !command.passes_pause() {
                 // The command is based on reads that may have seen speculative changes, so commit those first.
@@ -296,7 +302,7 @@ impl Delegate {
             }
             return self.shared.proposals.commit(command);
         }
-        let results = self.execute(&[command], || vec![self.shared.commit(command)]);
+        let results = self.execute(&[command], || vec![self.shared.commit(command, condition)]);
         results.into_iter().next().unwrap_or_else(|| Err(outcome_unknown("there was no result")))
     }
 
@@ -556,9 +562,9 @@ impl Shared {
     }
 
     /// Commits a command without speculation, unless it continues rejected changes.
-    fn commit(&self, command: &Command) -> Result<Outcome> {
+    fn commit(&self, command: &Command, condition: Option<&Condition>) -> Result<Outcome> {
         self.writers.admit(command)?;
-        self.proposals.commit(command)
+        self.proposals.commit_if(command, condition)
     }
 
     /// Commits commands without speculation, except those that continue rejected changes.
@@ -566,7 +572,7 @@ impl Shared {
         if commands.iter().all(|command| self.writers.admit(command).is_ok()) {
             return self.proposals.propose_all(commands);
         }
-        commands.iter().map(|command| self.commit(command)).collect()
+        commands.iter().map(|command| self.commit(command, None)).collect()
     }
 
     /// Waits for the round of commands that were just executed, and returns their `results` if it has committed.

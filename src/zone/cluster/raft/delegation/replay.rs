@@ -7,6 +7,9 @@
 //! For example, a save truncates a file and writes to it. The truncation commits, the machine sleeps, and a reader
 //! revokes the delegation. If the file is still empty when the machine wakes, it gets its text. If a colleague has
 //! written to it, that version stays, and the rejected text is kept outside the zone.
+//!
+//! An eventual zone rejects nothing. Unless all commands can commit, the member goes offline on the state at the
+//! revocation, and merges like any member that was away.
 
 use nexus_kernel::{Command, Error, MetaRead, Outcome, Result, machine};
 
@@ -42,8 +45,22 @@ impl Shared {
         mut commands: Vec<Command>,
     ) -> std::result::Result<Vec<Command>, CutOff> {
         let mut conflicts = 0;
-        while self.replica.revocation.changes_since(revoked).is_some() && conflicts < MAX_ATTEMPTS {
-            match self.commit_unaffected(revoked, &commands) {
+        let mut before = self.replica.revocation.state_at(revoked);
+        while conflicts < MAX_ATTEMPTS {
+            let mut results = match self.replica.revocation.changes_since(revoked) {
+                Some(_) if before.is_some() => self.commit_unaffected(revoked, &commands, commands.len()),
+                Some(_) => self.commit_unaffected(revoked, &commands, 1),
+                None => Ok(Vec::new()),
+            };
+            if !results.as_ref().is_ok_and(|results| !results.is_empty() && !is_refused(results))
+                && !self.is_shutting_down()
+                && let Some(before) = before.take()
+            {
+                tracing::info!("going offline to merge {} changes of a revoked write delegation", commands.len());
+                let Ok(Some(diverted)) = self.proposals.divert(before, &commands) else { continue };
+                results = Ok(diverted);
+            }
+            match results {
                 Ok(results) => {
                     let is_unknown = |result: &Result<Outcome>| result.as_ref().is_err_and(Error::is_indeterminate);
                     if self.is_shutting_down() && results.iter().any(is_unknown) {
@@ -63,8 +80,14 @@ impl Shared {
         Ok(commands)
     }
 
-    /// Commits the commands before the first conflict, and returns their results. An error means that none was proposed.
-    fn commit_unaffected(&self, revoked: &DelegationRecord, commands: &[Command]) -> Result<Vec<Result<Outcome>>> {
+    /// Commits the commands before the first conflict, if they are `at_least` that many, and returns their results. An
+    /// error means that none was proposed.
+    fn commit_unaffected(
+        &self,
+        revoked: &DelegationRecord,
+        commands: &[Command],
+        at_least: usize,
+    ) -> Result<Vec<Result<Outcome>>> {
         // This may take long, so it comes before other members have to wait.
         self.proposals.persist_content(commands.iter())?;
         let holder = self.unused_record();
@@ -77,7 +100,7 @@ impl Shared {
             Some(changes) => self.count_unaffected(&changes, commands)?,
             None => 0,
         };
-        if count == 0 {
+        if count < at_least {
             return Ok(Vec::new());
         }
         tracing::info!("proposing {count} changes again, which a revoked write delegation had left uncommitted");

@@ -4,6 +4,7 @@
 //! therefore still valid, unless they concern an inode that has changed since.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nexus_kernel::machine::Applied;
@@ -11,6 +12,7 @@ use nexus_kernel::{Command, Ino};
 use parking_lot::Mutex;
 
 use super::table::DelegationRecord;
+use crate::replica::View;
 
 /// The most changed inodes that are tracked. Beyond that, anything may have changed.
 const MAX_TRACKED: usize = 1 << 16;
@@ -25,6 +27,8 @@ pub struct RevocationWatch {
 
 struct Revocation {
     record: DelegationRecord,
+    /// In an eventual zone: the state that the uncommitted commands were made on.
+    before: Option<Arc<View>>,
     /// `None` if anything may have changed.
     changes: Option<LaterChanges>,
 }
@@ -39,8 +43,8 @@ pub struct LaterChanges {
 
 impl RevocationWatch {
     /// Starts tracking, because the delegation `record` has been removed.
-    pub fn begin(&self, record: DelegationRecord) {
-        *self.revocation.lock() = Some(Revocation { record, changes: Some(LaterChanges::default()) });
+    pub fn begin(&self, record: DelegationRecord, before: Option<Arc<View>>) {
+        *self.revocation.lock() = Some(Revocation { record, before, changes: Some(LaterChanges::default()) });
         self.is_active.store(true, Ordering::Release);
     }
 
@@ -78,6 +82,11 @@ impl RevocationWatch {
     /// The delegation as it was when it was removed.
     pub fn record(&self) -> Option<DelegationRecord> {
         self.revocation.lock().as_ref().map(|revocation| revocation.record.clone())
+    }
+
+    /// The state at the removal of the delegation `record`, if it was kept.
+    pub fn state_at(&self, record: &DelegationRecord) -> Option<Arc<View>> {
+        self.revocation.lock().as_ref().filter(|revocation| revocation.record == *record)?.before.clone()
     }
 
     /// What has changed since the removal of the delegation `record`, if that is known.

@@ -73,6 +73,11 @@ impl Writers {
         }
     }
 
+    /// The handles of a file.
+    pub fn handles(&self, ino: Ino) -> Vec<u64> {
+        self.0.lock().get(&ino).into_iter().flatten().map(|writer| writer.handle).collect()
+    }
+
     /// Whether a handle has never been closed.
     pub fn is_open(&self, ino: Ino, handle: u64) -> bool {
         self.any(ino, |writer| writer.handle == handle && writer.phase == Phase::Open)

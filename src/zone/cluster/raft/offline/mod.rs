@@ -11,7 +11,6 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use nexus_kernel::machine::MOUNT_PREFIX;
 use nexus_kernel::model::keys;
 use nexus_kernel::{Command, Error, MetaRead, Outcome, Result, Table, Zone};
@@ -21,14 +20,12 @@ use super::proposal::batch::{Batch, Session};
 use super::proposal::queue::ProposalQueue;
 use super::read::outage::is_in_contact;
 use super::state::replica::Replica;
+use crate::replica::{Caches, Reader};
 
 pub(crate) use disconnection::Disconnection;
 use route::Phase;
 pub(super) use route::Route;
 pub use served::ServedZone;
-
-/// A `sys` key that never has a value.
-const ABSENT_KEY: &str = "offline/withdrawn";
 
 /// The branch in which a member works while it is offline.
 pub trait LocalBranch: Zone {
@@ -60,6 +57,12 @@ impl<'a> Switch<'a> {
     /// Whether programs work in a local branch.
     pub fn is_offline(&self) -> bool {
         self.route.is_offline()
+    }
+
+    /// Whether this member must go offline although it has a quorum, because only a merge can save its changes.
+    #[doc(hidden)]
+    pub fn needs_merge(&self) -> bool {
+        self.proposals.branch_point.lock().is_some()
     }
 
     /// Whether waits for other members fail at once.
@@ -138,6 +141,10 @@ impl<'a> Switch<'a> {
     fn capture<T>(&self, capture: &mut impl FnMut(&dyn MetaRead) -> Result<T>) -> Result<(T, Vec<InFlight>, Vec<u64>)> {
         let mut captured = None;
         let groups = self.replica.between_entries(|| {
+            if let Some(view) = &*self.proposals.branch_point.lock() {
+                captured = Some(capture(&Reader { view, caches: &Caches::new(0) })?);
+                return Ok(self.replica.pending.groups());
+            }
             // The state may already have other members' changes to the same files. The branch would overwrite those,
             // and its merge would see no conflict.
             if self.route.delegate.has_uncommitted() && !self.replica.held.is_held_by(self.replica.me()) {
@@ -187,16 +194,12 @@ impl<'a> Switch<'a> {
     /// Withdraws the changes of the process `session`, up to `last`, that have not taken effect. They may still be in
     /// a leader's log or in a socket's buffer. Returns whether that succeeded within `timeout`, which makes the answers
     /// of [`Switch::has_committed`] final.
-    ///
-    /// It proposes a command that always fails under each of their sequence numbers. Whichever of the two the log has
-    /// second is skipped as a duplicate.
     pub fn withdraw(&self, session: u64, last: u64, timeout: Duration) -> Result<bool> {
         let undecided = self.session_record()?.undecided(session, last);
         if undecided.is_empty() {
             return Ok(true);
         }
-        let failing = Command::CompareSys { key: ABSENT_KEY.to_owned(), expect: Some(Vec::new()), value: None };
-        let failing = Bytes::from(failing.encode()?);
+        let failing = Batch::withdrawal()?;
         let commands = undecided.into_iter().map(|seq| (seq, failing.clone())).collect();
         // A higher floor would erase the outcomes.
         let batch = Batch { member: self.replica.me(), session, floor: 0, commands };

@@ -1,6 +1,7 @@
 //! [`ServedZone`]: a replicated zone as programs see it, online or offline.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use nexus_kernel::command::JournalOp;
@@ -9,11 +10,14 @@ use nexus_kernel::model::{Dentry, Extent, Inode, Usage, ZoneInfo};
 use nexus_kernel::ports::lock_sessions::LockSessions;
 use nexus_kernel::ports::metastore::{Located, Visitor};
 use nexus_kernel::ports::owners::Owners;
+use nexus_kernel::ports::saves::{SaveStep, Saves};
 use nexus_kernel::ports::write_behind::WriteBehind;
 use nexus_kernel::ports::zone::ZoneStats;
 use nexus_kernel::{BlobId, Command, Error, Ino, MetaRead, Name, Outcome, ReadSet, Result, Table, Timestamp, Zone};
 
 use super::{changes_files, offline_error};
+use crate::cluster::raft::read::barrier::Passage;
+use crate::cluster::raft::saves::{Condition, SaveGuard};
 use crate::cluster::raft::write_behind::Sink;
 use crate::cluster::raft::{RaftZone, ZoneMode};
 
@@ -27,22 +31,19 @@ impl ServedZone {
     }
 
     /// Runs a call that needs other members, and returns `offline` instead if the member is or goes offline.
-    fn while_online<T>(&self, offline: T, call: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub(crate) fn while_online<T>(&self, offline: T, call: impl FnOnce() -> Result<T>) -> Result<T> {
         if self.is_offline() {
             return Ok(offline);
         }
         self.0.route.counted(call).or_else(|error| if self.is_offline() { Ok(offline) } else { Err(error) })
     }
 
-    /// Makes the changes below the write-behind buffer durable, wherever they have ended up.
-    fn sync_proposed(&self) -> Result<()> {
-        self.while_online((), || self.0.flush())?;
-        self.0.route.change(|branch| branch.map_or(Ok(()), |branch| branch.sync()))
+    fn guard(&self) -> SaveGuard<'_> {
+        SaveGuard { served: self, zone: &self.0 }
     }
-}
 
-impl Zone for ServedZone {
-    fn propose(&self, command: &Command) -> Result<Outcome> {
+    /// Proposes a command, which fails with [`Error::Stale`] if another member has broken `condition` by then.
+    pub(crate) fn propose_if(&self, command: &Command, condition: Option<&Condition>) -> Result<Outcome> {
         let route = &self.0.route;
         let is_local = changes_files(command);
         let without_zone = || match command {
@@ -57,11 +58,33 @@ impl Zone for ServedZone {
         }
         self.0.propose_after_writes(command, || {
             route.change(|branch| match branch {
-                None => route.delegate.propose(command),
+                None => route.delegate.propose_if(command, condition),
                 Some(branch) if is_local => branch.propose(command.unfenced()),
                 Some(_) => without_zone(),
             })
         })
+    }
+
+    /// Makes the changes below the write-behind buffer durable, wherever they have ended up.
+    fn sync_proposed(&self) -> Result<()> {
+        self.while_online((), || self.0.flush())?;
+        self.0.route.change(|branch| branch.map_or(Ok(()), |branch| branch.sync()))
+    }
+}
+
+impl Saves for ServedZone {
+    fn run(&self, ino: Ino, step: SaveStep<'_>, call: &mut dyn FnMut() -> Result<()>) -> Result<()> {
+        self.guard().run(ino, step, call)
+    }
+}
+
+impl Zone for ServedZone {
+    fn propose(&self, command: &Command) -> Result<Outcome> {
+        self.guard().propose(command)
+    }
+
+    fn saves(&self) -> Option<&dyn Saves> {
+        Some(self)
     }
 
     fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
@@ -102,7 +125,24 @@ impl Zone for ServedZone {
     }
 
     fn catch_up(&self, read_set: ReadSet<'_>) -> Result<bool> {
-        self.while_online(false, || self.0.catch_up(read_set))
+        let stale_reads = &self.0.replica().stale_reads;
+        let skipped = stale_reads.skipped_barriers();
+        let passage = self.while_online(Passage::NotNeeded, || self.0.try_barrier(read_set))?;
+        if let (Passage::Passed, Some(skipped)) = (passage, skipped) {
+            stale_reads.caught_up(skipped, Instant::now());
+        }
+        // An eventual zone merges instead.
+        if passage == Passage::Skipped && !self.may_go_offline() {
+            match read_set {
+                ReadSet::Inode(ino) if self.inode(ino)?.is_some_and(|inode| !inode.is_dir()) => {
+                    stale_reads.skipped(ino, None)
+                }
+                ReadSet::Name(dir, name) => stale_reads.skipped(dir, Some(name)),
+                ReadSet::Inode(_) | ReadSet::Anything => {}
+            }
+            self.0.unfinished.wake.notify_one();
+        }
+        Ok(passage != Passage::NotNeeded)
     }
 
     fn be_current(&self, read_set: ReadSet<'_>) -> Result<()> {

@@ -15,6 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::raft::log::entry::{MemberId, decode, encode};
 
+/// A `sys` key that never has a value.
+const ABSENT_KEY: &str = "offline/withdrawn";
+
 /// The payload of a log entry: commands from one member.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Batch {
@@ -29,6 +32,21 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// An encoded command that always fails with `Conflict`. Proposed under the sequence number of another, it withdraws
+    /// that one: whichever of the two the log has second is skipped as a duplicate.
+    pub(crate) fn withdrawal() -> Result<Bytes> {
+        let failing = Command::CompareSys { key: ABSENT_KEY.to_owned(), expect: Some(Vec::new()), value: None };
+        failing.encode().map(Bytes::from)
+    }
+
+    /// Replaces the commands with these sequence numbers by their withdrawals.
+    pub(super) fn withdraw(&mut self, seqs: &[u64]) -> Result<()> {
+        for (_, command) in self.commands.iter_mut().filter(|(seq, _)| seqs.contains(seq)) {
+            *command = Batch::withdrawal()?;
+        }
+        Ok(())
+    }
+
     /// Encodes the batch for the log.
     pub fn encode(&self) -> Result<Bytes> {
         encode("batch", self).map(Bytes::from)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,9 +17,19 @@ pub struct ResultSlot {
     arrived: Condvar,
     /// The encoded command, and the first sequence number of those that were submitted with it.
     command: Option<(u64, Bytes)>,
+    is_withdrawn: AtomicBool,
 }
 
 impl ResultSlot {
+    /// Keeps the command from being sent again. It still takes effect if a log has it already.
+    pub(super) fn withdraw(&self) {
+        self.is_withdrawn.store(true, Ordering::Release);
+    }
+
+    pub(super) fn is_withdrawn(&self) -> bool {
+        self.is_withdrawn.load(Ordering::Acquire)
+    }
+
     pub(super) fn fill(&self, answer: Result<Outcome>) {
         self.slot.lock().get_or_insert(answer);
         self.arrived.notify_all();
@@ -97,6 +108,17 @@ impl Pending {
     pub fn floor(&self) -> u64 {
         let waiting = self.waiting.lock();
         waiting.slots.keys().next().copied().unwrap_or(waiting.next + 1)
+    }
+
+    /// The lowest sequence number that is not yet allocated.
+    pub(crate) fn next_seq(&self) -> u64 {
+        self.waiting.lock().next + 1
+    }
+
+    /// Those of these proposals that are withdrawn.
+    pub(super) fn withdrawn(&self, seqs: &[u64]) -> Vec<u64> {
+        let waiting = self.waiting.lock();
+        seqs.iter().copied().filter(|seq| waiting.slots.get(seq).is_some_and(|slot| slot.is_withdrawn())).collect()
     }
 
     /// Delivers the result of a proposal. Does nothing if it is no longer pending.

@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 
 use super::batch::Batch;
-use super::queue::outcome_unknown;
+use super::queue::{no_quorum, outcome_unknown};
 use crate::cluster::raft::consensus::Consensus;
 use crate::cluster::raft::failover::FastFailover;
 use crate::cluster::raft::log::entry::{MemberId, Position};
@@ -125,6 +125,18 @@ impl Proposer {
     /// Performs a ReadIndex request of its own, even while this member is offline.
     pub fn probe(&self, until: Instant) -> Result<u64> {
         self.runtime.block_on(self.client.read_index(until))
+    }
+
+    /// Performs a ReadIndex request of its own, for as long as `check` succeeds. That is polled on the calling thread.
+    pub(super) fn read_index_while(&self, until: Instant, check: impl Fn() -> Result<()>) -> Result<u64> {
+        self.client.group.rest().note_use(Instant::now());
+        let mut request = std::pin::pin!(self.client.read_index(until));
+        loop {
+            match self.runtime.block_on(async { tokio::time::timeout(POLL_INTERVAL, &mut request).await }) {
+                Ok(index) => return index.map_err(|_| no_quorum()),
+                Err(_) => check()?,
+            }
+        }
     }
 
     /// Commits an encoded batch for which no caller waits, even while this member is offline. Returns its position, or
@@ -261,17 +273,13 @@ impl LeaderClient {
         let until = queued.iter().map(|some| some.until).max().unwrap_or_else(Instant::now);
         let commands: Vec<(u64, Bytes)> = queued.into_iter().flat_map(|some| some.commands).collect();
         let seqs: Vec<u64> = commands.iter().map(|(seq, _)| *seq).collect();
-        let batch =
+        let mut batch =
             Batch { member: self.replica.me(), session: self.replica.session(), floor: pending.floor(), commands };
         // Going offline answers the pending commands, so this floor may be past some that the zone has not applied.
         if self.replica.disconnection.is_set() {
             return;
         }
         let fail = |error: &Error| seqs.iter().for_each(|seq| pending.answer(*seq, Err(error.clone())));
-        let encoded = match batch.encode() {
-            Ok(encoded) => encoded,
-            Err(error) => return fail(&error),
-        };
         let (mut leader, began) = (self.group.status().leader, Instant::now());
         let mut why = "the zone has no leader".to_owned();
         while pending.contains_any(seqs.iter().copied()) {
@@ -279,13 +287,18 @@ impl LeaderClient {
             if left.is_zero() {
                 return fail(&outcome_unknown(&why));
             }
+            let withdrawn = pending.withdrawn(&seqs);
+            let encoded = match batch.withdraw(&withdrawn).and_then(|()| batch.encode()) {
+                Ok(encoded) => encoded,
+                Err(error) => return fail(&error),
+            };
             let refusal = match leader {
                 Some(leader) => {
-                    let proposed = tokio::time::timeout(left, self.propose(leader, encoded.clone()));
+                    let proposed = tokio::time::timeout(left, self.propose(leader, encoded));
                     let proposed = tokio::select! {
                         biased;
                         proposed = proposed => proposed,
-                        () = self.completed(&seqs) => return,
+                        () = self.outdated(&seqs, &withdrawn) => continue,
                     };
                     match proposed {
                         // The entry is committed, so it will be applied here.
@@ -309,10 +322,13 @@ impl LeaderClient {
         }
     }
 
-    /// Resolves once none of these proposals is pending. The leader replies only after it has applied the entry, which
+    /// Resolves once none of these proposals is pending, or another is withdrawn.
+    ///
+    /// The leader replies only after it has applied the entry, which
     /// takes long if its disk is full. This node may apply it much earlier, and must then free the in-flight slot.
-    async fn completed(&self, seqs: &[u64]) {
-        while self.replica.pending.contains_any(seqs.iter().copied()) {
+    async fn outdated(&self, seqs: &[u64], withdrawn: &[u64]) {
+        let pending = &self.replica.pending;
+        while pending.contains_any(seqs.iter().copied()) && pending.withdrawn(seqs) == withdrawn {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

@@ -8,8 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use nexus_kernel::command::{NewKind, SAVES_VERSION};
 use nexus_kernel::model::{Inode, keys};
 use nexus_kernel::ports::content::ContentSync;
+use nexus_kernel::util::interrupt;
 use nexus_kernel::{Command, Error, Ino, Outcome, Result, Table};
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
@@ -17,14 +19,18 @@ use smallvec::SmallVec;
 use super::pending::ResultSlot;
 use super::proposer::{Proposer, Queued};
 use crate::cluster::raft::copies::{Copies, Span};
-use crate::cluster::raft::delegation::{AccessSet, DelegationRecord, holder_key, recall_key, respects_delegations};
+use crate::cluster::raft::delegation::{
+    AccessSet, DelegationRecord, can_speculate, holder_key, recall_key, respects_delegations,
+};
 use crate::cluster::raft::log::entry::MemberId;
 use crate::cluster::raft::offline::{LocalBranch, adopt};
 use crate::cluster::raft::pause::is_detached;
 use crate::cluster::raft::read::lease_grantor::steady_now;
+use crate::cluster::raft::saves::{Condition, is_lock_name};
 use crate::cluster::raft::state::replica::Replica;
 use crate::cluster::raft::timeout::QuorumTimeout;
 use crate::cluster::raft::write_behind::Sink;
+use crate::replica::View;
 
 /// The polling interval while waiting for a pause or a delegation to end.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,6 +43,8 @@ const RECALL_TIMEOUT: Duration = Duration::from_secs(3);
 const FOREVER: Duration = Duration::from_secs(24 * 3600);
 /// How long the leader has to respond when writes have timed out, for them to be proposed again.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a member may take to go offline when it is asked to.
+const DIVERT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long past the quorum timeout a caller waits for the proposer to fail its command.
 const BACKSTOP: Duration = Duration::from_secs(5);
 
@@ -52,6 +60,8 @@ pub struct ProposalQueue {
     recalling: Mutex<()>,
     /// While this member goes offline: the branch that takes the commands that were already in flight.
     pub diversion: RwLock<Option<Arc<dyn LocalBranch>>>,
+    /// Set to ask this member to go offline on an earlier state.
+    pub(crate) branch_point: Mutex<Option<Arc<View>>>,
 }
 
 /// A submitted command that awaits its result.
@@ -79,6 +89,7 @@ impl ProposalQueue {
             closed: AtomicBool::new(false),
             recalling: Mutex::new(()),
             diversion: RwLock::new(None),
+            branch_point: Mutex::new(None),
         }
     }
 
@@ -119,8 +130,55 @@ impl ProposalQueue {
 
     /// Makes the command's content durable, then commits the command and returns its result.
     pub fn commit(&self, command: &Command) -> Result<Outcome> {
+        self.commit_if(command, None)
+    }
+
+    /// Commits a command on a condition, which is left out until all members can check it.
+    pub(crate) fn commit_if(&self, command: &Command, condition: Option<&Condition>) -> Result<Outcome> {
         self.persist_content(std::iter::once(command))?;
-        self.propose(command)
+        self.propose_after(command, condition.filter(|_| self.replica.command_version() >= SAVES_VERSION), false)
+    }
+
+    /// Waits as long as a change would, until a quorum has responded and this member has all changes of `ino`. It proposes
+    /// no change, so its caller can give up at any time.
+    pub(crate) fn await_quorum(&self, ino: Ino) -> Result<()> {
+        let until = Instant::now() + self.timeout();
+        let check = || {
+            self.check().and_then(|()| self.replica.disconnection.check())?;
+            if interrupt::is_terminating() { Err(Error::Interrupted) } else { Ok(()) }
+        };
+        let index = self.proposer.read_index_while(until, check)?;
+        while index > 0 && !self.replica.wait_applied(index - 1, POLL_INTERVAL) {
+            check()?;
+            if Instant::now() >= until {
+                return Err(no_quorum());
+            }
+        }
+        self.recall(&AccessSet::Inodes(SmallVec::from_slice(&[ino])))
+    }
+
+    /// Has this member go offline on the state `before`, with `commands` as its changes in flight. Returns their results
+    /// in the branch, or `None` if the member has stayed online.
+    pub(crate) fn divert(&self, before: Arc<View>, commands: &[Command]) -> Result<Option<Vec<Result<Outcome>>>> {
+        let payloads: Vec<Bytes> =
+            commands.iter().map(|command| Ok(command.encode()?.into())).collect::<Result<_>>()?;
+        // Going offline holds this lock, and so finds both the state and the commands, or neither.
+        let online = self.diversion.read();
+        self.replica.disconnection.check()?;
+        let slots = self.replica.pending.add_group(&payloads);
+        *self.branch_point.lock() = Some(before);
+        drop(online);
+        let until = Instant::now() + DIVERT_TIMEOUT;
+        while self.replica.pending.contains_any(slots.iter().map(|(seq, _)| *seq)) && Instant::now() < until {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        let _unchanging = self.diversion.read();
+        *self.branch_point.lock() = None;
+        let results = slots.iter().map(|(_, slot)| slot.wait(Duration::ZERO)).collect();
+        for (seq, _) in &slots {
+            self.replica.pending.answer(*seq, Err(Error::Conflict));
+        }
+        Ok(results)
     }
 
     /// Commits the next round of commands acknowledged under a delegation, in order, on condition that this member's
@@ -207,11 +265,11 @@ impl ProposalQueue {
 
     /// Proposes a command and waits for its result. If the zone is paused, first waits for it to resume.
     pub fn propose(&self, command: &Command) -> Result<Outcome> {
-        self.propose_after(command, false)
+        self.propose_after(command, None, false)
     }
 
     /// Implements [`ProposalQueue::propose`]. `paused` says that the command has already run into a pause.
-    fn propose_after(&self, command: &Command, paused: bool) -> Result<Outcome> {
+    fn propose_after(&self, command: &Command, condition: Option<&Condition>, paused: bool) -> Result<Outcome> {
         self.check_version(command)?;
         let (mut waited, mut access, mut is_first) = (paused, AccessSet::of(command), true);
         loop {
@@ -230,7 +288,7 @@ impl ProposalQueue {
                 // finds the new zone.
                 return Err(Error::Stale);
             }
-            match self.propose_once(command) {
+            match self.propose_once(command, condition) {
                 Err(Error::Paused) if !waited => waited = true,
                 // The command touches a delegated inode that it does not name, such as the file behind a name. Recall
                 // everything.
@@ -283,11 +341,32 @@ impl ProposalQueue {
         }
     }
 
-    fn propose_once(&self, command: &Command) -> Result<Outcome> {
-        let submitted = self.submit(&[command], self.timeout())?;
-        submitted
-            .first()
-            .map_or_else(|| Err(outcome_unknown("it was not submitted")), |submitted| self.wait_for_result(submitted))
+    fn propose_once(&self, command: &Command, condition: Option<&Condition>) -> Result<Outcome> {
+        if can_withdraw(command) && interrupt::has_given_up() {
+            return Err(Error::Interrupted);
+        }
+        let condition = condition.map(Condition::to_command).transpose()?;
+        let commands: SmallVec<[&Command; 2]> = condition.iter().chain([command]).collect();
+        let submitted = self.submit(&commands, self.timeout())?;
+        let submitted = submitted.last().ok_or_else(|| outcome_unknown("it was not submitted"))?;
+        while can_withdraw(command) && !submitted.answer.is_withdrawn() && Instant::now() < submitted.until {
+            if let Some(result) = submitted.answer.wait(POLL_INTERVAL) {
+                return result;
+            }
+            // A lock file that appears all the same is removed again, so its creator need not wait for the outcome.
+            if creates_lock_file(command) && interrupt::is_terminating() {
+                submitted.answer.withdraw();
+                return Err(Error::Interrupted);
+            }
+            if interrupt::is_cancelled() {
+                submitted.answer.withdraw();
+            }
+        }
+        // A program may repeat a call after EINTR, so it gets that only once the withdrawal has won.
+        match self.wait_for_result(submitted) {
+            Err(Error::Conflict) if submitted.answer.is_withdrawn() => Err(Error::Interrupted),
+            result => result,
+        }
     }
 
     /// Submits commands that go into one entry, in this order.
@@ -340,7 +419,7 @@ impl Sink for ProposalQueue {
             .into_iter()
             .map(|submitted| answer(submitted?).unwrap_or_else(|| Err(outcome_unknown("it was not submitted"))));
         let results = commands.iter().zip(results).map(|(command, answer)| match answer {
-            Err(Error::Paused) => self.propose_after(command, true),
+            Err(Error::Paused) => self.propose_after(command, None, true),
             other => other,
         });
         results.collect()
@@ -363,7 +442,7 @@ impl Sink for ProposalQueue {
         };
         let mut results = submitted.iter().map(|submitted| self.wait_for_result(submitted));
         [first, then].map(|command| match results.next() {
-            Some(Err(Error::Paused)) => self.propose_after(command, true),
+            Some(Err(Error::Paused)) => self.propose_after(command, None, true),
             answer => answer.unwrap_or_else(|| Err(outcome_unknown("it was not submitted"))),
         })
     }
@@ -391,6 +470,24 @@ impl Sink for ProposalQueue {
     fn reject(&self, commands: &[Command], error: &Error) {
         self.replica.reject(commands, &error.to_string());
     }
+}
+
+/// Whether a command can only be that of the call in progress, and never a change that was acknowledged earlier.
+fn can_withdraw(command: &Command) -> bool {
+    match command.unfenced() {
+        Command::Write { .. } | Command::WriteMany { .. } | Command::Journal(_) => false,
+        Command::SetAttr { change, .. } => *change != Default::default(),
+        other => can_speculate(other),
+    }
+}
+
+fn creates_lock_file(command: &Command) -> bool {
+    matches!(command.unfenced(), Command::Create { name, kind: NewKind::Regular, .. } if is_lock_name(name))
+}
+
+/// The error for a change that was not proposed, for lack of a quorum.
+pub(crate) fn no_quorum() -> Error {
+    Error::NoMajority("the zone has no quorum: see `nexus-fuse zone status`".into())
 }
 
 /// The error for a change whose outcome is unknown.

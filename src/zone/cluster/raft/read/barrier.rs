@@ -32,6 +32,16 @@ pub struct Lag {
     stuck_at: AtomicU64,
 }
 
+/// How a read has got past the close-to-open barrier.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Passage {
+    /// This member has a write delegation for what is read.
+    NotNeeded,
+    Passed,
+    /// No quorum can be reached, so the read may be out of date.
+    Skipped,
+}
+
 /// The read barriers of one zone.
 pub struct ReadBarrier<'a> {
     pub replica: &'a Replica,
@@ -64,7 +74,7 @@ impl ReadBarrier<'_> {
 
     /// Waits until reads of `interest` are current, or no quorum can be reached. Fails if neither happens within the
     /// quorum timeout.
-    pub fn close_to_open(&self, interest: ReadSet<'_>) -> Result<()> {
+    pub fn close_to_open(&self, interest: ReadSet<'_>) -> Result<Passage> {
         let began = Instant::now();
         let mut index = None;
         // The first attempt and the poll after it share the timeout.
@@ -75,16 +85,16 @@ impl ReadBarrier<'_> {
                     if self.lag.stuck_at.load(Ordering::Relaxed) != 0 {
                         self.lag.stuck_at.store(0, Ordering::Relaxed);
                     }
-                    return Ok(());
+                    return Ok(Passage::Passed);
                 }
                 Err(error) => error,
             };
             if self.replica.disconnection.is_set() {
-                return Ok(());
+                return Ok(Passage::Skipped);
             }
             let has_missed_entries = index.is_some_and(|index| self.replica.applied() < index);
             if !has_missed_entries && self.detect_outage(&error) {
-                return Ok(());
+                return Ok(Passage::Skipped);
             }
             let is_hopeless = self.proposals.is_closed()
                 || self.replica.room.is_stalled()

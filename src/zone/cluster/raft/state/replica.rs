@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use nexus_kernel::command::SAVES_VERSION;
 use nexus_kernel::machine::{self, Applied};
 use nexus_kernel::model::{self, keys};
 use nexus_kernel::ports::lock_sessions::LockSignal;
@@ -23,19 +24,20 @@ use super::check::{CHECK_KEY, CheckedState};
 use super::dropped_blobs::DroppedBlobs;
 use super::listener::{Change, Listener, RejectedChanges};
 use super::proposers;
-use super::settings::{IDS_KEY, MODE_KEY, ZoneSettings};
+use super::settings::{IDS_KEY, MODE_KEY, ZoneMode, ZoneSettings};
 use super::snapshot::Incoming;
 use super::versions::{VERSION_PREFIX, agreed_version};
 use super::witness;
 use crate::backup::Changes;
 use crate::cluster::raft::delegation::{
-    self, DelegationTable, RevocationWatch, is_delegation_guard, respects_delegations,
+    self, DelegationRecord, DelegationTable, RevocationWatch, is_delegation_guard, respects_delegations,
 };
 use crate::cluster::raft::log::disk_full::DiskFullGate;
 use crate::cluster::raft::log::entry::{Entry, MemberId, Membership, Payload, Position, decode, encode};
 use crate::cluster::raft::offline::Disconnection;
 use crate::cluster::raft::proposal::batch::{Batch, DedupResult, Session, is_deterministic};
 use crate::cluster::raft::proposal::pending::Pending;
+use crate::cluster::raft::saves::{Condition, StaleReads};
 use crate::cluster::store::records::SETTING;
 use crate::cluster::store::rules;
 use crate::replica::{Base, MemTable, Reader, State};
@@ -105,6 +107,8 @@ pub struct Replica {
     pub held: DelegationTable,
     /// What has changed since this member's delegation was revoked.
     pub(crate) revocation: RevocationWatch,
+    /// What programs have read without a quorum.
+    pub(crate) stale_reads: StaleReads,
     /// Keeps what [`Replica::reject`] is given.
     pub(crate) rejected: OnceLock<Arc<dyn RejectedChanges>>,
     /// Stalls this replica while the disk is full.
@@ -203,6 +207,7 @@ impl Replica {
             locks: Arc::default(),
             held,
             revocation: RevocationWatch::default(),
+            stale_reads: StaleReads::default(),
             rejected: OnceLock::new(),
             room: Arc::default(),
             disconnection: Disconnection::default(),
@@ -409,6 +414,7 @@ impl Replica {
         let ours = batch.member == self.me && batch.session == self.session;
         let (mut results, mut made, mut is_refused) = (Vec::new(), 0, false);
         let mut is_delegated = false;
+        let mut condition = None;
         for (seq, command) in batch.commands.iter().filter(|_| current) {
             if session.dedup(*seq) == DedupResult::Skip {
                 continue;
@@ -420,6 +426,9 @@ impl Replica {
                 }
                 if is_refused && respects_delegations(&command) {
                     return Err(Error::Paused);
+                }
+                if let Some(condition) = std::mem::replace(&mut condition, Condition::of(&command)) {
+                    self.check_condition(&state, at, &condition)?;
                 }
                 let result = self.apply_command(
                     &state,
@@ -454,6 +463,22 @@ impl Replica {
             results.into_iter().for_each(|(seq, result)| self.pending.answer(seq, result));
         }
         Ok(())
+    }
+
+    fn check_condition(&self, state: &State, at: Position, condition: &Condition) -> Result<()> {
+        if self.is_witness || self.command_version() < SAVES_VERSION {
+            return Ok(());
+        }
+        let refusal = condition.refusal(&Reader { view: &state.view.read_recursive(), caches: &state.caches })?;
+        let Some(refusal) = refusal else { return Ok(()) };
+        state.view.write().apply(refusal, lsn(at), &state.caches)?;
+        Err(Error::Stale)
+    }
+
+    /// Records that this member has lost its delegation, under which `state` was the last.
+    fn begin_revocation(&self, record: DelegationRecord, state: &State) {
+        let may_merge = record.session == self.session && self.settings().mode == ZoneMode::Eventual;
+        self.revocation.begin(record, may_merge.then(|| Arc::new(state.view.read_recursive().copy())));
     }
 
     fn apply_command(
@@ -506,10 +531,13 @@ impl Replica {
         }
         match self.held.removed_by(command, self.me) {
             Some(_) if ours => self.revocation.end(),
-            Some(record) => self.revocation.begin(record),
+            Some(record) => self.begin_revocation(record, state),
             None => self.revocation.applied(command, &inodes),
         }
         self.held.applied(command)?;
+        if by != self.me {
+            self.stale_reads.applied(command, &outcome, &inodes);
+        }
         if let Command::SetSys { key, .. } | Command::CompareSys { key, .. } = command
             && [MODE_KEY, IDS_KEY, SETTING.key].contains(&key.as_str())
         {
@@ -701,6 +729,8 @@ impl Replica {
             self.listener.receives_history();
         }
         let expect = mark.applied;
+        let old = self.state();
+        self.stale_reads.replaced(&old, &*staged.snapshot()?)?;
         self.metastores.promote(staged)?;
         let state = Arc::new(State::over(staged.clone(), self.memory.caches())?);
         self.listener.publishes(None);
@@ -717,8 +747,12 @@ impl Replica {
         self.records.fetch_add(1, Ordering::AcqRel);
         self.memberships.fetch_add(1, Ordering::AcqRel);
         self.paused.store(pause_mark(&state)?.is_some(), Ordering::Release);
-        self.revocation.replaced();
+        let held = self.held.by(self.me).filter(|held| held.session == self.session);
         self.held.reload(&state)?;
+        if let Some(record) = held.filter(|_| !self.held.is_held_by(self.me)) {
+            self.begin_revocation(record, &old);
+        }
+        self.revocation.replaced();
         self.commands.store(agreed_version(&state, &applying.mark.membership)?, Ordering::Release);
         self.complete_from_snapshot(&state)?;
         self.listener.reached(self.applied());

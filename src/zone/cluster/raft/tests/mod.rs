@@ -30,6 +30,7 @@ mod history;
 mod offline;
 mod paused;
 mod revocation;
+mod saves;
 mod sim;
 
 /// Metastores in memory.

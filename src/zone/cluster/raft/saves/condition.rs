@@ -1,0 +1,64 @@
+//! [`Condition`]: makes the next command of a log entry depend on the version of a file.
+//!
+//! The variants of [`Command`] are frozen, so a condition travels as a `CompareSys` that always fails. Earlier releases
+//! therefore reach the same state as long as every condition has held. The first that does not makes the zone require
+//! [`SAVES_VERSION`].
+
+use bytes::Bytes;
+use nexus_kernel::command::SAVES_VERSION;
+use nexus_kernel::machine::{self, Applied};
+use nexus_kernel::model::{self, keys};
+use nexus_kernel::{Command, Ino, MetaRead, Outcome, Result, Table, Timestamp};
+use serde::{Deserialize, Serialize};
+
+/// A `sys` key that never has a value.
+const KEY: &str = "condition";
+
+/// What must hold when a command is applied. Otherwise it fails with `Stale`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Condition {
+    /// The file has this ctime, which also changes when it loses a name.
+    Unchanged { ino: Ino, ctime: Timestamp },
+    /// The file has this ctime, and no lock.
+    Unused { ino: Ino, ctime: Timestamp },
+    /// The name does not exist.
+    Absent { parent: Ino, name: Bytes },
+}
+
+impl Condition {
+    /// The command that carries the condition.
+    pub fn to_command(&self) -> Result<Command> {
+        Ok(Command::CompareSys { key: KEY.to_owned(), expect: Some(model::encode(self)?.to_vec()), value: None })
+    }
+
+    /// The condition that a command carries, if any.
+    pub fn of(command: &Command) -> Option<Condition> {
+        match command {
+            Command::CompareSys { key, expect: Some(bytes), .. } if key == KEY => model::decode(KEY, bytes).ok(),
+            _ => None,
+        }
+    }
+
+    pub fn holds(&self, state: &dyn MetaRead) -> Result<bool> {
+        match *self {
+            Condition::Unchanged { ino, ctime } => Ok(state.inode(ino)?.is_some_and(|inode| inode.ctime == ctime)),
+            Condition::Unused { ino, ctime } => {
+                Ok(Condition::Unchanged { ino, ctime }.holds(state)? && machine::locks_of(state, ino)?.is_empty())
+            }
+            Condition::Absent { parent, ref name } => {
+                let Some(info) = state.zone_info()? else { return Ok(true) };
+                Ok(machine::find_dentry(state, info.hash_seed, parent, name)?.is_none())
+            }
+        }
+    }
+
+    /// Returns what to apply in place of the command, if the condition does not hold.
+    pub fn refusal(&self, state: &dyn MetaRead) -> Result<Option<Applied>> {
+        if self.holds(state)? {
+            return Ok(None);
+        }
+        let version = machine::required_version(state)?.max(SAVES_VERSION);
+        let writes = vec![(Table::Sys, keys::sys(machine::REQUIRED_VERSION_KEY), Some(model::encode(&version)?))];
+        Ok(Some(Applied { outcome: Outcome::default(), writes, inodes: Default::default() }))
+    }
+}

@@ -1,0 +1,161 @@
+//! [`Recovery`]: cleans up after failed calls, once it is known what became of their commands.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use nexus_kernel::command::SmallBytes;
+use nexus_kernel::ports::zone::SETTLED_KEY;
+use nexus_kernel::query::history::read;
+use nexus_kernel::{Command, Error, Ino, Name, ReadSet, Result, Zone};
+
+use super::unfinished::{Cleanup, Failed, Leftover};
+use super::{Condition, OldText, pins};
+use crate::cluster::locks::SESSION_TIMEOUT;
+use crate::cluster::raft::{Change, Listener, RaftZone, ServedZone};
+
+/// The record of a save is synced at this age. Most saves end sooner, and need not pay for that.
+const SYNC_AGE: Duration = Duration::from_millis(300);
+/// A file that is still open after this time is no save, but a log or the like.
+const MAX_SAVE_AGE: Duration = Duration::from_secs(3600);
+/// How long an old text may be out of reach before it is reported as lost.
+const MAX_TEXT_WAIT: Duration = Duration::from_secs(24 * 3600);
+
+/// Who has a file open.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Users {
+    Nobody,
+    Somebody,
+    /// Nobody on the members that have replied, but not all have.
+    Unknown,
+}
+
+/// The background work for the saves of one zone.
+pub(crate) struct Recovery<'a> {
+    pub zone: &'a Arc<RaftZone>,
+    pub users: &'a dyn Fn(Ino) -> Users,
+    /// Tells this node's mounts of a change that none of them has made.
+    pub mounts: &'a dyn Listener,
+}
+
+impl Recovery<'_> {
+    /// Does what is due. Returns whether it must be called again soon.
+    pub fn run(&self) -> Result<bool> {
+        let unfinished = &self.zone.unfinished;
+        unfinished.reserve_space();
+        let mut has_work = false;
+        let active: Vec<_> = unfinished.active.lock().values().cloned().collect();
+        for save in active {
+            if save.began.elapsed() >= MAX_SAVE_AGE {
+                unfinished.end(&save);
+            } else if save.began.elapsed() < SYNC_AGE {
+                has_work = true;
+            } else if !save.is_synced.swap(true, Ordering::Relaxed) {
+                save.file.sync();
+            }
+        }
+        let stale_reads = &self.zone.replica().stale_reads;
+        if let Some(skipped) = stale_reads.skipped_barriers() {
+            if self.has_quorum() && self.zone.be_current(ReadSet::Anything).is_ok() {
+                stale_reads.caught_up(skipped, Instant::now());
+            }
+            has_work = true;
+        }
+        let mut result = Ok(());
+        let all = unfinished.failed.lock().clone();
+        for failed in &all {
+            match self.clean_up(failed) {
+                Ok(true) => unfinished.finish(failed),
+                Ok(false) => has_work = true,
+                Err(error) => result = Err(error),
+            }
+        }
+        pins::publish(self.zone).and(result).map(|()| has_work)
+    }
+
+    fn served(&self) -> ServedZone {
+        ServedZone::new(self.zone.clone())
+    }
+
+    fn has_quorum(&self) -> bool {
+        self.zone.switch().is_in_contact() && !self.zone.switch().is_offline()
+    }
+
+    /// Returns whether nothing is left to do.
+    fn clean_up(&self, failed: &Failed) -> Result<bool> {
+        if !self.has_taken_effect(failed)? {
+            if !self.has_quorum() || self.zone.replica().pending.floor() < failed.next_seq {
+                return Ok(false);
+            }
+            // The floor of this entry makes every member skip the call's commands, wherever they are delayed.
+            self.zone.be_current(ReadSet::Anything)?;
+            self.zone.flush()?;
+            self.zone.propose(&Command::SetSys { key: SETTLED_KEY.into(), value: None })?;
+            if !self.has_taken_effect(failed)? {
+                return Ok(true);
+            }
+        }
+        match &failed.cleanup {
+            Cleanup::Keep { save, cause, .. } => self.keep(failed, &save.text, cause).map(|()| true),
+            Cleanup::Remove(leftover) => self.remove(failed, leftover),
+        }
+    }
+
+    fn has_taken_effect(&self, failed: &Failed) -> Result<bool> {
+        // A restarted node shows its last metadata checkpoint until it has caught up.
+        if failed.next_seq == 0 && !self.zone.switch().is_offline() {
+            self.zone.be_current(ReadSet::Anything)?;
+        }
+        Ok(match &failed.cleanup {
+            Cleanup::Keep { is_certain: true, .. } => true,
+            Cleanup::Keep { save, .. } => !self.served().inode(save.text.ino)?.is_some_and(|now| save.text.is_in(&now)),
+            Cleanup::Remove(leftover) => self.served().inode(leftover.ino)?.is_some(),
+        })
+    }
+
+    fn keep(&self, failed: &Failed, text: &OldText, cause: &str) -> Result<()> {
+        let Some(host) = self.zone.unfinished.host.get() else { return Ok(()) };
+        let Err(error) = host.keep_text(text, cause) else { return Ok(()) };
+        if text.needs_blobs() && self.has_quorum() {
+            let waited = failed.stuck_since.get_or_init(Instant::now).elapsed();
+            if waited >= MAX_TEXT_WAIT || matches!(error, Error::NotFound | Error::Corrupt(_)) {
+                return host.keep_text(&text.lost_to(&error), cause);
+            }
+        }
+        Err(error)
+    }
+
+    /// Removes a file unless somebody has made use of it. Returns whether that is decided.
+    fn remove(&self, failed: &Failed, leftover: &Leftover) -> Result<bool> {
+        let Leftover { parent, ino, ref name, ctime } = *leftover;
+        let zone = self.served();
+        if !zone.is_offline() && !self.has_quorum() {
+            return Ok(false);
+        }
+        zone.be_current(ReadSet::Anything)?;
+        let Some(inode) = zone.inode(ino)? else { return Ok(true) };
+        let condition = Condition::Unused { ino, ctime: ctime.unwrap_or(inode.btime) };
+        let has_name = zone.lookup(parent, Name::new(name)?)?.is_some_and(|(_, entry)| entry.ino == ino);
+        if !has_name || !read(&zone, |state| condition.holds(state))? {
+            return Ok(true);
+        }
+        let users = (self.users)(ino);
+        if users != Users::Nobody {
+            // A reader may soon be done, and a silent member loses its files after this time, as it does its locks.
+            if failed.stuck_since.get_or_init(Instant::now).elapsed() < SESSION_TIMEOUT {
+                return Ok(false);
+            }
+            if users == Users::Somebody {
+                return Ok(true);
+            }
+        }
+        let command = Command::Unlink { parent, name: SmallBytes::from_slice(name), keep: true, now: zone.now() };
+        let outcome = match zone.propose_if(&command, Some(&condition)) {
+            Err(Error::Stale | Error::NotFound | Error::NotPermitted) => return Ok(true),
+            outcome => outcome?,
+        };
+        tracing::info!("removed \"{}\", which a failed call had left in a zone", name.escape_ascii());
+        self.mounts.applied(&Change { command: &command, outcome: &outcome, inodes: &[parent, ino], ours: false });
+        Ok(true)
+    }
+}

@@ -1,0 +1,319 @@
+//! [`SaveGuard`]: what happens before and after each call of a save.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use bytes::Bytes;
+use nexus_kernel::command::RenameMode;
+use nexus_kernel::model::FileKind;
+use nexus_kernel::ports::saves::SaveStep;
+use nexus_kernel::util::interrupt;
+use nexus_kernel::{Command, Error, Ino, Name, Outcome, ReadSet, Result, Zone};
+
+use super::stale_reads::Verdict;
+use super::unfinished::{Cleanup, Leftover, Save};
+use super::{Condition, OldText, is_lock_name, pins};
+use crate::cluster::raft::{RaftZone, ServedZone};
+
+/// The most old texts that are in memory. Further ones are pinned instead.
+const MAX_COPIES: usize = 64;
+/// The most lock files that are remembered as this node's.
+const MAX_LOCK_FILES: usize = 64;
+/// Why the text of another member is kept.
+const DISPLACED: &str =
+    "a program replaced or removed a file that another member had changed while this node was cut off";
+
+type Call<'a> = &'a mut dyn FnMut() -> Result<()>;
+
+/// Watches over the calls of programs in one zone.
+pub(crate) struct SaveGuard<'a> {
+    pub served: &'a ServedZone,
+    pub zone: &'a RaftZone,
+}
+
+/// Whether a call has failed for its circumstances, and not for its arguments.
+fn is_fault(error: &Error) -> bool {
+    is_undecided(error) || matches!(error, Error::NoSpace | Error::QuotaExceeded | Error::LockLost)
+}
+
+/// Whether a failed call may take effect all the same.
+fn is_undecided(error: &Error) -> bool {
+    error.is_indeterminate() || *error == Error::Interrupted
+}
+
+impl SaveGuard<'_> {
+    pub fn run(&self, ino: Ino, step: SaveStep<'_>, call: Call<'_>) -> Result<()> {
+        let stale_reads = &self.zone.replica().stale_reads;
+        match step {
+            SaveStep::CreateExclusive { parent, name } => {
+                self.create(Leftover { parent, name: Bytes::copy_from_slice(name), ino, ctime: None }, call)
+            }
+            SaveStep::Read => {
+                stale_reads.read(ino);
+                call()
+            }
+            SaveStep::Resize(size) => self.resize(ino, size, call),
+            SaveStep::Overwrite if self.is_suspect(ino) => self.continue_save(ino, &mut || {
+                self.confirm(ino)?;
+                self.admit(ino)?;
+                stale_reads.forget(ino);
+                call()
+            }),
+            SaveStep::Overwrite | SaveStep::Write => self.continue_save(ino, call),
+            SaveStep::Commit => {
+                self.continue_save(ino, call)?;
+                // A shell closes one descriptor before its command writes.
+                if let Some(save) = self.save_of(ino).filter(|save| self.has_new_text(save)) {
+                    save.file.remove();
+                }
+                Ok(())
+            }
+            SaveStep::Release(handle) => {
+                let released = call();
+                if let Some(save) = self.save_of(ino).filter(|save| save.handle == handle) {
+                    self.release(&save);
+                }
+                released
+            }
+        }
+    }
+
+    fn save_of(&self, ino: Ino) -> Option<Arc<Save>> {
+        self.zone.unfinished.active.lock().get(&ino).cloned()
+    }
+
+    fn has_new_text(&self, save: &Save) -> bool {
+        matches!(self.served.inode(save.text.ino), Ok(Some(now)) if now.size > 0 && !save.text.is_in(&now))
+    }
+
+    fn schedule(&self, cleanup: Cleanup) {
+        self.zone.unfinished.schedule(cleanup, self.zone.replica().pending.next_seq());
+    }
+
+    /// Waits until a quorum has responded afresh, and this member has all changes of `ino`.
+    fn confirm(&self, ino: Ino) -> Result<()> {
+        if self.is_delegated(ino) {
+            return Ok(());
+        }
+        self.zone.gate.check()?;
+        self.served.while_online((), || self.zone.proposals.await_quorum(ino))
+    }
+
+    fn is_delegated(&self, ino: Ino) -> bool {
+        self.zone.route.delegate.knows(ReadSet::Inode(ino))
+    }
+
+    fn create(&self, file: Leftover, call: Call<'_>) -> Result<()> {
+        let is_lock = is_lock_name(&file.name);
+        // git's signal handler would run before git has noted the lock file as its own.
+        let has_given_up = || if is_lock { interrupt::is_terminating() } else { interrupt::has_given_up() };
+        if has_given_up() {
+            return Err(Error::Interrupted);
+        }
+        let result = call().and_then(|()| if has_given_up() { Err(Error::Interrupted) } else { Ok(()) });
+        if result.as_ref().is_err_and(is_undecided) {
+            self.schedule(Cleanup::Remove(file));
+        } else if result.is_ok() && is_lock {
+            let mut own = self.zone.unfinished.lock_files.lock();
+            own.push_front(file.ino);
+            own.truncate(MAX_LOCK_FILES);
+        }
+        result
+    }
+
+    fn resize(&self, ino: Ino, size: u64, call: Call<'_>) -> Result<()> {
+        if self.served.inode(ino)?.is_none_or(|inode| inode.size <= size) {
+            return self.continue_save(ino, call);
+        }
+        let writer = self.zone.on_close.writers_of(ino).into_iter().max();
+        // Some editors write first, and then cut off the rest. Without their writes, that would cut the old text.
+        match self.continue_save(ino, &mut || self.zone.behind.settle(ino)) {
+            Err(error) if size > 0 && error.is_indeterminate() => return Err(error),
+            _ => self.confirm(ino)?,
+        }
+        if interrupt::is_terminating() {
+            return Err(Error::Interrupted);
+        }
+        let unfinished = &self.zone.unfinished;
+        let (0, Some(handle), Some(host)) = (size, writer, unfinished.host.get()) else { return call() };
+        let mut text = OldText::of(self.served, ino)?;
+        if unfinished.saves().len() < MAX_COPIES {
+            text.copy_if_cheap(&*host.content());
+        }
+        let save = unfinished.begin(text, handle);
+        // Under a write delegation, no call waits for a commit. The pins follow in the background.
+        if save.text.needs_blobs()
+            && !self.is_delegated(ino)
+            && let Err(error) = self.served.while_online((), || pins::publish(self.zone))
+            && is_undecided(&error)
+        {
+            unfinished.end(&save);
+            return Err(error);
+        }
+        save.is_truncating.store(true, Ordering::SeqCst);
+        let result = call();
+        save.is_signalled.store(interrupt::is_terminating(), Ordering::SeqCst);
+        save.is_truncating.store(false, Ordering::SeqCst);
+        match &result {
+            Err(error) if is_fault(error) => self.fail(&save, error),
+            Err(_) => unfinished.end(&save),
+            // The caller was killed, and has had its reply.
+            Ok(()) if !self.zone.on_close.writers_of(ino).contains(&handle) => self.release(&save),
+            Ok(()) => {}
+        }
+        result
+    }
+
+    fn continue_save(&self, ino: Ino, call: Call<'_>) -> Result<()> {
+        // Taken first, because the handle of a killed caller is released while its call still waits.
+        let save = self.save_of(ino);
+        let result = call();
+        if let (Some(save), Err(error)) = (save, &result)
+            && is_fault(error)
+        {
+            self.fail(&save, error);
+        }
+        result
+    }
+
+    fn release(&self, save: &Arc<Save>) {
+        match self.zone.behind.settle(save.text.ino) {
+            Err(error) if is_fault(&error) => self.fail(save, &error),
+            _ if save.is_truncating.load(Ordering::SeqCst) => {}
+            _ if save.is_signalled.load(Ordering::SeqCst) && !self.has_new_text(save) => {
+                self.fail(save, &Error::Interrupted)
+            }
+            _ => self.zone.unfinished.end(save),
+        }
+    }
+
+    /// Keeps the old text of a save: at once if that needs no waiting, and otherwise in the background.
+    fn fail(&self, save: &Arc<Save>, error: &Error) {
+        if save.has_failed.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let unfinished = &self.zone.unfinished;
+        let cause = format!("a save failed after it had emptied its file: {error}");
+        let is_destroyed = matches!(self.served.inode(save.text.ino), Ok(Some(now)) if !save.text.is_in(&now));
+        let is_kept = is_destroyed
+            && !save.text.needs_blobs()
+            && unfinished.host.get().is_some_and(|host| host.keep_text(&save.text, &cause).is_ok());
+        if !is_kept {
+            self.schedule(Cleanup::Keep { save: save.clone(), cause, is_certain: is_destroyed });
+        }
+        unfinished.end(save);
+    }
+
+    /// Proposes a command, unless it would destroy a change that its program cannot have seen.
+    pub fn propose(&self, command: &Command) -> Result<Outcome> {
+        let stale_reads = &self.zone.replica().stale_reads;
+        match command.unfenced() {
+            Command::SetAttr { ino, change, .. } if change.size.is_some() && self.is_suspect(*ino) => {
+                self.confirm(*ino)?;
+                self.overwrite(*ino, command)
+            }
+            Command::Rename { name, new_parent, new_name, mode: RenameMode::Replace, .. }
+                if self.is_suspect_name(*new_parent, new_name)? =>
+            {
+                self.confirm(*new_parent)?;
+                let Some(ino) = self.file_at(*new_parent, new_name)? else {
+                    let absent = Condition::Absent { parent: *new_parent, name: Bytes::copy_from_slice(new_name) };
+                    return self.served.propose_if(command, Some(&absent));
+                };
+                // Whoever replaces a file by its lock file has read it under that lock.
+                if is_lock_name(name) && stale_reads.verdict(ino, Instant::now()) == Verdict::Keep {
+                    stale_reads.forget(ino);
+                }
+                self.overwrite(ino, command)
+            }
+            Command::Unlink { parent, name, .. } => {
+                self.unlink(*parent, name, command).inspect_err(|error| self.unlock_later(*parent, name, error))
+            }
+            _ => self.served.propose_if(command, None),
+        }
+    }
+
+    fn file_at(&self, parent: Ino, name: &[u8]) -> Result<Option<Ino>> {
+        Ok(self.served.lookup(parent, Name::new(name)?)?.map(|(_, entry)| entry.ino))
+    }
+
+    /// Whether a program may know an outdated version of a file.
+    fn is_suspect(&self, ino: Ino) -> bool {
+        self.zone.replica().stale_reads.has_file(ino) && !self.served.may_go_offline()
+    }
+
+    fn is_suspect_name(&self, parent: Ino, name: &[u8]) -> Result<bool> {
+        let stale_reads = &self.zone.replica().stale_reads;
+        if !stale_reads.is_active() || self.served.may_go_offline() {
+            return Ok(false);
+        }
+        Ok(stale_reads.has_name(parent, name) || self.file_at(parent, name)?.is_some_and(|ino| self.is_suspect(ino)))
+    }
+
+    fn overwrite(&self, ino: Ino, command: &Command) -> Result<Outcome> {
+        // Read before the verdict, so that the condition catches every change that the verdict has missed.
+        let _ = self.zone.behind.settle(ino);
+        let ctime = self.zone.replica().between_entries(|| self.zone.inode(ino))?.ok_or(Error::Stale)?.ctime;
+        self.admit(ino)?;
+        let outcome = self.served.propose_if(command, Some(&Condition::Unchanged { ino, ctime }))?;
+        self.zone.replica().stale_reads.forget(ino);
+        Ok(outcome)
+    }
+
+    /// Fails if a file must not be overwritten, and keeps its text if that is in doubt.
+    fn admit(&self, ino: Ino) -> Result<()> {
+        match self.zone.replica().stale_reads.verdict(ino, Instant::now()) {
+            Verdict::Allow => Ok(()),
+            Verdict::Keep => self.keep_displaced(ino),
+            Verdict::Refuse => {
+                tracing::warn!(
+                    "refused to overwrite inode {ino}: it was opened without a quorum, and another member has changed \
+                     it; read it again"
+                );
+                Err(Error::Stale)
+            }
+        }
+    }
+
+    fn keep_displaced(&self, ino: Ino) -> Result<()> {
+        let has_text = self.served.inode(ino)?.is_some_and(|inode| inode.kind == FileKind::Regular && inode.size > 0);
+        let Some(host) = self.zone.unfinished.host.get().filter(|_| has_text) else { return Ok(()) };
+        let mut text = OldText::of(self.served, ino)?;
+        text.copy_if_cheap(&*host.content());
+        // Neither a full disk nor lost content may keep a file from being replaced.
+        if host.keep_text(&text, DISPLACED).is_err() {
+            let save = self.zone.unfinished.begin(text, 0);
+            let cleanup = Cleanup::Keep { save: save.clone(), cause: DISPLACED.into(), is_certain: true };
+            self.schedule(cleanup);
+            self.zone.unfinished.end(&save);
+        }
+        Ok(())
+    }
+
+    /// Removing a file is never refused, but some editors save by removing it, or a backup that they have renamed it to.
+    fn unlink(&self, parent: Ino, name: &[u8], command: &Command) -> Result<Outcome> {
+        let stale_reads = &self.zone.replica().stale_reads;
+        if self.is_suspect_name(parent, name)? {
+            self.confirm(parent)?;
+            if let Some(ino) = self.file_at(parent, name)?.filter(|ino| stale_reads.has_missed_change(*ino)) {
+                self.keep_displaced(ino)?;
+                stale_reads.forget(ino);
+            }
+        }
+        self.served.propose_if(command, None)
+    }
+
+    /// Finishes the failed removal of a lock file of this node in the background. Its program will not try again.
+    fn unlock_later(&self, parent: Ino, name: &[u8], error: &Error) {
+        if is_undecided(error)
+            && is_lock_name(name)
+            && let Ok(Some(ino)) = self.file_at(parent, name)
+            && let Ok(Some(inode)) = self.served.inode(ino)
+            && self.zone.unfinished.lock_files.lock().contains(&ino)
+        {
+            let name = Bytes::copy_from_slice(name);
+            self.schedule(Cleanup::Remove(Leftover { parent, name, ino, ctime: Some(inode.ctime) }));
+        }
+    }
+}
