@@ -1,4 +1,4 @@
-//! Simulated hosts: network namespaces on a bridge, which can be partitioned and rate-limited.
+//! Simulated hosts: network namespaces on a bridge, which can be partitioned, rate-limited and put behind NAT.
 //!
 //! They are named after this process's id and removed on drop.
 
@@ -11,6 +11,10 @@ use nix::sched::{CloneFlags, setns};
 
 use crate::failure::{Check, During, fail};
 use crate::tool::Tool;
+
+/// The address of every host behind NAT, and that of its router. Home networks all look alike.
+const PRIVATE_ADDRESS: &str = "192.168.1.2";
+const ROUTER_ADDRESS: &str = "192.168.1.1";
 
 /// The hosts, numbered from 0.
 pub struct Hosts {
@@ -70,6 +74,51 @@ impl Hosts {
         listener.during(format!("listening on {address} of host {host}"))
     }
 
+    /// Moves a host behind a NAT router of its own, which takes over its address and drops incoming connections. The
+    /// host's connections break silently. Its daemon must listen on all interfaces.
+    pub fn move_behind_nat(&self, host: usize) -> Check {
+        let inside = format!("{}n{host}", self.prefix);
+        let router = format!("{inside}r");
+        let address = Hosts::address(host);
+        let script = format!(
+            "ip netns add {router}\n\
+             on_router() {{ nsenter --net=/run/netns/{router} \"$@\"; }}\n\
+             on_router iptables -w -P INPUT DROP\n\
+             on_router iptables -w -t nat -A POSTROUTING -o eth0 -j MASQUERADE\n\
+             on_router sh -c 'echo 1 >/proc/sys/net/ipv4/ip_forward'\n\
+             ip -n {inside} link set eth0 netns {router}\n\
+             ip -n {router} addr add {address}/24 dev eth0\n\
+             ip -n {router} link set eth0 up\n\
+             ip -n {router} link add lan type veth peer name eth0 netns {inside}\n\
+             ip -n {router} addr add {ROUTER_ADDRESS}/24 dev lan\n\
+             ip -n {router} link set lan up\n\
+             ip -n {inside} addr add {PRIVATE_ADDRESS}/24 dev eth0\n\
+             ip -n {inside} link set eth0 up\n\
+             ip -n {inside} route add default via {ROUTER_ADDRESS}\n"
+        );
+        Tool::shell(&script).ok().map(drop).during("moving a host behind NAT")
+    }
+
+    /// Undoes [`Hosts::move_behind_nat`].
+    pub fn move_out_of_nat(&self, host: usize) -> Check {
+        let inside = format!("{}n{host}", self.prefix);
+        let address = Hosts::address(host);
+        let script = format!(
+            "ip -n {inside} link del eth0\n\
+             ip -n {inside}r link set eth0 netns {inside}\n\
+             ip netns del {inside}r\n\
+             ip -n {inside} addr add {address}/24 dev eth0\n\
+             ip -n {inside} link set eth0 up\n"
+        );
+        Tool::shell(&script).ok().map(drop).during("moving a host out of NAT")
+    }
+
+    /// Runs a shell script in a host's network namespace.
+    pub fn run(&self, host: usize, script: &str) -> Check<String> {
+        let namespace = format!("--net={}", self.namespace(host).display());
+        Tool::new("nsenter").arg(namespace).args(["sh", "-ec", script]).ok()
+    }
+
     /// Limits each host's outgoing bandwidth to `rate`, in the syntax of tc(8).
     pub fn slow_down(&self, rate: &str) -> Check {
         let p = &self.prefix;
@@ -120,6 +169,7 @@ impl Drop for Hosts {
         for host in 0..self.count {
             // Deleting only the namespace would free the veth pair, and its name, asynchronously.
             script += &format!("ip link del {p}v{host} 2>/dev/null\nip netns del {p}n{host} 2>/dev/null\n");
+            script += &format!("ip netns del {p}n{host}r 2>/dev/null\n");
         }
         script += &format!("ip link del {p}b 2>/dev/null\ntrue\n");
         if let Err(stop) = Tool::shell(&script).ok() {

@@ -49,6 +49,11 @@ impl Machine {
         let address = format!("{}:{PORT}", Hosts::address(number));
         Machine { address: Some(address), network: Some(hosts.namespace(number)), ..Machine::default() }
     }
+
+    /// One of `hosts` whose address may change, as it does behind NAT.
+    pub fn roaming(hosts: &Hosts, number: usize) -> Machine {
+        Machine { address: Some(format!("0.0.0.0:{PORT}")), ..Machine::host(hosts, number) }
+    }
 }
 
 impl Node {
