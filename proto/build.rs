@@ -23,6 +23,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .client_attribute("ZoneRepairService", HIDDEN)
         .server_attribute("ZoneRepairService", HIDDEN)
         .trait_attribute("ZoneRepairService", HIDDEN)
+        .type_attribute(".nexus.zone.v1.StandByRequest", HIDDEN)
+        .type_attribute(".nexus.zone.v1.StandByEvent", HIDDEN)
+        .type_attribute(".nexus.zone.v1.ForwardRequest", HIDDEN)
+        .type_attribute(".nexus.zone.v1.ForwardReply", HIDDEN)
+        .client_attribute("ZoneTunnelService", HIDDEN)
+        .server_attribute("ZoneTunnelService", HIDDEN)
+        .trait_attribute("ZoneTunnelService", HIDDEN)
         .compile_fds(descriptors)?;
     Ok(())
 }

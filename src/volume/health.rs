@@ -136,6 +136,10 @@ kinds! {
     StoreRefusesDeletions = "store_refuses_deletions",
     /// A bucket keeps deleted objects as old versions, and no lifecycle rule is known to remove them.
     StoreKeepsVersions = "store_keeps_versions",
+    /// A member's clock differs from those of the others.
+    MemberClockOff = "member_clock_off",
+    /// A zone's quorum depends on one member, which forwards for those behind NAT.
+    ZoneQuorumForwarded = "zone_quorum_forwarded",
 }
 
 /// Whether a condition makes the volume unhealthy.

@@ -31,9 +31,8 @@ Examples:
   nexus-fuse join nexus://10.0.0.1:7420/plans/2026 /mnt/nexus/2026
   nexus-fuse join --witness nexus://10.0.0.1:7420/join/...    # votes, but stores no files
 
-An invitation works once, for one node; `nexus-fuse zone invite` creates another. All members must
-be able to reach each other's listening ports, in both directions. Behind NAT, use a remote mount
-(`nexus-fuse mount --server`) instead.
+An invitation works once, for one node; `nexus-fuse zone invite` creates another. This node may be
+behind NAT, as long as one member accepts connections from all the others.
 
 The command waits for as long as the copying makes progress. If you interrupt it, the daemon goes on
 and mounts the zone. Repeat the command, with the same invitation, to wait for that.

@@ -313,6 +313,10 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
         ConditionKind::ZoneChangesRejected => {
             "A zone has rejected changes that this node had acknowledged. Lasts until you delete the kept files."
         }
+        ConditionKind::MemberClockOff => "A member's clock differs from the others' by two seconds or more. A warning.",
+        ConditionKind::ZoneQuorumForwarded => {
+            "The quorum needs the member that forwards for those behind NAT. A warning."
+        }
         ConditionKind::MemberOneWay => "A member responds, but cannot connect to this node.",
         ConditionKind::ZoneOutdated => "The data directory is a copy or an older state of a member that has run since.",
         ConditionKind::ZoneNotBackedUp => "The zone had backups, and no member makes any now. A warning.",

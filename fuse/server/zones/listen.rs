@@ -1,18 +1,17 @@
 //! Listens for other nodes, and saves the address for the next mount.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
 
 use nexus::zones::DEFAULT_PORT;
 use nexus_errors::{CodedResult, Context};
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_kernel::util::state_file;
 
-use super::{ZoneAddress, Zones};
+use super::{ZoneAddress, Zones, addresses};
 
-/// The most addresses of its own that a node advertises.
-const MAX_ADVERTISED: usize = 8;
+/// The most addresses of its own that a node advertises. Members and invitations accept no more.
+const MAX_ADVERTISED: usize = 16;
 
 impl Zones {
     fn address_file(&self) -> PathBuf {
@@ -50,7 +49,7 @@ impl Zones {
             return;
         };
         // Without a network, the old addresses are the best guess.
-        let addresses = own_addresses(bound.port());
+        let addresses = own_addresses(bound);
         if !addresses.is_empty() && addresses != node.addresses() {
             tracing::info!("this machine's addresses have changed: advertising {}", addresses.join(", "));
             node.advertise(addresses);
@@ -60,11 +59,14 @@ impl Zones {
     /// Starts listening on all interfaces unless the node already listens. Creating or joining a zone needs this.
     pub(super) fn ensure_listening(&self) -> CodedResult<()> {
         if self.volume.zone_manager().running_node().is_some_and(|node| node.listening().is_some()) {
+            self.follow_own_addresses();
             return Ok(());
         }
         // The other members expect this node at the saved address, which a new one would replace.
         self.saved_address()?;
-        let any = |port| SocketAddr::new(IpAddr::from([0, 0, 0, 0]), port);
+        let has_ipv6 = addresses::own().iter().any(IpAddr::is_ipv6);
+        let wildcard = if has_ipv6 { IpAddr::V6(Ipv6Addr::UNSPECIFIED) } else { IpAddr::V4(Ipv4Addr::UNSPECIFIED) };
+        let any = |port| SocketAddr::new(wildcard, port);
         // Another daemon on this machine may be using the default port.
         self.listen(any(DEFAULT_PORT), Vec::new()).or_else(|_| self.listen(any(0), Vec::new()))
     }
@@ -75,27 +77,12 @@ fn reachable(bound: SocketAddr) -> Vec<String> {
     if !bound.ip().is_unspecified() {
         return vec![bound.to_string()];
     }
-    let found = own_addresses(bound.port());
+    let found = own_addresses(bound);
     if found.is_empty() { vec![format!("127.0.0.1:{}", bound.port())] } else { found }
 }
 
-fn own_addresses(port: u16) -> Vec<String> {
-    let addresses = local_addresses(Path::new("/proc/net/fib_trie")).into_iter().take(MAX_ADVERTISED);
-    addresses.map(|ip| format!("{ip}:{port}")).collect()
-}
-
-/// Parses the machine's non-loopback addresses from `fib_trie`, where a `/32 host LOCAL` line follows each of them.
-fn local_addresses(path: &Path) -> Vec<IpAddr> {
-    let text = std::fs::read_to_string(path).unwrap_or_default();
-    let mut found = BTreeSet::new();
-    let mut last = None;
-    for line in text.lines() {
-        let line = line.trim();
-        if let Some(address) = line.strip_prefix("|-- ") {
-            last = address.parse::<IpAddr>().ok();
-        } else if line.starts_with("/32 host LOCAL") {
-            found.extend(last.filter(|ip| !ip.is_loopback()));
-        }
-    }
-    found.into_iter().collect()
+/// The machine's addresses at which a listener on the wildcard `bound` accepts connections.
+fn own_addresses(bound: SocketAddr) -> Vec<String> {
+    let usable = addresses::own().into_iter().filter(|ip| ip.is_ipv4() || bound.is_ipv6());
+    usable.take(MAX_ADVERTISED).map(|ip| SocketAddr::new(ip, bound.port()).to_string()).collect()
 }

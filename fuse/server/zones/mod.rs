@@ -3,6 +3,7 @@
 //! In the plain mount, each zone is a FUSE mount of its own, so that local files keep their fast path. Mounts with a
 //! mount table cross into zones by themselves, and only need their cached mount points invalidated.
 
+mod addresses;
 mod audit;
 mod changes;
 mod kept;

@@ -142,6 +142,7 @@ impl Zones {
                 Ok(self.list())
             }
             ZoneRequest::Invite { name, ttl_sec, witness: true } => {
+                self.follow_own_addresses();
                 let invite = self
                     .volume
                     .zone_manager()
@@ -380,6 +381,7 @@ impl Zones {
     }
 
     fn invitation(&self, joined: &JoinedZone, ttl_sec: u64) -> CodedResult<Reply> {
+        self.follow_own_addresses();
         let invite = self.volume.zone_manager().membership().invite(joined, Duration::from_secs(ttl_sec))?;
         Ok(Reply::Text { text: invite })
     }

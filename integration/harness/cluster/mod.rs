@@ -111,6 +111,18 @@ impl Cluster {
         cluster.with_hosts(hosts).with_marker()?.form(&[], &[])
     }
 
+    /// Starts a zone of `reachable` members and of others that are each behind NAT, all mounted with `options`.
+    pub fn with_nat(lab: &Lab, reachable: usize, behind_nat: usize, options: &str) -> Check<Cluster> {
+        let count = reachable + behind_nat;
+        let hosts = Hosts::new(count)?;
+        for host in reachable..count {
+            hosts.move_behind_nat(host)?;
+        }
+        let machine = |number| Machine::roaming(&hosts, number);
+        let cluster = Cluster::start(lab, count, machine, |mount| mount.with_options(options))?;
+        cluster.with_hosts(hosts).with_marker()?.form(&[], &[])
+    }
+
     /// Starts a zone of `count` members on loopback, mounted with `options`.
     pub fn on_this_host(lab: &Lab, count: usize, options: &str) -> Check<Cluster> {
         Cluster::on_disks(lab, count, options, |_| None)

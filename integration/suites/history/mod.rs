@@ -29,12 +29,12 @@ const LIVENESS: Duration = Duration::from_secs(60);
 /// Clients per node.
 const CLIENTS: usize = 2;
 /// The number of cluster configurations. Consecutive seeds cycle through them.
-const CONFIGURATIONS: u64 = 5;
+const CONFIGURATIONS: u64 = 7;
 
 /// How many runs to make.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Amount {
-    /// The number of runs, each with its own seed. The default is one for each of the five configurations.
+    /// The number of runs, each with its own seed. The default is one for each configuration.
     pub seeds: Option<u64>,
     /// Run for this long instead.
     pub minutes: Option<u64>,
@@ -67,11 +67,18 @@ pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
             1 => ((3, 0), Order::Mixed),
             2 => ((5, 0), Order::Mixed),
             3 => ((3, 0), Order::Turns),
-            _ => ((3, 0), Order::Homes),
+            4 => ((3, 0), Order::Homes),
+            _ => ((3, 0), Order::Mixed),
+        };
+        let behind_nat = match seed % CONFIGURATIONS {
+            5 => 1,
+            6 => 2,
+            _ => 0,
         };
         let start_time = Instant::now();
-        let result = one_seed(lab, seed, members, order);
+        let result = one_seed(lab, seed, members, behind_nat, order);
         let nodes = match (members, order) {
+            ((nodes, _), _) if behind_nat > 0 => format!("{nodes} nodes, {behind_nat} behind NAT"),
             ((nodes, _), Order::Turns) => format!("{nodes} nodes that take turns"),
             ((nodes, _), Order::Homes) => format!("{nodes} nodes with a directory each"),
             ((nodes, 0), Order::Mixed) => format!("{nodes} nodes"),
@@ -90,13 +97,16 @@ pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
     tally
 }
 
-fn one_seed(lab: &Lab, seed: u64, members: (usize, usize), order: Order) -> Check {
+fn one_seed(lab: &Lab, seed: u64, members: (usize, usize), behind_nat: usize, order: Order) -> Check {
     lab.needs_mount()?;
     let options = match order {
         Order::Mixed => "consistency=strict".to_owned(),
         Order::Turns | Order::Homes => format!("consistency=strict,{ASYNC}"),
     };
-    let cluster = Cluster::on_hosts(lab, members, &options)?;
+    let cluster = match behind_nat {
+        0 => Cluster::on_hosts(lab, members, &options)?,
+        _ => Cluster::with_nat(lab, members.0 - behind_nat, behind_nat, &options)?,
+    };
     let outcome = run_with_faults(&cluster, seed, order);
     if outcome.is_err() {
         println!("    the end of each daemon's log:\n{}", cluster.log_tail());

@@ -9,6 +9,7 @@ mod consistency;
 mod content;
 mod eventual;
 mod membership;
+mod networks;
 mod snapshots;
 mod store;
 
@@ -142,6 +143,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("fsck checks zones", fsck::checks_zones),
     ];
     cases.extend(absences::cases());
+    cases.extend(networks::cases());
     cases.extend(admin::mode::cases());
     cases.extend(admin::owners::cases());
     cases.extend(consistency::commit_on_close::cases());

@@ -1,5 +1,6 @@
 //! The health conditions of zones and their members.
 
+mod network;
 mod quorum;
 
 use nexus_errors::CodedResult;
@@ -70,6 +71,7 @@ fn examine(joined: &JoinedZone, offline: &Offline<'_>) -> CodedResult<(ZoneRepor
         conditions
             .push(Condition::new(ConditionKind::ZoneChangesRejected, message).of_zone(&report.name, Some(report.id)));
     }
+    conditions.extend(network::conditions(joined, &report));
     Ok((report, conditions))
 }
 
@@ -245,7 +247,8 @@ fn member_condition(report: &ZoneReport, member: &MemberStatus) -> Option<Condit
     } else if health.stopped {
         (ConditionKind::MemberStopped, "has stopped replicating: see its log, then mount its volume again".to_owned())
     } else if health.cannot_reach_caller {
-        let problem = "responds, but cannot connect to this node: check this node's firewall and address";
+        let problem = "responds, but cannot connect to this node: check this node's firewall and address. To reach \
+                       a node behind NAT, that member needs 0.4.0 or later";
         (ConditionKind::MemberOneWay, problem.to_owned())
     } else if health.disk_full {
         (ConditionKind::MemberDiskFull, "is out of disk space: free some there".to_owned())

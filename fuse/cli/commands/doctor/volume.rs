@@ -225,6 +225,8 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
             ("peers", "start the member, and check the firewall; if it is lost, use `nexus-fuse zone remove-member`")
         }
         MemberLagging => ("peers", "watch it catch up in `nexus-fuse zone status`; if it does not, read its log"),
+        MemberClockOff => ("peers", "synchronise each member's clock, for example with `timedatectl set-ntp true`"),
+        ZoneQuorumForwarded => ("peers", "open or forward the port of a second member, or add a reachable witness"),
         MemberDiskFull => ("peers", "free space on that member's disk"),
         MemberStopped => ("peers", "read that member's log, then mount its volume again"),
         RecordStoreUnreachable => {

@@ -7,6 +7,7 @@ use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
 use super::{await_error, conditions};
+use crate::zones::networks::nat::block_tunnels;
 use crate::zones::{Cluster, Node, TIMEOUT, errno, expect};
 use nexus_harness::cluster::{Machine, PORT};
 use nexus_harness::failure::{Check, ensure};
@@ -84,6 +85,7 @@ pub fn incoming_blocked(lab: &Lab) -> Check {
     let leader = cluster.leader()?;
     let (blocked, other) = (cluster.at(leader)?, cluster.at((leader + 1) % 3)?);
     blocked.mount.program().args(["mount", "-o", "remount,zone_timeout=1"]).arg(blocked.mount.point()).ok()?;
+    block_tunnels(&hosts, leader)?;
     iptables(&hosts, leader, &format!("-A INPUT -p tcp --dport {PORT} -j DROP"))?;
     fs::write(other.path("list"), "one\ntwo\n")?;
     let read = fs::read(blocked.path("list"));
@@ -104,6 +106,7 @@ pub fn outgoing_blocked(lab: &Lab) -> Check {
     let cluster = start(lab, &hosts, "zone_timeout=30")?;
     let leader = cluster.leader()?;
     let (blocked, other) = (cluster.at(leader)?, cluster.at((leader + 1) % 3)?);
+    block_tunnels(&hosts, leader)?;
     iptables(&hosts, leader, &format!("-A OUTPUT -p tcp --dport {PORT} -j DROP"))?;
     fs::write(other.path("list"), "one\ntwo\n")?;
     wait_until("the old leader has the change", TIMEOUT, || Ok(blocked.digest()? == other.digest()?))?;

@@ -44,7 +44,7 @@ pub fn cases() -> Vec<Case> {
 }
 
 /// The conditions of a node's volume.
-fn conditions(node: &Node) -> Check<Vec<Value>> {
+pub(super) fn conditions(node: &Node) -> Check<Vec<Value>> {
     let status = status::volume(&node.mount)?;
     Ok(status.pointer("/health/conditions").and_then(Value::as_array).cloned().unwrap_or_default())
 }

@@ -8,12 +8,15 @@ use serde_json::Value;
 
 use crate::zones::consistency::delegation::warm_up;
 use crate::zones::consistency::write_behind::entries;
+use crate::zones::networks::nat::block_tunnels;
 use crate::zones::{Cluster, Node, TIMEOUT, expect};
 use nexus_harness::case::Case;
+use nexus_harness::cluster::Machine;
 use nexus_harness::failure::{Check, During, ensure, fail};
+use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
+use nexus_harness::status;
 use nexus_harness::tool::{Tool, wait_until};
-use nexus_harness::{ports, status};
 
 /// Caps a daemon at the last command version without modes.
 const OLDER: (&str, &str) = ("NEXUS_COMMAND_VERSION", "12");
@@ -155,9 +158,11 @@ fn messages(lab: &Lab) -> Check {
 }
 
 fn unreachable_joiner(lab: &Lab) -> Check {
-    let cluster = Cluster::new(lab, 1)?;
-    let unused = ports::address()?;
-    let mut bob = Node::customised(lab, "bob", |mount| mount.with_arguments(&["--advertise", &unused]))?;
+    let hosts = Hosts::new(2)?;
+    hosts.move_behind_nat(1)?;
+    block_tunnels(&hosts, 1)?;
+    let cluster = Cluster::of(vec![Node::on(lab, "alice", Machine::host(&hosts, 0), |mount| mount)?], &[])?;
+    let mut bob = Node::on(lab, "bob", Machine::roaming(&hosts, 1), |mount| mount)?;
     refuses(join(&bob, &cluster.at(0)?.invite()?).timeout_s(180), "use a remote mount")?;
     bob.stop()?;
     cluster.finish()

@@ -14,6 +14,7 @@ use nexus_harness::{ports, tree};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
+use crate::zones::networks::nat;
 use crate::zones::{Cluster, FAILOVER, Node, TIMEOUT, expect, write_during};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/compat");
@@ -102,6 +103,9 @@ pub fn cases() -> Vec<Case> {
             script("isolated").args(["bash", PRIVATE_DAEMON]).arg(release.binary(lab)?).arg(&lab.binary).ok().map(drop)
         }));
     }
+    cases.push(
+        V0_3_0.case("it shares a zone with a member behind NAT", |lab| nat::with_release(lab, &V0_3_0.binary(lab)?)),
+    );
     cases
 }
 

@@ -136,7 +136,12 @@ impl Offline<'_> {
         let synced = driver.joined.served().sync().and_then(|()| zone.be_current(ReadSet::Anything));
         match synced.and_then(|()| Ok(!driver.is_eventual() || driver.member.is_ready()?)) {
             _ if driver.branch().is_some() => no_quorum(),
-            Ok(true) => Ok(()),
+            // A leader has its quorum even if nobody can send it changes, or fetch its content.
+            Ok(true) => match driver.joined.one_way_member() {
+                Some(name) => Err(error!(Unavailable, "member {name} responds, but cannot connect to this node")),
+                None if driver.branch().is_some() => no_quorum(),
+                None => Ok(()),
+            },
             Ok(false) => Err(error!(InvalidState, "this node is not ready to go offline yet")),
             Err(error) => Err(error.into()),
         }

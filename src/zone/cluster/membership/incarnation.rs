@@ -21,7 +21,7 @@ use crate::cluster::node::JoinedZone;
 use crate::cluster::pki::ZoneId;
 use crate::cluster::raft::{Member, MemberId, Membership, Role};
 use crate::cluster::rpc::links::ClientLinks;
-use crate::cluster::rpc::{CallError, RpcError};
+use crate::cluster::rpc::{CallError, PeerClient, RpcError};
 
 /// How long to wait for the other members before opening the zone without their answer.
 const GREET_TIMEOUT: Duration = Duration::from_secs(1);
@@ -104,6 +104,21 @@ async fn ask(joined: Arc<JoinedZone>, peer: MemberId, about: Member) {
         }
     };
     let answer = tokio::time::timeout(CHECK_TIMEOUT, answer).await.ok().flatten();
+    note_answer(joined, peer, answer);
+}
+
+/// Whether a peer has accepted this node's history. Asks it if it has not answered before. A failure leaves no trace,
+/// so the peer's first Raft request still waits for the answer.
+pub async fn is_accepted_by(joined: Arc<JoinedZone>, peer: &PeerClient) -> bool {
+    let has_answered = joined.peer_checks.checks.lock().get(&peer.member()) == Some(&Check::Answered);
+    if !has_answered {
+        let Ok(answer) = peer.greet(joined.incarnations(), &[], CHECK_TIMEOUT).await else { return false };
+        note_answer(joined.clone(), peer.member(), Some(answer));
+    }
+    !joined.is_outdated()
+}
+
+fn note_answer(joined: Arc<JoinedZone>, peer: MemberId, answer: Option<bool>) {
     let is_news = answer == Some(false) && !joined.peer_checks.is_outdated.swap(true, Ordering::AcqRel);
     let check = if answer.is_some() { Check::Answered } else { Check::Unanswered(Instant::now()) };
     joined.peer_checks.checks.lock().insert(peer, check);
@@ -150,8 +165,8 @@ impl PeerIncarnations {
         Ok(true)
     }
 
-    /// Sends the history to the other members before the zone is opened. Also sends it to this member's own addresses,
-    /// where the original of a clone would answer.
+    /// Sends the history to the other members before the zone is opened. Also sends it to this member's own addresses
+    /// and tunnels, where the original of a clone would answer.
     pub async fn greet(
         &self,
         links: &Arc<ClientLinks>,

@@ -1,4 +1,4 @@
-//! Moves leadership to the member that makes most of a zone's changes.
+//! Moves leadership to the member that makes most of a zone's changes, and away from one behind NAT.
 //!
 //! The leader need not forward its own proposals, which saves it a round trip on each.
 
@@ -20,6 +20,9 @@ const MIN_PERIOD: Duration = Duration::from_millis(250);
 /// Minimum number of changes in a sampling period.
 const MIN_CHANGES: u64 = 64;
 
+/// How long a leader is behind NAT before it hands over. A single failed connection may only mean a busy link.
+const NAT_TENURE: Duration = Duration::from_secs(4);
+
 /// Timeout of a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a leadership transfer at shutdown.
@@ -35,12 +38,32 @@ pub struct Leadership {
     since: Option<Instant>,
     /// The start of the sampling period, and the counts at that time.
     counted: Option<(Instant, ChangeCounts)>,
+    /// Since when a reachable member could have taken over from this one behind NAT.
+    behind_nat: Option<Instant>,
 }
 
 impl Leadership {
     /// Resets the state after this node has lost leadership.
     pub fn ended(&mut self) {
         *self = Leadership::default();
+    }
+
+    /// Returns the member that should take over from this node, among those that `may_lead`. One that all can reach
+    /// goes before one that writes the most, whose entries would have to be forwarded.
+    pub fn successor(&mut self, joined: &JoinedZone, may_lead: impl Fn(MemberId) -> bool) -> Option<MemberId> {
+        let now = Instant::now();
+        let topology = joined.links().tunnels().topology();
+        let hosts = topology.hosts_of(joined.member());
+        let Some(reachable) = hosts.iter().find(|id| !topology.is_behind_nat(**id) && may_lead(**id)) else {
+            self.behind_nat = None;
+            let writer = self.due(joined.member(), joined.zone().replica().change_counts(), now)?;
+            return (!topology.is_worse_leader(writer, joined.member()) && may_lead(writer)).then_some(writer);
+        };
+        if now.duration_since(*self.behind_nat.get_or_insert(now)) < NAT_TENURE {
+            return None;
+        }
+        self.behind_nat = None;
+        Some(*reachable)
     }
 
     /// Returns the member that should take over from `me`: one that made three quarters of the last period's changes.

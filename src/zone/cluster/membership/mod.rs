@@ -12,6 +12,7 @@ pub(crate) mod records;
 mod recovery;
 pub(crate) mod removal_checks;
 pub(crate) mod removal_detection;
+pub(crate) mod standby;
 pub(crate) mod versions;
 pub(crate) mod witness;
 

@@ -103,13 +103,12 @@ pub async fn run(zone: Weak<JoinedZone>) {
         if let Err(error) = mark.end_if_abandoned(&joined).await {
             tracing::warn!("zone {} stays paused: {error}", joined.name());
         }
-        let due = leadership.due(joined.member(), joined.zone().replica().change_counts(), Instant::now());
-        if let Some(next) = due.filter(|next| may_lead(&joined, &status, *next))
+        if let Some(next) = leadership.successor(&joined, |next| may_lead(&joined, &status, next))
             && let Some(about) = status.membership.members.get(&next)
             && joined.links().is_alive(next, about, Instant::now() + SUCCESSOR_TIMEOUT).await
             && joined.zone().group().transfer(next).await.is_ok()
         {
-            tracing::info!("zone {}: transferring leadership to member {next}, which writes the most", joined.name());
+            tracing::info!("zone {}: transferring leadership to member {next}", joined.name());
         }
         let applied = joined.zone().replica().applied();
         if seen == Some(applied) {

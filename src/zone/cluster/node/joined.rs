@@ -1,5 +1,6 @@
 //! One open replicated zone: its Raft group, its background tasks and its status report.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use tokio::task::JoinHandle;
 use super::change_feed::{ChangeFeed, FeedListener};
 use super::change_paths::NameCache;
 use super::dormancy::Dormancy;
-use super::probe::{Probe, Probes};
+use super::probe::{Probe, Probes, probe_others};
 use super::rejected::ZoneRejections;
 use super::zone_dirs::ZoneFiles;
 use super::{Listeners, ZoneNode, orphans, saves};
@@ -22,7 +23,7 @@ use crate::cluster::integrity::{Integrity, digests, released_replicas};
 use crate::cluster::locks::{self, LockSessionDeps, LockSessionManager};
 use crate::cluster::membership::incarnation::{self, PeerChecks};
 use crate::cluster::membership::records::REPLICAS_KEY;
-use crate::cluster::membership::{address_update, reconciler, removal_detection, versions};
+use crate::cluster::membership::{address_update, reconciler, removal_detection, standby, versions};
 use crate::cluster::pki::auth_cache::PeerAuthCache;
 use crate::cluster::pki::{NodeIdentity, NodeKey, ZoneId, renewal};
 use crate::cluster::raft::{
@@ -69,6 +70,8 @@ pub struct JoinedZone {
     pub(crate) peer_checks: PeerChecks,
     /// The bytes of Raft snapshots that this node has received.
     pub(crate) snapshot_bytes: AtomicU64,
+    /// The members according to the reply to this node's join, until its log has caught up.
+    pub(crate) members_at_join: Mutex<Option<BTreeMap<MemberId, Member>>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -179,9 +182,11 @@ impl JoinedZone {
             )));
         }
         let identity = renewal::load_identity(node, index, files, &key, &replica).map_err(bad)?;
-        let links = Arc::new(ClientLinks::new(identity, parts.clock.clone(), node.handle.clone()));
+        let tunnels = node.served.add_tunnels(record.zone(), record.member);
+        let links = Arc::new(ClientLinks::new(identity, parts.clock.clone(), node.handle.clone(), tunnels));
         let incarnations = node.zone_dirs.add_incarnation(index, u64::from_be_bytes(super::random()?))?;
         let membership = replica.applied_state().membership;
+        links.set_members(&membership.members);
         let greeting = (&*incarnations, &*node.addresses());
         let peer_checks =
             node.peer_incarnations.greet(&links, &membership, (record.member, &record.about), greeting).await;
@@ -277,6 +282,7 @@ impl JoinedZone {
             removed: AtomicBool::new(false),
             peer_checks,
             snapshot_bytes: AtomicU64::new(0),
+            members_at_join: Mutex::default(),
             tasks: Mutex::default(),
         })
     }
@@ -294,6 +300,7 @@ impl JoinedZone {
             spawn(Box::pin(versions::run(Arc::downgrade(self)))),
             spawn(Box::pin(removal_detection::run(Arc::downgrade(self)))),
             spawn(Box::pin(address_update::run(Arc::downgrade(self), node.addresses.clone()))),
+            spawn(Box::pin(standby::run(Arc::downgrade(self), node.addresses.clone()))),
         ]);
         if self.is_witness {
             // A witness has no files, locks or content to maintain.
@@ -481,6 +488,45 @@ impl JoinedZone {
         }
         let own = member_blobs(&*self.zone)?.into_iter().filter(|(id, _)| id.origin().0 == self.writer);
         Ok(own.map(|(_, blob)| blob.live).sum())
+    }
+
+    /// Returns the member without which too many voters behind NAT would be cut off, if there is one.
+    #[doc(hidden)]
+    pub fn critical_forwarder(&self) -> Option<MemberId> {
+        let voters = self.zone.group().status().membership.voters.into_iter().flatten().collect();
+        self.links.tunnels().topology().critical_forwarder(&voters)
+    }
+
+    /// Returns how far the clock of each recently probed member is ahead of this node's.
+    #[doc(hidden)]
+    pub fn clock_offsets_ms(&self) -> BTreeMap<MemberId, i64> {
+        let round = self.probes.latest();
+        let mut offsets = BTreeMap::new();
+        for (id, about) in self.zone.group().status().membership.members {
+            if let Some(Probe::Reachable(_)) = round.members.get(&id)
+                && let Ok(client) = self.links.client(id, &about)
+                && let Some(offset_ms) = client.clock_offset_ms()
+            {
+                offsets.insert(id, offset_ms);
+            }
+        }
+        offsets
+    }
+
+    /// Probes the members that store files, and returns the name of one that responds but cannot connect to this node.
+    /// Must not be called from an async task.
+    #[doc(hidden)]
+    pub fn one_way_member(&self) -> Option<String> {
+        let probes = self.block_on(probe_others(self));
+        for (id, about) in self.zone.group().status().membership.members {
+            if let Some(Probe::Reachable(Some(health))) = probes.get(&id)
+                && health.cannot_reach_caller
+                && !about.witness
+            {
+                return Some(about.name);
+            }
+        }
+        None
     }
 
     /// Reports the zone's status.

@@ -33,6 +33,7 @@ use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Metastore, Result, Zone, ZoneIndex};
 use parking_lot::{Mutex, RwLock};
 use rejected::RejectedDir;
+use socket2::{Domain, Socket, Type};
 use tokio::runtime::Runtime;
 use zone_dirs::{ZoneDirs, ZoneRecord};
 
@@ -40,11 +41,11 @@ use crate::cluster::integrity::{LastCopies, released_replicas};
 use crate::cluster::membership::records::{
     CA_KEY, InviteRecord, MemberRecord, NAME_KEY, invite_key, member_key, pin_key, witness_invite_key,
 };
-use crate::cluster::membership::{incarnation, reconciler, removal_checks};
+use crate::cluster::membership::{incarnation, reconciler, removal_checks, standby};
 use crate::cluster::pki::{Fingerprint, Invite, NodeKey, Token, ZoneCa, ZoneId, check_name};
 use crate::cluster::raft::{
-    Flusher, GroupConfig, GroupLog, Listener, Member, MemberId, Metastores, ProcessId, RaftZoneConfig, ReplicaConfig,
-    Role, SharedMemory, WITNESS_VERSION, version_key,
+    Flusher, GroupConfig, GroupLog, Listener, Member, MemberId, Membership, Metastores, ProcessId, RaftZoneConfig,
+    ReplicaConfig, Role, SharedMemory, WITNESS_VERSION, version_key,
 };
 use crate::cluster::replication::ReplicaStore;
 use crate::cluster::replication::room::{JoinSpace, Room};
@@ -78,11 +79,6 @@ const NO_QUORUM_THRESHOLD: Duration = Duration::from_secs(3);
 const MAX_HELD_INODES: usize = 65_536;
 /// Timeout of a join request and of other administrative RPCs.
 pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// What to do when members cannot connect to each other.
-const REMOTE_MOUNT_ADVICE: &str = "Members must reach each other in both directions. If NAT or a firewall prevents that, \
-     use a remote mount, which only connects outwards: `nexus-fuse serve` on a reachable member, and `nexus-fuse mount \
-     DIRECTORY --server HOST --token-file FILE` on the other machine";
 
 /// Manages the metastore of each replicated zone.
 pub trait ZoneMetastores: Send + Sync {
@@ -323,8 +319,7 @@ impl ZoneNode {
         if let Some(server) = &*server {
             return Ok(server.address());
         }
-        let listener =
-            TcpListener::bind(address).map_err(|error| Error::from_io(format_args!("listen at {address}"), &error))?;
+        let listener = bind(address).map_err(|error| Error::from_io(format_args!("listen at {address}"), &error))?;
         let parts = ServerParts {
             peer: self.clone(),
             guard: self.clone(),
@@ -475,7 +470,7 @@ impl ZoneNode {
         let value = nexus_kernel::model::encode(&InviteRecord { expires_s })?.to_vec();
         joined.zone().propose(&Command::SetSys { key: invite_key(&token.hash()), value: Some(value) })?;
         Ok(Invite {
-            addresses: self.addresses(),
+            addresses: standby::invitation_addresses(joined, self.addresses()),
             zone: joined.id(),
             zone_name: joined.name().to_owned(),
             ca: Fingerprint::of(joined.identity().ca()),
@@ -536,12 +531,14 @@ impl ZoneNode {
             .handle
             .block_on(client.join(invite, &key, about.clone(), ADMIN_TIMEOUT))
             .map_err(|error| join_error(&error))?;
+        let membership: Membership = nexus_kernel::model::decode("membership", &reply.membership)?;
         let record = ZoneRecord { id: invite.zone.0, name: reply.zone_name, member: reply.member, about };
         let (certificate, ca) = (reply.certificate.to_vec(), reply.ca.to_vec());
         let files = ZoneFiles { record, ca, certificate, key: key.to_pem() };
         let index = self.zone_dirs.next_index()?;
         self.zone_dirs.add(index, &files, None)?;
         let joined = self.start(index, &files)?;
+        *joined.members_at_join.lock() = Some(membership.members);
         self.finish_join(&joined)?;
         Ok(joined)
     }
@@ -555,7 +552,8 @@ impl ZoneNode {
                 self.forget(joined)?;
                 format!(
                     "no member of the zone could connect to this node at {}: make it reachable or advertise another \
-                     address (`nexus-fuse mount --advertise`), then join with a new invitation. {REMOTE_MOUNT_ADVICE}",
+                     address (`nexus-fuse mount --advertise`), then join with a new invitation. To join from behind NAT, upgrade \
+                     all members to 0.4.0 or later, or use a remote mount (`nexus-fuse mount --server`)",
                     self.addresses().join(", ")
                 )
             }
@@ -689,11 +687,26 @@ impl Drop for ZoneNode {
     }
 }
 
+/// Binds a listener. On `[::]` it accepts IPv4 too, whatever the system's default is.
+fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    // Linux lowers the backlog to its own limit.
+    socket.listen(i32::MAX)?;
+    Ok(socket.into())
+}
+
 fn join_error(error: &CallError) -> Error {
     Error::Unavailable(match error {
         CallError::Unreachable(_) | CallError::TimedOut => format!(
-            "cannot join the zone: {error}. Check that the member that made the invitation is running. \
-             {REMOTE_MOUNT_ADVICE}"
+            "cannot join the zone: {error}. Check that the member that made the invitation is running. One member \
+             must accept connections: if that one is behind NAT, share from a machine that is not, or forward a port \
+             to it and name that with `nexus-fuse mount --advertise`. Otherwise use a remote mount of a server \
+             (`nexus-fuse mount --server`)"
         ),
         CallError::Refused(_) | CallError::Protocol(_) => format!("cannot join the zone: {error}"),
     })

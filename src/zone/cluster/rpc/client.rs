@@ -12,6 +12,7 @@ use nexus_proto as proto;
 use nexus_proto::zone_api_service_client::ZoneApiServiceClient;
 use nexus_proto::zone_repair_service_client::ZoneRepairServiceClient;
 use nexus_proto::zone_transport_service_client::ZoneTransportServiceClient;
+use nexus_proto::zone_tunnel_service_client::ZoneTunnelServiceClient;
 use tokio::runtime::Handle;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
@@ -23,7 +24,7 @@ use super::peer::{
     Alive, Append, AppendReply, BlobRange, BoxStream, ContentCheck, Padded, PeerHealth, Proposal, Query, QueryAnswer,
     RpcError, SnapshotHead, TransferLeader, VoteReply, VoteRequest, WatchEvent,
 };
-use super::service::{CHECK_COMPLETE, CHECK_RUNNING, CONTENT_CHECK, MAX_LARGE, MAX_SMALL, split};
+use super::service::{CHECK_COMPLETE, CHECK_RUNNING, CLOCK, CONTENT_CHECK, MAX_LARGE, MAX_SMALL, split, unix_ms};
 use super::{convert, convert_watch};
 use crate::cluster::pki::identity::ZoneId;
 use crate::cluster::pki::invite::Invite;
@@ -95,6 +96,8 @@ pub struct PeerClient {
     transport: ZoneTransportServiceClient<Channel>,
     api: ZoneApiServiceClient<Channel>,
     repair: ZoneRepairServiceClient<Channel>,
+    channel: Channel,
+    clock_offset_ms: Arc<parking_lot::Mutex<Option<i64>>>,
 }
 
 impl PeerClient {
@@ -113,9 +116,23 @@ impl PeerClient {
         let channel = Connector::new(Arc::clone(&target), timing).channel(handle);
         let transport = ZoneTransportServiceClient::new(channel.clone()).max_decoding_message_size(MAX_SMALL);
         let repair = ZoneRepairServiceClient::new(channel.clone()).max_decoding_message_size(MAX_SMALL);
-        let api = ZoneApiServiceClient::new(channel).max_decoding_message_size(MAX_SMALL);
+        let api = ZoneApiServiceClient::new(channel.clone()).max_decoding_message_size(MAX_SMALL);
         let transport = transport.max_encoding_message_size(MAX_LARGE);
-        Ok(PeerClient { zone, member, target, clock, transport, repair, api: api.max_encoding_message_size(MAX_LARGE) })
+        let api = api.max_encoding_message_size(MAX_LARGE);
+        Ok(PeerClient { zone, member, target, clock, transport, repair, api, channel, clock_offset_ms: Arc::default() })
+    }
+
+    pub(super) fn target(&self) -> &Target {
+        &self.target
+    }
+
+    pub(super) fn tunnel_service(&self) -> ZoneTunnelServiceClient<Channel> {
+        ZoneTunnelServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_SMALL)
+    }
+
+    /// How far the member's clock was ahead of this node's in its last health report. Unknown before release 0.4.0.
+    pub(crate) fn clock_offset_ms(&self) -> Option<i64> {
+        *self.clock_offset_ms.lock()
     }
 
     /// Returns the id of the member that this client calls.
@@ -128,7 +145,7 @@ impl PeerClient {
         self.target.is_gone().await
     }
 
-    /// Returns whether one of the member's addresses accepts a new connection at once.
+    /// Returns whether the member accepts a new connection at once, at one of its addresses or through a tunnel.
     pub(crate) async fn is_listening(&self) -> bool {
         self.target.is_listening().await
     }
@@ -239,8 +256,14 @@ impl PeerClient {
     pub async fn health(&self, timeout: Duration) -> Result<Option<PeerHealth>, CallError> {
         let header = convert::to_header(self.zone);
         let request = proto::KeptContentRequest { header, blobs: Vec::new(), want_health: true };
-        let reply = with_timeout(timeout, self.transport.clone().kept_content(request)).await?;
-        Ok(reply.health.map(convert::health))
+        let sent_ms = unix_ms(&*self.clock);
+        let reply = tokio::time::timeout(timeout, self.transport.clone().kept_content(request)).await;
+        let reply = reply.map_err(|_| CallError::TimedOut)??;
+        let received_ms = unix_ms(&*self.clock);
+        let read_ms = reply.metadata().get(CLOCK).and_then(|text| text.to_str().ok()?.parse::<i64>().ok());
+        // The member has read its clock during the call. Only what lies outside it counts, so a delay is no offset.
+        *self.clock_offset_ms.lock() = read_ms.map(|ms| ms.saturating_sub(ms.max(sent_ms).min(received_ms)));
+        Ok(reply.into_inner().health.map(convert::health))
     }
 
     /// Asks a member that has revoked this node whether the zone has all its content without it.

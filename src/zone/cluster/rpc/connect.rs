@@ -1,14 +1,17 @@
-//! Establishes client connections: tries each address in turn, runs the TLS handshake, and backs off after failures.
+//! Establishes client connections: races the addresses and a tunnel, runs TLS, and backs off after failures.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -22,10 +25,16 @@ use tower_service::Service;
 
 use super::cork::Corked;
 use super::idle_timeout::IdleTimeoutStream;
+use super::tunnel::{Tunnel, Tunnels};
 use crate::cluster::pki::tls;
+use crate::cluster::raft::MemberId;
 
 /// How long to wait for an address to accept or refuse a connection.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(200);
+/// A tunnel takes up to this many times the round trips of a direct connection, so its timeouts are that much longer.
+const TUNNEL_FACTOR: u32 = 3;
+/// The attempts to connect to one member start one after another, and all within this time.
+const STAGGER_TIME: Duration = Duration::from_millis(500);
 /// HTTP/2 ping timeout. It matters only while other data is flowing: on a silent connection, [`IdleTimeoutStream`]
 /// times out sooner.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
@@ -65,9 +74,35 @@ impl Default for Timing {
     }
 }
 
+/// How a connection reaches its member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Route {
+    Direct(SocketAddr),
+    /// The member has opened it on request.
+    Reversed,
+    /// Another member forwards it.
+    Forwarded,
+}
+
+/// A connection whose other end has shown the right certificate.
+struct Established {
+    stream: TlsStream<IdleTimeoutStream>,
+    route: Route,
+}
+
+/// One way to connect. It fails with a description, or without one if there was nothing to try.
+type Attempt<'a> = BoxFuture<'a, Result<Established, Option<String>>>;
+
+/// The tunnels that may lead to a member.
+struct Detour {
+    tunnels: Weak<Tunnels>,
+    member: MemberId,
+}
+
 /// A client's destination, TLS configuration and backoff state.
 pub(super) struct Target {
     name: String,
+    detour: OnceLock<Detour>,
     state: Mutex<State>,
 }
 
@@ -77,12 +112,45 @@ struct State {
     failures: u32,
     not_before: Option<Instant>,
     connected: Option<Instant>,
+    /// The route of the last connection.
+    route: Option<Route>,
+    /// Whether that connection is known to have ended.
+    is_route_stale: bool,
 }
 
 impl Target {
     pub(super) fn new(name: String, addresses: Vec<String>, tls: ClientConfig) -> Target {
         let tls = Arc::new(tls);
-        Target { name, state: Mutex::new(State { addresses, tls, failures: 0, not_before: None, connected: None }) }
+        let state = State {
+            addresses,
+            tls,
+            failures: 0,
+            not_before: None,
+            connected: None,
+            route: None,
+            is_route_stale: false,
+        };
+        Target { name, detour: OnceLock::new(), state: Mutex::new(state) }
+    }
+
+    /// Lets connections go through a tunnel to `member`.
+    pub(super) fn allow_tunnels(&self, tunnels: &Arc<Tunnels>, member: MemberId) {
+        self.detour.get_or_init(|| Detour { tunnels: Arc::downgrade(tunnels), member });
+    }
+
+    /// The other end of the current connection, unless that is a tunnel.
+    pub(super) fn direct_address(&self) -> Option<SocketAddr> {
+        let state = self.state.lock();
+        match state.route {
+            Some(Route::Direct(address)) if !state.is_route_stale => Some(address),
+            _ => None,
+        }
+    }
+
+    /// Whether the last connection was a tunnel. The member's addresses may then be those of other machines here, so
+    /// neither an accepted nor a refused connection says anything about it.
+    fn was_tunnelled(&self) -> bool {
+        matches!(self.state.lock().route, Some(Route::Reversed | Route::Forwarded))
     }
 
     pub(super) fn set_addresses(&self, addresses: Vec<String>) {
@@ -99,6 +167,9 @@ impl Target {
     }
 
     pub(super) async fn is_gone(&self) -> bool {
+        if self.was_tunnelled() {
+            return false;
+        }
         let addresses = self.state.lock().addresses.clone();
         let refused = addresses.iter().map(|address| async move {
             let tried = tokio::time::timeout(REFUSAL_TIMEOUT, TcpStream::connect(address)).await;
@@ -109,14 +180,116 @@ impl Target {
 
     pub(super) async fn is_listening(&self) -> bool {
         let addresses = self.state.lock().addresses.clone();
-        let accepted = addresses.iter().map(|address| async move {
-            matches!(tokio::time::timeout(REFUSAL_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
-        });
-        join_all(accepted).await.contains(&true)
+        let probes = FuturesUnordered::new();
+        if self.was_tunnelled() {
+            probes.push(succeeds(REFUSAL_TIMEOUT, self.find_address()).boxed());
+        } else {
+            for address in &addresses {
+                probes.push(succeeds(REFUSAL_TIMEOUT, self.dial(address)).boxed());
+            }
+        }
+        probes.push(succeeds(TUNNEL_FACTOR * REFUSAL_TIMEOUT, self.through_tunnel(Timing::default())).boxed());
+        probes.any(std::future::ready).await
     }
 
     pub(super) fn set_tls(&self, tls: ClientConfig) {
         self.state.lock().tls = Arc::new(tls);
+    }
+
+    /// Returns an address at which the member completes a handshake now.
+    pub(super) async fn find_address(&self) -> io::Result<SocketAddr> {
+        race(self.direct_attempts(Timing::default()), STAGGER_TIME).await?.stream.get_ref().0.peer_addr()
+    }
+
+    async fn establish(&self, timing: Timing) -> io::Result<Established> {
+        let mut attempts = self.direct_attempts(timing);
+        attempts.push(self.through_tunnel(timing).boxed());
+        // A direct connection needs fewer round trips, so it still wins if the member has become reachable.
+        race(attempts, if self.was_tunnelled() { Duration::ZERO } else { STAGGER_TIME }).await
+    }
+
+    fn direct_attempts(&self, timing: Timing) -> Vec<Attempt<'_>> {
+        let addresses = self.state.lock().addresses.clone();
+        addresses.into_iter().map(|address| self.directly(address, timing).boxed()).collect()
+    }
+
+    async fn directly(&self, address: String, timing: Timing) -> Result<Established, Option<String>> {
+        let attempt = async {
+            let tcp = self.dial(&address).await?;
+            let route = Route::Direct(tcp.peer_addr()?);
+            self.handshake(tcp, route, timing).await
+        };
+        describe_failure(&address, timing.connect, attempt).await
+    }
+
+    async fn through_tunnel(&self, mut timing: Timing) -> Result<Established, Option<String>> {
+        let Some(detour) = self.detour.get() else { return Err(None) };
+        let Some(tunnels) = detour.tunnels.upgrade() else { return Err(None) };
+        let Some(opened) = tunnels.open(detour.member).await else { return Err(None) };
+        let attempt = async move {
+            let Tunnel { tcp, route } = opened?;
+            if route == Route::Forwarded {
+                // Pings also wait in the forwarder's buffers, which this socket cannot see.
+                timing.keepalive_timeout *= TUNNEL_FACTOR;
+            }
+            self.handshake(tcp, route, timing).await
+        };
+        describe_failure("through a tunnel", TUNNEL_FACTOR * timing.connect, attempt).await
+    }
+
+    async fn dial(&self, address: &str) -> io::Result<TcpStream> {
+        let tcp = TcpStream::connect(address).await?;
+        if let Some(detour) = self.detour.get()
+            && detour.tunnels.upgrade().is_some_and(|tunnels| tunnels.is_misdirected(detour.member, &tcp))
+        {
+            return Err(io::Error::other("this node has that address too"));
+        }
+        Ok(tcp)
+    }
+
+    async fn handshake(&self, tcp: TcpStream, route: Route, timing: Timing) -> io::Result<Established> {
+        let name = tls::server_name(&self.name).map_err(io::Error::other)?;
+        let connector = TlsConnector::from(Arc::clone(&self.state.lock().tls));
+        let stream = connector.connect(name, IdleTimeoutStream::new(tcp, timing)?).await?;
+        Ok(Established { stream, route })
+    }
+}
+
+async fn succeeds<T, E>(timeout: Duration, attempt: impl Future<Output = Result<T, E>>) -> bool {
+    matches!(tokio::time::timeout(timeout, attempt).await, Ok(Ok(_)))
+}
+
+async fn describe_failure(
+    way: &str,
+    timeout: Duration,
+    attempt: impl Future<Output = io::Result<Established>>,
+) -> Result<Established, Option<String>> {
+    match tokio::time::timeout(timeout, attempt).await {
+        Ok(Ok(established)) => Ok(established),
+        Ok(Err(error)) => Err(Some(format!("{way}: {}", explain(&error)))),
+        Err(_) => Err(Some(format!("{way}: no answer in {} s", timeout.as_secs_f32()))),
+    }
+}
+
+/// Returns the first attempt that succeeds, as in Happy Eyeballs. The next one starts when one has failed, or after an
+/// equal share of `stagger_time`.
+async fn race(attempts: Vec<Attempt<'_>>, stagger_time: Duration) -> io::Result<Established> {
+    let head_start = stagger_time / attempts.len().max(1) as u32;
+    let mut waiting = attempts.into_iter();
+    let mut running = FuturesUnordered::new();
+    let mut failures: Vec<String> = Vec::new();
+    loop {
+        running.extend(waiting.next());
+        tokio::select! {
+            biased;
+            ended = running.next() => match ended {
+                Some(Ok(established)) => return Ok(established),
+                Some(Err(failure)) => failures.extend(failure),
+                None if failures.is_empty() => return Err(io::Error::other("no known address")),
+                None => return Err(io::Error::other(failures.join("; "))),
+            },
+            () = tokio::time::sleep(head_start), if !waiting.as_slice().is_empty() => {}
+        }
     }
 }
 
@@ -151,8 +324,9 @@ impl Connector {
     }
 
     async fn connect(self) -> io::Result<TokioIo<Corked<TlsStream<IdleTimeoutStream>>>> {
-        let (addresses, config) = {
+        {
             let mut state = self.target.state.lock();
+            state.is_route_stale = true;
             let now = Instant::now();
             // A connection that broke immediately, most likely because the peer rejected it, counts as a failure.
             match state.connected.take() {
@@ -166,24 +340,14 @@ impl Connector {
                     pause.as_millis()
                 )));
             }
-            (state.addresses.clone(), Arc::clone(&state.tls))
-        };
-        let mut failures = Vec::new();
-        for address in &addresses {
-            match tokio::time::timeout(self.timing.connect, self.attempt(address, &config)).await {
-                Ok(Ok(stream)) => {
-                    self.target.state.lock().connected = Some(Instant::now());
-                    return Ok(TokioIo::new(Corked::new(stream)));
-                }
-                Ok(Err(error)) => failures.push(format!("{address}: {}", explain(&error))),
-                Err(_) => failures.push(format!("{address}: no answer in {} s", self.timing.connect.as_secs_f32())),
-            }
         }
-        self.failed(&mut self.target.state.lock());
-        match failures.is_empty() {
-            true => Err(io::Error::other("no known address")),
-            false => Err(io::Error::other(failures.join("; "))),
-        }
+        let result = self.target.establish(self.timing).await;
+        let mut state = self.target.state.lock();
+        let Established { stream, route } = result.inspect_err(|_| self.failed(&mut state))?;
+        state.connected = Some(Instant::now());
+        state.route = Some(route);
+        state.is_route_stale = false;
+        Ok(TokioIo::new(Corked::new(stream)))
     }
 
     fn failed(&self, state: &mut State) {
@@ -193,12 +357,6 @@ impl Connector {
         let pause = max_delay / 2 + (max_delay / 2).mul_f64(random as f64 / 1024.0);
         state.failures = state.failures.saturating_add(1);
         state.not_before = Some(Instant::now() + pause);
-    }
-
-    async fn attempt(&self, address: &str, config: &Arc<ClientConfig>) -> io::Result<TlsStream<IdleTimeoutStream>> {
-        let stream = IdleTimeoutStream::new(TcpStream::connect(address).await?, self.timing)?;
-        let name = tls::server_name(&self.target.name).map_err(io::Error::other)?;
-        TlsConnector::from(Arc::clone(config)).connect(name, stream).await
     }
 }
 

@@ -47,6 +47,10 @@ impl IdleTimeoutStream {
         Ok(IdleTimeoutStream { tcp, timing, last_read, is_full: false, is_armed: false, deadline })
     }
 
+    pub(super) fn peer_addr(&self) -> io::Result<std::net::SocketAddr> {
+        self.tcp.peer_addr()
+    }
+
     fn after_write(&mut self, context: &mut Context<'_>, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         let was_full = std::mem::replace(&mut self.is_full, written.is_pending());
         let now = Instant::now();

@@ -14,6 +14,7 @@ use nexus_kernel::{Clock, Error, Result};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
+use super::tunnel::Tunnels;
 use super::{CallError, PeerClient, Proposal, SnapshotHead, Timing};
 use crate::cluster::pki::{NodeIdentity, PkiError};
 use crate::cluster::raft::{
@@ -39,6 +40,7 @@ pub struct ClientLinks {
     /// Each client with the addresses that it currently uses.
     clients: Mutex<HashMap<MemberId, (Vec<String>, PeerClient)>>,
     overrides: Mutex<HashMap<MemberId, AddressOverride>>,
+    tunnels: Arc<Tunnels>,
 }
 
 /// A member's new addresses, which are not in the membership yet.
@@ -50,14 +52,40 @@ struct AddressOverride {
 
 impl ClientLinks {
     /// Creates links that authenticate as `identity`.
-    pub fn new(identity: NodeIdentity, clock: Arc<dyn Clock>, runtime: Handle) -> ClientLinks {
+    pub(crate) fn new(
+        identity: NodeIdentity,
+        clock: Arc<dyn Clock>,
+        runtime: Handle,
+        tunnels: Arc<Tunnels>,
+    ) -> ClientLinks {
         ClientLinks {
             identity: Mutex::new(identity),
             clock,
             runtime,
             clients: Mutex::default(),
             overrides: Mutex::default(),
+            tunnels,
         }
+    }
+
+    /// Returns the tunnels to and from members behind NAT.
+    pub(crate) fn tunnels(&self) -> &Arc<Tunnels> {
+        &self.tunnels
+    }
+
+    /// Sets the members between which tunnels may lead. Returns the clients for all but this one.
+    pub fn set_members(&self, members: &BTreeMap<MemberId, Member>) -> BTreeMap<MemberId, PeerClient> {
+        let me = self.identity.lock().certificate().member;
+        let mut peers = BTreeMap::new();
+        for (id, member) in members {
+            if *id != me
+                && let Ok(client) = self.client(*id, member)
+            {
+                peers.insert(*id, client);
+            }
+        }
+        self.tunnels.set_peers(peers.clone());
+        peers
     }
 
     /// Returns the addresses to try for a member, in order.
@@ -95,6 +123,7 @@ impl ClientLinks {
         let identity = self.identity.lock().clone();
         let client = PeerClient::new(&identity, target, self.clock.clone(), &self.runtime, Timing::default())
             .map_err(|error| Error::Io(format!("cannot use this node's certificate: {error}")))?;
+        client.target().allow_tunnels(&self.tunnels, id);
         clients.insert(id, (now.into_owned(), client.clone()));
         Ok(client)
     }

@@ -16,6 +16,7 @@ mod server;
 mod service;
 #[cfg(test)]
 mod tests;
+pub(crate) mod tunnel;
 
 pub use client::{CallError, PeerClient};
 pub use connect::Timing;

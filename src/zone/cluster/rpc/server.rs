@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use http::{Request, Response};
@@ -19,8 +19,8 @@ use parking_lot::{Mutex, RwLock};
 use rustls::{CertificateError, ServerConfig};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinHandle;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::{JoinHandle, JoinSet};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::body::Body;
@@ -30,6 +30,7 @@ use super::cork::Corked;
 use super::peer::{Caller, Peer, PeerAuthorizer};
 use super::refusals::{Reason, Refusals};
 use super::service::Service;
+use super::tunnel::{Reversed, Switchboard, Tunnels};
 use crate::cluster::pki::certificates::{NodeIdentity, PeerCertificate, PkiError};
 use crate::cluster::pki::identity::{ZoneId, parse_dns_name};
 use crate::cluster::pki::tls;
@@ -96,6 +97,8 @@ pub struct ServedZones {
     /// One element for each live [`Opening`].
     opening: Mutex<Vec<ZoneId>>,
     dormant: Mutex<HashSet<ZoneId>>,
+    tunnels: Mutex<HashMap<ZoneId, Weak<Tunnels>>>,
+    switchboard: Arc<Switchboard>,
 }
 
 /// Marks a zone as about to be served, until it is dropped.
@@ -129,6 +132,18 @@ impl ServedZones {
     /// Stops serving a zone. New connections, and requests on existing ones, are refused.
     pub fn remove(&self, zone: ZoneId) {
         self.served.write().remove(&zone);
+        self.tunnels.lock().remove(&zone);
+    }
+
+    /// Creates the tunnels of a zone in which this node is `member`.
+    pub(crate) fn add_tunnels(&self, zone: ZoneId, member: MemberId) -> Arc<Tunnels> {
+        let tunnels = Arc::new(Tunnels::new(zone, member, self.switchboard.clone()));
+        self.tunnels.lock().insert(zone, Arc::downgrade(&tunnels));
+        tunnels
+    }
+
+    pub(super) fn tunnels(&self, zone: ZoneId) -> Option<Arc<Tunnels>> {
+        self.tunnels.lock().get(&zone)?.upgrade()
     }
 
     /// Sets the zones whose unused connections are closed.
@@ -219,7 +234,8 @@ impl Server {
             requests,
             handshakes: Semaphore::new(MAX_HANDSHAKES),
         });
-        let task = Some(handle.spawn(accept(listener, shared, stopped)));
+        let reversed = shared.parts.zones.switchboard.attach(address);
+        let task = Some(handle.spawn(accept(listener, reversed, shared, stopped)));
         Ok(Server { address, refusals, stop, task })
     }
 
@@ -250,25 +266,53 @@ impl Drop for Server {
 }
 
 /// Accepts connections until the server is stopped.
-async fn accept(listener: TcpListener, shared: Arc<Shared>, mut stopped: watch::Receiver<bool>) {
+async fn accept(
+    listener: TcpListener,
+    mut reversed: mpsc::Receiver<Reversed>,
+    shared: Arc<Shared>,
+    mut stopped: watch::Receiver<bool>,
+) {
     let limits = &shared.parts.limits;
     let strangers = Arc::new(Semaphore::new(limits.strangers));
     let refusals = Arc::clone(&shared.refusals);
     let refuse = move |remote| refusals.note(Reason::TooManyConnections, remote, "the limit is reached");
     let mut acceptor = Acceptor::new(listener, limits.connections, WhenFull::Refuse(Box::new(refuse)));
     let signal = stopped.clone();
-    let serve = |tcp, remote| run(tcp, remote, Arc::clone(&shared), Arc::clone(&strangers), signal.clone());
+    let serve =
+        |tcp, remote, origin| run(tcp, remote, origin, Arc::clone(&shared), Arc::clone(&strangers), signal.clone());
+    let mut tunnels = JoinSet::new();
+    let serve_tunnels = async {
+        while let Some(Reversed { tcp, remote, zone }) = reversed.recv().await {
+            while tunnels.try_join_next().is_some() {}
+            if tunnels.len() < limits.connections {
+                tunnels.spawn(serve(tcp, remote, Origin::Tunnel(zone)));
+            } else {
+                shared.refusals.note(Reason::TooManyConnections, remote, "the limit of tunnels is reached");
+            }
+        }
+    };
     tokio::select! {
         _ = stopped.changed() => {}
-        () = acceptor.run(serve) => {}
+        _ = async { tokio::join!(acceptor.run(|tcp, remote| serve(tcp, remote, Origin::Listener)), serve_tunnels) } => {}
     }
-    acceptor.shutdown(limits.shutdown).await;
+    let tunnels_ended = tokio::time::timeout(limits.shutdown, async { while tunnels.join_next().await.is_some() {} });
+    let _all_ended = tokio::join!(acceptor.shutdown(limits.shutdown), tunnels_ended);
+    tunnels.shutdown().await;
+}
+
+/// Where a connection comes from.
+#[derive(Clone, Copy)]
+enum Origin {
+    Listener,
+    /// This node has opened it, for a member of this zone.
+    Tunnel(ZoneId),
 }
 
 /// Serves one connection, starting with its handshake.
 async fn run(
     tcp: TcpStream,
     remote: SocketAddr,
+    origin: Origin,
     shared: Arc<Shared>,
     strangers: Arc<Semaphore>,
     mut stopped: watch::Receiver<bool>,
@@ -276,10 +320,11 @@ async fn run(
     let limits = shared.parts.limits.clone();
     let handshake_result = tokio::select! {
         _ = stopped.changed() => return,
-        handshake_result = tokio::time::timeout(limits.handshake, handshake(tcp, remote, &shared)) => handshake_result,
+        handshake_result = tokio::time::timeout(limits.handshake, handshake(tcp, remote, origin, &shared)) => handshake_result,
     };
     let (stream, connection) = match handshake_result {
-        Ok(Ok(done)) => done,
+        Ok(Ok(Some(done))) => done,
+        Ok(Ok(None)) => return,
         Ok(Err((Reason::WrongName, name))) if shared.parts.zones.is_opening(&name) => {
             shared.refusals.add(Reason::WrongName);
             return tracing::debug!("refused {remote}: {name} is not open yet");
@@ -341,27 +386,41 @@ fn member_connection_lifetime(left_s: i64) -> Duration {
         .clamp(LIFETIME_BOUNDS.0, LIFETIME_BOUNDS.1)
 }
 
-/// Runs the TLS handshake for the zone that the client names, and identifies the client.
+/// Runs the TLS handshake for the zone that the client names, and identifies the client. Returns `None` if the
+/// connection is not for the server.
 async fn handshake(
     tcp: TcpStream,
     remote: SocketAddr,
+    origin: Origin,
     shared: &Arc<Shared>,
-) -> std::result::Result<(TlsStream<TcpStream>, Connection), (Reason, String)> {
+) -> std::result::Result<Option<(TlsStream<TcpStream>, Connection)>, (Reason, String)> {
     let Ok(_slot) = shared.handshakes.try_acquire() else {
         return Err((Reason::TooManyConnections, "too many are in their handshake".into()));
     };
     let failed = |error: std::io::Error| (classify(&error), error.to_string());
     super::idle_timeout::tune(&tcp).map_err(failed)?;
+    // Members probe with connections on which they send nothing.
+    if tcp.peek(&mut [0]).await.map_err(failed)? == 0 {
+        shared.refusals.add(Reason::Handshake);
+        return Ok(None);
+    }
+    let Some(tcp) = shared.parts.zones.switchboard.divert(tcp).await.map_err(failed)? else { return Ok(None) };
     let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await.map_err(failed)?;
     let name = hello.client_hello().server_name().map(str::to_owned);
     let name = name.ok_or((Reason::WrongName, "none given".to_owned()))?;
     let (zone, found) = shared.parts.zones.find(&name).ok_or((Reason::WrongName, name))?;
+    if matches!(origin, Origin::Tunnel(only) if only != zone) {
+        return Err((Reason::OtherZone, format!("its tunnel is not for zone {zone}")));
+    }
     let stream = hello.into_stream(found.config).await.map_err(failed)?;
     let (_, session) = stream.get_ref();
     if session.alpn_protocol().is_none() {
         return Err((Reason::Handshake, "the client does not offer HTTP/2".into()));
     }
     let caller = match session.peer_certificates().and_then(|chain| chain.first()) {
+        None if matches!(origin, Origin::Tunnel(_)) => {
+            return Err((Reason::NoCertificate, "tunnels are for members only".into()));
+        }
         None => None,
         Some(der) => {
             let certificate =
@@ -374,10 +433,10 @@ async fn handshake(
             Some((caller, certificate.not_after_s))
         }
     };
-    Ok((
+    Ok(Some((
         stream,
         Connection { shared: Arc::clone(shared), remote, zone, caller, last_request: Mutex::new(Instant::now()) },
-    ))
+    )))
 }
 
 fn classify(error: &std::io::Error) -> Reason {

@@ -8,10 +8,12 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use http::{Request as HttpRequest, Response as HttpResponse};
 use hyper::body::Incoming;
+use nexus_kernel::Clock;
 use nexus_proto as proto;
 use nexus_proto::zone_api_service_server::{ZoneApiService, ZoneApiServiceServer};
 use nexus_proto::zone_repair_service_server::{ZoneRepairService, ZoneRepairServiceServer};
 use nexus_proto::zone_transport_service_server::{ZoneTransportService, ZoneTransportServiceServer};
+use nexus_proto::zone_tunnel_service_server::{ZoneTunnelService, ZoneTunnelServiceServer};
 use parking_lot::Mutex;
 use tonic::body::Body;
 use tonic::codegen::Service as _;
@@ -22,13 +24,18 @@ use super::convert::{MAX_CHUNK, Malformed, PROTOCOL_VERSION, Step};
 use super::peer::{Admission, Append, BoxStream, Caller, ContentCheck, Padded, RpcError, RpcFuture, SnapshotHead};
 use super::refusals::Reason;
 use super::server::Connection;
+use super::tunnel::{Evidence, Tunnels, host};
 use super::{convert, convert_watch};
 use crate::cluster::pki::identity::ZoneId;
 use crate::cluster::pki::invite::Token;
+use crate::cluster::raft::MemberId;
 
 const TRANSPORT: &str = "/nexus.zone.v1.ZoneTransportService/";
 const API: &str = "/nexus.zone.v1.ZoneApiService/";
 const REPAIR: &str = "/nexus.zone.v1.ZoneRepairService/";
+const TUNNEL: &str = "/nexus.zone.v1.ZoneTunnelService/";
+/// The metadata key of the sender's time in a health report, in milliseconds since the Unix epoch.
+pub(super) const CLOCK: &str = "nexus-clock-ms";
 /// The metadata key with which a revoked caller asks for a [`ContentCheck`], and its values in the refusal.
 pub(super) const CONTENT_CHECK: &str = "nexus-content-check";
 pub(super) const CHECK_RUNNING: &str = "running";
@@ -131,6 +138,11 @@ impl Connection {
         }
     }
 
+    fn tunnels(&self) -> Result<Arc<Tunnels>, Status> {
+        let tunnels = self.shared.parts.zones.tunnels(self.zone);
+        tunnels.ok_or_else(|| Status::not_found("this node has no tunnels in the zone"))
+    }
+
     /// Tells a revoked caller, in its refusal, whether the remaining members have all content.
     fn add_content_check(&self, mut refusal: Status) -> Status {
         let answer = match self.shared.parts.guard.check_content(self.zone) {
@@ -207,6 +219,8 @@ impl Service {
             ZoneApiServiceServer::new(self).max_decoding_message_size(max_size).call(request).await
         } else if path.starts_with(REPAIR) {
             ZoneRepairServiceServer::new(self).max_decoding_message_size(max_size).call(request).await
+        } else if path.starts_with(TUNNEL) {
+            ZoneTunnelServiceServer::new(self).max_decoding_message_size(max_size).call(request).await
         } else {
             return Status::unimplemented("no such service").into_http();
         };
@@ -304,7 +318,11 @@ impl ZoneTransportService for Service {
         let health =
             if request.want_health { self.0.run_handler(self.0.shared.parts.peer.health(caller)).await? } else { None };
         let health = health.map(convert::to_health);
-        Ok(Response::new(proto::KeptContentReply { blobs: convert::to_kept(&kept), health }))
+        let mut reply = Response::new(proto::KeptContentReply { blobs: convert::to_kept(&kept), health });
+        if request.want_health {
+            reply.metadata_mut().insert(CLOCK, unix_ms(&*self.0.shared.parts.clock).into());
+        }
+        Ok(reply)
     }
 
     async fn rest(&self, request: Request<proto::RestRequest>) -> Reply<proto::RestReply> {
@@ -526,6 +544,33 @@ impl ZoneRepairService for Service {
         let pieces = self.0.run_handler(self.0.shared.parts.peer.fetch_state(caller)).await?;
         Ok(Response::new(outgoing_chunks(Arc::clone(&self.0), Box::pin(pieces.map_ok(Padded::from)))))
     }
+}
+
+#[tonic::async_trait]
+impl ZoneTunnelService for Service {
+    type StandByStream = Outgoing<proto::StandByEvent>;
+
+    async fn stand_by(&self, request: Request<proto::StandByRequest>) -> Reply<Self::StandByStream> {
+        let request = request.into_inner();
+        let caller = self.0.member(request.header.as_ref())?;
+        let evidence = if request.verify { Evidence::NewConnection } else { Evidence::LastConnection };
+        let events = host::accept_standby(&self.0.tunnels()?, caller.member, evidence);
+        let connection = Arc::clone(&self.0);
+        Ok(Response::new(Box::pin(events.map(move |event| connection.authorize().map(|_| event)))))
+    }
+
+    async fn forward(&self, request: Request<proto::ForwardRequest>) -> Reply<proto::ForwardReply> {
+        let request = request.into_inner();
+        let caller = self.0.member(request.header.as_ref())?;
+        let forwarding = host::forward(self.0.tunnels()?, caller.member, MemberId(request.member));
+        Ok(Response::new(proto::ForwardReply { ticket: self.0.run_handler(Box::pin(forwarding)).await? }))
+    }
+}
+
+/// The time in milliseconds since the Unix epoch.
+pub(super) fn unix_ms(clock: &dyn Clock) -> i64 {
+    let now = clock.now();
+    now.sec.saturating_mul(1000).saturating_add(i64::from(now.nsec / 1_000_000))
 }
 
 /// Sends pieces as chunks, for as long as the caller is a member.

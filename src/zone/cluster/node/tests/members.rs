@@ -28,7 +28,8 @@ fn an_unreachable_node_fails_to_join_without_blocking_the_zone() {
     let nodes: Vec<_> = machines.iter().map(Machine::node).collect();
     let any = "127.0.0.1:0".parse().unwrap();
     nodes[0].listen(any, Vec::new()).unwrap();
-    nodes[1].listen(any, vec!["127.0.0.1:1".into()]).unwrap();
+    // Without a server, it cannot be reached through a tunnel either.
+    nodes[1].advertise(vec!["127.0.0.1:1".into()]);
     nodes[2].listen(any, Vec::new()).unwrap();
     let a = nodes[0].create_zone("project", ROOT).unwrap();
     let invite = || nodes[0].invite(&a, TTL).unwrap();
@@ -38,7 +39,7 @@ fn an_unreachable_node_fails_to_join_without_blocking_the_zone() {
     create(&**a.zone(), "by one alone").unwrap();
     let c = nodes[2].join(&invite()).unwrap();
     // With the right address advertised, the failed attempt does not get in the way.
-    nodes[1].advertise(vec![nodes[1].listening().unwrap().to_string()]);
+    nodes[1].listen(any, Vec::new()).unwrap();
     // Two concurrent joins add one member.
     let invites = [invite(), invite()];
     let joined = std::thread::scope(|scope| {
@@ -57,7 +58,7 @@ fn an_unreachable_node_fails_to_join_without_blocking_the_zone() {
 fn removing_a_learner_revokes_invitations() {
     let machines = [1, 2, 3].map(Machine::new);
     let nodes = [machines[0].started(), machines[1].node(), machines[2].started()];
-    nodes[1].listen("127.0.0.1:0".parse().unwrap(), vec!["127.0.0.1:1".into()]).unwrap();
+    nodes[1].advertise(vec!["127.0.0.1:1".into()]);
     let a = nodes[0].create_zone("project", ROOT).unwrap();
     let [first, spare] = [(); 2].map(|()| nodes[0].invite(&a, TTL).unwrap());
     assert!(nodes[1].join(&first).is_err());

@@ -6,3 +6,4 @@ mod fake;
 mod fuzz;
 mod refusals;
 mod speed;
+mod tunnels;
