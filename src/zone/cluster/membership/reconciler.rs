@@ -105,7 +105,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
         }
         if let Some(next) = leadership.successor(&joined, |next| may_lead(&joined, &status, next))
             && let Some(about) = status.membership.members.get(&next)
-            && joined.links().is_alive(next, about, Instant::now() + SUCCESSOR_TIMEOUT).await
+            && connects_both_ways(&joined, next, about).await
             && joined.zone().group().transfer(next).await.is_ok()
         {
             tracing::info!("zone {}: transferring leadership to member {next}", joined.name());
@@ -123,6 +123,13 @@ pub async fn run(zone: Weak<JoinedZone>) {
         }
         is_unfinished = seen != Some(applied);
     }
+}
+
+/// Returns whether a member responds and can connect to this node, as it must to replicate to it.
+async fn connects_both_ways(joined: &JoinedZone, id: MemberId, about: &Member) -> bool {
+    let Ok(client) = joined.links().client(id, about) else { return false };
+    let Ok(health) = client.health(SUCCESSOR_TIMEOUT).await else { return false };
+    health.is_none_or(|health| !health.cannot_reach_caller)
 }
 
 /// Returns whether `next` can take over promptly and is not about to leave.
