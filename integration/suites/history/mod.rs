@@ -24,6 +24,8 @@ use record::{Key, Operation};
 
 /// How long faults are injected in each run.
 const RUN: Duration = Duration::from_secs(20);
+/// The length of a run with one reachable node, each fault of which stops all calls.
+const FORWARDED_RUN: Duration = Duration::from_secs(60);
 /// Every node must serve requests again within this time after the faults heal.
 const LIVENESS: Duration = Duration::from_secs(60);
 /// Clients per node.
@@ -43,7 +45,9 @@ pub struct Amount {
 /// One case for each cluster configuration.
 pub fn cases(lab: &Lab) -> Vec<Case> {
     let case = |seed: u64| {
-        Case::new(format!("seed={seed}"), move |lab| run(lab, Amount::default(), &[seed.to_string()]).check()).alone()
+        Case::new(format!("seed={seed}"), move |lab| run(lab, Amount::default(), &[seed.to_string()]).check())
+            .alone()
+            .long_if(nodes_behind_nat(seed) > 1)
     };
     (lab.seed..lab.seed.saturating_add(CONFIGURATIONS)).map(case).collect()
 }
@@ -70,11 +74,7 @@ pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
             4 => ((3, 0), Order::Homes),
             _ => ((3, 0), Order::Mixed),
         };
-        let behind_nat = match seed % CONFIGURATIONS {
-            5 => 1,
-            6 => 2,
-            _ => 0,
-        };
+        let behind_nat = nodes_behind_nat(seed);
         let start_time = Instant::now();
         let result = one_seed(lab, seed, members, behind_nat, order);
         let nodes = match (members, order) {
@@ -95,6 +95,14 @@ pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
         }
     }
     tally
+}
+
+fn nodes_behind_nat(seed: u64) -> usize {
+    match seed % CONFIGURATIONS {
+        5 => 1,
+        6 => 2,
+        _ => 0,
+    }
 }
 
 fn one_seed(lab: &Lab, seed: u64, members: (usize, usize), behind_nat: usize, order: Order) -> Check {
@@ -121,14 +129,15 @@ fn run_with_faults(cluster: &Cluster, seed: u64, order: Order) -> Check {
     if order == Order::Homes {
         (0..nodes).try_for_each(|node| std::fs::create_dir(cluster.zone(0).join(format!("home-{node}"))))?;
     }
-    let events = schedule::schedule(seed, cluster.node_count(), RUN);
+    let length = if nodes_behind_nat(seed) > 1 { FORWARDED_RUN } else { RUN };
+    let events = schedule::schedule(seed, cluster.node_count(), length);
     let mut clients: Vec<Client<'_>> =
         (0..nodes * CLIENTS).map(|number| Client::new(number, cluster.zone(number % nodes), seed, &shared)).collect();
     let healed = std::thread::scope(|scope| {
         for client in &mut clients {
             scope.spawn(|| client.run());
         }
-        let done = cluster.play(&events, RUN);
+        let done = cluster.play(&events, length);
         shared.stop.store(true, Ordering::Relaxed);
         // Heal even after an error, or blocked clients would never return.
         let healed = cluster.heal();
