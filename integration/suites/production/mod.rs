@@ -7,6 +7,7 @@ mod quotas;
 mod recovery;
 mod restart;
 mod tour;
+mod week;
 
 use nexus_harness::case::Case;
 
@@ -20,6 +21,7 @@ pub fn cases() -> Vec<Case> {
         recovery::cases,
         restart::cases,
         tour::cases,
+        week::cases,
     ]
     .iter()
     .flat_map(|cases| cases())
