@@ -468,6 +468,17 @@ fn the_layered_directories_have_no_import_cycles() {
 }
 
 #[test]
+fn the_modules_about_runs_have_no_import_cycles() {
+    for directory in ["fuse/server/runs", "fuse/server/runs/undo"] {
+        let mut graph = import_graph(&root().join(directory));
+        // It has the state that its modules share.
+        graph.remove(PARENT);
+        let cycles = cycles(graph);
+        assert!(cycles.is_empty(), "these modules of {directory} import each other: {cycles:#?}");
+    }
+}
+
+#[test]
 fn a_manager_that_imports_the_volume_is_a_cycle() {
     let mut graph = import_graph(&root().join("src/volume"));
     assert!(graph[PARENT].contains("gc") && graph["gc"].contains("engine"), "{graph:#?}");

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ledger::{Unlimited, write_json};
 use super::tracked::{self, OwnChanges};
-use super::{Context, Runs, now_sec};
+use super::{Context, Runs, diffs, now_sec};
 use crate::snapshots::changes;
 
 const STATUS: &str = "branch.json";
@@ -203,7 +203,7 @@ pub(super) fn answer(
         SnapshotRequest::List { .. } | SnapshotRequest::ListNamed { .. } => Ok(SnapshotReply::Snapshots(Vec::new())),
         SnapshotRequest::Schedules { .. } | SnapshotRequest::KnownSchedules => Ok(SnapshotReply::Schedules(Vec::new())),
         SnapshotRequest::Diff { from, to: None, selection, detail } => {
-            tracked::send_diff(diff(runs, &from.name, selection)?, *detail, parts).map(|()| SnapshotReply::Done)
+            diffs::send_diff(diff(runs, &from.name, selection)?, *detail, parts).map(|()| SnapshotReply::Done)
         }
         SnapshotRequest::Merge { name, selection, prefer, dry_run, again }
         | SnapshotRequest::MergeWithMarkers { name, selection, prefer, dry_run, again } => {
@@ -308,7 +308,7 @@ fn merge(runs: &Runs, merge: &Merge<'_>, parts: &mut Parts<'_>) -> CodedResult<(
     let is_marked = |path: &PathBuf| markers && merged.conflicts.iter().all(|conflict| conflict.path != *path);
     let marked: Vec<_> = merged.marked.into_iter().map(|(path, _)| path).filter(is_marked).map(RawPath).collect();
     let note = own_number.map(|number| format!("for a day, `nexus-fuse undo --run {number}` undoes this merge"));
-    changes::send(parts, merged.changes.iter().map(|change| tracked::changed_path(change, None, None)), |report| {
+    changes::send(parts, merged.changes.iter().map(|change| diffs::changed_path(change, None, None)), |report| {
         &mut report.changes
     })?;
     changes::send(parts, merged.conflicts.into_iter().map(changes::conflict_status), |report| &mut report.conflicts)?;

@@ -1,27 +1,32 @@
 //! [`RunDiff`]: a run's changes in one directory, wherever they are recorded, and the forms in which they are sent.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use nexus_control::{ChangeCounts, ChangedPath, DiffDetail, FileSides, Parts, RawPath, Reply, RunReply, StepFile};
+use nexus::remote::messages::status_name;
+use nexus_control::{
+    ChangeCounts, ChangedPath, DiffDetail, FileSides, OmittedPath, Parts, RawPath, Reply, RunReply, StepFile,
+};
 use nexus_errors::CodedResult;
+use nexus_hostfs::{Change, Diff, shown_path};
 use nexus_kernel::model::FileKind;
 
-use super::history::MAX_COUNTED_FILES;
-use super::tracked;
 use crate::snapshots::changes;
+
+/// The lines of more files are not counted.
+pub(super) const MAX_COUNTED_FILES: u64 = 2000;
 
 pub struct RunDiff {
     pub changes: Changes,
     /// Where its paths start.
     pub top: PathBuf,
-    /// See [`runnable_notice`](super::history::runnable_notice).
+    /// Names the ignored files that have changed and that their owner may run.
     pub notice: Option<String>,
 }
 
 pub enum Changes {
     InVolume(Box<nexus::snapshots::Diff>),
-    OnHost(Box<nexus_hostfs::Diff>),
+    OnHost(Box<Diff>),
 }
 
 #[derive(Clone, Copy)]
@@ -43,11 +48,7 @@ impl RunDiff {
                 changes::changed_path(change, if with_lines { diff.line_counts(change) } else { None })
             })),
             Changes::OnHost(diff) => Box::new(diff.changes.iter().map(move |change| {
-                tracked::changed_path(
-                    change,
-                    if with_lines { change.line_counts() } else { None },
-                    diff.repository.as_deref(),
-                )
+                changed_path(change, if with_lines { change.line_counts() } else { None }, diff.repository.as_deref())
             })),
         }
     }
@@ -92,7 +93,7 @@ impl RunDiff {
         };
         match self.changes {
             Changes::InVolume(diff) => drop(changes::send_diff(&diff, detail, parts)?),
-            Changes::OnHost(diff) => tracked::send_diff(*diff, detail, parts)?,
+            Changes::OnHost(diff) => send_diff(*diff, detail, parts)?,
         }
         changes::send(parts, self.notice.into_iter(), |report| &mut report.notes)
     }
@@ -108,4 +109,36 @@ impl RunDiff {
         }
         Ok(())
     }
+}
+
+pub(super) fn changed_path(change: &Change, lines: Option<(u64, u64)>, repository: Option<&Path>) -> ChangedPath {
+    let raw = |path: &[u8]| RawPath(shown_path(path, repository));
+    ChangedPath {
+        status: status_name(change.status()).to_owned(),
+        path: raw(&change.path),
+        old_path: change.old_path.as_deref().map(raw),
+        kind: changes::kind_name(change.kind()).to_owned(),
+        added_lines: lines.map(|(added, _)| added),
+        deleted_lines: lines.map(|(_, deleted)| deleted),
+    }
+}
+
+pub(super) fn send_diff(diff: Diff, detail: DiffDetail, parts: &mut Parts<'_>) -> CodedResult<()> {
+    if matches!(detail, DiffDetail::Patch | DiffDetail::BinaryPatch) {
+        let mut out = changes::patch_sender(parts);
+        let omitted = diff.write_patch(&mut out, detail == DiffDetail::BinaryPatch)?;
+        out.flush()?;
+        drop(out);
+        let omitted =
+            omitted.into_iter().map(|(path, what)| OmittedPath { path: RawPath(path), what: what.to_owned() });
+        if detail == DiffDetail::BinaryPatch {
+            changes::send(parts, omitted, |report| &mut report.omitted)?;
+        }
+    } else {
+        let lines = |change: &Change| (detail == DiffDetail::Lines).then(|| change.line_counts()).flatten();
+        let all = diff.changes.iter().map(|change| changed_path(change, lines(change), diff.repository.as_deref()));
+        changes::send(parts, all, |report| &mut report.changes)?;
+    }
+    changes::send(parts, diff.notes.into_iter(), |report| &mut report.notes)?;
+    changes::send(parts, diff.left_out.into_iter().map(RawPath), |report| &mut report.left_out)
 }

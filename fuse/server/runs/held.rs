@@ -18,7 +18,7 @@ use nexus_remote::ClientCache;
 use nexus_services::api::{Holding, UndoInfo};
 use nexus_services::{Caller, UndoAction, UndoChange, View, undo_summary};
 
-use super::diffs::{Changes, RunDiff};
+use super::diffs::{Changes, RunDiff, send_diff};
 use super::history::UndoOptions;
 use super::ledger::no_such_run;
 use super::steps::log::{Extent, StepLog};
@@ -235,7 +235,7 @@ pub(super) fn diff(
     parts: &mut Parts<'_>,
 ) -> CodedResult<()> {
     let diff = with_selection(context, by, paths, |selection| Ok(context.runs.held.diff(selection)?))?;
-    tracked::send_diff(diff, detail, parts)
+    send_diff(diff, detail, parts)
 }
 
 /// An absolute path of the sender as a run's held changes have it.

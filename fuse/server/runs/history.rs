@@ -13,9 +13,6 @@ use nexus_services::steps::Picker;
 use super::diffs::RunDiff;
 use super::steps::log::Extent;
 
-/// The lines of more files are not counted.
-pub(super) const MAX_COUNTED_FILES: u64 = 2000;
-
 /// The changes of one run that has not expired. A checkpoint of 0 is the start of the run.
 ///
 /// The `shared_work` cases of the services suite run on each implementation.

@@ -4,6 +4,7 @@
 //! tracked directories (`tracked`), and branches of those (`branches`). The requests reach both kinds through `history`.
 
 mod branches;
+mod context;
 mod diffs;
 mod grants;
 mod held;
@@ -11,9 +12,10 @@ mod history;
 mod in_volume;
 mod ledger;
 mod requests;
+mod selection;
 mod steps;
+mod timeline;
 mod tracked;
-mod uncovered;
 mod undo;
 mod versions;
 mod volume_diff;

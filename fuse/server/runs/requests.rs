@@ -1,31 +1,25 @@
 //! Executes the requests about runs, whatever they work in.
 
-use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use nexus_control::{
-    ChangeCounts, NewRun, Parts, PathArgument, PathSelection, RawPath, Reply, Request, RunKind, RunPart,
-    RunPointStatus, RunReply, RunRequest, RunSelector, RunState, RunStatus, StepCause,
+    NewRun, Parts, PathArgument, Reply, Request, RunPart, RunPointStatus, RunReply, RunRequest, RunSelector, RunState,
+    RunStatus, StepCause,
 };
 use nexus_errors::{CodedResult, error};
-use nexus_kernel::util::text::printable;
 use nexus_services::api::hooks::{HookRequest, Phase};
 use nexus_services::api::{self, Response};
 use nexus_services::{RunStart, StartedRun};
 
 use super::diffs::{Changes, Format, RunDiff};
-use super::history::{RunHistory, UndoOptions};
-use super::in_volume::VolumeHistory;
-use super::ledger::{Unreadable, versions_gone};
-use super::steps::log::StepLog;
-use super::steps::{self, revert, timeline};
-use super::tracked::{self, TrackedHistory};
-use super::{Active, Context, branches, grants, held, is_own, now_sec, undo, versions};
+use super::history::UndoOptions;
+use super::ledger::Unreadable;
+use super::selection::{MAX_COUNTED, counted, covered, find, run_before, since_for};
+use super::undo::revert;
+use super::{Active, Context, branches, grants, held, now_sec, steps, timeline, tracked, undo, versions};
 use crate::snapshots::{changes, own};
 
-/// The most runs whose changes one list counts.
-const MAX_COUNTED: usize = 20;
 const MAX_KEEP_DAYS: u64 = 30;
 const MAX_COMMAND_BYTES: usize = 200;
 
@@ -239,51 +233,6 @@ pub(crate) fn answer_for_tracked(
     Ok(Some(Reply::Services { answer: Response::Undone(info) }))
 }
 
-impl Context<'_> {
-    pub(super) fn history<'a>(&'a self, run: &'a RunStatus) -> Box<dyn RunHistory + 'a> {
-        if run.tracked {
-            Box::new(TrackedHistory { context: self, run })
-        } else {
-            Box::new(VolumeHistory { context: self, run })
-        }
-    }
-
-    pub(super) fn ask(&self, request: api::Request) -> CodedResult<Response> {
-        Ok(self.served.volume.service_manager().handle(self.caller, &request, self.mounts)?)
-    }
-
-    pub(super) fn run(&self, number: u64) -> CodedResult<RunStatus> {
-        self.runs.own(self.served.volume.service_manager(), self.caller, number)
-    }
-
-    /// The runs that the sender may know of, oldest first.
-    pub(super) fn all_runs(&self) -> Vec<RunStatus> {
-        let mut all = self.runs.ledger.all();
-        all.retain(|run| is_own(self.served.volume.service_manager(), self.caller, run));
-        all
-    }
-
-    fn is_of_server(&self) -> bool {
-        self.served.paths_from_root && !self.runs.is_private()
-    }
-
-    /// The runs and merges whose directories contain one, oldest first. A server's client gets its runs anywhere.
-    pub(super) fn runs_in(&self, RawPath(dir): &RawPath) -> Vec<RunStatus> {
-        let mut all = self.all_runs();
-        if self.is_of_server() {
-            all.retain(|run| run.from_root && run.lineage.first() == self.caller.principal.as_ref());
-        } else {
-            all.retain(|run| run.kind != RunKind::Undo && !run.from_root);
-            all.retain(|run| run.directory.0.is_absolute() && dir.starts_with(&run.directory.0));
-        }
-        all
-    }
-
-    pub(super) fn log_end(&self) -> CodedResult<u64> {
-        Ok(if let Response::Events(page) = self.ask(api::Request::LogEnd)? { page.next } else { 0 })
-    }
-}
-
 fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
     let runs = context.runs;
     let services = context.served.volume.service_manager();
@@ -391,138 +340,4 @@ fn is_foreign(context: &Context<'_>, name: &str) -> CodedResult<bool> {
     let (volume, services) = (&context.served.volume, context.served.volume.service_manager());
     let is_own = services.acts_for(context.caller, &format!("agent:{name}"))?;
     Ok(!is_own && (services.has_agent(name)? || own::has_snapshots(volume, name)?))
-}
-
-pub(super) fn find(context: &Context<'_>, selector: &RunSelector) -> CodedResult<Vec<RunStatus>> {
-    let unreadable = context.runs.ledger.unreadable()?;
-    let mut all = context.all_runs().into_iter();
-    let (found, missing): (Vec<_>, _) = match selector {
-        RunSelector::Number(number) => return Ok(vec![context.run(*number)?]),
-        RunSelector::Numbers(numbers) => {
-            let found = BTreeSet::from_iter(numbers).into_iter().map(|number| context.run(*number));
-            (found.collect::<CodedResult<_>>()?, "no run was named".to_owned())
-        }
-        RunSelector::LastIn(dir) if context.is_of_server() => {
-            (Vec::from_iter(context.runs_in(dir).pop()), "you have had no run on this server".to_owned())
-        }
-        RunSelector::LastIn(dir) => {
-            (Vec::from_iter(context.runs_in(dir).pop()), format!("there has been no run in {}", printable(&dir.0)))
-        }
-        RunSelector::Agent(name) => {
-            (all.filter(|run| run.agent == *name).collect(), format!("agent {name} has no run"))
-        }
-        RunSelector::LastOf(name) => {
-            (Vec::from_iter(all.rfind(|run| run.agent == *name)), format!("agent {name} has no run"))
-        }
-    };
-    let may_be_meant = |run: &&Unreadable| match selector {
-        RunSelector::Number(_) | RunSelector::Numbers(_) => false,
-        RunSelector::Agent(_) => true,
-        RunSelector::LastIn(_) | RunSelector::LastOf(_) => found.iter().all(|last| last.number < run.number),
-    };
-    if let Some(run) = unreadable.iter().find(may_be_meant) {
-        return Err(run.error().context("cannot tell which run is meant without --run"));
-    }
-    if found.is_empty() { Err(error!(NotFound, "{missing}").hint("`nexus-fuse runs` lists them")) } else { Ok(found) }
-}
-
-/// If a selector means the last run in a directory, and that is empty or undone, returns the last that is neither.
-pub(super) fn run_before(context: &Context<'_>, selector: &RunSelector) -> Option<u64> {
-    let RunSelector::LastIn(dir) = selector else { return None };
-    let has_changes = |run: &RunStatus| {
-        !matches!(run.state, RunState::Undone | RunState::Expired)
-            && (run.held.is_some()
-                || counted(context, run.clone()).changes.is_none_or(|counts| counts.files + counts.ignored > 0))
-    };
-    let mut runs = context.runs_in(dir);
-    let last = runs.pop()?;
-    if runs.is_empty() || has_changes(&last) {
-        return None;
-    }
-    runs.into_iter().rev().take(MAX_COUNTED).find(has_changes).map(|run| run.number)
-}
-
-/// The runs that a diff or undo reads.
-pub(super) struct Covered {
-    pub runs: Vec<RunStatus>,
-    /// Names those that have expired.
-    pub note: Option<String>,
-}
-
-pub(super) fn covered(context: &Context<'_>, selector: &RunSelector, since: u32) -> CodedResult<Covered> {
-    let found = find(context, selector)?;
-    if since > 0 {
-        usable(found.clone(), since)?;
-    }
-    let all = with_repeats(context, found, since);
-    let expired: Vec<_> =
-        all.iter().filter(|run| run.state == RunState::Expired).map(|run| format!("run {}", run.number)).collect();
-    let note = format!("left out {}, whose saved versions have expired or been dropped", expired.join(", "));
-    Ok(Covered { runs: usable(all, 0)?, note: (!expired.is_empty()).then_some(note) })
-}
-
-/// A repeat has no checkpoints, and counts as a whole.
-pub(super) fn since_for(run: &RunStatus, since: u32) -> u32 {
-    if run.undoes.is_some() { 0 } else { since }
-}
-
-/// Adds the *repeats* after the checkpoint `since`: the undos that have taken back an undo of one of `runs`, and so hold its
-/// changes now.
-pub(super) fn with_repeats(context: &Context<'_>, mut runs: Vec<RunStatus>, since: u32) -> Vec<RunStatus> {
-    let all = context.runs.ledger.all();
-    for later in all.iter().filter(|run| run.undoes.is_some() && run.after_checkpoint >= since) {
-        let first = all.iter().find(|undo| Some(undo.number) == later.undoes).and_then(|undo| undo.undoes);
-        let lacks_it = |run: &RunStatus| Some(run.number) == first && !(later.is_revert && run.kind == RunKind::Run);
-        if runs.iter().any(lacks_it) && runs.iter().all(|run| run.number != later.number) {
-            runs.push(later.clone());
-        }
-    }
-    runs
-}
-
-/// Leaves out the runs that have expired. Fails if that leaves none, or if one lacks the checkpoint `since`.
-pub(super) fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<RunStatus>> {
-    let last = runs.last().map_or(0, |run| run.number);
-    runs.retain(|run| run.state != RunState::Expired);
-    if runs.is_empty() {
-        return Err(versions_gone(last));
-    }
-    match runs.iter().find(|run| since > 0 && run.points.get(since as usize).is_none_or(|point| point.is_undone)) {
-        Some(run) if run.points.len() <= since as usize => {
-            Err(error!(NotFound, "run {} has no checkpoint {since}", run.number))
-        }
-        Some(run) => Err(error!(InvalidState, "run {} has been undone to before its checkpoint {since}", run.number)),
-        None => Ok(runs),
-    }
-}
-
-/// Adds the size of its diff to a run, and remembers it if the run has ended.
-pub(super) fn counted(context: &Context<'_>, mut run: RunStatus) -> RunStatus {
-    if run.changes.is_none() && run.state != RunState::Expired {
-        let mut notices = Vec::new();
-        match count(context, &run, &mut notices) {
-            Ok(counts) => {
-                run.changes = Some(counts);
-                run.notices.extend(notices);
-            }
-            Err(error) => tracing::warn!("cannot count the changes of run {}: {error}", run.number),
-        }
-        if run.state != RunState::Running {
-            let _ = context.runs.ledger.change(run.number, false, |stored| {
-                stored.changes = run.changes;
-                stored.notices.clone_from(&run.notices);
-            });
-        }
-    }
-    run
-}
-
-/// Returns the size of a run's whole diff, and adds the notices about it.
-fn count(context: &Context<'_>, run: &RunStatus, notices: &mut Vec<String>) -> CodedResult<ChangeCounts> {
-    let log = StepLog::read(&context.runs.ledger, run)?;
-    let history = context.history(run);
-    let reader = history.reader()?;
-    let diffs = reader(log.extent(RunPart::Since(0))?, &PathSelection::default())?;
-    notices.extend(diffs.iter().filter_map(|diff| diff.notice.clone()));
-    Ok(RunDiff::count(&diffs))
 }

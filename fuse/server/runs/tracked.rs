@@ -3,20 +3,17 @@
 use std::cell::{Cell, LazyCell};
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nexus::remote::messages::status_name;
 use nexus_control::{
-    ChangedPath, DiffDetail, DirectoryIdentity, OmittedPath, Parts, PathArgument, PathSelection, RawPath, RunKind,
-    RunPart, RunState, RunStatus, StepCause,
+    DirectoryIdentity, PathArgument, PathSelection, RawPath, RunKind, RunPart, RunState, RunStatus, StepCause,
 };
 use nexus_errors::{CodedError, CodedResult, Context as _, error};
 use nexus_hostfs::{
-    Change, Diff, FileNumber, Filter, HostFs, LINKED_GIT_DIR, Recorder, Revert, Span, Tree, UndoRequest, shown_path,
+    Diff, FileNumber, Filter, HostFs, LINKED_GIT_DIR, Recorder, Revert, Span, Tree, UndoRequest, shown_path,
 };
 use nexus_kernel::FileId;
 use nexus_kernel::util::cold::ColdCollect;
@@ -32,7 +29,7 @@ use super::steps::log::StepLog;
 use super::{Context, Runs, TrackedRun, now_sec};
 use crate::admission::naming;
 use crate::served::open_files::{self, OpenFile};
-use crate::snapshots::{changes, relative};
+use crate::snapshots::relative;
 
 /// For how long an undo or merge can itself be undone.
 pub(super) const OWN_KEEP_SEC: i64 = 24 * 3600;
@@ -288,38 +285,6 @@ pub(super) fn filter(selection: &PathSelection, dir: &Path, of: &str) -> CodedRe
         all: selection.all,
         user_rules: selection.excludes_file.as_ref().map(|file| file.rules.clone()).unwrap_or_default(),
     })
-}
-
-pub(super) fn changed_path(change: &Change, lines: Option<(u64, u64)>, repository: Option<&Path>) -> ChangedPath {
-    let raw = |path: &[u8]| RawPath(shown_path(path, repository));
-    ChangedPath {
-        status: status_name(change.status()).to_owned(),
-        path: raw(&change.path),
-        old_path: change.old_path.as_deref().map(raw),
-        kind: changes::kind_name(change.kind()).to_owned(),
-        added_lines: lines.map(|(added, _)| added),
-        deleted_lines: lines.map(|(_, deleted)| deleted),
-    }
-}
-
-pub(super) fn send_diff(diff: Diff, detail: DiffDetail, parts: &mut Parts<'_>) -> CodedResult<()> {
-    if matches!(detail, DiffDetail::Patch | DiffDetail::BinaryPatch) {
-        let mut out = changes::patch_sender(parts);
-        let omitted = diff.write_patch(&mut out, detail == DiffDetail::BinaryPatch)?;
-        out.flush()?;
-        drop(out);
-        let omitted =
-            omitted.into_iter().map(|(path, what)| OmittedPath { path: RawPath(path), what: what.to_owned() });
-        if detail == DiffDetail::BinaryPatch {
-            changes::send(parts, omitted, |report| &mut report.omitted)?;
-        }
-    } else {
-        let lines = |change: &Change| (detail == DiffDetail::Lines).then(|| change.line_counts()).flatten();
-        let all = diff.changes.iter().map(|change| changed_path(change, lines(change), diff.repository.as_deref()));
-        changes::send(parts, all, |report| &mut report.changes)?;
-    }
-    changes::send(parts, diff.notes.into_iter(), |report| &mut report.notes)?;
-    changes::send(parts, diff.left_out.into_iter().map(RawPath), |report| &mut report.left_out)
 }
 
 /// Says whether a program has a file open. It asks Linux once, and only when it is called.

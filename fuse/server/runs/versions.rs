@@ -7,7 +7,7 @@ use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 
 use super::Context;
-use super::requests::{find, usable};
+use super::selection::{find, usable};
 use crate::snapshots::changes;
 
 /// How many of a directory's last runs are searched for a file.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use nexus::snapshots::{DiffRequest, PathChange, PathFilter, Selector, SnapshotInfo, SnapshotKind};
 use nexus_control::{PathSelection, RawPath, RunStatus, denial};
 use nexus_errors::{CodedResult, error};
+use nexus_kernel::ZoneIndex;
 use nexus_kernel::model::FileKind;
 use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::util::text::printable;
@@ -19,7 +20,7 @@ use nexus_services::api::{Action, Event, LogFilter};
 use super::diffs::{Changes, RunDiff};
 use super::history::runnable_notice;
 use super::steps::log::Extent;
-use super::{Context, nanoseconds, uncovered};
+use super::{Context, nanoseconds};
 use crate::snapshots::{Places, changes, guarding_dir};
 
 const CHANGES: [&str; 13] = [
@@ -51,7 +52,7 @@ pub(super) fn diffs(
     let touched = Touched::read(context, run, extent)?;
     let mut diffs = Vec::new();
     let lacks_snapshot = own.is_empty() || own.len() < extent.from.snapshots.len();
-    if lacks_snapshot && !uncovered::paths_outside(context, &own, touched.paths_during(run)).is_empty() {
+    if lacks_snapshot && !paths_outside(context, &own, touched.paths_during(run)).is_empty() {
         if own.is_empty() && extent.is_step {
             return Err(error!(NotFound, "the snapshot of step {} is gone", extent.from.step));
         }
@@ -90,6 +91,20 @@ pub(super) fn diffs(
         }
     }
     Ok(diffs)
+}
+
+/// Returns those of `paths` whose zone has none of the snapshots.
+pub(super) fn paths_outside(
+    context: &Context<'_>,
+    snapshots: &[&SnapshotInfo],
+    mut paths: Vec<RawPath>,
+) -> Vec<RawPath> {
+    let roots = Places::new(context.served).zone_roots();
+    paths.retain(|RawPath(path)| {
+        let zone = path.ancestors().find_map(|dir| roots.get(dir)).unwrap_or(&ZoneIndex(0));
+        snapshots.iter().all(|snapshot| snapshot.place.zone != *zone)
+    });
+    paths
 }
 
 pub(super) fn no_snapshot_notice(run: &RunStatus) -> String {

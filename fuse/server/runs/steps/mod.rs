@@ -1,10 +1,7 @@
 //! The steps of a run: begins them, and finds the part of the record that each one is. docs/internals/timeline.md explains it.
 
 pub(super) mod activity;
-mod hunks;
 pub(super) mod log;
-pub(super) mod revert;
-pub(super) mod timeline;
 
 use std::time::Duration;
 

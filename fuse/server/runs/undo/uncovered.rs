@@ -1,18 +1,15 @@
 //! Adds to the report of an undo in a volume the changes that it cannot reach, so that they do not count as undone.
 
-use nexus::snapshots::SnapshotInfo;
 use nexus_control::{RawPath, RunState, RunStatus};
 use nexus_errors::CodedResult;
-use nexus_kernel::ZoneIndex;
 use nexus_services::api::{UndoInfo, UndoLine};
 use nexus_services::undo_summary;
 
-use super::Context;
-use super::history::UndoOptions;
-use super::steps::log::StepLog;
-use super::tracked::MAX_REPORTED;
-use super::volume_diff::{Touched, no_snapshot_notice};
-use crate::snapshots::Places;
+use crate::runs::Context;
+use crate::runs::history::UndoOptions;
+use crate::runs::steps::log::StepLog;
+use crate::runs::tracked::MAX_REPORTED;
+use crate::runs::volume_diff::{Touched, no_snapshot_notice, paths_outside};
 
 /// The files have changed already, so a failure is a note.
 pub(super) fn report(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>, info: &mut UndoInfo) {
@@ -47,20 +44,6 @@ fn add_paths(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>, i
     }
     add_kept(touched.offline_paths(), UndoLine::OFFLINE, options, info);
     Ok(())
-}
-
-/// Returns those of `paths` whose zone has none of the snapshots.
-pub(super) fn paths_outside(
-    context: &Context<'_>,
-    snapshots: &[&SnapshotInfo],
-    mut paths: Vec<RawPath>,
-) -> Vec<RawPath> {
-    let roots = Places::new(context.served).zone_roots();
-    paths.retain(|RawPath(path)| {
-        let zone = path.ancestors().find_map(|dir| roots.get(dir)).unwrap_or(&ZoneIndex(0));
-        snapshots.iter().all(|snapshot| snapshot.place.zone != *zone)
-    });
-    paths
 }
 
 fn add_kept(mut paths: Vec<RawPath>, action: &str, options: UndoOptions<'_>, info: &mut UndoInfo) {

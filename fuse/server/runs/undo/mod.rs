@@ -1,5 +1,10 @@
 //! Undoes one run or several, and says how to go on from there.
 
+mod hunks;
+mod record;
+pub(super) mod revert;
+mod uncovered;
+
 use std::collections::BTreeSet;
 
 use nexus_control::{PathArgument, Reply, Request, RunPart, RunReply, RunSelector, RunState, RunStatus};
@@ -7,10 +12,10 @@ use nexus_errors::{CodedError, CodedResult};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{self, Response, UndoInfo};
 
+use self::record::record;
 use super::history::UndoOptions;
-use super::requests::{Covered, counted, covered, find, run_before, since_for};
-use super::steps::revert;
-use super::{Context, held, uncovered};
+use super::selection::{Covered, counted, covered, find, run_before, since_for};
+use super::{Context, held};
 
 pub(super) fn answer(context: &Context<'_>, selector: &RunSelector, options: UndoOptions<'_>) -> CodedResult<RunReply> {
     if let RunSelector::Number(number) = *selector
@@ -91,7 +96,7 @@ pub(super) fn undo_one(
         uncovered::report(context, run, options, &mut info);
     }
     add_held(&mut info, of_held, options);
-    revert::record(context, run, options, own_numbers.get(earlier..).unwrap_or_default(), &mut info);
+    record(context, run, options, own_numbers.get(earlier..).unwrap_or_default(), &mut info);
     Ok(info)
 }
 
@@ -122,7 +127,7 @@ pub(super) fn of_agent_in_volume(context: &Context<'_>, request: &Request) -> Co
             uncovered::report(context, run, options, info);
         }
         add_held(info, of_held, options);
-        runs.iter().for_each(|run| revert::record(context, run, options, &[], info));
+        runs.iter().for_each(|run| record(context, run, options, &[], info));
     }
     Ok(Some(Reply::Services { answer }))
 }

@@ -10,11 +10,10 @@ use nexus_control::{
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::progress::{self, Operation, Progress};
 
-use super::log::{Entry, Extent, StepLog};
-use crate::runs::diffs::{Format, RunDiff};
-use crate::runs::history::MAX_COUNTED_FILES;
-use crate::runs::requests::{find, run_before, usable, with_repeats};
-use crate::runs::{Context, held};
+use super::diffs::{Format, MAX_COUNTED_FILES, RunDiff};
+use super::selection::{find, run_before, usable, with_repeats};
+use super::steps::log::{Entry, Extent, StepLog};
+use super::{Context, held};
 use crate::snapshots::changes;
 
 /// Returns the run that a request about a part means.

@@ -1,4 +1,4 @@
-//! Takes back one step of a run or some hunks, lists what there is to choose from, and records each undo.
+//! Takes back one step of a run or some hunks, and lists what there is to choose from.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -6,9 +6,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use nexus_control::{
-    Choice, PickedHunks, RawPath, RevertScope, RunPart, RunReply, RunSelector, RunState, RunStatus, UndoRecord,
-};
+use nexus_control::{Choice, PickedHunks, RawPath, RevertScope, RunPart, RunReply, RunSelector, RunState, RunStatus};
 use nexus_errors::{CodedResult, error};
 use nexus_history::rules::ignore::build_directory_above;
 use nexus_history::rules::units::{GIT, OTHER_REPOSITORIES};
@@ -18,17 +16,15 @@ use nexus_services::api::UndoInfo;
 use nexus_services::steps::{Picker, TextChange};
 use nexus_services::{UndoAction, UndoChange, undo_summary};
 
-use super::hunks;
-use super::log::{Entry, StepLog, Undo};
-use super::timeline::{is_undone, only_run, repeats_note, run_before_note};
+use super::{hunks, undo_one, way_back_note};
+use crate::runs::Context;
 use crate::runs::history::UndoOptions;
-use crate::runs::undo::{undo_one, way_back_note};
-use crate::runs::{Context, now_ns, now_sec};
+use crate::runs::steps::log::StepLog;
+use crate::runs::timeline::{is_undone, only_run, repeats_note, run_before_note};
 
 /// These keep a list of choices, and the request that answers it, within their limits. Further files are offered whole.
 const MAX_CHOICES: usize = 1000;
 const MAX_HUNK_BYTES: usize = 2 << 20;
-const MAX_RECORDED_PATHS: usize = 20;
 
 fn run_to_revert(context: &Context<'_>, selector: &RunSelector, scope: &RevertScope) -> CodedResult<RunStatus> {
     let run = only_run(context, selector, scope.part)?;
@@ -224,41 +220,4 @@ fn repository_around(run: &RunStatus, path: &Path) -> Option<PathBuf> {
 fn build_directory(run: &RunStatus, path: &Path) -> Option<PathBuf> {
     let inner = path.strip_prefix(&run.directory.0).ok()?.as_os_str().as_bytes();
     Some(run.directory.0.join(OsStr::from_bytes(build_directory_above(inner)?)))
-}
-
-/// Records an undo of any kind, for the timeline and for the run's agent. The files have changed, so a failure is a note.
-pub(in crate::runs) fn record(
-    context: &Context<'_>,
-    run: &RunStatus,
-    options: UndoOptions<'_>,
-    own_numbers: &[u64],
-    info: &mut UndoInfo,
-) {
-    if options.dry_run || info.restored_count == 0 {
-        return;
-    }
-    let recorded = StepLog::read(&context.runs.ledger, run).and_then(|log| {
-        let extent = log.extent(options.part)?;
-        let step = extent.is_step.then_some(extent.from.step);
-        let is_complete = options.paths.is_empty() && info.kept_count == 0;
-        let record = UndoRecord {
-            time: now_sec(),
-            step,
-            label: step.map(|step| log.head(step).label.clone()).unwrap_or_default(),
-            paths: info.restored.iter().take(MAX_RECORDED_PATHS).cloned().collect(),
-            path_count: info.restored_count,
-        };
-        let steps = is_complete.then(|| extent.from.step..=step.unwrap_or(log.last().step));
-        let is_revert = options.checkpoint().is_none();
-        let was_running = run.state == RunState::Running;
-        log.append(&Entry::Undo(Undo {
-            record,
-            was_running,
-            is_revert,
-            time_ns: now_ns(),
-            steps,
-            own_numbers: own_numbers.to_vec(),
-        }))
-    });
-    info.notes.extend(recorded.err().map(|problem| format!("the timeline does not show this undo: {problem}")));
 }
