@@ -26,6 +26,15 @@ pub fn grouped(parent: Command, groups: Groups, columns: usize) -> Command {
     parent.help_template(template + &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}"))
 }
 
+/// Makes a command's help list only `flags`, in that order.
+pub fn shortened(command: Command, flags: &[&str]) -> Command {
+    command.mut_args(|arg| match flags.iter().position(|flag| arg.get_long() == Some(flag)) {
+        Some(position) => arg.help_heading(None).display_order(position),
+        None if arg.is_positional() => arg,
+        None => arg.hide(true),
+    })
+}
+
 /// The width that clap would choose.
 pub fn columns() -> usize {
     let sizes = [tcgetwinsize(std::io::stdout()), tcgetwinsize(std::io::stderr()), tcgetwinsize(std::io::stdin())];

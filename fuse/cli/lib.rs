@@ -170,7 +170,14 @@ fn definition() -> clap::Command {
 fn definition_for_help(args: &[OsString], columns: usize) -> clap::Command {
     let wants_all = args.iter().any(|arg| arg == "--help" || arg == "help");
     let groups = if wants_all { commands::GROUPS } else { commands::FIRST_STEPS };
-    let definition = help::grouped(help::reflowed(definition()), groups, columns).term_width(columns);
+    let mut definition = help::grouped(help::reflowed(definition()), groups, columns).term_width(columns);
+    if !wants_all {
+        // clap adds the global flags later, unless the subcommand has them.
+        let globals: Vec<_> = definition.get_arguments().filter(|arg| arg.get_id() != "mount").cloned().collect();
+        definition = definition.mut_subcommand("run", |run| {
+            help::shortened(run.args(globals), commands::run::COMMON_FLAGS).after_help(commands::run::SHORT_HELP)
+        });
+    }
     definition.mut_subcommand("zone", |zone| help::grouped(zone, commands::zone::GROUPS, columns))
 }
 

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
+use nexus_mount::confine::secrets::HostEnvironment;
 use nexus_sandbox::Shown;
 
 use crate::baseline::Baseline;
@@ -14,7 +15,7 @@ use crate::manifest::read_manifest;
 use crate::plan::{Inputs, Plan};
 use crate::policy::{Options, Policy};
 use crate::rules;
-use crate::saved::{self, GrantFile};
+use crate::saved::{self, GrantFile, Grants};
 use crate::site::{Answers, Site};
 use crate::status::Status;
 
@@ -25,10 +26,15 @@ pub(crate) enum Purpose {
 
 pub(crate) fn prepare(options: &Options, purpose: Purpose) -> CodedResult<Plan> {
     let mut machine = Machine::of_process();
-    let policy = Policy::load(options, &machine)?;
+    let mut policy = Policy::load(options, &machine)?;
     machine.planned_dirs.clone_from(&policy.missing_dirs);
     let baseline = Baseline::read()?;
-    let site = Site::choose(options, &policy, &baseline, &machine)?;
+    let mut site = Site::choose(options, &policy, &baseline, &machine)?;
+    if let Some(grants) = grants_with_project(&site, &policy)? {
+        policy.rules.project.clone_from(&grants.project);
+        policy.saved = grants;
+        site = Site::choose(options, &policy, &baseline, &machine)?;
+    }
     let answers = match purpose {
         Purpose::Start => Answers::ask(&site, &policy)?,
         Purpose::Explain => Answers::ask_if_exists(&site, &policy)?,
@@ -37,13 +43,51 @@ pub(crate) fn prepare(options: &Options, purpose: Purpose) -> CodedResult<Plan> 
     let mut warnings = add_saved_grants(&mut inputs, options)?;
     warnings.extend(crate::secrets::add_to_policy(&mut inputs)?);
     let folder = saved::folder().and_then(|folder| inputs.machine.resolve_parents(&folder));
+    let mut host_environment = None;
+    if inputs.policy.preset.is_some() && inputs.site.remote().is_none() {
+        host_environment = Some(HostEnvironment::without(|path| crate::secrets::is_writable(&inputs, path)));
+    }
     let mut plan = inputs.plan(baseline)?;
+    plan.host_environment = host_environment;
     plan.warnings.0.extend(warnings);
     if let Some(folder) = folder {
         hide_saved_grants(&mut plan, folder.path)?;
     }
     Status::new(&plan.run, &plan.sandbox, &plan.containment).add_to(&mut plan.sandbox);
     Ok(plan)
+}
+
+/// The grants of the current directory, if they choose a project around it, and no flag or profile chooses one.
+fn grants_with_project(site: &Site, policy: &Policy) -> CodedResult<Option<Grants>> {
+    if policy.rules.project.is_some() || site.remote().is_some() {
+        return Ok(None);
+    }
+    let Some(file) = site.project().and_then(|project| GrantFile::of(&project.path)) else { return Ok(None) };
+    let grants = file.read()?;
+    let is_around = grants.project.as_ref().is_some_and(|top| site.project_or_top().starts_with(top));
+    Ok(is_around.then_some(grants))
+}
+
+/// Adds the saved `read` and `write`, except where the run's own rules decide.
+fn add_saved_paths(policy: &mut Policy, machine: &Machine, warnings: &mut Vec<String>) {
+    let own = &policy.own_rules;
+    let mut decided = machine.all_canonical(own.read.iter().chain(&own.write));
+    for pattern in own.hide.iter().chain(&own.read_only) {
+        decided.extend(machine.canonical(machine.expand_pattern(pattern).as_ref().unwrap_or(pattern).as_ref()));
+    }
+    for paths in [&mut policy.saved.read, &mut policy.saved.write] {
+        paths.retain(|path| !decided.iter().any(|dir| path.starts_with(dir)));
+        // A run may have put a link in its place.
+        for path in paths.extract_if(.., |path| machine.canonical(path).as_ref() != Some(path)) {
+            warnings
+                .push(format!("the saved path {} is left out: it is missing, or leads through a link", path.display()));
+        }
+    }
+    // They come last, since the first path chooses the working directory.
+    for rules in [&mut policy.rules, &mut policy.own_rules, &mut policy.flags] {
+        rules.read.extend(policy.saved.read.iter().cloned());
+        rules.write.extend(policy.saved.write.iter().cloned());
+    }
 }
 
 /// Returns the warnings about those that are left out.
@@ -55,7 +99,9 @@ fn add_saved_grants(inputs: &mut Inputs, options: &Options) -> CodedResult<Vec<S
     };
     let Some(file) = file else { return Ok(warnings) };
     let policy = &mut inputs.policy;
-    let mut saved = file.read()?;
+    let mut saved = Grants { project: None, ..file.read()? };
+    // Those of the subfolder that has chosen this project.
+    saved.extend(std::mem::take(&mut policy.saved));
     if let Some(remote) = inputs.site.remote() {
         for rule in &mut saved.lift {
             if let Some(path) = remote.seen(rule.as_ref()) {
@@ -69,6 +115,7 @@ fn add_saved_grants(inputs: &mut Inputs, options: &Options) -> CodedResult<Vec<S
         warnings
             .push(format!("the saved port {port} is not published, because it is in use or reserved on this machine"));
     }
+    add_saved_paths(policy, &inputs.machine, &mut warnings);
     policy.rules = policy.saved.add_to(std::mem::take(&mut policy.rules));
     Ok(warnings)
 }

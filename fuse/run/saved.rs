@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::creation::Creation;
 use crate::remote_paths::remote_identity;
 use crate::rules::toml_file::TomlFile;
-use crate::rules::{GIT_RULE, HostRule, Rules};
+use crate::rules::{GIT_RULE, HostRule, Rules, Variable};
 
 /// The keys of a profile that can be granted.
 #[derive(Serialize, Deserialize, Debug, Clone, Default, PartialEq)]
@@ -28,6 +28,15 @@ pub struct Grants {
     pub allow_local: Vec<NonZeroU16>,
     pub publish: Vec<NonZeroU16>,
     pub lift: Vec<String>,
+    // Release 0.3.0 refuses the following keys, so they are written only when used. The paths are canonical.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub read: Vec<PathBuf>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub write: Vec<PathBuf>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub env: Vec<String>,
 }
 
 impl Grants {
@@ -38,7 +47,30 @@ impl Grants {
         flags.extend(self.allow_local.iter().map(|port| format!("--allow-local {port}")));
         flags.extend(self.publish.iter().map(|port| format!("--publish {port}")));
         flags.extend(self.lift.iter().map(|rule| format!("--lift {}", shell_word(rule))));
+        flags.extend(self.start_flags());
         flags
+    }
+
+    /// The flags that a running sandbox cannot get.
+    pub fn start_flags(&self) -> Vec<String> {
+        let mut flags = Vec::new();
+        flags.extend(self.project.iter().map(|dir| format!("--project {}", shell_word(dir))));
+        flags.extend(self.read.iter().map(|path| format!("--read {}", shell_word(path))));
+        flags.extend(self.write.iter().map(|path| format!("--write {}", shell_word(path))));
+        flags.extend(self.env.iter().map(|name| format!("--env {}", shell_word(name))));
+        flags
+    }
+
+    pub(crate) fn extend(&mut self, other: Grants) {
+        let new = other.without(self);
+        self.allow_host.extend(new.allow_host);
+        self.allow_local.extend(new.allow_local);
+        self.publish.extend(new.publish);
+        self.lift.extend(new.lift);
+        self.project = new.project.or(self.project.take());
+        self.read.extend(new.read);
+        self.write.extend(new.write);
+        self.env.extend(new.env);
     }
 
     /// Has the relative paths of lifted files start at a project on a server.
@@ -53,6 +85,10 @@ impl Grants {
         self.allow_local.retain(|port| !other.allow_local.contains(port));
         self.publish.retain(|port| !other.publish.contains(port));
         self.lift.retain(|rule| !other.lift.contains(rule));
+        self.project.take_if(|dir| other.project.as_ref() == Some(dir));
+        self.read.retain(|path| !other.read.contains(path));
+        self.write.retain(|path| !other.write.contains(path));
+        self.env.retain(|name| !other.env.contains(name));
         self
     }
 
@@ -63,14 +99,16 @@ impl Grants {
             self.lift.retain(|rule| rule != GIT_RULE);
         }
         if !rules.containment.takes_further_hosts() && rules.secrets.secret.is_empty() {
-            return Grants { lift: self.lift, ..Grants::default() };
+            return Grants { allow_host: Vec::new(), allow_local: Vec::new(), publish: Vec::new(), ..self };
         }
         self.allow_local.retain(|port| !rules.containment.publish.contains(port));
         self.publish.retain(|port| !rules.containment.allow_local.contains(port));
         self
     }
 
-    pub(crate) fn add_to(&self, rules: Rules) -> Rules {
+    pub(crate) fn add_to(&self, mut rules: Rules) -> Rules {
+        // The last value of a variable counts.
+        rules.env.splice(..0, self.env.iter().map(|name| Variable { name: name.clone(), value: None }));
         let lift = [rules.lift.as_slice(), &self.lift].concat();
         let open_network = rules.open_network;
         let mut granted = Rules { lift: self.lift.clone(), ..Rules::default() };
@@ -79,6 +117,11 @@ impl Grants {
         granted.containment.publish.clone_from(&self.publish);
         Rules { lift, open_network, ..granted.over(rules) }
     }
+}
+
+/// A sentence with the command that saves a flag.
+pub(crate) fn how_to_save(project: &Path, flag: &str) -> String {
+    format!("To save that for later runs: `nexus-fuse allow {} {flag} --save`", shell_word(project))
 }
 
 /// Whether a value of `--lift` is not the path of a file.
@@ -137,11 +180,7 @@ impl GrantFile {
 
     pub fn add(&self, grants: &Grants) -> CodedResult<()> {
         self.change(|mut saved| {
-            let new = grants.clone().without(&saved);
-            saved.allow_host.extend(new.allow_host);
-            saved.allow_local.extend(new.allow_local);
-            saved.publish.extend(new.publish);
-            saved.lift.extend(new.lift);
+            saved.extend(grants.clone());
             if let Some(port) = saved.publish.iter().find(|port| saved.allow_local.contains(port)) {
                 return Err(error!(InvalidInput, "port {port} cannot be saved for both --publish and --allow-local")
                     .hint("--forget removes a saved grant"));

@@ -85,6 +85,10 @@ impl Latest {
         }
     }
 
+    pub fn iter(&self) -> impl Iterator<Item = &Denial> {
+        self.denials.iter()
+    }
+
     pub fn take_new(&mut self) -> Vec<Denial> {
         self.denials.iter().take(std::mem::take(&mut self.new_count)).cloned().collect()
     }

@@ -1,10 +1,11 @@
 //! Connects a sandbox that has network rules to its relay.
 
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use nexus_relay::{RESOLV_CONF, Relay};
+use nexus_relay::{RESOLV_CONF, Relay, Rules};
 use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 
@@ -26,6 +27,8 @@ impl HostNetwork {
             return HostNetwork::default();
         }
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let hosts = std::fs::read("/etc/hosts").unwrap_or_default();
+        let aliases = loopback_names(&String::from_utf8_lossy(&hosts), &host, &sandbox.network);
         let switch = std::fs::read_to_string("/etc/nsswitch.conf").unwrap_or_default();
         let switch =
             switch.lines().filter(|line| !line.trim_start().starts_with("hosts:")).chain(["hosts: files dns\n"]);
@@ -35,12 +38,32 @@ impl HostNetwork {
         HostNetwork {
             settings: vec![
                 file("/etc/resolv.conf", RESOLV_CONF.to_owned()),
-                file("/etc/hosts", format!("127.0.0.1 localhost {host}\n::1 localhost\n")),
+                file("/etc/hosts", format!("127.0.0.1 localhost {host}\n::1 localhost\n{aliases}")),
                 file("/etc/nsswitch.conf", switch.collect::<Vec<_>>().join("\n")),
             ],
             sockets: host_sockets().into_iter().filter(|path| !given.iter().any(|dir| path.starts_with(dir))).collect(),
         }
     }
+}
+
+/// The entries of a hosts file for loopback, which mean the sandbox's own. All other names must go to the relay.
+fn loopback_names(hosts: &str, hostname: &str, network: &[Rules]) -> String {
+    let rules: Vec<_> = network.iter().flat_map(|rules| &rules.allow_host).collect();
+    // With rules for a name and for its address, the user means this machine's server, which may have a secret.
+    let allows_loopback = rules.iter().any(|rule| ["127.", "::1", "[::1"].iter().any(|start| rule.starts_with(start)));
+    let has_rule =
+        |name: &str| rules.iter().any(|rule| rule.split(':').next().unwrap_or(rule).eq_ignore_ascii_case(name));
+    let mut entries = String::new();
+    for line in hosts.lines() {
+        let mut words = line.split('#').next().unwrap_or(line).split_whitespace();
+        let Some(Ok(address)) = words.next().map(str::parse::<IpAddr>) else { continue };
+        for name in words.filter(|name| !["localhost", hostname].contains(name)) {
+            if address.is_loopback() && !(allows_loopback && has_rule(name)) {
+                entries += &format!("{address} {name}\n");
+            }
+        }
+    }
+    entries
 }
 
 /// The paths to which Unix sockets are bound in this network namespace.

@@ -35,7 +35,7 @@ mod quota;
 mod rebac;
 mod restart;
 mod restore;
-mod run;
+pub mod run;
 mod runs;
 mod scrub;
 mod search;

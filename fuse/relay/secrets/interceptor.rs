@@ -1,6 +1,6 @@
 //! [`Interceptor`]: what the connections to hosts with a secret share.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 
@@ -45,6 +45,11 @@ impl Interceptor {
     /// Learns of rotations without waiting for a request.
     pub fn read_values(&self) -> io::Result<()> {
         self.settings.secrets.iter().try_for_each(|secret| self.value_of(secret).map(drop))
+    }
+
+    /// The current values, by the name of the secret.
+    pub fn values(&self) -> io::Result<BTreeMap<String, String>> {
+        self.settings.secrets.iter().map(|secret| Ok((secret.name.clone(), self.value_of(secret)?))).collect()
     }
 
     /// Overwrites the known values, in each of their encodings.

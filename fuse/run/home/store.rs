@@ -41,6 +41,10 @@ pub struct Store {
 #[serde(default)]
 pub struct Record {
     pub project: Option<RawPath>,
+    /// The root commits of the project's repository.
+    pub roots: BTreeSet<String>,
+    /// The commit from which they were last looked for.
+    pub head: Option<String>,
     /// The folders in [`Store::cache_dir`] whose content can be downloaded again. The paths are relative.
     pub downloads: BTreeSet<PathBuf>,
     /// The paths there that some preset needs to last, even if they are among the downloads.
@@ -114,6 +118,23 @@ impl Store {
     /// Whether a run is open. The answer holds while the store is locked.
     pub fn is_in_use(&self) -> bool {
         tree::children(&self.runs()).iter().any(|dir| is_locked(&dir.join(LOCK)))
+    }
+
+    /// Moves all that it has to a store that no run uses, and returns that. It must be locked.
+    pub fn set_aside(&self) -> io::Result<Store> {
+        let suffix = format!("replaced-{}", SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis());
+        let aside = Store { dir: self.dir.with_extension(&suffix), cache_dir: self.cache_dir.with_extension(&suffix) };
+        aside.write_record(&self.record()?)?;
+        // Another run may be waiting for the lock. The record goes last, so that the next run repeats an interrupted move.
+        for (from, to) in [(&self.cache_dir, &aside.cache_dir), (&self.dir, &aside.dir)] {
+            for part in tree::children(from).iter().filter(|part| !part.ends_with(LOCK) && !part.ends_with(RECORD)) {
+                let target = to.join(part.file_name().unwrap_or_default());
+                create_parent(&target)?;
+                std::fs::rename(part, target)?;
+            }
+        }
+        self.write_record(&Record::default())?;
+        Ok(aside)
     }
 
     pub fn record(&self) -> io::Result<Record> {

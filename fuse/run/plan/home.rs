@@ -235,7 +235,7 @@ impl HomePlanner<'_> {
         if !unwritable.is_empty() {
             let paths: Vec<_> = unwritable.iter().map(shell_word).collect();
             home.warnings
-                .push(format!("--read wins over the preset, so the command cannot write {}", paths.join(", ")));
+                .push(format!("--read overrides the preset, so the command cannot write {}", paths.join(", ")));
         }
     }
 

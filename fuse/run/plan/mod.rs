@@ -37,6 +37,7 @@ use nexus_control::format::command_line;
 use nexus_control::{NewRun, RawPath};
 use nexus_errors::{CodedResult, error};
 use nexus_mount::confine::contain;
+use nexus_mount::confine::secrets::HostEnvironment;
 use nexus_mount::mounting::FS_TYPE;
 use nexus_sandbox::{Extras, FuseMount, Sandbox};
 use nexus_services::api::context::Reader;
@@ -51,7 +52,7 @@ use self::lasting::LastingPlanner;
 use self::paths::{Divided, Given};
 pub use self::prompts::PromptSource;
 use self::references::References;
-pub(crate) use self::tools::{Withheld, is_shared_folder, secret_stores};
+pub(crate) use self::tools::{Withheld, is_in, is_shared_folder, secret_stores};
 use self::warnings::Review;
 use crate::baseline::Baseline;
 use crate::creation::Creation;
@@ -86,6 +87,10 @@ pub struct Plan {
     /// The folder of the overlays' layers.
     pub(crate) layers: PathBuf,
     pub(crate) withheld: Vec<Withheld>,
+    /// The variables of builds that do not pass, each with the reason.
+    pub(crate) left_out: BTreeMap<String, &'static str>,
+    /// For running git on the project. It is set under a preset, if the project is on this machine.
+    pub(crate) host_environment: Option<HostEnvironment>,
     pub(crate) creations: Vec<Creation>,
     pub(crate) home: Option<LastingHome>,
     /// What to say if the command turns out to be no program.
@@ -196,6 +201,7 @@ impl Inputs {
 
         let review = Review {
             rules,
+            preset_patterns: &policy.preset_patterns,
             scope: &typed_scope,
             registered: &answers.registered,
             plain: &plain,
@@ -223,6 +229,8 @@ impl Inputs {
             extras: tools.extras,
             layers: tools.layers,
             withheld: tools.withheld,
+            left_out: tools.left_out,
+            host_environment: None,
             creations,
             home: lasting,
             prompt_hint: policy.preset.as_ref().and_then(|settings| settings.prompt_hint(&policy.command)),

@@ -40,7 +40,9 @@ pub fn add_to(plan: &mut Plan, policy: &Policy, machine: &Machine) {
             plan.prompts = Some(PromptSource::Hook);
             plan.expects_hook = starts_agent;
         }
-        Err(error) => plan.warnings.0.push(format!("steps begin after pauses, and not at prompts: {error}")),
+        Err(error) => {
+            plan.warnings.0.push(format!("the timeline will be split at pauses, and not at prompts: {error}"))
+        }
     }
 }
 

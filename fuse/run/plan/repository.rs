@@ -20,6 +20,7 @@ use super::paths::{Given, Pattern, classify};
 use crate::creation::Creation;
 use crate::machine::Machine;
 use crate::rules::covers;
+use crate::saved::how_to_save;
 
 #[derive(Default)]
 pub struct Repository {
@@ -109,9 +110,11 @@ pub fn plan(given: &Given, inputs: &Inputs) -> CodedResult<Repository> {
     } else if let Some(top) = dir.ancestors().find(|dir| machine.exists(&dir.join(".git")))
         && !is_given(top)
     {
+        let flag = format!("--project {}", shell_word(top));
         repository.warning = Some(format!(
-            "git may not work, because its repository is outside the project: --project {} has it",
-            shell_word(top)
+            "git may not work in a subfolder, and an agent may miss the instructions and manifests above it: {flag} \
+             would give it the whole repository. {}",
+            how_to_save(dir, &flag)
         ));
     }
     Ok(repository)
@@ -183,7 +186,7 @@ fn missing_hooks(link: &GitLink, dir: &Path, is_given: impl Fn(&Path) -> bool, m
     let is_missing = |hook: &PathBuf| hook.starts_with(main) && !hook.starts_with(&link.common) && !is_given(hook);
     let hook = link.hooks(dir, machine).into_iter().find(is_missing)?;
     let needed = hook.parent().filter(|dir| *dir != main).unwrap_or(&hook);
-    Some(format!("git skips the hooks that are outside the project: --read {} has them", shell_word(needed)))
+    Some(format!("git skips the hooks that are outside the project: --read {} would show them", shell_word(needed)))
 }
 
 /// Returns what `patterns` match among the dotfiles of the repository around a project: in the directories from its top

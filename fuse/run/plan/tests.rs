@@ -307,7 +307,7 @@ fn what_cannot_work_in_a_tracked_directory_is_named() {
     tracked("", &["~/app/node_modules/s="]).has(&["!warning..."]);
     tracked("--plain db", &["~/app/db/s="]).has(&[
         "bind ~/app/db from ~/app/db",
-        "warning no pattern...",
+        "warning with --plain, nothing...",
         "!warning ~...",
     ]);
     tracked("--plain .", &[]).has(&["error --plain takes a path below a tracked directory..."]);

@@ -26,6 +26,8 @@ const MAX_NAMED: usize = 5;
 /// A planned run.
 pub struct Review<'a> {
     pub rules: &'a Rules,
+    /// The patterns that the user has not typed.
+    pub preset_patterns: &'a [String],
     /// The run's scope, with the patterns in the user's words.
     pub scope: &'a DecodedScope,
     /// The scope that its agent was registered with.
@@ -44,8 +46,8 @@ impl Review<'_> {
         self.of_readable_outside(&mut lines);
         self.of_other_mounts(&mut lines);
         for path in self.plain {
-            let branch = if self.rules.branch.is_some() { ", not even the branch" } else { "" };
-            lines.push(format!("no pattern, log or undo applies in {}{branch}", path.display()));
+            let branch = if self.rules.branch.is_some() { ", and changes there bypass the branch" } else { "" };
+            lines.push(format!("with --plain, nothing in {} is hidden, logged or undone{branch}", path.display()));
         }
         if self.machine.is_root && self.site.remote().is_none() {
             self.of_other_owners(&mut lines);
@@ -71,12 +73,22 @@ impl Review<'_> {
     }
 
     fn hiding_flags(&self) -> Vec<String> {
-        labels("--hide", self.scope.hide.iter().chain(&self.registered.hide))
+        self.describe("--hide", self.scope.hide.iter().chain(&self.registered.hide), "the preset's hiding of secrets")
+    }
+
+    /// Names the user's own patterns, and says in a few words what those of the preset do.
+    fn describe<'a>(&self, flag: &str, patterns: impl Iterator<Item = &'a String>, purpose: &str) -> Vec<String> {
+        let (of_preset, own): (Vec<_>, Vec<_>) = patterns.partition(|pattern| self.preset_patterns.contains(pattern));
+        let mut labels = labels(flag, own.into_iter());
+        if !of_preset.is_empty() {
+            labels.push(purpose.to_owned());
+        }
+        labels
     }
 
     fn about_outside(&self, path: &Path, consequence: &str) -> String {
         let top = self.site.top();
-        let kind = if self.site.is_tracked() { "tracked directory" } else { "volume at" };
+        let kind = if self.site.is_tracked() { "project" } else { "volume at" };
         let mut line = format!("{} is outside the {kind} {}: {consequence}", path.display(), top.display());
         if self.machine.is_dir(path) && !self.site.is_tracked() && !top.starts_with(path) {
             // A run has either a volume or a tracked directory, so adding the flag to this one may be refused.
@@ -87,7 +99,11 @@ impl Review<'_> {
 
     fn of_writable_outside(&self, lines: &mut Vec<String>) {
         let mut flags = self.hiding_flags();
-        flags.extend(labels("--read-only", self.scope.read_only.iter().chain(&self.registered.read_only)));
+        flags.extend(self.describe(
+            "--read-only",
+            self.scope.read_only.iter().chain(&self.registered.read_only),
+            "the preset's protection of settings",
+        ));
         if self.scope.protects_git || self.registered.protects_git {
             flags.push("--protect-git".to_owned());
         }

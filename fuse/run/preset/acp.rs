@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use serde::{Deserialize, Serialize};
 
-const ACP_IS_ON: &str = "the agent speaks the Agent Client Protocol, so --acp is on: it cannot have the editor change \
+pub const ACP_IS_ON: &str = "the agent speaks the Agent Client Protocol, so --acp is on: it cannot have the editor change \
     files or run commands outside the sandbox. --no-acp turns that off";
 const ACP_IS_OFF: &str = "with --no-acp, the agent can have the editor change files and run commands outside the \
     sandbox, and `undo` misses those";

@@ -11,6 +11,7 @@ use nexus_client::notice::shell_word;
 use nexus_errors::{CodedResult, error};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::acp::ACP_IS_ON;
 pub(crate) use self::acp::AcpWords;
 use crate::machine::Machine;
 use crate::rules::Rules;

@@ -9,4 +9,5 @@ mod project;
 mod run;
 
 pub use self::job::add_to_job;
-pub(crate) use self::run::add_to_policy;
+pub(crate) use self::project::ProjectFiles;
+pub(crate) use self::run::{add_to_policy, is_writable};

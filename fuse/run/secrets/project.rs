@@ -46,7 +46,7 @@ pub struct DotenvFile {
 }
 
 impl ProjectFiles {
-    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+    pub fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file: Box<dyn Read> = match &self.server {
             Some(server) => Box::new(nexus::File::open(&server.fs, server.inner(path)?)?),
             None if path.metadata()?.is_file() => Box::new(File::open(path)?),
@@ -66,7 +66,7 @@ impl ProjectFiles {
     }
 
     /// Runs git in the repository around a path of this machine. The output is empty without one, or without git.
-    fn read_repository(&self, path: &Path, arguments: &[&OsStr]) -> CodedResult<Vec<u8>> {
+    pub fn read_repository(&self, path: &Path, arguments: &[&OsStr]) -> CodedResult<Vec<u8>> {
         // Git's own search skips a damaged repository, so an earlier command could make its remotes and index disappear.
         let has_repository = |dir: &&Path| dir.join(".git/config").exists() || dir.join(".git").is_file();
         let Some(top) = path.ancestors().find(has_repository) else { return Ok(Vec::new()) };

@@ -99,7 +99,7 @@ fn open_project(inputs: &Inputs) -> CodedResult<ProjectFiles> {
 }
 
 /// Whether the command can change a path of this machine, which need not exist, or where it leads.
-fn is_writable(inputs: &Inputs, path: &Path) -> bool {
+pub fn is_writable(inputs: &Inputs, path: &Path) -> bool {
     let Inputs { policy, site, machine, .. } = inputs;
     let Some(found) = machine.resolve(path).ok().or_else(|| machine.resolve_parents(path)) else { return false };
     let mut dirs = machine.all_canonical(&policy.rules.write);

@@ -14,6 +14,7 @@ use rustix::termios::{LocalModes, tcgetattr};
 use super::hosts::{self, MissingRule};
 use super::servers::Servers;
 use super::summary::lift_for;
+use crate::preset::ACP_IS_ON;
 use crate::site::Site;
 use crate::status::{Denial, Server, Status};
 
@@ -23,6 +24,9 @@ const SERVER_LOG_INTERVAL: Duration = Duration::from_secs(5);
 const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most servers that the user is told of in one run.
 const MAX_NAMED: usize = 10;
+/// The most lines at one prompt, and at all prompts of a run.
+const MAX_AT_PROMPT: usize = 12;
+const MAX_TOLD: usize = 200;
 
 #[derive(Default)]
 pub struct Advisor {
@@ -37,6 +41,11 @@ pub struct Advisor {
     named_ports: BTreeSet<u16>,
     /// The servers that started while a program had the screen.
     unnamed_ports: BTreeSet<u16>,
+    /// What was printed at the start, where an agent's screen soon covers it.
+    warnings: Vec<String>,
+    was_screen_taken: bool,
+    /// The lines that the user has got at prompts.
+    told: BTreeSet<String>,
 }
 
 struct Followed {
@@ -60,6 +69,33 @@ impl Advisor {
         }
         let log_cursor = run.points.first().map(|start| start.after_event);
         self.run = Some(Followed { run: run.clone(), allow, log_cursor, log_read_at: Instant::now() });
+    }
+
+    /// Keeps printed warnings for the next prompt, and for the exit.
+    pub fn remember(&mut self, warnings: impl IntoIterator<Item = String>) {
+        // That one asks nothing of the user, and would open every conversation in an editor.
+        self.warnings.extend(warnings.into_iter().filter(|line| line != ACP_IS_ON));
+        self.warnings.truncate(MAX_TOLD);
+    }
+
+    /// What the user has not been told at an earlier prompt.
+    pub fn take_advice(&mut self, hints: Vec<String>) -> Vec<String> {
+        let mut lines = [self.warnings.clone(), hints].concat();
+        for Denial { target, reason, grant } in self.status.paths.iter().chain(self.status.connections.iter()) {
+            lines.extend(
+                grant.iter().map(|grant| format!("{}: {reason}. `{grant}` would allow it", shell_word(target))),
+            );
+        }
+        for Server { port, grant } in &self.status.servers {
+            lines.extend(grant.iter().map(|grant| format!("`{grant}` would let you reach the server on port {port}")));
+        }
+        let mut new = Vec::new();
+        for line in lines {
+            if new.len() < MAX_AT_PROMPT && self.told.len() < MAX_TOLD && self.told.insert(line.clone()) {
+                new.push(line);
+            }
+        }
+        new
     }
 
     fn grant(&self, arguments: &str) -> Option<String> {
@@ -108,6 +144,7 @@ impl Advisor {
         self.status.servers =
             ports.map(|port| Server { port, grant: self.grant(&format!("--publish {port}")) }).collect();
         if self.is_watched {
+            self.was_screen_taken |= is_screen_taken();
             self.name_servers();
         }
         if self.status != self.written {
@@ -172,8 +209,13 @@ impl Advisor {
         }
     }
 
-    /// Names the servers that could not be named while they ran.
+    /// Says what the command's screen has kept the user from reading.
     pub fn finish(&self) {
+        if self.was_screen_taken {
+            for line in &self.warnings {
+                warn(&format!("warning: {line}"));
+            }
+        }
         for port in self.unnamed_ports.difference(&self.named_ports).take(MAX_NAMED) {
             let save = self.grant(&format!("--publish {port} --save"));
             let later = save.map(|save| format!(", and `{save}` does so for later runs")).unwrap_or_default();

@@ -65,7 +65,7 @@ impl OpenHome {
     pub fn close(self) -> Vec<String> {
         let OpenHome { plan, dir, logins, answer_error } = self;
         let mut lines = logins.finish();
-        lines.extend(answer_error.map(|error| format!("cannot keep the agent's answers: {error}")));
+        lines.extend(answer_error.map(|error| format!("cannot save your answers to the agent's questions: {error}")));
         match plan.store.lock().and_then(|_lock| dir.save()) {
             Ok(mut saved) => {
                 for paths in saved.inactive.values_mut() {
@@ -123,7 +123,7 @@ fn describe(saved: &Saved, writer: &str) -> Vec<String> {
     let mut lines = Vec::new();
     for (folder, paths) in &saved.work {
         lines.push(format!(
-            "{writer} wrote {} outside the project. Only this project's runs see that; it is kept in {}",
+            "{writer} wrote {} outside the project. Your own files are unchanged: only this project's runs see that, and it is kept in {}",
             names(paths),
             folder.display()
         ));

@@ -65,7 +65,7 @@ impl Logins {
             let result = if login.is_settled { Ok(()) } else { login.settle(None, None, &self.lock) };
             let path = login.file.path.display();
             if let Some(error) = result.err().or(login.error) {
-                notices.push(format!("cannot keep {path} in step with the run's copy: {error}"));
+                notices.push(format!("cannot sync {path} with the run's copy: {error}"));
             }
             let is_removed = login.file.keys.is_none() && login.seen.runs.is_empty() && !login.file.content.is_empty();
             if is_removed || login.refusal == Some(Refusal::Blanked) {

@@ -4,6 +4,7 @@ mod advisor;
 mod automounts;
 mod home;
 mod hosts;
+mod identity;
 mod layers;
 mod logins;
 mod missing;
@@ -14,17 +15,18 @@ mod served;
 mod servers;
 mod session;
 pub mod summary;
+mod tokens;
 
 use nexus_client::notice::{shell_word, warn};
 use nexus_control::calls;
-use nexus_errors::{CodedError, CodedResult, error};
+use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_mount::confine::secrets;
-use nexus_sandbox::{Error, Extras, Monitor};
+use nexus_sandbox::{Error, Monitor};
 use parking_lot::Mutex;
 
 use self::advisor::Advisor;
 use self::home::OpenHome;
-use self::missing::FailedRun;
+use self::missing::Hints;
 use self::prompts::Prompts;
 use self::session::Session;
 use crate::detached::Keeper;
@@ -34,6 +36,7 @@ use crate::manifest::read_manifest;
 use crate::plan::{Plan, PlannedContext};
 use crate::policy::Options;
 use crate::prepare::{Purpose, check_rules, prepare};
+use crate::secrets::ProjectFiles;
 use crate::status::Status;
 
 /// The exit status if `run` itself fails. This and the next two are those of env(1).
@@ -101,14 +104,26 @@ impl From<Error> for NotStarted {
 /// Runs a command to its end. The process must have a single thread, because the sandbox forks and takes over signals.
 pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
     let mut plan = prepare(options, Purpose::Start)?;
-    if automounts::mount_for(&plan.sandbox) {
+    let dir = plan.site.project_or_top().to_owned();
+    let project = plan.host_environment.take().map(|environment| ProjectFiles { dir, server: None, environment });
+    let mut about_home = None;
+    if let (Some(home), Some(project)) = (&plan.home, &project) {
+        about_home = identity::check(&home.store, project)
+            .with_context(|| format!("cannot prepare the home directory in {}", home.store.dir.display()))?;
+    }
+    if let Some(line) = &about_home {
+        // At once, since the start may still fail.
+        warn(line);
+    }
+    // The first plan has the answers of a home that was set aside.
+    if automounts::mount_for(&plan.sandbox) || about_home.is_some() {
         plan = prepare(options, Purpose::Start)?;
     }
     plan.warnings.0.extend(automounts::warning(&plan.sandbox));
     if plan.sandbox.command.is_empty() && options.detach.is_none() {
         return Err(error!(InvalidInput, "the preset has no command").hint("give one after --"));
     }
-    let prompts = Prompts::new(&mut plan)?;
+    let mut prompts = Prompts::new(&mut plan)?;
     let home = plan.home.take().map(|home| OpenHome::open(home, &mut plan.extras)).transpose()?;
     // The daemon's check and the manifest may name these paths.
     for creation in &plan.creations {
@@ -122,10 +137,7 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
     check_rules(&mut plan)?;
     let _lock = layers::claim(&plan.layers, &mut plan.extras.overlays, &mut plan.warnings.0)?;
     plan.warnings.0.extend(warning_about_daemon(&plan));
-    let sources = std::mem::take(&mut plan.secrets.sources);
-    if !sources.is_empty() {
-        secrets::equip(&mut plan.sandbox, &mut plan.extras, &plan.secrets.rules, sources)?;
-    }
+    tokens::equip(&mut plan, project.as_ref())?;
     for one in &plan.secrets.unmasked {
         secrets::check_lacks_values(&plan.extras, format!("{}, which --unmask shows", one.name), one.value.as_bytes())?;
     }
@@ -141,7 +153,14 @@ pub fn run(options: &Options, audience: Audience<'_>) -> CodedResult<Outcome> {
         plan.sandbox.detached = Some(keeper.listen()?);
         keeper.acp_words.lock().clone_from(&plan.acp_words);
     }
-    Ok(supervise(plan, home.map(Mutex::new), prompts, audience))
+    let is_watched = matches!(audience, Audience::Person);
+    if is_watched || plan.prompts.is_some() {
+        prompts.hints = Mutex::new(Hints::new(&mut plan, &Machine::of_process()));
+    }
+    let status = Status::new(&plan.run, &plan.sandbox, &plan.containment);
+    let mut advisor = Advisor::new(status, plan.liftable.clone(), is_watched);
+    advisor.remember(about_home);
+    Ok(supervise(plan, home.map(Mutex::new), prompts, advisor, audience))
 }
 
 /// The daemon of tracked directories serves all the user's runs, and may have stayed in the unit of the first.
@@ -153,10 +172,14 @@ fn warning_about_daemon(plan: &Plan) -> Option<String> {
     nexus_sandbox::warning_about_unit(daemon.pid?)
 }
 
-fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, mut prompts: Prompts, audience: Audience<'_>) -> Outcome {
-    let status = Status::new(&plan.run, &plan.sandbox, &plan.containment);
-    let advisor = Advisor::new(status, plan.liftable.clone(), matches!(audience, Audience::Person));
-    let Plan { site, run, sandbox, warnings, quota_bytes, prompt_hint, liftable, extras, withheld, .. } = plan;
+fn supervise(
+    plan: Plan,
+    home: Option<Mutex<OpenHome>>,
+    mut prompts: Prompts,
+    advisor: Advisor,
+    audience: Audience<'_>,
+) -> Outcome {
+    let Plan { site, run, sandbox, warnings, quota_bytes, prompt_hint, liftable, extras, .. } = plan;
     let keeper = if let Audience::Keeper(keeper) = audience { Some(keeper) } else { None };
     let session = Session::new(&site, run, advisor, keeper);
     // The run starts only once the sandbox stands, so that a refusal leaves no snapshot or branch, and fences nobody.
@@ -183,7 +206,10 @@ fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, mut prompts: Prompts, au
 
     let run = session.number().map(|number| Located { volume: site.volume().clone(), number });
     let wants_summary = result.is_ok() && matches!(audience, Audience::Person);
-    let contacted = session.contacted();
+    let mut hints = Vec::new();
+    if wants_summary {
+        hints = prompts.hints.get_mut().at_exit(&session.contacted(), &Machine::of_process());
+    }
     let has_kept_files = session.end(
         wants_summary,
         summary::Advice {
@@ -203,25 +229,12 @@ fn supervise(plan: Plan, home: Option<Mutex<OpenHome>>, mut prompts: Prompts, au
     if wants_summary && let Some(line) = layers::summary(&extras.overlays) {
         warn(&line);
     }
-    // A timeout or a signal says nothing about what was missing.
-    if wants_summary && !matches!(result, Ok(0 | nexus_sandbox::TIMED_OUT | 129..=192)) {
-        // The hints take a private directory for one that hides the user's files.
-        let extras = Extras { home_source: None, added_files: Vec::new(), ..extras };
-        let failed = FailedRun {
-            sandbox: &sandbox,
-            shown: sandbox.explain_with(&extras).unwrap_or_default(),
-            project: site.remote().is_none().then(|| site.project_or_top()),
-            withheld: &withheld,
-            contacted: &contacted,
-            machine: &Machine::of_process(),
-        };
-        let hints = failed.hints();
-        for hint in &hints {
-            warn(hint);
-        }
-        if hints.is_empty() && matches!(result, Ok(1..nexus_sandbox::TIMED_OUT)) {
-            warn(summary::IF_SOMETHING_WAS_MISSING);
-        }
+    for hint in &hints {
+        warn(hint);
+    }
+    // A timeout or a signal does not suggest that something was missing.
+    if wants_summary && hints.is_empty() && matches!(result, Ok(1..nexus_sandbox::TIMED_OUT)) {
+        warn(summary::IF_SOMETHING_WAS_MISSING);
     }
     let status = match (result, refusal) {
         (Ok(0), _) if !has_kept_files || !has_kept_editor => Ok(FAILED),

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
@@ -10,20 +11,25 @@ use nexus_control::{RunSelector, calls};
 use nexus_errors::CodedResult;
 use nexus_sandbox::Monitor;
 use nexus_sandbox::relay::secrets::Interceptor;
+use parking_lot::Mutex;
 
+use super::missing::Hints;
 use super::session::Session;
 use crate::located::Located;
+use crate::machine::Machine;
 use crate::plan::{Plan, PromptSource};
 use crate::site::Site;
+use crate::status::Denial;
 use crate::steps::acp::{Filter, join};
-use crate::steps::{MissedPrompts, Steps, socket};
+use crate::steps::{Advice, MissedPrompts, Steps, socket};
 
-const NO_HOOK: &str = "the agent has reported no prompt, so steps began only after pauses, and it was not told of undos. \
+const NO_HOOK: &str = "the agent has reported no prompt, so the timeline is split at pauses, and it was not told of undos. \
     Its hooks may be turned off, or it may not trust this folder";
 
 #[derive(Default)]
 pub struct Prompts {
     pub interceptor: Option<Arc<Interceptor>>,
+    pub hints: Mutex<Hints>,
     filter: Option<Filter>,
     /// The thread that passes the command's output to the editor.
     output: Option<io::Result<JoinHandle<io::Result<()>>>>,
@@ -43,8 +49,8 @@ impl Prompts {
 
     /// Returns once `ended` is readable.
     pub fn serve(&mut self, site: &Site, session: &Session<'_>, monitor: &Monitor, ended: BorrowedFd<'_>) {
-        let take_denials = || session.take_denials(monitor);
-        let mut steps = Steps::new(site.volume(), session.run(), &take_denials);
+        let advice = RunAdvice { session, monitor, hints: &self.hints };
+        let mut steps = Steps::new(site.volume(), session.run(), &advice);
         steps.interceptor = self.interceptor.as_deref();
         let serve_socket = || {
             if let Some(listener) = monitor.listener()
@@ -78,6 +84,27 @@ impl Prompts {
             warn(&format!("--acp has cut the connection to the editor: {error}"));
         }
         result.is_ok()
+    }
+}
+
+struct RunAdvice<'a> {
+    session: &'a Session<'a>,
+    monitor: &'a Monitor,
+    hints: &'a Mutex<Hints>,
+}
+
+impl Advice for RunAdvice<'_> {
+    fn take_denials(&self) -> Vec<Denial> {
+        self.session.take_denials(self.monitor)
+    }
+
+    fn take_for_user(&self, prompt: &str) -> Vec<String> {
+        let hints = self.hints.lock().at_prompt(prompt, &self.session.contacted(), &Machine::of_process());
+        self.session.take_advice(hints)
+    }
+
+    fn check_folder(&self, dir: &Path) -> Option<String> {
+        self.hints.lock().about_folder(dir, &Machine::of_process())
     }
 }
 

@@ -82,12 +82,14 @@ impl<'a> Session<'a> {
     pub fn start(&self, mut warnings: Warnings, quota_bytes: Option<u64>, device: OwnedFd) -> CodedResult<()> {
         if let Site::Workspace(remote) = self.site {
             warnings.print();
+            self.state.lock().advisor.remember(warnings.0);
             return self.start_in_workspace(remote, quota_bytes, device);
         }
         let started = self.start_run(&mut warnings)?;
         // From here on the run has to be ended, also if its view cannot be served.
         self.state.lock().started = Some(started.clone());
         warnings.print();
+        self.state.lock().advisor.remember(warnings.0);
         let Started { agent, generation, number } = started;
         if let Site::Server(remote) = self.site {
             self.serve(remote, &Confinement { run: number, scope: api::Scope::default(), quota_bytes }, device)?;
@@ -97,7 +99,7 @@ impl<'a> Session<'a> {
         }
         if self.new.scope.decode().holding.needs_overlay() {
             for notice in self.site.volume().call(calls::held_notices(number))? {
-                warn(&notice);
+                self.warn(notice);
             }
         }
         Ok(())
@@ -112,7 +114,7 @@ impl<'a> Session<'a> {
         self.state.lock().holds_as = confinement.run;
         if let Some(number) = confinement.run {
             for notice in remote.hold(HoldStep::Notices(number))?.notices {
-                warn(&notice);
+                self.warn(notice);
             }
         }
         Ok(())
@@ -166,6 +168,17 @@ impl<'a> Session<'a> {
     pub fn take_denials(&self, monitor: &Monitor) -> Vec<Denial> {
         self.watch(monitor);
         self.state.lock().advisor.take_denials(self.site)
+    }
+
+    /// Prints a line now, and keeps it for the next prompt.
+    fn warn(&self, line: String) {
+        warn(&line);
+        self.state.lock().advisor.remember([line]);
+    }
+
+    /// The warnings, denials and `hints` that the user has not got at a prompt yet.
+    pub fn take_advice(&self, hints: Vec<String>) -> Vec<String> {
+        self.state.lock().advisor.take_advice(hints)
     }
 
     /// The hosts that the command has tried to reach.
@@ -325,7 +338,7 @@ impl<'a> Session<'a> {
         }
         let lost = state.unreported.len() + state.dropped;
         if lost > 0 {
-            warn(&format!("the log lacks {}, because the daemon did not answer", count(lost as u64, "connection")));
+            warn(&format!("could not log {}, because the daemon did not respond", count(lost as u64, "connection")));
         }
         has_kept_files
     }

@@ -38,14 +38,8 @@ impl Advice<'_> {
                 by_rule.insert(rule, path);
             }
         }
-        if self.has_failed {
-            for (rule, path) in by_rule.into_iter().take(MAX_NAMED) {
-                warn(&format!("--lift {} would allow {}", shell_word(&rule), path.display()));
-            }
-            return;
-        }
-        // A program that lacks a key fails. One that lacks its variables goes on with defaults, and nothing else shows that.
-        let has_variables = |path: &&PathBuf| {
+        // A program that lacks its variables goes on with defaults, and nothing else shows that.
+        let has_variables = |path: &Path| {
             path.file_name()
                 .and_then(|name| name.to_str())
                 .is_some_and(|name| name.split('.').any(|part| ["env", "vars", "tfvars"].contains(&part)))
@@ -54,11 +48,16 @@ impl Advice<'_> {
         let here =
             if self.remote_project.is_some() { PathBuf::new() } else { std::env::current_dir().unwrap_or_default() };
         let project = self.remote_project.unwrap_or(&run.directory.0);
-        for path in by_rule.into_values().filter(has_variables).take(MAX_NAMED).map(|path| project.join(path)) {
+        let mut by_rule = Vec::from_iter(by_rule);
+        by_rule.sort_by_key(|(_, path)| !has_variables(path));
+        for (rule, path) in by_rule.into_iter().take(MAX_NAMED) {
+            if self.has_failed || !has_variables(path) {
+                warn(&format!("--lift {} would allow {}", shell_word(&rule), path.display()));
+                continue;
+            }
+            let path = project.join(path);
             let path = shell_word(path.strip_prefix(&here).unwrap_or(&path));
-            warn(&format!(
-                "the command went on without your {path}. If its result needs that file, --read {path} would show it"
-            ));
+            warn(&format!("{path} was hidden from the command: --read {path} would show it"));
         }
     }
 }
@@ -72,7 +71,9 @@ pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, advice: Advice<'
         advice.print(run, &denied);
     }
     if run.state == RunState::Interrupted {
-        warn("the daemon died during the run, and the command lost its files then. What it had changed can be undone");
+        warn(
+            "the daemon died during the run, so the command lost access to the project. Its changes until then can be undone",
+        );
     }
     for notice in &run.notices {
         warn(notice);

@@ -28,14 +28,15 @@ fn respond() -> CodedResult<Value> {
     let event = super::json::parse(&input).map_err(io::Error::from).context("cannot parse the hook's input")?;
     let text = |key: &str| event.get(key).and_then(Value::as_str).unwrap_or_default();
     let has_step = std::env::var_os(STEPS_VARIABLE).is_some_and(|value| value == "0");
-    let PromptReply { warning, note } = if has_step {
+    let PromptReply { warning, advice, note } = if has_step {
         socket::fetch_note(text("session_id"))?
     } else {
         socket::report_prompt(without_context(text("prompt")), text("session_id"))?
     };
     let mut output = Map::new();
-    if let Some(warning) = warning {
-        output.insert("systemMessage".into(), message(&warning).into());
+    let lines: Vec<_> = warning.iter().chain(&advice).map(|line| message(line)).collect();
+    if !lines.is_empty() {
+        output.insert("systemMessage".into(), lines.join("\n").into());
     }
     if let Some(note) = note {
         let specific = json!({ "hookEventName": event.get("hook_event_name"), "additionalContext": note });
@@ -44,7 +45,7 @@ fn respond() -> CodedResult<Value> {
     Ok(output.into())
 }
 
-fn message(text: &str) -> String {
+pub(super) fn message(text: &str) -> String {
     format!("{PROGRAM}: {}", printable(text))
 }
 

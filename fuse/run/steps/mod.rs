@@ -17,6 +17,7 @@ pub(crate) mod socket;
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nexus_client::find::{self, Volume};
@@ -39,13 +40,22 @@ const MAX_PROMPTS: u32 = 2000;
 /// The daemon shortens labels further.
 const MAX_LABEL_CHARS: usize = 1000;
 
+/// What a run has to tell at a prompt.
+pub(crate) trait Advice: Sync {
+    /// The denials since the last call, for the model.
+    fn take_denials(&self) -> Vec<Denial>;
+    /// The lines that no earlier call has returned.
+    fn take_for_user(&self, prompt: &str) -> Vec<String>;
+    /// Returns a warning if the command cannot work in a folder of its editor.
+    fn check_folder(&self, dir: &Path) -> Option<String>;
+}
+
 /// Adds steps to one run on behalf of its command.
 pub(crate) struct Steps<'a> {
     volume: &'a Volume,
     /// Missing in a workspace, and with a daemon of release 0.1.0.
     run: Option<RunStatus>,
-    /// Returns the denials since its last call.
-    take_denials: &'a (dyn Fn() -> Vec<Denial> + Sync),
+    advice: &'a dyn Advice,
     state: Mutex<State>,
     pub interceptor: Option<&'a Interceptor>,
 }
@@ -81,14 +91,14 @@ impl MissedPrompts {
 }
 
 impl<'a> Steps<'a> {
-    pub fn new(volume: &'a Volume, run: Option<RunStatus>, take_denials: &'a (dyn Fn() -> Vec<Denial> + Sync)) -> Self {
+    pub fn new(volume: &'a Volume, run: Option<RunStatus>, advice: &'a dyn Advice) -> Self {
         let now = Instant::now();
         let state = State {
             checkpoints: RateLimit::new(MAX_CHECKPOINTS, now),
             prompts: RateLimit::new(MAX_PROMPTS, now),
             missed: MissedPrompts::default(),
         };
-        Steps { volume, run, take_denials, state: Mutex::new(state), interceptor: None }
+        Steps { volume, run, advice, state: Mutex::new(state), interceptor: None }
     }
 
     pub fn finish(self) -> MissedPrompts {
@@ -120,8 +130,12 @@ impl<'a> Steps<'a> {
         self.state.lock().missed.has_hook_run = true;
         let allowed = self.state.lock().prompts.take(Instant::now());
         match allowed {
-            Ok(()) => PromptReply { warning: self.prompt(label), note: self.take_note(conversation) },
-            Err(error) => PromptReply { warning: self.state.lock().missed.add(&error), note: None },
+            Ok(()) => PromptReply {
+                warning: self.prompt(label),
+                note: self.take_note(conversation),
+                advice: self.advice.take_for_user(label),
+            },
+            Err(error) => PromptReply { warning: self.state.lock().missed.add(&error), ..PromptReply::default() },
         }
     }
 
@@ -129,7 +143,7 @@ impl<'a> Steps<'a> {
     fn note_for_hook(&self, conversation: &str) -> PromptReply {
         self.state.lock().missed.has_hook_run = true;
         let is_allowed = self.state.lock().prompts.take(Instant::now()).is_ok();
-        PromptReply { warning: None, note: if is_allowed { self.take_note(conversation) } else { None } }
+        PromptReply { note: if is_allowed { self.take_note(conversation) } else { None }, ..PromptReply::default() }
     }
 
     /// Begins a step. A failure does not hold up the prompt, and may give a warning.
@@ -150,7 +164,7 @@ impl<'a> Steps<'a> {
         {
             paragraphs.extend(note::about_undos(&undos, &run.directory.0));
         }
-        paragraphs.extend(note::about_denials(&(self.take_denials)()));
+        paragraphs.extend(note::about_denials(&self.advice.take_denials()));
         (!paragraphs.is_empty()).then(|| paragraphs.join("\n\n"))
     }
 }

@@ -44,10 +44,12 @@ pub struct AddedCheckpoint {
     pub checkpoint: u32,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Default)]
 pub(super) struct PromptReply {
     /// For the user.
     pub warning: Option<String>,
+    /// Further lines for the user.
+    pub advice: Vec<String>,
     /// For the model.
     pub note: Option<String>,
 }

@@ -119,8 +119,8 @@ impl Runs {
 
 /// The part of an origin that follows from the rules of its run.
 pub(super) fn origin_with(holding: Holding) -> Origin {
-    let Holding { untrusted, masked, unmasked, secrets, .. } = holding;
-    Origin { untrusted, masked, unmasked, secrets, ..Origin::default() }
+    let Holding { untrusted, masked, unmasked, secrets, redaction, .. } = holding;
+    Origin { untrusted, masked, unmasked, secrets, redaction, ..Origin::default() }
 }
 
 /// Calls `act` with a way to the real files.

@@ -43,7 +43,7 @@ class Task:
     first_status: int = 0
     # Paths that must stay as they were until `accept`, relative to the project.
     held: list[str] = field(default_factory=list)
-    # The run must fail and name this flag. It is then repeated with the flag and the value that it named.
+    # The script must fail, and `run` name this flag. It is then repeated with the flag and the value that it named.
     flag: str = ""
     # Patterns of files whose content differs each time. Their names and modes are still compared.
     unstable: list[str] = field(default_factory=list)
@@ -98,12 +98,14 @@ class Attempt:
 
     def confined(self, script: str) -> Output:
         run = "nexus-fuse run --preset shell"
-        output = self.shell(script, self.task.directory, f"{run} --")
         if not self.task.flag:
-            return output
-        if output.status == 0:
+            return self.shell(script, self.task.directory, f"{run} --")
+        # An agent exits with 0, whatever its commands have done.
+        agent = shlex.quote('"$@" || echo "the task failed"')
+        output = self.shell(script, self.task.directory, f"{run} -- sh -c {agent} agent")
+        if "the task failed" not in output.stdout:
             raise Failure(f"the run succeeded without {self.task.flag}")
-        advice = re.search(rf"({self.task.flag} \S+) (would|has) ", output.stderr)
+        advice = re.search(rf"({self.task.flag} \S+) would ", output.stderr)
         if not advice:
             raise Failure(f"the run did not name a value for {self.task.flag}")
         return self.shell(script, self.task.directory, f"{run} {advice[1]} --")

@@ -48,7 +48,7 @@ mount --bind -o ro "$(rustc --print sysroot)" rust
 
 replace() { cat >"etc/${1##*/}" && mount --bind "etc/${1##*/}" "$1"; }
 replace /etc/resolv.conf <<<$'nameserver 203.0.113.1\nsearch .'
-replace /etc/hosts <<<$'127.0.0.1 localhost\n::1 localhost'
+replace /etc/hosts <<<$'127.0.0.1 localhost shop.test # not.test\n::1 localhost\n192.0.2.9 office.test'
 replace /etc/nsswitch.conf <<<$'passwd: files\ngroup: files\nhosts: files dns'
 replace /etc/ssl/certs/ca-certificates.crt <tls.pem
 replace /etc/passwd <<<"$(cat /etc/passwd)"$'\n'"git:*:0:0::$PWD/www:/bin/sh"

@@ -115,12 +115,16 @@ const COST_CASES: &[(&str, u32)] = &[
     ("tracked new files need few system calls", ROOT),
     ("tracked files that are created in parallel are undone", NOBODY),
 ];
-/// Those of `presets/prompts.sh`, which run as an ordinary user, in a volume and in a tracked directory.
+/// Those of `presets/prompts.sh` and `advice.sh`, which run as an ordinary user, in a volume and in a tracked directory.
 const PROMPT_CASES: &[&str] = &[
     "a command adds checkpoints and nothing else",
     "a hook begins steps and tells what was undone or denied",
     "a resumed conversation is told of undos",
     "an agent cannot act through its editor",
+    "advice arrives at prompts and at the exit",
+    "the flag for a subfolder or second folder is named and saved",
+    "another repository gets another home",
+    "mcp tokens are reported or get stand ins",
 ];
 /// Those of `presets/home.sh`, which run as an ordinary user.
 const HOME_CASES: &[&str] = &[
@@ -235,6 +239,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("presets/tools.sh"),
     include_str!("presets/host.sh"),
     include_str!("presets/prompts.sh"),
+    include_str!("presets/advice.sh"),
     include_str!("presets/home.sh"),
     include_str!("presets/held.sh"),
     include_str!("presets/remote.sh"),

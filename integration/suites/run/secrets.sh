@@ -336,7 +336,7 @@ END
     has 'accept --discard' "$said"
     DATABASE=$(dummy_key 9) keyed --preset shell --mask .env --env DATABASE <<<'grep PORT .env'
     lacks denied "$said"
-    lacks 'went on without' "$said"
+    lacks 'was hidden from' "$said"
     has 'a run has changed its masked' "$said"
     has 'DATABASE is masked, but' "$said"
     nexus-fuse diff --run 2 >/tmp/shown

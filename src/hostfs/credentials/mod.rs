@@ -6,9 +6,12 @@
 
 mod lines;
 mod recognise;
+pub mod redaction;
 #[cfg(test)]
 mod tests;
 mod xml;
+
+pub use self::recognise::{has_token, is_secret_setting, is_text};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Syntax {

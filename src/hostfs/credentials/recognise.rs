@@ -19,9 +19,29 @@ const KEY_ENDINGS: [&str; 8] = ["auth", "pass", "pwd", "key", "credential", "cre
 const LAST_WORDS: [&str; 5] = ["pat", "otp", "jwt", "sig", "signature"];
 /// Bundler's other keys with two underscores name a host, and hold its login.
 const BUNDLER_GROUPS: [&str; 5] = ["BUILD", "GEM", "LOCAL", "MIRROR", "PATH"];
-const TOKEN_PREFIXES: [&str; 11] =
-    ["ghp_", "gho_", "ghs_", "ghu_", "github_pat_", "glpat-", "npm_", "pypi-Ag", "xoxb-", "AKIA", "sk-ant-"];
+const TOKEN_PREFIXES: [&str; 14] = [
+    "ghp_",
+    "gho_",
+    "ghs_",
+    "ghu_",
+    "github_pat_",
+    "glpat-",
+    "npm_",
+    "pypi-Ag",
+    "xoxb-",
+    "AKIA",
+    "sk-ant-",
+    "sk-proj-",
+    "sk_live_",
+    "xoxp-",
+];
 const QUANTITY_WORDS: [&str; 9] = ["max", "min", "ttl", "length", "limit", "timeout", "expiry", "seconds", "rounds"];
+/// The last words of the keys that describe a form's field.
+const LABEL_WORDS: [&str; 8] = ["label", "placeholder", "prompt", "title", "message", "description", "error", "help"];
+/// The labels of a form's fields for credentials, in common languages.
+const FIELD_LABELS: &str = "Password Passphrase Token Passwort Kennwort Contraseña Senha Wachtwoord Lösenord Passord \
+    Adgangskode Salasana Hasło Heslo Jelszó Şifre Parola Пароль 密码 密碼 パスワード 비밀번호";
+const MAX_WORD_LETTERS: usize = 24;
 const MIN_TOKEN_LENGTH: usize = 20;
 const QUOTES: [char; 2] = ['"', '\''];
 
@@ -49,7 +69,46 @@ pub fn is_credential(key: &str, value: &str) -> bool {
         value.trim().trim_matches(QUOTES).parse::<u32>().is_ok()
             && last_part(key).split(['_', '-', ' ']).any(|word| QUANTITY_WORDS.contains(&word))
     };
-    is_credential_key(key) && !is_harmless(value) && !is_quantity()
+    let is_label = || LABEL_WORDS.iter().any(|word| last_part(key).ends_with(word)) && is_text(value);
+    is_credential_key(key) && !is_harmless(value) && !is_quantity() && !is_label()
+}
+
+/// Whether a value consists of words. So does a weak password, so the caller needs further evidence.
+pub fn is_text(value: &str) -> bool {
+    let is_word = |word: &str| {
+        let has_inner_capital = word.chars().skip(1).any(char::is_uppercase) && word.contains(char::is_lowercase);
+        let is_plain = word.len() <= MAX_WORD_LETTERS && !has_inner_capital && !word.contains(char::is_numeric);
+        is_plain || word.parse::<u8>().is_ok()
+    };
+    value.split(|c: char| !c.is_ascii_alphanumeric()).all(is_word)
+}
+
+/// Whether a string of a JSON or TOML document is or contains a credential. A sentence or a field's label is none.
+pub fn is_secret_setting(key: &str, value: &str) -> bool {
+    if has_token(value) || without_logins(value) != value {
+        return true;
+    }
+    if let Some((_, login)) = ["Bearer ", "Basic "].iter().find_map(|scheme| value.split_once(scheme)) {
+        return !is_harmless(login) && !login.contains(' ') && !is_text(login);
+    }
+    let word = value.trim_end_matches([':', '：', '*']);
+    if word.is_empty() || value.contains(char::is_whitespace) || FIELD_LABELS.split(' ').any(|label| label == word) {
+        return false;
+    }
+    is_credential(key, value) || holds_credential(value)
+}
+
+fn is_outside_word(c: char) -> bool {
+    !c.is_ascii_alphanumeric() && !"_-".contains(c)
+}
+
+/// Whether a text has a token of a well-known form.
+pub fn has_token(text: &str) -> bool {
+    text.split(is_outside_word).any(|word| {
+        word.len() >= MIN_TOKEN_LENGTH
+            && word.contains(|c: char| c.is_ascii_uppercase())
+            && TOKEN_PREFIXES.iter().any(|prefix| word.starts_with(prefix))
+    })
 }
 
 /// `GOPROXY` is none: it names a registry.
@@ -74,14 +133,8 @@ pub fn is_harmless(value: &str) -> bool {
 
 /// Whether free text, such as a comment or a command, assigns a credential or has a token of a well-known form.
 pub fn holds_credential(text: &str) -> bool {
-    let is_outside_word = |c: char| !c.is_ascii_alphanumeric() && !"_-".contains(c);
-    for word in text.split(is_outside_word) {
-        if word.len() >= MIN_TOKEN_LENGTH
-            && word.contains(|c: char| c.is_ascii_uppercase())
-            && TOKEN_PREFIXES.iter().any(|prefix| word.starts_with(prefix))
-        {
-            return true;
-        }
+    if has_token(text) {
+        return true;
     }
     for separator in ["=", ": ", "\":", " \""] {
         for (at, _) in text.match_indices(separator) {

@@ -56,3 +56,28 @@ fn proxies_go_and_registries_stay() {
         check(Unwanted::Proxies, name, marked);
     }
 }
+
+#[test]
+fn labels_and_references_are_no_credentials() {
+    check(Unwanted::Credentials, ".env.qa", "PASSWORD_LABEL=\"Your password\"\n«PASSWORD=\"Open sesame\"\n»");
+    for value in ["Password", "Passwort:", "パスワード", "Forgot it?", "", "${KEY}", "Bearer ${KEY}", "Basic Auth"]
+    {
+        assert!(!is_secret_setting("password", value), "{value}");
+    }
+    for value in ["dummy", "Sunshine", "Password1", "Bearer dummy1", "use https://me:dummy@h"] {
+        assert!(is_secret_setting("password", value), "{value}");
+    }
+}
+
+#[test]
+fn a_redaction_fits_only_its_own_version() {
+    let values = [("A", "du/mmy"), ("B", "du/mmy-b")].map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    let text = r#"["é du/mmy-b", "du\/mmy"]"#;
+    let found = redaction::find(text, &values).unwrap();
+    let [a, b] = ["A", "B"].map(nexus_services::api::SecretRules::stand_in);
+    assert_eq!(redaction::apply(text, &found).unwrap(), format!(r#"["é {b}", "{a}"]"#));
+    for edited in [format!("  {text}"), format!("{text} du/mmy"), String::new()] {
+        assert_eq!(redaction::apply(&edited, &found), None);
+    }
+    assert_eq!(redaction::find("[]", &values), None);
+}

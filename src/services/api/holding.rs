@@ -1,6 +1,7 @@
 //! [`Holding`]: which of a run's rules hold a change instead of refusing it, and which can be lifted.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +29,22 @@ pub struct Holding {
     /// The masked files and the sources of secrets, written like the scope's paths.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unliftable: Vec<RawPath>,
+    /// For the masked file that is named [`Redaction::FILE`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub redaction: Option<Redaction>,
+}
+
+/// Where one version of a file has the values of secrets. It is stored with the run, so it has no value and no hash of one.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Redaction {
+    /// By the name of the secret.
+    pub byte_ranges: BTreeMap<String, Vec<Range<usize>>>,
+    /// Of the text with its stand-ins.
+    pub checksum: u32,
+}
+
+impl Redaction {
+    pub const FILE: &str = ".mcp.json";
 }
 
 /// What a pattern does to the paths that it matches.

@@ -21,7 +21,7 @@ pub use crate::encoding::DecodedScope;
 pub use containment::{Connection, Containment, NetworkRules};
 pub use facts::{Cause, EventFacts};
 #[doc(hidden)]
-pub use holding::{Holding, RuleRole};
+pub use holding::{Holding, Redaction, RuleRole};
 #[doc(hidden)]
 pub use members::{MemberQuery, Occasion};
 pub use replies::{

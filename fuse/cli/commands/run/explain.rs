@@ -73,6 +73,12 @@ pub(super) fn lines(explanation: Explanation) -> Vec<String> {
     let names = sandbox.env.keys().map(|name| printable(name).to_string());
     let passes = |name: &String| sandbox.network.is_empty() || !relay::PROXY_VARIABLES.contains(&name.as_str());
     lines.push(field("Variables", names.filter(passes).collect::<Vec<_>>().join(", ")));
+    let left_out = std::env::vars_os().map(|(name, _)| name).filter(|name| !sandbox.env.contains_key(name));
+    let mut left_out: Vec<_> = left_out.map(|name| printable(&name).to_string()).collect();
+    left_out.sort();
+    if !left_out.is_empty() {
+        lines.push(field("Not passed", left_out.join(", ")));
+    }
 
     let rows = explanation.paths.into_iter().map(|(path, shown)| {
         let access = match shown {

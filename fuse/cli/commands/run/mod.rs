@@ -17,6 +17,28 @@ use crate::output::{print_line, print_lines, warn};
 
 const DEFAULT_EXPIRE_SEC: u64 = 8 * 3600;
 
+/// The flags that `-h` lists.
+pub const COMMON_FLAGS: &[&str] = &[
+    "preset",
+    "project",
+    "branch",
+    "read",
+    "write",
+    "hide",
+    "env",
+    "allow-host",
+    "allow-local",
+    "publish",
+    "secret",
+    "explain",
+];
+pub const SHORT_HELP: &str = "\
+Examples:
+  nexus-fuse run --preset claude                 # in this directory; then `diff` and `undo`
+  nexus-fuse run --preset shell --read ../shared -- make test
+
+`nexus-fuse run --help` lists all flags.";
+
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse run --preset claude                 # in this directory; then `diff` and `undo`

@@ -8,11 +8,12 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use nexus_client::connect::server_flags;
 use nexus_client::find;
+use nexus_client::values::typed_path;
 use nexus_control::{PortGrant, RawPath, RunRequest, RunState};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_run::Located;
 use nexus_run::detached::{self, Description};
-use nexus_run::rules::HostRule;
+use nexus_run::rules::{HostRule, Variable};
 use nexus_run::saved::{GrantFile, Grants};
 use serde_json::json;
 
@@ -22,12 +23,13 @@ use crate::output::{Format, field, print_line, print_lines, warn};
 
 /// Grant a running sandbox further hosts, ports or files
 #[derive(Args, Debug, Clone)]
-#[command(group(ArgGroup::new("grants").multiple(true)), after_help = "\
+#[command(group(ArgGroup::new("grants").multiple(true)), group(ArgGroup::new("saved").args(["save", "forget"])), after_help = "\
 Examples:
   nexus-fuse allow 7 docs.rs
   nexus-fuse allow box @npm db.example.com:5432
   nexus-fuse allow 7 --publish 8000 --allow-local 5432 --save
   nexus-fuse allow /app --server hub docs.rs --save
+  nexus-fuse allow . --project ../.. --write ~/backend --save
   nexus-fuse allow . --list
   nexus-fuse allow . --forget --publish 8000
 
@@ -36,7 +38,7 @@ pub struct AllowArgs {
     /// The name of a detached sandbox, or the number of a run. For saved grants, also a project's path, such as .
     run: Grantee,
     /// What `run --allow-host` takes
-    #[arg(value_name = "HOST[:PORT]", group = "grants", required_unless_present_any = ["allow_local", "publish", "lift", "list"])]
+    #[arg(value_name = "HOST[:PORT]", group = "grants", required_unless_present_any = ["allow_local", "publish", "lift", "project", "read", "write", "env", "list"])]
     hosts: Vec<HostRule>,
     /// Allow the service on this port of this machine. Can be repeated
     #[arg(long, value_name = "PORT", group = "grants")]
@@ -47,6 +49,18 @@ pub struct AllowArgs {
     /// Drop this pattern of the preset or profile, or exempt this file from its patterns. Can be repeated
     #[arg(long, value_name = "PATTERN|FILE", group = "grants", value_parser = NonEmptyStringValueParser::new())]
     lift: Vec<String>,
+    /// Have later runs that start here use this directory above as their project
+    #[arg(long, value_name = "DIR", group = "grants", requires = "saved", value_parser = typed_path())]
+    project: Option<PathBuf>,
+    /// Let later runs read this path. Can be repeated
+    #[arg(long, value_name = "PATH", group = "grants", requires = "saved", value_parser = typed_path())]
+    read: Vec<PathBuf>,
+    /// Let later runs read and change this path. Can be repeated
+    #[arg(long, value_name = "PATH", group = "grants", requires = "saved", value_parser = typed_path())]
+    write: Vec<PathBuf>,
+    /// Pass this environment variable to later runs. Can be repeated
+    #[arg(long, value_name = "NAME", group = "grants", requires = "saved")]
+    env: Vec<Variable>,
     /// Give these grants to the project's later runs too. The run may have ended
     #[arg(long)]
     save: bool,
@@ -78,10 +92,34 @@ impl FromStr for Grantee {
     }
 }
 
+impl AllowArgs {
+    fn grants(&self) -> CodedResult<Grants> {
+        let AllowArgs { hosts, allow_local, publish, lift, project, read, write, env, .. } = self.clone();
+        if env.iter().any(|variable| variable.value.is_some()) {
+            return Err(error!(InvalidInput, "the values of variables are not saved").hint("give only the name"));
+        }
+        let env = env.into_iter().map(|variable| variable.name).collect();
+        let mut grants = Grants { allow_host: hosts, allow_local, publish, lift, project, read, write, env };
+        for path in grants.project.iter_mut().chain(&mut grants.read).chain(&mut grants.write) {
+            *path = match path.canonicalize() {
+                // A saved path may have been deleted, or replaced by a link.
+                found if self.forget && (found.is_err() || path.is_symlink()) => {
+                    let typed = std::path::absolute(&*path)?;
+                    match (typed.parent().map(Path::canonicalize), typed.file_name()) {
+                        (Some(Ok(dir)), Some(name)) => dir.join(name),
+                        _ => typed,
+                    }
+                }
+                found => found.with_context(|| format!("cannot access {}", path.display()))?,
+            };
+        }
+        Ok(grants)
+    }
+}
+
 /// Runs `allow`.
 pub fn allow(args: &AllowArgs) -> CommandResult {
-    let AllowArgs { hosts, allow_local, publish, lift, .. } = args.clone();
-    let mut grants = Grants { allow_host: hosts, allow_local, publish, lift };
+    let mut grants = args.grants()?;
     let is_about_saved = args.save || args.forget || args.list;
     let name = match &args.run {
         Grantee::Run(name) => name,
@@ -170,6 +208,11 @@ fn manage_saved(args: &AllowArgs, project: &Project, mut grants: Grants) -> Comm
         None => GrantFile::of(&project.path),
     };
     let file = file.ok_or_else(|| error!(NotFound, "there is no home directory for saved grants").hint("set HOME"))?;
+    if let Some(top) = &grants.project
+        && (project.servers.is_some() || !project.path.starts_with(top))
+    {
+        return Err(error!(InvalidInput, "--project must be a local directory above {}", project.path.display()));
+    }
     let project = project.path.display().to_string();
     if args.save {
         file.add(&grants)?;
@@ -192,6 +235,9 @@ fn manage_saved(args: &AllowArgs, project: &Project, mut grants: Grants) -> Comm
 /// Prints each grant once it is in effect, since a later one may fail.
 fn grant(run: &Located, grants: &Grants) -> CommandResult {
     let number = run.number;
+    for flag in grants.start_flags() {
+        warn(&format!("run {number} does not get {flag}: start the command again"));
+    }
     if !grants.allow_host.is_empty() {
         let hosts: Vec<_> = grants.allow_host.iter().map(|host| host.0.clone()).collect();
         let done = format!("run {number} may reach {}", hosts.join(", "));

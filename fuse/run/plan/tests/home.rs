@@ -11,7 +11,7 @@ fn a_flag_wins_over_a_preset() {
         with(flags).has(&["!bind...", "!copy...", "!login..."]);
     }
     with("--write ~").has(&["!bind ~/d/c...", "!bind ~/d/h...", "!copy...", "host hide ~/.cache/nexus/projects"]);
-    with("--read ~/d/k").has(&["copy ~/d/f: 1", "!login...", "warning --read wins over the preset..."]);
+    with("--read ~/d/k").has(&["copy ~/d/f: 1", "!login...", "warning --read overrides the preset..."]);
     with("--read-only ~/d").has(&["host show ~/d/s/", "!bind ~/d/s...", "copy ~/d/k: 2", "!login..."]);
     with("--read-only ~/d/s/inner").has(&["bind ~/d/s...", "host read ~/d/s/inner"]);
     with("--write /home").has(&["bind ~/d/c...", "login ~/d/k None"]);

@@ -92,3 +92,22 @@ fn a_secret_is_hidden_also_in_the_project_and_in_a_toolchain() {
     with("", "", &["~/.ssh -> app/keys", "~/app/keys/"]).has(&["view hide ~/app/keys"]);
     with("PATH=~/bin", "", &["~/.ssh/id -> ~/bin/id", "~/bin/id"]).has(&["host hide ~/bin/id"]);
 }
+
+#[test]
+fn build_variables_pass_unless_they_hold_a_credential_or_would_break_the_build() {
+    for variable in ["CC=gcc", "CGO_ENABLED=0", "PYTHONPATH=~/lib", "NODE_OPTIONS=--require=~/app/a.js"] {
+        with(variable, "", &["~/lib/", "~/app/a.js"]).has(&[&format!("env {variable}"), "!host show ~/lib"]);
+    }
+    for variable in [
+        "MAVEN_OPTS=-Ddb.password=X",
+        "MAVEN_OPTS=-Dlogin=0123456789abcdef0123456789",
+        "CMAKE_API_TOKEN=X",
+        "GOFLAGS=-x=https://me:X@h",
+        "NODE_OPTIONS=--require=~/a.js",
+        "DATABASE_URL=db",
+    ] {
+        let plan = with(variable, "", &["~/a.js"]).plan().unwrap();
+        let name = variable.split('=').next().unwrap();
+        assert!(plan.left_out.contains_key(name) && !plan.sandbox.env.contains_key(&OsString::from(name)), "{name}");
+    }
+}

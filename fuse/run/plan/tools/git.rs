@@ -54,6 +54,13 @@ pub fn add(access: &Access<'_>, env: &Variables, tools: &mut Tools) {
         text += &passed(setting, access, env, tools).unwrap_or_default();
         add_named_path(setting, access, tools);
     }
+    // git asks a helper only when a server wants a login, so an agent learns of the flag just when it needs it.
+    if let Some(store) = tools.withheld.iter().find(|one| one.is_store && one.programs == GIT) {
+        let advice =
+            shell_word(format!("the sandbox hides git's stored logins: `nexus-fuse run {}` shows them", store.flag));
+        let helper = format!("!f() {{ test $1 != get || echo {advice} >&2; }}; f");
+        text += &format!("[credential]\n\thelper = {}\n", quoted(&helper));
+    }
     if access.is_given(&path) {
         add_included_files(&all, access, tools);
         tools.additions.read_if_present.push(path);
@@ -69,9 +76,12 @@ pub fn add(access: &Access<'_>, env: &Variables, tools: &mut Tools) {
     check_signing(&all, access, env, tools);
 }
 
+fn quoted(text: &str) -> String {
+    format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
+}
+
 /// The text of a setting, as the run gets it.
 fn passed(setting: &GitSetting, access: &Access<'_>, env: &Variables, tools: &mut Tools) -> Option<String> {
-    let quoted = |text: &str| format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"));
     let (group, name) = setting.key.rsplit_once('.')?;
     let (section, subsection) = group.split_once('.').unwrap_or((group, ""));
     let header = if section == group { section.to_owned() } else { format!("{section} {}", quoted(subsection)) };

@@ -15,6 +15,7 @@ mod packages;
 mod pnpm;
 mod second_paths;
 mod toolchains;
+mod variables;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -25,7 +26,7 @@ use nexus_errors::CodedResult;
 use nexus_sandbox::{Extras, Sandbox};
 
 use self::access::Access;
-pub(crate) use self::access::{is_shared_folder, secret_stores};
+pub(crate) use self::access::{is_in, is_shared_folder, secret_stores};
 use self::installations::Installations;
 use self::second_paths::SecondPaths;
 use super::Inputs;
@@ -46,6 +47,8 @@ pub struct Tools {
     pub hide_in_view: Vec<String>,
     pub warnings: Vec<String>,
     pub withheld: Vec<Withheld>,
+    /// The variables of builds that do not pass, each with the reason.
+    pub left_out: BTreeMap<String, &'static str>,
 }
 
 /// Credentials that a run does not get.
@@ -75,5 +78,6 @@ pub fn plan(inputs: &Inputs, host: &HostPaths, env: &mut Variables, baseline: &m
     pnpm::add(&access, &mut tools);
     git::add(&access, env, &mut tools);
     second_paths.cover(&access, &installations, env, &mut tools);
+    variables::add(&access, env, &mut tools);
     Ok(tools)
 }

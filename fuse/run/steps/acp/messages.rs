@@ -53,6 +53,24 @@ pub fn prompt_text(message: &Value) -> Option<String> {
     Some(texts.join(" "))
 }
 
+/// The folders of a conversation, if the editor's message opens one.
+pub fn folders(message: &Value) -> Vec<&str> {
+    let further = message.pointer("/params/additionalDirectories").and_then(Value::as_array).into_iter().flatten();
+    match method(message) {
+        Some("session/new" | "session/load" | "session/resume" | "session/fork") => {
+            message.pointer("/params/cwd").into_iter().chain(further).filter_map(Value::as_str).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Has the editor show lines in a conversation. They are indented, so that names in them do not count as Markdown.
+pub fn notice(conversation: &str, lines: &[String]) -> Value {
+    let content = json!({ "type": "text", "text": format!("    {}\n\n", lines.join("\n    ")) });
+    let update = json!({ "sessionUpdate": "agent_message_chunk", "content": content });
+    json!({ "jsonrpc": "2.0", "method": "session/update", "params": { "sessionId": conversation, "update": update } })
+}
+
 pub fn append_to_prompt(message: &mut Value, note: &str) {
     if let Some(Value::Array(blocks)) = message.pointer_mut("/params/prompt") {
         blocks.push(json!({ "type": "text", "text": format!("\n\n{note}") }));

@@ -20,7 +20,7 @@ use rustix::io::Errno;
 use serde_json::Value;
 
 use self::messages::Verdict;
-use super::{Steps, json, label, wait_for_input};
+use super::{Steps, hook, json, label, wait_for_input};
 
 /// Messages carry whole files and images.
 const MAX_LINE_BYTES: u64 = 64 << 20;
@@ -124,13 +124,22 @@ impl Read for AgentOutput {
 
 fn pass_input(steps: Option<&Steps<'_>>, queue: &SyncSender<Input>, ended: BorrowedFd<'_>) -> io::Result<()> {
     let mut input = BufReader::new(EditorInput { file: io::stdin().as_fd().try_clone_to_owned()?.into(), ended });
+    let mut about_folders = Vec::new();
     while let Some(mut line) = read_line(&mut input)? {
         // The editor is trusted, so the agent may answer for itself what cannot be parsed.
         if let Ok(mut parsed) = json::parse(&line) {
             for message in messages::each(&mut parsed) {
                 messages::remove_capabilities(message);
                 if let Some(steps) = steps {
-                    begin_step(message, steps);
+                    for dir in messages::folders(message) {
+                        if let Some(warning) = steps.advice.check_folder(dir.as_ref())
+                            && !about_folders.contains(&warning)
+                        {
+                            warn(&warning);
+                            about_folders.push(warning);
+                        }
+                    }
+                    begin_step(message, steps, &mut about_folders);
                 }
             }
             line = encode(&parsed);
@@ -142,16 +151,26 @@ fn pass_input(steps: Option<&Steps<'_>>, queue: &SyncSender<Input>, ended: Borro
     Ok(())
 }
 
-fn begin_step(message: &mut Value, steps: &Steps<'_>) {
+fn begin_step(message: &mut Value, steps: &Steps<'_>, about_folders: &mut Vec<String>) {
     let Some(text) = messages::prompt_text(message) else { return };
     if let Some(warning) = steps.prompt(&text) {
         warn(&warning);
     }
     let conversation = message.pointer("/params/sessionId").and_then(Value::as_str).unwrap_or_default();
-    // A slash command would take the note for its arguments.
-    if !text.trim_start().starts_with('/')
-        && let Some(note) = steps.take_note(conversation)
-    {
+    let mut lines = std::mem::take(about_folders);
+    let mut notes = Vec::new();
+    // A slash command would take a note for its arguments.
+    if !text.trim_start().starts_with('/') {
+        notes.extend(lines.iter().map(|line| hook::message(line)).chain(steps.take_note(conversation)));
+    }
+    lines.extend(steps.advice.take_for_user(&steps.redacted(&text)));
+    // Editors keep standard error in a log that few people read.
+    if !lines.is_empty() && !conversation.is_empty() {
+        let lines: Vec<_> = lines.iter().map(|line| hook::message(line)).collect();
+        // The thread of the command's output reports an editor that cannot be written to.
+        let _ = write_to_editor(&encode(&messages::notice(conversation, &lines)));
+    }
+    for note in notes {
         messages::append_to_prompt(message, &note);
     }
 }
@@ -221,7 +240,8 @@ impl Output {
 
 /// Editors may give their children non-blocking streams.
 fn write_to_editor(mut bytes: &[u8]) -> io::Result<()> {
-    let output = io::stdout();
+    // The lock keeps the messages of two threads apart.
+    let output = io::stdout().lock();
     while !bytes.is_empty() {
         match rustix::io::write(&output, bytes) {
             Ok(written) => bytes = bytes.get(written..).unwrap_or_default(),

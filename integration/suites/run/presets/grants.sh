@@ -19,6 +19,8 @@ reaches 203.0.113.1 --proxy private.example.test:3129 http://v4.example.test
 python3 -c '
 import ipaddress, socket
 assert all(ipaddress.ip_address(found[4][0]).is_global for found in socket.getaddrinfo("v4.example.test", 443))
+assert socket.gethostbyname("shop.test") == "127.0.0.1"
+assert open("/etc/hosts").read().count(".test") == 1
 assert socket.gethostbyname("app.localhost") == "127.0.0.1"'
 END
     has 'GET http://proxied.example.test/ Host: proxied.example.test Proxy-Auth' "$(cat /mnt/peers/tunnels)"

@@ -111,5 +111,5 @@ tracked_failures_name_what_was_withheld() {
     said=$(exits 1 nexus-fuse run --preset shell -- sh -c "$work" 2>&1)
     has "(--env DATABASE_URL --read $HOME/.npmrc --read $HOME/shot.png --read $HOME/src/shared)" \
         "($(grep -oP -- '--(read|env) \S+(?= would)' <<<"$said" | paste -sd ' '))"
-    lacks --read "$(nexus-fuse run --preset shell -- sh -c "$work; true" 2>&1)"
+    has "--read $HOME/shot.png would" "$(nexus-fuse run --preset shell -- sh -c "$work; true" 2>&1)"
 }

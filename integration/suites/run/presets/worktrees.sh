@@ -57,7 +57,7 @@ END
     has 'git cannot commit' "$(nexus-fuse run --preset shell --read "$project" -- true 2>&1)"
     inside --preset shell --hide .git <<<"lists $project/.git"
     git config core.hooksPath "$project/src"
-    has "--read $project/src has them" "$(nexus-fuse run --preset shell -- true 2>&1)"
+    has "--read $project/src would show them" "$(nexus-fuse run --preset shell -- true 2>&1)"
     mv "$project" ../moved
     fails "no longer at $project/.git" nexus-fuse undo --run 1
 }

@@ -19,12 +19,13 @@ use nexus_kernel::fs::Attr;
 use nexus_kernel::model::{FileKind, Inode};
 use nexus_kernel::vfs::{Handle, OpenFlags};
 use nexus_kernel::{Error, FileId, Result};
+use nexus_services::api::Redaction;
 use nexus_services::dotenv;
 use nexus_services::holding::PathRules;
 use serde_json::Value;
 
 use super::Project;
-use crate::credentials::without_credentials;
+use crate::credentials::{has_token, is_secret_setting, is_text, redaction, without_credentials};
 use crate::disk::split;
 use crate::held::blobs::{Blob, Blobs, MAX_PARSED_BYTES};
 use crate::held::change::{Content, Original, Version, raw};
@@ -37,9 +38,13 @@ const MAX_VERDICTS: usize = 10_000;
 const MAX_SUBSTITUTES: usize = 10_000;
 const KEY_MARKERS: [&str; 4] =
     ["PRIVATE KEY-----", "PRIVATE KEY BLOCK-----", "PuTTY-User-Key-File-", "AGE-SECRET-KEY-"];
-const JSON_MARKERS: [&str; 3] = ["\"private_key\"", "\"client_secret\"", "\"refresh_token\""];
+const JSON_MARKERS: [&str; 3] = ["private_key", "client_secret", "refresh_token"];
+/// The folders of a program's messages, in which `password` is the key of a label.
+const TRANSLATIONS: [&str; 9] =
+    ["i18n", "l10n", "lang", "langs", "languages", "locale", "locales", "messages", "translations"];
 /// The parts of a name that mark a file as a pattern for the real one.
 const EXAMPLES: [&str; 5] = ["example", "sample", "template", "dist", "defaults"];
+const MIN_PHRASES: usize = 2;
 const MIN_KEY_BYTES: usize = 16;
 
 pub enum Shown {
@@ -82,10 +87,12 @@ enum Finding {
     Filtered(String),
 }
 
-fn inspect(name: &[u8], content: &[u8]) -> Finding {
-    let name = String::from_utf8_lossy(name).to_lowercase();
+fn inspect(path: &[u8], content: &[u8]) -> Finding {
+    let path = String::from_utf8_lossy(path).to_lowercase();
+    let name = path.rsplit('/').next().unwrap_or_default();
     let has_part = |wanted: &[&str]| name.split(['.', '~']).skip(1).any(|part| wanted.contains(&part));
     let text = String::from_utf8_lossy(content);
+    let is_translation = is_translation(&path, &text);
     let contains = |markers: &[&str]| markers.iter().any(|marker| text.contains(marker));
     let is_secret = if contains(&KEY_MARKERS) {
         true
@@ -94,8 +101,18 @@ fn inspect(name: &[u8], content: &[u8]) -> Finding {
     } else if has_part(&["json"]) {
         // A tokenizer's settings have keys such as "bos_token", so only some names get this test.
         let is_named_so = ["secret", "credential", "token.json", "auth.json"].iter().any(|word| name.contains(word));
-        contains(&JSON_MARKERS)
-            || is_named_so && serde_json::from_slice(content).is_ok_and(|json| has_credential("", &json))
+        let is_credential = |key: &str, value: &str| {
+            (is_named_so || JSON_MARKERS.contains(&key))
+                && is_secret_setting(key, value)
+                && !(is_translation && is_text(value) && !value.contains("://"))
+        };
+        match serde_json::from_str(text.trim_start_matches('\u{feff}')) {
+            _ if has_token(&text) => true,
+            Ok(json) => has_string("", &json, &is_credential),
+            Err(_) => JSON_MARKERS.iter().any(|key| text.contains(&format!("\"{key}\""))),
+        }
+    } else if is_translation && has_part(&["yml", "yaml"]) && is_text(&text) && !text.contains("://") {
+        has_token(&text)
     } else if has_part(&["key", "p8", "p12", "pfx", "jks", "keystore"]) {
         let is_one_word = text.trim().len() >= MIN_KEY_BYTES && !text.trim().contains(char::is_whitespace);
         // Keynote's presentations are zip files with this extension.
@@ -103,18 +120,27 @@ fn inspect(name: &[u8], content: &[u8]) -> Finding {
     } else if content.len() as u64 >= MAX_PARSED_BYTES || content.contains(&0) {
         true
     } else {
-        return without_credentials(&name, &text).map_or(Finding::Harmless, Finding::Filtered);
+        return without_credentials(name, &text).map_or(Finding::Harmless, Finding::Filtered);
     };
     if is_secret { Finding::Secret } else { Finding::Harmless }
 }
 
-fn has_credential(key: &str, value: &Value) -> bool {
+/// A run can rename a folder, so the text must read like messages too.
+fn is_translation(path: &str, text: &str) -> bool {
+    let is_phrase = |part: &&str| {
+        part.starts_with(|c: char| c.is_alphabetic() && !c.is_lowercase()) && (part.contains(' ') || !part.is_ascii())
+    };
+    let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+    path.rsplit('/').skip(1).take(3).any(|dir| TRANSLATIONS.contains(&dir.trim_matches('_')))
+        && lines.flat_map(|line| line.split(['"', '\'', ':'])).map(str::trim).filter(is_phrase).count() >= MIN_PHRASES
+}
+
+/// Whether any string of a document passes a test, which gets its key too.
+fn has_string(key: &str, value: &Value, test: &dyn Fn(&str, &str) -> bool) -> bool {
     match value {
-        Value::String(text) => {
-            !text.contains(char::is_whitespace) && without_credentials("", &format!("{key}={text}")).is_some()
-        }
-        Value::Array(items) => items.iter().any(|item| has_credential(key, item)),
-        Value::Object(fields) => fields.iter().any(|(key, value)| has_credential(key, value)),
+        Value::String(text) => test(key, text),
+        Value::Array(items) => items.iter().any(|item| has_string(key, item, test)),
+        Value::Object(fields) => fields.iter().any(|(key, value)| has_string(key, value, test)),
         _ => false,
     }
 }
@@ -128,6 +154,11 @@ fn masked(project: &Project, path: &[u8], file: &Attr) -> Result<Option<String>>
     let origin = &project.origin;
     if file.inode.kind != FileKind::Regular || !origin.is_masked(path) {
         return Ok(None);
+    }
+    if let Some(found) = &origin.redaction
+        && file_name(path) == Redaction::FILE.as_bytes()
+    {
+        return Ok(redaction::apply(&String::from_utf8_lossy(&read(project, file.node)?), found));
     }
     let Ok(assignments) = dotenv::parse(&read(project, file.node)?) else { return Ok(None) };
     Ok(Some(dotenv::write(&dotenv::mask(assignments, &origin.unmasked, &origin.secrets))))
@@ -195,7 +226,7 @@ impl Secrets {
                 Err(Error::AccessDenied) => return Ok(Verdict { shown: Shown::Nothing, ..verdict }),
                 content => content?,
             };
-            finding = inspect(file_name(&path), &content);
+            finding = inspect(below(&path, &project.origin.project()).unwrap_or(&path), &content);
             if finding == Finding::Harmless || self.written.contains(&Blob::of(&mut &content[..])?.digest) {
                 return Ok(verdict);
             }
@@ -289,6 +320,16 @@ mod tests {
             ("credentials.json", "{\"client_secret\": \"a\"}", Finding::Secret),
             ("credentials.json", "{\"title\": \"Sign in\"}", Finding::Harmless),
             ("secrets.json", "{\"db\": {\"password\": \"dummy\"}}", Finding::Secret),
+            ("de/auth.json", r#"{"password": "Passwort", "client_secret": "Geheimer Wert"}"#, Finding::Harmless),
+            (
+                "locales/hr/auth.json",
+                r#"{"password": "Lozinka", "a": "Prikaži", "b": "Prijavi se"}"#,
+                Finding::Harmless,
+            ),
+            ("locales/en/secrets.yml", "title: Sign in\npassword: At least 8 letters\n", Finding::Harmless),
+            ("locales/en/auth.json", r#"{"password": "dummy4711", "a": "Log in", "b": "Log out"}"#, Finding::Secret),
+            ("locales/secrets.json", r#"{"password": "Sunshine"}"#, Finding::Secret),
+            ("auth.json", r#"{"header": "Bearer dummy4711"}"#, Finding::Secret),
             ("tokenizer.json", "{\"bos_token\": \"start\"}", Finding::Harmless),
             (".env.example", "TOKEN=yours\n", Finding::Harmless),
             (".env.qa", "PORT=1\nTOKEN=dummy\n", Finding::Filtered("PORT=1\n".into())),

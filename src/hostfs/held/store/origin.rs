@@ -6,6 +6,7 @@ use std::path::{Component, Path, PathBuf};
 
 use nexus_history::rules::path::{self, join};
 use nexus_services::RawPath;
+use nexus_services::api::Redaction;
 use serde::{Deserialize, Serialize};
 
 use crate::{LINKED_GIT_DIR, shown_path};
@@ -42,6 +43,9 @@ pub struct Origin {
     /// The names of `--secret`.
     #[serde(skip)]
     pub secrets: Vec<String>,
+    /// Where a masked file of MCP servers has their values.
+    #[serde(skip)]
+    pub redaction: Option<Redaction>,
 }
 
 /// The client of a server that has a run.
