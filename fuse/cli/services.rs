@@ -37,6 +37,11 @@ impl MountFlag {
         lookup::by_paths(self.mount.as_deref(), paths.into_iter().map(|path| path.0.as_path()))
     }
 
+    /// Finds the volume of a command about runs.
+    pub fn volume_of_runs(&self, paths: &[RawPath]) -> CodedResult<Volume> {
+        lookup::of_runs(self.mount.as_deref(), paths.iter().map(|path| path.0.as_path()))
+    }
+
     /// Resolves a path that must be on a Nexus mount or a server, and finds its volume.
     pub fn locate(&self, typed: &Path) -> CodedResult<(Volume, RawPath)> {
         let path = absolute(typed)?;

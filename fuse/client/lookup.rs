@@ -14,7 +14,8 @@ use nexus_mount::remote::RemoteMount;
 use nexus_server::SNAPSHOTS_DIR;
 
 use crate::find::{
-    Volume, around, by_name, check_within, data_of, mount_containing, nearest, nested_error, private, resolve_parents,
+    Volume, around, by_name, check_within, data_of, mount_containing, nearest, nearest_for_runs, nested_error, private,
+    resolve_parents,
 };
 use crate::{connect, rooted};
 
@@ -67,6 +68,25 @@ fn within(path: &Path, accepts_zones: bool) -> CodedResult<(Volume, PathBuf)> {
 
 /// The volume that `name` names, else that of the first of `paths` that is on a mount, else [`nearest`].
 pub fn by_paths<'a>(name: Option<&Path>, paths: impl IntoIterator<Item = &'a Path>) -> CodedResult<Volume> {
+    by_paths_or(name, paths, nearest)
+}
+
+/// The volume that a command about runs means: that of [`by_paths`], except that outside all volumes, the caller's own
+/// runs come before the mounts of other users.
+pub fn of_runs<'a>(name: Option<&Path>, paths: impl IntoIterator<Item = &'a Path>) -> CodedResult<Volume> {
+    by_paths_or(name, paths, || nearest_for_runs(Volume::is_of_other_user))
+}
+
+/// The volume that has the runs in a directory. No mount has those of a directory outside it.
+pub fn of_runs_in(dir: &Path) -> CodedResult<Volume> {
+    by_paths_or(connect::mount_flag(), [dir], || nearest_for_runs(|_| true))
+}
+
+fn by_paths_or<'a>(
+    name: Option<&Path>,
+    paths: impl IntoIterator<Item = &'a Path>,
+    fallback: fn() -> CodedResult<Volume>,
+) -> CodedResult<Volume> {
     if name.is_none() && connect::has_server() {
         return Ok(Volume::OF_SERVER);
     }
@@ -82,7 +102,7 @@ pub fn by_paths<'a>(name: Option<&Path>, paths: impl IntoIterator<Item = &'a Pat
         (Some(name), Some((volume, path))) => check_within(name, &path).map(|()| volume),
         (Some(name), None) => by_name(Some(name), None),
         (None, Some((volume, _))) => Ok(volume),
-        (None, None) => nearest(),
+        (None, None) => fallback(),
     }
 }
 

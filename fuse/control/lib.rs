@@ -48,12 +48,15 @@ pub use request::BackupRequest;
 pub use request::{Request, StoreLimitsText, StorePlace};
 #[doc(hidden)]
 pub use runs::{AddedStep, StepCause, UndoRecord};
+#[doc(hidden)]
+pub use runs::{
+    AtomicUndo, Choice, FileSides, GitCounts, PauseStatus, PickedHunks, RevertScope, RunPart, StepFile, StepStatus,
+    Timeline,
+};
 pub use runs::{
     ChangeCounts, Confinement, DirectoryIdentity, NewRun, PrivateFolder, RunKind, RunPointStatus, RunReply, RunRequest,
     RunSelector, RunState, RunStatus, SavedSpace, VersionStatus,
 };
-#[doc(hidden)]
-pub use runs::{Choice, FileSides, PauseStatus, PickedHunks, RevertScope, RunPart, StepFile, StepStatus, Timeline};
 #[doc(hidden)]
 pub use runs::{Decision, Granted, HeldBy, HeldOutcome, HoldReport, HoldStep, PortGrant, PortOutcome, WorkspaceOrigin};
 pub use server::{ControlSocket, DENIED, Incoming, Peer, Responder, answer_line, denial};

@@ -151,6 +151,8 @@ impl Request {
                 RunRequest::Undo { dry_run: false, .. }
                     | RunRequest::ForceUndo { dry_run: false, .. }
                     | RunRequest::Revert { dry_run: false, .. }
+                    | RunRequest::Rewind { dry_run: false, .. }
+                    | RunRequest::Redo { dry_run: false, .. }
                     | RunRequest::DropVersions { .. }
                     | RunRequest::Allow { .. }
                     | RunRequest::AllowPort { .. }

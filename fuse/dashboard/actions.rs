@@ -1,4 +1,4 @@
-//! What the buttons do: merge, discard, restore and undo.
+//! What the buttons do: merge, discard, restore, undo, rewind and redo.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -6,7 +6,9 @@ use std::os::unix::ffi::OsStringExt;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use maud::{Markup, html};
 use nexus_control::format::count;
-use nexus_control::{PathArgument, RawPath, RevertScope, RunPart, RunSelector, SnapshotReply, SnapshotRequest, calls};
+use nexus_control::{
+    AtomicUndo, PathArgument, RawPath, RevertScope, RunPart, RunSelector, SnapshotReply, SnapshotRequest, calls,
+};
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 
 use super::client::{Client, unexpected};
@@ -24,6 +26,8 @@ pub fn perform(client: &Client, action: &str, query: &Query) -> CodedResult<Mark
         "discard" => discard(client, query),
         "restore" => restore(client, query),
         "revert" => revert(client, query),
+        "rewind" => rewind(client, query),
+        "redo" => take_back(client, query, "before the last undo", &calls::redo),
         "undo" => undo(client, query),
         _ => Err(error!(NotFound, "there is no such action")),
     }
@@ -65,7 +69,7 @@ fn undo(client: &Client, query: &Query) -> CodedResult<Markup> {
     })
 }
 
-/// Takes back a step, or what it did to one file. A conflict is an error, so that it is not shown as a success.
+/// Takes back a step, or what it did to one file.
 fn revert(client: &Client, query: &Query) -> CodedResult<Markup> {
     let step = query.step.ok_or_else(|| error!(InvalidInput, "the step is missing"))?;
     let mut scope = RevertScope {
@@ -80,8 +84,29 @@ fn revert(client: &Client, query: &Query) -> CodedResult<Markup> {
         let path = RawPath(OsString::from_vec(bytes).into());
         scope.paths.push(PathArgument { typed: path.clone(), absolute: Some(path) });
     }
-    let undone = client.call(calls::revert(RunSelector::Number(query.run), scope, false))?.info;
-    let mut said = format!("Restored {} from step {step}. ", count(undone.restored_count, "path"));
+    take_back(client, query, &format!("step {step}"), &|runs, dry_run| calls::revert(runs, scope.clone(), dry_run))
+}
+
+fn rewind(client: &Client, query: &Query) -> CodedResult<Markup> {
+    let step = query.step.ok_or_else(|| error!(InvalidInput, "the step is missing"))?;
+    take_back(client, query, &format!("step {step} and later"), &|runs, dry_run| calls::rewind(runs, step, dry_run))
+}
+
+/// Applies all of an undo or nothing. A conflict is an error, so that it is not shown as a success.
+fn take_back(
+    client: &Client,
+    query: &Query,
+    subject: &str,
+    call: &dyn Fn(RunSelector, bool) -> calls::Call<calls::Undone>,
+) -> CodedResult<Markup> {
+    let result =
+        AtomicUndo::perform(RunSelector::Number(query.run), false, &|runs, dry_run| client.call(call(runs, dry_run)))?;
+    let undone = result.undone.info;
+    let mut said = if result.is_refused {
+        "Nothing was changed. ".to_owned()
+    } else {
+        format!("Restored {} from {subject}. ", count(undone.restored_count, "path"))
+    };
     if undone.kept_count > 0 {
         let kept: Vec<_> = undone.kept.iter().take(MAX_NAMED).map(|path| text(&path.0)).collect();
         let has_conflict = undone.summary.iter().any(|line| line.action == "kept");

@@ -5,6 +5,7 @@ from nexusfs.errors import (
     ExpiryWarning,
     MergeConflictError,
     NexusError,
+    UndoConflictError,
     UnmergedBranchWarning,
 )
 from nexusfs.file import RawFile, fsync
@@ -62,6 +63,7 @@ __all__ = [
     "Stat",
     "StepChange",
     "Tree",
+    "UndoConflictError",
     "UndoResult",
     "UnmergedBranchWarning",
     "Workspace",

@@ -28,6 +28,16 @@ class MergeConflictError(NexusError):
     """The merge's conflicts, and the changes that it would have made."""
 
 
+class UndoConflictError(NexusError):
+    """A rewind, a redo or an atomic undo has found paths that it cannot restore."""
+
+    code = "conflict"
+    kept: tuple[str, ...]
+    """The first of those paths."""
+    restored: tuple[str, ...]
+    """Empty, unless the conflict arose only after the plan was made."""
+
+
 class UnmergedBranchWarning(UserWarning):
     """A `with` block has ended, and its branch is kept because it may have work that is not merged."""
 

@@ -34,7 +34,7 @@ mod tree;
 pub use branch::Branch;
 #[doc(hidden)]
 pub use changes::{
-    BranchCommits, Revert, SavedVersion, force_undo, merge_commits, revert, saved_versions, unmerged_commits,
+    BranchCommits, Revert, SavedVersion, force_undo, merge_commits, redo, revert, saved_versions, unmerged_commits,
     unmerged_work,
 };
 pub use changes::{

@@ -1,5 +1,6 @@
 //! What the services, the volume and the server tell each other about the steps of a run.
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use nexus_kernel::{FileId, Result};
@@ -42,6 +43,10 @@ pub struct Revert<'a> {
     pub after_event: u64,
     /// If it is one step, no later event is part of it, and no earlier revert.
     pub last_event: Option<u64>,
+    /// The events of the run's earlier undos that it takes back too.
+    pub undos: &'a [RangeInclusive<u64>],
+    /// If it takes back an undo that was no revert, the run's records as that found them. They count again afterwards.
+    pub records: Option<&'a [String]>,
     /// Where a change conflicts, take what the run found.
     pub force: bool,
     pub picker: Option<Picker<'a>>,

@@ -81,7 +81,10 @@ pub const GROUPS: Groups = &[
     ("Servers and clients", &["serve", "csi", "mcp", "ls", "cat", "cp", "rm"]),
     ("Archives", &["export", "import"]),
     ("Snapshots and branches", &["snapshot", "branch", "diff", "merge"]),
-    ("Agents and auditing", &["run", "preset", "runs", "timeline", "agent", "log", "undo", "accept", "show", "allow"]),
+    (
+        "Agents and auditing",
+        &["run", "preset", "runs", "timeline", "agent", "log", "undo", "rewind", "redo", "accept", "show", "allow"],
+    ),
     ("Detached sandboxes", &["exec", "checkpoint", "stop"]),
     ("Hooks and jobs", &["hook", "job", "trigger", "worker"]),
     ("Context and skills", &["context", "index", "search", "skill"]),
@@ -128,6 +131,8 @@ pub enum Command {
     Agent(agent::AgentArgs),
     Log(log::LogArgs),
     Undo(undo::UndoArgs),
+    Rewind(undo::rewind::RewindArgs),
+    Redo(undo::rewind::RedoArgs),
     Accept(undo::accept::AcceptArgs),
     Show(undo::show::ShowArgs),
     Allow(runs::AllowArgs),
@@ -246,6 +251,8 @@ impl Command {
             Command::Agent(args) => agent::run(args),
             Command::Log(args) => log::run(args),
             Command::Undo(args) => undo::run(args),
+            Command::Rewind(args) => undo::rewind::rewind(args),
+            Command::Redo(args) => undo::rewind::redo(args),
             Command::Hook(args) => hook::run(args),
             Command::Job(args) => job::run(args),
             Command::Trigger(args) => trigger::run(args),
@@ -296,6 +303,8 @@ impl Command {
                 | Checkpoint(_)
                 | Diff(_)
                 | Undo(_)
+                | Rewind(_)
+                | Redo(_)
                 | Accept(_)
                 | Show(_)
                 | Timeline(_)

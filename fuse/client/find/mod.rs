@@ -87,6 +87,11 @@ impl Volume {
         }
     }
 
+    /// Whether another user has mounted it.
+    pub(crate) fn is_of_other_user(&self) -> bool {
+        self.mount.as_ref().is_some_and(|entry| !is_mine(entry))
+    }
+
     /// Sends a request to its daemon.
     pub fn ask(&self, request: &Request, timeout: Duration) -> Result<Reply, ControlError> {
         self.client()?.ask(request, timeout)
@@ -246,11 +251,14 @@ pub fn with_bind_mounts() -> CodedResult<Vec<Volume>> {
     Ok(entries.into_iter().map(|entry| Volume { data: data_of(&environment, &entry), mount: Some(entry) }).collect())
 }
 
+fn is_mine(entry: &Entry) -> bool {
+    let user = own_uid().to_string();
+    entry.super_options.split(',').filter_map(|word| word.strip_prefix("user_id=")).any(|id| id == user)
+}
+
 /// The data directory of a mount, derived from its source. A bare name is relative to the user who mounted it.
 pub fn data_of(environment: &Environment, entry: &Entry) -> Option<PathBuf> {
-    let user = own_uid().to_string();
-    let is_mine = entry.super_options.split(',').filter_map(|word| word.strip_prefix("user_id=")).any(|id| id == user);
-    if !is_mine && !entry.source.contains('/') {
+    if !is_mine(entry) && !entry.source.contains('/') {
         return None;
     }
     environment.volume(Path::new(&entry.source)).ok()
@@ -333,6 +341,20 @@ pub fn nearest() -> CodedResult<Volume> {
     let is_named =
         |volume: &Volume| volume.private_folder().is_none() && (volume.data.is_some() || volume.mount.is_some());
     nearest_quietly().map(|volume| if is_named(&volume) { announced(volume) } else { volume })
+}
+
+/// Chooses as [`nearest`] does, but takes the private volume where that would guess among mounts that are all unlikely.
+pub(crate) fn nearest_for_runs(is_unlikely: fn(&Volume) -> bool) -> CodedResult<Volume> {
+    let here = std::env::current_dir().unwrap_or_default();
+    let mounts = mounted()?;
+    let is_guess = enclosing(&here)?.is_none()
+        && RemoteMount::around(&here).is_none()
+        && shared_socket().is_none()
+        && !Volume { data: default_data(), mount: None }.is_served();
+    match private::as_default() {
+        Some(own) if is_guess && !mounts.is_empty() && mounts.iter().all(is_unlikely) => Ok(own),
+        _ => nearest(),
+    }
 }
 
 /// Like [`nearest`], without reporting the choice.

@@ -61,6 +61,10 @@ calls! {
     timeline = Timeline { runs: RunSelector, step: Option<u32> } -> Box<crate::Timeline>, RunReply::Timeline(it) => it;
     #[doc(hidden)]
     revert = Revert { runs: RunSelector, scope: crate::RevertScope, dry_run: bool } -> Undone;
+    #[doc(hidden)]
+    rewind = Rewind { runs: RunSelector, step: u32, dry_run: bool } -> Undone;
+    #[doc(hidden)]
+    redo = Redo { runs: RunSelector, dry_run: bool } -> Undone;
     report_connections = Report { number: u64, connections: Vec<Connection>, applied: usize }
         -> Vec<String>, RunReply::Allowed(it) => it;
     #[doc(hidden)]

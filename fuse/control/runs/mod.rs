@@ -1,5 +1,6 @@
 //! The requests about numbered runs, and where a user's private volume is.
 
+mod atomic;
 mod grants;
 mod held;
 mod private_folder;
@@ -9,12 +10,13 @@ mod timeline;
 use nexus_services::api::{Connection, Containment, Scope, UndoInfo};
 use serde::{Deserialize, Serialize};
 
+pub use self::atomic::AtomicUndo;
 pub use self::grants::{Granted, PortGrant, PortOutcome};
 pub use self::held::{Decision, HeldBy, HeldOutcome, HoldReport, HoldStep};
 pub use self::private_folder::PrivateFolder;
 pub use self::steps::{AddedStep, StepCause, UndoRecord};
 pub use self::timeline::{
-    Choice, FileSides, PauseStatus, PickedHunks, RevertScope, RunPart, StepFile, StepStatus, Timeline,
+    Choice, FileSides, GitCounts, PauseStatus, PickedHunks, RevertScope, RunPart, StepFile, StepStatus, Timeline,
 };
 use crate::{DiffDetail, PathArgument, PathSelection, RawPath};
 
@@ -123,6 +125,12 @@ pub enum RunRequest {
     /// Takes back a step or some hunks. Returns [`RunReply::Undone`].
     #[doc(hidden)]
     Revert { runs: RunSelector, scope: RevertScope, dry_run: bool },
+    /// Takes back a step and all later ones. Returns [`RunReply::Undone`].
+    #[doc(hidden)]
+    Rewind { runs: RunSelector, step: u32, dry_run: bool },
+    /// Takes back a run's last undo that is still in effect. Returns [`RunReply::Undone`].
+    #[doc(hidden)]
+    Redo { runs: RunSelector, dry_run: bool },
 }
 
 /// Tells which project a branch or snapshot of a server belongs to.
@@ -375,6 +383,10 @@ pub struct RunStatus {
     pub points: Vec<RunPointStatus>,
     /// What it has changed, once that has been counted.
     pub changes: Option<ChangeCounts>,
+    /// The part of the ignored changes that is git's.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub git: Option<GitCounts>,
     /// The space that its saved versions take.
     pub saved_bytes: u64,
     /// The number of changes that failed because the old version could not be saved.

@@ -42,4 +42,10 @@ pub struct UndoRecord {
     pub paths: Vec<RawPath>,
     /// The number of all those paths.
     pub path_count: u64,
+    /// It has taken back all later steps too.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_rewind: bool,
+    /// It has taken back an earlier undo.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_redo: bool,
 }

@@ -27,6 +27,8 @@ pub struct Timeline {
     pub steps: Vec<StepStatus>,
     /// If one step was asked for, its first changes.
     pub files: Vec<StepFile>,
+    /// The run has an undo that `redo` would take back.
+    pub can_redo: bool,
     /// What else the user should know.
     pub notes: Vec<String>,
 }
@@ -47,6 +49,9 @@ pub struct StepStatus {
     pub checkpoint: Option<u32>,
     /// The size of its diff, unless that cannot be read.
     pub changes: Option<ChangeCounts>,
+    /// The part of the ignored changes that is git's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub git: Option<GitCounts>,
     /// The programs that made its changes, in the order of their first. A program chooses its own name.
     pub programs: Vec<String>,
     /// An undo has taken all of it back.
@@ -73,10 +78,35 @@ impl StepStatus {
         {
             text += &format!(" +{added} -{deleted}");
         }
-        if ignored > 0 {
-            text += &format!(", {ignored} ignored");
+        for part in self.git.unwrap_or_default().describe_with(ignored) {
+            text += &format!(", {part}");
         }
         text
+    }
+}
+
+/// What a run or a step has done to git repositories.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct GitCounts {
+    /// How many of [`ChangeCounts::ignored`] are git's.
+    pub paths: u64,
+    /// The commits that it has made on branches, according to their reflogs.
+    pub commits: u64,
+}
+
+impl GitCounts {
+    /// Names the changes that a diff leaves out, of which there are `ignored` in all.
+    pub fn describe_with(self, ignored: u64) -> Vec<String> {
+        let mut parts = Vec::new();
+        if self.commits > 0 {
+            parts.push(count(self.commits, "commit"));
+        } else if self.paths > 0 {
+            parts.push("changes in .git".to_owned());
+        }
+        if ignored > self.paths {
+            parts.push(count(ignored - self.paths, "ignored path"));
+        }
+        parts
     }
 }
 

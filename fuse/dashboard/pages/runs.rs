@@ -26,7 +26,7 @@ pub fn list(client: &Client, _: &Query) -> CodedResult<Markup> {
     let none =
         || empty("No runs yet. A run is a confined command, whose work you can undo.", Some("run --preset shell"));
     Ok(html! {
-        (heading("Runs", "Open one to review its steps, and to undo a step or a file."))
+        (heading("Runs", "Open one to review its steps, and to rewind or undo them."))
         section.card { (rows.unwrap_or_else(none)) }
     })
 }
@@ -55,6 +55,10 @@ pub fn timeline(client: &Client, query: &Query) -> CodedResult<Markup> {
     Ok(html! {
         (heading(&format!("Run {}", run.number), html! { (text(&run.agent)) " in " (code(&run.directory.0)) }))
         @if query.step.is_none() { @for message in &timeline.notes { (note(Tone::Warning, message)) } }
+        @if timeline.can_redo && !client.read_only {
+            @let action = address("redo", &[("run", &run.number.to_string())]);
+            div.filters { (button("", "Redo", &action, "Take back the last undo or rewind? Later changes stay.")) }
+        }
         section.card #steps data-stays {
             (rows.unwrap_or_default())
             @if steps.len() < timeline.steps.len() {
@@ -88,9 +92,8 @@ fn details(client: &Client, run: &RunStatus, step: u32) -> CodedResult<Markup> {
     let undo = |label: &str, what: &str, path: &str| {
         let action =
             address("revert", &[("run", &run.number.to_string()), ("step", &step.to_string()), ("path", path)]);
-        let question = format!(
-            "Undo {what}? Later steps and your own edits stay, and a file in which they conflict is left alone."
-        );
+        let question =
+            format!("Undo {what}? Later steps and your own edits stay. If they are in the way, nothing changes.");
         html! { @if may_undo { (button("danger", label, &action, &question)) } }
     };
     let row = |file: &StepFile| {
@@ -100,9 +103,16 @@ fn details(client: &Client, run: &RunStatus, step: u32) -> CodedResult<Markup> {
         cells![path, change, text(&file.programs.join(", ")), undo("Undo file", &what, &encoded)]
     };
     let files = table(["Path", "Change", "Programs", "Action"], timeline.files.iter().map(row));
+    let rewind = address("rewind", &[("run", &run.number.to_string()), ("step", &step.to_string())]);
+    let question =
+        format!("Undo step {step} and all later ones? Your own edits stay. If they are in the way, nothing changes.");
     let ignored = table(["Path"], report.left_out.iter().map(|path| [code(&path.0)]));
     Ok(html! {
-        div.filters { h2 { "Step " (step) } (undo("Undo step", &format!("step {step}"), "")) }
+        div.filters {
+            h2 { "Step " (step) }
+            @if may_undo { (button("danger", "Rewind", &rewind, &question)) }
+            (undo("Undo step", &format!("step {step}"), ""))
+        }
         @for message in timeline.notes.iter().chain(&report.notes) { (note(Tone::Warning, message)) }
         section.card #files { (files.unwrap_or_else(|| empty("No changes to show.", None))) }
         (patch::render(&patch))

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use nexus_client::find::Volume;
 use nexus_client::notice::{shell_word, warn};
 use nexus_control::format::count;
-use nexus_control::{ChangeCounts, HoldReport, RawPath, RunState, RunStatus, calls};
+use nexus_control::{HoldReport, RawPath, RunState, RunStatus, calls};
 use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{Connection, Event, LogFilter};
@@ -104,22 +104,23 @@ pub(super) fn lift_for(run: &RunStatus, path: &Path, liftable: &[String]) -> Opt
     liftable.iter().find(|rule| covers(if *rule == GIT_RULE { ".git" } else { rule }, &absolute)).cloned()
 }
 
-/// The size of a diff, in words.
-pub fn changes(counts: &ChangeCounts) -> String {
+/// The size of a run's diff in words, once that has been counted.
+pub fn changes(run: &RunStatus) -> Option<String> {
+    let counts = run.changes?;
     let mut text = format!("{} changed", count(counts.files, "file"));
     if let Some((added, deleted)) = counts.lines
         && counts.files > 0
     {
         text += &format!(" (+{added} -{deleted})");
     }
-    if counts.ignored > 0 {
-        text += &format!(", and {}", count(counts.ignored, "ignored path"));
+    for part in run.git.unwrap_or_default().describe_with(counts.ignored) {
+        text += &format!(", {part}");
     }
-    text
+    Some(text)
 }
 
 fn headline(volume: &Volume, run: &RunStatus, denied: &BTreeSet<PathBuf>) -> String {
-    let mut line = format!("run {}: {}", run.number, run.changes.as_ref().map_or("ended".to_owned(), changes));
+    let mut line = format!("run {}: {}", run.number, changes(run).as_deref().unwrap_or("ended"));
     if let Some(held) = run.held {
         line += &format!(", {held} held");
     }
@@ -131,15 +132,16 @@ fn headline(volume: &Volume, run: &RunStatus, denied: &BTreeSet<PathBuf>) -> Str
     let is_here = std::env::current_dir().is_ok_and(|here| here.starts_with(&run.directory.0));
     let flag = if volume.is_on_server() {
         format!(" --server {} --run {}", shell_word(volume.name()), run.number)
-    } else if is_here {
-        String::new()
     } else {
         format!(" --run {}", run.number)
     };
+    // Each volume numbers its own runs, and the current directory chooses the volume.
+    let place =
+        if is_here || volume.is_on_server() { String::new() } else { format!(", in {}", run.directory.0.display()) };
     match &run.branch {
         _ if run.held.is_none() && run.changes.is_some_and(|counts| counts.files + counts.ignored == 0) => line,
         Some(branch) => format!("{line}. See `nexus-fuse diff {0}`, or `nexus-fuse merge {0}`", shell_word(branch)),
-        None => format!("{line}. See `nexus-fuse diff{flag}`, or `nexus-fuse undo{flag}`"),
+        None => format!("{line}. See `nexus-fuse diff{flag}`, or `nexus-fuse undo{flag} --atomic`{place}"),
     }
 }
 

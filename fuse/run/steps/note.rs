@@ -13,7 +13,7 @@ const MAX_LIST_BYTES: usize = 2500;
 
 pub fn about_undos(undos: &[UndoRecord], project: &Path) -> Option<String> {
     let mut items = Vec::new();
-    for undo in undos {
+    for undo in undos.iter().filter(|undo| undo.path_count > 0) {
         let mut names = Vec::new();
         for path in &undo.paths {
             names.push(quote(&path.0.strip_prefix(project).unwrap_or(&path.0).to_string_lossy()));
@@ -25,6 +25,11 @@ pub fn about_undos(undos: &[UndoRecord], project: &Path) -> Option<String> {
         }
         if !undo.label.is_empty() {
             item += &format!(", from the step {}", quote(&undo.label));
+        }
+        if undo.is_rewind {
+            item += " (a rewind: all later steps are undone too)";
+        } else if undo.is_redo {
+            item += " (a redo: the user has brought these changes back)";
         }
         items.push(item);
     }

@@ -99,7 +99,9 @@ impl<'a> Access<'a> {
                     ask:
                         RunRequest::Undo { dry_run: false, .. }
                         | RunRequest::ForceUndo { dry_run: false, .. }
-                        | RunRequest::Revert { dry_run: false, .. },
+                        | RunRequest::Revert { dry_run: false, .. }
+                        | RunRequest::Rewind { dry_run: false, .. }
+                        | RunRequest::Redo { dry_run: false, .. },
                 },
             ) => own::check_count(self.volume, SnapshotKind::BeforeRestore, "merges and restores"),
             _ => check_level(self.caller, request),

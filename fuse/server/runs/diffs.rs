@@ -42,7 +42,7 @@ fn is_counted(change: &ChangedPath) -> bool {
 }
 
 impl RunDiff {
-    fn paths(&self, with_lines: bool) -> Box<dyn Iterator<Item = ChangedPath> + '_> {
+    pub fn paths(&self, with_lines: bool) -> Box<dyn Iterator<Item = ChangedPath> + '_> {
         match &self.changes {
             Changes::InVolume(diff) => Box::new(diff.changes.iter().map(move |change| {
                 changes::changed_path(change, if with_lines { diff.line_counts(change) } else { None })
@@ -53,14 +53,14 @@ impl RunDiff {
         }
     }
 
-    fn texts(&self, index: usize) -> Option<[Vec<u8>; 2]> {
+    pub fn texts(&self, index: usize) -> Option<[Vec<u8>; 2]> {
         match &self.changes {
             Changes::InVolume(diff) => diff.texts(diff.changes.get(index)?),
             Changes::OnHost(diff) => diff.changes.get(index)?.whole_texts(),
         }
     }
 
-    fn left_out(&self) -> &[PathBuf] {
+    pub fn left_out(&self) -> &[PathBuf] {
         match &self.changes {
             Changes::InVolume(diff) => &diff.left_out,
             Changes::OnHost(diff) => &diff.left_out,

@@ -16,11 +16,13 @@ use nexus_kernel::vfs::Invalidation;
 use nexus_kernel::{Error, FileId};
 use nexus_remote::ClientCache;
 use nexus_services::api::{Holding, UndoInfo};
+use nexus_services::steps::Picker;
 use nexus_services::{Caller, UndoAction, UndoChange, View, undo_summary};
 
 use super::diffs::{Changes, RunDiff, send_diff};
-use super::history::UndoOptions;
+use super::history::{Redo, UndoOptions};
 use super::ledger::no_such_run;
+use super::selection::check_not_moved;
 use super::steps::log::{Extent, StepLog};
 use super::{Context, Runs, tracked};
 use crate::exports::find_root;
@@ -108,7 +110,7 @@ impl Runs {
             }
             Err(error) => {
                 run.notices.push(format!(
-                    "cannot settle the held changes ({error}). They are kept: see `nexus-fuse diff --held`"
+                    "cannot settle the held changes ({error}). They are kept: see `nexus-fuse diff --held --run {number}`"
                 ));
                 run.notices.dedup();
             }
@@ -147,7 +149,7 @@ fn with_action<T>(
         let root = find_root(&*tree, dir)?;
         Ok(PathFs::new(tree, root))
     };
-    act(Action { open: &open, force, dry_run }).map_err(|problem| match problem {
+    act(Action { open: &open, force, dry_run, undo_id: None }).map_err(|problem| match problem {
         Error::Busy => error!(Busy, "a run has a held file open for writing")
             .hint("try again once it has closed that, or has ended"),
         problem => CodedError::from(problem).context("cannot reach the held changes or their project"),
@@ -177,7 +179,10 @@ fn with_selection<T>(
                 return Err(error!(NotFound, "you have had no run in the live files").hint("give --run, or a path"));
             }
         }
-        HeldBy::Project(dir) => places.extend(from_root(dir)),
+        HeldBy::Project(dir) => {
+            check_not_moved(context, dir)?;
+            places.extend(from_root(dir));
+        }
         HeldBy::Run(_) => {}
     }
     let is_chosen = |origin: &Origin| match (by, &origin.client) {
@@ -305,14 +310,14 @@ pub(super) fn decide(
 }
 
 /// Takes back what a run has held. That comes before the rest of its undo, which may remove the directories around it.
-pub(super) fn undo(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>) -> CodedResult<UndoInfo> {
+pub(super) fn undo(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>, id: i64) -> CodedResult<UndoInfo> {
     // A volume's branch is not undone.
     if !run.tracked && run.branch.is_some() {
         return Ok(UndoInfo::default());
     }
     let paths = absolute_paths(context, run, options.paths);
-    let span = StepLog::read(&context.runs.ledger, run)?.extent(options.part)?.span();
-    undo_span(context, run.number, span, &paths, options)
+    let span = options.extent(&StepLog::read(&context.runs.ledger, run)?)?.span();
+    undo_span(context, run.number, span, &paths, options, Some(id))
 }
 
 /// Takes back what a run in a workspace has held, for a caller who could have accepted all of that.
@@ -325,7 +330,7 @@ pub(super) fn undo_of_workspace(context: &Context<'_>, number: u64, options: Und
         if allowed == 0 || allowed < held.diff_of_span(number, Span::since(0), selection.paths)?.changes.len() {
             return Err(no_such_run(number));
         }
-        undo_span(context, number, Span::since(0), selection.paths, options)
+        undo_span(context, number, Span::since(0), selection.paths, options, None)
     })?;
     info.runs = 1;
     info.notes.push("the run worked in a workspace, so only its held changes are undone".to_owned());
@@ -338,11 +343,35 @@ fn undo_span(
     span: Span,
     paths: &[PathBuf],
     options: UndoOptions<'_>,
+    undo_id: Option<i64>,
 ) -> CodedResult<UndoInfo> {
-    let mut info = UndoInfo::default();
     let outcomes = with_action(context, options.force, options.dry_run, |action| {
-        context.runs.held.undo(number, span, paths, action)
+        context.runs.held.undo(number, span, paths, Action { undo_id, ..action })
     })?;
+    let mut info = report(context, outcomes, options.picker);
+    if info.restored_count > 0 && !options.dry_run {
+        info.notes.push(format!(
+            "that includes held changes, which were in your project only if you had accepted them. `nexus-fuse accept --run {number}` can still apply them"
+        ));
+    }
+    Ok(info)
+}
+
+/// Takes back what an undo has done to a run's held changes.
+pub(super) fn redo(context: &Context<'_>, run: &RunStatus, redo: Redo<'_>) -> CodedResult<UndoInfo> {
+    let number = run.number;
+    let outcomes =
+        with_action(context, false, redo.dry_run, |action| context.runs.held.redo(number, redo.trace.id, action))?;
+    let mut info = report(context, outcomes, None);
+    if info.restored_count > 0 {
+        info.notes
+            .push(format!("what you had not accepted is held again: see `nexus-fuse diff --held --run {number}`"));
+    }
+    Ok(info)
+}
+
+fn report(context: &Context<'_>, outcomes: Vec<Outcome>, picker: Option<Picker<'_>>) -> UndoInfo {
+    let mut info = UndoInfo::default();
     let mut seen = BTreeSet::new();
     let mut changes = Vec::new();
     for Outcome { path, is_from_root, status, obstacle, .. } in outcomes {
@@ -359,20 +388,15 @@ fn undo_span(
         }
     }
     changes.cold_sort();
-    if let Some(picker) = options.picker {
+    if let Some(picker) = picker {
         (picker.changes)(&changes);
     }
     info.kept.dedup();
     info.summary = [undo_summary::of_changes(&changes), undo_summary::of_kept(&info.kept)].concat();
     info.kept_count = info.kept.len() as u64;
     info.restored_count = changes.len() as u64;
-    if !changes.is_empty() && !options.dry_run {
-        info.notes.push(format!(
-            "that includes held changes, which were in your project only if you had accepted them. `nexus-fuse accept --run {number}` can still apply them"
-        ));
-    }
     info.restored = changes.into_iter().take(MAX_REPORTED).map(|change| RawPath(change.path)).collect();
-    Ok(info)
+    info
 }
 
 /// Has a run that goes on see the real files as they are after an undo.

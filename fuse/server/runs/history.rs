@@ -1,6 +1,7 @@
 //! [`RunHistory`]: what the requests about runs need from the place that records a run's changes.
 
 use std::io::Write;
+use std::ops::RangeInclusive;
 
 use nexus_control::{PathArgument, PathSelection, RunPart, RunStatus, StepCause, VersionStatus};
 use nexus_errors::CodedResult;
@@ -11,7 +12,7 @@ use nexus_services::api::UndoInfo;
 use nexus_services::steps::Picker;
 
 use super::diffs::RunDiff;
-use super::steps::log::Extent;
+use super::steps::log::{Extent, StepLog, Undo, UndoTrace};
 
 /// The changes of one run that has not expired. A checkpoint of 0 is the start of the run.
 ///
@@ -21,8 +22,17 @@ pub(super) trait RunHistory {
     fn reader(&self) -> CodedResult<Reader<'_>>;
 
     /// Takes its changes back, and keeps those of others. If the undo gets a number by which it can be undone itself, that
-    /// is added to `own_numbers`, even after a failure.
-    fn undo(&self, options: UndoOptions<'_>, own_numbers: &mut Vec<u64>) -> CodedResult<UndoInfo>;
+    /// is added to `own_numbers`, even after a failure. So is its place in the record to `trace`.
+    fn undo(
+        &self,
+        options: UndoOptions<'_>,
+        own_numbers: &mut Vec<u64>,
+        trace: &mut UndoTrace,
+    ) -> CodedResult<UndoInfo>;
+
+    /// Takes back one of its undos, and keeps the changes of others. Unless a path is kept, its steps can be shown and
+    /// undone as before that. The other arguments are those of [`RunHistory::undo`].
+    fn redo(&self, redo: Redo<'_>, own_numbers: &mut Vec<u64>, trace: &mut UndoTrace) -> CodedResult<UndoInfo>;
 
     /// Fails if the versions of a further step could take the room that changes, or other runs, need.
     fn check_room(&self, cause: StepCause) -> CodedResult<()>;
@@ -49,6 +59,12 @@ pub(super) trait RunHistory {
 /// Returns what a part of a run has changed, without the changes of others.
 pub(super) type Reader<'a> = Box<dyn Fn(Extent<'_>, &PathSelection) -> CodedResult<Vec<RunDiff>> + 'a>;
 
+/// The flags by which a printed command names a run.
+pub(super) fn flags_for(run: &RunStatus) -> String {
+    let server = if run.from_root { "--server ADDRESS " } else { "" };
+    format!("{server}--run {}", run.number)
+}
+
 /// Names the ignored files that a run has changed and that their owner may run. Those of a branch are not merged.
 pub(super) fn runnable_notice(run: &RunStatus, runnable: &Runnable) -> Option<String> {
     if runnable.paths.is_empty() || run.branch.is_some() {
@@ -56,17 +72,26 @@ pub(super) fn runnable_notice(run: &RunStatus, runnable: &Runnable) -> Option<St
     }
     let names: Vec<_> = runnable.paths.iter().map(|path| printable(path).to_string()).collect();
     let more = if runnable.has_more { " and more" } else { "" };
-    let server = if run.from_root { " --server ADDRESS" } else { "" };
     Some(format!(
-        "ignored files that you may run have changed: {}{more}. See `nexus-fuse diff{server} --run {} --all`",
+        "ignored files that you may run have changed: {}{more}. See `nexus-fuse diff {} --all`",
         names.join(", "),
-        run.number
+        flags_for(run)
     ))
+}
+
+/// An undo to take back.
+#[derive(Clone, Copy)]
+pub(super) struct Redo<'a> {
+    pub undo: &'a Undo,
+    pub trace: &'a UndoTrace,
+    pub dry_run: bool,
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct UndoOptions<'a> {
     pub part: RunPart,
+    /// Makes it a rewind, which takes the later steps too, with the undos of them at these [`UndoTrace::positions`].
+    pub rewind: Option<&'a [RangeInclusive<u64>]>,
     /// Without any, all.
     pub paths: &'a [PathArgument],
     pub dry_run: bool,
@@ -78,7 +103,12 @@ pub(super) struct UndoOptions<'a> {
 impl<'a> UndoOptions<'a> {
     /// For an undo of all after a checkpoint.
     pub fn since(checkpoint: u32, paths: &'a [PathArgument], dry_run: bool) -> UndoOptions<'a> {
-        UndoOptions { part: RunPart::Since(checkpoint), paths, dry_run, force: false, picker: None }
+        UndoOptions { part: RunPart::Since(checkpoint), rewind: None, paths, dry_run, force: false, picker: None }
+    }
+
+    pub fn extent<'l>(&self, log: &'l StepLog) -> CodedResult<Extent<'l>> {
+        let extent = log.extent(self.part)?;
+        Ok(if self.rewind.is_some() { Extent { to: None, ..extent } } else { extent })
     }
 
     /// The checkpoint that it returns to. A *revert* has none: it takes back a step or some hunks.

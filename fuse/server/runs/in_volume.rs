@@ -15,8 +15,8 @@ use nexus_services::api::{Action, UndoInfo};
 use nexus_services::steps::Revert;
 use nexus_services::{RunPoint, Services};
 
-use super::history::{Reader, RunHistory, UndoOptions, Version, version_status};
-use super::steps::log::StepLog;
+use super::history::{Reader, Redo, RunHistory, UndoOptions, Version, version_status};
+use super::steps::log::{StepLog, UndoTrace};
 use super::{Context, nanoseconds, volume_diff};
 use crate::snapshots::{Places, guarding_dir};
 
@@ -32,23 +32,47 @@ pub(super) struct VolumeHistory<'a> {
     pub run: &'a RunStatus,
 }
 
-impl RunHistory for VolumeHistory<'_> {
-    fn reader(&self) -> CodedResult<Reader<'_>> {
-        let VolumeHistory { context, run } = *self;
-        let all = context.served.volume.snapshots().list(false)?;
-        Ok(Box::new(move |extent, selection| volume_diff::diffs(context, run, &all, extent, selection)))
+/// What the trace of an undo needs from the time before it.
+pub(super) struct BeforeUndo {
+    last_event: u64,
+    records: Vec<String>,
+}
+
+impl BeforeUndo {
+    pub fn read(context: &Context<'_>, run: &RunStatus) -> CodedResult<BeforeUndo> {
+        let records = context.served.volume.service_manager().undo_records(&run.agent, run.generation)?;
+        Ok(BeforeUndo { last_event: context.log_end()?, records })
     }
 
-    fn undo(&self, options: UndoOptions<'_>, _own_numbers: &mut Vec<u64>) -> CodedResult<UndoInfo> {
+    /// Fills in a trace. The files have changed already, so a failure is a note.
+    pub fn complete(self, context: &Context<'_>, run: &RunStatus, info: &mut UndoInfo, trace: &mut UndoTrace) {
+        trace.snapshots.clone_from(&info.snapshots);
+        match BeforeUndo::read(context, run) {
+            Ok(now) => {
+                trace.positions = Some(self.last_event + 1..=now.last_event);
+                trace.records = self.records;
+                trace.records.retain(|record| !now.records.contains(record));
+            }
+            Err(problem) => info.notes.push(format!("a redo cannot take this back: {problem}")),
+        }
+    }
+}
+
+impl VolumeHistory<'_> {
+    fn point(&self, checkpoint: u32) -> RunPoint<'_> {
+        let snapshots = self.run.points.get(checkpoint as usize).map_or(&[][..], |point| &point.snapshots);
+        RunPoint { agent: &self.run.agent, generation: self.run.generation, snapshots }
+    }
+
+    fn take_back(&self, options: UndoOptions<'_>) -> CodedResult<UndoInfo> {
         let VolumeHistory { context, run } = *self;
-        let UndoOptions { part, paths, dry_run, force, picker } = options;
+        let UndoOptions { paths, dry_run, force, picker, .. } = options;
         let since = options.checkpoint().unwrap_or(0);
         if let Some(branch) = &run.branch {
             return Err(error!(InvalidState, "run {} has changed only the branch {branch}", run.number)
                 .hint(format!("`nexus-fuse branch rm {branch}` discards it")));
         }
-        let snapshots = run.points.get(since as usize).map_or(&[][..], |point| &point.snapshots);
-        let point = RunPoint { agent: &run.agent, generation: run.generation, snapshots };
+        let point = self.point(since);
         let paths: Vec<_> = paths.iter().filter_map(|path| path.absolute.clone()).collect();
         let services = context.served.volume.service_manager();
         if options.checkpoint().is_some() {
@@ -56,7 +80,7 @@ impl RunHistory for VolumeHistory<'_> {
             return Ok(undo(services, context.caller, point, &paths, dry_run, context.mounts)?);
         }
         let log = StepLog::read(&context.runs.ledger, run)?;
-        let extent = log.extent(part)?;
+        let extent = options.extent(&log)?;
         let all = context.served.volume.snapshots().list(false)?;
         let exists = |name: &String| all.iter().any(|snapshot| snapshot.name == *name);
         let part = Revert {
@@ -64,10 +88,65 @@ impl RunHistory for VolumeHistory<'_> {
             to: extent.to.map(|to| &*to.snapshots).filter(|names| names.iter().all(exists)),
             after_event: extent.from.after_event,
             last_event: extent.is_step.then(|| extent.to.map_or(u64::MAX, |to| to.last_event)),
+            undos: options.rewind.unwrap_or_default(),
+            records: None,
             force,
             picker,
         };
         Ok(services.revert(context.caller, point, part, &paths, dry_run, context.mounts)?)
+    }
+}
+
+impl RunHistory for VolumeHistory<'_> {
+    fn reader(&self) -> CodedResult<Reader<'_>> {
+        let VolumeHistory { context, run } = *self;
+        let all = context.served.volume.snapshots().list(false)?;
+        Ok(Box::new(move |extent, selection| volume_diff::diffs(context, run, &all, extent, selection)))
+    }
+
+    fn undo(
+        &self,
+        options: UndoOptions<'_>,
+        _own_numbers: &mut Vec<u64>,
+        trace: &mut UndoTrace,
+    ) -> CodedResult<UndoInfo> {
+        if options.dry_run {
+            return self.take_back(options);
+        }
+        let before = BeforeUndo::read(self.context, self.run)?;
+        let mut info = self.take_back(options)?;
+        before.complete(self.context, self.run, &mut info, trace);
+        Ok(info)
+    }
+
+    fn redo(&self, redo: Redo<'_>, _own_numbers: &mut Vec<u64>, trace: &mut UndoTrace) -> CodedResult<UndoInfo> {
+        let VolumeHistory { context, run } = *self;
+        let UndoTrace { positions, snapshots, records, .. } = redo.trace;
+        if snapshots.is_empty() {
+            return Ok(UndoInfo::default());
+        }
+        let events = positions.as_ref().ok_or_else(|| error!(NotFound, "the events of the undo were not recorded"))?;
+        let all = context.served.volume.snapshots().list(false)?;
+        if let Some(gone) = snapshots.iter().find(|name| all.iter().all(|snapshot| snapshot.name != **name)) {
+            return Err(error!(NotFound, "cannot redo, because snapshot {gone} is gone"));
+        }
+        let after_event = events.start().saturating_sub(1);
+        // A step without any event of its own leaves just the undo to take back.
+        let part = Revert {
+            from: snapshots,
+            to: None,
+            after_event,
+            last_event: Some(after_event),
+            undos: std::slice::from_ref(events),
+            records: if redo.undo.is_revert { None } else { Some(records) },
+            force: false,
+            picker: None,
+        };
+        let before = BeforeUndo::read(context, run)?;
+        let services = context.served.volume.service_manager();
+        let mut info = services.revert(context.caller, self.point(0), part, &[], redo.dry_run, context.mounts)?;
+        before.complete(context, run, &mut info, trace);
+        Ok(info)
     }
 
     fn last_point(&self) -> Option<u32> {
@@ -123,8 +202,7 @@ impl RunHistory for VolumeHistory<'_> {
     /// A snapshot also has the files that its run never touched.
     fn has_changed(&self, path: &PathArgument, versions: &[Version]) -> bool {
         let options = UndoOptions::since(0, std::slice::from_ref(path), true);
-        versions.len() > 1
-            || !self.undo(options, &mut Vec::new()).is_ok_and(|undo| undo.restored_count + undo.kept_count == 0)
+        versions.len() > 1 || !self.take_back(options).is_ok_and(|undo| undo.restored_count + undo.kept_count == 0)
     }
 
     fn drop_versions(&self) -> CodedResult<()> {

@@ -4,6 +4,7 @@
 //! tracked directories (`tracked`), and branches of those (`branches`). The requests reach both kinds through `history`.
 
 mod branches;
+mod commits;
 mod context;
 mod diffs;
 mod grants;

@@ -16,7 +16,7 @@ use super::diffs::{Changes, Format, RunDiff};
 use super::history::UndoOptions;
 use super::ledger::Unreadable;
 use super::selection::{MAX_COUNTED, counted, covered, find, run_before, since_for};
-use super::undo::revert;
+use super::undo::{redo, revert, rewind};
 use super::{Active, Context, branches, grants, held, now_sec, steps, timeline, tracked, undo, versions};
 use crate::snapshots::{changes, own};
 
@@ -145,6 +145,8 @@ pub(crate) fn answer(
         }
         RunRequest::ListChoices { runs, scope } => revert::choices(context, &runs, &scope),
         RunRequest::Revert { runs, scope, dry_run } => revert::answer(context, &runs, &scope, dry_run),
+        RunRequest::Rewind { runs, step, dry_run } => rewind::answer(context, &runs, step, dry_run),
+        RunRequest::Redo { runs, dry_run } => redo::answer(context, &runs, dry_run),
         RunRequest::Report { number, connections, applied } => {
             let run = context.run(number)?;
             services.record_connections(&run.agent, run.generation, &connections)?;

@@ -1,15 +1,17 @@
 //! Finds the runs that a request means, and the size of their changes.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
-use nexus_control::{ChangeCounts, PathSelection, RunKind, RunPart, RunSelector, RunState, RunStatus};
+use nexus_control::{PathSelection, RawPath, RunKind, RunPart, RunPointStatus, RunSelector, RunState, RunStatus};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 
-use super::Context;
 use super::diffs::RunDiff;
 use super::ledger::{Unreadable, versions_gone};
 use super::steps::log::StepLog;
+use super::{Context, commits, tracked};
+use crate::snapshots::Places;
 
 /// The most runs whose changes one list counts.
 pub(super) const MAX_COUNTED: usize = 20;
@@ -27,6 +29,7 @@ pub(super) fn find(context: &Context<'_>, selector: &RunSelector) -> CodedResult
             (Vec::from_iter(context.runs_in(dir).pop()), "you have had no run on this server".to_owned())
         }
         RunSelector::LastIn(dir) => {
+            check_not_moved(context, dir)?;
             (Vec::from_iter(context.runs_in(dir).pop()), format!("there has been no run in {}", printable(&dir.0)))
         }
         RunSelector::Agent(name) => {
@@ -45,6 +48,38 @@ pub(super) fn find(context: &Context<'_>, selector: &RunSelector) -> CodedResult
         return Err(run.error().context("cannot tell which run is meant without --run"));
     }
     if found.is_empty() { Err(error!(NotFound, "{missing}").hint("`nexus-fuse runs` lists them")) } else { Ok(found) }
+}
+
+/// Fails if a directory has no runs, but its project has had some at another path.
+pub(super) fn check_not_moved(context: &Context<'_>, dir: &RawPath) -> CodedResult<()> {
+    if !context.runs_in(dir).is_empty() {
+        return Ok(());
+    }
+    let snapshots = context.served.volume.snapshots().list(false)?;
+    let mut places = Places::new(context.served);
+    for run in context.all_runs().iter().rev().filter(|run| run.kind == RunKind::Run && !run.from_root) {
+        let number = run.number;
+        let then = &run.directory.0;
+        let moved = |now: &Path| {
+            error!(NotFound, "the project of run {number} has moved from {} to {}", printable(then), printable(now))
+        };
+        if run.identity.is_some()
+            && let Some(now) = dir.0.ancestors().find(|above| tracked::identity(above) == run.identity)
+        {
+            return Err(moved(now).hint("move it back to review or undo its runs"));
+        }
+        // In a volume, a snapshot follows its directory.
+        if let Some(RunPointStatus { snapshots: names, .. }) = run.points.first()
+            && let [name] = &names[..]
+            && let Some(snapshot) = snapshots.iter().find(|snapshot| snapshot.name == *name)
+        {
+            let now = places.describe(&snapshot.place).directory.0;
+            if dir.0.starts_with(&now) && !then.starts_with(&now) {
+                return Err(moved(&now).hint(format!("give --run {number}")));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// If a selector means the last run in a directory, and that is empty or undone, returns the last that is neither.
@@ -73,13 +108,13 @@ pub(super) struct Covered {
 pub(super) fn covered(context: &Context<'_>, selector: &RunSelector, since: u32) -> CodedResult<Covered> {
     let found = find(context, selector)?;
     if since > 0 {
-        usable(found.clone(), since)?;
+        usable(context, found.clone(), since)?;
     }
     let all = with_repeats(context, found, since);
     let expired: Vec<_> =
         all.iter().filter(|run| run.state == RunState::Expired).map(|run| format!("run {}", run.number)).collect();
     let note = format!("left out {}, whose saved versions have expired or been dropped", expired.join(", "));
-    Ok(Covered { runs: usable(all, 0)?, note: (!expired.is_empty()).then_some(note) })
+    Ok(Covered { runs: usable(context, all, 0)?, note: (!expired.is_empty()).then_some(note) })
 }
 
 /// A repeat has no checkpoints, and counts as a whole.
@@ -102,7 +137,7 @@ pub(super) fn with_repeats(context: &Context<'_>, mut runs: Vec<RunStatus>, sinc
 }
 
 /// Leaves out the runs that have expired. Fails if that leaves none, or if one lacks the checkpoint `since`.
-pub(super) fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<RunStatus>> {
+pub(super) fn usable(context: &Context<'_>, mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<RunStatus>> {
     let last = runs.last().map_or(0, |run| run.number);
     runs.retain(|run| run.state != RunState::Expired);
     if runs.is_empty() {
@@ -110,7 +145,13 @@ pub(super) fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<Ru
     }
     match runs.iter().find(|run| since > 0 && run.points.get(since as usize).is_none_or(|point| point.is_undone)) {
         Some(run) if run.points.len() <= since as usize => {
-            Err(error!(NotFound, "run {} has no checkpoint {since}", run.number))
+            let number = run.number;
+            if since > StepLog::read(&context.runs.ledger, run)?.last().step {
+                return Err(error!(NotFound, "run {number} has no checkpoint {since}"));
+            }
+            Err(error!(NotFound, "{since} is a step: run {number} has no checkpoint {since}").hint(format!(
+                "use `nexus-fuse rewind {since} --run {number}`, or see `nexus-fuse diff --run {number} --step {since}`"
+            )))
         }
         Some(run) => Err(error!(InvalidState, "run {} has been undone to before its checkpoint {since}", run.number)),
         None => Ok(runs),
@@ -120,17 +161,13 @@ pub(super) fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<Ru
 /// Adds the size of its diff to a run, and remembers it if the run has ended.
 pub(super) fn counted(context: &Context<'_>, mut run: RunStatus) -> RunStatus {
     if run.changes.is_none() && run.state != RunState::Expired {
-        let mut notices = Vec::new();
-        match count(context, &run, &mut notices) {
-            Ok(counts) => {
-                run.changes = Some(counts);
-                run.notices.extend(notices);
-            }
-            Err(error) => tracing::warn!("cannot count the changes of run {}: {error}", run.number),
+        if let Err(error) = count(context, &mut run) {
+            tracing::warn!("cannot count the changes of run {}: {error}", run.number);
         }
         if run.state != RunState::Running {
             let _ = context.runs.ledger.change(run.number, false, |stored| {
                 stored.changes = run.changes;
+                stored.git = run.git;
                 stored.notices.clone_from(&run.notices);
             });
         }
@@ -138,12 +175,16 @@ pub(super) fn counted(context: &Context<'_>, mut run: RunStatus) -> RunStatus {
     run
 }
 
-/// Returns the size of a run's whole diff, and adds the notices about it.
-fn count(context: &Context<'_>, run: &RunStatus, notices: &mut Vec<String>) -> CodedResult<ChangeCounts> {
+/// Adds the size of a run's whole diff, and the notices about it.
+fn count(context: &Context<'_>, status: &mut RunStatus) -> CodedResult<()> {
+    let run = &status.clone();
     let log = StepLog::read(&context.runs.ledger, run)?;
+    let extent = log.extent(RunPart::Since(0))?;
     let history = context.history(run);
     let reader = history.reader()?;
-    let diffs = reader(log.extent(RunPart::Since(0))?, &PathSelection::default())?;
-    notices.extend(diffs.iter().filter_map(|diff| diff.notice.clone()));
-    Ok(RunDiff::count(&diffs))
+    let diffs = reader(extent, &PathSelection::default())?;
+    status.notices.extend(diffs.iter().filter_map(|diff| diff.notice.clone()));
+    status.changes = Some(RunDiff::count(&diffs));
+    status.git = commits::count(run, &reader, extent, &diffs);
+    Ok(())
 }

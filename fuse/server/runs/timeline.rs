@@ -12,14 +12,14 @@ use nexus_kernel::util::progress::{self, Operation, Progress};
 
 use super::diffs::{Format, MAX_COUNTED_FILES, RunDiff};
 use super::selection::{find, run_before, usable, with_repeats};
-use super::steps::log::{Entry, Extent, StepLog};
-use super::{Context, held};
+use super::steps::log::{Entry, Extent, StepLog, Undo};
+use super::{Context, commits, held};
 use crate::snapshots::changes;
 
 /// Returns the run that a request about a part means.
 pub fn only_run(context: &Context<'_>, selector: &RunSelector, part: RunPart) -> CodedResult<RunStatus> {
     let since = if let RunPart::Since(checkpoint) = part { checkpoint } else { 0 };
-    let [run] = <[_; 1]>::try_from(usable(find(context, selector)?, since)?)
+    let [run] = <[_; 1]>::try_from(usable(context, find(context, selector)?, since)?)
         .map_err(|_| error!(InvalidInput, "this works on one run at a time").hint("name it with --run"))?;
     Ok(run)
 }
@@ -38,6 +38,7 @@ pub fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) ->
     }
     let mut timeline =
         Timeline { run: run.number, notes: Vec::from_iter(log.missed_pause.clone()), ..Timeline::default() };
+    timeline.can_redo = log.undos.iter().any(|undo| is_in_effect(context, undo));
     timeline.notes.extend(repeats_note(context, &run));
     let history = context.history(&run);
     let reader = history.reader()?;
@@ -54,10 +55,11 @@ pub fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) ->
             match diffs.and_then(|own| with_held(context, &run, extent, own)) {
                 Ok(diffs) => {
                     let counts = RunDiff::count(&diffs);
+                    status.git = comparison.run(|| commits::count(&run, &reader, extent, &diffs));
                     found_files += counts.files as usize;
                     if status.changes.replace(counts).is_none() && step < last {
                         // Without the entry, the step is only compared again.
-                        let _ = log.append(&Entry::Counted { step, counts });
+                        let _ = log.append(&Entry::Counted { step, counts, git: status.git });
                     }
                     if only.is_some() {
                         timeline.files =
@@ -65,7 +67,7 @@ pub fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) ->
                     }
                     if only.is_some() && counts.files > MAX_COUNTED_FILES {
                         timeline.notes.push(format!(
-                            "these are the first {MAX_COUNTED_FILES} files: `nexus-fuse diff --name-status` lists all"
+                            "these are the first {MAX_COUNTED_FILES} files: `nexus-fuse diff --run {} --step {step} --name-status` lists all", run.number
                         ));
                     }
                 }
@@ -118,6 +120,31 @@ pub fn repeats_note(context: &Context<'_>, run: &RunStatus) -> Option<String> {
     ))
 }
 
+/// Whether an entry of the log is an undo that has not been taken back.
+pub fn is_in_effect(context: &Context<'_>, undo: &Undo) -> bool {
+    let is_taken_back =
+        |number: &u64| context.runs.ledger.get(*number).is_ok_and(|undo| undo.state == RunState::Undone);
+    !undo.record.is_redo && !undo.is_redone && !undo.own_numbers.iter().any(is_taken_back)
+}
+
+/// The steps from `first` on that have changed something, and have not been undone.
+pub fn steps_in_effect(context: &Context<'_>, run: &RunStatus, log: &StepLog, first: u32) -> Vec<u32> {
+    let last = log.last().step;
+    let is_working = context.runs.activity(run.number).is_ok_and(|activity| activity.peek().summary.is_some());
+    let has_changes = |step: &u32| log.summaries.contains_key(step) || *step == last && is_working;
+    (first..=last).filter(|step| has_changes(step) && !is_undone(context, run, log, *step)).collect()
+}
+
+/// Names some steps, which are in ascending order.
+pub fn name_steps(steps: &[u32]) -> String {
+    match steps {
+        [only] => format!("step {only}"),
+        [one, other] => format!("steps {one} and {other}"),
+        [first, .., last] if (last - first) as usize == steps.len() - 1 => format!("steps {first} to {last}"),
+        _ => format!("{} later steps", steps.len()),
+    }
+}
+
 /// Whether one undo has taken back all of a step.
 pub fn is_undone(context: &Context<'_>, run: &RunStatus, log: &StepLog, step: u32) -> bool {
     let is_last = step == log.last().step;
@@ -125,14 +152,12 @@ pub fn is_undone(context: &Context<'_>, run: &RunStatus, log: &StepLog, step: u3
         Ok(activity) if is_last => activity.peek().summary,
         _ => log.summaries.get(&step).cloned(),
     };
-    let is_taken_back =
-        |number: &u64| context.runs.ledger.get(*number).is_ok_and(|undo| undo.state == RunState::Undone);
     log.undos.iter().any(|undo| {
         undo.steps.as_ref().is_some_and(|steps| steps.contains(&step))
             && summary.as_ref().is_none_or(|summary| undo.time_ns >= summary.last_change_ns)
             // A crash loses the time of the last change.
             && !(is_last && undo.was_running && run.state == RunState::Interrupted)
-            && !undo.own_numbers.iter().any(is_taken_back)
+            && is_in_effect(context, undo)
     })
 }
 
@@ -147,6 +172,7 @@ fn describe(context: &Context<'_>, run: &RunStatus, log: &StepLog, step: u32) ->
         label: head.label.clone(),
         checkpoint: head.checkpoint,
         changes: log.counts.get(&step).copied(),
+        git: log.git_counts.get(&step).copied(),
         programs: summary.programs,
         undone: is_undone(context, run, log, step),
     }
@@ -168,7 +194,10 @@ pub fn send_diff(
     let reader = history.reader()?;
     reader(extent, selection)?.into_iter().try_for_each(|diff| diff.send(format, parts))?;
     drop(reader);
-    if !run.tracked && !extent.is_step && log.undos.iter().any(|undo| undo.is_revert && !undo.was_running) {
+    if !run.tracked
+        && !extent.is_step
+        && log.undos.iter().any(|undo| undo.is_revert && !undo.is_redone && !undo.was_running)
+    {
         let note = format!(
             "this includes what was undone after the run: `nexus-fuse undo --run {} --dry-run` lists what is left",
             run.number

@@ -13,19 +13,20 @@ use nexus_control::{
 };
 use nexus_errors::{CodedError, CodedResult, Context as _, error};
 use nexus_hostfs::{
-    Diff, FileNumber, Filter, HostFs, LINKED_GIT_DIR, Recorder, Revert, Span, Tree, UndoRequest, shown_path,
+    Diff, FileNumber, Filter, HostFs, LINKED_GIT_DIR, Recorder, Revert, Span, Tree, UndoOutcome, UndoRequest,
+    shown_path,
 };
 use nexus_kernel::FileId;
 use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{UndoInfo, UndoLine};
-use nexus_services::steps::TextChange;
+use nexus_services::steps::{Picker, TextChange};
 use nexus_services::{Tracked, UndoAction, UndoChange, UndoNote, undo_summary};
 
 use super::diffs::{Changes, RunDiff};
-use super::history::{Reader, RunHistory, UndoOptions, Version, runnable_notice, version_status};
+use super::history::{Reader, Redo, RunHistory, UndoOptions, Version, runnable_notice, version_status};
 use super::ledger::{RunBudget, Unlimited};
-use super::steps::log::StepLog;
+use super::steps::log::{StepLog, UndoTrace};
 use super::{Context, Runs, TrackedRun, now_sec};
 use crate::admission::naming;
 use crate::served::open_files::{self, OpenFile};
@@ -68,8 +69,45 @@ impl RunHistory for TrackedHistory<'_> {
         }))
     }
 
-    fn undo(&self, options: UndoOptions<'_>, own_numbers: &mut Vec<u64>) -> CodedResult<UndoInfo> {
-        undo(self.context, self.run, options, own_numbers)
+    fn undo(
+        &self,
+        options: UndoOptions<'_>,
+        own_numbers: &mut Vec<u64>,
+        trace: &mut UndoTrace,
+    ) -> CodedResult<UndoInfo> {
+        undo(self.context, self.run, options, own_numbers, trace)
+    }
+
+    fn redo(&self, redo: Redo<'_>, own_numbers: &mut Vec<u64>, _trace: &mut UndoTrace) -> CodedResult<UndoInfo> {
+        let TrackedHistory { context, run } = *self;
+        let runs = context.runs;
+        // Without a number, it has taken back only held changes.
+        let (Some(&number), Some(entries)) = (redo.undo.own_numbers.first(), redo.trace.positions.clone()) else {
+            return Ok(UndoInfo::default());
+        };
+        runs.write_back(&run.directory.0)?;
+        let _reading = runs.ledger.read(number).context("cannot redo, since an undo is kept for a day at most")?;
+        let of_undo = recorder(runs, &runs.ledger.get(number)?)?;
+        let of_run = recorder(runs, run)?;
+        let mut own = OwnChanges::of_undo(runs, run, format!("redo --run {}", run.number));
+        own.status.undoes = Some(number);
+        own.status.is_revert = true;
+        let request = UndoRequest {
+            paths: &[],
+            since: 0,
+            dry_run: redo.dry_run,
+            is_open: &open_file_test(),
+            new_recorder: &|| own.begin(),
+        };
+        let outcome = nexus_hostfs::redo(&of_run, &of_undo, entries, &request);
+        own_numbers.extend(own.finish()?);
+        let outcome = outcome.with_context(|| format!("cannot redo run {}", run.number))?;
+        runs.ledger.change(number, false, |undo| undo.saved_bytes = of_undo.saved_bytes())?;
+        if run.state != RunState::Running {
+            runs.ledger.change(run.number, false, |run| run.saved_bytes = of_run.saved_bytes())?;
+        }
+        check_applied("redo", run, &outcome)?;
+        Ok(report(run, outcome, &[], None))
     }
 
     fn check_room(&self, cause: StepCause) -> CodedResult<()> {
@@ -317,6 +355,14 @@ impl<'a> OwnChanges<'a> {
         OwnChanges { runs, status, begun: Cell::new(None) }
     }
 
+    fn of_undo(runs: &'a Runs, run: &RunStatus, command: String) -> OwnChanges<'a> {
+        let mut own = OwnChanges::new(runs, RunKind::Undo, &run.directory.0, run.branch.as_deref(), command);
+        own.status.undoes = Some(run.number);
+        own.status.repository.clone_from(&run.repository);
+        own.status.repository_identity = run.repository_identity;
+        own
+    }
+
     /// Returns their recorder and its directory.
     pub fn begin(&self) -> nexus_kernel::Result<(Arc<Recorder>, PathBuf)> {
         let begin = || -> CodedResult<_> {
@@ -361,23 +407,22 @@ fn undo(
     run: &RunStatus,
     options: UndoOptions<'_>,
     own_numbers: &mut Vec<u64>,
+    trace: &mut UndoTrace,
 ) -> CodedResult<UndoInfo> {
-    let UndoOptions { part, paths, dry_run, force, picker } = options;
+    let UndoOptions { part, rewind, paths, dry_run, force, picker } = options;
     let runs = context.runs;
-    let Span { since, until } = StepLog::read(&runs.ledger, run)?.extent(part)?.span();
+    let Span { since, until } = options.extent(&StepLog::read(&runs.ledger, run)?)?.span();
     let dir = &run.directory.0;
     runs.write_back(dir)?;
     let _reading = runs.ledger.read(run.number)?;
     let recorder = recorder(runs, run)?;
-    let mut own =
-        OwnChanges::new(runs, RunKind::Undo, dir, run.branch.as_deref(), format!("undo --run {}", run.number));
-    if let RunPart::Step(step) = part {
-        own.status.command += &format!(" --step {step}");
-    }
-    own.status.undoes = Some(run.number);
+    let command = match part {
+        RunPart::Step(step) if rewind.is_some() => format!("rewind --run {} {step}", run.number),
+        RunPart::Step(step) => format!("undo --run {} --step {step}", run.number),
+        RunPart::Since(_) => format!("undo --run {}", run.number),
+    };
+    let mut own = OwnChanges::of_undo(runs, run, command);
     own.status.is_forced = force;
-    own.status.repository.clone_from(&run.repository);
-    own.status.repository_identity = run.repository_identity;
     let undone = std::iter::successors(Some(run.clone()), |run| runs.ledger.get(run.undoes?).ok());
     let original = undone.last().unwrap_or_else(|| run.clone());
     own.status.after_checkpoint = original.points.len().saturating_sub(1) as u32;
@@ -390,19 +435,23 @@ fn undo(
     let is_counted = !recorder.is_empty();
     let request =
         UndoRequest { paths: &named, since, dry_run, is_open: &open_file_test(), new_recorder: &|| own.begin() };
-    let repository = run.repository.as_ref().map(|path| &*path.0);
-    let place =
-        |path: &Path| dir.join(shown_path(path.as_os_str().as_bytes(), repository)).components().collect::<PathBuf>();
-    let pick = picker
-        .map(|picker| move |change: TextChange<'_>| (picker.text)(TextChange { path: &place(change.path), ..change }));
+    let pick = picker.map(|picker| {
+        move |change: TextChange<'_>| (picker.text)(TextChange { path: &place(run, change.path), ..change })
+    });
+    let first_entry = recorder.position() + 1;
     let outcome = if options.checkpoint().is_none() || of_original.is_some() {
         let pick = pick.as_ref().map(|pick| pick as _);
-        nexus_hostfs::revert(&recorder, &request, Revert { until, force, pick, original: of_original.as_deref() })
+        nexus_hostfs::revert(
+            &recorder,
+            &request,
+            Revert { until, reverts: rewind.unwrap_or_default(), force, pick, original: of_original.as_deref() },
+        )
     } else if force {
         nexus_hostfs::force_undo(&recorder, &request)
     } else {
         nexus_hostfs::undo(&recorder, &request)
     };
+    trace.positions = Some(first_entry..=recorder.position());
     own_numbers.extend(own.finish()?);
     let outcome = outcome.with_context(|| format!("cannot undo run {}", run.number))?;
     if run.state != RunState::Running {
@@ -413,11 +462,29 @@ fn undo(
     {
         runs.ledger.change(original.number, false, |run| run.saved_bytes = recorder.saved_bytes())?;
     }
-    outcome.open_database.map_or(Ok(()), |database| Err(database_in_use(&place(&database))))?;
-    let failures: Vec<_> =
-        outcome.failures.into_iter().map(|note| UndoNote { path: place(&note.path), ..note }).collect();
-    partial_failure("undo", dir, &failures)?;
+    check_applied(if rewind.is_some() { "rewind" } else { "undo" }, run, &outcome)?;
+    Ok(UndoInfo { runs: u64::from(is_counted), ..report(run, outcome, &named, picker) })
+}
 
+/// Returns where the host has a path of a run's tree.
+fn place(run: &RunStatus, path: &Path) -> PathBuf {
+    let repository = run.repository.as_ref().map(|path| &*path.0);
+    run.directory.0.join(shown_path(path.as_os_str().as_bytes(), repository)).components().collect()
+}
+
+fn check_applied(verb: &str, run: &RunStatus, outcome: &UndoOutcome) -> CodedResult<()> {
+    if let Some(database) = &outcome.open_database {
+        return Err(database_in_use(&place(run, database)));
+    }
+    let mut failures = outcome.failures.clone();
+    for failure in &mut failures {
+        failure.path = place(run, &failure.path);
+    }
+    partial_failure(verb, &run.directory.0, &failures)
+}
+
+fn report(run: &RunStatus, outcome: UndoOutcome, named: &[Vec<u8>], picker: Option<Picker<'_>>) -> UndoInfo {
+    let place = |path: &Path| place(run, path);
     let shown = outcome.changes.into_iter().map(|UndoChange { path, action }| UndoChange {
         path: place(&path),
         action: if let UndoAction::MovedBack(from) = action { UndoAction::MovedBack(place(&from)) } else { action },
@@ -464,8 +531,8 @@ fn undo(
             .into_iter()
             .map(|line| UndoLine { action: UndoLine::NOT_SAVED.to_owned(), ..line }),
     );
-    Ok(UndoInfo {
-        runs: u64::from(is_counted),
+    UndoInfo {
+        runs: 1,
         restored_count: shown.len() as u64,
         restored: shown.iter().take(MAX_REPORTED).map(|change| RawPath(change.path.clone())).collect(),
         kept_count: kept.len() as u64,
@@ -473,5 +540,5 @@ fn undo(
         kept: kept.into_iter().take(MAX_REPORTED).collect(),
         snapshots: Vec::new(),
         notes,
-    })
+    }
 }

@@ -20,7 +20,7 @@ pub(super) fn list(
     path: &PathArgument,
 ) -> CodedResult<Vec<VersionStatus>> {
     let found = find(context, selector)?;
-    let runs = usable(if let RunSelector::LastIn(dir) = selector { context.runs_in(dir) } else { found }, 0)?;
+    let runs = usable(context, if let RunSelector::LastIn(dir) = selector { context.runs_in(dir) } else { found }, 0)?;
     for run in runs.iter().rev().take(MAX_SEARCHED_RUNS) {
         let history = context.history(run);
         let versions = history.versions(path)?;
@@ -28,9 +28,10 @@ pub(super) fn list(
             return Ok(versions.into_iter().map(|version| version.status).collect());
         }
     }
+    let last = runs.last().map_or(0, |run| run.number);
     let who = if let [only] = &runs[..] { format!("run {} has", only.number) } else { "these runs have".to_owned() };
     Err(error!(NotFound, "{who} saved no version of a regular file {}", printable(&path.typed.0))
-        .hint("`nexus-fuse diff --all --name-status` lists what a run has changed"))
+        .hint(format!("`nexus-fuse diff --run {last} --all --name-status` lists what that run has changed")))
 }
 
 pub(super) fn send(
@@ -40,7 +41,7 @@ pub(super) fn send(
     number: u32,
     parts: &mut Parts<'_>,
 ) -> CodedResult<()> {
-    usable(vec![run.clone()], 0)?;
+    usable(context, vec![run.clone()], 0)?;
     let subject = format!("version {number} of {}", printable(&path.typed.0));
     let version = context.history(run).versions(path)?.into_iter().find(|version| version.status.version == number);
     let version =

@@ -100,6 +100,7 @@ const HOST_CASES: &[(&str, u32)] = &[
     ("tracked files of a group keep their owners and permissions", ROOT),
     ("files of a group keep their owners and permissions in a volume", ROOT),
     ("tracked runs know the names of a directory service", ROOT),
+    ("tracked runs come before the mount of another user", ROOT),
     ("tracked runs get no later mount of the host", ROOT),
     ("tracked runs get an apparmor profile and container options from doctor", ROOT),
     ("tracked runs outlive the session that started their daemon", NOBODY),
@@ -156,7 +157,7 @@ const HELD_IN_A_VOLUME: &[&str] = &[
     "held changes are shown accepted and undone",
     "held changes follow checkpoints and survive a crash",
 ];
-/// Those of `steps.sh`, which run as [`HELD_CASES`] do.
+/// Those of `steps.sh` and `rewind.sh`, which run as [`HELD_CASES`] do.
 const STEP_CASES: &[&str] = &[
     "a step is shown and undone alone",
     "steps are undone across renames commits and held changes",
@@ -173,6 +174,11 @@ const STEP_CASES: &[&str] = &[
     "a branch keeps showing what was accepted",
     "steps outlast a restart and a crash",
     RANDOM_STEPS,
+    "rewind and redo keep the owners edits or change nothing",
+    "a redo keeps the timeline",
+    "rewind and redo cover held and accepted files",
+    "commands find their run or say why not",
+    RANDOM_REWINDS,
 ];
 /// Those of `steps.sh` and `presets/prompts.sh` that need only one kind of directory.
 const SINGLE_STEP_CASES: &[&str] = &[
@@ -192,6 +198,7 @@ const LONG_STEP_CASES: &[&str] = &[
     "an open run outlasts its keep time in a zone",
 ];
 const RANDOM_STEPS: &str = "random steps equal their copies";
+const RANDOM_REWINDS: &str = "random rewinds and redos equal their copies";
 const STORY: &str = "tracked changes are live shown and undone";
 /// Those of `network.sh` and `limits.sh`, which run as an ordinary user in the namespaces of `internet.sh`.
 const NETWORK_CASES: &[&str] = &[
@@ -233,6 +240,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("tracked.sh"),
     include_str!("saved_versions.sh"),
     include_str!("steps.sh"),
+    include_str!("rewind.sh"),
     include_str!("rules.sh"),
     include_str!("costs.sh"),
     include_str!("presets/worktrees.sh"),
@@ -274,7 +282,8 @@ pub fn cases() -> Vec<Case> {
         [case(name, NOBODY).long_if(!HELD_IN_A_VOLUME.contains(name)), case(format!("tracked {name}").leak(), NOBODY)]
     });
     let as_user = as_user.chain(STEP_CASES.iter().flat_map(|name| {
-        [*name, format!("tracked {name}").leak()].map(|variant| case(variant, NOBODY).long_if(*name == RANDOM_STEPS))
+        [*name, format!("tracked {name}").leak()]
+            .map(|variant| case(variant, NOBODY).long_if([RANDOM_STEPS, RANDOM_REWINDS].contains(name)))
     }));
     let as_user = as_user.chain(SINGLE_STEP_CASES.iter().map(|name| case(name, NOBODY)));
     let as_user = as_user.chain(LONG_STEP_CASES.iter().map(|name| case(name, NOBODY).long()));

@@ -287,7 +287,8 @@ tracked_steps_are_undone_and_brought_back_repeatedly() {
     diff <(echo "$before") <(work_tree)
     [ "$(git log -1 --format=%s)" = settings ]
     nexus-fuse undo --run 6
-    has 'undo --run 7 -p' "$(nexus-fuse undo --step 2)"
+    nexus-fuse undo --step 2 --atomic
+    reads lines 'one 2 3 4 5 6 7 8 9'
 }
 
 # Rewrites a file of this size in the sandbox `box`, with a prompt and a checkpoint each time. No write may fail.

@@ -34,7 +34,7 @@ fails 'No such file or directory' cat .env
 sed -i s/two/2/ src/auth.rs
 put notes new
 END
-    has 'run 1: 2 files changed (+2 -1), 1 denied (.env). See `nexus-fuse diff`, or `nexus-fuse undo`' "$(cat /tmp/said)"
+    has 'run 1: 2 files changed (+2 -1), 1 denied (.env). See `nexus-fuse diff --run 1`, or `nexus-fuse undo --run 1 --atomic`' "$(cat /tmp/said)"
     has '--read .env would show it' "$(cat /tmp/said)"
     has $'-two\n+2' "$(nexus-fuse diff)"
     has notes "$(cd src && nexus-fuse diff --agent shell --name-status)"

@@ -407,15 +407,32 @@ class AsyncSandbox:
         return await _review.diff(self._command, arguments, self.project)
 
     async def undo(
-        self, to: int = 0, *, paths: Paths | None = None, dry_run: bool = False, step: int | None = None
+        self,
+        to: int = 0,
+        *,
+        paths: Paths | None = None,
+        dry_run: bool = False,
+        step: int | None = None,
+        atomic: bool = False,
     ) -> UndoResult:
         """Takes back what the sandbox has done to the project since a checkpoint, and keeps the changes of others.
 
-        With `step`, it takes back that step alone, and keeps the later ones too.
+        With `step`, it takes back that step alone, and keeps the later ones too. With `atomic`, it treats conflicts
+        as `rewind` does.
         """
-        options = [*self._part("to", to, step), *(["--dry-run"] if dry_run else [])]
-        reply = await self._command.call("undo", "--json", *options, *self._selection(paths))
-        return UndoResult.from_json(reply.json())
+        options = [*self._part("to", to, step), *(["--atomic"] if atomic else [])]
+        return await _review.undo(self._command, "undo", [*options, *self._selection(paths)], dry_run)
+
+    async def rewind(self, step: int, *, dry_run: bool = False) -> UndoResult:
+        """Takes back a step and all later ones, and keeps the changes of others.
+
+        A conflict changes nothing and raises `UndoConflictError`. A dry run returns the conflicts in `kept` instead.
+        """
+        return await _review.undo(self._command, "rewind", [f"--run={self._started_name()}", "--", str(step)], dry_run)
+
+    async def redo(self, *, dry_run: bool = False) -> UndoResult:
+        """Takes back the last `undo` or `rewind`, and keeps later changes. It treats conflicts as `rewind` does."""
+        return await _review.undo(self._command, "redo", [f"--run={self._started_name()}"], dry_run)
 
     async def log(self, *, ops: Texts = (), path: StrPath | None = None, after: str | None = None) -> list[LogEvent]:
         """Returns the sandbox's events: all, or those of some operations, below a path or after an event's cursor."""

@@ -157,6 +157,8 @@ class Sandbox(_Blocking[AsyncSandbox]):
     step_changes = _blocking(AsyncSandbox.step_changes)
     diff = _blocking(AsyncSandbox.diff)
     undo = _blocking(AsyncSandbox.undo)
+    rewind = _blocking(AsyncSandbox.rewind)
+    redo = _blocking(AsyncSandbox.redo)
     log = _blocking(AsyncSandbox.log)
     diff_branch = _blocking(AsyncSandbox.diff_branch)
     merge = _blocking(AsyncSandbox.merge)

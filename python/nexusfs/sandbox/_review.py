@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 
-from nexusfs.errors import MergeConflictError
+from nexusfs.errors import MergeConflictError, UndoConflictError
 from nexusfs.sandbox._command import Command
-from nexusfs.sandbox._results import LogEvent, RunDiff, RunMerge
+from nexusfs.sandbox._results import LogEvent, RunDiff, RunMerge, UndoResult
 from nexusfs.sandbox._rules import Paths, StrPath, Texts, as_list
 
 
@@ -43,6 +43,23 @@ async def log(command: Command, options: Sequence[str], ops: Texts, after: str |
         options.append(f"--after={after}")
     reply = (await command.call("log", "--json", *options)).check()
     return [LogEvent.from_json(json.loads(line)) for line in reply.stdout.splitlines()]
+
+
+async def undo(command: Command, name: str, arguments: Sequence[str], dry_run: bool) -> UndoResult:
+    """Runs `undo`, `rewind` or `redo`. Raises `UndoConflictError` if conflicts make it fail, except in a dry run."""
+    reply = await command.call(name, "--json", *(["--dry-run"] if dry_run else []), *arguments)
+    # Conflicts give the status of a failure, but a report.
+    report = json.loads(reply.stdout or b"{}")
+    if "kept" not in report:
+        raise reply.error()
+    result = UndoResult.from_json(report)
+    if reply.status != 0 and not dry_run:
+        outcome = "the other paths were restored" if result.restored_count else "nothing was changed"
+        error = UndoConflictError(f"cannot {name} {', '.join(map(repr, result.kept))}: {outcome}")
+        error.kept = result.kept
+        error.restored = result.restored
+        raise error
+    return result
 
 
 async def merge(command: Command, branch: str, arguments: Sequence[str], cwd: str = "/") -> RunMerge:

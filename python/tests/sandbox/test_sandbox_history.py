@@ -7,7 +7,7 @@ import time
 import pytest
 from sandbox_support import CONFIG, make_project
 
-from nexusfs import LogEvent, MergeConflictError, NexusError, Sandbox
+from nexusfs import LogEvent, MergeConflictError, NexusError, Sandbox, UndoConflictError
 from nexusfs.results import Conflict
 from nexusfs.sandbox._command import find_program
 
@@ -150,3 +150,24 @@ def test_a_step_is_listed_shown_and_undone_alone(project):
         assert [step.undone for step in box.timeline()] == [True, False]
         with pytest.raises(ValueError, match="either"):
             box.undo(to=1, step=1)
+
+
+def test_rewind_and_redo_do_all_or_nothing(project):
+    with Sandbox(project) as box:
+        for number in "123":
+            box.checkpoint(number)
+            box.exec(f"echo {number} | tee last >{number}").check()
+        with pytest.raises(UndoConflictError, match="nothing was changed") as caught:
+            box.undo(step=2, atomic=True)
+        assert caught.value.kept == (str(project / "last"),)
+        assert box.rewind(2).restored_count == 3
+        assert box.read_text("last") == "1\n"
+        (project / "3").write_text("mine\n")
+        assert box.redo(dry_run=True).kept_count == 1
+        with pytest.raises(UndoConflictError):
+            box.redo()
+        (project / "3").unlink()
+        assert box.redo().restored_count == 3
+        assert not any(step.undone for step in box.timeline())
+        with pytest.raises(NexusError, match="no undo"):
+            box.redo()

@@ -27,6 +27,7 @@ pub use merge::commits::{
 };
 pub use merge::{MergeOutcome, MergeRequest, merge, unmerged_work};
 pub use plan::IsOpen;
+pub use undo::redo::redo;
 pub use undo::revert::{Revert, revert};
 pub use undo::{UndoOutcome, UndoRequest, force_undo, undo};
 pub use versions::{SavedVersion, saved_versions};

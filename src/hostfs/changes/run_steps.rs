@@ -7,6 +7,7 @@
 use std::cell::OnceCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
+use std::ops::RangeInclusive;
 
 use nexus_history::rules::path::{entries_within, join, lineage};
 use nexus_kernel::Result;
@@ -38,6 +39,8 @@ pub struct RunVersions<'a> {
     tree: &'a Tree,
     store: &'a Store,
     record: &'a Record,
+    /// The entries of the reverts that count as part of any span.
+    pub reverts: &'a [RangeInclusive<u64>],
     /// For each blob that the run has found, the first path that it had.
     origins: HashMap<Blob, &'a [u8]>,
     /// See [`RunVersions::holders_of`]. Few comparisons need it, and a timeline makes one for each step.
@@ -60,7 +63,7 @@ impl<'a> RunVersions<'a> {
         for (path, all) in &record.paths {
             origins.extend(all.iter().filter_map(|one| Some((own_blob(one.found.as_ref())?, &**path))));
         }
-        RunVersions { tree, store, record, origins, holders: OnceCell::new() }
+        RunVersions { tree, store, record, reverts: &[], origins, holders: OnceCell::new() }
     }
 
     /// Returns the intervals that have left a blob which the run has found.
@@ -83,7 +86,11 @@ impl<'a> RunVersions<'a> {
     pub fn reverting(&self, span: Span, move_back: &dyn Fn(&Move) -> MoveBack) -> Result<Changes> {
         let mut changes = Changes::of_record(self.record);
         for (path, intervals) in &self.record.paths {
-            let due = intervals.iter().rev().take_while(|one| one.checkpoint >= span.since).filter(|one| span.has(one));
+            let due = intervals
+                .iter()
+                .rev()
+                .take_while(|one| one.checkpoint >= span.since)
+                .filter(|one| span.has(one) || self.is_counted_revert(one));
             let mut steps = due.map(|one| self.step(path, one)).collect::<Result<Vec<_>>>()?;
             steps.shrink_to_fit();
             let Some(oldest) = steps.last() else { continue };
@@ -107,6 +114,10 @@ impl<'a> RunVersions<'a> {
             }
         }
         Ok(changes)
+    }
+
+    fn is_counted_revert(&self, one: &Interval) -> bool {
+        one.is_revert && self.reverts.iter().any(|revert| revert.contains(&one.sequence))
     }
 
     fn step(&self, path: &[u8], one: &Interval) -> Result<Step> {

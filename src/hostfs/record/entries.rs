@@ -8,7 +8,7 @@ use nexus_kernel::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::{Blob, Version};
-use crate::disk::{Digest, DirectoryId};
+use crate::disk::{Digest, DirectoryId, FileNumber};
 
 /// One fact. The order of the variants is part of the format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -58,6 +58,10 @@ pub enum Entry {
     Staged { path: Vec<u8>, digest: Digest },
     /// The changes of a revert begin or end. No interval goes on past this entry.
     Reverting(bool),
+    /// An undo has made a saved blob the live file with this number, so the store no longer has it.
+    Released { blob: Blob, number: FileNumber },
+    /// The undo that wrote the entries with these numbers has been taken back.
+    Redone(RangeInclusive<u64>),
 }
 
 impl Entry {
@@ -125,6 +129,13 @@ pub enum Pin {
     Database,
 }
 
+/// See [`Entry::Released`].
+#[derive(Clone, Copy)]
+pub struct Released {
+    pub blob: Blob,
+    pub number: FileNumber,
+}
+
 /// A time in which nobody but the run has changed a path.
 #[derive(Clone, Debug)]
 pub struct Interval {
@@ -175,6 +186,10 @@ pub struct Record {
     pub paths: BTreeMap<Vec<u8>, Vec<Interval>>,
     /// The intervals that have been undone, whose versions can still be shown.
     pub undone: BTreeMap<Vec<u8>, Vec<Interval>>,
+    /// The blobs that undos have made live files, by the numbers of their entries.
+    pub released: BTreeMap<u64, Released>,
+    /// The entries of the undos that have been taken back.
+    pub(super) redone: Vec<RangeInclusive<u64>>,
     pub moves: Vec<Move>,
     pub remainders: Vec<Remainder>,
     pub digests: HashMap<Blob, Digest>,
@@ -195,7 +210,7 @@ pub struct Record {
     pub unsynced: HashSet<Vec<u8>>,
     pub had_power_cut: bool,
     is_reverting: bool,
-    /// The number of the last [`Entry::Reverting`].
+    /// The number of the last [`Entry::Reverting`] or [`Entry::Redone`].
     pub last_revert: u64,
     pub(super) boot: String,
     entries: u64,
@@ -205,6 +220,31 @@ pub struct Record {
 impl Record {
     pub fn last(&self, path: &[u8]) -> Option<&Interval> {
         self.paths.get(path)?.last()
+    }
+
+    /// The number of the last entry.
+    pub fn position(&self) -> u64 {
+        self.entries
+    }
+
+    /// Adds up the same entries again, without the effects of the undos that have been taken back.
+    pub(super) fn replay(&mut self, entries: impl Iterator<Item = Entry>) {
+        let redone = std::mem::take(&mut self.redone);
+        *self = Record { started: self.started, last_blob: self.last_blob, ..Record::default() };
+        for entry in entries {
+            let is_of_undo = match entry {
+                Entry::Forgotten { .. } | Entry::MovedBack { .. } | Entry::Remainder(_) => true,
+                Entry::Found { .. } | Entry::Resumed { .. } | Entry::Left { .. } | Entry::Mixed { .. } => {
+                    self.is_reverting
+                }
+                _ => false,
+            };
+            if is_of_undo && redone.iter().any(|undo| undo.contains(&(self.entries + 1))) {
+                self.entries += 1;
+            } else {
+                self.apply(entry);
+            }
+        }
     }
 
     pub fn last_mut(&mut self, path: &[u8]) -> Option<&mut Interval> {
@@ -307,6 +347,11 @@ impl Record {
             Entry::Checkpoint => self.checkpoint += 1,
             Entry::Reverting(is_reverting) => {
                 self.is_reverting = is_reverting;
+                self.last_revert = self.entries;
+            }
+            Entry::Released { blob, number } => drop(self.released.insert(self.entries, Released { blob, number })),
+            Entry::Redone(undo) => {
+                self.redone.push(undo);
                 self.last_revert = self.entries;
             }
             Entry::Synced => self.unsynced.clear(),

@@ -3,7 +3,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -69,6 +69,9 @@ impl Journal {
             renewed: Instant::now(),
             is_format_1: bytes.starts_with(MAGIC_1),
         };
+        if !journal.record.redone.is_empty() {
+            journal.replay()?;
+        }
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         if journal.record.boot != boot {
             if !journal.record.unsynced.is_empty() {
@@ -96,7 +99,21 @@ impl Journal {
         self.file.write_all(&frame).or_error().inspect_err(|_| drop(self.file.set_len(self.len)))?;
         self.len += frame.len() as u64;
         self.renewed = Instant::now();
+        let is_redo = matches!(entry, Entry::Redone(_));
         self.record.apply(entry);
+        if is_redo {
+            self.file.sync_data().or_error()?;
+            self.replay()?;
+        }
+        Ok(())
+    }
+
+    /// Reads the file again, since [`Entry::Redone`] cancels entries that come before it.
+    fn replay(&mut self) -> Result<()> {
+        let mut bytes = vec![0; self.len as usize - MAGIC.len()];
+        self.file.read_exact_at(&mut bytes, MAGIC.len() as u64).or_error()?;
+        let mut rest = bytes.as_slice();
+        self.record.replay(std::iter::from_fn(|| take_entry(&mut rest)));
         Ok(())
     }
 

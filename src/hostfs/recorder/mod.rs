@@ -168,6 +168,12 @@ impl Recorder {
         self.lock().record().checkpoint
     }
 
+    /// The number of the last entry of its journal.
+    #[doc(hidden)]
+    pub fn position(&self) -> u64 {
+        self.lock().record().position()
+    }
+
     /// Whether there is nothing to show or undo.
     pub fn is_empty(&self) -> bool {
         let recording = self.lock();

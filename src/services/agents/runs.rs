@@ -35,7 +35,7 @@ pub struct NewRun<'a> {
 }
 
 /// What is needed to undo a run.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Undoable {
     /// When it began, in nanoseconds since 1970.
     pub id: i64,

@@ -10,7 +10,7 @@ use nexus_kernel::{FileId, Ino, ZoneIndex};
 use super::runs::{Checkpoint, Undoable};
 use super::{Agents, is_running, store, undo_summary};
 use crate::api::{Cause, RawPath, UndoInfo};
-use crate::db::Sql;
+use crate::db::{Sql, to_json};
 use crate::error::{Error, Result, refused};
 use crate::event_log::{self, LoggedRun};
 use crate::host::{MountMap, RunUndoRequest, RunUndone, join};
@@ -62,6 +62,10 @@ impl Agents {
         let mut sql = self.db.read()?;
         let agent = store::named(&mut sql, name)?;
         let mut runs = Undoable::all(&mut sql, name)?;
+        let records = options.part.and_then(|part| part.records).unwrap_or_default();
+        let earlier = earlier_records(records, &runs)?;
+        runs.retain(|run| earlier.iter().all(|old| old.id != run.id));
+        runs.extend(earlier.iter().cloned());
         if agent.is_none() && runs.is_empty() {
             return Err(store::unknown(name));
         }
@@ -125,6 +129,9 @@ impl Agents {
             if is_live {
                 undo.note(format!("agent {name} is still running, and can make further changes"));
             }
+            if !earlier.is_empty() {
+                continue;
+            }
             // An undo that changes nothing leaves the record: the owner may be on another git branch, and come back.
             unsaved.push(run);
             if !options.dry_run && !undo.restored.is_empty() {
@@ -133,8 +140,33 @@ impl Agents {
                 unsaved.pop().map_or(Ok(()), |run| self.db.transact(|sql| run.save(sql, name)))?;
             }
         }
+        if !options.dry_run && undo.kept.is_empty() {
+            for run in &earlier {
+                self.db.transact(|sql| run.save(sql, name))?;
+            }
+        }
         Ok(undo.finish())
     }
+
+    /// Returns the records that say what is left to undo of a run, for [`Revert::records`].
+    pub fn undo_records(&self, agent: &str, generation: u64) -> Result<Vec<String>> {
+        let runs = Undoable::all(&mut self.db.read()?, agent)?;
+        runs.iter().filter(|run| run.generation == generation).map(to_json).collect()
+    }
+}
+
+/// Parses [`Revert::records`]. A run that has been renewed since keeps its expiry.
+fn earlier_records(records: &[String], current: &[Undoable]) -> Result<Vec<Undoable>> {
+    let mut all = Vec::new();
+    for record in records {
+        let mut run: Undoable = serde_json::from_str(record)
+            .map_err(|error| refused!(Damaged, "cannot read the record of the undo: {error}"))?;
+        if let Some(now) = current.iter().find(|now| now.id == run.id) {
+            run.expires = now.expires;
+        }
+        all.push(run);
+    }
+    Ok(all)
 }
 
 /// What an undo has done with a checkpoint.
@@ -185,6 +217,7 @@ impl Undo<'_> {
             undone_before: checkpoint.undone_before,
             last_of_step: None,
             last_visited: None,
+            undos: &[],
         };
         if let Some(part) = self.part {
             self.revert_part(&part, checkpoint, logged, zone)?;
@@ -264,7 +297,8 @@ impl Undo<'_> {
             )
             .hint("undo the whole run, or some paths"));
         }
-        let until_now = LoggedRun { after_event: part.after_event, last_of_step: part.last_event, ..run };
+        let until_now =
+            LoggedRun { after_event: part.after_event, last_of_step: part.last_event, undos: part.undos, ..run };
         let until_end = LoggedRun { last_visited: part.to.and(part.last_event), ..until_now };
         let changes = || {
             let mut own = Touched::default();
@@ -276,10 +310,12 @@ impl Undo<'_> {
             Ok((own, others))
         };
         let paths = self.paths.as_ref().map(|paths| in_zone(paths, &root));
+        // A redo counts as the run's change only if its undo does, so that the two cancel out.
+        let suffix = if part.records.is_some() { "" } else { Cause::REVERT_SUFFIX };
         let request = RunUndoRequest {
             zone,
             snapshot: &checkpoint.snapshot,
-            reason: &(event_log::undo_detail(self.name, run.generation) + Cause::REVERT_SUFFIX),
+            reason: &(event_log::undo_detail(self.name, run.generation) + suffix),
             dry_run: self.dry_run,
             paths: paths.as_deref(),
             finished: &[],

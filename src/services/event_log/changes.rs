@@ -1,6 +1,7 @@
 //! [`ChangeHistory`]: who has changed what in a zone, for runs, their undo and manifests.
 
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -136,7 +137,8 @@ impl ChangeHistory for AuditLog {
             // A revert is a change of the run, and of none of its steps.
             let counts_as_own = run.last_of_step.is_none()
                 && event.detail.ends_with(Cause::REVERT_SUFFIX)
-                && event.entry > run.undone_before;
+                && event.entry > run.undone_before
+                || run.undos.iter().any(|undo| undo.contains(&event.seq));
             let party = match undone {
                 Some((agent, generation)) if counts_as_own && agent == run.agent && generation == run.generation => {
                     Party::Run
@@ -241,6 +243,8 @@ pub struct LoggedRun<'a> {
     pub last_of_step: Option<u64>,
     /// [`ChangeHistory::visit_changes`] ends with this event.
     pub last_visited: Option<u64>,
+    /// The events of those of its undos that count as its own changes in any case.
+    pub undos: &'a [RangeInclusive<u64>],
 }
 
 fn offline_changes_of(zone: &[u8; 16]) -> Expr {

@@ -184,6 +184,13 @@ impl Services {
         self.agents.undo(&options, &|dir| self.require_subtree(caller, dir, Action::Write), mounts)
     }
 
+    /// Returns the records that say what is left to undo of a run. A redo puts back those that its undo has changed.
+    #[doc(hidden)]
+    pub fn undo_records(&self, agent: &str, generation: u64) -> Result<Vec<String>> {
+        self.load(Namespaces::NAME)?;
+        self.agents.undo_records(agent, generation)
+    }
+
     /// Returns the directories of which each step of a run needs a snapshot.
     #[doc(hidden)]
     pub fn versioned_dirs(&self, agent: &str, generation: u64) -> Result<Vec<FileId>> {

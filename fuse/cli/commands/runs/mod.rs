@@ -49,7 +49,7 @@ impl RunName {
     pub fn locate<'a>(&self, paths: impl IntoIterator<Item = &'a Path>) -> CodedResult<Located> {
         match self {
             RunName::Number(number) => {
-                Ok(Located { volume: lookup::by_paths(connect::mount_flag(), paths)?, number: *number })
+                Ok(Located { volume: lookup::of_runs(connect::mount_flag(), paths)?, number: *number })
             }
             RunName::Sandbox(name) => locate(name),
         }
@@ -84,7 +84,7 @@ pub fn select(run: Option<&RunName>, paths: &[RawPath]) -> CodedResult<Selected>
         ),
         false => problem,
     };
-    let volume = lookup::by_paths(connect::mount_flag(), [dir.as_path()]).map_err(no_run)?;
+    let volume = lookup::of_runs_in(&dir).map_err(no_run)?;
     Ok(Selected { volume, runs: RunSelector::LastIn(RawPath(dir)) })
 }
 
@@ -171,7 +171,7 @@ pub fn list(args: &RunsArgs) -> CommandResult {
             && find::mounted().is_ok_and(|all| all.is_empty())
     };
     let volume =
-        if args.tracked || is_bare() { private::volume()? } else { lookup::by_paths(connect::mount_flag(), [])? };
+        if args.tracked || is_bare() { private::volume()? } else { lookup::of_runs(connect::mount_flag(), [])? };
     let runs = volume.call(calls::list_runs()).map_err(explain_old_daemon)?;
     let header = ["RUN", "STARTED", "STATE", "AGENT", "DIRECTORY", "CHANGES", "COMMAND"];
     args.format.print(&table(header, runs.iter().map(row)), &runs)
@@ -208,7 +208,7 @@ fn row(run: &RunStatus) -> [String; 7] {
         word(json!(run.state)),
         or_dash(Some(&run.agent)),
         format!("{}{branch}", printable(&run.directory.0)),
-        or_dash(run.changes.as_ref().map(summary::changes)),
+        or_dash(summary::changes(run)),
         printable(&command).to_string(),
     ]
 }

@@ -2,6 +2,7 @@
 
 pub mod accept;
 mod pick;
+pub mod rewind;
 pub mod show;
 pub mod timeline;
 
@@ -11,7 +12,7 @@ use clap::Args;
 use nexus_client::find::Volume;
 use nexus_client::lookup::absolute;
 use nexus_client::values::agent_name;
-use nexus_control::{PathArgument, RevertScope, RunPart, RunSelector, RunState, calls};
+use nexus_control::{AtomicUndo, PathArgument, RevertScope, RunPart, RunSelector, RunState, calls};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{RawPath, UndoInfo, UndoLine};
@@ -19,7 +20,7 @@ use nexus_services::api::{RawPath, UndoInfo, UndoLine};
 use self::timeline::explain_no_steps;
 use super::runs::{RunName, Selected, explain_old_daemon, select};
 use crate::exit::CommandResult;
-use crate::output::{Format, count, print_line, shell_word};
+use crate::output::{Format, check_status, count, print_line, shell_word};
 use crate::progress::Progress;
 use crate::services::MountFlag;
 use crate::snapshots::{explain_unknown, write_back_mappings};
@@ -29,7 +30,7 @@ Examples:
   nexus-fuse undo                         # the last run in this directory
   nexus-fuse undo src/auth.rs             # only what it did there
   nexus-fuse undo --force dev.db          # the old version, despite a conflict
-  nexus-fuse undo --step 2                # one step of its timeline
+  nexus-fuse undo --step 2 --atomic       # one step of its timeline, whole or not at all
   nexus-fuse undo -p                      # hunk by hunk
   nexus-fuse undo --run box --to 2        # back to a checkpoint
   nexus-fuse undo --agent fixer --dry-run
@@ -41,8 +42,8 @@ Examples:
 Takes back what a run or an agent did, as a three-way merge: other people's lines in the same file
 stay, and their work that it deleted comes back. In a git repository, the refs and index entries that
 only the agent changed are set back. Changes that conflict with those of others are listed and left as
-they are, which is not a failure. Each zone is changed atomically, and its previous state is first saved
-in a snapshot. In a tracked directory the undo gets a number, by which it can be undone itself. Attached
+they are, which is not a failure without --atomic. `nexus-fuse redo` takes an undo back. In a volume, each
+zone is changed in one step, and its previous state is first saved in a snapshot. Attached
 buckets and paths outside the volume or tracked directory are not covered.";
 
 /// Undo the changes of a run or an agent, and keep everyone else's
@@ -78,6 +79,9 @@ pub struct UndoArgs {
     /// journals, and what is replaced is saved
     #[arg(long, requires = "paths")]
     force: bool,
+    /// If any path conflicts or cannot be restored, change nothing and exit with 1
+    #[arg(long, conflicts_with = "patch")]
+    atomic: bool,
     /// Show what would be restored, and change nothing
     #[arg(short = 'n', long)]
     dry_run: bool,
@@ -90,8 +94,10 @@ pub struct UndoArgs {
 /// Runs the command.
 pub fn run(args: &UndoArgs) -> CommandResult {
     let paths = args.paths.iter().map(|path| locate(path)).collect::<Result<Vec<_>, _>>()?;
-    let Some(agent) = args.agent.as_ref().filter(|_| !args.here && !args.force) else { return undo_run(args, &paths) };
-    let volume = args.mount.volume_of(&paths)?;
+    let Some(agent) = args.agent.as_ref().filter(|_| !args.here && !args.force && !args.atomic) else {
+        return undo_run(args, &paths);
+    };
+    let volume = args.mount.volume_of_runs(&paths)?;
     if !args.dry_run {
         volume.check_writable()?;
     }
@@ -102,7 +108,7 @@ pub fn run(args: &UndoArgs) -> CommandResult {
         calls::undo_paths(agent.clone(), args.last, args.dry_run, paths)
     };
     let undone = Progress::during("undoing", || volume.call(call))?;
-    args.format.print(&with_advice(report(agent, &undone, args.dry_run), &undone, args, &[]), &undone)
+    print(args, &AtomicUndo { undone: calls::Undone { runs: Vec::new(), info: Box::new(undone) }, is_refused: false })
 }
 
 fn undo_run(args: &UndoArgs, paths: &[RawPath]) -> CommandResult {
@@ -115,26 +121,68 @@ fn undo_run(args: &UndoArgs, paths: &[RawPath]) -> CommandResult {
         typed: RawPath(typed.clone()),
         absolute: Some(path.clone()),
     };
-    let paths = args.paths.iter().zip(paths).map(argument).collect();
+    let paths: Vec<_> = args.paths.iter().zip(paths).map(argument).collect();
     let since = args.to.unwrap_or(0);
     if args.step.is_some() || args.patch {
         let part = args.step.map_or(RunPart::Since(since), RunPart::Step);
         let scope = RevertScope { part, paths, chosen: Vec::new(), picks: Vec::new(), force: args.force };
         return revert(args, &volume, runs, scope).map_err(explain_no_steps);
     }
-    let call = if args.force { calls::force_undo } else { calls::undo_runs }(runs, since, paths, args.dry_run);
-    let undone = Progress::during("undoing", || volume.call(call));
+    let call = if args.force { calls::force_undo } else { calls::undo_runs };
+    let result = perform(args, runs, &|runs, dry_run| volume.call(call(runs, since, paths.clone(), dry_run)));
     let explain = |error| if args.force { explain_unknown(error, "--force") } else { explain_old_daemon(error) };
-    let calls::Undone { runs, info } = undone.map_err(explain)?;
-    let lines = match &args.agent {
-        Some(agent) => report(agent, &info, args.dry_run),
-        None => report_of(
-            &format!("{} {}", if runs.len() == 1 { "run" } else { "runs" }, numbers(&runs)),
-            &info,
-            args.dry_run,
-        ),
+    print(args, &result.map_err(explain)?)
+}
+
+fn perform(
+    args: &UndoArgs,
+    runs: RunSelector,
+    send: &dyn Fn(RunSelector, bool) -> CodedResult<calls::Undone>,
+) -> CodedResult<AtomicUndo> {
+    Progress::during("undoing", || {
+        if args.atomic {
+            return AtomicUndo::perform(runs, args.dry_run, send);
+        }
+        Ok(AtomicUndo { undone: send(runs, args.dry_run)?, is_refused: false })
+    })
+}
+
+fn print(args: &UndoArgs, result: &AtomicUndo) -> CommandResult {
+    let calls::Undone { runs, info } = &result.undone;
+    let subject = format!("{} {}", if runs.len() == 1 { "run" } else { "runs" }, numbers(runs));
+    let lines = match (&args.agent, args.step) {
+        (Some(agent), _) => report(agent, info, args.dry_run),
+        (None, Some(step)) => report_of(&format!("step {step} of {subject}"), info, args.dry_run, Rest::Later),
+        (None, None) => report_of(&subject, info, args.dry_run, if args.patch { Rest::Later } else { Rest::Others }),
     };
-    args.format.print(&with_advice(lines, &info, args, &runs), &info)
+    let mut lines = with_advice(lines, info, args, runs);
+    if result.is_refused {
+        if runs.len() > 1 {
+            lines
+                .push("each run is planned alone: if they share a path, undo them one by one, newest first".to_owned());
+        }
+        lines.push("without --atomic, the other paths are undone".to_owned());
+    }
+    add_verdict(&mut lines, "undo", result, args.dry_run);
+    args.format.print(&lines, info)?;
+    Ok(check_status(!args.atomic || info.kept_count == 0))
+}
+
+/// Ends a report with a line that says that the command has not done all its work, if it has not.
+fn add_verdict(lines: &mut Vec<String>, command: &str, result: &AtomicUndo, dry_run: bool) {
+    let calls::Undone { runs, info } = &result.undone;
+    if info.kept_count == 0 {
+        return;
+    }
+    let paths = count(info.kept_count, "path");
+    if result.is_refused {
+        lines.splice(..1, [format!("cannot complete the {command} of run {}", numbers(runs))]);
+        lines.push("nothing was changed".to_owned());
+    } else if dry_run {
+        lines.push(format!("this {command} would be partial: {paths} cannot be restored"));
+    } else {
+        lines.push(format!("this {command} is partial: {paths} could not be restored"));
+    }
 }
 
 /// Takes back a step or some hunks.
@@ -144,11 +192,7 @@ fn revert(args: &UndoArgs, volume: &Volume, mut runs: RunSelector, mut scope: Re
         // Another run may have begun meanwhile.
         runs = RunSelector::Number(number);
     }
-    let calls::Undone { runs, info } =
-        Progress::during("undoing", || volume.call(calls::revert(runs, scope, args.dry_run)))?;
-    let step = args.step.map(|step| format!("step {step} of ")).unwrap_or_default();
-    let lines = report_of(&format!("{step}run {}", numbers(&runs)), &info, args.dry_run);
-    args.format.print(&with_advice(lines, &info, args, &runs), &info)
+    print(args, &perform(args, runs, &|runs, dry_run| volume.call(calls::revert(runs, scope.clone(), dry_run)))?)
 }
 
 fn select_runs(args: &UndoArgs, paths: &[RawPath]) -> CodedResult<Selected> {
@@ -169,7 +213,7 @@ fn select_runs(args: &UndoArgs, paths: &[RawPath]) -> CodedResult<Selected> {
         }
         return Ok(selected);
     };
-    let volume = args.mount.volume_of(paths)?;
+    let volume = args.mount.volume_of_runs(paths)?;
     let mut runs = volume.call(calls::find_runs(RunSelector::Agent(agent.clone()))).map_err(explain_old_daemon)?;
     if args.here {
         let here = absolute(Path::new("."))?.0;
@@ -200,7 +244,8 @@ fn with_advice(mut lines: Vec<String>, undone: &UndoInfo, args: &UndoArgs, runs:
         kept.retain(|path| path.0.iter().all(|name| name != ".git"));
     }
     if kept.len() < undone.kept.len() {
-        lines.push("git keeps its commits: see `git status`, and commit what has been undone".to_owned());
+        let how = if args.atomic { "undo the files without --atomic" } else { "see `git status`" };
+        lines.push(format!("git keeps its commits: {how}, and commit what has been undone"));
         if kept.is_empty() {
             return lines;
         }
@@ -213,7 +258,7 @@ fn with_advice(mut lines: Vec<String>, undone: &UndoInfo, args: &UndoArgs, runs:
     flags.extend(args.last.then_some(" --last").into_iter().chain(args.here.then_some(" --here")));
     if let Some(step) = args.step {
         flags += &format!(" --step {step}");
-        lines.push("later steps count as others here: if they are in the way, undo them first".to_owned());
+        lines.push(format!("if later steps are in the way, take them back too: `nexus-fuse rewind {step}{shown}`"));
         lines.push(format!("to see what the step did to a file: `nexus-fuse diff {flags} -- {path}`"));
     } else {
         lines.push(format!("to print a file's old version: `nexus-fuse show{shown} {path}`"));
@@ -231,15 +276,24 @@ fn locate(typed: &Path) -> CodedResult<RawPath> {
 }
 
 fn report(agent: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
-    let mut lines = report_of(&format!("{} of agent {agent}", count(undone.runs, "run")), undone, dry_run);
+    let mut lines =
+        report_of(&format!("{} of agent {agent}", count(undone.runs, "run")), undone, dry_run, Rest::Others);
     if undone.runs == 0 && undone.restored_count == 0 {
         lines.splice(..1, [format!("agent {agent} has no run to undo")]);
     }
     lines
 }
 
+/// The changes that an undo keeps.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rest {
+    Others,
+    /// They may be the agent's own.
+    Later,
+}
+
 /// `runs` says what was undone.
-fn report_of(runs: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
+fn report_of(runs: &str, undone: &UndoInfo, dry_run: bool, rest: Rest) -> Vec<String> {
     let (restored, left) = if dry_run { ("would restore", "would leave") } else { ("restored", "left") };
     let mut lines = vec![match undone.restored_count {
         0 => format!("nothing to restore from {runs}"),
@@ -264,12 +318,16 @@ fn report_of(runs: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
         // A daemon of release 0.1.0 sends no summary.
         lines.extend(list(&undone.restored, undone.restored_count));
     }
-    lines.extend(changed.into_iter().map(describe_action));
+    let staying = if rest == Rest::Others { ": the changes of others stay" } else { ": later changes stay" };
+    for line in changed {
+        lines.push(describe_action(line) + if line.action == "merged" { staying } else { "" });
+    }
     lines.extend(unreachable);
     if undone.kept_count > unreachable_count {
         lines.push(format!(
-            "{left} alone {} that others changed too:",
-            count(undone.kept_count - unreachable_count, "path")
+            "{left} alone {} that {}:",
+            count(undone.kept_count - unreachable_count, "path"),
+            if rest == Rest::Others { "others changed too" } else { "changed again later" }
         ));
         if kept.is_empty() {
             lines.extend(list(&undone.kept, undone.kept_count));
@@ -301,7 +359,6 @@ fn describe(line: &UndoLine) -> String {
     };
     match &line.from {
         Some(from) => format!("{text}, from {}", printable(&from.0)),
-        None if line.action == "merged" => format!("{text}: the changes of others stay"),
         None => text,
     }
 }

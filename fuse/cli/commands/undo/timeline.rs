@@ -21,7 +21,8 @@ Examples:
   nexus-fuse timeline               # the last run in this directory
   nexus-fuse timeline --step 2      # its files, and the programs that changed them
   nexus-fuse diff --step 2
-  nexus-fuse undo --step 2          # that step alone
+  nexus-fuse rewind 2               # that step and all later ones
+  nexus-fuse undo --step 2 --atomic # that step alone
 
 A step begins at each prompt to an agent and at each checkpoint. Until one has a label, a step also begins
 after 10 seconds without a change, or as many as NEXUS_STEP_PAUSE says for `run`. The command chooses the labels and

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-use nexus_control::{ChangeCounts, RunPart, RunStatus, StepCause, UndoRecord};
+use nexus_control::{ChangeCounts, GitCounts, RunPart, RunStatus, StepCause, UndoRecord};
 use nexus_errors::{CodedResult, Context as _, error};
 use nexus_hostfs::Span;
 use nexus_kernel::util::state_file;
@@ -62,6 +62,31 @@ pub struct Undo {
     pub steps: Option<RangeInclusive<u32>>,
     /// In a tracked directory, the numbers by which it can be undone.
     pub own_numbers: Vec<u64>,
+    /// Release 0.3.0 has recorded none.
+    pub trace: Option<UndoTrace>,
+    /// A redo has taken all of it back.
+    #[serde(skip)]
+    pub is_redone: bool,
+}
+
+/// Where the changes of an undo are recorded, so that a redo or a rewind can take them back.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UndoTrace {
+    /// When it began, in nanoseconds since 1970.
+    pub id: i64,
+    /// The earliest step that it can have touched.
+    pub first_step: u32,
+    /// Its entries in the journal of a tracked directory, or its events in a volume.
+    pub positions: Option<RangeInclusive<u64>>,
+    /// In a volume, the state before it.
+    pub snapshots: Vec<String>,
+    /// In a volume, the services' records that it has changed, as they were before.
+    pub records: Vec<String>,
+    /// The checkpoints that it can have made unusable.
+    pub checkpoints: Vec<usize>,
+    /// The id of the undo that it has taken back completely.
+    pub redoes: Option<i64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -76,8 +101,9 @@ pub enum Entry {
     Counted {
         step: u32,
         counts: ChangeCounts,
+        git: Option<GitCounts>,
     },
-    Undo(Undo),
+    Undo(Box<Undo>),
     /// A conversation of the agent knows of the undos up to this time.
     Told {
         conversation: String,
@@ -96,6 +122,7 @@ pub struct StepLog {
     marks: Vec<Mark>,
     pub summaries: HashMap<u32, Summary>,
     pub counts: HashMap<u32, ChangeCounts>,
+    pub git_counts: HashMap<u32, GitCounts>,
     pub undos: Vec<Undo>,
     pub told_ns: HashMap<String, i64>,
     pub missed_pause: Option<String>,
@@ -150,15 +177,29 @@ impl StepLog {
             match entry {
                 Entry::Mark(mark) => log.marks.push(mark),
                 Entry::Work { step, summary } => drop(log.summaries.insert(step, summary)),
-                Entry::Counted { step, counts } => drop(log.counts.insert(step, counts)),
+                Entry::Counted { step, counts, git } => {
+                    log.counts.insert(step, counts);
+                    log.git_counts.extend(git.map(|git| (step, git)));
+                }
                 Entry::Told { conversation, until_ns } => drop(log.told_ns.insert(conversation, until_ns)),
-                Entry::Undo(undo) => log.undos.push(undo),
+                Entry::Undo(undo) => log.add_undo(*undo),
                 Entry::MissedPause(why) => log.missed_pause = Some(why),
             }
         }
         let first_logged = log.marks.iter().find_map(|mark| mark.checkpoint).unwrap_or(run.points.len() as u32);
         log.marks.splice(..0, (1..first_logged).map(|checkpoint| mark_in_status(run, checkpoint)));
         Ok(log)
+    }
+
+    fn add_undo(&mut self, undo: Undo) {
+        if let Some(id) = undo.trace.as_ref().and_then(|trace| trace.redoes) {
+            for earlier in &mut self.undos {
+                earlier.is_redone |= earlier.trace.as_ref().is_some_and(|trace| trace.id == id);
+            }
+            // Steps may have been counted without what was undone.
+            self.counts.clear();
+        }
+        self.undos.push(undo);
     }
 
     /// Adds an entry to the file. This copy of the log does not get it.

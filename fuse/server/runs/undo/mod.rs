@@ -2,18 +2,21 @@
 
 mod hunks;
 mod record;
+pub(super) mod redo;
 pub(super) mod revert;
+pub(super) mod rewind;
 mod uncovered;
 
 use std::collections::BTreeSet;
 
-use nexus_control::{PathArgument, Reply, Request, RunPart, RunReply, RunSelector, RunState, RunStatus};
+use nexus_control::{PathArgument, Reply, Request, RunKind, RunPart, RunReply, RunSelector, RunState, RunStatus};
 use nexus_errors::{CodedError, CodedResult};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{self, Response, UndoInfo};
 
-use self::record::record;
-use super::history::UndoOptions;
+use self::record::{new_trace, record};
+use super::history::{UndoOptions, flags_for};
+use super::in_volume::BeforeUndo;
 use super::selection::{Covered, counted, covered, find, run_before, since_for};
 use super::{Context, held};
 
@@ -25,7 +28,13 @@ pub(super) fn answer(context: &Context<'_>, selector: &RunSelector, options: Und
         let info = Box::new(held::undo_of_workspace(context, number, options)?);
         return Ok(RunReply::Undone { runs: vec![number], info });
     }
-    let runs = find(context, selector)?.iter().map(|run| run.number).collect();
+    let found = find(context, selector)?;
+    let runs = found.iter().map(|run| run.number).collect();
+    if let [only] = &found[..]
+        && let Some(info) = redo::instead_of_undo(context, only, options)?
+    {
+        return Ok(RunReply::Undone { runs, info: Box::new(info) });
+    }
     Ok(RunReply::Undone { runs, info: Box::new(undo(context, selector, options)?) })
 }
 
@@ -65,7 +74,7 @@ pub(super) fn undo(context: &Context<'_>, selector: &RunSelector, options: UndoO
         all.notes
             .push(format!("these runs were in {count} projects: {}{advice}", Vec::from_iter(changed_dirs).join(", ")));
     }
-    all.notes.extend(way_back_note(&own_numbers));
+    all.notes.extend(way_back_note(&runs, &own_numbers, &all));
     if all.restored_count == 0 {
         let before = run_before(context, selector);
         all.notes.extend(before.map(|number| format!("`nexus-fuse undo --run {number}` undoes the run before")));
@@ -86,9 +95,18 @@ pub(super) fn undo_one(
 ) -> CodedResult<UndoInfo> {
     let run = &if options.dry_run { run.clone() } else { counted(context, run.clone()) };
     let earlier = own_numbers.len();
-    let of_held = held::undo(context, run, options).map_err(|error| with_way_back(error, own_numbers))?;
-    let info = context.history(run).undo(options, own_numbers);
-    let mut info = info.map_err(|error| with_way_back(error, own_numbers))?;
+    let mut trace = new_trace();
+    let of_held = held::undo(context, run, options, trace.id).map_err(|error| with_way_back(error, own_numbers))?;
+    let info = context.history(run).undo(options, own_numbers, &mut trace);
+    let numbers = own_numbers.get(earlier..).unwrap_or_default();
+    let mut info = match info {
+        Ok(info) => info,
+        Err(error) => {
+            // A redo must find the part that was applied, and no step may count as undone.
+            record(context, run, options, numbers, trace, &mut UndoInfo { kept_count: 1, ..of_held });
+            return Err(with_way_back(error, own_numbers));
+        }
+    };
     if !options.dry_run {
         held::renew(context, run);
     }
@@ -96,7 +114,7 @@ pub(super) fn undo_one(
         uncovered::report(context, run, options, &mut info);
     }
     add_held(&mut info, of_held, options);
-    record(context, run, options, own_numbers.get(earlier..).unwrap_or_default(), &mut info);
+    record(context, run, options, numbers, trace, &mut info);
     Ok(info)
 }
 
@@ -118,8 +136,10 @@ pub(super) fn of_agent_in_volume(context: &Context<'_>, request: &Request) -> Co
     }
     let options = UndoOptions::since(0, &arguments, *dry_run);
     let mut of_held = UndoInfo::default();
+    let trace = new_trace();
+    let before = runs.iter().map(|run| BeforeUndo::read(context, run)).collect::<CodedResult<Vec<_>>>()?;
     for run in runs.iter().rev() {
-        add(&mut of_held, held::undo(context, run, options)?);
+        add(&mut of_held, held::undo(context, run, options, trace.id)?);
     }
     let mut answer = context.ask(ask.clone())?;
     if let Response::Undone(info) = &mut answer {
@@ -127,7 +147,12 @@ pub(super) fn of_agent_in_volume(context: &Context<'_>, request: &Request) -> Co
             uncovered::report(context, run, options, info);
         }
         add_held(info, of_held, options);
-        runs.iter().for_each(|run| record(context, run, options, &[], info));
+        // Newest first, as they were undone.
+        for (run, before) in runs.iter().zip(before).rev() {
+            let mut trace = trace.clone();
+            before.complete(context, run, info, &mut trace);
+            record(context, run, options, &[], trace, info);
+        }
     }
     Ok(Some(Reply::Services { answer }))
 }
@@ -149,8 +174,17 @@ fn way_back(own_numbers: &[u64]) -> Option<String> {
     (!numbers.is_empty()).then(|| format!("`nexus-fuse undo --run {}`", numbers.join(",")))
 }
 
-pub(super) fn way_back_note(own_numbers: &[u64]) -> Option<String> {
-    way_back(own_numbers).map(|command| format!("for a day, {command} takes this undo back"))
+fn way_back_note(runs: &[RunStatus], own_numbers: &[u64], info: &UndoInfo) -> Option<String> {
+    let redo = match runs {
+        [run] if run.kind == RunKind::Run => Some(format!("`nexus-fuse redo {}`", flags_for(run))),
+        _ => None,
+    };
+    match (redo, way_back(own_numbers)) {
+        (Some(redo), Some(undo)) => Some(format!("for a day, {redo} or {undo} takes this undo back")),
+        (None, Some(undo)) => Some(format!("for a day, {undo} takes this undo back")),
+        (Some(redo), None) if !info.snapshots.is_empty() => Some(format!("{redo} takes this undo back")),
+        (_, None) => None,
+    }
 }
 
 /// Says how to take back the part of a failed undo or merge that has been applied.

@@ -1,47 +1,78 @@
-//! Records each undo in its run's step log.
+//! Records each undo in its run's step log, for the timeline, for a redo and for the run's agent.
+//!
+//! The files have changed by then, so a failure is a note.
 
 use nexus_control::{RunState, RunStatus, UndoRecord};
+use nexus_errors::CodedResult;
 use nexus_services::api::UndoInfo;
 
 use crate::runs::history::UndoOptions;
-use crate::runs::steps::log::{Entry, StepLog, Undo};
+use crate::runs::steps::log::{Entry, StepLog, Undo, UndoTrace};
 use crate::runs::{Context, now_ns, now_sec};
 
 const MAX_RECORDED_PATHS: usize = 20;
 
-/// Records an undo of any kind, for the timeline and for the run's agent. The files have changed, so a failure is a note.
+pub(super) fn new_trace() -> UndoTrace {
+    UndoTrace { id: now_ns(), ..UndoTrace::default() }
+}
+
+/// Records an undo of any kind, if it has changed anything.
 pub(super) fn record(
     context: &Context<'_>,
     run: &RunStatus,
     options: UndoOptions<'_>,
     own_numbers: &[u64],
+    mut trace: UndoTrace,
     info: &mut UndoInfo,
 ) {
-    if options.dry_run || info.restored_count == 0 {
+    if options.dry_run || info.restored_count == 0 && own_numbers.is_empty() {
         return;
     }
     let recorded = StepLog::read(&context.runs.ledger, run).and_then(|log| {
-        let extent = log.extent(options.part)?;
-        let step = extent.is_step.then_some(extent.from.step);
-        let is_complete = options.paths.is_empty() && info.kept_count == 0;
-        let record = UndoRecord {
-            time: now_sec(),
-            step,
-            label: step.map(|step| log.head(step).label.clone()).unwrap_or_default(),
-            paths: info.restored.iter().take(MAX_RECORDED_PATHS).cloned().collect(),
-            path_count: info.restored_count,
-        };
-        let steps = is_complete.then(|| extent.from.step..=step.unwrap_or(log.last().step));
-        let is_revert = options.checkpoint().is_none();
-        let was_running = run.state == RunState::Running;
-        log.append(&Entry::Undo(Undo {
-            record,
-            was_running,
-            is_revert,
-            time_ns: now_ns(),
-            steps,
-            own_numbers: own_numbers.to_vec(),
-        }))
+        let extent = options.extent(&log)?;
+        let first = extent.from.step;
+        trace.first_step = first;
+        if let Some(since) = options.checkpoint() {
+            let later = run.points.iter().enumerate().skip(since as usize + 1);
+            trace.checkpoints = later.filter(|(_, point)| !point.is_undone).map(|(number, _)| number).collect();
+        }
+        let mut undo = entry(run, own_numbers, trace, info);
+        undo.is_revert = options.checkpoint().is_none();
+        undo.record.is_rewind = options.rewind.is_some();
+        if extent.is_step {
+            undo.record.step = Some(first);
+            undo.record.label.clone_from(&log.head(first).label);
+        }
+        if options.paths.is_empty() && info.restored_count > 0 && info.kept_count == 0 {
+            undo.steps = Some(first..=if extent.to.is_some() { first } else { log.last().step });
+        }
+        log.append(&Entry::Undo(undo)).map(drop)
     });
-    info.notes.extend(recorded.err().map(|problem| format!("the timeline does not show this undo: {problem}")));
+    note_failure(recorded, info);
+}
+
+pub(super) fn record_redo(log: &StepLog, run: &RunStatus, own_numbers: &[u64], trace: UndoTrace, info: &mut UndoInfo) {
+    let mut redo = entry(run, own_numbers, trace, info);
+    redo.record.is_redo = true;
+    note_failure(log.append(&Entry::Undo(redo)).map(drop), info);
+}
+
+fn entry(run: &RunStatus, own_numbers: &[u64], trace: UndoTrace, info: &UndoInfo) -> Box<Undo> {
+    let paths = info.restored.iter().take(MAX_RECORDED_PATHS).cloned().collect();
+    Box::new(Undo {
+        record: UndoRecord { time: now_sec(), paths, path_count: info.restored_count, ..UndoRecord::default() },
+        time_ns: now_ns(),
+        was_running: run.state == RunState::Running,
+        is_revert: false,
+        steps: None,
+        own_numbers: own_numbers.to_vec(),
+        trace: Some(trace),
+        is_redone: false,
+    })
+}
+
+fn note_failure(recorded: CodedResult<()>, info: &mut UndoInfo) {
+    if let Err(problem) = recorded {
+        info.notes.push(format!("the timeline does not show this, and a redo cannot take it back: {problem}"));
+    }
 }

@@ -20,7 +20,7 @@ use super::{hunks, undo_one, way_back_note};
 use crate::runs::Context;
 use crate::runs::history::UndoOptions;
 use crate::runs::steps::log::StepLog;
-use crate::runs::timeline::{is_undone, only_run, repeats_note, run_before_note};
+use crate::runs::timeline::{is_undone, name_steps, only_run, repeats_note, run_before_note, steps_in_effect};
 
 /// These keep a list of choices, and the request that answers it, within their limits. Further files are offered whole.
 const MAX_CHOICES: usize = 1000;
@@ -38,7 +38,7 @@ fn run_to_revert(context: &Context<'_>, selector: &RunSelector, scope: &RevertSc
 }
 
 fn preview<'a>(scope: &'a RevertScope, picker: Option<Picker<'a>>) -> UndoOptions<'a> {
-    UndoOptions { part: scope.part, paths: &scope.paths, dry_run: true, force: scope.force, picker }
+    UndoOptions { part: scope.part, rewind: None, paths: &scope.paths, dry_run: true, force: scope.force, picker }
 }
 
 pub fn answer(
@@ -100,7 +100,16 @@ pub fn answer(
     if info.restored_count == 0 {
         info.notes.extend(run_before_note(context, selector));
     }
-    info.notes.extend(way_back_note(&own_numbers));
+    if let RunPart::Step(step) = scope.part
+        && info.restored_count > 0
+    {
+        let log = StepLog::read(&context.runs.ledger, &run)?;
+        let later = steps_in_effect(context, &run, &log, step + 1);
+        if !later.is_empty() {
+            info.notes.push(format!("{} {}", name_steps(&later), if later.len() == 1 { "stays" } else { "stay" }));
+        }
+    }
+    info.notes.extend(way_back_note(std::slice::from_ref(&run), &own_numbers, &info));
     Ok(RunReply::Undone { runs: vec![run.number], info: Box::new(info) })
 }
 

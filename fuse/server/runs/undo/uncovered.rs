@@ -31,7 +31,7 @@ fn add_paths(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>, i
         return Ok(());
     }
     let log = StepLog::read(&context.runs.ledger, run)?;
-    let touched = Touched::read(context, run, log.extent(options.part)?)?;
+    let touched = Touched::read(context, run, options.extent(&log)?)?;
     let lost = if snapshots.len() < start.snapshots.len() || lacks_snapshot && info.runs == 0 {
         paths_outside(context, &snapshots, touched.paths_during(run))
     } else {

@@ -33,6 +33,10 @@ inBrowser(async ({ page, see, texts, follow }) => {
       await see("h2", "Step 1");
       await confirm(undoStep, "bad", "Later changes are in the way");
       assert.equal(there("cat lines old | xargs"), "ONE 2 3 4 5 old");
+      await confirm(page.locator("main").getByRole("button", { name: "Rewind" }), "good", "from step 1 and later");
+      assert.equal(there("cat lines old | xargs"), "1 2 3 4 5 old");
+      await confirm(page.locator("main").getByRole("button", { name: "Redo" }), "good", "from before the last undo");
+      assert.equal(there("cat lines old | xargs"), "ONE 2 3 4 5 old");
 
       const reader = await logIn(there('"$PROGRAM" ui --read-only'));
       const preview = (await reader("GET /page/run?run=1&step=3")).text;

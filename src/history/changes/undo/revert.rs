@@ -23,7 +23,9 @@ use crate::types::Selector;
 
 /// How often a boundary is tried while others add to the journal.
 const BOUNDARY_ATTEMPTS: usize = 8;
-const BOUNDARY_SUFFIX: &str = "-revert";
+/// End the names of the boundaries around a revert, and around any other undo.
+pub const REVERT_SUFFIX: &str = "-revert";
+pub const UNDO_SUFFIX: &str = "-undo";
 
 /// The end of what a revert takes back, and its choice of lines.
 #[derive(Clone, Copy)]
@@ -70,23 +72,23 @@ pub fn earlier_paths(live: &Tree, paths: &[Vec<u8>], boundaries: &[Boundary]) ->
 
 /// Begins a new interval in a directory. The state machine takes a revert for a change of the owner's, and so keeps no
 /// version between the two. After a failure, a later undo finds two authors in one interval, and reports their files.
-pub fn add_boundary(catalog: &Catalog, timeline: &Timeline, dir: Ino) {
+pub fn add_boundary(catalog: &Catalog, timeline: &Timeline, dir: Ino, suffix: &str) {
     for _ in 0..BOUNDARY_ATTEMPTS {
-        if !matches!(try_boundary(catalog, timeline, dir), Ok(false)) {
+        if !matches!(try_boundary(catalog, timeline, dir, suffix), Ok(false)) {
             return;
         }
     }
 }
 
 /// Returns `false` if the journal has moved on, so that the snapshot's name would have the wrong entry.
-fn try_boundary(catalog: &Catalog, timeline: &Timeline, dir: Ino) -> Attempt<bool> {
+fn try_boundary(catalog: &Catalog, timeline: &Timeline, dir: Ino, suffix: &str) -> Attempt<bool> {
     let _exclusive = catalog.begin_snapshot(FileId::new(timeline.index, dir))?;
     let runs = read(&*timeline.zone, all_snapshots)?.into_iter().filter(|one| one.kind == SnapshotKind::Run);
     let expires = runs.filter_map(|run| run.expires).max();
     let next_entry = || read(&*timeline.zone, journal_state).map(|state| state.next);
     let first_entry = next_entry()?;
     // `Snapshot::first_entry_after` reads the number. The suffix leaves the state machine its own name.
-    let name = format!("versions-{first_entry}-{}{BOUNDARY_SUFFIX}", dir.0);
+    let name = format!("versions-{first_entry}-{}{suffix}", dir.0);
     let new = catalog.describe(timeline, dir, name, SnapshotKind::Versions)?;
     let taken = catalog.take(timeline, NewSnapshot { expires, ..new })?;
     if next_entry()? == first_entry {
@@ -97,7 +99,7 @@ fn try_boundary(catalog: &Catalog, timeline: &Timeline, dir: Ino) -> Attempt<boo
 }
 
 pub fn has_reverts(boundaries: &[Boundary]) -> bool {
-    boundaries.iter().any(|at| at.snapshot.name.ends_with(BOUNDARY_SUFFIX))
+    boundaries.iter().any(|at| at.snapshot.name.ends_with(REVERT_SUFFIX))
 }
 
 /// Drops the boundaries at which no file changes hands. A step and its revert then cancel out, whatever was edited later.

@@ -11,7 +11,10 @@ use nexus_kernel::{Error as KernelError, FileId, Ino, Result as KernelResult};
 use nexus_services::{UndoAction, UndoChange, UndoNote};
 
 use super::intervals::{self, AsFound, Authors, Boundary, ReadLog};
-use super::revert::{RevertOptions, add_boundary, earlier_paths, has_reverts, join_intervals, keep_whole, pick_lines};
+use super::revert::{
+    REVERT_SUFFIX, RevertOptions, UNDO_SUFFIX, add_boundary, earlier_paths, has_reverts, join_intervals, keep_whole,
+    pick_lines,
+};
 use super::scratch::Scratch;
 use super::three_way::{Outcome, Reverter, is_as_at_start};
 use super::{Footprint, Selection, Touched, Undo, action_of, in_zone};
@@ -358,8 +361,10 @@ impl RunUndo<'_> {
         }
         let home = context.live.root.ino;
         let separate = || {
-            if self.part.is_some() {
-                add_boundary(&self.manager.catalog, context.timeline, home);
+            // A redo needs the undo's changes apart from the owner's.
+            if self.details.read_log.is_some() {
+                let suffix = if self.part.is_some() { REVERT_SUFFIX } else { UNDO_SUFFIX };
+                add_boundary(&self.manager.catalog, context.timeline, home, suffix);
             }
         };
         // Before the patch gets its time, by which the diff of a step finds this snapshot.

@@ -1,6 +1,7 @@
 //! Takes back a run's changes, and keeps those of others.
 
 mod git_dir;
+pub mod redo;
 mod report;
 pub mod revert;
 mod selection;
@@ -274,9 +275,14 @@ fn remaining(intervals: &[Interval], finished: &HashSet<u64>) -> usize {
 
 fn forget(recording: &mut Recording<'_>, finished: &HashSet<u64>) -> Result<()> {
     // A blob that has become the live file again would change with it. The others stay, so that they can still be shown.
-    let mut live = unneeded(recording.record(), finished);
-    live.retain(|blob| recording.store.status(*blob).is_some_and(|saved| saved.inode.nlink > 1));
+    let mut live = BTreeSet::new();
     let mut entries = Vec::new();
+    for blob in unneeded(recording.record(), finished) {
+        if let Some(saved) = recording.store.status(blob).filter(|saved| saved.inode.nlink > 1) {
+            live.insert(blob);
+            entries.push(Entry::Released { blob, number: saved.number });
+        }
+    }
     for (path, intervals) in &recording.record().paths {
         let remaining = remaining(intervals, finished);
         entries.extend((remaining < intervals.len()).then(|| Entry::Forgotten { path: path.clone(), remaining }));

@@ -5,6 +5,7 @@
 //! it ends, so the run's diff and a later undo of all of it stay exact.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use nexus_history::rules::path::reported;
 use nexus_kernel::Result;
@@ -23,6 +24,8 @@ use crate::recorder::Recorder;
 pub struct Revert<'a> {
     /// See [`Span::until`](crate::Span::until).
     pub until: Option<u32>,
+    /// The journal's entries of earlier reverts that it takes back too. All others count as the changes of others.
+    pub reverts: &'a [RangeInclusive<u64>],
     /// Where a change conflicts, take what the run found.
     pub force: bool,
     /// It gets paths from the tracked directory.
@@ -43,6 +46,7 @@ pub fn revert(run: &Recorder, request: &UndoRequest<'_>, part: Revert<'_>) -> Re
     let policy = Policy { force: part.force, ..Policy::default() };
     let mut selection = Selection::new(run, recording.record(), request, part.until, policy)?;
     selection.is_revert = true;
+    selection.reverts = part.reverts;
     // Each further turn has one more directory that stays.
     loop {
         let changes = selection.changes(recording.record())?;

@@ -1,6 +1,7 @@
 //! [`Selection`]: the steps of a run that an undo takes, and the directories that it moves back.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::ops::RangeInclusive;
 
 use nexus_history::rules::path::{ancestors, entries_within, is_within};
 use nexus_history::rules::units::{UnitKind, stem};
@@ -24,6 +25,8 @@ pub struct Selection<'a> {
     pub policy: Policy,
     /// The record keeps what is taken back.
     pub is_revert: bool,
+    /// The entries of earlier reverts that are taken back with the span.
+    pub reverts: &'a [RangeInclusive<u64>],
     span: Span,
     /// The directories that are due to move back.
     pub moves: Vec<Move>,
@@ -53,6 +56,7 @@ impl<'a> Selection<'a> {
             request,
             policy,
             is_revert: false,
+            reverts: &[],
             span,
             moves: Vec::new(),
             staying: BTreeMap::new(),
@@ -99,8 +103,9 @@ impl<'a> Selection<'a> {
 
     pub fn changes(&self, record: &Record) -> Result<Changes> {
         let Selection { run, request, .. } = self;
-        let mut changes =
-            RunVersions::new(&run.tree, &run.store, record).reverting(self.span, &|moved| self.move_back(moved))?;
+        let mut versions = RunVersions::new(&run.tree, &run.store, record);
+        versions.reverts = self.reverts;
+        let mut changes = versions.reverting(self.span, &|moved| self.move_back(moved))?;
         changes.check_renames();
         if let Some(until) = self.span.until {
             for (path, intervals) in &record.paths {

@@ -7,6 +7,7 @@
 mod checkouts;
 pub mod json;
 mod origin;
+mod redo;
 mod report;
 mod review;
 mod running;
@@ -60,6 +61,8 @@ struct Record {
     accepted: Vec<Change>,
     /// The list at each checkpoint at which it differs from the one before.
     points: BTreeMap<u32, Vec<Change>>,
+    /// What each undo has replaced in the list, by its id.
+    undos: BTreeMap<i64, Vec<redo::Replaced>>,
     /// Its overlay is complete, and may be newer than the list.
     has_overlay: bool,
     /// The number of overlays that it has had.
@@ -100,6 +103,7 @@ impl Record {
     fn digests(&self) -> BTreeSet<&str> {
         self.changes
             .iter()
+            .chain(self.undos.values().flatten().flat_map(|one| one.before.iter().chain(&one.after)))
             .chain(&self.accepted)
             .chain(self.points.values().flatten())
             .flat_map(Change::blobs)

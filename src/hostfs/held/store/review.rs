@@ -56,6 +56,8 @@ pub struct Action<'a> {
     pub force: bool,
     /// Only say what would happen.
     pub dry_run: bool,
+    /// If it is an undo, the id by which [`HeldStore::redo`] takes it back.
+    pub undo_id: Option<i64>,
 }
 
 /// What has become of one change.
@@ -75,7 +77,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    fn new(origin: &Origin, change: &Change, obstacle: Option<Obstacle>) -> Outcome {
+    pub(super) fn new(origin: &Origin, change: &Change, obstacle: Option<Obstacle>) -> Outcome {
         let status = match &change.edit {
             Edit::File { base: None, .. } => ChangeStatus::Added,
             Edit::File { new: None, .. } => ChangeStatus::Deleted,
@@ -285,7 +287,7 @@ impl Record {
 }
 
 impl Action<'_> {
-    fn applier<'a>(&self, real: &'a PathFs, origin: &Origin) -> Applier<'a> {
+    pub(super) fn applier<'a>(&self, real: &'a PathFs, origin: &Origin) -> Applier<'a> {
         let mut applier = Applier::new(real, origin);
         applier.force = self.force;
         applier.dry_run = self.dry_run;
@@ -350,7 +352,7 @@ impl Store {
         Ok(found)
     }
 
-    fn open_real(&self, origin: &Origin, action: Action<'_>) -> Result<PathFs> {
+    pub(super) fn open_real(&self, origin: &Origin, action: Action<'_>) -> Result<PathFs> {
         let tree = match (&origin.in_volume, &origin.repository) {
             (Some(path), _) => return (action.open)(&path.0),
             (None, Some(repository)) => Tree::open_linked(&origin.top.0, &repository.0)?,
@@ -360,7 +362,7 @@ impl Store {
     }
 
     /// Has `edit` change copies of some records, and stores them. Their overlays stand still meanwhile, and then follow.
-    fn revise<T>(
+    pub(super) fn revise<T>(
         &mut self,
         which: Which<'_>,
         action: Action<'_>,
@@ -382,6 +384,11 @@ impl Store {
         let _ = std::fs::remove_dir_all(self.dir.join(SCRATCH));
         if action.dry_run {
             return result;
+        }
+        if let Some(id) = action.undo_id {
+            for (run, record) in &mut records {
+                record.remember_undo(id, &self.record(*run)?.changes);
+            }
         }
         // Also after a failure, since a part may have been applied. Earlier runs come first, since later ones inherit.
         let mut outdated = Vec::new();

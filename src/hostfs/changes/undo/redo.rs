@@ -1,0 +1,65 @@
+//! Takes back an undo, and gives the run's record its steps again.
+//!
+//! The files change by a three-way undo of the undo's own record. The run's journal then gets one entry, which cancels
+//! those that the undo wrote there. To the run, the two are changes of others that add up to nothing.
+
+use std::collections::HashMap;
+use std::ops::RangeInclusive;
+
+use nexus_kernel::Result;
+
+use super::{UndoOutcome, UndoRequest};
+use crate::changes::file::Source;
+use crate::changes::run_steps::RunVersions;
+use crate::disk::OwnerAccess;
+use crate::record::{Entry, Room};
+use crate::recorder::{Recorder, Recording};
+
+/// Takes back the undo that wrote `entries` of the journal of `run`. If that is still running, its changes wait meanwhile.
+pub fn redo(
+    run: &Recorder,
+    undo: &Recorder,
+    entries: RangeInclusive<u64>,
+    request: &UndoRequest<'_>,
+) -> Result<UndoOutcome> {
+    let _access = OwnerAccess::begin();
+    let mut recording = run.lock();
+    recording.settle_all()?;
+    if request.dry_run {
+        return super::undo(undo, request);
+    }
+    save_released_blobs(&recording, undo, &entries)?;
+    let outcome = super::undo(undo, request)?;
+    if outcome.kept.is_empty() && outcome.failures.is_empty() && outcome.open_database.is_none() {
+        recording.append(Entry::Redone(entries))?;
+    }
+    Ok(outcome)
+}
+
+/// Saves the versions again that the undo has moved from the run's store into the tree, as it left them.
+fn save_released_blobs(run: &Recording<'_>, undo: &Recorder, entries: &RangeInclusive<u64>) -> Result<()> {
+    let mut missing = HashMap::new();
+    for (entry, released) in &run.record().released {
+        if entries.contains(entry) && run.store.status(released.blob).is_none() {
+            missing.insert(released.number, released.blob);
+        }
+    }
+    let of_undo = undo.lock();
+    let versions = RunVersions::new(&undo.tree, &undo.store, of_undo.record());
+    let mut saved = Vec::new();
+    for (path, intervals) in &of_undo.record().paths {
+        for left in intervals.iter().filter_map(|one| one.left.as_ref()) {
+            let Some(number) = left.stored().map(|stored| stored.number) else { continue };
+            let Some(&blob) = missing.get(&number) else { continue };
+            // The undo may have moved its directory afterwards.
+            let moved = of_undo.record().moves.iter().find_map(|moved| moved.paths.apply(path));
+            let file = versions.file(moved.as_ref().unwrap_or(path), left)?;
+            if !matches!(file.source, Source::None) {
+                run.store.copy(blob, &file.source.open()?, Room::Needed)?;
+                missing.remove(&number);
+                saved.push(blob);
+            }
+        }
+    }
+    run.store.sync(&saved)
+}
