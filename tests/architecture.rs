@@ -19,6 +19,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("nexus-services", &["nexus-kernel", "nexus-errors", "nexus-rebac"]),
     ("nexus-history", &["nexus-kernel", "nexus-errors", "nexus-zone", "nexus-services"]),
     ("nexus-bucketfs", &["nexus-kernel", "nexus-drivers"]),
+    ("nexus-held", &["nexus-kernel", "nexus-history", "nexus-hostfs", "nexus-services"]),
     ("nexus-hostfs", &["nexus-kernel", "nexus-errors", "nexus-history", "nexus-services"]),
     (
         "nexus",
@@ -53,6 +54,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-control",
             "nexus-dashboard",
             "nexus-errors",
+            "nexus-held",
             "nexus-history",
             "nexus-hostfs",
             "nexus-kernel",

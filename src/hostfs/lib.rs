@@ -10,20 +10,19 @@
 //! `changes/` reads those records: it writes diffs, and plans and applies undos and merges. What may be changed
 //! is decided by the rules in `nexus-history`, which volumes use too.
 //!
-//! `held/` keeps a run's risky changes in a directory of the host, whether the run is in a tracked directory or a volume.
-//!
 //! Paths are bytes, relative to the tracked directory, whose own path is empty. The crate serves to wire a daemon,
 //! and may change in any release.
 
 mod branch;
+#[allow(missing_docs, reason = "`parts` is shared only with nexus-held")]
 mod changes;
 #[doc(hidden)]
-#[allow(missing_docs, reason = "shared only with nexus-run")]
+#[allow(missing_docs, reason = "shared only with nexus-run and nexus-held")]
 pub mod credentials;
+#[allow(missing_docs, reason = "`parts` is shared only with nexus-held")]
 mod disk;
 mod fs;
-#[doc(hidden)]
-pub mod held;
+#[allow(missing_docs, reason = "`parts` is shared only with nexus-held")]
 mod record;
 mod recorder;
 mod scopes;
@@ -51,3 +50,11 @@ pub use record::Budget;
 pub use record::{Span, evict_build_output};
 pub use recorder::Recorder;
 pub use tree::Tree;
+
+/// What `nexus-held` needs to store its overlays on the host, and to show them as diffs.
+#[doc(hidden)]
+pub mod parts {
+    pub use crate::changes::file::{File, Source};
+    pub use crate::disk::{OrError, OwnerAccess, Root, split, unless_absent};
+    pub use crate::record::{Content, Stored, Version};
+}

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use nexus::remote::messages::status_name;
 use nexus_control::{Decision, DiffDetail, HeldBy, HeldOutcome, Parts, PathArgument, RawPath, RunState, RunStatus};
 use nexus_errors::{CodedError, CodedResult, error};
+use nexus_held::{Action, ClientOrigin, Origin, Outcome, OverlayChange, PathFs, Selection, Which};
 use nexus_history::ChangeStatus;
 use nexus_hostfs::Span;
-use nexus_hostfs::held::{Action, ClientOrigin, Origin, Outcome, OverlayChange, PathFs, Selection, Which};
 use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::Invalidation;
@@ -81,7 +81,7 @@ impl Runs {
     /// Whether an id of a view is that of a held file.
     #[doc(hidden)]
     pub fn is_held_file(file: FileId) -> bool {
-        nexus_hostfs::held::is_held_file(file)
+        nexus_held::is_held_file(file)
     }
 
     /// The notice for an interrupted run that has held changes. A remote run gets none, because its client may resume it.

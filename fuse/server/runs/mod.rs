@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 use nexus::state::{Condition, ConditionKind};
 use nexus_control::{PortGrant, PortOutcome, PrivateFolder, RunState, RunStatus};
 use nexus_errors::{CodedResult, error};
-use nexus_hostfs::held::HeldStore;
+use nexus_held::HeldStore;
 use nexus_hostfs::{HostFs, Recorder};
 use nexus_kernel::{Clock, SystemClock, Timestamp};
 use nexus_services::{Caller, MountMap, Services, View};

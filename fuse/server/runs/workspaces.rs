@@ -10,7 +10,7 @@ use std::sync::Arc;
 use nexus::Volume;
 use nexus_control::{HoldReport, HoldStep, RawPath, RunState, RunStatus};
 use nexus_errors::{CodedResult, error};
-use nexus_hostfs::held::{ClientOrigin, HeldStore, Origin};
+use nexus_held::{ClientOrigin, HeldStore, Origin};
 use nexus_services::{Caller, View};
 use parking_lot::Mutex;
 

@@ -66,7 +66,8 @@ pub struct Diff {
 }
 
 impl Change {
-    pub(crate) fn new(path: &[u8], old: Option<File>, new: Option<File>) -> Change {
+    #[doc(hidden)]
+    pub fn new(path: &[u8], old: Option<File>, new: Option<File>) -> Change {
         Change {
             path: path.to_vec(),
             old_path: None,
@@ -108,7 +109,8 @@ impl Change {
     }
 
     /// Has a patch show it also if it is in `.git`, as a comment.
-    pub(crate) fn for_review(self) -> Change {
+    #[doc(hidden)]
+    pub fn for_review(self) -> Change {
         let is_for_review = names(&self.path).any(|name| name == b".git");
         Change { is_for_review, ..self }
     }

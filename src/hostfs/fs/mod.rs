@@ -97,7 +97,8 @@ impl HostFs {
     }
 
     /// Serves a tree of which nothing is cached.
-    pub(crate) fn unwatched(recorder: Arc<Recorder>) -> Result<Arc<HostFs>> {
+    #[doc(hidden)]
+    pub fn unwatched(recorder: Arc<Recorder>) -> Result<Arc<HostFs>> {
         HostFs::with_watch(recorder, None)
     }
 

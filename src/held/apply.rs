@@ -1,0 +1,225 @@
+//! Writes held changes to the real files, each only if its file or key is still as the run found it.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use nexus_history::rules::Files;
+use nexus_history::rules::path::{join, lineage};
+use nexus_hostfs::credentials::without_credentials;
+use nexus_hostfs::parts::{OwnerAccess, split};
+use nexus_kernel::util::cold::ColdSort;
+use nexus_kernel::{Clock, Error, SystemClock};
+use nexus_services::api::Holding;
+
+use super::blobs::{Blobs, MAX_PARSED_BYTES};
+use super::change::{Change, Content, Edit, Original, Version};
+use super::config::{Config, Key, Value};
+use super::origin::Origin;
+use super::path_fs::PathFs;
+
+/// Why a change stays held.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Obstacle {
+    /// The real file or key is no longer the base.
+    Changed,
+    /// The real file or key has a secret that the run has not seen.
+    Secret,
+    /// It removes a file that has the name of a secret.
+    RemovesSecret,
+    /// Its directory does not exist.
+    NoDirectory,
+    /// Another git is changing the configuration.
+    Locked,
+    /// A call has failed.
+    Failed(Error),
+}
+
+impl From<Error> for Obstacle {
+    fn from(error: Error) -> Obstacle {
+        Obstacle::Failed(error)
+    }
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Obstacle::Changed => "it has changed since; --force replaces it",
+            Obstacle::Secret => "yours has secrets that the run did not see, and is never replaced; copy what you need from `nexus-fuse diff --held`",
+            Obstacle::RemovesSecret => "it has the name of a secret; --force removes it",
+            Obstacle::NoDirectory => "its directory is gone, or not merged yet; --force creates that",
+            Obstacle::Locked => "git has locked the file",
+            Obstacle::Failed(error) => return error.fmt(f),
+        })
+    }
+}
+
+pub struct Applier<'a> {
+    real: &'a PathFs,
+    /// Replaces what others have written. That becomes the base, so that an undo brings it back.
+    pub force: bool,
+    pub dry_run: bool,
+    /// Gives a file the owner of the one that it replaces, or else of its directory.
+    inherits_owners: bool,
+    unsynced: BTreeSet<Vec<u8>>,
+    _access: OwnerAccess,
+}
+
+/// Sorts the removals first, from the inside out, and then the rest from the outside in.
+pub fn sort_for_applying<T>(items: &mut [T], change: impl Fn(&T) -> &Change) {
+    items.cold_sort_by(|one, other| {
+        let [one, other] = [change(one), change(other)];
+        let by_path = one.path().cmp(other.path());
+        other.is_removal().cmp(&one.is_removal()).then(if one.is_removal() { by_path.reverse() } else { by_path })
+    });
+}
+
+impl<'a> Applier<'a> {
+    pub fn new(real: &'a PathFs, origin: &Origin) -> Applier<'a> {
+        let inherits_owners = origin.client.is_some();
+        Applier {
+            real,
+            force: false,
+            dry_run: false,
+            inherits_owners,
+            unsynced: BTreeSet::new(),
+            _access: OwnerAccess::begin(),
+        }
+    }
+
+    /// Repeating it is harmless.
+    pub fn apply(&mut self, change: &mut Change, blobs: &Blobs) -> Result<(), Obstacle> {
+        let path = change.path().to_vec();
+        match &mut change.edit {
+            Edit::File { .. } if change.original == Original::Secret && self.real.exists(&path)? => {
+                return Err(Obstacle::Secret);
+            }
+            Edit::File { base, new }
+                if change.original == Original::Committed
+                    && ![&None, &*base, &*new].contains(&&self.real.version(&path, None)?) =>
+            {
+                return Err(Obstacle::Secret);
+            }
+            Edit::File { base, new } => self.apply_file(&path, base, new.as_ref(), blobs)?,
+            Edit::Setting { key, base, new } => self.apply_setting(&path, key, base, new)?,
+        }
+        if !self.dry_run {
+            change.original = change.original.min(Original::Committed);
+            self.unsynced.extend([split(&path).0.to_vec(), path]);
+        }
+        Ok(())
+    }
+
+    /// Makes all that was applied durable.
+    pub fn finish(self) -> Result<(), Error> {
+        self.unsynced.iter().try_for_each(|path| self.real.sync(path))
+    }
+
+    fn apply_file(
+        &self,
+        path: &[u8],
+        base: &mut Option<Version>,
+        new: Option<&Version>,
+        blobs: &Blobs,
+    ) -> Result<(), Obstacle> {
+        let current = self.real.version(path, None)?;
+        let is_done = current.as_ref() == new;
+        if !is_done && current != *base && !self.force {
+            return Err(Obstacle::Changed);
+        }
+        if self.dry_run {
+            return Ok(());
+        }
+        if current != *base {
+            *base = self.real.version(path, Some(blobs))?;
+        }
+        let new = new.map(|new| self.with_owner(path, new)).transpose()?;
+        match (current, &new) {
+            _ if is_done => {}
+            (_, None) => self.real.remove(path)?,
+            (Some(old), Some(new)) if !old.is_dir() && !new.is_dir() => {
+                let temporary = join(split(path).0, Holding::TEMPORARY_NAME.as_bytes());
+                self.real.remove(&temporary)?;
+                self.real.create(&temporary, new, blobs)?;
+                self.real.install(&temporary, path)?;
+            }
+            (_, Some(new)) => {
+                self.provide_directory(split(path).0, new, blobs)?;
+                self.real.remove(path)?;
+                self.real.create(path, new, blobs)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn with_owner(&self, path: &[u8], version: &Version) -> Result<Version, Error> {
+        if self.inherits_owners {
+            for above in lineage(path).into_iter().rev() {
+                if let Some(inode) = self.real.inode(above)? {
+                    return Ok(Version { uid: inode.uid, gid: inode.gid, ..version.clone() });
+                }
+            }
+        }
+        Ok(version.clone())
+    }
+
+    fn provide_directory(&self, dir: &[u8], like: &Version, blobs: &Blobs) -> Result<(), Obstacle> {
+        if self.real.is_dir(dir)? {
+            return Ok(());
+        }
+        if !self.force {
+            return Err(Obstacle::NoDirectory);
+        }
+        for above in lineage(dir) {
+            if !self.real.is_dir(above)? {
+                self.real.create(
+                    above,
+                    &Version { content: Content::Directory, mode: 0o755, ..like.clone() },
+                    blobs,
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    fn apply_setting(&self, path: &[u8], key: &Key, base: &mut Vec<Value>, new: &[Value]) -> Result<(), Obstacle> {
+        let read = || self.real.content(path, MAX_PARSED_BYTES);
+        let text = read()?;
+        let existing = self.real.inode(path)?;
+        if text.is_none() && existing.is_some() {
+            return Err(Error::NotSupported.into());
+        }
+        let config = Config::parse(text.as_deref().unwrap_or_default()).ok_or(Error::Invalid)?;
+        let current = config.values(key);
+        if current != new && current != *base {
+            if without_credentials("config", &key.section_with(&current)).is_some() {
+                return Err(Obstacle::Secret);
+            }
+            if !self.force {
+                return Err(Obstacle::Changed);
+            }
+        }
+        if self.dry_run {
+            return Ok(());
+        }
+        if current != new {
+            let dir = self.real.inode(split(path).0)?.ok_or(Error::NotFound)?;
+            let mut like = Version::new(Content::Special, &existing.unwrap_or(dir));
+            like.mode &= 0o666;
+            like.mtime = SystemClock.now();
+            let edited = config.with(key, new).ok_or(Error::Invalid)?;
+            let lock = [path, b".lock"].concat();
+            // Only under git's lock is it certain that no other edit is lost.
+            let locked = self.real.create_file(&lock, &like, |stream| {
+                if read()? == text { stream.fill(&mut edited.text().as_bytes()) } else { Err(Error::Exists) }
+            });
+            locked.map_err(|error| if error == Error::Exists { Obstacle::Locked } else { error.into() })?;
+            if edited.text().is_empty() {
+                self.real.remove(path).and(self.real.remove(&lock))?;
+            } else {
+                self.real.install(&lock, path)?;
+            }
+        }
+        *base = current;
+        Ok(())
+    }
+}
