@@ -30,6 +30,13 @@ pub enum Edit {
     Setting { key: Key, base: Vec<Value>, new: Vec<Value> },
 }
 
+/// What an edit has found, or what it has left.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Side {
+    File(Option<Version>),
+    Setting(Vec<Value>),
+}
+
 /// How the real file relates to the base of a change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -115,6 +122,38 @@ impl Change {
     /// Whether it waits for `accept`.
     pub fn is_pending(&self) -> bool {
         matches!(self.state, State::Held | State::Displaced)
+    }
+
+    /// Whether it is held or accepted.
+    pub fn counts(&self) -> bool {
+        self.is_pending() || self.state == State::Accepted
+    }
+
+    pub fn has_target_of(&self, other: &Change) -> bool {
+        self.path() == other.path() && self.key() == other.key()
+    }
+
+    pub fn old_side(&self) -> Side {
+        self.reversed().new_side()
+    }
+
+    pub fn new_side(&self) -> Side {
+        match &self.edit {
+            Edit::File { new, .. } => Side::File(new.clone()),
+            Edit::Setting { new, .. } => Side::Setting(new.clone()),
+        }
+    }
+
+    /// This change with other sides, if those differ.
+    pub fn between(&self, base: Side, new: Side) -> Option<Change> {
+        let edit = match (base, new) {
+            (Side::File(base), Side::File(new)) if base != new => Edit::File { base, new },
+            (Side::Setting(base), Side::Setting(new)) if base != new => {
+                Edit::Setting { key: self.key()?.clone(), base, new }
+            }
+            _ => return None,
+        };
+        Some(Change { edit, ..self.clone() })
     }
 
     pub fn is_removal(&self) -> bool {

@@ -16,6 +16,7 @@
 mod apply;
 mod blobs;
 mod change;
+mod committed;
 mod config;
 mod json;
 mod layer;
@@ -24,6 +25,7 @@ mod overlay;
 mod path_fs;
 mod repository;
 mod safe;
+mod shell;
 mod store;
 
 #[doc(hidden)]
@@ -34,5 +36,7 @@ pub use origin::{ClientOrigin, Origin};
 pub use overlay::{OverlayChange, is_held_file};
 #[doc(hidden)]
 pub use path_fs::PathFs;
+#[doc(hidden)]
+pub use shell::shell_word;
 #[doc(hidden)]
 pub use store::{Action, HeldStore, Outcome, Report, Selection, Which};

@@ -13,7 +13,7 @@ use nexus_kernel::command::{NewKind, RenameMode};
 use nexus_kernel::fs::DirEntry;
 use nexus_kernel::model::{FileKind, Inode};
 use nexus_kernel::vfs::{Handle, OpenFlags, Position, Resolved, SetAttr, SetTime};
-use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result};
+use nexus_kernel::{Clock, Error, FileId, FileSystem, RequestContext, Result, SystemClock};
 
 use super::blobs::{Blob, Blobs, CHUNK_BYTES};
 use super::change::{Content, Version, bytes, raw};
@@ -213,6 +213,20 @@ impl PathFs {
             let _ = self.remove(path);
         }
         filled.map(drop)
+    }
+
+    /// Replaces a file of git, or removes it if `new` is empty. Fails with `Exists` if git has locked it, or it is no longer `old`.
+    pub(super) fn replace_under_lock(&self, path: &[u8], like: &Inode, old: Option<&[u8]>, new: &[u8]) -> Result<()> {
+        let like =
+            Version { mode: like.mode & 0o666, mtime: SystemClock.now(), ..Version::new(Content::Special, like) };
+        let lock = [path, b".lock"].concat();
+        // Only under git's lock is it certain that no other edit is lost.
+        self.create_file(&lock, &like, |stream| match self.content(path, old.unwrap_or_default().len() as u64) {
+            Ok(now) if now.as_deref() == old => stream.fill(&mut &*new),
+            Ok(_) | Err(Error::FileTooLarge) => Err(Error::Exists),
+            Err(error) => Err(error),
+        })?;
+        if new.is_empty() { self.remove(path).and(self.remove(&lock)) } else { self.install(&lock, path) }
     }
 
     /// Puts a new file in the place of another in the same directory, or else removes it.

@@ -14,6 +14,7 @@ const MAX_POINTER_BYTES: u64 = 8192;
 /// The commits of `HEAD`, of the stash and of the local and remote branches, in hexadecimal, by the full names of their refs.
 pub type Tips = BTreeMap<String, String>;
 
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub struct Repository {
     pub work_tree: Vec<u8>,
     pub git_dir: Vec<u8>,

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use nexus_history::PathFilter;
 use nexus_history::rules::filter::{Filter, Scope};
 use nexus_history::rules::git::layout::Part;
-use nexus_history::rules::ignore::{Environment, Layer, SharedFiles, build_directory_above};
+use nexus_history::rules::ignore::{Environment, IgnoreRules, Layer, SharedFiles, build_directory_above};
+use nexus_history::rules::outputs::BuildOutputs;
 use nexus_history::rules::units::{GIT, repository_at};
 use nexus_history::rules::{FileStat, Files, MAX_TEXT_BYTES, MemoryFiles, path};
 use nexus_kernel::{Error, Result};
@@ -27,6 +28,15 @@ pub struct Project {
     /// The canonical path of its linked git directory.
     pub repository: Option<Arc<Path>>,
     pub files: SharedFiles,
+}
+
+impl Project {
+    pub fn build_outputs(&self) -> Result<BuildOutputs> {
+        let files = Arc::new(Readable(self.files.clone()));
+        let ignore =
+            IgnoreRules::new(Arc::new(MemoryFiles::default()), files.clone(), None).within(environment(self))?;
+        Ok(BuildOutputs::new(files, ignore))
+    }
 }
 
 pub struct Scopes {

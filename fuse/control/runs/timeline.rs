@@ -29,6 +29,9 @@ pub struct Timeline {
     pub files: Vec<StepFile>,
     /// The run has an undo that `redo` would take back.
     pub can_redo: bool,
+    /// The steps that may have work of earlier prompts. If one step was asked for, only that and the next are examined.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub overlapping: Vec<u32>,
     /// What else the user should know.
     pub notes: Vec<String>,
 }

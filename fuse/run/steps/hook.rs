@@ -13,6 +13,8 @@ use super::socket::{self, PromptReply};
 pub const PATH: &str = "/dev/nexus-prompt";
 /// Set to 0 by a program that begins the step of each prompt itself.
 const STEPS_VARIABLE: &str = "NEXUS_PROMPT_STEPS";
+/// Claude Code also calls the hook when a background task ends. What follows is still the work of a prompt.
+const TASK_NOTICE: &str = "<task-notification>";
 
 pub fn main() -> io::Result<()> {
     // Agents show this message to the user, but may hide the standard error of a hook that fails.
@@ -28,7 +30,7 @@ fn respond() -> CodedResult<Value> {
     let event = super::json::parse(&input).map_err(io::Error::from).context("cannot parse the hook's input")?;
     let text = |key: &str| event.get(key).and_then(Value::as_str).unwrap_or_default();
     let has_step = std::env::var_os(STEPS_VARIABLE).is_some_and(|value| value == "0");
-    let PromptReply { warning, advice, note } = if has_step {
+    let PromptReply { warning, advice, note } = if has_step || text("prompt").starts_with(TASK_NOTICE) {
         socket::fetch_note(text("session_id"))?
     } else {
         socket::report_prompt(without_context(text("prompt")), text("session_id"))?

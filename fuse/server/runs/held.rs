@@ -350,8 +350,10 @@ fn undo_span(
     })?;
     let mut info = report(context, outcomes, options.picker);
     if info.restored_count > 0 && !options.dry_run {
+        let unreviewed =
+            if span.until.is_some() { ", and then go back to a version that you may not have reviewed" } else { "" };
         info.notes.push(format!(
-            "that includes held changes, which were in your project only if you had accepted them. `nexus-fuse accept --run {number}` can still apply them"
+            "that includes held changes, which were in your project only if you had accepted them{unreviewed}. `nexus-fuse accept --run {number}` can still apply them"
         ));
     }
     Ok(info)
@@ -397,6 +399,38 @@ fn report(context: &Context<'_>, outcomes: Vec<Outcome>, picker: Option<Picker<'
     info.restored_count = changes.len() as u64;
     info.restored = changes.into_iter().take(MAX_REPORTED).map(|change| RawPath(change.path)).collect();
     info
+}
+
+/// Corrects a dry run, in which accepted files have stayed, and so seem to be in the way of their directory's removal.
+pub(super) fn free_directories(
+    context: &Context<'_>,
+    run: &RunStatus,
+    of_held: &UndoInfo,
+    info: &mut UndoInfo,
+) -> CodedResult<()> {
+    let in_run = |path: &RawPath| path_in_run(context, run, &path.0);
+    let mut removed: BTreeSet<_> = of_held.restored.iter().chain(&info.restored).map(in_run).collect();
+    let above: BTreeSet<_> = of_held.restored.iter().flat_map(|path| path.0.ancestors().skip(1)).collect();
+    let listed = undo_summary::of_kept(&info.kept);
+    let mut freed = Vec::new();
+    for dir in above.into_iter().rev().map(|dir| RawPath(dir.to_owned())) {
+        let held = &context.runs.held;
+        if info.kept.contains(&dir)
+            && with_action(context, false, true, |action| held.has_only(run.number, &in_run(&dir), &removed, action))?
+        {
+            removed.insert(in_run(&dir));
+            info.kept.retain(|other| *other != dir);
+            freed.push(dir);
+        }
+    }
+    if !freed.is_empty() {
+        info.summary.retain(|line| !listed.contains(line));
+        info.summary.extend(undo_summary::of_kept(&info.kept));
+        info.kept_count -= freed.len() as u64;
+        info.restored_count += freed.len() as u64;
+        info.restored.extend(freed);
+    }
+    Ok(())
 }
 
 /// Has a run that goes on see the real files as they are after an undo.

@@ -33,6 +33,8 @@ use nexus::state::{Condition, ConditionKind};
 use nexus_control::{PortGrant, PortOutcome, PrivateFolder, RunState, RunStatus};
 use nexus_errors::{CodedResult, error};
 use nexus_held::HeldStore;
+#[doc(hidden)]
+pub use nexus_held::shell_word;
 use nexus_hostfs::{HostFs, Recorder};
 use nexus_kernel::{Clock, SystemClock, Timestamp};
 use nexus_services::{Caller, MountMap, Services, View};

@@ -40,6 +40,12 @@ pub fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) ->
         Timeline { run: run.number, notes: Vec::from_iter(log.missed_pause.clone()), ..Timeline::default() };
     timeline.can_redo = log.undos.iter().any(|undo| is_in_effect(context, undo));
     timeline.notes.extend(repeats_note(context, &run));
+    for step in only.map_or(1..=last, |step| step..=step.saturating_add(1)) {
+        if let Some(note) = super::steps::overlap::note(&log, step) {
+            timeline.notes.push(note);
+            timeline.overlapping.push(step);
+        }
+    }
     let history = context.history(&run);
     let reader = history.reader()?;
     // It takes the reports of each comparison, which would replace the total.

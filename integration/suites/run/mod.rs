@@ -164,6 +164,10 @@ const STEP_CASES: &[&str] = &[
     "pauses begin steps and leave the numbers of checkpoints",
     "hunks are chosen and diffs suit a terminal",
     "a step is not undone twice",
+    "steps apply to accepted files",
+    "make after an undo equals a clean build",
+    "a worktree is a project and stays whole once used",
+    "a committed held file is not reverted",
     "a step follows a file that was renamed and replaced",
     "a step is forced by the path that its conflict names",
     "declined hunks outlast a rename",
@@ -183,6 +187,8 @@ const STEP_CASES: &[&str] = &[
 /// Those of `steps.sh` and `presets/prompts.sh` that need only one kind of directory.
 const SINGLE_STEP_CASES: &[&str] = &[
     "tracked steps are undone and brought back repeatedly",
+    "tracked a step is one prompt and overlap is reported",
+    "tracked a log does not prevent steps",
     "tracked steps leave room for changes and earlier runs",
     "tracked an agent that runs no hook is reported",
     "tracked exec filters what an agent asks of its editor",

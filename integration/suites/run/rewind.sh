@@ -93,7 +93,7 @@ rewind_and_redo_cover_held_and_accepted_files() {
     in_box 'grep three .vscode/tasks.json; grep two sub/.envrc'
     [ ! -e sub/.envrc ]
     nexus-fuse stop box
-    nexus-fuse accept .vscode
+    nexus-fuse accept
     nexus-fuse rewind 1
     diff <(echo "$before") <(work_tree)
     echo mine >.vscode/tasks.json
@@ -101,7 +101,7 @@ rewind_and_redo_cover_held_and_accepted_files() {
     rm .vscode/tasks.json
     nexus-fuse redo
     holds .vscode/tasks.json three
-    has sub/.envrc "$(nexus-fuse diff --held)"
+    holds sub/.envrc two
 }
 
 commands_find_their_run_or_say_why_not() {

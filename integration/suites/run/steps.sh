@@ -158,6 +158,115 @@ hunks_are_chosen_and_diffs_suit_a_terminal() {
     holds old 'old text'
 }
 
+steps_apply_to_accepted_files() {
+    stepped_project
+    step 'mkdir -p web/.vscode; seq 9 >web/.vscode/tasks.json; echo passing >.envrc'
+    step 'sed -i s/1/one/ web/.vscode/tasks.json'
+    step 'sed -i s/5/five/ web/.vscode/tasks.json; rm .envrc'
+    nexus-fuse stop box
+    nexus-fuse accept
+    sed -i s/9/mine/ web/.vscode/tasks.json
+    nexus-fuse undo --atomic --step 2
+    reads web/.vscode/tasks.json '1 2 3 4 five 6 7 8 mine'
+    lacks -one "$(nexus-fuse diff --step 3)"
+    nexus-fuse redo
+    nexus-fuse undo --atomic --step 3
+    reads web/.vscode/tasks.json 'one 2 3 4 5 6 7 8 mine'
+    holds .envrc passing
+    sed -i s/mine/9/ web/.vscode/tasks.json
+    nexus-fuse rewind 1
+    diff <(echo "$before") <(work_tree)
+}
+
+make_after_an_undo_equals_a_clean_build() {
+    held_project
+    put .gitignore ignored
+    mkdir ignored
+    printf 'plain $(addprefix ignored/,out): file\n\tcp file $@\n' >Makefile
+    make -s plain ignored/out
+    local part
+    for part in --to=0 --step=1; do
+        touch -d '1 minute ago' plain ignored/out
+        put file "for $part"
+        inside --project . <<<'make -s plain ignored/out'
+        nexus-fuse undo "$part"
+        make -s plain ignored/out
+        cmp file plain
+        cmp file ignored/out
+    done
+}
+
+a_worktree_is_a_project_and_stays_whole_once_used() {
+    held_project
+    holding <<'END'
+for name in committed edited unused; do git worktree add -q .claude/worktrees/$name; done
+put .claude/worktrees/edited/file work
+put .claude/worktrees/edited/.claude/settings.json evil
+put file bad
+END
+    has '1 held' "$said"
+    holds .claude/worktrees/edited/file work
+    [ ! -e .claude/worktrees/edited/.claude/settings.json ]
+    git -C .claude/worktrees/committed commit -q --allow-empty -m mine
+    put .claude/worktrees/edited/new mine
+    local name
+    for name in committed edited; do
+        has 'stays whole' "$(nexus-fuse undo --run 1)"
+        [ "$(git -C .claude/worktrees/$name rev-parse --abbrev-ref HEAD)" = $name ]
+        holds .claude/worktrees/$name/.vscode/settings.json mine
+    done
+    lists .claude/worktrees committed edited
+    git diff --exit-code
+    git fsck
+}
+
+a_committed_held_file_is_not_reverted() {
+    held_project
+    put .claude/old.md old
+    git add -A
+    git commit -qm skill
+    holding <<<'put .claude/old.md new; put ".claude/a b.md" new; git add -A; git commit -qm skills'
+    has "accept --run 1 '.claude/a b.md' .claude/old.md" "$said"
+    nexus-fuse undo --atomic
+    [ -z "$(git status --porcelain)" ]
+    nexus-fuse redo
+    holding <<<'holds .claude/old.md old; put file run; git commit -qam run'
+    put file owner
+    git commit -qam owner
+    [ "$(git diff --name-only HEAD~2)" = file ]
+    nexus-fuse accept --run 1 .claude/old.md
+    nexus-fuse accept --discard
+    holds .claude/old.md new
+    lacks 'h ' "$(git ls-files -v)"
+}
+
+tracked_a_step_is_one_prompt_and_overlap_is_reported() {
+    held_project
+    inside --preset gemini <<'END'
+prompt() { echo "{\"prompt\": \"$1\", \"session_id\": \"${2-a}\"}" | /dev/nexus-prompt; }
+prompt one; touch first
+prompt '<task-notification>'; touch second
+prompt two; touch third
+{ wait_until test -e fourth; touch late; } &
+prompt three; touch fourth
+wait
+prompt four b; touch fifth
+END
+    steps_have 'it["changes"]["files"]' '2 1 2 1'
+    has 'another conversation' "$(nexus-fuse timeline 2>&1)"
+    lacks overlap "$(nexus-fuse undo --step 1 2>&1)"
+    said=$(nexus-fuse undo --step 2 2>&1)
+    has 'overlap in step 3' "${said%%restored*}"
+    has 'before its prompt changed files in it (touch)' "$said"
+}
+
+tracked_a_log_does_not_prevent_steps() {
+    stepped_project 0.5
+    in_box 'while sleep 0.05; do echo line; done >server.log 2>&1 & rm old'
+    wait_until nexus-fuse timeline --step 2
+    nexus-fuse stop box
+}
+
 a_step_is_not_undone_twice() {
     stepped_project
     step 'echo made >made; rm old'

@@ -176,7 +176,8 @@ class ClaudeSandbox(AsyncSandbox):
         return f"/proc/{os.getpid()}/fd/{self._launchers[script].fileno()}"
 
     async def _before_prompt(self, event: HookInput, _tool_use: str | None, _context: HookContext) -> HookJSONOutput:
-        if event["hook_event_name"] == "UserPromptSubmit":
+        # The notice that a background task has ended is no prompt.
+        if event["hook_event_name"] == "UserPromptSubmit" and not event["prompt"].startswith("<task-notification>"):
             try:
                 # A subclass that was written for release 0.2.0 takes no label.
                 labels = [event["prompt"]] if inspect.signature(self.checkpoint).parameters else []

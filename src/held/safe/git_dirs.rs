@@ -11,8 +11,8 @@ use nexus_services::holding::git_config::{Role, named_paths};
 use super::Review;
 use crate::change::{Change, Edit, Version};
 
-/// The data files that the view does not let a run write.
-const FURTHER_DATA: [&[u8]; 4] = [b"description", b"info/exclude", b"info/sparse-checkout", b"locked"];
+/// The data files that the view does not let a run write. In the last, Claude Code notes where its worktree began.
+const FURTHER_DATA: [&[u8]; 5] = [b"description", b"info/exclude", b"info/sparse-checkout", b"locked", b"CLAUDE_BASE"];
 
 impl Review<'_> {
     /// Chooses a new directory and its pointers, if it is a safe git directory.

@@ -14,7 +14,7 @@ use nexus_history::rules::{Files, Subtree};
 use nexus_hostfs::parts::split;
 use nexus_services::holding::{Effect, GitPlace};
 
-use self::provenance::Trust;
+use self::provenance::{HEAD, Trust};
 use super::blobs::{Blobs, MAX_PARSED_BYTES};
 use super::change::{Change, ChangeSet, Original, Version};
 use super::overlay::Project;
@@ -179,6 +179,21 @@ impl<'a> Review<'a> {
             }
             let in_new_worktree =
                 ancestors(change.path()).find(|(dir, _)| self.new_worktrees.get(*dir) == Some(&repository.common_dir));
+            let in_old_worktree = Repository::around(real, origin, split(change.path()).0)
+                .filter(|inner| inner.common_dir == repository.common_dir && inner.git_dir != repository.git_dir);
+            if in_new_worktree.is_none()
+                && let Some(worktree) = in_old_worktree
+            {
+                let path = below(change.path(), &worktree.work_tree).unwrap_or_default();
+                let head = worktree.tips(real).unwrap_or_default().remove(HEAD).unwrap_or_default();
+                if (!change.is_removal() || matches!(objects.at(&head, path), Ok(None)))
+                    && trust.is_at_tip(&objects, self.blobs, path, &change.reversed())
+                    && trust.is_at_tip(&objects, self.blobs, path, change)
+                {
+                    self.safe.insert(index);
+                }
+                continue;
+            }
             let is_safe = match (in_new_worktree, below(change.path(), &repository.work_tree)) {
                 (Some((_, path)), _) => change.base().is_none() && trust.is_at_tip(&objects, self.blobs, path, change),
                 (None, Some(path)) => trust.take_checkout(&objects, self.blobs, path, change),

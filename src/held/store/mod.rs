@@ -7,9 +7,12 @@
 mod checkouts;
 mod redo;
 mod report;
+mod revert;
 mod review;
 mod running;
 mod steps;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
@@ -27,12 +30,15 @@ use serde::{Deserialize, Serialize};
 
 pub use self::report::Report;
 pub use self::review::{Action, Outcome, Selection, Which};
+use self::steps::Revision;
 use super::blobs::Blobs;
-use super::change::{Change, ChangeSet, State};
+use super::change::{Change, ChangeSet, State, bytes, raw};
+use super::committed::{self, Paths};
 use super::json;
 use super::origin::Origin;
 use super::overlay::claims::Claims;
 use super::overlay::{Overlay, SCRATCH};
+use super::path_fs::PathFs;
 use super::repository::Tips;
 
 /// The held changes of a volume's runs.
@@ -62,6 +68,13 @@ struct Record {
     points: BTreeMap<u32, Vec<Change>>,
     /// What each undo has replaced in the list, by its id.
     undos: BTreeMap<i64, Vec<redo::Replaced>>,
+    /// Oldest first.
+    revisions: Vec<Revision>,
+    /// The owner has accepted all that it held.
+    is_accepted: bool,
+    /// The paths of its changes that have been [flagged](crate::committed) in git's index. An undo can bring a flag back, so
+    /// they stay listed.
+    flagged: Vec<nexus_services::RawPath>,
     /// Its overlay is complete, and may be newer than the list.
     has_overlay: bool,
     /// The number of overlays that it has had.
@@ -97,6 +110,7 @@ impl Record {
                 .filter(|change| !inherited.has(change))
                 .map(|change| before.find(change).unwrap_or(change).clone()),
         );
+        self.is_accepted &= !self.changes.iter().any(Change::is_pending);
     }
 
     fn digests(&self) -> BTreeSet<&str> {
@@ -105,6 +119,7 @@ impl Record {
             .chain(self.undos.values().flatten().flat_map(|one| one.before.iter().chain(&one.after)))
             .chain(&self.accepted)
             .chain(self.points.values().flatten())
+            .chain(self.revisions.iter().flat_map(|revision| revision.before.iter().chain(&revision.after)))
             .flat_map(Change::blobs)
             .map(|blob| &*blob.digest)
             .collect()
@@ -289,6 +304,40 @@ impl Store {
         let records = self.records.values().filter(|record| record.origin.has_client_like(origin));
         let held = records.flat_map(|record| &record.changes).filter(|change| change.is_pending());
         held.filter_map(|change| Some(change.result()?.blob()?.size_bytes)).sum()
+    }
+
+    /// The paths that have been flagged in git's index where a run works.
+    fn flagged(&self, origin: &Origin) -> Paths {
+        let records = self.records.values().filter(|record| record.origin.is_like(origin));
+        records.flat_map(|record| &record.flagged).map(|path| bytes(path).to_vec()).collect()
+    }
+
+    /// Has git overlook the chosen held files that are committed, and no others. Returns their paths.
+    fn flag_committed(&mut self, real: &PathFs, origin: &Origin, is_chosen: &dyn Fn(&Change) -> bool) -> Result<Paths> {
+        let mut holders = BTreeMap::new();
+        for position in self.pending(origin) {
+            let change = self.change(position)?;
+            // Git must see a file that the owner has edited since.
+            if is_chosen(change)
+                && change.key().is_none()
+                && real.version(change.path(), None)?.as_ref() == change.base()
+            {
+                holders.insert(change.path().to_vec(), position.run);
+            }
+        }
+        let flagged = committed::set_flags(real, origin, &holders.keys().cloned().collect(), &self.flagged(origin))?;
+        let mut new = BTreeMap::<_, Vec<_>>::new();
+        for (path, run) in holders {
+            if flagged.contains(&path) && !self.record(run)?.flagged.contains(&raw(&path)) {
+                new.entry(run).or_default().push(raw(&path));
+            }
+        }
+        for (run, paths) in new {
+            let mut record = self.record(run)?.clone();
+            record.flagged.extend(paths);
+            self.save(record)?;
+        }
+        Ok(flagged)
     }
 
     /// The changes that wait for `accept` where a run works.

@@ -38,7 +38,9 @@ impl Replaced {
     /// What a redo does to the real file, if the undo has changed that.
     fn real_change(&self) -> Option<Change> {
         let is_accepted = |change: &&Change| change.state == State::Accepted;
-        let wanted = self.before.iter().rfind(is_accepted)?;
+        let Some(wanted) = self.before.iter().rfind(is_accepted) else {
+            return self.after.iter().rfind(is_accepted).map(Change::reversed);
+        };
         match self.after.iter().rfind(is_accepted) {
             Some(left) if left.edit == wanted.edit => None,
             Some(left) => Some(wanted.after(left)),
@@ -53,7 +55,7 @@ impl Record {
         let mut replaced = Vec::from_iter(by_target(before, &self.changes).into_values());
         replaced.retain(|one| !are_same(&one.before, &one.after));
         if !replaced.is_empty() {
-            self.undos.insert(id, replaced);
+            self.undos.entry(id).or_default().extend(replaced);
         }
     }
 }
@@ -67,7 +69,7 @@ impl HeldStore {
             let mut due = Vec::new();
             for replaced in all {
                 let change = replaced.before.last().cloned().or(replaced.after.last().map(Change::reversed));
-                due.extend(change.map(|change| (change, replaced)));
+                due.extend(replaced.real_change().or(change).map(|change| (change, replaced)));
             }
             sort_for_applying(&mut due, |(change, _)| change);
             let mut listed = by_target(&[], &record.changes);
@@ -81,7 +83,10 @@ impl HeldStore {
                 }
                 let obstacle = match replaced.real_change() {
                     _ if !are_same(&now, &replaced.after) => Some(Obstacle::Changed),
-                    Some(mut change) => applier.apply(&mut change, &store.blobs(run)).err(),
+                    Some(change) => {
+                        let undo = change.reversed();
+                        applier.take_back(&undo, std::slice::from_ref(&undo), &store.blobs(run)).err()
+                    }
                     None => None,
                 };
                 if obstacle.is_none() {

@@ -9,6 +9,8 @@ use nexus_kernel::util::text::printable;
 
 use super::{Origin, Position, Store};
 use crate::change::{Change, ChangeSet, State};
+use crate::committed::Paths;
+use crate::shell::shell_word;
 
 const MAX_NAMED: usize = 8;
 
@@ -36,8 +38,8 @@ impl LeftOut {
         let mut notices = Vec::from_iter(about_masked(origin, &self.masked, ""));
         if !self.inactive.is_empty() {
             notices.push(format!(
-                "held from earlier runs, and inactive until `nexus-fuse accept`: {}. The command sees your versions, and `git commit -a` records those",
-                first(names(origin, &self.inactive))
+                "held from earlier runs, and inactive until you accept them: {}. The command sees your versions. To keep the held ones: `nexus-fuse accept {}`",
+                first(names(origin, &self.inactive)), arguments(origin, &self.inactive)
             ));
         }
         if !self.displaced.is_empty() {
@@ -56,6 +58,45 @@ fn about_masked(origin: &Origin, changes: &[Change], flag: &str) -> Option<Strin
         "a run has changed its masked {}, which reaches neither your file nor later runs. `nexus-fuse diff --held{flag}` shows the change, and `nexus-fuse accept{flag} --discard PATH` drops it",
         first(masked)
     ))
+}
+
+/// Names the command that keeps skills, answers to requests for permission, and an agent's other settings.
+pub fn about_settings<'a>(origin: &Origin, changes: impl IntoIterator<Item = &'a Change>) -> Option<String> {
+    let paths = arguments(origin, changes);
+    (!paths.is_empty()).then(|| format!(
+        "the next run will not have these settings, skills or permission answers. To keep them: `nexus-fuse accept --run {} {paths}`",
+        origin.run
+    ))
+}
+
+pub fn about_flags(origin: &Origin, flagged: Result<Paths>) -> Option<String> {
+    match flagged {
+        Ok(paths) if paths.is_empty() => None,
+        Ok(paths) => Some(format!(
+            "committed, but still held: {}. Until you accept or discard that, git overlooks your version and any edit of it (assume-unchanged), so that `git commit -a` reverts nothing",
+            first(paths.iter().map(|path| printable(&origin.shown(path)).to_string()).collect())
+        )),
+        Err(error) => Some(format!(
+            "cannot update git's index ({error}), so `git commit -a` may revert held files that are committed: accept them first"
+        )),
+    }
+}
+
+/// The paths of some changes as words of a command. If there are many, directories stand for the deepest.
+fn arguments<'a>(origin: &Origin, changes: impl IntoIterator<Item = &'a Change>) -> String {
+    let files = changes.into_iter().filter(|change| !change.adds_directory());
+    let mut paths: BTreeSet<_> = files.map(|change| origin.shown(change.path())).collect();
+    let mut depth = paths.iter().map(|path| path.iter().count()).max().unwrap_or(0);
+    while paths.len() > MAX_NAMED && depth > 1 {
+        depth -= 1;
+        paths = paths.iter().map(|path| path.iter().take(depth).collect()).collect();
+    }
+    let mut words = Vec::new();
+    for path in paths {
+        let looks_like_flag = path.as_os_str().as_encoded_bytes().starts_with(b"-");
+        words.push(shell_word(if looks_like_flag { PathBuf::from(".").join(path) } else { path }));
+    }
+    words.join(" ")
 }
 
 fn first(mut names: Vec<String>) -> String {
@@ -162,7 +203,7 @@ impl Store {
         if !committed.is_empty() {
             let paths = committed.iter().map(|path| printable(&origin.shown(path)).to_string());
             report.notices.push(format!(
-                "new commits or stashes change {}: your checkout of them installs that without `accept`, and until then your `git commit -a` reverts it",
+                "new commits or stashes change {}: your checkout of them installs that without `accept`",
                 first(paths.collect())
             ));
         }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nexus_history::ChangeStatus;
+use nexus_history::rules::Files;
 use nexus_history::rules::git::layout::Part;
 use nexus_history::rules::path::{ancestors, names};
 use nexus_hostfs::parts::{self, File, Root, Source};
@@ -93,6 +94,23 @@ impl Outcome {
     }
 }
 
+/// Some edits of one target, oldest first, and the change that takes them all back.
+struct Reversal {
+    net: Change,
+    edits: Vec<Change>,
+}
+
+fn in_order_of_undo(by_target: Vec<Vec<Change>>) -> Vec<Reversal> {
+    let mut all = Vec::new();
+    for edits in by_target {
+        if let Some((first, last)) = edits.first().zip(edits.last()) {
+            all.push(Reversal { net: first.reversed().after(last), edits });
+        }
+    }
+    sort_for_applying(&mut all, |reversal| &reversal.net);
+    all
+}
+
 fn is_at(paths: &[PathBuf], origin: &Origin, change: &Change) -> bool {
     paths.is_empty() || paths.iter().any(|path| origin.absolute(change.path()).starts_with(path))
 }
@@ -177,6 +195,8 @@ impl HeldStore {
                     outcomes.push(Outcome::new(&record.origin, change, obstacle));
                 }
                 applier.finish()?;
+                record.is_accepted =
+                    !record.changes.iter().any(|change| change.is_pending() || change.state == State::Discarded);
             }
             Ok(outcomes)
         })
@@ -203,24 +223,24 @@ impl HeldStore {
         let Span { since, until } = span;
         self.lock()?.revise(Which::Run { run, since }, action, |store, records| {
             let Some(record) = records.get_mut(&run) else { return Ok(Vec::new()) };
-            let step = until.map(|until| record.plan_step_undo(since, until, action.force));
+            if let Some(until) = until {
+                let mut edits = Vec::from_iter(record.edits(since, until).into_values());
+                edits.retain(|of_target| of_target.iter().all(|edit| is_at(paths, &record.origin, edit)));
+                return store.revert(record, edits, action);
+            }
             let point = record.at(since).to_vec();
             let Record { origin, changes, .. } = record;
             let wanted = ChangeSet::new(point.iter().filter(|change| change.state != State::Undone));
-            let is_meant = |change: &Change| {
-                is_at(paths, origin, change) && step.as_ref().is_none_or(|step| step.targets.contains(&change.target()))
-            };
+            let is_meant = |change: &Change| is_at(paths, origin, change);
             let is_undone = |change: &Change| change.state != State::Undone && !wanted.has(change) && is_meant(change);
-            let blocked = step.iter().flat_map(|step| &step.blocked).filter(|change| is_at(paths, origin, change));
-            let mut outcomes: Vec<_> =
-                blocked.map(|change| Outcome::new(origin, change, Some(Obstacle::Changed))).collect();
+            let mut outcomes = Vec::new();
             for ended in changes.extract_if(.., |change| change.state == State::Ended && is_undone(change)) {
                 outcomes.push(Outcome::new(origin, &ended.reversed(), None));
             }
-            let mut accepted = Vec::new();
+            let mut accepted = BTreeMap::<_, Vec<_>>::new();
             for change in changes.iter_mut().rev().filter(|change| is_undone(change)) {
                 if change.state == State::Accepted {
-                    accepted.push((change.reversed(), change));
+                    accepted.entry(change.target()).or_default().insert(0, change);
                 } else if change.is_pending() {
                     change.state = State::Undone;
                     outcomes.push(Outcome::new(origin, change, None));
@@ -229,14 +249,16 @@ impl HeldStore {
             if !accepted.is_empty() {
                 let real = store.open_real(origin, action)?;
                 let mut applier = action.applier(&real, origin);
-                sort_for_applying(&mut accepted, |(reversed, _)| reversed);
-                for (mut reversed, change) in accepted {
-                    let obstacle = applier.apply(&mut reversed, &store.blobs(run)).err();
-                    outcomes.push(Outcome::new(origin, change, obstacle.clone()));
-                    if obstacle.is_none() {
+                let copies =
+                    accepted.values().map(|entries| entries.iter().map(|entry| Change::clone(entry)).collect());
+                for Reversal { net, edits } in in_order_of_undo(copies.collect()) {
+                    let Some(last) = edits.last() else { continue };
+                    let result = applier.take_back(last, &edits, &store.blobs(run));
+                    outcomes.push(Outcome::new(origin, &net.reversed(), result.clone().err()));
+                    let Ok(mut replaced) = result else { continue };
+                    for entry in accepted.remove(&net.target()).into_iter().flatten().rev() {
                         // What a forced undo has replaced comes back with the next accept.
-                        let undone = if action.force { reversed.reversed() } else { change.clone() };
-                        *change = Change { state: State::Undone, ..undone };
+                        *entry = Change { state: State::Undone, ..replaced.take().unwrap_or_else(|| entry.clone()) };
                     }
                 }
                 applier.finish()?;
@@ -251,6 +273,15 @@ impl HeldStore {
             changes.extend(missing);
             Ok(outcomes)
         })
+    }
+
+    /// Whether a real directory of a run has nothing but the absolute paths in `removed`.
+    pub fn has_only(&self, run: u64, dir: &Path, removed: &BTreeSet<PathBuf>, action: Action<'_>) -> Result<bool> {
+        let store = self.lock()?;
+        let origin = &store.record(run)?.origin;
+        let Some(dir) = origin.inner(dir) else { return Ok(false) };
+        let entries = store.open_real(origin, action)?.paths_in(&dir)?;
+        Ok(!entries.is_empty() && entries.iter().all(|entry| removed.contains(&origin.absolute(entry))))
     }
 
     /// Makes a run's overlay anew, after its real files or its rules have changed.
@@ -295,6 +326,24 @@ impl Action<'_> {
 }
 
 impl Store {
+    /// Takes back some edits of a run, which come grouped by target.
+    fn revert(&self, record: &mut Record, edits: Vec<Vec<Change>>, action: Action<'_>) -> Result<Vec<Outcome>> {
+        let mut outcomes = Vec::new();
+        if edits.is_empty() {
+            return Ok(outcomes);
+        }
+        let real = self.open_real(&record.origin, action)?;
+        let mut applier = action.applier(&real, &record.origin);
+        let blobs = self.blobs(record.origin.run);
+        for Reversal { net, edits } in in_order_of_undo(edits) {
+            let reverted = record.revert(&edits, &mut applier, &blobs);
+            if reverted != Ok(false) {
+                outcomes.push(Outcome::new(&record.origin, &net.reversed(), reverted.err()));
+            }
+        }
+        applier.finish().map(|()| outcomes)
+    }
+
     fn add_to_diff(&self, diff: &mut Diff, run: u64, mut changes: Vec<&Change>) -> Result<()> {
         let origin = &self.record(run)?.origin;
         let blobs = Arc::new(Root::open(&self.blobs(run).dir)?);
@@ -391,7 +440,12 @@ impl Store {
         }
         // Also after a failure, since a part may have been applied. Earlier runs come first, since later ones inherit.
         let mut outdated = Vec::new();
-        for (run, record) in records {
+        let mut origins = Vec::<Origin>::new();
+        for (run, mut record) in records {
+            record.add_revision(&self.record(run)?.changes);
+            if record.origin.branch.is_none() && !origins.iter().any(|other| other.is_like(&record.origin)) {
+                origins.push(record.origin.clone());
+            }
             match self.overlays.get(&run).cloned() {
                 Some(overlay) => outdated.push(self.refill(&overlay, record)?),
                 None => self.save(record)?,
@@ -399,6 +453,17 @@ impl Store {
         }
         drop(turns);
         overlays.iter().zip(&outdated).for_each(|(overlay, names)| overlay.invalidate(names));
+        for origin in origins {
+            let flagged = self.flagged(&origin);
+            if !flagged.is_empty() {
+                let real = self.open_real(&origin, action)?;
+                self.flag_committed(&real, &origin, &|change| flagged.contains(change.path())).map_err(|error| {
+                    Error::Io(format!(
+                        "git's index still has held files as assume-unchanged ({error}): repeat the command"
+                    ))
+                })?;
+            }
+        }
         result
     }
 }

@@ -15,7 +15,7 @@ use nexus_kernel::{Error, Result};
 use nexus_services::RawPath;
 use nexus_services::holding::{Effect, Holder, ViewGuard};
 
-use super::report::{LeftOut, Report};
+use super::report::{self, LeftOut, Report};
 use super::{HeldStore, Origin, Position, Record, Store, checkouts, is_stale_lock, json};
 use crate::apply::{Applier, sort_for_applying};
 use crate::change::{Change, ChangeSet, Original, State};
@@ -112,6 +112,17 @@ impl HeldStore {
         store.overlays.remove(&run);
         store.notices.remove(&run);
         let mut report = store.report(&overlay.project.origin, &earlier, &settled.committed)?;
+        let project = &overlay.project;
+        let own = store.records.get(&run).map_or(&[][..], |record| &record.changes);
+        let settings = own.iter().filter(|change| change.is_pending() && is_agent_setting(project, change));
+        report.notices.extend(report::about_settings(&project.origin, settings));
+        // Only runs use the index of a branch, and a merge would take a flag there for staged work.
+        let flagged = store.flagged(&project.origin);
+        let is_committed = |change: &Change| {
+            project.origin.branch.is_none()
+                && (settled.committed.contains(change.path()) || flagged.contains(change.path()))
+        };
+        report.notices.extend(store.flag_for(&overlay, &is_committed));
         for path in overlay.secrets.lock().staged_without_secrets(&overlay.project) {
             report.notices.push(format!(
                 "git now tracks {} without its secrets: untrack and ignore it, or your next checkout erases them, and `git commit -a` records them",
@@ -164,6 +175,11 @@ fn is_inactive(project: &Project, change: &Change) -> Result<bool> {
         || is_in_git && (is_hook || is_link || is_config_path(change.path()) && !change.is_removal()))
 }
 
+/// Whether it changes a working file that later runs do not see.
+fn is_agent_setting(project: &Project, change: &Change) -> bool {
+    project.rules_at(change.path()).is_ok_and(|rules| rules.is_for_one_run() && !rules.git().is_in_git_directory())
+}
+
 /// Whether it is the state of a rebase that somebody has left for a branch. `git rebase --abort` would drop their commits.
 fn is_abandoned_rebase(project: &Project, change: &Change) -> bool {
     let is_on_branch =
@@ -211,9 +227,28 @@ impl Store {
         let overlay = Arc::new(Overlay::new(project, &self.home(run), restarts)?);
         overlay.secrets.lock().written = provenance.written;
         let left_out = self.fill(&overlay)?;
-        self.notices.insert(run, left_out.notices(&overlay.project.origin));
+        let mut notices = left_out.notices(&overlay.project.origin);
+        let inactive =
+            ChangeSet::new(left_out.inactive.iter().filter(|change| is_agent_setting(&overlay.project, change)));
+        notices.extend(self.flag_for(&overlay, &|change| inactive.has(change)));
+        self.notices.insert(run, notices);
         self.overlays.insert(run, overlay.clone());
         Ok(overlay)
+    }
+
+    /// Calls [`Store::flag_committed`] if the run may write to git's index, and returns what its owner has to know.
+    fn flag_for(&mut self, overlay: &Overlay, is_chosen: &dyn Fn(&Change) -> bool) -> Option<String> {
+        let project @ Project { real, origin, .. } = &overlay.project;
+        if !overlay.may_apply.load(Ordering::SeqCst) || origin.client.as_ref().is_some_and(|client| client.is_read_only)
+        {
+            return None;
+        }
+        let may_flag = |change: &Change| {
+            let Some(repository) = Repository::around(real, origin, change.path()) else { return false };
+            project.rules_at(&join(&repository.git_dir, b"index")).is_ok_and(|rules| rules.on_write() == Effect::Made)
+        };
+        project.guard.check_open().ok()?;
+        report::about_flags(origin, self.flag_committed(real, origin, &|change| is_chosen(change) && may_flag(change)))
     }
 
     /// Distrusts what the runs that are in progress or have crashed may have committed, before a new one trusts `tips`.

@@ -75,6 +75,16 @@ pub fn build_directory_above(path: &[u8]) -> Option<&[u8]> {
     path::ancestors(path).map(|(dir, _)| dir).filter(has_name).last()
 }
 
+/// Returns the paths that one of git's pointers in `dir` may mean, the likeliest last. Where the files are mounted is not
+/// known here, so that can be any end of an absolute path.
+pub(super) fn pointer_targets(dir: &[u8], target: &[u8]) -> Vec<Vec<u8>> {
+    match target.starts_with(b"/") {
+        _ if target.len() > MAX_PATH_BYTES => Vec::new(),
+        true => path::ancestors(target).map(|(_, rest)| rest.to_vec()).collect(),
+        false => Vec::from_iter(follow(dir, target)),
+    }
+}
+
 /// The rules for a tree, read on demand. Private methods take the paths of [`Environment`].
 pub struct IgnoreRules {
     old: SharedFiles,
@@ -188,12 +198,7 @@ impl IgnoreRules {
         }
         let Some(link) = self.texts(&git)?.pop() else { return Ok(Some(git)) };
         let target = link.strip_prefix(b"gitdir:").unwrap_or_default().trim_ascii();
-        // Where the zone is mounted is not known here, so any end of an absolute path may be the path in the zone.
-        let mut candidates: Vec<_> = match target.starts_with(b"/") {
-            _ if target.len() > MAX_PATH_BYTES => Vec::new(),
-            true => path::ancestors(target).map(|(_, rest)| rest.to_vec()).collect(),
-            false => Vec::from_iter(follow(dir, target)),
-        };
+        let mut candidates = pointer_targets(dir, target);
         while let Some(candidate) = candidates.pop() {
             if self.exists(&path::join(&candidate, b"HEAD"))? {
                 return Ok(Some(candidate));

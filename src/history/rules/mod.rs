@@ -15,7 +15,9 @@ mod files;
 pub mod filter;
 pub mod git;
 pub mod ignore;
+mod makefile;
 pub mod names;
+pub mod outputs;
 pub mod path;
 pub mod renames;
 #[doc(hidden)]

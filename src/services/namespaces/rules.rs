@@ -22,6 +22,10 @@ const MAX_PATTERN_BYTES: usize = 1024;
 /// The most alternatives that the braces of one pattern can stand for.
 const MAX_ALTERNATIVES: usize = 64;
 
+/// The folders of settings in which agents also keep whole worktrees, in a directory of this name.
+const WORKTREE_HOLDERS: [&str; 2] = [".claude/**", ".gemini/**"];
+const WORKTREES: &[u8] = b"worktrees";
+
 /// One step of a pattern.
 enum Step {
     /// `**`: any number of directories. With `**!a!b`, none of them has one of these names.
@@ -256,9 +260,23 @@ impl Rules {
         let mut advanced = next.iter().filter_map(|at| self.rules.get(self.steps.get(*at)?.1));
         let leads_to_held =
             advanced.any(|rule| !rule.hides && matches!(rule.role, RuleRole::Held | RuleRole::AgentSetting));
+        // Only now, so that a link or a directory that is moved to this name is still held.
+        next.retain(|at| !self.is_exempt(*at, name));
         next.extend(dir.pending.iter().filter(|at| matches!(self.steps.get(**at), Some((Step::AnyDepth(except), _)) if except.iter().all(|other| other != name))));
         next.extend(key.and_then(|key| self.starts.get(&Some(key))).into_iter().flatten());
         RuleState { leads_to_read_only, leads_to_held, git: dir.git.descend(name), ..self.advance(dir, next) }
+    }
+
+    /// Whether a step ends the pattern of an agent's settings at the folder of its worktrees. Each of those is a project,
+    /// in which the patterns begin anew.
+    fn is_exempt(&self, reached: usize, name: &[u8]) -> bool {
+        let Some(&(Step::End, rule)) = self.steps.get(reached) else { return false };
+        name == WORKTREES
+            && self
+                .rules
+                .get(rule)
+                .is_some_and(|rule| rule.role == RuleRole::AgentSetting && rule.pattern.ends_with('*'))
+            && WORKTREE_HOLDERS.iter().any(|holder| self.pattern(rule).ends_with(holder))
     }
 
     fn is_unmentioned(&self, name: &[u8]) -> bool {
@@ -286,7 +304,7 @@ impl Rules {
                 self.texts.get(at..)?.iter().map(String::as_str).take_while(|text| !text.is_empty()).collect();
             Some(Advance { rule: self.steps.get(at)?.1, rest: rest.join("/") })
         };
-        self.advanced_steps(dir, name).into_iter().filter_map(advance).collect()
+        self.advanced_steps(dir, name).into_iter().filter(|at| !self.is_exempt(*at, name)).filter_map(advance).collect()
     }
 
     /// The steps after those that match a name. A pattern that hides a name also hides its copies.
@@ -519,6 +537,25 @@ mod tests {
         assert!(!alike(".git/hooks/**", "a/.git", "a/git"));
         assert!(!alike(".git/hooks/**", ".git/hooks", ".git/old"));
         assert!(!alike("/a/secret", "a", "b"));
+    }
+
+    #[test]
+    fn an_agents_worktree_has_the_rules_of_a_project() {
+        let at = |role, path: &str| {
+            let rule = Rule { base: None, pattern: "**/.claude/**".into(), hides: false, origin: None, role };
+            let rules = Rules::compile(&[rule]).unwrap();
+            path.split('/').fold(rules.root(ROOT), |dir, name| rules.descend(&dir, name.as_bytes(), None))
+        };
+        for (path, is_held) in [
+            (".claude/worktrees/fix/a.py", false),
+            (".claude/worktrees/fix/.claude/settings.json", true),
+            (".claude/skills/worktrees/a", true),
+            (".claude/skills/.claude/worktrees/a", true),
+        ] {
+            assert_eq!(at(RuleRole::AgentSetting, path).read_only_by.is_some(), is_held, "{path}");
+            assert!(at(RuleRole::Firm, path).read_only_by.is_some(), "{path}");
+        }
+        assert!(at(RuleRole::AgentSetting, ".claude/worktrees").leads_to_held);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use nexus_client::find::Volume;
 use nexus_client::lookup::absolute;
+use nexus_client::notice::warn;
 use nexus_client::values::agent_name;
 use nexus_control::{AtomicUndo, PathArgument, RevertScope, RunPart, RunSelector, RunState, calls};
 use nexus_errors::{CodedResult, error};
@@ -185,8 +186,23 @@ fn add_verdict(lines: &mut Vec<String>, command: &str, result: &AtomicUndo, dry_
     }
 }
 
+/// Warns before an undo that may take back more or less than its prompts' work. `borders` are the steps at whose start it cuts.
+fn warn_of_overlap(volume: &Volume, runs: &RunSelector, borders: &[u32]) {
+    // The undo itself reports a run or step that cannot be read.
+    let Ok(timeline) = volume.call(calls::timeline(runs.clone(), borders.first().copied())) else { return };
+    for step in timeline.overlapping.iter().filter(|step| borders.contains(step)) {
+        let run = timeline.run;
+        warn(&format!(
+            "the work of several prompts may overlap in step {step}: see `nexus-fuse diff --run {run} --step {step}`"
+        ));
+    }
+}
+
 /// Takes back a step or some hunks.
 fn revert(args: &UndoArgs, volume: &Volume, mut runs: RunSelector, mut scope: RevertScope) -> CommandResult {
+    if let Some(step) = args.step {
+        warn_of_overlap(volume, &runs, &[step, step.saturating_add(1)]);
+    }
     if args.patch {
         let Some(number) = pick::choose(volume, runs, &mut scope)? else { return print_line("nothing was undone") };
         // Another run may have begun meanwhile.

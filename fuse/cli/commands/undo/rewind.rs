@@ -6,7 +6,7 @@ use nexus_control::{AtomicUndo, RunSelector};
 use nexus_errors::CodedResult;
 use nexus_services::api::UndoInfo;
 
-use super::{Rest, add_verdict, numbers, report_of};
+use super::{Rest, add_verdict, numbers, report_of, warn_of_overlap};
 use crate::commands::runs::{RunName, Selected, select};
 use crate::exit::CommandResult;
 use crate::output::{Format, check_status};
@@ -67,6 +67,8 @@ struct Flags {
 /// Runs `rewind`.
 pub fn rewind(args: &RewindArgs) -> CommandResult {
     let step = args.step;
+    let Selected { volume, runs } = select(args.run.as_ref(), &[])?;
+    warn_of_overlap(&volume, &runs, &[step]);
     let result =
         args.flags.perform("rewind", args.run.as_ref(), &|runs, dry_run| calls::rewind(runs, step, dry_run))?;
     let run = numbers(&result.undone.runs);

@@ -2,11 +2,8 @@
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
-use std::fs::File;
-use std::io::Read;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -16,9 +13,11 @@ use nexus_history::rules::ignore::build_directory_above;
 use nexus_kernel::FileId;
 use nexus_services::steps::ChangeObserver;
 use parking_lot::Mutex;
-use rustix::fs::{Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags};
+use rustix::fs::PROC_SUPER_MAGIC;
 use serde::{Deserialize, Serialize};
 
+use super::pauses::{Pauses, has_log_name};
+use super::processes::{Processes, Program};
 use crate::runs::{now_ns, now_sec};
 
 /// The most paths whose programs one step records, and the most bytes in all of them.
@@ -26,8 +25,6 @@ const MAX_PATHS: usize = 10_000;
 const MAX_PATH_BYTES: usize = 1 << 20;
 /// The most programs of a step or a path.
 const MAX_PROGRAMS: usize = 32;
-/// The most threads for which a descriptor stays open.
-const MAX_THREADS: usize = 16;
 
 /// A step in which something has changed.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -35,6 +32,9 @@ pub struct Summary {
     pub first_change_sec: i64,
     pub last_change_ns: i64,
     pub programs: Vec<String>,
+    /// Those of them that were running before the step's prompt, or were started by such a process.
+    #[serde(default)]
+    pub earlier_programs: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -55,12 +55,12 @@ pub struct Work {
 pub struct Activity {
     current: Mutex<CurrentStep>,
     processes: Mutex<Option<Processes>>,
+    pauses: Mutex<Pauses>,
 }
 
 #[derive(Default)]
 struct CurrentStep {
     summary: Option<Summary>,
-    last_change: Option<Instant>,
     paths: HashMap<Vec<u8>, Vec<String>>,
     path_bytes: usize,
     /// Their further writes need no name.
@@ -75,7 +75,6 @@ struct Writer {
 
 impl CurrentStep {
     fn touch(&mut self) -> &mut Summary {
-        self.last_change = Some(Instant::now());
         let summary = self.summary.get_or_insert_with(|| Summary { first_change_sec: now_sec(), ..Summary::default() });
         summary.last_change_ns = now_ns();
         summary
@@ -99,14 +98,16 @@ impl Activity {
         for PathPrograms { path, programs } in work.paths {
             step.paths.insert(path.0.as_os_str().as_bytes().to_vec(), programs);
         }
-        Activity { current: Mutex::new(step), processes: Mutex::default() }
+        let activity = Activity { current: Mutex::new(step), ..Activity::default() };
+        activity.pauses.lock().last_change = Some(Instant::now());
+        activity
     }
 
     /// Takes a descriptor of the sandbox's /proc.
     pub fn set_processes(&self, dir: Option<OwnedFd>) -> CodedResult<()> {
         let is_proc = |dir: &OwnedFd| rustix::fs::fstatfs(dir).is_ok_and(|stats| stats.f_type == PROC_SUPER_MAGIC);
         let dir = dir.filter(is_proc).ok_or_else(|| error!(Protocol, "the request needs a descriptor of /proc"))?;
-        *self.processes.lock() = Some(Processes { dir, names: HashMap::new() });
+        *self.processes.lock() = Some(Processes::new(dir));
         Ok(())
     }
 
@@ -118,14 +119,21 @@ impl Activity {
         self.processes.lock().is_some()
     }
 
-    /// The time since the step's last change, if it has any.
-    pub fn quiet_for(&self) -> Option<Duration> {
-        Some(self.current.lock().last_change?.elapsed())
+    /// Whether a process has ended that was running before the step's prompt.
+    pub fn has_earlier_process_ended(&self) -> bool {
+        self.processes.lock().as_ref().is_some_and(Processes::has_earlier_one_ended)
+    }
+
+    /// The time since the step's last change, if it has any. A step begins after `pause`.
+    pub fn quiet_for(&self, pause: Duration) -> Option<Duration> {
+        let mut pauses = self.pauses.lock();
+        pauses.length = Some(pause);
+        Some(pauses.last_change?.elapsed())
     }
 
     /// Waits for the pause after the next change.
     pub fn skip_pause(&self) {
-        self.current.lock().last_change = None;
+        self.pauses.lock().last_change = None;
     }
 
     pub fn peek(&self) -> Work {
@@ -134,6 +142,10 @@ impl Activity {
 
     /// Ends the step.
     pub fn take(&self) -> Work {
+        self.skip_pause();
+        if let Some(processes) = self.processes.lock().as_mut() {
+            processes.begin_step();
+        }
         let ended = std::mem::take(&mut *self.current.lock());
         ended.work()
     }
@@ -141,6 +153,7 @@ impl Activity {
 
 impl ChangeObserver for Activity {
     fn changed(&self, thread: u32, written: Option<FileId>, path: &dyn Fn() -> PathBuf) {
+        self.pauses.lock().add_change(Instant::now(), written, path);
         let mut step = self.current.lock();
         step.touch();
         if step.writers.len() >= MAX_PATHS {
@@ -150,12 +163,21 @@ impl ChangeObserver for Activity {
             return;
         }
         drop(step);
-        let Some(program) = self.processes.lock().as_mut().and_then(|processes| processes.name(thread)) else { return };
+        let Some(Program { name: program, is_earlier }) =
+            self.processes.lock().as_mut().and_then(|processes| processes.program(thread))
+        else {
+            return;
+        };
         let path = path();
+        let is_log = has_log_name(&path);
         let path = path.as_os_str().as_bytes();
+        let overlaps = is_earlier && !is_log && build_directory_above(path).is_none();
         let path = build_directory_above(path).unwrap_or(path);
         let mut step = self.current.lock();
         add_program(&mut step.touch().programs, &program);
+        if overlaps {
+            add_program(&mut step.touch().earlier_programs, &program);
+        }
         if let Some(programs) = step.paths.get_mut(path) {
             add_program(programs, &program);
         } else if step.paths.len() < MAX_PATHS && step.path_bytes < MAX_PATH_BYTES {
@@ -169,44 +191,4 @@ fn add_program(programs: &mut Vec<String>, program: &str) {
     if programs.len() < MAX_PROGRAMS && programs.iter().all(|known| known != program) {
         programs.push(program.to_owned());
     }
-}
-
-/// A sandbox's /proc. Only `status` and `comm` are read, since other files take locks that a waiting caller may hold.
-struct Processes {
-    dir: OwnedFd,
-    /// The `comm` of each recent thread's process. It is read each time, because exec changes the name and keeps the id.
-    names: HashMap<u32, File>,
-}
-
-impl Processes {
-    fn name(&mut self, thread: u32) -> Option<String> {
-        if let Some(name) = self.names.get(&thread).and_then(read_name) {
-            return Some(name);
-        }
-        let mut status = [0; 512];
-        let len = self.open(&format!("{thread}/status"))?.read(&mut status).ok()?;
-        let status = String::from_utf8_lossy(status.get(..len)?);
-        let process: u32 = status.lines().find_map(|line| line.strip_prefix("Tgid:\t"))?.parse().ok()?;
-        let file = self.open(&format!("{process}/comm"))?;
-        if self.names.len() >= MAX_THREADS {
-            self.names.clear();
-        }
-        let name = read_name(&file);
-        self.names.insert(thread, file);
-        name
-    }
-
-    fn open(&self, path: &str) -> Option<File> {
-        let confined = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-        rustix::fs::openat2(&self.dir, path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty(), confined)
-            .ok()
-            .map(File::from)
-    }
-}
-
-/// Returns the first word, since programs such as npm put their arguments into their name.
-fn read_name(comm: &File) -> Option<String> {
-    let mut name = [0; 16];
-    let len = comm.read_at(&mut name, 0).ok()?;
-    String::from_utf8_lossy(name.get(..len)?).split_whitespace().next().map(str::to_owned)
 }

@@ -1,6 +1,6 @@
 //! [`StepLog`]: the file in which a run's steps and undos are appended, as lines of JSON.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::io::{self, Write};
 use std::ops::RangeInclusive;
@@ -111,6 +111,15 @@ pub enum Entry {
     },
     /// Says why a pause has begun no step.
     MissedPause(String),
+    /// The conversation whose prompt has begun a step.
+    Conversation {
+        step: u32,
+        id: String,
+    },
+    /// During a step, the agent has gone back to the work of an earlier one.
+    Resumed {
+        step: u32,
+    },
 }
 
 #[derive(Default)]
@@ -126,6 +135,8 @@ pub struct StepLog {
     pub undos: Vec<Undo>,
     pub told_ns: HashMap<String, i64>,
     pub missed_pause: Option<String>,
+    pub conversations: BTreeMap<u32, String>,
+    pub resumed: BTreeSet<u32>,
 }
 
 /// The mark of a run's start, or of a checkpoint of release 0.2.0, which only the run's status has.
@@ -183,6 +194,8 @@ impl StepLog {
                 }
                 Entry::Told { conversation, until_ns } => drop(log.told_ns.insert(conversation, until_ns)),
                 Entry::Undo(undo) => log.add_undo(*undo),
+                Entry::Conversation { step, id } => drop(log.conversations.insert(step, id)),
+                Entry::Resumed { step } => drop(log.resumed.insert(step)),
                 Entry::MissedPause(why) => log.missed_pause = Some(why),
             }
         }

@@ -2,6 +2,9 @@
 
 pub(super) mod activity;
 pub(super) mod log;
+pub(super) mod overlap;
+mod pauses;
+mod processes;
 
 use std::time::Duration;
 
@@ -76,7 +79,7 @@ pub(super) fn check_pause(context: &Context<'_>, number: u64, pause: Option<Dura
     let status =
         |next: Duration| PauseStatus { next_ms: next.as_millis() as u64, has_processes: activity.has_processes() };
     let Some(pause) = pause else { return Ok(status(IDLE_INTERVAL)) };
-    let quiet = activity.quiet_for().unwrap_or_default();
+    let quiet = activity.quiet_for(pause).unwrap_or_default();
     if quiet <= pause {
         return Ok(status(pause - quiet));
     }
@@ -100,6 +103,16 @@ pub(super) fn take_undos(context: &Context<'_>, number: u64, conversation: &str)
     let run = context.run(number)?;
     let conversation = shortened(conversation);
     let mut own = StepLog::read(&context.runs.ledger, &run)?;
+    let step = own.last().step;
+    if !own.conversations.contains_key(&step) {
+        own.append(&Entry::Conversation { step, id: conversation.clone() })?;
+    } else if !own.resumed.contains(&step) {
+        // The agent has called its hook without a prompt, as it does when a background task ends.
+        let is_other = own.conversations.get(&step) != Some(&conversation);
+        if is_other || context.runs.activity(number).is_ok_and(|activity| activity.has_earlier_process_ended()) {
+            own.append(&Entry::Resumed { step })?;
+        }
+    }
     let mut undos = std::mem::take(&mut own.undos);
     let mut told_ns = own.told_ns.get(&conversation).copied();
     let mut earlier = if conversation.is_empty() { Vec::new() } else { context.all_runs() };

@@ -18,6 +18,8 @@ use self::record::{new_trace, record};
 use super::history::{UndoOptions, flags_for};
 use super::in_volume::BeforeUndo;
 use super::selection::{Covered, counted, covered, find, run_before, since_for};
+use super::steps::log::StepLog;
+use super::steps::overlap;
 use super::{Context, held};
 
 pub(super) fn answer(context: &Context<'_>, selector: &RunSelector, options: UndoOptions<'_>) -> CodedResult<RunReply> {
@@ -94,9 +96,10 @@ pub(super) fn undo_one(
     own_numbers: &mut Vec<u64>,
 ) -> CodedResult<UndoInfo> {
     let run = &if options.dry_run { run.clone() } else { counted(context, run.clone()) };
+    let overlaps = overlap_notes(context, run, options)?;
     let earlier = own_numbers.len();
     let mut trace = new_trace();
-    let of_held = held::undo(context, run, options, trace.id).map_err(|error| with_way_back(error, own_numbers))?;
+    let mut of_held = held::undo(context, run, options, trace.id).map_err(|error| with_way_back(error, own_numbers))?;
     let info = context.history(run).undo(options, own_numbers, &mut trace);
     let numbers = own_numbers.get(earlier..).unwrap_or_default();
     let mut info = match info {
@@ -107,15 +110,44 @@ pub(super) fn undo_one(
             return Err(with_way_back(error, own_numbers));
         }
     };
-    if !options.dry_run {
+    if options.dry_run {
+        held::free_directories(context, run, &of_held, &mut info)?;
+    } else {
+        if of_held.kept_count > 0 && info.restored_count > 0 {
+            retry_held(context, run, options, trace.id, &mut of_held);
+        }
         held::renew(context, run);
     }
     if !run.tracked {
         uncovered::report(context, run, options, &mut info);
     }
     add_held(&mut info, of_held, options);
+    info.notes.extend(overlaps);
     record(context, run, options, numbers, trace, &mut info);
     Ok(info)
+}
+
+/// Undoes the held files that have stayed once more, since their directories may only now have come back.
+fn retry_held(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>, id: i64, info: &mut UndoInfo) {
+    let paths =
+        Vec::from_iter(info.kept.iter().map(|path| PathArgument { typed: path.clone(), absolute: Some(path.clone()) }));
+    // After a failure, they are still reported as kept.
+    let Ok(again) = held::undo(context, run, UndoOptions { paths: &paths, ..options }, id) else { return };
+    let listed = nexus_services::undo_summary::of_kept(&std::mem::take(&mut info.kept));
+    info.summary.retain(|line| !listed.contains(line));
+    info.kept_count = 0;
+    add(info, again);
+    info.notes.dedup();
+}
+
+fn overlap_notes(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>) -> CodedResult<Vec<String>> {
+    let RunPart::Step(step) = options.part else { return Ok(Vec::new()) };
+    let mut log = StepLog::read(&context.runs.ledger, run)?;
+    let last = log.last().step;
+    if let Ok(activity) = context.runs.activity(run.number) {
+        log.summaries.extend(activity.peek().summary.map(|summary| (last, summary)));
+    }
+    Ok(overlap::notes_around(&log, step..=if options.rewind.is_some() { last } else { step }))
 }
 
 /// The services undo an agent in a volume, and know nothing of held changes or steps. Returns `None` if it has no numbered run.

@@ -98,6 +98,7 @@ impl SnapshotManager {
             force,
             part,
             violations: Vec::new(),
+            worktrees: Default::default(),
         };
         self.catalog.retry(&action, || undo.attempt())
     }

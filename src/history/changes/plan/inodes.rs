@@ -87,6 +87,9 @@ pub fn plan(sides: &Sides<'_>, delta: &Delta, draft: &mut Draft<'_>, conflicts: 
     if sides.goal.touches() {
         times::touch_substitutes(sides, planner.draft, &mut planner.inodes)?;
     }
+    if matches!(sides.goal, Goal::Undo | Goal::Revert) {
+        times::keep_times_of_outputs(sides, &mut planner.inodes);
+    }
     planner.time_directories()?;
     let Planner { mut inodes, draft, .. } = planner;
     let is_checked = |ours: &&Entry| !ours.is_dir() || sides.goal == Goal::Undo && draft.final_slot(ours).is_none();

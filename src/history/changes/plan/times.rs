@@ -1,6 +1,7 @@
 //! Gives the current time to the files that builds have to notice.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use nexus_kernel::command::Patch;
 use nexus_kernel::{Ino, Result, Timestamp};
@@ -9,6 +10,8 @@ use super::Sides;
 use super::draft::{Draft, Node, Occupant};
 use super::inodes::{Content, Inodes, PlannedInode};
 use crate::changes::tree::{Entry, Slot};
+use crate::rules::ignore::IgnoreRules;
+use crate::rules::outputs::BuildOutputs;
 
 const NANOS_PER_SEC: u64 = 1_000_000_000;
 
@@ -49,6 +52,19 @@ pub fn touch_substitutes(sides: &Sides<'_>, draft: &Draft<'_>, inodes: &mut Inod
         }
     }
     Ok(())
+}
+
+/// Gives the build output that an undo restores its old time, instead of the current one.
+pub fn keep_times_of_outputs(sides: &Sides<'_>, inodes: &mut Inodes) {
+    let files = Arc::new(sides.theirs.view.clone());
+    let ignore = IgnoreRules::new(Arc::new(sides.ours.view.clone()), files.clone(), None);
+    let mut outputs = BuildOutputs::new(files, ignore);
+    for planned in inodes.planned.values_mut() {
+        if planned.touch && !planned.inode.is_dir() && outputs.contains(&planned.theirs.path) {
+            planned.touch = false;
+            planned.inode.mtime = planned.theirs.inode.mtime;
+        }
+    }
 }
 
 /// Returns the entries of `old`, each with the slot of its name in the directory that takes the place of `old`.

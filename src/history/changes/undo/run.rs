@@ -31,6 +31,7 @@ use crate::changes::view::View;
 use crate::error::Error;
 use crate::rules::Files;
 use crate::rules::git::staged;
+use crate::rules::git::worktrees::{self, UsedWorktree};
 use crate::rules::verify::Violation;
 
 /// What the audit log adds to an [`UndoRequest`].
@@ -61,6 +62,8 @@ pub struct RunUndo<'a> {
     pub part: Option<RevertOptions<'a>>,
     /// The units that the plan of an earlier attempt would have damaged, and that are left out.
     pub violations: Vec<Violation>,
+    /// The worktrees that are left out for the same reason.
+    pub worktrees: BTreeSet<UsedWorktree>,
 }
 
 /// What one attempt has read.
@@ -112,6 +115,7 @@ impl RunUndo<'_> {
         };
         let mut finished: Vec<_> = self.details.finished.iter().filter_map(below).collect();
         finished.extend(self.violations.iter().flat_map(|violation| violation.unit.tops()));
+        finished.extend(self.worktrees.iter().flat_map(UsedWorktree::tops).map(<[u8]>::to_vec));
         let context = Context {
             timeline: &timeline,
             snapshot: &snapshot,
@@ -149,7 +153,10 @@ impl RunUndo<'_> {
             return Err(KernelError::Stale.into());
         }
         let mut report = if !live.view.is_empty
-            && (self.force || self.part.is_some() || self.is_shared(&context, &undo, &agent)?)
+            && (self.force
+                || self.part.is_some()
+                || !self.worktrees.is_empty()
+                || self.is_shared(&context, &undo, &agent)?)
         {
             drop(delta);
             self.revert(&context)?
@@ -175,6 +182,10 @@ impl RunUndo<'_> {
             let path = in_zone(&top, &violation.unit.path);
             report.notes.push(UndoNote { path: path.clone(), text: violation.note() });
             report.kept.push(path);
+        }
+        for worktree in &self.worktrees {
+            report.notes.push(UndoNote { path: in_zone(&top, &worktree.dir), text: UsedWorktree::NOTE.to_owned() });
+            report.kept.extend(worktree.tops().map(|dir| in_zone(&top, dir)));
         }
         report.successors.extend(self.new_home.filter(|_| report.undo.is_some()).map(|home| (saved.root.ino, home)));
         let is_gone = |ino| timeline.zone.inode(ino).is_ok_and(|old| old.is_none_or(|old| old.nlink == 0));
@@ -354,8 +365,14 @@ impl RunUndo<'_> {
     }
 
     /// Applies a plan to the live directory, unless this is a dry run, and completes its report.
-    fn commit(&self, context: &Context<'_>, plan: Plan<'_>, report: UndoReport) -> Attempt<UndoReport> {
+    fn commit(&mut self, context: &Context<'_>, plan: Plan<'_>, report: UndoReport) -> Attempt<UndoReport> {
         check_mount_points(&plan)?;
+        let broken =
+            worktrees::broken_by(&context.live.view, &report.changes, &report.kept, &in_zone(context.top, b""))?;
+        if !self.force && !broken.is_subset(&self.worktrees) {
+            self.worktrees.extend(broken);
+            return Err(KernelError::Conflict.into());
+        }
         if self.request.dry_run || plan.is_empty() {
             return Ok(report);
         }

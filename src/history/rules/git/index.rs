@@ -22,6 +22,8 @@ const SIZE_FIELD: std::ops::Range<usize> = 36..40;
 const LENGTH_MASK: u16 = 0x0FFF;
 /// The flag that says that a second word of flags follows.
 const EXTENDED: u16 = 0x4000;
+/// The flag that keeps git from looking at the working file.
+const ASSUME_UNCHANGED: u16 = 0x8000;
 
 /// An index without its extensions, which are all caches.
 #[derive(Clone)]
@@ -49,6 +51,14 @@ impl PartialEq for IndexEntry {
 }
 
 impl IndexEntry {
+    pub fn is_assumed_unchanged(&self) -> bool {
+        self.flags & ASSUME_UNCHANGED != 0
+    }
+
+    pub fn assume_unchanged(&mut self, is_assumed: bool) {
+        self.flags = if is_assumed { self.flags | ASSUME_UNCHANGED } else { self.flags & !ASSUME_UNCHANGED };
+    }
+
     /// The modification time that the working file had when git last looked.
     pub fn mtime(&self) -> Timestamp {
         let field = |number: usize| self.stat.as_chunks().0.get(number).map_or(0, |bytes| u32::from_be_bytes(*bytes));

@@ -12,3 +12,4 @@ pub mod revert;
 pub mod staged;
 pub mod tips;
 pub mod unmerged;
+pub mod worktrees;

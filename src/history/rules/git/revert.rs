@@ -293,7 +293,15 @@ impl GitRevert<'_> {
         let Some([found, left, mut now]) = self.indexes()? else { return self.revert_whole_index(outcome) };
         let paths: BTreeSet<_> = found.paths.keys().chain(left.paths.keys()).cold_collect();
         let changed = paths.into_iter().filter(|path| found.paths.get(*path) != left.paths.get(*path));
-        let changed = changed.filter(|path| self.force || now.paths.get(*path) == left.paths.get(*path));
+        // The flag of a held file ends with its hold, and that stages nothing.
+        let staged = |index: &Index, path: &[u8]| {
+            let mut entries = index.paths.get(path).cloned().unwrap_or_default();
+            for entry in &mut entries {
+                entry.assume_unchanged(false);
+            }
+            entries
+        };
+        let changed = changed.filter(|path| self.force || staged(&now, path) == staged(&left, path));
         let is_pruned = |path: &&Vec<u8>| {
             let mut ids = found.paths.get(*path).into_iter().flatten().filter_map(IndexEntry::needed_object);
             ids.any(|id| self.objects.lacks(id.as_bytes()))

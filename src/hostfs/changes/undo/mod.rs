@@ -27,7 +27,6 @@ use super::three_way::Policy;
 use crate::disk::OwnerAccess;
 use crate::record::{Blob, Entry, Interval, Move, Record, Remainder, Version};
 use crate::recorder::{Recorder, Recording};
-use crate::scopes::Worth;
 
 /// What to undo.
 pub struct UndoRequest<'a> {
@@ -92,6 +91,9 @@ fn undo_selected(recording: &mut Recording<'_>, mut selection: Selection<'_>) ->
         return Ok(UndoOutcome { open_database: Some(reported(&database)), ..UndoOutcome::default() });
     }
     let mut outcome = report::describe(&plan, recording.record(), &selection)?;
+    if selection.keep_used_worktrees(&mut outcome)? {
+        return undo_selected(recording, selection);
+    }
     if request.dry_run || outcome.changes.is_empty() {
         return Ok(outcome);
     }
@@ -135,11 +137,10 @@ fn carry_out(
     consumed: &BTreeSet<Blob>,
     outcome: &mut UndoOutcome,
 ) -> Result<HashSet<PathBuf>> {
+    let mut outputs = plan.tree.project().build_outputs()?;
     let (own, home) = (request.new_recorder)()?;
-    let mut worth = Worth::in_project(&plan.tree.project());
     // Build output must not look newer than its sources.
-    let failures =
-        apply(plan, &own, &home, consumed, &mut |path, one| one.now.is_none() || worth.is_build_output(path))?;
+    let failures = apply(plan, &own, &home, consumed, &mut |path, one| one.now.is_none() || outputs.contains(path))?;
     let failed: HashSet<_> = failures.iter().map(|failure| reported(&failure.path)).collect();
     outcome.changes.retain(|change| !failed.contains(&change.path));
     for failure in &failures {

@@ -63,6 +63,9 @@ pub fn revert(run: &Recorder, request: &UndoRequest<'_>, part: Revert<'_>) -> Re
             return Ok(UndoOutcome { open_database: Some(reported(&database)), ..UndoOutcome::default() });
         }
         let mut outcome = report::describe(&plan, recording.record(), &selection)?;
+        if selection.keep_used_worktrees(&mut outcome)? {
+            continue;
+        }
         if !request.dry_run && !outcome.changes.is_empty() {
             let paths: Vec<_> = plan.changed().map(|(path, _)| path.as_slice()).collect();
             let mut apply = || recording.revert(&paths, || carry_out(&plan, request, &BTreeSet::new(), &mut outcome));

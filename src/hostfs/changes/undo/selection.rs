@@ -2,13 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::RangeInclusive;
+use std::path::Path;
 
-use nexus_history::rules::path::{ancestors, entries_within, is_within};
+use nexus_history::rules::git::worktrees::{self, UsedWorktree};
+use nexus_history::rules::path::{ancestors, entries_within, is_within, reported};
 use nexus_history::rules::units::{UnitKind, stem};
 use nexus_kernel::Result;
 use nexus_kernel::util::cold::ColdCollect;
+use nexus_services::UndoNote;
 
-use super::UndoRequest;
+use super::{UndoOutcome, UndoRequest};
 use crate::changes::file::{File, Source, is_dir};
 use crate::changes::our_renames::find_directories;
 use crate::changes::plan::Plan;
@@ -34,6 +37,8 @@ pub struct Selection<'a> {
     pub staying: BTreeMap<u64, Vec<u8>>,
     /// Likewise for those that others have renamed, and that are forced back.
     forced: BTreeMap<u64, Vec<u8>>,
+    /// Their steps are left out.
+    worktrees: BTreeSet<UsedWorktree>,
 }
 
 impl UndoRequest<'_> {
@@ -61,6 +66,7 @@ impl<'a> Selection<'a> {
             moves: Vec::new(),
             staying: BTreeMap::new(),
             forced: BTreeMap::new(),
+            worktrees: BTreeSet::new(),
         };
         let mut directories = None;
         for moved in record.moves.iter().filter(|moved| span.covers(moved.checkpoint)) {
@@ -133,7 +139,23 @@ impl<'a> Selection<'a> {
             named.extend(followed.new_paths.iter().filter(|(old, _)| request.names(old)).map(|(_, new)| new.clone()));
             select(&mut changes, &named, &run.tree, self.is_revert)?;
         }
+        for top in self.worktrees.iter().flat_map(UsedWorktree::tops) {
+            changes.steps.retain(|path, _| !is_within(path, top));
+        }
         Ok(changes)
+    }
+
+    /// Lets the worktrees stay that a plan would break, and adds them to its report. Returns whether a new plan is due.
+    pub fn keep_used_worktrees(&mut self, report: &mut UndoOutcome) -> Result<bool> {
+        let before = self.worktrees.len();
+        if !self.policy.force {
+            self.worktrees.extend(worktrees::broken_by(&self.run.tree, &report.changes, &report.kept, Path::new(""))?);
+        }
+        for worktree in &self.worktrees {
+            report.notes.push(UndoNote { path: reported(&worktree.dir), text: UsedWorktree::NOTE.to_owned() });
+            report.kept.extend(worktree.tops().map(reported));
+        }
+        Ok(self.worktrees.len() > before)
     }
 
     /// Lets the directories stay that a plan would move file by file and cannot move completely: their old path is blocked,

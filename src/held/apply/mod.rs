@@ -1,10 +1,14 @@
 //! Writes held changes to the real files, each only if its file or key is still as the run found it.
 
+pub mod merge;
+
 use std::collections::BTreeSet;
 use std::fmt;
 
 use nexus_history::rules::Files;
-use nexus_history::rules::path::{join, lineage};
+use nexus_history::rules::git::layout::{Part, common_dir};
+use nexus_history::rules::path::{ancestors, join, lineage};
+use nexus_history::rules::units::GIT;
 use nexus_hostfs::credentials::without_credentials;
 use nexus_hostfs::parts::{OwnerAccess, split};
 use nexus_kernel::util::cold::ColdSort;
@@ -12,7 +16,7 @@ use nexus_kernel::{Clock, Error, SystemClock};
 use nexus_services::api::Holding;
 
 use super::blobs::{Blobs, MAX_PARSED_BYTES};
-use super::change::{Change, Content, Edit, Original, Version};
+use super::change::{Change, Content, Edit, Original, Side, Version};
 use super::config::{Config, Key, Value};
 use super::origin::Origin;
 use super::path_fs::PathFs;
@@ -109,6 +113,43 @@ impl<'a> Applier<'a> {
         Ok(())
     }
 
+    /// Takes edits out of the real file, whose last accepted change is `entry`, and keeps those of others. If it is forced,
+    /// returns the change that brings back what it has replaced.
+    pub fn take_back(&mut self, entry: &Change, edits: &[Change], blobs: &Blobs) -> Result<Option<Change>, Obstacle> {
+        // What may have secrets is not copied, and so not merged.
+        let now = if entry.key().is_none() && entry.original == Original::Plain {
+            Side::File(self.real.version(entry.path(), Some(blobs))?)
+        } else {
+            entry.new_side()
+        };
+        let mut wanted = merge::take_back(now.clone(), edits, blobs, self.force)?;
+        if let Side::File(Some(file)) = &mut wanted {
+            file.mtime = SystemClock.now();
+        }
+        let Some(mut change) = entry.between(now, wanted) else { return Ok(None) };
+        if change.is_removal() && !self.force && self.is_part_of_worktree(change.path())? {
+            return Err(Obstacle::Changed);
+        }
+        self.apply(&mut change, blobs)?;
+        Ok(self.force.then(|| change.reversed()))
+    }
+
+    /// Whether a linked worktree needs a path. One that the owner has accepted counts as used, and stays whole.
+    fn is_part_of_worktree(&self, path: &[u8]) -> Result<bool, Error> {
+        let is_of_worktree = |git_dir: &[u8]| common_dir(git_dir) != git_dir;
+        if split(path).1 == GIT {
+            return Ok(self.real.content(path, MAX_PARSED_BYTES)?.is_some_and(|pointer| is_of_worktree(&pointer)));
+        }
+        for (dir, rest) in ancestors(path).filter(|(dir, _)| is_of_worktree(dir)) {
+            let is_needed =
+                matches!(Part::of(rest), Part::Ref | Part::Index) || matches!(rest, b"gitdir" | b"commondir");
+            if is_needed && self.real.exists(&join(dir, b"gitdir"))? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Makes all that was applied durable.
     pub fn finish(self) -> Result<(), Error> {
         self.unsynced.iter().try_for_each(|path| self.real.sync(path))
@@ -182,8 +223,7 @@ impl<'a> Applier<'a> {
     }
 
     fn apply_setting(&self, path: &[u8], key: &Key, base: &mut Vec<Value>, new: &[Value]) -> Result<(), Obstacle> {
-        let read = || self.real.content(path, MAX_PARSED_BYTES);
-        let text = read()?;
+        let text = self.real.content(path, MAX_PARSED_BYTES)?;
         let existing = self.real.inode(path)?;
         if text.is_none() && existing.is_some() {
             return Err(Error::NotSupported.into());
@@ -203,21 +243,10 @@ impl<'a> Applier<'a> {
         }
         if current != new {
             let dir = self.real.inode(split(path).0)?.ok_or(Error::NotFound)?;
-            let mut like = Version::new(Content::Special, &existing.unwrap_or(dir));
-            like.mode &= 0o666;
-            like.mtime = SystemClock.now();
             let edited = config.with(key, new).ok_or(Error::Invalid)?;
-            let lock = [path, b".lock"].concat();
-            // Only under git's lock is it certain that no other edit is lost.
-            let locked = self.real.create_file(&lock, &like, |stream| {
-                if read()? == text { stream.fill(&mut edited.text().as_bytes()) } else { Err(Error::Exists) }
-            });
-            locked.map_err(|error| if error == Error::Exists { Obstacle::Locked } else { error.into() })?;
-            if edited.text().is_empty() {
-                self.real.remove(path).and(self.real.remove(&lock))?;
-            } else {
-                self.real.install(&lock, path)?;
-            }
+            let replaced =
+                self.real.replace_under_lock(path, &existing.unwrap_or(dir), text.as_deref(), edited.text().as_bytes());
+            replaced.map_err(|error| if error == Error::Exists { Obstacle::Locked } else { error.into() })?;
         }
         *base = current;
         Ok(())
