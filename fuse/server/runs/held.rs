@@ -165,6 +165,11 @@ fn with_selection<T>(
 ) -> CodedResult<T> {
     let volume = &context.served.volume;
     let from_root = |path: &RawPath| context.mounts.to_volume(&path.0).ok();
+    if let HeldBy::Project(dir) = by
+        && !context.is_of_server()
+    {
+        check_not_moved(context, dir)?;
+    }
     let mut branch_id = None;
     let mut places = Vec::from_iter(paths.iter().filter_map(from_root));
     let paths: Vec<_> = paths.iter().map(|path| path.0.clone()).chain(places.clone()).collect();
@@ -179,10 +184,7 @@ fn with_selection<T>(
                 return Err(error!(NotFound, "you have had no run in the live files").hint("give --run, or a path"));
             }
         }
-        HeldBy::Project(dir) => {
-            check_not_moved(context, dir)?;
-            places.extend(from_root(dir));
-        }
+        HeldBy::Project(dir) => places.extend(from_root(dir)),
         HeldBy::Run(_) => {}
     }
     let is_chosen = |origin: &Origin| match (by, &origin.client) {

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 
 use nexus_control::{PathArgument, PathSelection, RunPart, RunStatus, StepCause, VersionStatus};
 use nexus_errors::CodedResult;
@@ -84,6 +85,8 @@ pub(super) fn runnable_notice(run: &RunStatus, runnable: &Runnable) -> Option<St
 pub(super) struct Redo<'a> {
     pub undo: &'a Undo,
     pub trace: &'a UndoTrace,
+    /// It is complete even if it has to keep what is at or below these paths.
+    pub build_output: &'a [PathBuf],
     pub dry_run: bool,
 }
 

@@ -99,7 +99,8 @@ impl RunHistory for TrackedHistory<'_> {
             is_open: &open_file_test(),
             new_recorder: &|| own.begin(),
         };
-        let outcome = nexus_hostfs::redo(&of_run, &of_undo, entries, &request);
+        let may_stay = |path: &Path| redo.build_output.iter().any(|output| place(run, path).starts_with(output));
+        let outcome = nexus_hostfs::redo(&of_run, &of_undo, entries, &request, &may_stay);
         own_numbers.extend(own.finish()?);
         let outcome = outcome.with_context(|| format!("cannot redo run {}", run.number))?;
         runs.ledger.change(number, false, |undo| undo.saved_bytes = of_undo.saved_bytes())?;

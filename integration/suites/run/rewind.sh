@@ -82,6 +82,27 @@ a_redo_keeps_the_timeline() {
     reads lines '1 2 3 4 5 6 7 8 9 mine'
 }
 
+a_later_build_blocks_no_rewind() {
+    stepped_project
+    echo /__pycache__ >.gitignore
+    step 'mkdir -p {.,src}/__pycache__; echo agent | tee {.,src}/__pycache__/file >lines'
+    nexus-fuse stop box
+    # Git does not ignore the second.
+    echo mine | tee {.,src}/__pycache__/file
+    is_refused rewind 1
+    echo agent >src/__pycache__/file
+    has 'build again' "$(nexus-fuse rewind 1)"
+    seq 9 | cmp - lines
+    holds __pycache__/file mine
+    nexus-fuse redo
+    echo agent >__pycache__/file
+    nexus-fuse rewind 1
+    put __pycache__/file mine
+    has 'build again' "$(nexus-fuse redo)"
+    holds lines agent
+    steps_have 'it["undone"]' False
+}
+
 rewind_and_redo_cover_held_and_accepted_files() {
     stepped_project
     step 'echo one >.vscode/tasks.json'
@@ -115,7 +136,7 @@ commands_find_their_run_or_say_why_not() {
     local dir=$PWD command
     mv "$dir" "$dir-moved"
     cd "$dir-moved/.vscode" || return
-    for command in undo redo timeline diff; do fails "moved from $dir to $dir-moved" nexus-fuse "$command"; done
+    for command in undo redo timeline diff accept; do fails "moved from $dir to $dir-moved" nexus-fuse "$command"; done
 }
 
 tracked_runs_come_before_the_mount_of_another_user() {

@@ -157,11 +157,7 @@ impl Store {
             names(origin, changes.iter().filter(|change| change.is_pending() && !origin.is_masked(change.path())));
         let mut report = Report { held_count: held.len() as u64, ..Report::default() };
         let place = if origin.client.is_some() { " on the server, or with --server" } else { "" };
-        let flag = if origin.branch.is_some() || origin.client.is_some() {
-            format!(" --run {}", origin.run)
-        } else {
-            String::new()
-        };
+        let flag = format!(" --run {}", origin.run);
         if !held.is_empty() {
             report.notices.push(format!(
                 "held, and not in your project yet: {}. Review with `nexus-fuse diff --held{flag}`, and apply with `nexus-fuse accept{flag}`{place}",
@@ -175,6 +171,8 @@ impl Store {
             if let Some(operation) = operation(file_name(change.path()))
                 && !change.is_removal()
             {
+                // It may be spread over several runs, all of which a plain `accept` takes.
+                let flag = if origin.branch.is_some() || origin.client.is_some() { flag.as_str() } else { "" };
                 report.notices.push(format!("an unfinished {operation} is held: the next run can go on with it, and your own git after `nexus-fuse accept{flag}`"));
             }
         }

@@ -355,9 +355,10 @@ impl Store {
         }
         changes.retain(|change| change.is_pending());
         if !changes.is_empty() {
-            let flag = if origin.branch.is_some() { format!(" --run {run}") } else { String::new() };
-            diff.notes
-                .push(format!("held by run {run} until `nexus-fuse accept{flag}`: {}", describe(origin, changes)));
+            diff.notes.push(format!(
+                "held by run {run} until `nexus-fuse accept --run {run}`: {}",
+                describe(origin, changes)
+            ));
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Undoes one run or several, and says how to go on from there.
 
 mod hunks;
+mod rebuilt;
 mod record;
 pub(super) mod redo;
 pub(super) mod revert;
@@ -123,6 +124,13 @@ pub(super) fn undo_one(
     }
     add_held(&mut info, of_held, options);
     info.notes.extend(overlaps);
+    if let RunPart::Step(step) = options.part
+        && options.rewind.is_some()
+        && info.kept_count > 0
+        && let Ok(outputs) = rebuilt::outputs(context, run, step)
+    {
+        rebuilt::excuse(&mut info, &outputs);
+    }
     record(context, run, options, numbers, trace, &mut info);
     Ok(info)
 }

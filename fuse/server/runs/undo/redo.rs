@@ -4,8 +4,8 @@ use nexus_control::{RunKind, RunPart, RunReply, RunSelector, RunState, RunStatus
 use nexus_errors::{CodedResult, error};
 use nexus_services::api::UndoInfo;
 
-use super::add;
 use super::record::{new_trace, record_redo};
+use super::{add, rebuilt};
 use crate::runs::history::{Redo, UndoOptions};
 use crate::runs::steps::log::{StepLog, Undo};
 use crate::runs::timeline::{is_in_effect, only_run};
@@ -33,7 +33,8 @@ pub fn answer(context: &Context<'_>, selector: &RunSelector, dry_run: bool) -> C
         )
         .hint(hint));
     };
-    let info = apply(context, &run, &log, Redo { undo, trace, dry_run })?;
+    let outputs = if undo.record.is_rewind { rebuilt::outputs(context, &run, trace.first_step)? } else { Vec::new() };
+    let info = apply(context, &run, &log, Redo { undo, trace, build_output: &outputs, dry_run })?;
     Ok(RunReply::Undone { runs: vec![number], info: Box::new(info) })
 }
 
@@ -52,10 +53,10 @@ pub(super) fn instead_of_undo(
     if log.last().step == 1 || undo.own_numbers != [numbered.number] {
         return Ok(None);
     }
-    if apply(context, &run, &log, Redo { undo, trace, dry_run: true })?.kept_count > 0 {
+    if apply(context, &run, &log, Redo { undo, trace, build_output: &[], dry_run: true })?.kept_count > 0 {
         return Ok(None);
     }
-    apply(context, &run, &log, Redo { undo, trace, dry_run: options.dry_run }).map(Some)
+    apply(context, &run, &log, Redo { undo, trace, build_output: &[], dry_run: options.dry_run }).map(Some)
 }
 
 fn last_undo<'a>(context: &Context<'_>, log: &'a StepLog) -> Option<&'a Undo> {
@@ -84,6 +85,7 @@ fn apply(context: &Context<'_>, run: &RunStatus, log: &StepLog, redo: Redo<'_>) 
     trace.first_step = redo.trace.first_step;
     let mut own_numbers = Vec::new();
     let mut info = context.history(run).redo(redo, &mut own_numbers, &mut trace)?;
+    rebuilt::excuse(&mut info, redo.build_output);
     // Held files come last, since they may be in directories that have only now come back.
     add(&mut info, held::redo(context, run, redo)?);
     info.runs = 1;
