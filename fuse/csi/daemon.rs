@@ -19,6 +19,7 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use crate::cgroup;
 use crate::settings::Settings;
 use crate::state::VolumeDir;
+use crate::volume::Volume;
 
 /// How long a daemon gets to exit by itself, and then after a signal.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,13 +60,14 @@ fn serve(settings: &Settings, dir: &VolumeDir, reporter: &Reporter) -> CodedResu
     if fs::read_to_string(OOM_SCORE)?.starts_with('-') {
         fs::write(OOM_SCORE, "0")?;
     }
-    let plan = plan(settings, dir)?;
+    let volume = dir.volume()?.ok_or_else(|| error!(NotFound, "the volume has been unpublished"))?;
+    let plan = plan(settings, dir, &volume)?;
     // Without a delegation, `close` tells each program whether the server has its changes.
     if plan.options.delegate {
         dir.set_loss("the mount's daemon has died")?;
     }
     let mut was_mounted = false;
-    let result = remote::run_leaving_mount(&plan, &mut |ready| {
+    let result = remote::run_leaving_mount(&plan, volume.owning_group, &mut |ready| {
         was_mounted = true;
         reporter.ready(ready);
     });
@@ -78,11 +80,10 @@ fn serve(settings: &Settings, dir: &VolumeDir, reporter: &Reporter) -> CodedResu
     result
 }
 
-fn plan(settings: &Settings, dir: &VolumeDir) -> CodedResult<Plan> {
-    let volume = dir.volume()?.ok_or_else(|| error!(NotFound, "the volume has been unpublished"))?;
+fn plan(settings: &Settings, dir: &VolumeDir, volume: &Volume) -> CodedResult<Plan> {
     let option_list = format!("{},server_timeout={}", volume.options.join(","), settings.server_timeout.as_secs());
     Ok(Plan {
-        target: volume.target,
+        target: volume.target.clone(),
         source: settings.server.addresses()?.join(","),
         endpoint: settings.server.endpoint_with(&Token::read(&dir.token_file(), "the driver")?)?,
         options: RemoteOptions { token_file: Some(dir.token_file()), ..RemoteOptions::parse(&option_list, false)? },

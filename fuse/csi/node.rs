@@ -9,7 +9,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use nexus_control::Token;
-use nexus_errors::{CodedError, CodedResult, Context, error};
+use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::remote::RemoteMount;
 use parking_lot::Mutex;
@@ -58,7 +58,7 @@ impl Node {
         let dir = &claim.dir;
         let volume = Volume::parse(request, claim.target.clone())?;
         let token = token_of(request)?;
-        if dir.volume()?.is_some_and(|published| published != volume) {
+        if dir.volume()?.is_some_and(|published| !volume.matches(published)) {
             return Err(error!(AlreadyExists, "the target has another volume, or this one with other attributes"));
         }
         let found = mount_at(&volume.target)?;
@@ -110,7 +110,7 @@ impl Node {
             dir.create(volume)?;
         }
         dir.set_token(token)?;
-        let notes = daemon::start(dir).map_err(explain_subdir)?.notes.join("; ");
+        let notes = daemon::start(dir).map_err(|error| explain_refusal(error, volume))?.notes.join("; ");
         if dir.was_published() {
             self.metrics.remounts.inc();
         }
@@ -234,11 +234,13 @@ impl Node {
 }
 
 /// The server's refusal names the mount option, and does not tell a hidden directory from a missing one.
-fn explain_subdir(error: CodedError) -> CodedError {
-    if !error.to_string().contains("refused: subdir=") {
+fn explain_refusal(error: CodedError, volume: &Volume) -> CodedError {
+    if error.code() != ErrorCode::PermissionDenied || !volume.has_directory() {
         return error;
     }
-    error.hint("the token needs a grant for `directory`, and in a branch or snapshot that path starts at its top")
+    error.hint(
+        "a valid token also needs a grant for `directory`, and in a branch or snapshot that path starts at its top",
+    )
 }
 
 fn token_of(request: &NodePublishVolumeRequest) -> CodedResult<Token> {

@@ -32,6 +32,8 @@ pub struct Volume {
     /// The options of the remote mount.
     pub options: Vec<String>,
     pub new_branch: Option<NewBranch>,
+    /// The pod's `fsGroup`, unless an attribute names the owner.
+    pub owning_group: Option<u32>,
 }
 
 /// A branch that is created unless it exists.
@@ -60,9 +62,18 @@ impl Volume {
         let attributes = Attributes::check(&request.volume_context)?;
         let new_branch = attributes.new_branch(&request.target_path)?;
         attributes.add_files(new_branch.as_ref(), &mut options)?;
-        attributes.add_owner(&mount.volume_mount_group, &mut options)?;
+        let owning_group = attributes.add_owner(&mount.volume_mount_group, &mut options)?;
         let pod = format!("{}/{}", attributes.of_pod("namespace"), attributes.of_pod("name"));
-        Ok(Volume { id: request.volume_id.clone(), target, pod, options, new_branch })
+        Ok(Volume { id: request.volume_id.clone(), target, pod, options, new_branch, owning_group })
+    }
+
+    /// Whether an earlier call has published this very volume. Release 0.3.0 recorded no owning group.
+    pub fn matches(&self, published: Volume) -> bool {
+        *self == Volume { owning_group: self.owning_group, ..published }
+    }
+
+    pub fn has_directory(&self) -> bool {
+        self.options.iter().any(|option| option.starts_with("subdir="))
     }
 }
 
@@ -153,9 +164,8 @@ impl<'a> Attributes<'a> {
         Ok(())
     }
 
-    /// The kubelet does not name the pod's user, whose id is usually that of its `fsGroup`. Access through the group
-    /// would not be enough: `chmod`, `cp -p` and git need the owner.
-    fn add_owner(&self, fs_group: &str, options: &mut Vec<String>) -> CodedResult<()> {
+    /// Returns the owning group. The kubelet does not name the pod's user, whose id is usually that of its `fsGroup`.
+    fn add_owner(&self, fs_group: &str, options: &mut Vec<String>) -> CodedResult<Option<u32>> {
         let fs_group = if fs_group.is_empty() { None } else { Some(id(fs_group).context("fsGroup")?) };
         let uid = self.get("uid", id)?.or(fs_group);
         if let Some(uid) = uid {
@@ -164,7 +174,7 @@ impl<'a> Attributes<'a> {
         if let Some(gid) = self.get("gid", id)?.or(fs_group).or(uid) {
             options.push(format!("gid={gid}"));
         }
-        Ok(())
+        Ok(if self.0.contains_key("uid") { None } else { fs_group })
     }
 }
 

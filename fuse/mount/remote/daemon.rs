@@ -19,6 +19,7 @@ use super::Info;
 use super::plan::{Plan, socket_path};
 use super::relay::Relay;
 use super::restart::{Adopted, Takeover, restart};
+use crate::adapter::share_with_group;
 use crate::daemon::restart::check_still_wanted;
 use crate::daemon::run::{Event, Failure, SignalWatch};
 use crate::daemon::{DETACH_TIMEOUT, Ready, logger, panics};
@@ -28,14 +29,14 @@ use crate::restart::send;
 
 /// Runs a client daemon in this process until its mount is gone. Calls `ready` once the mount responds.
 pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> CodedResult<()> {
-    mount_and_serve(plan, AtExit::Unmount, ready)
+    mount_and_serve(plan, AtExit::Unmount, None, ready)
 }
 
 /// Runs a client daemon that never unmounts, so that no program can write into the directory below its mount. The
-/// process must exit afterwards.
+/// process must exit afterwards. Each member of `group` is the apparent owner of the files.
 #[doc(hidden)]
-pub fn run_leaving_mount(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> CodedResult<()> {
-    mount_and_serve(plan, AtExit::LeaveMount, ready)
+pub fn run_leaving_mount(plan: &Plan, group: Option<u32>, ready: &mut dyn FnMut(&Ready)) -> CodedResult<()> {
+    mount_and_serve(plan, AtExit::LeaveMount, group, ready)
 }
 
 /// What a daemon does after a signal, or when its connection to Linux is aborted.
@@ -45,7 +46,7 @@ enum AtExit {
     LeaveMount,
 }
 
-fn mount_and_serve(plan: &Plan, at_exit: AtExit, ready: &mut dyn FnMut(&Ready)) -> CodedResult<()> {
+fn mount_and_serve(plan: &Plan, at_exit: AtExit, group: Option<u32>, ready: &mut dyn FnMut(&Ready)) -> CodedResult<()> {
     let options = plan.options.with_defaults();
     mounting::check_able(&options)?;
     let fs = Arc::new(RemoteFs::connect(&plan.endpoint, &plan.options.to_connect()?)?);
@@ -54,6 +55,9 @@ fn mount_and_serve(plan: &Plan, at_exit: AtExit, ready: &mut dyn FnMut(&Ready)) 
     let mut start = || -> Result<Daemon<'_>, Failure> {
         let watch = Watch::start(plan)?;
         let mounted = mounting::serve_remote(&plan.source, point.clone(), &options, fs.clone())?;
+        if let (Some(gid), Some(handler)) = (group, mounted.handler()) {
+            share_with_group(&handler, gid);
+        }
         link::mounted(&mounted, Shown::Volume, "");
         link::recovered();
         let mut daemon = Daemon::start(plan, watch, mounted, fs.clone())?;

@@ -21,6 +21,7 @@ lacks() { ! grep -E -- "$1" rendered; }
 read -r _ version _ < <("$PROGRAM" --version)
 render
 has "localhost/nexus-fuse:$version" --server=team-server.files.svc:7421 --http=0.0.0.0:9742 /healthz /readyz
+has ResourceQuota '["system-node-critical"]' '"runAsUser":10001'
 lacks 'NEXUS_[A-Z]|PodMonitor|envFrom'
 
 render --set server.postgres.secret=db,server.storage.className=fast,metrics.podMonitor=true,driver.caConfigMap=ca \
@@ -40,7 +41,17 @@ render --set 'server.env[0].name=EXTRA,server.extraVolumes[0].name=tls,server.ex
 has '"EXTRA"' '"tls"' '"/tls"' '"high"' '"team":"a"' safe-to-evict 'release: stack'
 
 render --set driver.enabled=false
-lacks 'DaemonSet|CSIDriver|privileged'
+lacks 'DaemonSet|CSIDriver|privileged|ResourceQuota'
+
+for part in server driver; do
+    render --set "$part.podLabels.cost=12,$part.securityContext.runAsNonRoot=false,priorityQuota=false" \
+        --set "$part.affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].weight=1"
+    has '        "cost": "12"' '"runAsNonRoot":false' '"fsGroup":10001' 'affinity: {"nodeAffinity"'
+    lacks ResourceQuota
+done
+
+helm template team "$chart" --set 'server.podLabels.app\.kubernetes\.io/name=other' >rendered 2>&1 && exit 1
+has 'selects its pods'
 
 helm template team "$chart" --set server.enabled=false >rendered 2>&1 && exit 1
 has 'set driver.server'

@@ -278,6 +278,37 @@ def test_settings(_: Server) -> None:
     assert len(branches()) == 1
 
 
+def test_fs_group(_: Server) -> None:
+    kubelet.start_driver()
+    work = "chmod 644 base; echo more >>base; cp -p base copy; git init -q --template=; git add base; stat -c %u:%g copy"
+    for attributes in TASK, {"directory": "/app"}:
+        pod = Pod("pod", attributes)
+        pod.publish(encode(5, encode(2, encode(3, "2000")))).expect()
+        if attributes is TASK:
+            pod.run("chown -R 1000:1000 .; ls -l", uid=0)
+        assert pod.run(work, uid=1000, group=2000) == "1000:2000"
+        assert pod.run("stat -c %a base", uid=1000, group=2000) == "644"
+        assert pod.run(work, uid=1001, group=2000) == "1001:2000"
+        assert pod.run(work, uid=1000, group=2000) == "1000:2000"
+        with ThreadPoolExecutor() as pool:
+            appends = [pool.submit(pod.run, "for n in $(seq 100); do echo >>log; done", uid, 2000) for uid in (1000, 1001)]
+        assert [done.result() for done in appends] == ["", ""] and pod.run("wc -l <log") == "200"
+        assert pod.run("touch base new 2>&1 || true", uid=1002).count("Permission denied") == 2
+        pod.unpublish().expect()
+
+
+def test_eviction(_: Server) -> None:
+    kubelet.start_driver()
+    pod = Pod("pod", TASK)
+    pod.publish().expect()
+    for name, handler in ("killed", "-"), ("caught", "'exit 143'"), ("finished", "'exit 0'"):
+        script = f"trap {handler} TERM; exec 3>{name}; echo half >&3; kill $$"
+        subprocess.run(["sh", "-c", script], cwd=pod.target, check=False)
+    pod.unpublish().expect()
+    (note,) = json.loads(nexus("merge task --json"))["notes"]
+    assert note.startswith('"caught", "killed" may be half written: '), note
+
+
 def test_unconfirmed_end(server: Server) -> None:
     kubelet.start_driver("--server-timeout", "1s")
     pod = Pod("pod", TASK)

@@ -170,8 +170,8 @@ class Pod:
     def unpublish(self, more: bytes = b"") -> Reply:
         return call("csi.v1.Node/NodeUnpublishVolume", encode(1, "volume") + encode(2, str(self.target)) + more)
 
-    def run(self, script: str) -> str:
-        user = ["setpriv", "--reuid=1000", "--regid=1000", "--clear-groups"]
+    def run(self, script: str, uid: int = 1000, group: int | None = None) -> str:
+        user = ["setpriv", f"--reuid={uid}", f"--regid={uid}", f"--groups={group or uid}"]
         return output(*user, "sh", "-ec", f"cd {self.target}; {script}")
 
     def can_read(self, name: str) -> bool:

@@ -31,6 +31,8 @@ pub fn cases() -> Vec<Case> {
         driver("no work goes to the node's disk unnoticed", "bare_target"),
         driver("a remount does not replace a removed branch", "removed_branch"),
         driver("fsGroup owns the files, an expiry is announced, and volumes are limited", "settings"),
+        driver("each member of fsGroup works as the owner", "fs_group"),
+        driver("a merge names the files that an evicted pod was writing", "eviction"),
         driver("a volume waits until the server knows that its branch is complete", "unconfirmed_end"),
         driver("unsent changes wait for the server", "outage"),
         driver("no call fails while the server is replaced", "server_stops"),

@@ -98,7 +98,7 @@ END
 
 start_kubernetes() {
     local controllers=serviceaccount,root-ca-cert-publisher,nodelifecycle,garbagecollector,endpointslice
-    controllers+=,statefulset,daemonset,job,persistentvolume-binder
+    controllers+=,statefulset,daemonset,job,persistentvolume-binder,resourcequota
     start etcd --data-dir /run/etcd --unsafe-no-fsync
     start containerd --config containerd.toml
     start kube-apiserver --etcd-servers http://127.0.0.1:2379 --tls-cert-file cert --tls-private-key-file key \

@@ -43,6 +43,10 @@ server:
     requests: {cpu: 100m, memory: 384Mi}
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  podLabels: {}
+  # That of the pod. Each key replaces the chart's, which runs it with the user, group and fsGroup 10001.
+  securityContext: {}
 
 driver:
   enabled: true
@@ -67,6 +71,13 @@ driver:
     requests: {cpu: 10m, memory: 128Mi}
   nodeSelector: {kubernetes.io/os: linux}
   tolerations: [{operator: Exists}]
+  affinity: {}
+  podLabels: {}
+  # That of the pod, such as for seLinuxOptions. Its container is always privileged, and runs as root.
+  securityContext: {}
+
+# Adds the ResourceQuota without which GKE refuses the priority classes system-*.
+priorityQuota: true
 
 metrics:
   # Adds a PodMonitor for the Prometheus operator. The pods always have prometheus.io annotations.

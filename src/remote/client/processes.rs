@@ -40,9 +40,13 @@ impl Processes {
         if self.is_exiting(thread) != Some(true) {
             return false;
         }
-        // SIGPIPE is how the first part of a pipeline usually ends.
-        self.wait_status(thread)
-            .is_some_and(|status| libc::WIFSIGNALED(status) && libc::WTERMSIG(status) != libc::SIGPIPE)
+        let Some(status) = self.wait_status(thread) else { return false };
+        if libc::WIFSIGNALED(status) {
+            // SIGPIPE is how the first part of a pipeline usually ends.
+            return libc::WTERMSIG(status) != libc::SIGPIPE;
+        }
+        // The JVM and many entry points of containers catch the signal, and report it as a shell does.
+        matches!(libc::WEXITSTATUS(status) - 128, libc::SIGINT | libc::SIGKILL | libc::SIGTERM)
     }
 
     fn is_exiting(&mut self, id: u32) -> Option<bool> {

@@ -43,7 +43,11 @@ impl FuseHandler {
 
     /// The attributes that programs see.
     pub(super) fn shown(&self, attr: &fs::Attr) -> Attr {
-        owners::present(self, attr, Attr { ino: self.shown_ino(attr.node), ..self.view.attr(attr) })
+        let mut shown = Attr { ino: self.shown_ino(attr.node), ..self.view.attr(attr) };
+        if let Some(group) = self.shared_group.get() {
+            group.present(&mut shown);
+        }
+        owners::present(self, attr, shown)
     }
 
     /// Counts a lookup and builds its reply. `since` is from before `attr` was read.
@@ -58,6 +62,9 @@ impl FuseHandler {
     /// false for a listed entry, which may not fit into the reply.
     pub(super) fn ttl(&self, attr: &fs::Attr, since: Option<Since>, is_sent: bool) -> Duration {
         let (file, node) = (attr.node, self.view.fuse_id(attr.node));
+        if self.shared_group.get().is_some_and(|group| !group.may_cache(file == self.view.root)) {
+            return Duration::ZERO;
+        }
         let is_current = || self.invalidator.may_keep(node, since, is_sent);
         match self.policy(file) {
             CachePolicy::Expires { ttl, .. } if self.is_tracked => tracked::ttl(self, attr, ttl, is_current),

@@ -12,6 +12,7 @@ mod paths;
 pub(super) mod replay;
 mod requests;
 mod saved;
+mod shared_group;
 mod sink;
 mod tracked;
 pub(super) mod watchers;
@@ -52,6 +53,8 @@ pub(crate) use owners::map_owners;
 use replay::Replay;
 pub(crate) use replay::offer_replay;
 pub(crate) use saved::SavedHandler;
+use shared_group::SharedGroup;
+pub(crate) use shared_group::share_with_group;
 pub use sink::BlockingInvalidator;
 use sink::{HelperFactory, ZoneSink};
 pub(crate) use tracked::{edit_listener_for_tracked, listener_for_overlay, listener_for_tracked};
@@ -99,6 +102,7 @@ pub struct FuseHandler {
     /// The connection serves a tracked directory of the host.
     is_tracked: bool,
     owners: Owners,
+    shared_group: OnceLock<SharedGroup>,
     handles: HandleTable,
     requests: Requests,
     lock_waits: LockWaits,
@@ -180,6 +184,7 @@ impl FuseHandler {
                 && !options.is_remote,
             is_tracked: fs.cache().inode_number(view.root).is_some(),
             owners: Owners::default(),
+            shared_group: OnceLock::new(),
             handles: HandleTable::default(),
             requests: Requests::default(),
             lock_waits: LockWaits::default(),
@@ -390,7 +395,8 @@ impl Handler for FuseHandler {
             return Reply::Error(self.errno(header, &Error::Stale));
         }
         let _request = self.requests.enter(header.unique, header.pid);
-        let reply = owners::dispatch(self, header, operation, |operation| {
+        let member = shared_group::note_member(self, header, &operation);
+        let mut reply = owners::dispatch(self, header, operation, |operation| {
             if self.is_replicated(header.node) {
                 self.dispatch_in_zone(header, operation)
             } else if self.caching.get().is_some() {
@@ -399,6 +405,9 @@ impl Handler for FuseHandler {
                 self.dispatch(header, operation)
             }
         });
+        if let (Ok(reply), Some(member)) = (&mut reply, member) {
+            shared_group::address(reply, member);
+        }
         // A caller that has waited for other nodes' changes must not find older attributes in the cache.
         self.invalidator.deliver(header.node);
         reply.unwrap_or_else(|error| Reply::Error(self.errno(header, &error)))

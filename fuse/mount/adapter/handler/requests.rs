@@ -44,7 +44,12 @@ impl FuseHandler {
             Operation::Setattr(set) if self.bypasses_writeback_cache(file) && is_touch(&set, SystemClock.now().sec) => {
                 fs.setattr(ctx, file, None, &vfs::SetAttr::TOUCH).map(attributes)
             }
-            Operation::Setattr(set) => {
+            Operation::Setattr(mut set) => {
+                // Init containers give a volume to the pod's user, who will be its owner anyway.
+                if self.shared_group.get().is_some() {
+                    set.uid = None;
+                    set.gid = None;
+                }
                 let mut change = translate::set_attr(&set, self.view.owner)?;
                 if self.options.drops_set_id && !fs.cache().peek(file).is_some_and(|inode| inode.is_dir()) {
                     change.mode = change.mode.map(|mode| self.file_mode(mode));

@@ -32,6 +32,7 @@ spec:
     metadata:
       labels: {{- include "nexus.labels" . | nindent 8 }}
         app.kubernetes.io/component: driver
+        {{- include "nexus.podLabels" $driver | indent 8 }}
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "{{ $driver.httpPort }}"}
     spec:
       # The daemons of the mounts outlive this pod, so they cannot use its process ids or its network.
@@ -43,7 +44,13 @@ spec:
       priorityClassName: {{ $driver.priorityClassName | quote }}
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       nodeSelector: {{ toJson $driver.nodeSelector }}
+      {{- with $driver.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       tolerations: {{ toJson $driver.tolerations }}
+      {{- with $driver.securityContext }}
+      securityContext: {{ toJson . }}
+      {{- end }}
       containers:
         - name: driver
           {{- include "nexus.container" . | nindent 10 }}

@@ -33,6 +33,7 @@ spec:
     metadata:
       labels: {{- include "nexus.labels" . | nindent 8 }}
         app.kubernetes.io/component: server
+        {{- include "nexus.podLabels" $server | indent 8 }}
       annotations: {{ toJson $server.podAnnotations }}
     spec:
       serviceAccountName: {{ $server.serviceAccountName | default "default" | quote }}
@@ -43,14 +44,15 @@ spec:
       priorityClassName: {{ $server.priorityClassName | quote }}
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       nodeSelector: {{ toJson $server.nodeSelector }}
+      {{- with $server.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       tolerations: {{ toJson $server.tolerations }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+      {{- $security := include "nexus.serverSecurity" . | fromYaml }}
+      {{- range $name, $value := $server.securityContext }}
+      {{- $_ := set $security $name $value }}
+      {{- end }}
+      securityContext: {{ toJson $security }}
       containers:
         - name: server
           {{- include "nexus.container" . | nindent 10 }}
