@@ -284,7 +284,12 @@ impl NativeFs {
         results::changes(py, &self.on_history(py, move |fs| fs.diff(&name, &filter.into()))?)
     }
 
-    fn merge<'py>(&self, py: Python<'py>, name: String, arguments: MergeArguments) -> PyResult<Object<'py>> {
+    fn merge<'py>(
+        &self,
+        py: Python<'py>,
+        name: String,
+        arguments: MergeArguments,
+    ) -> PyResult<(Object<'py>, Vec<String>)> {
         let MergeArguments { filter, prefer, markers, dry_run, again } = arguments;
         let prefer = match prefer.as_deref() {
             None => None,
@@ -295,6 +300,7 @@ impl NativeFs {
             }
         };
         let options = MergeOptions { filter: filter.into(), prefer, dry_run, again, markers };
-        results::changes(py, &self.on_history(py, move |fs| fs.merge(&name, &options))?)
+        let merged = self.on_history(py, move |fs| fs.merge(&name, &options))?;
+        Ok((results::changes(py, &merged)?, merged.notes))
     }
 }

@@ -3,6 +3,7 @@
 from nexusfs._native import VERSION as __version__
 from nexusfs.errors import (
     ExpiryWarning,
+    HalfWrittenWarning,
     MergeConflictError,
     NexusError,
     UndoConflictError,
@@ -43,6 +44,7 @@ __all__ = [
     "ExecResult",
     "ExpiryWarning",
     "Fs",
+    "HalfWrittenWarning",
     "LogEvent",
     "MergeConflictError",
     "MergedRef",

@@ -46,6 +46,10 @@ class ExpiryWarning(UserWarning):
     """A workspace that is in use is about to expire, or has expired. `Workspace.set_limits` gives it more time."""
 
 
+class HalfWrittenWarning(UserWarning):
+    """A merge takes a file that may be cut short, as when its writer was killed. `Workspace.status` tells beforehand."""
+
+
 class NexusFileNotFoundError(NexusError, FileNotFoundError): ...
 
 

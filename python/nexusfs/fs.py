@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal
 
-from nexusfs import _cached_branches, _native
+from nexusfs import _cached_branches, _half_written, _native
 from nexusfs.errors import MergeConflictError, UnmergedBranchWarning, from_code
 from nexusfs.results import Changes, Restored, Saved
 from nexusfs.sandbox._command import Command, server_environment
@@ -187,6 +187,8 @@ class Fs(Tree):
     ) -> Changes:
         """Merges a branch into the directory that it was made from, all or nothing. The branch stays.
 
+        It issues a `HalfWrittenWarning` if it takes a file that may be cut short.
+
         Args:
             name: The branch. `paths`, `exclude` and `all` are those of `diff`.
             prefer: The side that wins conflicts: `ours` is the directory, and `theirs` the branch.
@@ -197,7 +199,7 @@ class Fs(Tree):
         Raises:
             MergeConflictError: Conflicts remain, and nothing has been changed.
         """
-        result = self._native.merge(
+        result, notes = self._native.merge(
             name,
             {
                 "filter": {"paths": _selected(paths), "exclude": exclude, "all": all},
@@ -207,6 +209,8 @@ class Fs(Tree):
                 "again": again,
             },
         )
+        if not result.conflicts and not dry_run:
+            _half_written.warn(name, notes)
         if result.conflicts and not dry_run:
             first, *others = result.conflicts
             where = f"{first.path!r} and {len(others)} more" if others else repr(first.path)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timezone
 from typing import Any, Literal
 
-from nexusfs import _cached_branches
+from nexusfs import _cached_branches, _half_written
 from nexusfs.errors import from_code
 from nexusfs.sandbox import _review
 from nexusfs.sandbox._command import Command
@@ -36,6 +36,8 @@ class WorkspaceStatus:
     """Its tokens are refused. For three days it can still be merged, or brought back with `set_limits`."""
     incomplete: str | None
     """Why it may lack changes that its client has reported as done. A merge then refuses it."""
+    half_written: str | None = None
+    """Names the changed files that may be cut short, and says why."""
 
 
 @dataclass(frozen=True)
@@ -91,10 +93,10 @@ class Workspace:
         return str(self._call("token", "create", principal, f"--branch={self._own_name()}", *_limits(ttl))["secret"])
 
     def status(self) -> WorkspaceStatus:
-        """Returns when it expires, and whether it is incomplete. It first asks the agent's client to send its changes."""
+        """Returns when it expires, and what it may lack. It first asks the agent's client to send its changes."""
         # Only a comparison finds out that a client does not answer before its lease has ended.
-        reply = run_blocking(self._command.call("diff", "--exclude=*", self.name))
-        status = self._listed()
+        reply = run_blocking(self._command.call("diff", "--name-status", self.name))
+        status = replace(self._listed(), half_written=_half_written.describe(reply.notes))
         if status.incomplete is None and reply.status != 0:
             return replace(status, incomplete=f"it cannot be checked: {reply.error()}")
         if status.incomplete is None and any(note.endswith(_NO_ANSWER) for note in reply.notes):

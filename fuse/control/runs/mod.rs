@@ -142,6 +142,9 @@ pub struct WorkspaceOrigin {
     pub directory: RawPath,
     /// Differs between users, and between directories that have had that path on any server.
     pub project_id: String,
+    /// Differs between branches that have had the name. A snapshot has none, and release 0.3.0 does not tell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub branch_id: Option<u64>,
 }
 
 /// What a client of a server asks of the session in which it runs a command.

@@ -105,6 +105,10 @@ pub struct Rules {
     /// Pass this environment variable on, or set it. A * at the end of a name stands for any rest. Can be repeated
     #[arg(long, value_name = "NAME[=VALUE]", help_heading = "Identity and environment")]
     pub env: Vec<Variable>,
+    /// In a branch of a server, share the preset's home directory, caches and conversations with no other branch
+    #[arg(long, help_heading = "Identity and environment")]
+    #[serde(alias = "own-home")]
+    pub own_home: bool,
     /// Resolve this manifest with the run's rights, into the directory $NEXUS_CONTEXT
     #[arg(long, value_name = "FILE", value_parser = typed_path(), help_heading = "Identity and environment")]
     pub context: Option<PathBuf>,
@@ -177,6 +181,7 @@ impl Rules {
             protect_git: self.protect_git || profile.protect_git,
             without_landlock: self.without_landlock || profile.without_landlock,
             branch: self.branch.or(profile.branch),
+            own_home: self.own_home || profile.own_home,
             frozen: self.frozen || profile.frozen,
             no_read_log: self.no_read_log || profile.no_read_log,
             quota: self.quota.or(profile.quota),

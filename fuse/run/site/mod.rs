@@ -57,6 +57,9 @@ impl Site {
             if options.at.is_some() || !options.mount_options.is_empty() {
                 return Err(error!(InvalidInput, "--at and -o need --server"));
             }
+            if policy.rules.own_home {
+                return Err(error!(InvalidInput, "--own-home needs --server"));
+            }
             return local::choose(policy, options.mount.as_deref(), &baseline.nexus_paths, machine);
         }
         remote::choose(&policy.rules, options)

@@ -72,7 +72,7 @@ fn find_origin(endpoint: &Endpoint, workspace: Option<&Workspace>) -> CodedResul
             let token = if let Endpoint::Servers { token, .. } = endpoint { token } else { "" };
             let name = workspace.map(Workspace::to_string).unwrap_or_default();
             let key = PrivateFolder::key(format!("{token} {name}").as_ref());
-            Ok(WorkspaceOrigin { name, directory: RawPath(key.into()), project_id: String::new() })
+            Ok(WorkspaceOrigin { name, directory: RawPath(key.into()), project_id: String::new(), branch_id: None })
         }
         answer => answer,
     }
@@ -95,7 +95,15 @@ pub(super) fn choose(rules: &Rules, options: &Options) -> CodedResult<Site> {
         return Err(error!(InvalidInput, "only a branch can be delegated").hint("give --branch, or a branch's token"));
     }
     let project = project(rules, &top, is_workspace)?.map(|path| Project { typed: path.clone(), path });
-    let origin = is_workspace.then(|| find_origin(&endpoint, options.workspace.as_ref())).transpose()?;
+    let mut origin = is_workspace.then(|| find_origin(&endpoint, options.workspace.as_ref())).transpose()?;
+    if rules.own_home {
+        let Some(WorkspaceOrigin { project_id, branch_id: Some(branch_id), .. }) = &mut origin else {
+            return Err(error!(InvalidInput, "--own-home needs a branch, on a server of version 0.4.0 or later")
+                .hint("give --branch, or a branch's token"));
+        };
+        // The branch then counts as a project.
+        *project_id = format!("{project_id} {branch_id}");
+    }
     let remote =
         Remote { servers: server_flags().server.join(","), endpoint, options, top, project, directory, origin };
     Ok(if is_workspace { Site::Workspace(remote) } else { Site::Server(remote) })

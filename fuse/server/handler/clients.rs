@@ -382,7 +382,9 @@ impl Login for Client {
                     let client = WorkspaceClient { runs: &server.runs, volume, caller: &caller, name: &found.name };
                     return Ok(Reply::Runs { answer: RunReply::Hold(client.answer(*step)?) });
                 }
+                let branches = server.volume().snapshots().branch_ids()?;
                 let origin = WorkspaceOrigin {
+                    branch_id: branches.into_iter().find(|(name, _)| *name == found.name).map(|(_, id)| id),
                     name: found.name,
                     directory: RawPath(found.directory),
                     project_id: found.project_id,

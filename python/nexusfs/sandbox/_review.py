@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 
+from nexusfs import _half_written
 from nexusfs.errors import MergeConflictError, UndoConflictError
 from nexusfs.sandbox._command import Command
 from nexusfs.sandbox._results import LogEvent, RunDiff, RunMerge, UndoResult
@@ -77,4 +78,6 @@ async def merge(command: Command, branch: str, arguments: Sequence[str], cwd: st
         error.hint = hint
         error.result = merge
         raise error
+    if not report["dry_run"]:
+        _half_written.warn(branch, merge.notes)
     return merge

@@ -86,6 +86,8 @@ class Rules(TypedDict, total=False):
     tls_ca: StrPath | None
     at: StrPath | None
     """Where commands see the server's files. The default is `/work`."""
+    own_home: bool
+    """In a workspace, share the preset's home directory, caches and conversations with no other workspace."""
     options: Texts | None
     """Mount options for the server's files, such as `delegate` and `cache`."""
 
@@ -166,6 +168,7 @@ _FLAGS: dict[str, Callable[[Any], list[str]]] = {
     "token_file": _values("--token-file", host_path),
     "tls_ca": _values("--tls-ca", host_path),
     "at": _values("--at", os.fspath),
+    "own_home": _switch("--own-home"),
     "options": _values("--options"),
 }
 

@@ -53,6 +53,43 @@ def test_limits_hold_and_unmerged_work_stays(hub, server, home):
         hub.workspace("limits")
 
 
+def test_a_cut_file_is_named_before_and_by_a_merge(hub, server):
+    workspace, box = fork(hub, server, "cut")
+    with box:
+        box.write_text("whole", "text")
+        assert workspace.status().half_written is None
+        for name in "first", "second":
+            assert not box.exec(f"exec 3>{name}; echo half >&3; kill -9 $$").ok
+    status = workspace.status()
+    assert status.incomplete is None and status.half_written.startswith('"first", "second" may')
+    with pytest.warns(nexusfs.HalfWrittenWarning, match='"first" may') as warned:
+        workspace.merge(paths="first")
+    assert warned[0].filename == __file__
+    with pytest.warns(nexusfs.HalfWrittenWarning, match='"second" may'):
+        hub.merge("cut")
+    assert workspace.status().half_written is None
+    workspace.remove()
+
+
+def test_a_workspace_can_have_a_home_of_its_own(hub, server):
+    def visits(workspace, own_home):
+        token = workspace.create_token("homes")
+        with Sandbox(server=server.address, token=token, preset="shell", own_home=own_home) as box:
+            script = "mkdir -p ~/.cache; for file in ~/.visits ~/.cache/visits; do echo >>$file; wc -l <$file; done"
+            return set(box.exec(script).check().stdout.split())
+
+    hub.mkdir("homes")
+    first, second = (hub.create_workspace("homes", name) for name in ("home-1", "home-2"))
+    assert visits(first, own_home=False) == {"1"}
+    assert visits(first, own_home=True) == {"1"}
+    assert visits(first, own_home=True) == {"2"}
+    assert visits(second, own_home=False) == {"2"}
+    first.remove()
+    assert visits(hub.create_workspace("homes", "home-1"), own_home=True) == {"1"}
+    with pytest.raises(NexusError, match="needs a branch"):
+        Sandbox("homes", server=server.address, token=server.token, own_home=True).start()
+
+
 def test_live_files_have_an_undo_and_commits_are_merged(hub, server):
     hub.mkdir("repo")
     with Sandbox("repo", server=server.address, token=server.token, at="/srv/hub") as live:

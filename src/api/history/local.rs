@@ -55,8 +55,9 @@ impl History for Volume {
     }
 
     fn merge(&self, branch: &str, options: &MergeOptions) -> io::Result<Changes> {
-        let MergeReport { changes, conflicts, left_out, marked, undo, .. } = self.snapshots().merge(branch, options)?;
-        Ok(Changes { changes: convert(changes), conflicts, left_out, marked, undo })
+        let MergeReport { changes, conflicts, left_out, marked, undo, notes, .. } =
+            self.snapshots().merge(branch, options)?;
+        Ok(Changes { changes: convert(changes), conflicts, left_out, marked, undo, notes })
     }
 }
 

@@ -54,6 +54,9 @@ pub struct Changes {
     pub marked: Vec<PathBuf>,
     /// The snapshot of the state before a merge that has resolved or marked conflicts.
     pub undo: Option<String>,
+    /// The warnings of a merge.
+    #[doc(hidden)]
+    pub notes: Vec<String>,
 }
 
 /// Where the snapshots and branches are kept. The methods are those of [`Fs`], and `dir` is a path in `fs`.

@@ -176,6 +176,7 @@ fn changes(report: ChangeReport) -> io::Result<Changes> {
         left_out: paths(report.left_out),
         marked: paths(report.marked),
         undo: report.undo,
+        notes: report.notes,
         ..Changes::default()
     };
     for change in report.changes {
