@@ -307,16 +307,21 @@ need_skills_ref() {
 # What the Python package's tests need, into target/tools/python.
 need_python_packages() { scripts/lib/python-packages; }
 
-# Python 3.13, which verifies certificates strictly, into target/tools/python313, where micromamba can install it.
-need_python313() {
-    [ ! -x target/tools/python313/bin/python3 ] || return 0
+# Packages of conda-forge, into target/tools/FOLDER, where micromamba can install them: FOLDER PROGRAM PACKAGE...
+need_from_conda() {
+    [ ! -x "target/tools/$1/bin/$2" ] || return 0
     if command -v micromamba >/dev/null; then
-        echo "installing Python 3.13"
-        micromamba create -y -q -p "$PWD/target/tools/python313" -c conda-forge python=3.13 >"$LOGS/python313.log" 2>&1 && return 0
-        tail -5 "$LOGS/python313.log" >&2
+        echo "installing ${*:3}"
+        micromamba create -y -q -p "$PWD/target/tools/$1" -c conda-forge "${@:3}" >"$LOGS/$1.log" 2>&1 && return 0
+        tail -5 "$LOGS/$1.log" >&2
     fi
-    echo "SKIPPED: micromamba is missing or cannot install Python 3.13; its case does not run"
+    echo "SKIPPED: micromamba is missing or cannot install ${*:3}; its case does not run"
 }
+
+# The clients that are tried with secrets. Python 3.13 verifies certificates strictly.
+need_python313() { need_from_conda python313 python3 python=3.13; }
+need_gh() { need_from_conda gh gh gh=2.102.0 git-lfs=3.7.1; }
+need_maven() { need_from_conda maven mvn maven; }
 
 # MinIO, into target/tools/minio, where micromamba can install it.
 need_minio() {

@@ -4,7 +4,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hyper::header::{AUTHORIZATION, HeaderName};
+use hyper::header::HeaderName;
 use hyper::http::request::Parts;
 
 use super::denial::Denial;
@@ -33,6 +33,8 @@ const CREDENTIAL_NAMES: [&str; 15] = [
 const POSSIBLE_NAMES: [&str; 4] = ["token", "secret", "accesskey", "applicationkey"];
 /// The passwords that services ask for when the user's name is the key.
 const FILLERS: [&str; 4] = ["", "x", "X", "x-oauth-basic"];
+/// No name and no password. NuGet tries this first, and looks for its real login only after status 401.
+const EMPTY_LOGIN: &str = "Basic Og==";
 /// Many services take a key in place of the user's name. Most keys are longer than this, and GitHub's names are not.
 const MAX_USER_BYTES: usize = 39;
 
@@ -71,15 +73,7 @@ impl<'a> HostSecrets<'a> {
                 && !header.as_str().contains("-meta-");
             if takes_stand_in && let Some(swap) = self.swap(header, &text) {
                 swaps.push(swap);
-            } else if header == AUTHORIZATION
-                && text.contains("********")
-                && request.uri.path().contains("/info/lfs/objects/")
-                && let Some(secret) = self.secrets.last()
-            {
-                // Gitea tells Git LFS to repeat its login for a download, and that response was redacted.
-                let text = format!("x-access-token:{}", secret.stand_in);
-                swaps.push(Swap { header: header.clone(), secret, text, is_basic: true });
-            } else if is_credential && !text.is_empty() {
+            } else if is_credential && !text.is_empty() && text != EMPTY_LOGIN {
                 return Err(Denial::OtherCredential(format!("the header {header}")));
             } else if self.has_stand_in(&text) {
                 return Err(Denial::MisplacedStandIn(format!("the header {header}")));

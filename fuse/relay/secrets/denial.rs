@@ -12,6 +12,12 @@ pub(super) enum Denial {
     MisplacedStandIn(String),
     #[error("a forge takes its secret only for reads, new pull requests and the pushes of --allow-push")]
     ForgeWrite,
+    #[error("labels, assignees and reviewers can be set only on a pull request that this run has opened")]
+    OtherPullRequest,
+    #[error("only the labels, assignees and reviewers of a pull request can be changed, in one variable as gh does")]
+    PullRequestEdit,
+    #[error("--allow-push uploads no new file to Git LFS. Push this commit from outside the sandbox")]
+    LfsUpload,
     #[error("this host serves git, but its API is not limited as a forge's. Start the secret's name with GIT_")]
     UnknownForge,
     #[error("cannot tell what the request would change, because {0}")]

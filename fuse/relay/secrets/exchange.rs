@@ -9,7 +9,7 @@ use std::io;
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use http_body_util::{Either, Full};
+use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::client::conn::http1::SendRequest;
 use hyper::header::{self, HeaderValue};
@@ -25,8 +25,10 @@ use super::bodies::{Download, Upload};
 use super::credentials::{HostSecrets, Swap};
 use super::denial::Denial;
 use super::forge::{self, BodyCheck};
-use super::graphql;
+use super::graphql::{self, Effect};
 use super::interceptor::Interceptor;
+use super::lfs::{self, BatchResponse, Operation};
+use super::pull_requests::Api;
 use super::push::Push;
 use super::settings::{canonical_host, join_host};
 use crate::error::Refusal;
@@ -58,8 +60,27 @@ const DROPPED_HEADERS: [&str; 17] = [
     "x-rewrite-url",
 ];
 const MAX_LOGGED_BYTES: usize = 400;
+/// The longest response that the relay reads for itself.
+const MAX_READ_BYTES: usize = 8 << 20;
 
 type Reply = Response<Either<Download, Full<Bytes>>>;
+
+/// A request that may be sent.
+struct Checked<'a> {
+    swaps: Vec<Swap<'a>>,
+    /// The names of the secrets that it uses.
+    secrets: Vec<String>,
+    awaited: Option<Awaited>,
+}
+
+/// A response that the relay reads before the command gets it.
+#[derive(Clone, Copy)]
+enum Awaited {
+    NewPullRequest(Api),
+    LfsLogins,
+    /// Which objects of a push the forge lacks.
+    LfsUploads,
+}
 
 pub(crate) struct Exchange<'a> {
     pub interceptor: &'a Interceptor,
@@ -111,24 +132,37 @@ impl Exchange<'_> {
             path: self.for_log(head.uri.path()),
             secrets: Vec::new(),
         };
+        let wants_json = head.headers.get(header::ACCEPT).is_some_and(|types| {
+            let types = String::from_utf8_lossy(types.as_bytes());
+            types.contains(lfs::MEDIA_TYPE) || types.contains("application/vnd.github")
+        });
+        let refuse = |sent: &SentRequest, refusal, status| {
+            let text = self.log_refusal(sent, refusal);
+            // Git LFS and gh print a reason only in this form.
+            if wants_json {
+                own_reply(status, "application/json", serde_json::json!({ "message": text }).to_string().into_bytes())
+            } else {
+                own_reply(status, "text/plain", (text + "\n").into_bytes())
+            }
+        };
         if head.headers.get(header::UPGRADE).is_some_and(|protocol| protocol != "h2c") {
             // Codex tries a WebSocket first, and this status makes it use HTTP at once.
             let reason = Refusal::Denied("a host with a secret takes no WebSocket, only HTTP".to_owned());
-            return self.refuse(&sent, reason, StatusCode::UPGRADE_REQUIRED);
+            return refuse(&sent, reason, StatusCode::UPGRADE_REQUIRED);
         }
         let mut push = Push::default();
-        let swaps = match self.check(&head, &host, &mut body, &mut push).await {
-            Ok(swaps) => swaps,
+        let checked = match self.check(&mut head, &host, &mut body, &mut push).await {
+            Ok(checked) => checked,
             Err(denial) => {
                 body.discard().await;
                 let reason = self.for_log(&denial.to_string());
                 let report = push.rejection(&format!("denied by the sandbox: {reason}"));
-                let reply = self.refuse(&sent, Refusal::Denied(reason), StatusCode::FORBIDDEN);
+                let reply = refuse(&sent, Refusal::Denied(reason), StatusCode::FORBIDDEN);
                 let Some(report) = report else { return reply };
                 return own_reply(StatusCode::OK, "application/x-git-receive-pack-result", report);
             }
         };
-        let server = match self.rewrite(&mut head, &host, &swaps) {
+        let server = match self.rewrite(&mut head, &host, &checked.swaps) {
             Ok(()) => self.server(idle.take()).await,
             Err(error) => Err(error.into()),
         };
@@ -136,25 +170,32 @@ impl Exchange<'_> {
             Ok(server) => server,
             Err(refusal) => {
                 body.discard().await;
-                return self.refuse(&sent, refusal, StatusCode::BAD_GATEWAY);
+                return refuse(&sent, refusal, StatusCode::BAD_GATEWAY);
             }
         };
         // Before it is sent, so that the log also has a request that gets no response.
-        sent.secrets = swaps.iter().map(|swap| swap.secret.name.clone()).collect();
+        sent.secrets.clone_from(&checked.secrets);
         self.events.push_request(sent.clone());
         let response = server.send_request(Request::from_parts(head, body)).await;
         idle.set(Some(server));
-        let reply = response.map_err(io::Error::other).and_then(|response| self.pass_back(response, &swaps));
-        reply.unwrap_or_else(|error| self.refuse(&sent, error.into(), StatusCode::BAD_GATEWAY))
+        let reply = match response {
+            Ok(response) => self.pass_back(response, &host, &checked).await,
+            Err(error) => Err(io::Error::other(error).into()),
+        };
+        match reply {
+            Ok(reply) => reply,
+            Err(denied @ Refusal::Denied(_)) => refuse(&sent, denied, StatusCode::FORBIDDEN),
+            Err(failed) => refuse(&sent, failed, StatusCode::BAD_GATEWAY),
+        }
     }
 
     async fn check<'a>(
         &'a self,
-        head: &Parts,
+        head: &mut Parts,
         host: &'a str,
         body: &mut Upload,
         push: &mut Push,
-    ) -> Result<Vec<Swap<'a>>, Denial> {
+    ) -> Result<Checked<'a>, Denial> {
         if !METHODS.contains(&head.method.as_str()) {
             return Err(Denial::Method);
         }
@@ -167,15 +208,54 @@ impl Exchange<'_> {
         let has_host = |hosts: &[String]| hosts.iter().any(|other| other == host);
         let secrets = settings.secrets.iter().filter(|secret| has_host(&secret.hosts)).collect();
         let is_forge = has_host(&settings.forges);
+        // It would count as another credential, so it is added after that check.
+        let login = self.interceptor.lfs_logins.find(host, head);
+        if login.is_some() {
+            head.headers.remove(header::AUTHORIZATION);
+        }
         let swaps = HostSecrets { host, secrets, is_forge }.swaps(head)?;
+        let mut secrets: Vec<_> = swaps.iter().map(|swap| swap.secret.name.clone()).collect();
+        if let Some(login) = login {
+            head.headers.insert(header::AUTHORIZATION, login.authorization);
+            secrets.extend(login.secrets);
+        }
         // A fetch that works would let the user believe that the token cannot write.
         if !is_forge && !swaps.is_empty() && head.uri.query() == Some("service=git-upload-pack") {
             return Err(Denial::UnknownForge);
         }
+        Ok(Checked { swaps, secrets, awaited: self.check_effect(head, host, body, push).await? })
+    }
+
+    /// Checks what a request would change in a repository.
+    async fn check_effect(
+        &self,
+        head: &mut Parts,
+        host: &str,
+        body: &mut Upload,
+        push: &mut Push,
+    ) -> Result<Option<Awaited>, Denial> {
+        let Interceptor { settings, pull_requests, .. } = self.interceptor;
         match forge::classify(head, host, settings)? {
+            BodyCheck::None if lfs::is_batch(head) => return Ok(Some(Awaited::LfsLogins)),
             BodyCheck::None => {}
-            BodyCheck::GraphQl => graphql::check(body.inspect_all().await?)?,
-            BodyCheck::LfsBatch => forge::check_lfs_batch(body.inspect_all().await?)?,
+            BodyCheck::NewPullRequest => return Ok(Some(Awaited::NewPullRequest(Api::Rest))),
+            BodyCheck::PullRequestEdit(name) => pull_requests.check_own(host, &name)?,
+            BodyCheck::GraphQl => match graphql::check(body.inspect_all().await?)? {
+                Effect::Other => {}
+                Effect::NewPullRequest => return Ok(Some(Awaited::NewPullRequest(Api::GraphQl))),
+                Effect::PullRequestEdit { name, body: understood } => {
+                    pull_requests.check_own(host, &name)?;
+                    head.headers.insert(header::CONTENT_LENGTH, understood.len().into());
+                    body.inspected = understood;
+                }
+            },
+            BodyCheck::LfsBatch => {
+                if lfs::operation(body.inspect_all().await?)? == Operation::Download {
+                    return Ok(Some(Awaited::LfsLogins));
+                }
+                forge::push_rule(head.uri.path().strip_suffix("/info/lfs/objects/batch"), host, settings)?;
+                return Ok(Some(Awaited::LfsUploads));
+            }
             BodyCheck::Push(rule) => {
                 while !push.parse(&body.inspected)? {
                     if !body.inspect_more().await? {
@@ -185,7 +265,7 @@ impl Exchange<'_> {
                 push.check(rule)?;
             }
         }
-        Ok(swaps)
+        Ok(None)
     }
 
     fn rewrite(&self, head: &mut Parts, host: &str, swaps: &[Swap<'_>]) -> io::Result<()> {
@@ -221,7 +301,8 @@ impl Exchange<'_> {
         let name = ServerName::try_from(self.target.host.clone()).map_err(io::Error::other)?;
         let stream = register((self.connect)()?)?;
         let handshake = TlsConnector::from(self.interceptor.tls.outside.clone()).connect(name, stream);
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, handshake).await.map_err(io::Error::from)??;
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, handshake).await.map_err(io::Error::from)?;
+        let stream = stream.map_err(explain_handshake)?;
         let mut builder = hyper::client::conn::http1::Builder::new();
         let handshake = builder.title_case_headers(true).handshake(TokioIo::new(stream));
         let (server, connection) = handshake.await.map_err(io::Error::other)?;
@@ -229,20 +310,26 @@ impl Exchange<'_> {
         Ok(server)
     }
 
-    fn pass_back(&self, response: Response<Incoming>, swaps: &[Swap<'_>]) -> io::Result<Reply> {
+    async fn pass_back(
+        &self,
+        response: Response<Incoming>,
+        host: &str,
+        checked: &Checked<'_>,
+    ) -> Result<Reply, Refusal> {
         let (mut head, body) = response.into_parts();
         if head.status == StatusCode::UNAUTHORIZED {
-            for swap in swaps {
+            for swap in &checked.swaps {
                 swap.secret.value.note_rejected();
             }
         }
         let is_encoded = head.headers.get_all(header::CONTENT_ENCODING).iter().any(|coding| coding != "identity")
             || head.headers.get_all(header::TRANSFER_ENCODING).iter().any(|coding| coding != "chunked");
         if is_encoded && !body.is_end_stream() {
-            return Err(io::Error::other("the server compressed its response unasked, so it cannot be redacted"));
+            return Err(io::Error::other("the server compressed its response unasked, so it cannot be redacted").into());
         }
         let is_chunked = head.headers.contains_key(header::TRANSFER_ENCODING);
-        if is_chunked {
+        let awaited = checked.awaited.filter(|_| head.status.is_success());
+        if is_chunked || awaited.is_some() {
             head.headers.remove(header::CONTENT_LENGTH);
         }
         let redactor = self.interceptor.redactor();
@@ -257,20 +344,54 @@ impl Exchange<'_> {
             ends_with_connection: !is_chunked && body.size_hint().exact().is_none(),
             body: Some(body),
             pending: Vec::new(),
-            redactor,
+            redactor: redactor.clone(),
             traffic: self.traffic.clone(),
         };
-        reply.body(Either::Left(download)).map_err(io::Error::other)
+        let body = if let Some(awaited) = awaited {
+            // It is redacted last, because a login of Git LFS may be the value itself.
+            let whole = Limited::new(Download { redactor: Arc::default(), ..download }, MAX_READ_BYTES).collect().await;
+            let mut body = self.read_response(&whole.map_err(io::Error::other)?.to_bytes(), awaited, host, checked)?;
+            redactor.redact(&mut body);
+            Either::Right(Full::from(body))
+        } else {
+            Either::Left(download)
+        };
+        Ok(reply.body(body).map_err(io::Error::other)?)
     }
 
-    /// Logs why a request gets no response from the server, and tells the command the same.
-    fn refuse(&self, request: &SentRequest, mut refusal: Refusal, status: StatusCode) -> Reply {
+    /// Returns what the command gets in place of `body`.
+    fn read_response(
+        &self,
+        body: &[u8],
+        awaited: Awaited,
+        host: &str,
+        checked: &Checked<'_>,
+    ) -> Result<Vec<u8>, Refusal> {
+        let Interceptor { settings, pull_requests, lfs_logins, .. } = self.interceptor;
+        match awaited {
+            Awaited::NewPullRequest(api) => pull_requests.note_opened(host, api, body),
+            Awaited::LfsUploads => {
+                if BatchResponse::parse(body)?.asks_for_transfer() {
+                    return Err(Refusal::Denied(Denial::LfsUpload.to_string()));
+                }
+            }
+            Awaited::LfsLogins => {
+                let mut batch = BatchResponse::parse(body)?;
+                lfs_logins.take_from(&mut batch, settings, &checked.secrets);
+                return Ok(batch.to_bytes());
+            }
+        }
+        Ok(body.to_vec())
+    }
+
+    /// Logs why a request gets no response from the server, and returns the same for the command.
+    fn log_refusal(&self, request: &SentRequest, mut refusal: Refusal) -> String {
         let verb = if matches!(refusal, Refusal::Denied(_)) { "denied" } else { "could not relay" };
         let (Refusal::Denied(reason) | Refusal::Failed(reason)) = &mut refusal;
         *reason = format!("{} {}: {}", request.method, request.path, self.for_log(reason));
-        let text = format!("The sandbox {verb} {reason}\n");
+        let text = format!("The sandbox {verb} {reason}");
         self.events.push(Connection::new(&self.target.host, Some(self.target.port)).refused(refusal));
-        own_reply(status, "text/plain", text.into_bytes())
+        text
     }
 
     /// Makes a text of the command or the server short, printable and free of values.
@@ -278,6 +399,16 @@ impl Exchange<'_> {
         let mut bytes = self.interceptor.redacted(text.as_bytes());
         bytes.truncate(MAX_LOGGED_BYTES);
         bytes.into_iter().map(|byte| if (b' '..=b'~').contains(&byte) { byte.into() } else { '?' }).collect()
+    }
+}
+
+/// The relay does not read the lists of single programs, where a company's authority may be.
+fn explain_handshake(error: io::Error) -> Refusal {
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
+            Refusal::Failed(format!("{error}. To trust its authority, start the run with --env SSL_CERT_FILE=FILE"))
+        }
+        _ => error.into(),
     }
 }
 

@@ -6,10 +6,11 @@
 use hyper::Method;
 use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
-use serde::Deserialize;
 
 use super::credentials::{decoded, parameter_names};
 use super::denial::Denial;
+use super::lfs;
+use super::pull_requests::PullRequestName;
 use super::settings::{PushRule, Settings};
 
 const RECEIVE_PACK: &str = "git-receive-pack";
@@ -19,7 +20,11 @@ pub(super) enum BodyCheck<'a> {
     None,
     Push(&'a PushRule),
     GraphQl,
+    /// At a forge.
     LfsBatch,
+    NewPullRequest,
+    /// It sets the labels, assignees or reviewers of this one.
+    PullRequestEdit(PullRequestName),
 }
 
 pub(super) fn classify<'a>(request: &Parts, host: &str, settings: &'a Settings) -> Result<BodyCheck<'a>, Denial> {
@@ -64,7 +69,8 @@ fn check_method_is_real(request: &Parts, is_read: bool) -> Result<(), Denial> {
     Ok(())
 }
 
-fn push_rule<'a>(path: Option<&str>, host: &str, settings: &'a Settings) -> Result<&'a PushRule, Denial> {
+/// `path` is that of a repository in a URL.
+pub(super) fn push_rule<'a>(path: Option<&str>, host: &str, settings: &'a Settings) -> Result<&'a PushRule, Denial> {
     let rule = settings.push.as_ref().ok_or(Denial::NoPush)?;
     let path = path.and_then(|path| path.strip_prefix('/')).unwrap_or_default();
     if rule.host != host || rule.repository != path.strip_suffix(".git").unwrap_or(path) {
@@ -81,6 +87,9 @@ fn classify_write(request: &Parts, host: &str) -> Result<BodyCheck<'static>, Den
     {
         return check_readable_post(request, "application/json").map(|()| BodyCheck::None);
     }
+    if let Some(name) = edited_pull_request(&segments) {
+        return Ok(BodyCheck::PullRequestEdit(name));
+    }
     if request.method != Method::POST || !segments.iter().copied().all(is_plain) {
         return Err(Denial::ForgeWrite);
     }
@@ -92,7 +101,7 @@ fn classify_write(request: &Parts, host: &str) -> Result<BodyCheck<'static>, Den
     match segments.as_slice() {
         ["repos", _, _, "pulls"]
         | ["api", "v1" | "v3", "repos", _, _, "pulls"]
-        | ["2.0", "repositories", _, _, "pullrequests"] => Ok(BodyCheck::None),
+        | ["2.0", "repositories", _, _, "pullrequests"] => Ok(BodyCheck::NewPullRequest),
         ["graphql"] | ["api", "graphql"] => {
             check_readable_post(request, "application/json").map(|()| BodyCheck::GraphQl)
         }
@@ -100,9 +109,30 @@ fn classify_write(request: &Parts, host: &str) -> Result<BodyCheck<'static>, Den
             check_post(request, "application/x-git-upload-pack-request").map(|()| BodyCheck::None)
         }
         [.., "info", "lfs", "objects", "batch"] if !is_api => {
-            check_readable_post(request, "application/vnd.git-lfs+json").map(|()| BodyCheck::LfsBatch)
+            check_readable_post(request, lfs::MEDIA_TYPE).map(|()| BodyCheck::LfsBatch)
+        }
+        // This only lists locks. Git LFS asks before every push.
+        [.., "info", "lfs", "locks", "verify"] if !is_api => {
+            check_post(request, lfs::MEDIA_TYPE).map(|()| BodyCheck::None)
         }
         _ => Err(Denial::ForgeWrite),
+    }
+}
+
+fn edited_pull_request(segments: &[&str]) -> Option<PullRequestName> {
+    if !segments.iter().copied().all(is_plain) {
+        return None;
+    }
+    let (["repos", owner, repository, rest @ ..] | ["api", "v1" | "v3", "repos", owner, repository, rest @ ..]) =
+        segments
+    else {
+        return None;
+    };
+    match rest {
+        ["issues", number, "labels" | "assignees"]
+        | ["issues", number, "labels", _]
+        | ["pulls", number, "requested_reviewers"] => Some(PullRequestName::numbered(owner, repository, number)),
+        _ => None,
     }
 }
 
@@ -132,17 +162,4 @@ fn check_readable_post(request: &Parts, media_type: &str) -> Result<(), Denial> 
         return Err(Denial::Unclassified("its body is compressed"));
     }
     check_post(request, media_type)
-}
-
-pub(super) fn check_lfs_batch(body: &[u8]) -> Result<(), Denial> {
-    // Go's parser ignores the case of keys, so an unknown one may be a second `operation`.
-    #[derive(Deserialize)]
-    struct Batch {
-        operation: String,
-        #[serde(flatten)]
-        rest: serde_json::Map<String, serde_json::Value>,
-    }
-    let batch: Batch = serde_json::from_slice(body).map_err(|_| Denial::Unclassified("it is no request of Git LFS"))?;
-    let is_known = |key: &String| ["objects", "transfers", "ref", "hash_algo"].contains(&key.as_str());
-    if batch.operation == "download" && batch.rest.keys().all(is_known) { Ok(()) } else { Err(Denial::ForgeWrite) }
 }

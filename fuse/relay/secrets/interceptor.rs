@@ -6,6 +6,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use super::key_store;
+use super::lfs::Logins;
+use super::pull_requests::PullRequests;
 use super::redact::Redactor;
 use super::settings::{Secret, Settings, join_host};
 use super::tls::{Roots, Tls};
@@ -21,6 +24,8 @@ const FORGE_ENTRANCES: [&str; 3] = ["ssh.", "altssh.", "uploads."];
 pub struct Interceptor {
     pub(super) settings: Settings,
     pub(super) tls: Tls,
+    pub(super) pull_requests: PullRequests,
+    pub(super) lfs_logins: Logins,
     known: Mutex<KnownValues>,
 }
 
@@ -36,8 +41,13 @@ impl Interceptor {
     pub fn new(settings: Settings, roots: &Roots) -> io::Result<Interceptor> {
         let hosts = settings.secrets.iter().flat_map(|secret| &secret.hosts);
         let names: BTreeSet<_> = hosts.map(|host| split_port(host).0.to_owned()).collect();
-        let interceptor =
-            Interceptor { tls: Tls::new(Vec::from_iter(names), roots)?, settings, known: Mutex::default() };
+        let interceptor = Interceptor {
+            tls: Tls::new(Vec::from_iter(names), roots)?,
+            settings,
+            pull_requests: PullRequests::default(),
+            lfs_logins: Logins::default(),
+            known: Mutex::default(),
+        };
         interceptor.read_values()?;
         Ok(interceptor)
     }
@@ -66,6 +76,17 @@ impl Interceptor {
     /// The certificate that the command has to trust.
     pub fn authority_pem(&self) -> &str {
         &self.tls.authority_pem
+    }
+
+    /// A trust store for Java with that certificate, `roots`, and those in the stores that it replaces.
+    #[doc(hidden)]
+    pub fn java_trust_store(&self, roots: &Roots, replaced: &[Vec<u8>]) -> Vec<u8> {
+        let mut all: BTreeSet<_> = roots.0.iter().map(Vec::as_slice).collect();
+        all.insert(&self.tls.authority_der);
+        for store in replaced {
+            all.extend(key_store::certificates_in(store));
+        }
+        key_store::write(&all)
     }
 
     fn hosts(&self) -> impl Iterator<Item = &String> {

@@ -16,12 +16,16 @@ pub(crate) mod exchange;
 mod forge;
 mod graphql;
 mod interceptor;
+mod key_store;
+mod lfs;
+mod pull_requests;
 mod push;
 mod redact;
 mod settings;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod verifier;
 
 pub use interceptor::Interceptor;
 pub use settings::{PushRule, Secret, SecretValue, Settings, canonical_host};

@@ -5,9 +5,10 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::http::request::Parts;
 
 use super::credentials::HostSecrets;
+use super::pull_requests::{Api, PullRequestName, PullRequests};
 use super::push::{Push, packet};
 use super::redact::Redactor;
-use super::{PushRule, Secret, SecretValue, Settings, forge, graphql};
+use super::{PushRule, Secret, SecretValue, Settings, forge, graphql, key_store, lfs};
 
 const VALUE: &str = "dummy/value+0123456789";
 
@@ -47,6 +48,7 @@ fn only_a_stand_in_in_an_authentication_header_is_replaced() {
         ("GET /|Authorization: Bearer STAND-IN", Some("Bearer real")),
         ("GET /|X-Goog-Api-Key: STAND-IN", Some("real")),
         ("GET /?page_token=1|X-CSRF-Token: a|Idempotency-Key: b", Some("")),
+        ("GET /|Authorization: Basic Og==", Some("")),
         ("GET /|Authorization: Bearer other", None),
         ("GET /|Authorization: Bearer other STAND-IN", None),
         ("GET /|X-Api-Key: STAND-IN|X-Api-Key: other", None),
@@ -79,6 +81,7 @@ fn a_forge_takes_only_reads_new_pull_requests_and_pushes_to_the_project() {
     for text in [
         "GET /repos/me/app/contents/git-receive-pack.txt",
         "POST /repos/me/app/pulls",
+        "POST /me/app.git/info/lfs/locks/verify|Content-Type: application/vnd.git-lfs+json",
         "POST /api/v4/projects/me%2Fapp/merge_requests|Content-Type: application/json; charset=UTF-8",
         &format!("POST /other/app.git/{fetch}|Content-Encoding: gzip"),
         &format!("POST /me/app/{push}"),
@@ -88,6 +91,9 @@ fn a_forge_takes_only_reads_new_pull_requests_and_pushes_to_the_project() {
     for text in [
         "PUT /repos/me/app/pulls/1/merge",
         "POST /repos/me/app/git/refs",
+        "POST /me/app.git/info/lfs/locks|Content-Type: application/vnd.git-lfs+json",
+        "DELETE /repos/me/app/issues/1/labels/..",
+        "POST /repos/me/app/issues/1/comments",
         "POST /repos/me/app%2Fmerges%3F/pulls",
         "POST /repos/../x/pulls",
         "GET /repos/me/app|X-HTTP-Method-Override: DELETE",
@@ -105,8 +111,8 @@ fn a_forge_takes_only_reads_new_pull_requests_and_pushes_to_the_project() {
     assert!(passes("model.test", "DELETE /v1/files/1"));
     assert!(!passes("model.test", &format!("POST /me/app/{push}")));
     assert!(!passes("model.test", "POST /me/app/GIT%2Dreceive-pack"));
-    assert!(forge::check_lfs_batch(br#"{"operation":"download","objects":[]}"#).is_ok());
-    assert!(forge::check_lfs_batch(br#"{"operation":"download","Operation":"upload"}"#).is_err());
+    assert_eq!(lfs::operation(br#"{"operation":"download","objects":[]}"#), Ok(lfs::Operation::Download));
+    assert!(lfs::operation(br#"{"operation":"download","Operation":"upload"}"#).is_err());
 }
 
 #[test]
@@ -180,4 +186,100 @@ fn a_value_is_redacted_in_each_form_however_it_is_split() {
 fn what_is_held_back_does_not_depend_on_the_value() {
     let redactor = Redactor::new(&[VALUE.to_owned()]);
     assert_eq!(redactor.take_safe(&mut b"a dumm".to_vec()), redactor.take_safe(&mut b"a dumb".to_vec()));
+}
+
+#[test]
+fn an_edit_has_one_pull_request_and_only_labels_assignees_and_reviewers() {
+    let check = |fields: &str, input: &str| {
+        graphql::check(
+            format!(r#"{{"query":"mutation M($a: I!) {{ {fields} }}","variables":{{"a":{{{input}}}}}}}"#).as_bytes(),
+        )
+    };
+    let update = "updatePullRequest(input: $a) { clientMutationId }";
+    let repeated = check(update, r#""pullRequestId":"other","labelIds":[],"pullRequestId":"own""#);
+    let Ok(graphql::Effect::PullRequestEdit { name, body }) = repeated else { panic!("{repeated:?}") };
+    assert_eq!(name, PullRequestName::Node("own".into()));
+    assert!(!String::from_utf8(body).unwrap().contains("other"));
+
+    let own = r#""pullRequestId":"own""#;
+    for (fields, input) in [
+        (update, r#""pullRequestId":"own","baseRefName":"main""#),
+        (update, r#""pullRequestId":"other","labelableId":"own""#),
+        (update, r#""labelIds":[]"#),
+        ("updatePullRequest(input: $b) { id }", own),
+        ("updatePullRequest(input: {pullRequestId: 2}) { b(input: $a) { id } }", own),
+        ("updatePullRequest: mergePullRequest(input: $a) { id }", own),
+        ("updatePullRequest(input: $a) { id } requestReviews(input: $b) { id }", own),
+    ] {
+        assert!(check(fields, input).is_err(), "{fields} with {input}");
+    }
+    assert_eq!(check("createPullRequest(input: $a) { pullRequest { id } }", ""), Ok(graphql::Effect::NewPullRequest));
+    assert_eq!(check("createPullRequest(input: $a) { pullRequest { id: title } }", ""), Ok(graphql::Effect::Other));
+}
+
+#[test]
+fn a_new_pull_request_is_known_by_both_names_at_its_own_host() {
+    let opened = PullRequests::default();
+    opened.note_opened("forge.test", Api::Rest, br#"{"node_id":"N","html_url":"https://forge.test/Me/app/pull/7"}"#);
+    for name in [PullRequestName::Node("N".into()), PullRequestName::numbered("me", "app", "7")] {
+        assert!(opened.check_own("forge.test", &name).is_ok());
+        assert!(opened.check_own("other.test", &name).is_err());
+    }
+    assert!(opened.check_own("forge.test", &PullRequestName::numbered("me", "other", "7")).is_err());
+}
+
+#[test]
+fn a_login_of_git_lfs_stays_in_the_relay_and_serves_one_url() {
+    let hosts = vec!["forge.test".into()];
+    let secret = Secret { name: "K".into(), stand_in: "STAND-IN".into(), hosts, value: Box::new(Dummy) };
+    let settings = Settings { secrets: vec![secret], ..Settings::default() };
+    let logins = lfs::Logins::default();
+    let shown = |href: &str| {
+        let download = serde_json::json!({"href": href, "header": {"Authorization": "issued"}});
+        let body = serde_json::json!({"objects": [{"actions": {"download": download}}]});
+        let mut batch = lfs::BatchResponse::parse(body.to_string().as_bytes()).unwrap();
+        logins.take_from(&mut batch, &settings, &[]);
+        let body: serde_json::Value = serde_json::from_slice(&batch.to_bytes()).unwrap();
+        body.pointer("/objects/0/actions/download/header/Authorization").unwrap().as_str().unwrap().to_owned()
+    };
+    assert_eq!(shown("https://storage.test/a"), "issued");
+    let stand_in = shown("https://forge.test:443/a");
+    assert_ne!(stand_in, "issued");
+    let find = |host, path: &str| logins.find(host, &request(&format!("GET {path}|Authorization: {stand_in}")));
+    assert_eq!(find("forge.test", "/a").unwrap().authorization, "issued");
+    assert!(find("forge.test", "/b").is_none() && find("other.test", "/a").is_none());
+}
+
+fn self_signed() -> rustls::pki_types::CertificateDer<'static> {
+    let mut params = rcgen::CertificateParams::new(["forge.test".to_owned()]).unwrap();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone()
+}
+
+#[test]
+fn the_certificates_of_a_java_trust_store_are_kept() {
+    let certificate = self_signed();
+    let store = key_store::write(&[certificate.as_ref()].into());
+    assert_eq!(key_store::certificates_in(&store), [certificate.as_ref()]);
+    assert!(key_store::certificates_in(&store[..200]).is_empty());
+}
+
+#[test]
+fn a_self_signed_server_needs_trust_its_name_and_valid_dates() {
+    use rustls::client::danger::ServerCertVerifier;
+    use rustls::pki_types::{CertificateDer, UnixTime};
+
+    let trusted = self_signed();
+    let mut store = rustls::RootCertStore::empty();
+    store.add(trusted.clone()).unwrap();
+    let provider = rustls::crypto::ring::default_provider();
+    let usual = rustls::client::WebPkiServerVerifier::builder_with_provider(store.into(), provider.into());
+    let verifier = super::verifier::Verifier { usual: usual.build().unwrap(), roots: [trusted.to_vec()].into() };
+    let passes = |certificate: &CertificateDer<'_>, name: &str, now| {
+        verifier.verify_server_cert(certificate, &[], &name.try_into().unwrap(), &[], now).is_ok()
+    };
+    assert!(passes(&trusted, "forge.test", UnixTime::now()));
+    assert!(!passes(&trusted, "other.test", UnixTime::now()));
+    assert!(!passes(&self_signed(), "forge.test", UnixTime::now()));
+    assert!(!passes(&trusted, "forge.test", UnixTime::since_unix_epoch(std::time::Duration::from_secs(1 << 40))));
 }

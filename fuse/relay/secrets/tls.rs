@@ -11,17 +11,20 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, NameConstraints,
 };
+use rustls::client::WebPkiServerVerifier;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use time::{Duration, OffsetDateTime};
+
+use super::verifier::Verifier;
 
 const PROTOCOL: &[u8] = b"http/1.1";
 const LIFETIME: Duration = Duration::days(365);
 const PEM_LINE_BYTES: usize = 48;
 
 /// Trusted certificates, in DER.
-pub struct Roots(BTreeSet<Vec<u8>>);
+pub struct Roots(pub(super) BTreeSet<Vec<u8>>);
 
 impl Roots {
     /// Those that this process trusts, and those in `files`. As in TLS libraries, what cannot be read is skipped.
@@ -50,13 +53,14 @@ impl Roots {
 
 pub(super) struct Tls {
     pub authority_pem: String,
+    pub authority_der: Vec<u8>,
     pub inside: Arc<ServerConfig>,
     pub outside: Arc<ClientConfig>,
 }
 
 impl Tls {
     pub fn new(names: Vec<String>, roots: &Roots) -> io::Result<Tls> {
-        let Issued { authority_pem, certificate, key } = issue(names).map_err(io::Error::other)?;
+        let Issued { authority, certificate, key } = issue(names).map_err(io::Error::other)?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut inside = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
@@ -66,18 +70,27 @@ impl Tls {
 
         let mut store = RootCertStore::empty();
         store.add_parsable_certificates(roots.0.iter().map(|der| CertificateDer::from(der.as_slice())));
-        let mut outside = ClientConfig::builder_with_provider(provider)
+        let mut outside = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .map_err(io::Error::other)?
-            .with_root_certificates(store)
+            .with_root_certificates(store.clone())
             .with_no_client_auth();
+        // This fails without any root, and then no server is trusted anyway.
+        if let Ok(usual) = WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider).build() {
+            outside.dangerous().set_certificate_verifier(Arc::new(Verifier { usual, roots: roots.0.clone() }));
+        }
         outside.alpn_protocols = vec![PROTOCOL.to_vec()];
-        Ok(Tls { authority_pem, inside: Arc::new(inside), outside: Arc::new(outside) })
+        Ok(Tls {
+            authority_pem: authority.pem(),
+            authority_der: authority.der().to_vec(),
+            inside: Arc::new(inside),
+            outside: Arc::new(outside),
+        })
     }
 }
 
 struct Issued {
-    authority_pem: String,
+    authority: rcgen::Certificate,
     certificate: CertificateDer<'static>,
     key: PrivatePkcs8KeyDer<'static>,
 }
@@ -105,8 +118,8 @@ fn issue(names: Vec<String>) -> Result<Issued, rcgen::Error> {
     }
 
     let authority_key = KeyPair::generate()?;
-    let authority_pem = authority.self_signed(&authority_key)?.pem();
+    let signed = authority.self_signed(&authority_key)?;
     let key = KeyPair::generate()?;
     let certificate = server.signed_by(&key, &Issuer::new(authority, authority_key))?.der().clone();
-    Ok(Issued { authority_pem, certificate, key: key.serialize_der().into() })
+    Ok(Issued { authority: signed, certificate, key: key.serialize_der().into() })
 }

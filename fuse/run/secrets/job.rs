@@ -63,6 +63,9 @@ pub fn add_to_job(args: &SecretArgs, job: &mut JobSpec, endpoint: fn() -> CodedR
             "in a job, {} is hidden, and the command gets its masked values as variables",
             printable(&file.path)
         ));
+        for warning in &file.warnings {
+            warn(warning);
+        }
         scope.hide.push(escape_pattern(&file.path));
         assignments.extend(file.assignments);
     }

@@ -43,6 +43,7 @@ pub struct DotenvFile {
     pub path: PathBuf,
     /// With their real values.
     pub assignments: Vec<Assignment>,
+    pub warnings: Vec<String>,
 }
 
 impl ProjectFiles {
@@ -138,9 +139,13 @@ impl ProjectFiles {
         if args.mask.is_empty() && !args.unmask.is_empty() {
             return Err(error!(InvalidInput, "--unmask needs --mask FILE"));
         }
+        let secrets: Vec<_> = flags.iter().map(|flag| flag.name.clone()).collect();
         let mut files = Vec::new();
         for typed in &args.mask {
-            files.push(self.dotenv_file(typed).with_context(|| format!("cannot mask {}", printable(typed)))?);
+            files.push(
+                self.dotenv_file(typed, &args.unmask, &secrets)
+                    .with_context(|| format!("cannot mask {}", printable(typed)))?,
+            );
         }
         if let Some(flag) = flags.iter().find(|flag| dotenv::is_unmasked(&flag.name, &args.unmask)) {
             return Err(error!(InvalidInput, "--unmask would show the value of the secret {}", flag.name));
@@ -148,7 +153,7 @@ impl ProjectFiles {
         Ok(files)
     }
 
-    fn dotenv_file(&self, typed: &Path) -> CodedResult<DotenvFile> {
+    fn dotenv_file(&self, typed: &Path, unmasked: &[String], secrets: &[String]) -> CodedResult<DotenvFile> {
         // An earlier command may have made a link, and so would choose the file.
         let link = || error!(InvalidInput, "it is reached through a link").hint("name the file itself");
         let path = if let Some(server) = &self.server {
@@ -165,10 +170,12 @@ impl ProjectFiles {
             }
             found.path
         };
-        let assignments = dotenv::parse(&self.read(&path)?).map_err(|problem| error!(InvalidInput, "{problem}"))?;
+        let parsed = dotenv::parse(&self.read(&path)?).map_err(|problem| error!(InvalidInput, "{problem}"))?;
         if self.server.is_none() {
             self.check_can_hide(&path)?;
         }
-        Ok(DotenvFile { path, assignments })
+        let warnings = parsed.warnings(unmasked, secrets);
+        let warnings = warnings.iter().map(|text| format!("--mask {}: {text}", printable(typed))).collect();
+        Ok(DotenvFile { path, assignments: parsed.assignments, warnings })
     }
 }

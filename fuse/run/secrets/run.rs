@@ -67,6 +67,7 @@ pub fn add_to_policy(inputs: &mut Inputs) -> CodedResult<Vec<String>> {
         check_can_mask(inputs, &file.path).with_context(|| format!("cannot mask {}", printable(&file.path)))?;
         hide(inputs, &file.path);
         inputs.policy.secrets.masked.push(file.path);
+        warnings.extend(file.warnings);
     }
     // The last value of a variable counts.
     for SecretFlag { name, .. } in &flags {
@@ -143,7 +144,8 @@ fn source_of(
         for file in files.iter().rev() {
             let Some(found) = file.assignments.iter().rfind(|one| one.name == flag.name) else { continue };
             if project.server.is_some() {
-                return Ok(SecretSource::Fixed(found.value.clone()));
+                let value = found.certain_value().map_err(|problem| error!(InvalidInput, "{problem}"))?;
+                return Ok(SecretSource::Fixed(value.to_owned()));
             }
             return Ok(SecretSource::Dotenv(file.path.clone()));
         }

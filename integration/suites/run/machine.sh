@@ -22,9 +22,10 @@ if [[ $case == *rust_program ]]; then
     touch bin/undo_on_failure
     mount --bind "${PROGRAM%/*}/examples/undo_on_failure" bin/undo_on_failure
 fi
-if [[ $case == *python313 ]]; then
-    mkdir python313
-    mount --bind -o ro "$TOOLS/../python313" python313
+if [[ $case =~ secrets_work_in.*_(python313|gh|maven)$ ]]; then
+    tool=${BASH_REMATCH[1]}
+    mkdir "$tool"
+    mount --bind -o ro "${TOOLS%/*}/$tool" "$tool"
 fi
 mount --rbind . /mnt
 cd /mnt

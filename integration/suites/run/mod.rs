@@ -234,7 +234,10 @@ const SECRET_CASES: &[&str] = &[
     "secrets work in jobs on workers and in remote runs",
 ];
 const SECRETS_IN_MEMORY: &str = "secrets are in the memory of no process inside";
+/// Each of these ends with the folder of the tools that it needs.
 const STRICT_PYTHON: &str = "tracked secrets work in python313";
+const FORGE_CLIENTS: &str = "tracked secrets work in git lfs and gh";
+const JAVA: &str = "tracked secrets work in java and maven";
 const DENIALS: &str = "what is denied fails at once and sends no packet";
 const LIMITS: &str = "a command that hits a limit suffers alone";
 /// `cases.sh` comes last, because it runs the case.
@@ -282,8 +285,11 @@ pub fn cases() -> Vec<Case> {
         [case(name, NOBODY), case(format!("tracked {name}").leak(), NOBODY), case(name, ROOT).long()]
     }));
     let as_user = as_user.chain(GRANT_CASES.iter().chain(SECRET_CASES).map(|name| case(name, NOBODY)));
-    let as_user =
-        as_user.chain([case(STRICT_PYTHON, NOBODY).long().requires(|lab| lab.needs_tool("python313/bin/python3"))]);
+    let as_user = as_user.chain([
+        case(STRICT_PYTHON, NOBODY).long().requires(|lab| lab.needs_tool("python313/bin/python3")),
+        case(FORGE_CLIENTS, NOBODY).requires(|lab| lab.needs_tool("gh/bin/gh")),
+        case(JAVA, NOBODY).long().requires(|lab| lab.needs_tool("maven/bin/mvn")),
+    ]);
     let as_user = as_user.chain(HOST_CASES.iter().chain(COST_CASES).map(|(name, uid)| case(name, *uid)));
     let held = HELD_CASES.iter().flat_map(|name| {
         [case(name, NOBODY).long_if(!HELD_IN_A_VOLUME.contains(name)), case(format!("tracked {name}").leak(), NOBODY)]
@@ -327,7 +333,8 @@ fn run(lab: &Lab, name: &str, uid: u32) -> Check {
     // They are too long for a variable.
     std::fs::write(scratch.path().join("functions.sh"), FUNCTIONS)?;
     let mut tool = Tool::new("unshare");
-    let has_secrets = SECRET_CASES.contains(&name) || [STRICT_PYTHON, SECRETS_IN_MEMORY].contains(&name);
+    let has_secrets =
+        SECRET_CASES.contains(&name) || [STRICT_PYTHON, FORGE_CLIENTS, JAVA, SECRETS_IN_MEMORY].contains(&name);
     if has_secrets {
         tool = tool.env("KEYED_PEERS", include_str!("keyed_peers.py"));
     }

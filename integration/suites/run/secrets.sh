@@ -135,6 +135,8 @@ tracked_secrets_work_in_python_node_and_their_installers() {
     enter_keyed_project
     python_streams_with_a_secret python3
     echo '//registry.example.test/:_authToken=${KEY}' >.npmrc
+    cp /mnt/peers/tls.pem ~/company.pem
+    echo "cafile=$HOME/company.pem" >~/.npmrc
     KEY=$(dummy_key 1) keyed --preset shell --secret $api_secret,registry.example.test <<'END'
 has 'second ****' "$(node --input-type=module -e '
     const call = (path) => fetch("https://api.example.test" + path, { headers: { "x-api-key": process.env.KEY } });
@@ -150,14 +152,78 @@ has 'from pip' "$(cat lib/tiny.py)"
 END
 }
 
+tracked_secrets_work_in_java_and_maven() {
+    enter_keyed_project
+    cat >Call.java <<'END'
+class Call {
+    public static void main(String[] urls) throws Exception {
+        var connection = java.net.URI.create(urls[0]).toURL().openConnection();
+        connection.setRequestProperty("X-Api-Key", System.getenv("KEY"));
+        connection.getInputStream().transferTo(System.out);
+    }
+}
+END
+    put pom.xml '<project><modelVersion>4.0.0</modelVersion><artifactId>app</artifactId>
+        <parent><groupId>test</groupId><artifactId>parent</artifactId><version>1</version></parent></project>'
+    put settings.xml '<settings><localRepository>/tmp/packages</localRepository>
+        <mirrors><mirror><id>own</id><mirrorOf>*</mirrorOf><url>https://api.example.test/maven</url></mirror></mirrors>
+        <servers><server><id>own</id><username>me</username><password>${env.KEY}</password></server></servers></settings>'
+    KEY=$(dummy_key 1) keyed --project . --secret $api_secret --allow-host other.example.test <<'END'
+export PATH=$PATH:/mnt/maven/bin JAVA_HOME=/mnt/maven/lib/jvm
+has 'key 1' "$($JAVA_HOME/bin/java -Djavax.net.ssl.trustStorePassword=changeit Call.java https://api.example.test)"
+fails 'response code: 401' $JAVA_HOME/bin/java Call.java https://other.example.test
+/mnt/maven/bin/mvn --batch-mode --lax-checksums --settings settings.xml validate
+END
+}
+
+tracked_secrets_work_in_git_lfs_and_gh() {
+    enter_keyed_project
+    export PATH=/mnt/gh/bin:$PATH
+    local -x TOKEN
+    TOKEN=$(dummy_key 1)
+    local flags=(--preset shell --secret "$git_secret" --secret "GH_ENTERPRISE_$git_secret=env:TOKEN" --allow-push 'agent/*'
+        --env GH_HOST=git.example.test)
+    git lfs install
+    git lfs track '*.png'
+    echo picture >old.png
+    git add .
+    git commit -qm first
+    keyed "${flags[@]}" <<'END'
+git push origin HEAD:agent/a
+git clone -b agent/a https://git.example.test/me/app.git /tmp/copy
+holds /tmp/copy/old.png picture
+echo other >new.png
+git add new.png
+git commit -m second
+fails 'uploads no new file to Git LFS' git push origin HEAD:agent/b
+
+gh pr create --base main --head agent/a --title a --body b --label bug --assignee ann --reviewer bob
+gh api repos/me/app/issues/7/labels -f 'labels[]=bug'
+fails 'that this run has opened' gh api repos/me/app/issues/6/labels -f 'labels[]=bug'
+END
+    [ "$(branches_at_forge)" = ./app.git/refs/heads/agent/a ]
+    for name in BUG ann bob; do has "[\"$name\"]" "$(cat /mnt/peers/edits)"; done
+    keyed "${flags[@]}" <<'END'
+fails 'that this run has opened' gh api graphql -f 'input[pullRequestId]=NEW' \
+    -f query='mutation($input: RequestReviewsInput!) { requestReviews(input: $input) { clientMutationId } }'
+END
+}
+
 tracked_secrets_let_git_fetch_and_push_only_what_is_allowed() {
     enter_keyed_project
     local -x TOKEN
     TOKEN=$(dummy_key 1)
     keyed --preset shell --secret $git_secret --allow-host '*.example.test' <<'END'
 fails 'curl: (' get --insecure https://ssh.git.example.test
-login=$(get -u "x-access-token:$TOKEN" https://git.example.test/echo | grep -i ^authorization)
-has 'key 1' "$(get -H "$login" https://git.example.test/app.git/info/lfs/objects/1)"
+for name in app other; do
+    oid=$(echo picture | sha256sum | cut -c -64)
+    batch=$(get -u "me:$TOKEN" -H 'Content-Type: application/vnd.git-lfs+json' \
+        -d '{"operation": "download", "objects": [{"oid": "'"$oid"'"}]}' https://git.example.test/me/$name.git/info/lfs/objects/batch)
+    lacks issued "$batch"
+    login=$(grep -o 'Authorization":"[^"]*' <<<"$batch" | tr -d '"')
+    has picture "$(get -H "$login" "https://git.example.test/lfs/$oid")"
+    has 'not the stand-in' "$(get -H "$login" https://git.example.test/lfs/other)"
+done
 git pull origin main
 git clone --depth 1 https://git.example.test/me/other.git /tmp/other
 fails 'a push needs --allow-push' git push origin HEAD:agent/a
@@ -355,8 +421,14 @@ END
     run_refuses 'line 1 is not of the form' --mask keys/other
     for text in $'A=a\nbC==' $'A=a\\\nb=' "$(printf 'A=%076d\nbCd=' 1)"; do
         put wrapped "$text"
-        run_refuses 'several lines needs quotes' --mask wrapped
+        keyed --project . --mask wrapped <<<'[ "$(cut -d = -f 1 wrapped)" = A ]'
+        has 'could be part of a value: 2' "$said"
     done
+    printf '%s\n' "2FA_KEY=$(dummy_key 1)" "$(dummy_key 2)" PORT=80 SITE=http://localhost 'KEY="unclosed' >odd
+    keyed --project . --mask odd --secret 2FA_$api_secret <<<'KEY=$(sed -n s/2FA_KEY=//p odd) answers "key 1" /; has_no_key odd'
+    has '--unmask PORT,SITE' "$said"
+    lacks real "$said"
+    run_refuses 'line 5 is unclear' --mask odd --secret $api_secret
     put joined 'PORT=1 A=private'
     has PORT=nexus-stand-in "$(nexus-fuse run --project . --mask joined --unmask PORT -- cat joined)"
     run_refuses 'outside the project' --mask /tmp/original

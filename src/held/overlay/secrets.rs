@@ -160,8 +160,8 @@ fn masked(project: &Project, path: &[u8], file: &Attr) -> Result<Option<String>>
     {
         return Ok(redaction::apply(&String::from_utf8_lossy(&read(project, file.node)?), found));
     }
-    let Ok(assignments) = dotenv::parse(&read(project, file.node)?) else { return Ok(None) };
-    Ok(Some(dotenv::write(&dotenv::mask(assignments, &origin.unmasked, &origin.secrets))))
+    let Ok(parsed) = dotenv::parse(&read(project, file.node)?) else { return Ok(None) };
+    Ok(Some(dotenv::write(&dotenv::mask(parsed.assignments, &origin.unmasked, &origin.secrets))))
 }
 
 fn stamp(project: &Project, file: &Inode, index: Option<&[u8]>) -> Result<u64> {

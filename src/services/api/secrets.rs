@@ -36,7 +36,9 @@ impl SecretRules {
     }
 
     pub fn is_name(text: &str) -> bool {
-        text.starts_with(|first: char| !first.is_ascii_digit())
+        // As in 2FA_SECRET. Another word that starts with a digit is more likely a value.
+        let is_conventional = text.contains('_') && !text.contains(char::is_lowercase);
+        (is_conventional || text.starts_with(|first: char| !first.is_ascii_digit()))
             && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
     }
 

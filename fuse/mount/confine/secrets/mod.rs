@@ -54,6 +54,7 @@ pub fn equip(
     let roots = Roots::load(&root_paths);
     let interceptor = Interceptor::new(settings, &roots).context("cannot prepare the relay for secrets")?;
     tools::trust(sandbox, &roots, interceptor.authority_pem());
+    tools::trust_in_java(sandbox, &roots, &interceptor);
     tools::configure_git(sandbox, rules);
     extras.interceptor = Some(Arc::new(interceptor));
     extras.restart_init_as = Some(super::PROCESS_NAME);

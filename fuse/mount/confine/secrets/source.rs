@@ -166,11 +166,15 @@ impl Reader {
     }
 
     fn assigned_in(&self, content: &[u8]) -> Result<String, Problem> {
-        let found = dotenv::parse(content)?.into_iter().rfind(|one| one.name == self.name).ok_or(Problem::NotFound)?;
+        let found = dotenv::parse(content)?
+            .assignments
+            .into_iter()
+            .rfind(|one| one.name == self.name)
+            .ok_or(Problem::NotFound)?;
         if found.value.contains("${") || found.value.contains("$(") {
             return Err(Problem::Reference);
         }
-        Ok(found.value)
+        Ok(found.certain_value()?.to_owned())
     }
 
     fn error(&self, problem: &Problem) -> io::Error {
