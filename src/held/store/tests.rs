@@ -7,7 +7,7 @@ use super::*;
 use crate::change::{Content, Edit, Original, Version};
 
 const ACTION: Action<'static> =
-    Action { open: &|_| Err(Error::NotSupported), force: false, dry_run: false, undo_id: Some(1) };
+    Action { open: &|_| Err(Error::NotSupported), force: false, dry_run: false, undo_id: None };
 
 struct Fixture {
     held: Arc<HeldStore>,
@@ -71,7 +71,11 @@ impl Fixture {
 
     /// Returns whether there was no conflict.
     fn undo_span(&self, span: Span) -> bool {
-        self.held.undo(1, span, &[], ACTION).unwrap().iter().all(|outcome| outcome.obstacle.is_none())
+        self.held
+            .undo(1, span, &[], Action { undo_id: Some(1), ..ACTION })
+            .unwrap()
+            .iter()
+            .all(|outcome| outcome.obstacle.is_none())
     }
 
     fn undo(&self, step: u32) -> bool {
@@ -94,7 +98,7 @@ fn an_accepted_file_keeps_other_steps_and_the_owners_edits() {
     run.write("AbcXefG");
     assert!(run.undo(2));
     assert_eq!(run.real(), "AbcXefg");
-    run.held.redo(1, 1, Action { undo_id: None, ..ACTION }).unwrap();
+    run.held.redo(1, 1, ACTION).unwrap();
     assert_eq!(run.real(), "AbcXefG");
     assert!(run.undo_span(Span::since(0)));
     assert_eq!(run.real(), "abcXefg");
