@@ -93,7 +93,8 @@ impl SpaceGauge {
         Ok(space.available.saturating_sub(self.floor(&space, class)))
     }
 
-    /// Fails with [`Error::NoSpace`] if a write of this class may not use `len` more bytes.
+    /// Fails with [`Error::NoSpace`] if a write of this class may not use `len` more bytes. It measures afresh, since
+    /// its callers' writes, such as replicas, are not counted.
     pub fn check(&self, len: u64, class: SpaceClass) -> Result<()> {
         self.take(len, class, false)
     }
@@ -107,13 +108,13 @@ impl SpaceGauge {
         let mut last = self.last.lock();
         let now = now_ms(&*self.clock);
         let stale = match *last {
-            Some(measured) => {
+            Some(measured) if charge => {
                 let headroom = measured.space.available.saturating_sub(self.floor(&measured.space, SpaceClass::Writer));
                 // Writes use more space than their length, so measure more often as the disk fills.
                 let drifted = measured.charged > headroom / 8;
                 drifted || now.abs_diff(measured.at_ms) > MAX_AGE_MS || !self.fits(&measured, len, class)
             }
-            None => true,
+            _ => true,
         };
         if stale {
             *last = Some(Measured { space: self.measure()?, at_ms: now, charged: 0 });

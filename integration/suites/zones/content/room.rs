@@ -30,6 +30,9 @@ fn small_member(lab: &Lab) -> Check {
     for number in 0..2 {
         cluster.await_status_text(number, "has no room for more replicas")?;
     }
+    // A member that has refused a copy still has the eighth of its disk that copies must leave.
+    let disk = rustix::fs::statvfs(small.mount.data())?;
+    ensure!(disk.f_bavail >= disk.f_blocks / 8, "copies have left {} of {} blocks", disk.f_bavail, disk.f_blocks);
     fs::write(small.path("from small"), &mebibyte)?;
     fs::write(large.path("from large"), mebibyte.repeat(2))?;
     expect(&small.path("from large"), &mebibyte.repeat(2))?;
