@@ -142,7 +142,7 @@ fn server_without_log(lab: &Lab) -> Check {
     shell.mount("")?;
     shell.unmount_with("usage-log")?;
     // The volume cannot record its services.
-    fs::write(shell.path("data/services"), "")?;
+    std::os::unix::fs::symlink("missing/services", shell.path("data/services"))?;
     shell.refuses_to_start(&["mount mnt --distro server"], &["cannot start with the service"])?;
     ensure!(!is_mount_point(&shell.path("mnt"))?, "the volume is mounted without its services");
     Ok(())
