@@ -50,8 +50,10 @@ kinds! {
     StoreBehind = "store_behind",
     /// A store is only read, because the volume was restored from a copy.
     StoreUnclaimed = "store_unclaimed",
-    /// The backups' clocks disagree, the time to keep them cannot be read, or earlier ones have lost content.
+    /// The backups' clocks disagree, or the time to keep them cannot be read.
     BackupSetting = "backup_setting",
+    /// Content that only earlier backups need is missing from the store.
+    BackupContentLost = "backup_content_lost",
     /// Metadata backups fail.
     BackupFailing = "backup_failing",
     /// An attached bucket is not mounted.
@@ -136,6 +138,8 @@ kinds! {
     StoreRefusesDeletions = "store_refuses_deletions",
     /// A bucket keeps deleted objects as old versions, and no lifecycle rule is known to remove them.
     StoreKeepsVersions = "store_keeps_versions",
+    /// A save in a zone has failed, and its file's earlier text is not kept yet.
+    ZoneSaveFailed = "zone_save_failed",
     /// A member's clock differs from those of the others.
     MemberClockOff = "member_clock_off",
     /// A zone's quorum depends on one member, which forwards for those behind NAT.

@@ -107,7 +107,10 @@ pub(super) fn recover(
     let content = SegmentStore::open(disk.clone(), objects.clone(), clock.clone(), path, content_config)
         .map_err(failed(path, "open the content store"))?;
     stores.mount_added(dir, config, &content)?;
-    if let Some(location) = identity.cloud.as_ref().filter(|_| is_view && stores.list.stores().is_empty()) {
+    if let Some(location) = &identity.cloud
+        && is_view
+        && stores.list.stores().is_empty()
+    {
         // The objects of a zone's store have this store's id.
         let mounted = content.mount_store(staging::ID, objects, tuning::shape(FsyncLevel::Store, location));
         mounted.map_err(failed(path, "open the store"))?;

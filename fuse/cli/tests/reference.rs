@@ -267,6 +267,9 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
         ConditionKind::BackupSetting => {
             "This machine's clock and the store's disagree, or the time to keep backups cannot be read."
         }
+        ConditionKind::BackupContentLost => {
+            "Content that only earlier backups need is missing from the store. A warning."
+        }
         ConditionKind::StoreFenced => "Another copy of the volume or zone has claimed the store.",
         ConditionKind::StoreBehind => "Content has awaited upload for a minute (warning) or a day (error).",
         ConditionKind::BackupFailing => "Metadata backups fail.",
@@ -313,6 +316,7 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
         ConditionKind::ZoneChangesRejected => {
             "A zone has rejected changes that this node had acknowledged. Lasts until you delete the kept files."
         }
+        ConditionKind::ZoneSaveFailed => "A save has failed, and its file's earlier text is not kept yet.",
         ConditionKind::MemberClockOff => "A member's clock differs from the others' by two seconds or more. A warning.",
         ConditionKind::ZoneQuorumForwarded => {
             "The quorum needs the member that forwards for those behind NAT. A warning."

@@ -31,7 +31,7 @@ impl Zones {
 
     /// The plain mount, if it can have a nested mount of this zone.
     pub fn plain_for(&self, zone: ZoneIndex) -> Option<Location> {
-        self.plain().filter(|_| self.joined_at(zone).is_some() || self.volume.shown_backup().is_some())
+        if self.joined_at(zone).is_some() || self.volume.shown_backup().is_some() { self.plain() } else { None }
     }
 
     /// Adds a nested mount of the previous daemon.

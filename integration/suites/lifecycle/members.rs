@@ -13,6 +13,7 @@ use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::status;
+use nexus_harness::tool::wait_until;
 use rustix::fs::FallocateFlags;
 use serde_json::Value;
 
@@ -23,6 +24,8 @@ use super::bucket::Bucket;
 pub const COUNT: usize = 3;
 /// The name of the zone and of its directory.
 const ZONE: &str = "zone";
+/// How long a member may take to keep the text of a failed save.
+const KEEP_TIMEOUT: Duration = Duration::from_secs(90);
 /// The size of a tiny machine's disk.
 const DISK_MIB: u64 = 512;
 /// The file that fills a disk.
@@ -313,6 +316,9 @@ pub fn conditions(member: &Node) -> Check<Vec<Condition>> {
 pub fn take_rejected(member: &Node) -> Check<Vec<Vec<u8>>> {
     let directory = member.mount.data().join("zones/rejected");
     let mut files = Vec::new();
+    wait_until("the text of each failed save is kept", KEEP_TIMEOUT, || {
+        Ok(conditions(member)?.iter().all(|condition| condition.kind != "zone_save_failed"))
+    })?;
     if !directory.exists() {
         return Ok(files);
     }

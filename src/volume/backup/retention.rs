@@ -87,7 +87,7 @@ impl Takeover {
     /// How much longer it is reversible.
     pub fn time_left(&self, elapsed_ms: u64) -> Option<Duration> {
         let age = Duration::from_millis(elapsed_ms.saturating_sub(self.elapsed_ms));
-        TAKEOVER_TIME.checked_sub(age).filter(|_| self.is_reversible)
+        if self.is_reversible { TAKEOVER_TIME.checked_sub(age) } else { None }
     }
 }
 

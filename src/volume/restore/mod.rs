@@ -130,7 +130,9 @@ fn restore_into(
     if chosen != wanted {
         notes.push("later backups are damaged, so the changes since that time are lost".to_owned());
     }
-    if let Some(listed) = listing.entry(chosen).filter(|_| options.at.is_some()) {
+    if let Some(listed) = listing.entry(chosen)
+        && options.at.is_some()
+    {
         header.taken = listed.time();
     }
     record_time(&layout, Some(header.taken));
@@ -140,7 +142,7 @@ fn restore_into(
     let store_backup = LastMount::read(work).unwrap_or_default().inherited_backup();
     // The other settings were those of the lost machine, and need no warning here.
     let _ = fs::remove_file(work.join(last_mount::FILE));
-    let store_key = config.store_key.clone().filter(|_| dir.identity().cloud.is_some());
+    let store_key = if dir.identity().cloud.is_some() { config.store_key.clone() } else { None };
     let config = Config { data: work.to_owned(), cloud: None, store_key, store_backup, ..config.clone() };
     let open = |dir| Volume::open(dir, &config, FsOptions::default());
     let opened = open(dir);

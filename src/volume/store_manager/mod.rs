@@ -236,8 +236,10 @@ impl StoreManager {
         if let Err(error) = self.backups.back_up() {
             tracing::warn!("the metadata backups still name store {name}: {error}");
         }
-        let released =
-            unmounted.filter(|_| is_claimed).map_or(Ok(()), |(objects, _)| nexus_kernel::block_on(objects.release()));
+        let released = match unmounted {
+            Some((objects, _)) if is_claimed => nexus_kernel::block_on(objects.release()),
+            _ => Ok(()),
+        };
         self.connector.remove(id);
         self.remove_local_files(name, id);
         let unreleased = released.err().map(|error| release_warning(&url.unwrap_or_default(), &error));

@@ -68,8 +68,7 @@ fn examine(joined: &JoinedZone, offline: &Offline<'_>) -> CodedResult<(ZoneRepor
              changes once the other members can be reached and this node's disk has space",
             report.name
         );
-        conditions
-            .push(Condition::new(ConditionKind::ZoneChangesRejected, message).of_zone(&report.name, Some(report.id)));
+        conditions.push(Condition::new(ConditionKind::ZoneSaveFailed, message).of_zone(&report.name, Some(report.id)));
     }
     conditions.extend(network::conditions(joined, &report));
     Ok((report, conditions))

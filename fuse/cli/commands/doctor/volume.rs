@@ -195,6 +195,7 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
         }
         StoreFenced => ("stores", "take the store back as the message says, or use the copy that has claimed it"),
         StoreUnclaimed => ("stores", "claim the store once the original volume is gone, or migrate its content away"),
+        BackupContentLost => ("stores", "put the missing objects back, or wait until those backups expire"),
         BackupSetting => ("stores", "correct the clock or the setting that the message names"),
         StoreBehind => ("stores", "check the store and its --upload-limit; `nexus-fuse flush` waits for the uploads"),
         AttachmentNotMounted => {
@@ -214,6 +215,7 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
         ZoneNotMounted => ("peers", "fix what the daemon's log names, and mount the volume again"),
         ZoneRemoved => ("peers", "run `nexus-fuse zone destroy ZONE --here`, and join again with a new invitation"),
         ZoneNoQuorum => ("peers", "start the members, and check the network and the firewalls between them"),
+        ZoneSaveFailed => ("peers", "bring the other members back, and free space on this node's disk"),
         ZoneChangesRejected => ("peers", "read each changes.txt, copy back what you need, then delete the directories"),
         MemberOneWay => {
             ("peers", "let the members connect to this node's address: check its firewall, and --advertise")

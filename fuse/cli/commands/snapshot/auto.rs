@@ -65,12 +65,16 @@ pub fn run(args: &AutoArgs) -> CommandResult {
             max_bytes: args.max_size.and_then(SizeLimit::finite),
             keep_at_least: args.keep_at_least.unwrap_or(0),
         };
-        if let Some(schedule) = schedule.filter(|_| args.add) {
+        if let Some(schedule) = schedule
+            && args.add
+        {
             match volume.send(SnapshotRequest::AddSchedule { dir, schedule }) {
                 Err(error) if find::is_unknown_request(&error) => return Err(find::needs_newer_daemon("--add")),
                 sent => sent?,
             }
-        } else if let Some(schedule) = schedule.filter(|_| retention != Retention::default()) {
+        } else if let Some(schedule) = schedule
+            && retention != Retention::default()
+        {
             match volume.send(SnapshotRequest::SetScheduleWithRetention { dir, schedule, retention }) {
                 Err(error) if find::is_unknown_request(&error) => {
                     return Err(find::needs_newer_daemon("--max-size or --keep-at-least"));

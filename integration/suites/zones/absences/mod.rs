@@ -73,7 +73,12 @@ pub(super) fn await_rejected(node: &Node, name: &str) -> Check<PathBuf> {
     let mut found = PathBuf::new();
     wait_until(&format!("{name} is kept"), TIMEOUT, || {
         for rejection in fs::read_dir(dir)? {
-            for file in fs::read_dir(rejection?.path())? {
+            let rejection = rejection?;
+            // It gets its name when it is complete.
+            if rejection.file_name().as_encoded_bytes().starts_with(b".") {
+                continue;
+            }
+            for file in fs::read_dir(rejection.path())? {
                 let path = file?.path();
                 if path.to_string_lossy().ends_with(name) && path.with_file_name("changes.txt").exists() {
                     found = path;

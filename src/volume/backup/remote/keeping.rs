@@ -145,8 +145,12 @@ impl Backups {
         let unreadable = self.setting().err().map(|error| {
             format!("no backup expires, because {error}: use `nexus-fuse store set STORE --keep-backups TIME`")
         });
-        let lost = self.lost_objects.describe(&self.history.lock().retention);
-        unreadable.into_iter().chain(self.clock.warning()).chain(lost).collect()
+        unreadable.into_iter().chain(self.clock.warning()).collect()
+    }
+
+    /// Describes the missing content that only earlier backups need.
+    pub(crate) fn lost_content(&self) -> Option<String> {
+        self.lost_objects.describe(&self.history.lock().retention)
     }
 
     fn setting(&self) -> std::io::Result<Keep> {

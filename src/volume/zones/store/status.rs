@@ -159,7 +159,7 @@ pub fn conditions(store: &ZoneStore) -> Result<Vec<Condition>> {
         found.push(current(ConditionKind::BackupSetting, format!("shows another time: {warning}")).warning());
     }
     if let Some(loss) = history::describe_lost_objects(store)? {
-        found.push(current(ConditionKind::BackupSetting, format!("has lost old content: {loss}")).warning());
+        found.push(current(ConditionKind::BackupContentLost, format!("has lost old content: {loss}")).warning());
     }
     let failures = store.failures.lock().clone();
     let mut observed = access::observed(store)?;

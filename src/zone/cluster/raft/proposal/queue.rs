@@ -136,7 +136,8 @@ impl ProposalQueue {
     /// Commits a command on a condition, which is left out until all members can check it.
     pub(crate) fn commit_if(&self, command: &Command, condition: Option<&Condition>) -> Result<Outcome> {
         self.persist_content(std::iter::once(command))?;
-        self.propose_after(command, condition.filter(|_| self.replica.command_version() >= SAVES_VERSION), false)
+        let condition = if self.replica.command_version() >= SAVES_VERSION { condition } else { None };
+        self.propose_after(command, condition, false)
     }
 
     /// Waits as long as a change would, until a quorum has responded and this member has all changes of `ino`. It proposes

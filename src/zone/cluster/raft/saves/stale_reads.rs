@@ -91,7 +91,9 @@ impl Marks {
     }
 
     fn unlink(&mut self, parent: Ino, name: &[u8], ino: Ino) {
-        if let Some(mark) = self.files.get(&ino).copied().filter(|_| self.len() < 2 * MAX_SEEN) {
+        if let Some(mark) = self.files.get(&ino).copied()
+            && self.len() < 2 * MAX_SEEN
+        {
             self.names.insert((parent, Bytes::copy_from_slice(name)), mark);
         }
     }

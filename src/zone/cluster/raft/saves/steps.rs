@@ -278,7 +278,10 @@ impl SaveGuard<'_> {
 
     fn keep_displaced(&self, ino: Ino) -> Result<()> {
         let has_text = self.served.inode(ino)?.is_some_and(|inode| inode.kind == FileKind::Regular && inode.size > 0);
-        let Some(host) = self.zone.unfinished.host.get().filter(|_| has_text) else { return Ok(()) };
+        if !has_text {
+            return Ok(());
+        }
+        let Some(host) = self.zone.unfinished.host.get() else { return Ok(()) };
         let mut text = OldText::of(self.served, ino)?;
         text.copy_if_cheap(&*host.content());
         // Neither a full disk nor lost content may keep a file from being replaced.

@@ -749,7 +749,9 @@ impl Replica {
         self.paused.store(pause_mark(&state)?.is_some(), Ordering::Release);
         let held = self.held.by(self.me).filter(|held| held.session == self.session);
         self.held.reload(&state)?;
-        if let Some(record) = held.filter(|_| !self.held.is_held_by(self.me)) {
+        if let Some(record) = held
+            && !self.held.is_held_by(self.me)
+        {
             self.begin_revocation(record, &old);
         }
         self.revocation.replaced();
