@@ -17,9 +17,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute(".nexus.fs.v1.WholeFile", HIDDEN)
         // Only nexus-zone uses these, so they are not part of the Rust API.
         .type_attribute(".nexus.zone.v1.FetchStateRequest", HIDDEN)
-        .field_attribute(".nexus.zone.v1.ResolveRequest.token", HIDDEN)
-        .field_attribute(".nexus.zone.v1.ResolveReply.replica_bytes", HIDDEN)
-        .field_attribute(".nexus.zone.v1.MemberHealth.refuses_copies", HIDDEN)
         .client_attribute("ZoneRepairService", HIDDEN)
         .server_attribute("ZoneRepairService", HIDDEN)
         .trait_attribute("ZoneRepairService", HIDDEN)

@@ -91,6 +91,7 @@ impl ZoneNode {
                 || self.parts.content.check_space(1).is_err()
                 || shortage == Some(Urgency::NewWrite),
             refuses_copies: shortage.is_some(),
+            is_merging: joined.zone().switch().is_offline() && !joined.zone().switch().is_disconnected(),
             stopped: status.role == Role::Stopped,
             cannot_reach_caller: false,
             leader: status.leader.filter(|_| is_in_contact(&status)),

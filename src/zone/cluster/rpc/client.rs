@@ -24,7 +24,9 @@ use super::peer::{
     Alive, Append, AppendReply, BlobRange, BoxStream, ContentCheck, Padded, PeerHealth, Proposal, Query, QueryAnswer,
     RpcError, SnapshotHead, TransferLeader, VoteReply, VoteRequest, WatchEvent,
 };
-use super::service::{CHECK_COMPLETE, CHECK_RUNNING, CLOCK, CONTENT_CHECK, MAX_LARGE, MAX_SMALL, split, unix_ms};
+use super::service::{
+    CHECK_COMPLETE, CHECK_RUNNING, CLOCK, CONTENT_CHECK, MAX_LARGE, MAX_SMALL, MERGING, REFUSES_COPIES, split, unix_ms,
+};
 use super::{convert, convert_watch};
 use crate::cluster::pki::identity::ZoneId;
 use crate::cluster::pki::invite::Invite;
@@ -263,7 +265,9 @@ impl PeerClient {
         let read_ms = reply.metadata().get(CLOCK).and_then(|text| text.to_str().ok()?.parse::<i64>().ok());
         // The member has read its clock during the call. Only what lies outside it counts, so a delay is no offset.
         *self.clock_offset_ms.lock() = read_ms.map(|ms| ms.saturating_sub(ms.max(sent_ms).min(received_ms)));
-        Ok(reply.into_inner().health.map(convert::health))
+        let refuses_copies = reply.metadata().contains_key(REFUSES_COPIES);
+        let is_merging = reply.metadata().contains_key(MERGING);
+        Ok(reply.into_inner().health.map(|health| PeerHealth { refuses_copies, is_merging, ..convert::health(health) }))
     }
 
     /// Asks a member that has revoked this node whether the zone has all its content without it.

@@ -357,7 +357,6 @@ pub(super) fn to_health(health: PeerHealth) -> proto::MemberHealth {
         under_replicated_bytes: health.under_replicated_bytes,
         inventory_version: health.inventory_version,
         lost_bytes: health.lost_bytes,
-        refuses_copies: health.refuses_copies,
         withheld_bytes: health.withheld_bytes,
         digest_index: health.digest_index,
         digest: health.digest,
@@ -374,10 +373,10 @@ pub(super) fn health(health: proto::MemberHealth) -> PeerHealth {
         under_replicated_bytes: health.under_replicated_bytes,
         inventory_version: health.inventory_version,
         lost_bytes: health.lost_bytes,
-        refuses_copies: health.refuses_copies,
         withheld_bytes: health.withheld_bytes,
         digest_index: health.digest_index,
         digest: health.digest,
+        ..PeerHealth::default()
     }
 }
 
@@ -574,7 +573,7 @@ pub(super) fn to_resolved(resolved: Resolved) -> proto::ResolveReply {
             zone: Some(address(zone)),
         }),
     };
-    proto::ResolveReply { outcome: Some(outcome), replica_bytes: 0 }
+    proto::ResolveReply { outcome: Some(outcome) }
 }
 
 /// Validates the reply to a request with `requested` path components.

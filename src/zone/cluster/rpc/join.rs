@@ -9,13 +9,14 @@ use nexus_kernel::command::known_version;
 use nexus_proto as proto;
 use nexus_proto::zone_api_service_client::ZoneApiServiceClient;
 use tokio::runtime::Handle;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 
 use super::client::{CallError, empty_reply, with_timeout};
 use super::connect::{Connector, Target, Timing};
 use super::convert;
 use super::peer::{JoinRequest, Joined, Resolved, RpcError, ZoneAddress};
-use super::service::MAX_SMALL;
+use super::service::{INVITE_TOKEN, MAX_SMALL, REPLICA_BYTES};
 use crate::cluster::pki::certificates::{NodeIdentity, NodeKey, PkiError};
 use crate::cluster::pki::identity::Fingerprint;
 use crate::cluster::pki::invite::Invite;
@@ -83,18 +84,21 @@ impl JoinClient {
     pub async fn resolve(&self, components: Vec<Vec<u8>>, timeout: Duration) -> Result<Resolved, CallError> {
         let requested = components.len();
         let components = components.into_iter().map(Bytes::from).collect();
-        let request =
-            proto::ResolveRequest { header: convert::to_header(self.zone.zone), components, token: Bytes::new() };
+        let request = proto::ResolveRequest { header: convert::to_header(self.zone.zone), components };
         let reply = with_timeout(timeout, self.api(self.zone.addresses.clone())?.resolve(request)).await?;
         Ok(convert::resolved(reply, requested)?)
     }
 
     /// Asks how many bytes of replicas a new member would get. Releases before 0.4.0 answer 0.
     pub(crate) async fn replica_bytes(&self, invite: &Invite) -> Result<u64, CallError> {
-        let token = Bytes::copy_from_slice(&invite.token.0);
-        let request =
-            proto::ResolveRequest { header: convert::to_header(self.zone.zone), components: Vec::new(), token };
-        Ok(with_timeout(SIZE_TIMEOUT, self.api(self.zone.addresses.clone())?.resolve(request)).await?.replica_bytes)
+        let header = convert::to_header(self.zone.zone);
+        let mut request = tonic::Request::new(proto::ResolveRequest { header, components: Vec::new() });
+        let mut token = MetadataValue::from_bytes(&invite.token.0);
+        token.set_sensitive(true);
+        request.metadata_mut().insert_bin(INVITE_TOKEN, token);
+        let reply = tokio::time::timeout(SIZE_TIMEOUT, self.api(self.zone.addresses.clone())?.resolve(request)).await;
+        let reply = reply.map_err(|_| CallError::TimedOut)??;
+        Ok(reply.metadata().get(REPLICA_BYTES).and_then(|text| text.to_str().ok()?.parse().ok()).unwrap_or(0))
     }
 
     fn api(&self, addresses: Vec<String>) -> Result<ZoneApiServiceClient<Channel>, CallError> {

@@ -264,6 +264,9 @@ pub struct PeerHealth {
     /// Whether it takes no more copies of existing content, to leave room for new writes.
     #[doc(hidden)]
     pub refuses_copies: bool,
+    /// Whether it is back from offline work, but has not merged that yet.
+    #[doc(hidden)]
+    pub is_merging: bool,
     /// The number of log entries in the last state that it has hashed for a comparison, or 0.
     #[doc(hidden)]
     pub digest_index: u64,

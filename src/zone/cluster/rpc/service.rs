@@ -36,6 +36,12 @@ const REPAIR: &str = "/nexus.zone.v1.ZoneRepairService/";
 const TUNNEL: &str = "/nexus.zone.v1.ZoneTunnelService/";
 /// The metadata key of the sender's time in a health report, in milliseconds since the Unix epoch.
 pub(super) const CLOCK: &str = "nexus-clock-ms";
+/// The metadata keys of further facts in a health report. A new field would break literals of the released message.
+pub(super) const REFUSES_COPIES: &str = "nexus-refuses-copies";
+pub(super) const MERGING: &str = "nexus-merging";
+/// The metadata key of an invitation's token in `Resolve`, and that of the reply: the size of a new member's replicas.
+pub(super) const INVITE_TOKEN: &str = "nexus-invite-token-bin";
+pub(super) const REPLICA_BYTES: &str = "nexus-replica-bytes";
 /// The metadata key with which a revoked caller asks for a [`ContentCheck`], and its values in the refusal.
 pub(super) const CONTENT_CHECK: &str = "nexus-content-check";
 pub(super) const CHECK_RUNNING: &str = "running";
@@ -317,8 +323,16 @@ impl ZoneTransportService for Service {
         let kept = self.0.run_handler(self.0.shared.parts.peer.kept_content(caller, blobs)).await?;
         let health =
             if request.want_health { self.0.run_handler(self.0.shared.parts.peer.health(caller)).await? } else { None };
-        let health = health.map(convert::to_health);
-        let mut reply = Response::new(proto::KeptContentReply { blobs: convert::to_kept(&kept), health });
+        let mut reply = Response::new(proto::KeptContentReply {
+            blobs: convert::to_kept(&kept),
+            health: health.map(convert::to_health),
+        });
+        let health = health.unwrap_or_default();
+        for (key, is_set) in [(REFUSES_COPIES, health.refuses_copies), (MERGING, health.is_merging)] {
+            if is_set {
+                reply.metadata_mut().insert(key, MetadataValue::from_static("1"));
+            }
+        }
         if request.want_health {
             reply.metadata_mut().insert(CLOCK, unix_ms(&*self.0.shared.parts.clock).into());
         }
@@ -502,16 +516,17 @@ impl ZoneApiService for Service {
     }
 
     async fn resolve(&self, request: Request<proto::ResolveRequest>) -> Reply<proto::ResolveReply> {
+        let token = request.metadata().get_bin(INVITE_TOKEN).and_then(|value| value.to_bytes().ok());
         let request = request.into_inner();
         let zone = self.0.check(request.header.as_ref())?;
         let components = convert::components(request.components).map_err(|error| self.0.malformed(error))?;
         let resolved = self.0.run_handler(self.0.shared.parts.peer.resolve(zone, components)).await?;
-        let mut reply = convert::to_resolved(resolved);
-        if let Ok(token) = <[u8; 32]>::try_from(&*request.token) {
-            reply.replica_bytes =
-                self.0.run_handler(self.0.shared.parts.peer.replica_bytes(zone, Token(token))).await?;
+        let mut reply = Response::new(convert::to_resolved(resolved));
+        if let Ok(token) = <[u8; 32]>::try_from(&*token.unwrap_or_default()) {
+            let bytes = self.0.run_handler(self.0.shared.parts.peer.replica_bytes(zone, Token(token))).await?;
+            reply.metadata_mut().insert(REPLICA_BYTES, bytes.into());
         }
-        Ok(Response::new(reply))
+        Ok(reply)
     }
 
     async fn query(&self, request: Request<proto::QueryRequest>) -> Reply<proto::QueryReply> {

@@ -107,7 +107,7 @@ fn messages() {
         proto::QueryReply, convert_watch::to_answer(QueryAnswer { index: 5, records: vec![Bytes::from_static(b"r")] }),
             convert_watch::answer;
         proto::WatchEvent, convert_watch::to_event(event), convert_watch::event;
-        proto::ResolveRequest, proto::ResolveRequest { header: None, components, ..Default::default() },
+        proto::ResolveRequest, proto::ResolveRequest { header: None, components },
             |request: proto::ResolveRequest| convert::components(request.components);
         proto::ResolveReply, convert::to_resolved(mount), |reply| convert::resolved(reply, 1);
     }

@@ -60,9 +60,9 @@ fn without_a_certificate_only_joining_and_resolving_is_allowed() {
         let request = proto::HeldRequest { header: header.clone(), inodes: vec![1], as_of: None };
         assert_eq!(transport.held(request).await.unwrap_err().code(), Code::Unauthenticated);
         let long = vec![Bytes::from(vec![b'x'; 200]); 400];
-        let request = proto::ResolveRequest { header: header.clone(), components: long, ..Default::default() };
+        let request = proto::ResolveRequest { header: header.clone(), components: long };
         assert_eq!(api.resolve(request).await.unwrap_err().code(), Code::OutOfRange);
-        let request = proto::ResolveRequest { header, components: vec![], ..Default::default() };
+        let request = proto::ResolveRequest { header, components: vec![] };
         assert!(api.resolve(request).await.is_ok());
     });
     assert_eq!((fixture.count(Reason::NoCertificate), fixture.count(Reason::TooLarge)), (3, 1));
@@ -238,8 +238,7 @@ fn anonymous_connections_are_limited_in_number_and_lifetime() {
     let limits = Limits { strangers: 1, stranger_life: Duration::from_millis(500), ..Limits::default() };
     let fixture = Fixture::with(limits);
     let resolve = |channel: Channel| {
-        let request =
-            proto::ResolveRequest { header: convert::to_header(ZONE), components: vec![], ..Default::default() };
+        let request = proto::ResolveRequest { header: convert::to_header(ZONE), components: vec![] };
         fixture.runtime.block_on(ZoneApiServiceClient::new(channel).resolve(request)).is_ok()
     };
     let first = anonymous_channel(&fixture);
