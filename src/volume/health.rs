@@ -140,6 +140,10 @@ kinds! {
     StoreKeepsVersions = "store_keeps_versions",
     /// A save in a zone has failed, and its file's earlier text is not kept yet.
     ZoneSaveFailed = "zone_save_failed",
+    /// Another member is back from offline work, but has not merged that yet.
+    MemberMerging = "member_merging",
+    /// Pinned content could not be fetched.
+    ZonePinIncomplete = "zone_pin_incomplete",
     /// A member's clock differs from those of the others.
     MemberClockOff = "member_clock_off",
     /// A zone's quorum depends on one member, which forwards for those behind NAT.

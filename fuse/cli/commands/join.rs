@@ -143,8 +143,11 @@ pub fn run(args: &JoinArgs) -> CommandResult {
         }
         warn_of_schedules_above(volume, path);
         warn_of_unshared_rights(volume, Occasion::Join, path);
-        if !args.format.json {
-            advise_zone_of_two(volume, path);
+        if !args.format.json
+            && let Ok(Some(zone)) = zone_at(volume, path)
+        {
+            advise_zone_of_two(&zone);
+            advise_pin(&zone, path);
         }
         Ok(Outcome::mounted(&name, path))
     })?;
@@ -179,9 +182,21 @@ fn warn_of_lacking_room(volume: &find::Volume, invite: &str) {
     }
 }
 
-/// Says so if the zone at `path` now stops when either of its members does.
-fn advise_zone_of_two(volume: &find::Volume, path: &Path) {
-    let Ok(Some(zone)) = zone_at(volume, path) else { return };
+/// Says so if replicas no longer give every member of an eventual zone all content.
+fn advise_pin(zone: &SharedZoneStatus, path: &Path) {
+    let members = zone.members.iter().filter(|member| !member.witness).count();
+    if zone.mode == ZoneMode::Eventual.name() && members > zone.replicas as usize {
+        let path = path.to_string_lossy();
+        eprintln!(
+            "Each file is on {} of the {members} members, and offline a member reads only what it has.",
+            zone.replicas
+        );
+        eprintln!("On each one that must work offline, run `nexus-fuse zone pin {}`", printable(&*shell_word(&*path)));
+    }
+}
+
+/// Says so if the zone now stops when either of its members does.
+fn advise_zone_of_two(zone: &SharedZoneStatus) {
     if zone.members.len() != 2 || zone.mode == ZoneMode::Eventual.name() {
         return;
     }

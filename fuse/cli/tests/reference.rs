@@ -317,6 +317,10 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
             "A zone has rejected changes that this node had acknowledged. Lasts until you delete the kept files."
         }
         ConditionKind::ZoneSaveFailed => "A save has failed, and its file's earlier text is not kept yet.",
+        ConditionKind::MemberMerging => {
+            "Another member is back from offline work, but has not merged that yet. A warning."
+        }
+        ConditionKind::ZonePinIncomplete => "Pinned content could not be fetched, and is missing offline. A warning.",
         ConditionKind::MemberClockOff => "A member's clock differs from the others' by two seconds or more. A warning.",
         ConditionKind::ZoneQuorumForwarded => {
             "The quorum needs the member that forwards for those behind NAT. A warning."

@@ -22,7 +22,7 @@ use crate::notice::warn;
 /// The timeout for one step of a long operation, which may transfer several segments over a slow network.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
 
-const SHARED_SOCKET_ADVICE: &str = "if its daemon has a shared socket, set NEXUS_SOCKET to that";
+const SHARED_SOCKET_ADVICE: &str = "use sudo, or if its daemon has a shared socket, set NEXUS_SOCKET to that";
 
 /// The socket that `NEXUS_SOCKET` names.
 pub fn shared_socket() -> Option<PathBuf> {

@@ -58,6 +58,7 @@ fn examine(joined: &JoinedZone, offline: &Offline<'_>) -> CodedResult<(ZoneRepor
         fails_in_outage: joined.zone().fails_in_outage(),
         replica_room: room::shortage(joined),
         status: offline.status(joined)?,
+        pin_failure: offline.pin_failure(joined),
         conflicts: offline.conflict_count(joined)?,
         damage: integrity::damage(joined),
     };
@@ -86,6 +87,8 @@ struct Eventual {
     /// The replicas that this node refuses.
     replica_room: Option<Urgency>,
     status: OfflineStatus,
+    /// Why pinned content is missing.
+    pin_failure: Option<nexus_kernel::Error>,
     conflicts: u64,
     damage: Damage,
 }
@@ -138,6 +141,19 @@ impl Eventual {
                 false => Condition::new(ZoneOfflineUnavailable, message).warning(),
             });
         }
+        if let Some(error) = &self.pin_failure
+            && self.is_eventual
+        {
+            let message =
+                format!("zone {name}: some pinned content is not on this node, and can't be read offline: {error}");
+            all.push(Condition::new(ZonePinIncomplete, message).warning());
+        }
+        for member in &report.members {
+            if health_of(member).is_some_and(|health| health.is_merging) {
+                let message = format!("zone {name}: {} has not merged its offline changes yet", title(member));
+                all.push(Condition::new(MemberMerging, message).of_member(&member.about.name, member.id).warning());
+            }
+        }
         all.extend(room_conditions(report, self.replica_room));
         if self.conflicts > 0 {
             let message = format!(
@@ -148,10 +164,15 @@ impl Eventual {
         }
         let own = all.into_iter().map(|condition| condition.of_zone(name, Some(report.id)));
         let general = zone_conditions(report).into_iter().chain(damage_conditions(report, &self.damage));
-        let general = general.filter_map(|condition| match condition.kind {
+        let general = general.filter_map(|mut condition| match condition.kind {
             ZoneNoQuorum | ZoneContentUnreachable if is_offline => None,
             ZoneRemoved if is_stranded => None,
             ZoneNoQuorum if !self.is_eventual => Some(self.with_outage_option(condition)),
+            ZoneNoQuorum if self.status.is_ready && self.status.problem.is_none() => {
+                condition.message =
+                    format!("zone {name} has no quorum: changes will stay on this node, and merge when it is back");
+                Some(condition)
+            }
             MemberUnreachable | MemberLagging | ZoneContentUnreachable if self.is_eventual || is_offline => {
                 Some(condition.warning())
             }

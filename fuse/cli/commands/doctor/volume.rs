@@ -226,6 +226,8 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
         MemberUnreachable => {
             ("peers", "start the member, and check the firewall; if it is lost, use `nexus-fuse zone remove-member`")
         }
+        MemberMerging => ("peers", "if it lasts, see `nexus-fuse zone status` on that member"),
+        ZonePinIncomplete => ("peers", "free disk space, bring the other members back, or pin less"),
         MemberLagging => ("peers", "watch it catch up in `nexus-fuse zone status`; if it does not, read its log"),
         MemberClockOff => ("peers", "synchronise each member's clock, for example with `timedatectl set-ntp true`"),
         ZoneQuorumForwarded => ("peers", "open or forward the port of a second member, or add a reachable witness"),

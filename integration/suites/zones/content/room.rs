@@ -15,6 +15,7 @@ use crate::zones::{Cluster, Node, TIMEOUT, expect};
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("room: replicas never fill a small member", small_member),
+        Case::new("room: a pin that does not fit is reported until it is filled", unfilled_pin),
         Case::new("room: surplus replicas are freed, and needed ones stay", surplus),
     ]
 }
@@ -50,6 +51,33 @@ fn small_member(lab: &Lab) -> Check {
         Ok(!["out of disk space", "no room", "too few copies"].iter().any(|words| status.contains(words)))
     })?;
     fs::write(large.path("flood"), mebibyte.repeat(8))?;
+    cluster.finish()
+}
+
+fn unfilled_pin(lab: &Lab) -> Check {
+    const WARNING: &str = "pinned content is not on this node";
+    let mut cluster = Cluster::new(lab, 1)?;
+    cluster.make_eventual()?;
+    cluster.nodes.push(Node::on(lab, "small", Machine { disk_mib: Some(160), ..Machine::default() }, |mount| mount)?);
+    let [large, small] = cluster.nodes.as_slice() else { fail!("two nodes") };
+    large.ok("zone replicas zone 1")?;
+    fs::write(large.path("file"), bytes(1, 1 << 20))?;
+    let joined = small.join(&large.invite()?).run()?;
+    ensure!(joined.code == 0 && joined.err.contains("nexus-fuse zone pin"), "{joined:?}");
+
+    let ballast = small.disk()?.join("ballast");
+    let disk = rustix::fs::statvfs(small.mount.data())?;
+    let len = (disk.f_bavail - disk.f_blocks / 8) * disk.f_frsize;
+    rustix::fs::fallocate(File::create(&ballast)?, rustix::fs::FallocateFlags::empty(), 0, len)?;
+    let pinned = small.command("zone pin zone").run()?;
+    ensure!(pinned.code == 1 && pinned.err.contains("fetched later"), "{pinned:?}");
+    cluster.await_status_text(1, WARNING)?;
+    let synced = small.command("zone sync zone --wait").run()?;
+    ensure!(synced.code == 0 && synced.err.contains(WARNING), "{synced:?}");
+
+    fs::remove_file(ballast)?;
+    wait_until("the pin is filled", TIMEOUT, || Ok(!small.ok("zone status zone")?.contains(WARNING)))?;
+    ensure!(mirrored(small.mount.data()) >= 1 << 20, "the warning has gone without the content");
     cluster.finish()
 }
 

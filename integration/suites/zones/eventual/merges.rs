@@ -164,6 +164,8 @@ pub fn postponed(lab: &Lab) -> Check {
     alice.sync()?;
     bob.zone(&["online"]).ok()?;
     bob.await_problem("busy")?;
+    let synced = alice.zone(&["sync", "--wait"]).run()?;
+    ensure!(synced.code == 0 && synced.err.contains("has not merged its offline changes"), "{synced:?}");
     file.write_all(b" second")?;
     drop(file);
     fixture::converge(&[&alice, &bob, &carol])?;

@@ -23,7 +23,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("eventual: an editor's save follows a rename on either side", merges::saves_and_renames),
         Case::new("eventual: two members that were offline converge", |lab| merges::converge(lab, 2)).long(),
         Case::new("eventual: three members that were offline converge", |lab| merges::converge(lab, 3)),
-        Case::new("eventual: a merge waits for a file that is open for writing", merges::postponed).long(),
+        Case::new("eventual: a merge waits for a file that is open for writing", merges::postponed),
         Case::new("eventual: a file that was deleted offline does not overwrite an edit", merges::deleted_while_open),
         Case::new("eventual: repositories stay whole, and git status is no change", units::repositories),
         Case::new(

@@ -19,6 +19,7 @@ use nexus_kernel::util::text::printable;
 use nexus_kernel::{BlobId, Command, Error, Ino, ReadSet, Result as KernelResult, Table, Zone};
 use nexus_zone::cluster::node::JoinedZone;
 use nexus_zone::cluster::replication::SharedContent;
+use parking_lot::Mutex;
 
 use super::conflicts::find;
 use super::{Offline, refused};
@@ -46,6 +47,11 @@ impl Offline<'_> {
         Ok(pins.iter().map(|pin| as_path(pin).to_owned()).collect())
     }
 
+    /// Returns why pinned content is missing, if the last attempt to fetch it has failed.
+    pub(in crate::volume::zones) fn pin_failure(&self, joined: &JoinedZone) -> Option<Error> {
+        self.zones.drivers.get(joined)?.pin_failure.lock().clone()
+    }
+
     /// Pins a file or directory by its path from the zone's root, and fetches its content. Returns the size of that.
     pub fn pin(&self, joined: &JoinedZone, path: &Path) -> Result<u64> {
         if !self.driver(joined)?.is_eventual() {
@@ -54,14 +60,19 @@ impl Offline<'_> {
                 error!(InvalidState, "only an eventual zone has pins").hint("use `nexus-fuse warmup` in this one"),
             ));
         }
-        let (zone, shown) = (joined.served(), printable(path));
+        let zone = joined.served();
+        let shown = printable(if path.as_os_str().is_empty() { Path::new("/") } else { path });
         let failed = |error: Error| refused(joined, CodedError::from(error).context(format!("cannot pin \"{shown}\"")));
         zone.be_current(ReadSet::Anything).map_err(failed)?;
         find(&*zone, path).and_then(|found| found.ok_or(Error::NotFound)).map_err(failed)?;
         self.change_pins(joined, |pins| pins.insert(as_bytes(path)))?;
         let mut pass = Pass::new(&*zone, &Pins::from([as_bytes(path)])).map_err(failed)?;
         while pass.step(self.engine, &self.zones.deps.shared, joined) {}
-        self.driver(joined)?.request_work();
+        let driver = self.driver(joined)?;
+        if pass.failure.is_some() {
+            driver.pin_failure.lock().clone_from(&pass.failure);
+        }
+        driver.request_work();
         pass.failure.map_or(Ok(pass.bytes), |error| {
             Err(refused(
                 joined,
@@ -266,8 +277,9 @@ impl PinFollower {
         self.pass.is_some() || self.failed_at.is_some()
     }
 
-    /// Does a bounded amount of work, and none unless the zone or the pins have changed.
-    pub fn tick(&mut self) {
+    /// Does a bounded amount of work, and none unless the zone or the pins have changed. Each pass ends by
+    /// updating `failure`.
+    pub fn tick(&mut self, failure: &Mutex<Option<Error>>) {
         if self.pass.is_none() && self.failed_at.is_some_and(|at| at.elapsed() < RETRY_DELAY) {
             return;
         }
@@ -276,6 +288,9 @@ impl PinFollower {
                 tracing::warn!("zone {}: cannot fetch pinned content, and will try again: {error}", self.joined.name());
             }
             self.covered = None;
+            *failure.lock() = Some(error);
+        } else if self.pass.is_none() {
+            *failure.lock() = None;
         }
     }
 

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use clap::Args;
 use nexus::config::input;
+use nexus::state::ConditionKind;
 use nexus_client::find::STEP_TIMEOUT;
 use nexus_control::{Request, ZoneRequest, calls};
 
 use crate::commands::zone::common::{Outcome, ZoneSelector};
 use crate::commands::zone::status::describe_offline;
 use crate::exit::CommandResult;
+use crate::output::warn;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -18,7 +20,8 @@ Examples:
 
 With --wait, succeeds once this node is online, a quorum has its changes, it has the others', and
 in an eventual zone it is ready to go offline. Otherwise the error says what is missing. It does
-not wait for pinned content: `zone pin PATH` does.
+not wait for pinned content: `zone pin PATH` does. It warns if that could not be fetched, or if
+another member is still merging.
 
 Merging needs no command, so without --wait this only says what is left to send. Both forms fail
 after `zone offline`.";
@@ -46,8 +49,14 @@ pub fn run(args: &SyncArgs) -> CommandResult {
     args.selector.run_eventual("waiting for the zone", |target, zone| {
         let ask = ZoneRequest::Sync { name: target.key.clone(), wait_ms };
         target.volume.request(&Request::Zone { ask }, Duration::from_millis(wait_ms) + STEP_TIMEOUT)?;
-        let status =
-            target.volume.call(calls::list_zones())?.zones.into_iter().find(|found| found.id == target.zone.id);
+        let zones =
+            target.volume.call(if timeout.is_some() { calls::probe_zones() } else { calls::list_zones() })?.zones;
+        let status = zones.into_iter().find(|found| found.id == target.zone.id);
+        for condition in status.iter().flat_map(|status| &status.conditions) {
+            if matches!(condition.kind, ConditionKind::MemberMerging | ConditionKind::ZonePinIncomplete) {
+                warn(&condition.message);
+            }
+        }
         let (offline, conflicts) = status.map(|status| (status.offline, status.conflicts)).unwrap_or_default();
         let mut message = match offline {
             _ if timeout.is_some() => format!("zone {zone} is in sync"),
