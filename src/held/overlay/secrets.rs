@@ -104,14 +104,14 @@ fn inspect(path: &[u8], content: &[u8]) -> Finding {
         let is_credential = |key: &str, value: &str| {
             (is_named_so || JSON_MARKERS.contains(&key))
                 && is_secret_setting(key, value)
-                && !(is_translation && is_text(value) && !value.contains("://"))
+                && !(is_translation && is_message(value))
         };
         match serde_json::from_str(text.trim_start_matches('\u{feff}')) {
             _ if has_token(&text) => true,
             Ok(json) => has_string("", &json, &is_credential),
             Err(_) => JSON_MARKERS.iter().any(|key| text.contains(&format!("\"{key}\""))),
         }
-    } else if is_translation && has_part(&["yml", "yaml"]) && is_text(&text) && !text.contains("://") {
+    } else if is_translation && has_part(&["yml", "yaml"]) && has_only_messages(&text) {
         has_token(&text)
     } else if has_part(&["key", "p8", "p12", "pfx", "jks", "keystore"]) {
         let is_one_word = text.trim().len() >= MIN_KEY_BYTES && !text.trim().contains(char::is_whitespace);
@@ -133,6 +133,24 @@ fn is_translation(path: &str, text: &str) -> bool {
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     path.rsplit('/').skip(1).take(3).any(|dir| TRANSLATIONS.contains(&dir.trim_matches('_')))
         && lines.flat_map(|line| line.split(['"', '\'', ':'])).map(str::trim).filter(is_phrase).count() >= MIN_PHRASES
+}
+
+/// Whether a value begins as a label or a sentence does, and consists of words.
+fn is_message(value: &str) -> bool {
+    let is_code = !value.contains(' ') && value.chars().skip(1).any(|c| c.is_uppercase() || c.is_ascii_digit());
+    value.starts_with(|c: char| c.is_alphabetic() && !c.is_lowercase())
+        && is_text(value)
+        && !is_code
+        && !value.contains("://")
+}
+
+/// Whether each line of a YAML file is a comment, opens a section, or has a message.
+fn has_only_messages(text: &str) -> bool {
+    is_text(text)
+        && text.lines().map(str::trim).all(|line| match line.split_once(": ") {
+            Some((_, value)) => is_message(value.trim().trim_matches(['"', '\''])),
+            None => line.is_empty() || line == "---" || line.starts_with('#') || line.ends_with(':'),
+        })
 }
 
 /// Whether any string of a document passes a test, which gets its key too.
@@ -328,6 +346,7 @@ mod tests {
             ),
             ("locales/en/secrets.yml", "title: Sign in\npassword: At least 8 letters\n", Finding::Harmless),
             ("locales/en/auth.json", r#"{"password": "dummy4711", "a": "Log in", "b": "Log out"}"#, Finding::Secret),
+            ("locales/auth.json", r#"{"password": "dummy-words", "a": "Log in", "b": "Log out"}"#, Finding::Secret),
             ("locales/secrets.json", r#"{"password": "Sunshine"}"#, Finding::Secret),
             ("auth.json", r#"{"header": "Bearer dummy4711"}"#, Finding::Secret),
             ("tokenizer.json", "{\"bos_token\": \"start\"}", Finding::Harmless),
