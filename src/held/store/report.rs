@@ -25,7 +25,7 @@ pub struct Report {
     pub withheld: Vec<PathBuf>,
 }
 
-/// The changes of earlier runs that a run does not see.
+/// The changes of one earlier run that a run does not see.
 #[derive(Default)]
 pub struct LeftOut {
     pub inactive: Vec<Change>,
@@ -34,17 +34,18 @@ pub struct LeftOut {
 }
 
 impl LeftOut {
-    pub fn notices(&self, origin: &Origin) -> Vec<String> {
-        let mut notices = Vec::from_iter(about_masked(origin, &self.masked, ""));
+    pub fn notices(&self, origin: &Origin, run: u64) -> Vec<String> {
+        let flag = format!(" --run {run}");
+        let mut notices = Vec::from_iter(about_masked(origin, &self.masked, &flag));
         if !self.inactive.is_empty() {
             notices.push(format!(
-                "held from earlier runs, and inactive until you accept them: {}. The command sees your versions. To keep the held ones: `nexus-fuse accept {}`",
+                "held from run {run}, and inactive until you accept them: {}. The command sees your versions. To keep the held ones: `nexus-fuse accept{flag} {}`",
                 first(names(origin, &self.inactive)), arguments(origin, &self.inactive)
             ));
         }
         if !self.displaced.is_empty() {
             notices.push(format!(
-                "you have changed what an earlier run holds, and yours wins: {}. `nexus-fuse diff --held` shows the run's, and `nexus-fuse accept --discard PATH` drops it",
+                "you have changed what run {run} holds, and yours wins: {}. `nexus-fuse diff --held{flag}` shows the run's, and `nexus-fuse accept{flag} --discard PATH` drops it",
                 first(names(origin, &self.displaced))
             ));
         }

@@ -1,6 +1,6 @@
 //! The life of a run's overlay: it is filled at the start, and *settled* at each checkpoint and at the end.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -227,9 +227,12 @@ impl Store {
         let overlay = Arc::new(Overlay::new(project, &self.home(run), restarts)?);
         overlay.secrets.lock().written = provenance.written;
         let left_out = self.fill(&overlay)?;
-        let mut notices = left_out.notices(&overlay.project.origin);
-        let inactive =
-            ChangeSet::new(left_out.inactive.iter().filter(|change| is_agent_setting(&overlay.project, change)));
+        let mut notices = Vec::new();
+        for (earlier, changes) in &left_out {
+            notices.extend(changes.notices(&overlay.project.origin, *earlier));
+        }
+        let inactive = left_out.values().flat_map(|changes| &changes.inactive);
+        let inactive = ChangeSet::new(inactive.filter(|change| is_agent_setting(&overlay.project, change)));
         notices.extend(self.flag_for(&overlay, &|change| inactive.has(change)));
         self.notices.insert(run, notices);
         self.overlays.insert(run, overlay.clone());
@@ -284,7 +287,7 @@ impl Store {
     }
 
     /// Fills an empty overlay with what is pending: the run's own changes, and those of the runs that have ended.
-    fn fill(&mut self, overlay: &Overlay) -> Result<LeftOut> {
+    fn fill(&mut self, overlay: &Overlay) -> Result<BTreeMap<u64, LeftOut>> {
         let origin = &overlay.project.origin;
         let mut record = self.record(origin.run)?.clone();
         let mut positions = self.pending(origin);
@@ -303,8 +306,9 @@ impl Store {
         let mut positions = Vec::from_iter(positions);
         positions.cold_sort_by_key(|position| self.change(*position).map(Change::path).ok());
         record.inherited.clear();
-        let mut left_out = LeftOut::default();
+        let mut by_run = BTreeMap::<u64, LeftOut>::new();
         for position in positions {
+            let left_out = by_run.entry(position.run).or_default();
             let change = self.change(position)?.clone();
             if change.state == State::Accepted {
                 record.inherited.extend(self.load_accepted(overlay, position.run, &change));
@@ -358,7 +362,7 @@ impl Store {
         if let Some(room) = &overlay.room {
             room.reset(self.held_bytes(origin));
         }
-        Ok(left_out)
+        Ok(by_run)
     }
 
     /// Shows a change that `accept` has written to the project, but not to its branch, whose next commit would revert

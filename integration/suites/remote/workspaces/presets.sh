@@ -84,7 +84,7 @@ test_preset_consent() {
     prints "accept --run $run" hub branch rm task
     fork task
     preset task true
-    refused "" grep "earlier run" said
+    refused "" grep -E "held from run|yours wins" said
     hub accept --run "$run" app/.git
     is "$(stat -c %u:%g:%s "$HUB"/app/{.git/hooks/pre-commit,.vscode/settings.json} | xargs)" "1234:1235:5 1234:1235:5"
 

@@ -162,6 +162,7 @@ put .vscode/settings.json second
 END
     has 'inactive until' "$said"
     has 'yours wins: .envrc' "$said"
+    has 'nexus-fuse diff --held --run ' "$said"
     nexus-fuse undo
     holding --lift protect-git <<<'holds .vscode/settings.json first; git config user.name Other'
     [ -z "$(git remote)" ]
