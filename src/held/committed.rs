@@ -2,7 +2,8 @@
 //!
 //! After a run has pulled a change to an agent's settings, `HEAD` has the new file and the project still has the old one, which
 //! git takes for an edit. Showing the new one would let any run install settings by committing them. So the file's entry in the
-//! index gets the flag of `git update-index --assume-unchanged`, for as long as the change is held.
+//! index gets the flag of `git update-index --skip-worktree`, for as long as the change is held. With `--assume-unchanged`
+//! instead, `git stash` would overwrite the owner's file without saving it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,15 +41,18 @@ pub fn set_flags(real: &PathFs, origin: &Origin, wanted: &Paths, flagged: &Paths
         for path in paths {
             let name = below(path, &repository.work_tree).unwrap_or_default();
             let Some([entry]) = index.paths.get_mut(name).map(Vec::as_mut_slice) else { continue };
-            if entry.is_assumed_unchanged() && !flagged.contains(path) {
+            let was_set = entry.skips_worktree();
+            if was_set && !flagged.contains(path) {
                 // The owner has set it.
                 continue;
             }
+            // An entry with the flag names no object.
+            entry.set_skip_worktree(false);
             let is_due = wanted.contains(path)
                 && matches!(objects.at(&head, name), Ok(Some(at)) if Some(at.id.to_string()) == entry.needed_object())
                 && !entry.has_content_of(real, path);
-            has_changed |= is_due != entry.is_assumed_unchanged();
-            entry.assume_unchanged(is_due);
+            has_changed |= is_due != was_set;
+            entry.set_skip_worktree(is_due);
             if is_due {
                 result.insert(path.clone());
             }

@@ -435,6 +435,13 @@ pub(super) fn free_directories(
     Ok(())
 }
 
+/// Has git go on overlooking the committed held files after an undo. Returns a warning if that fails.
+pub(super) fn restore_flags(context: &Context<'_>, run: &RunStatus) -> Option<String> {
+    let error =
+        with_action(context, false, false, |action| context.runs.held.restore_flags(&run.directory.0, action)).err()?;
+    Some(format!("`git commit -a` may revert held files that are committed, so accept them first: {error}"))
+}
+
 /// Has a run that goes on see the real files as they are after an undo.
 pub(super) fn renew(context: &Context<'_>, run: &RunStatus) {
     if run.state == RunState::Running

@@ -231,13 +231,20 @@ a_committed_held_file_is_not_reverted() {
     [ -z "$(git status --porcelain)" ]
     nexus-fuse redo
     holding <<<'holds .claude/old.md old; put file run; git commit -qam run'
+    holding <<<'put file later; git commit -qam later'
+    nexus-fuse rewind 1
     put file owner
     git commit -qam owner
     [ "$(git diff --name-only HEAD~2)" = file ]
+    put .claude/old.md mine
+    put file stashed
+    git stash -q
+    holds .claude/old.md mine
+    put .claude/old.md old
     nexus-fuse accept --run 1 .claude/old.md
     nexus-fuse accept --discard
     holds .claude/old.md new
-    lacks 'h ' "$(git ls-files -v)"
+    lacks 'S ' "$(git ls-files -v)"
 }
 
 tracked_a_step_is_one_prompt_and_overlap_is_reported() {

@@ -74,7 +74,7 @@ pub fn about_flags(origin: &Origin, flagged: Result<Paths>) -> Option<String> {
     match flagged {
         Ok(paths) if paths.is_empty() => None,
         Ok(paths) => Some(format!(
-            "committed, but still held: {}. Until you accept or discard that, git overlooks your version and any edit of it (assume-unchanged), so that `git commit -a` reverts nothing",
+            "committed, but still held: {}. Until you accept or discard that, git overlooks your version and any edit of it (skip-worktree), so that `git commit -a` reverts nothing",
             first(paths.iter().map(|path| printable(&origin.shown(path)).to_string()).collect())
         )),
         Err(error) => Some(format!(

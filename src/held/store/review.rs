@@ -284,6 +284,18 @@ impl HeldStore {
         Ok(!entries.is_empty() && entries.iter().all(|entry| removed.contains(&origin.absolute(entry))))
     }
 
+    /// Flags a project's committed held files again, after an undo may have restored an earlier index of git.
+    pub fn restore_flags(&self, project: &Path, action: Action<'_>) -> Result<()> {
+        let mut store = self.lock()?;
+        let has_flags = |record: &&Record| {
+            !record.flagged.is_empty() && record.origin.branch.is_none() && record.origin.directory.0 == project
+        };
+        let Some(origin) = store.records.values().rfind(has_flags).map(|record| record.origin.clone()) else {
+            return Ok(());
+        };
+        store.update_flags(&origin, action)
+    }
+
     /// Makes a run's overlay anew, after its real files or its rules have changed.
     pub fn renew(&self, run: u64, action: Action<'_>) -> Result<()> {
         self.lock()?.revise(Which::Run { run, since: 0 }, action, |_, _| Ok(()))
@@ -455,17 +467,21 @@ impl Store {
         drop(turns);
         overlays.iter().zip(&outdated).for_each(|(overlay, names)| overlay.invalidate(names));
         for origin in origins {
-            let flagged = self.flagged(&origin);
-            if !flagged.is_empty() {
-                let real = self.open_real(&origin, action)?;
-                self.flag_committed(&real, &origin, &|change| flagged.contains(change.path())).map_err(|error| {
-                    Error::Io(format!(
-                        "git's index still has held files as assume-unchanged ({error}): repeat the command"
-                    ))
-                })?;
-            }
+            self.update_flags(&origin, action)?;
         }
         result
+    }
+
+    /// Sets or clears the flags of the files that have had one in git's index.
+    fn update_flags(&mut self, origin: &Origin, action: Action<'_>) -> Result<()> {
+        let flagged = self.flagged(origin);
+        if !flagged.is_empty() {
+            let real = self.open_real(origin, action)?;
+            self.flag_committed(&real, origin, &|change| flagged.contains(change.path())).map_err(|error| {
+                Error::Io(format!("git's index still has held files as skip-worktree ({error}): repeat the command"))
+            })?;
+        }
+        Ok(())
     }
 }
 

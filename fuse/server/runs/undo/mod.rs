@@ -118,6 +118,7 @@ pub(super) fn undo_one(
             retry_held(context, run, options, trace.id, &mut of_held);
         }
         held::renew(context, run);
+        info.notes.extend(held::restore_flags(context, run));
     }
     if !run.tracked {
         uncovered::report(context, run, options, &mut info);

@@ -93,6 +93,7 @@ fn apply(context: &Context<'_>, run: &RunStatus, log: &StepLog, redo: Redo<'_>) 
         return Ok(info);
     }
     held::renew(context, run);
+    info.notes.extend(held::restore_flags(context, run));
     if info.kept_count == 0 {
         trace.redoes = Some(redo.trace.id);
         mark_redone(context, run, redo)?;

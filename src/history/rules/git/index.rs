@@ -22,8 +22,8 @@ const SIZE_FIELD: std::ops::Range<usize> = 36..40;
 const LENGTH_MASK: u16 = 0x0FFF;
 /// The flag that says that a second word of flags follows.
 const EXTENDED: u16 = 0x4000;
-/// The flag that keeps git from looking at the working file.
-const ASSUME_UNCHANGED: u16 = 0x8000;
+/// The extended flag that keeps git from reading or writing the working file.
+const SKIP_WORKTREE: u16 = 0x4000;
 
 /// An index without its extensions, which are all caches.
 #[derive(Clone)]
@@ -51,12 +51,13 @@ impl PartialEq for IndexEntry {
 }
 
 impl IndexEntry {
-    pub fn is_assumed_unchanged(&self) -> bool {
-        self.flags & ASSUME_UNCHANGED != 0
+    pub fn skips_worktree(&self) -> bool {
+        self.extended_flags & SKIP_WORKTREE != 0
     }
 
-    pub fn assume_unchanged(&mut self, is_assumed: bool) {
-        self.flags = if is_assumed { self.flags | ASSUME_UNCHANGED } else { self.flags & !ASSUME_UNCHANGED };
+    pub fn set_skip_worktree(&mut self, skips: bool) {
+        self.extended_flags =
+            if skips { self.extended_flags | SKIP_WORKTREE } else { self.extended_flags & !SKIP_WORKTREE };
     }
 
     /// The modification time that the working file had when git last looked.

@@ -297,7 +297,7 @@ impl GitRevert<'_> {
         let staged = |index: &Index, path: &[u8]| {
             let mut entries = index.paths.get(path).cloned().unwrap_or_default();
             for entry in &mut entries {
-                entry.assume_unchanged(false);
+                entry.set_skip_worktree(false);
             }
             entries
         };
