@@ -181,6 +181,7 @@ const STEP_CASES: &[&str] = &[
     "rewind and redo keep the owners edits or change nothing",
     "a redo keeps the timeline",
     "a later build blocks no rewind",
+    "replaced directories are rewound",
     "rewind and redo cover held and accepted files",
     "commands find their run or say why not",
     RANDOM_REWINDS,

@@ -3,7 +3,7 @@
 # The cases of mod.rs about rewind, redo and the choice of a run. They use the functions of steps.sh.
 
 # Runs a command that must find a conflict, and leave all files as they are.
-is_refused() {
+changes_nothing() {
     local files
     files=$(work_tree)
     exits 1 nexus-fuse "$@" >/tmp/refusal
@@ -20,7 +20,7 @@ rewind_and_redo_keep_the_owners_edits_or_change_nothing() {
     step 'sed -i s/THREE/III/ lines'
     fails 'no undo' nexus-fuse redo
     fails 'has no step 5' nexus-fuse rewind 5
-    is_refused undo --step 2 --atomic
+    changes_nothing undo --step 2 --atomic
     has 'this undo is partial' "$(nexus-fuse undo --step 2 | tail -1)"
     nexus-fuse redo
     [ ! -e old ]
@@ -29,7 +29,7 @@ rewind_and_redo_keep_the_owners_edits_or_change_nothing() {
     nexus-fuse undo --step 4 --atomic
     has 'steps 2 and 3 stay' "$(nexus-fuse undo --step 1 --atomic)"
     echo mine >made
-    is_refused rewind 2
+    changes_nothing rewind 2
     echo made >made
     has 'would restore 3 paths' "$(nexus-fuse rewind 2 --dry-run)"
     has 'redo --run 1' "$(nexus-fuse rewind 2)"
@@ -41,7 +41,7 @@ rewind_and_redo_keep_the_owners_edits_or_change_nothing() {
     step 'sed -i s/5/five/ lines'
     nexus-fuse stop box
     sed -i 's/3/drei/; s/7/also/' lines
-    is_refused redo
+    changes_nothing redo
     sed -i s/drei/3/ lines
     for _ in 1 2 3; do nexus-fuse redo; done
     reads lines 'one 2 III 4 five 6 also 8 mine'
@@ -82,14 +82,35 @@ a_redo_keeps_the_timeline() {
     reads lines '1 2 3 4 5 6 7 8 9 mine'
 }
 
+names_and_texts() { grep -r . -- * | sort; find -- * | sort; }
+
+replaced_directories_are_rewound() {
+    local commands states=() number
+    stepped_project
+    put new/guide new
+    put new/deep/file deep
+    for commands in 'mv docs x; mv new docs; mv x new' 'mv docs aside; mv new docs' 'rm -r docs; mv aside docs' 'mv docs x; mkdir docs; mv x docs/in'; do
+        states+=("$(names_and_texts)")
+        step "$commands"
+    done
+    nexus-fuse stop box
+    states+=("$(names_and_texts)")
+    for number in 4 3 2 1; do
+        nexus-fuse rewind $number
+        diff <(echo "${states[number - 1]}") <(names_and_texts)
+        nexus-fuse redo
+        diff <(echo "${states[4]}") <(names_and_texts)
+    done
+}
+
 a_later_build_blocks_no_rewind() {
     stepped_project
-    echo /__pycache__ >.gitignore
-    step 'mkdir -p {.,src}/__pycache__; echo agent | tee {.,src}/__pycache__/file >lines'
+    printf '%s\n' /__pycache__ /main '*.o' >.gitignore
+    step 'mkdir -p {.,src}/__pycache__; echo agent | tee {.,src}/__pycache__/file main main.o >lines'
     nexus-fuse stop box
     # Git does not ignore the second.
-    echo mine | tee {.,src}/__pycache__/file
-    is_refused rewind 1
+    echo mine | tee {.,src}/__pycache__/file main main.o
+    changes_nothing rewind 1
     echo agent >src/__pycache__/file
     has 'build again' "$(nexus-fuse rewind 1)"
     seq 9 | cmp - lines
@@ -118,7 +139,7 @@ rewind_and_redo_cover_held_and_accepted_files() {
     nexus-fuse rewind 1
     diff <(echo "$before") <(work_tree)
     echo mine >.vscode/tasks.json
-    is_refused redo
+    changes_nothing redo
     rm .vscode/tasks.json
     nexus-fuse redo
     holds .vscode/tasks.json three

@@ -258,6 +258,10 @@ fn with_advice(mut lines: Vec<String>, undone: &UndoInfo, args: &UndoArgs, runs:
     // Forcing a branch back would take the later commits off it.
     if args.step.is_some() || args.patch {
         kept.retain(|path| path.0.iter().all(|name| name != ".git"));
+    } else {
+        kept.retain(|path| {
+            !path.0.ancestors().any(|dir| dir.ends_with(".git/refs") || dir.ends_with(".git/packed-refs"))
+        });
     }
     if kept.len() < undone.kept.len() {
         let how = if args.atomic { "undo the files without --atomic" } else { "see `git status`" };

@@ -118,6 +118,11 @@ impl Undo<'_> {
             by_agent |= gone.iter().any(|dir| self.agent.has_inode(*dir)) && (!by_others || is_alive()?);
             by_others |= gone.iter().any(|dir| self.others.has_inode(*dir));
         }
+        if is_replaced || matches!(change, Change::Paired(pair) if pair.moved) {
+            let carriers = self.unfollowed_dirs_above(live, saved)?;
+            by_agent |= carriers.iter().any(|dir| self.agent.has_inode(*dir));
+            by_others |= carriers.iter().any(|dir| self.others.has_inode(*dir));
+        }
         Ok(match live {
             _ if by_others && (by_agent || has_path(&self.agent)) => Verdict::Keep,
             _ if by_others => Verdict::Ignore,
@@ -137,6 +142,10 @@ impl Undo<'_> {
             path::is_within(path, named) || stem(path) == stem(named) || is_added_dir && path::is_within(named, path)
         };
         self.paths.is_empty() || self.paths.iter().any(|named| paths.iter().any(|path| covers(named, path)))
+    }
+
+    fn is_within_named(&self, path: &[u8]) -> bool {
+        self.paths.is_empty() || self.paths.iter().any(|named| path::is_within(path, named))
     }
 
     /// Below a directory that others have renamed, the journal may have their changes under any path.
@@ -187,9 +196,45 @@ impl Undo<'_> {
         Ok(gone)
     }
 
+    /// Returns the renamed directories at or above two entries that are not matched with themselves, because a directory has
+    /// one of their paths on both sides. After `mv a old; mv b a`, the files in both seem to have changed, but the journal
+    /// names only the directories.
+    fn unfollowed_dirs_above(&self, live: Option<&Entry>, saved: Option<&Entry>) -> Result<Vec<Ino>> {
+        let mut found = Vec::new();
+        if self.live.view.is_empty {
+            return Ok(found);
+        }
+        for (entry, is_live) in [(live, true), (saved, false)] {
+            let Some(mut at) = entry.cloned() else { continue };
+            let (here, there) = if is_live { (self.live, self.saved) } else { (self.saved, self.live) };
+            while !at.path.is_empty() {
+                if at.is_dir() {
+                    let matched = if is_live { self.matchers.new_of(&at)? } else { self.matchers.old_of(&at)? };
+                    if matched.is_none_or(|matched| matched.ino != at.ino)
+                        && there.dir(at.ino)?.is_some_and(|dir| dir.scope.is_selected())
+                    {
+                        found.push(at.ino);
+                    }
+                }
+                at = here.parent(&at)?;
+            }
+        }
+        Ok(found)
+    }
+
     /// Returns whether a live entry can be removed or overwritten without losing somebody else's data. A file that the
     /// agent moved in from outside is in no snapshot, so it must keep a name.
     fn is_disposable(&self, live: &Entry) -> Result<bool> {
+        // It comes back under the name that it had.
+        if self.unfollowed_dirs_above(Some(live), None)?.iter().any(|dir| self.agent.has_inode(*dir))
+            && self
+                .saved
+                .entries_of(live.ino)?
+                .iter()
+                .any(|name| name.scope.is_selected() && self.is_within_named(&name.path))
+        {
+            return Ok(true);
+        }
         if !self.agent.has_inode(live.ino) {
             return Ok(false);
         }
