@@ -26,6 +26,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("saves: the old text outlasts a crash and other members' collectors", crashed),
         Case::new("saves: a full disk destroys no text, and truncating frees space", full_disk),
         Case::new("saves: a read without a quorum never costs a colleague's edit", stale),
+        Case::new("saves: a merge between a read and its save loses no text", across_merge),
         Case::new("saves: a lock file has one holder", lock_file),
         Case::new("saves: a commit before sleep merges in an eventual zone", |lab| commit(lab, "true", ".git")),
         Case::new("saves: a commit before sleep conflicts in an eventual zone", |lab| {
@@ -169,6 +170,31 @@ fn stale(lab: &Lab) -> Check {
         expect(&await_rejected(bob, name)?, b"old\ntheirs\n")?;
     }
     cluster.agree(TIMEOUT)?;
+    cluster.finish()
+}
+
+/// Both members read before Bob's merge, and save after it.
+fn across_merge(lab: &Lab) -> Check {
+    let cluster = super::sleep::start(lab, "eventual")?;
+    let alice = cluster.at(0)?;
+    let bob = cluster.at(1)?;
+    run(bob, "echo old | tee a-appended a-replaced b-appended b-replaced both reread unread")?;
+    cluster.sync()?;
+    bob.ok("zone offline zone")?;
+    run(alice, "echo theirs | tee -a a-appended both reread unread; sed -i '$a theirs' a-replaced; sync . *")?;
+    run(bob, "echo theirs >>b-appended; sed -i '$a theirs' b-replaced; sed -i '$a mine' both; cat a-* both reread")?;
+    run(alice, "cat b-*")?;
+    bob.ok("zone online zone")?;
+    bob.ok("zone sync zone --wait")?;
+    run(alice, "echo mine >b-appended; echo mine >draft; mv draft b-replaced")?;
+    run(bob, "cat reread; echo mine | tee reread unread a-replaced 1 2; mv 1 a-appended; mv 2 both")?;
+    for (node, names) in [(alice, &["b-appended", "b-replaced"][..]), (bob, &["a-appended", "a-replaced", "both"])] {
+        for name in names {
+            expect(&await_rejected(node, &format!("-{name}.old"))?, b"old\ntheirs\n")?;
+        }
+        let count = fs::read_dir(node.mount.data().join("zones/rejected"))?.count();
+        ensure!(count == names.len(), "{count} texts are kept in place of {names:?}");
+    }
     cluster.finish()
 }
 

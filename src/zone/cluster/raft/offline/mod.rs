@@ -51,7 +51,11 @@ pub struct Switch<'a> {
 }
 
 /// Keeps programs from changing the local branch until it is dropped.
-pub struct MergePause<'a>(&'a Route);
+pub struct MergePause<'a> {
+    route: &'a Route,
+    replica: &'a Replica,
+    began: Instant,
+}
 
 impl<'a> Switch<'a> {
     /// Whether programs work in a local branch.
@@ -221,7 +225,7 @@ impl<'a> Switch<'a> {
     /// Waits for the changes in progress in the local branch, and makes new ones wait.
     pub fn pause(&self) -> MergePause<'a> {
         self.route.pause();
-        MergePause(self.route)
+        MergePause { route: self.route, replica: self.replica, began: Instant::now() }
     }
 
     /// Lets go of the local branch, which refers to the zone. For a zone that is no longer served.
@@ -233,13 +237,18 @@ impl<'a> Switch<'a> {
 impl MergePause<'_> {
     /// Leaves the local branch. The waiting changes go to the zone.
     pub fn go_online(self) {
-        self.0.set(Phase::Online);
+        if let Ok(Some(branch)) = self.route.branch()
+            && let Err(error) = self.replica.unseen_merges.went_online(&*branch, &self.replica.state(), self.began)
+        {
+            tracing::warn!("cannot protect the merged text from saves in progress: {error}");
+        }
+        self.route.set(Phase::Online);
     }
 }
 
 impl Drop for MergePause<'_> {
     fn drop(&mut self) {
-        self.0.unpause();
+        self.route.unpause();
     }
 }
 

@@ -12,6 +12,7 @@ mod recovery;
 mod stale_reads;
 mod steps;
 mod unfinished;
+mod unseen_merges;
 
 use std::sync::Arc;
 
@@ -24,6 +25,7 @@ pub(crate) use recovery::{Recovery, Users};
 pub(crate) use stale_reads::StaleReads;
 pub(super) use steps::SaveGuard;
 pub(crate) use unfinished::Unfinished;
+pub(crate) use unseen_merges::UnseenMerges;
 
 /// What the protection of saves needs from the node.
 pub(crate) trait SaveHost: Send + Sync {

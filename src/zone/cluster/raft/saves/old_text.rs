@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use nexus_kernel::model::{Extent, Inode};
-use nexus_kernel::{BlobId, ContentStore, Error, Ino, Result, Timestamp, Zone, machine};
+use nexus_kernel::query::history::read;
+use nexus_kernel::{BlobId, ContentStore, Error, Ino, MetaRead, Result, Timestamp, Zone, machine};
 use serde::{Deserialize, Serialize};
 
 /// Once the rejected changes take this much space, further ones are only listed. So is a larger text.
@@ -33,27 +34,27 @@ enum Source {
 impl OldText {
     /// Notes where a file's content is now, without reading it.
     pub fn of(zone: &dyn Zone, ino: Ino) -> Result<OldText> {
-        let mut text = None;
-        zone.read(&mut |state| {
-            let Inode { size, mtime, allocated, .. } = state.inode(ino)?.ok_or(Error::Stale)?;
-            let stored = machine::extents(state, ino, 0, size, MAX_EXTENTS)?;
-            let mut source = Source::Unavailable("it is too large".into());
-            if allocated <= MAX_KEPT_BYTES && stored.len() < MAX_EXTENTS {
-                let mut extents = Vec::new();
-                for (mut offset, extent) in stored {
-                    for part in state.locate(extent.part(0, extent.len.min(size - offset)))? {
-                        if part.blob != BlobId::NONE {
-                            extents.push((offset, part));
-                        }
-                        offset += part.len;
+        read(zone, |state| OldText::in_state(state, ino))
+    }
+
+    /// Notes where a file's content is in one state of its zone.
+    pub fn in_state(state: &dyn MetaRead, ino: Ino) -> Result<OldText> {
+        let Inode { size, mtime, allocated, .. } = state.inode(ino)?.ok_or(Error::Stale)?;
+        let stored = machine::extents(state, ino, 0, size, MAX_EXTENTS)?;
+        let mut source = Source::Unavailable("it is too large".into());
+        if allocated <= MAX_KEPT_BYTES && stored.len() < MAX_EXTENTS {
+            let mut extents = Vec::new();
+            for (mut offset, extent) in stored {
+                for part in state.locate(extent.part(0, extent.len.min(size - offset)))? {
+                    if part.blob != BlobId::NONE {
+                        extents.push((offset, part));
                     }
+                    offset += part.len;
                 }
-                source = Source::Extents(extents);
             }
-            text = Some(OldText { ino, size, mtime, source });
-            Ok(())
-        })?;
-        text.ok_or(Error::Stale)
+            source = Source::Extents(extents);
+        }
+        Ok(OldText { ino, size, mtime, source })
     }
 
     /// Copies the text into memory, if it is small and on this node's disk.

@@ -24,6 +24,8 @@ const MAX_LOCK_FILES: usize = 64;
 const DISPLACED: &str =
     "a program replaced or removed a file that another member had changed while this node was cut off";
 
+const DISPLACED_MERGE: &str = "a program saved a file that it had read before another member's changes were merged";
+
 type Call<'a> = &'a mut dyn FnMut() -> Result<()>;
 
 /// Watches over the calls of programs in one zone.
@@ -51,6 +53,9 @@ impl SaveGuard<'_> {
             }
             SaveStep::Read => {
                 stale_reads.read(ino);
+                if self.served.may_go_offline() {
+                    self.zone.replica().unseen_merges.read(ino);
+                }
                 call()
             }
             SaveStep::Resize(size) => self.resize(ino, size, call),
@@ -230,7 +235,23 @@ impl SaveGuard<'_> {
             Command::Unlink { parent, name, .. } => {
                 self.unlink(*parent, name, command).inspect_err(|error| self.unlock_later(*parent, name, error))
             }
-            _ => self.served.propose_if(command, None),
+            _ => self.served.propose_if(command, None).inspect(|outcome| self.keep_unseen(command, outcome)),
+        }
+    }
+
+    /// Keeps the merged text that a command has displaced. This comes afterwards, because the merge may end while it waits.
+    fn keep_unseen(&self, command: &Command, outcome: &Outcome) {
+        let ino = match (command.unfenced(), outcome.removed) {
+            (Command::SetAttr { ino, change, .. }, _) if change.size == Some(0) => *ino,
+            // Git's index is rewritten by any command, and its refs are compared under the lock.
+            (Command::Rename { name, .. }, Some(removed)) if !is_lock_name(name) => removed.ino,
+            _ => return,
+        };
+        // What is saved in the local branch goes through a merge itself.
+        if let Some(text) = self.zone.replica().unseen_merges.take(ino)
+            && !self.served.is_offline()
+        {
+            self.keep(text, DISPLACED_MERGE);
         }
     }
 
@@ -278,20 +299,22 @@ impl SaveGuard<'_> {
 
     fn keep_displaced(&self, ino: Ino) -> Result<()> {
         let has_text = self.served.inode(ino)?.is_some_and(|inode| inode.kind == FileKind::Regular && inode.size > 0);
-        if !has_text {
-            return Ok(());
+        if has_text {
+            self.keep(OldText::of(self.served, ino)?, DISPLACED);
         }
-        let Some(host) = self.zone.unfinished.host.get() else { return Ok(()) };
-        let mut text = OldText::of(self.served, ino)?;
+        Ok(())
+    }
+
+    fn keep(&self, mut text: OldText, cause: &str) {
+        let Some(host) = self.zone.unfinished.host.get() else { return };
         text.copy_if_cheap(&*host.content());
         // Neither a full disk nor lost content may keep a file from being replaced.
-        if host.keep_text(&text, DISPLACED).is_err() {
+        if host.keep_text(&text, cause).is_err() {
             let save = self.zone.unfinished.begin(text, 0);
-            let cleanup = Cleanup::Keep { save: save.clone(), cause: DISPLACED.into(), is_certain: true };
+            let cleanup = Cleanup::Keep { save: save.clone(), cause: cause.into(), is_certain: true };
             self.schedule(cleanup);
             self.zone.unfinished.end(&save);
         }
-        Ok(())
     }
 
     /// Removing a file is never refused, but some editors save by removing it, or a backup that they have renamed it to.

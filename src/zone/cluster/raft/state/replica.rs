@@ -37,7 +37,7 @@ use crate::cluster::raft::log::entry::{Entry, MemberId, Membership, Payload, Pos
 use crate::cluster::raft::offline::Disconnection;
 use crate::cluster::raft::proposal::batch::{Batch, DedupResult, Session, is_deterministic};
 use crate::cluster::raft::proposal::pending::Pending;
-use crate::cluster::raft::saves::{Condition, StaleReads};
+use crate::cluster::raft::saves::{Condition, StaleReads, UnseenMerges};
 use crate::cluster::store::records::SETTING;
 use crate::cluster::store::rules;
 use crate::replica::{Base, MemTable, Reader, State};
@@ -109,6 +109,8 @@ pub struct Replica {
     pub(crate) revocation: RevocationWatch,
     /// What programs have read without a quorum.
     pub(crate) stale_reads: StaleReads,
+    /// What merges have changed just after programs had read it.
+    pub(crate) unseen_merges: UnseenMerges,
     /// Keeps what [`Replica::reject`] is given.
     pub(crate) rejected: OnceLock<Arc<dyn RejectedChanges>>,
     /// Stalls this replica while the disk is full.
@@ -208,6 +210,7 @@ impl Replica {
             held,
             revocation: RevocationWatch::default(),
             stale_reads: StaleReads::default(),
+            unseen_merges: UnseenMerges::default(),
             rejected: OnceLock::new(),
             room: Arc::default(),
             disconnection: Disconnection::default(),
@@ -537,6 +540,10 @@ impl Replica {
         self.held.applied(command)?;
         if by != self.me {
             self.stale_reads.applied(command, &outcome, &inodes);
+            // The command has been applied, whatever becomes of this.
+            if let Err(error) = self.unseen_merges.applied(command, &inodes, state) {
+                tracing::warn!("cannot protect the text of another member's merge from saves in progress: {error}");
+            }
         }
         if let Command::SetSys { key, .. } | Command::CompareSys { key, .. } = command
             && [MODE_KEY, IDS_KEY, SETTING.key].contains(&key.as_str())
