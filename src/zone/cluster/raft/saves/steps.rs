@@ -248,9 +248,11 @@ impl SaveGuard<'_> {
             _ => return,
         };
         // What is saved in the local branch goes through a merge itself.
-        if let Some(text) = self.zone.replica().unseen_merges.take(ino)
+        if let Some(mut text) = self.zone.replica().unseen_merges.take(ino)
             && !self.served.is_offline()
         {
+            // It is listed under the name of the file that has taken its place.
+            text.ino = outcome.inode.map_or(ino, |(successor, _)| successor);
             self.keep(text, DISPLACED_MERGE);
         }
     }

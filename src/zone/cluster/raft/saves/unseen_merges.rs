@@ -16,7 +16,7 @@ use super::old_text::OldText;
 use crate::replica::State;
 
 /// How long before a merge a read counts, and how long after it a save does. Editors that take longer check the file's time.
-const WINDOW: Duration = Duration::from_secs(10);
+const WINDOW: Duration = Duration::from_secs(30);
 /// The most files that are remembered as read, and as merged.
 const MAX_FILES: usize = 4096;
 
