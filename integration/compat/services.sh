@@ -125,8 +125,8 @@ list_records() {
     done
 }
 
-# The values in a file of JSON, without ages.
-values() { python3 "${BASH_SOURCE[0]%/*}/output_keys.py" values "${1##*/}" <"$1" | sed '/age_sec /d' | LC_ALL=C sort; }
+# The values in a file of JSON, without ages, and without the run in a note's advice.
+values() { python3 "${BASH_SOURCE[0]%/*}/output_keys.py" values "${1##*/}" <"$1" | sed -E '/age_sec /d; s/(nexus-fuse [a-z]+) --run [0-9]+/\1/g' | LC_ALL=C sort; }
 
 # Checks that every value in the directory `recorded` is in `reported` too.
 compare_records() {

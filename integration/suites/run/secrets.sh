@@ -399,7 +399,7 @@ KEY=$OTHER answers 'key 5' /
 has_no_key .
 END
     lacks 'apply with' "$said"
-    has 'accept --discard' "$said"
+    has 'accept --run 2 --discard' "$said"
     DATABASE=$(dummy_key 9) keyed --preset shell --mask .env --env DATABASE <<<'grep PORT .env'
     lacks denied "$said"
     lacks 'was hidden from' "$said"

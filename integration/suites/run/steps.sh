@@ -360,7 +360,7 @@ a_branch_keeps_showing_what_was_accepted() {
     holding --branch try --frozen <<<'put .vscode/settings.json one; git commit -qam one'
     nexus-fuse accept --run 1
     holding --branch try <<<'holds .vscode/settings.json one; git diff --exit-code'
-    lacks held "$said"
+    lacks ' held' "$said"
     holding --branch try <<<'put .vscode/settings.json two'
     nexus-fuse accept --run 3
     holds .vscode/settings.json two
