@@ -6,11 +6,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use crate::zones::networks::nat::block_tunnels;
 use crate::zones::{Cluster, Node, TIMEOUT, expect};
+use nexus_harness::cluster::Machine;
 use nexus_harness::failure::{Check, ensure, fail};
+use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
-use nexus_harness::ports;
-use nexus_harness::proxy::{Link, Proxy};
 use nexus_harness::tool::{Tool, wait_until};
 
 fn fill(dir: &Path, files: usize) -> Check {
@@ -75,26 +76,25 @@ pub fn share_stalls_only_its_directory(lab: &Lab) -> Check {
     Cluster::from(vec![node]).finish()
 }
 
-/// The link to the new member is slow. The first command is killed, and the second waits for the same join.
+/// At first, no connection reaches the new member. The first command is killed, and the second waits for the same join.
 pub fn join_is_repeated(lab: &Lab) -> Check {
-    let alice = Node::new(lab, "alice")?;
+    let hosts = Hosts::new(2)?;
+    hosts.move_behind_nat(1)?;
+    block_tunnels(&hosts, 1)?;
+    let alice = Node::on(lab, "alice", Machine::host(&hosts, 0), |mount| mount)?;
     fill(&alice.zone, 1000)?;
     let invitation = alice.share().args(["--replicas", "1"]).ok()?;
-    let address = ports::address()?;
-    let proxy = Proxy::start(&address)?;
-    let bob = Node::at_address(lab, "bob", &address, |mount| mount.with_arguments(&["--advertise", proxy.address()]))?;
+    let bob = Node::on(lab, "bob", Machine::roaming(&hosts, 1), |mount| mount)?;
     let arguments = |tool: Tool| tool.args(["join", invitation.trim()]).arg(&bob.zone);
-    proxy.set(Link::Stalled);
-    let killed = arguments(Tool::new("timeout").arg("1").arg(&lab.binary)).run()?;
+    let killed = arguments(Tool::new("timeout").arg("3").arg(&lab.binary)).run()?;
     ensure!(killed.code == 124, "the join has ended without a link: {killed:?}");
     wait_until("the join has begun", TIMEOUT, || Ok(!bob.zones()?.is_empty()))?;
     let repeated = std::thread::scope(|scope| {
         let repeated = scope.spawn(|| arguments(bob.mount.program()).run());
         // Longer than the command takes to print its progress, and than a read waits for the log.
         std::thread::sleep(Duration::from_secs(4));
-        proxy.set(Link::Up);
-        repeated.join()
-    });
+        hosts.run(1, "iptables -w -F").map(|_| repeated.join())
+    })?;
     let Ok(repeated) = repeated else { fail!("a thread has panicked") };
     let repeated = repeated?;
     ensure!(repeated.code == 0 && repeated.err.contains("log entries so far"), "{repeated:?}");
