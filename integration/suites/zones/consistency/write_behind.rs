@@ -177,16 +177,21 @@ pub fn lost(lab: &Lab) -> Check {
     fs::write(cluster.at(0)?.path("file"), "as it was")?;
     fs::write(cluster.at(0)?.path("other"), "as it was")?;
     cluster.agree(TIMEOUT)?;
+    // Both files are opened first: overwriting one that was opened without a quorum waits for it.
+    let marker = cluster.at(0)?.mount.point().join("opened");
+    let closing = {
+        let path = cluster.at(0)?.path("other");
+        let marker = marker.clone();
+        std::thread::spawn(move || close_after_write(&path, &marker))
+    };
+    wait_until("the other file is open", TIMEOUT, || Ok(marker.exists()))?;
+    let path = cluster.at(0)?.path("file");
+    let file = OpenOptions::new().write(true).open(&path)?;
     cluster.at_mut(1)?.mount.kill()?;
     cluster.at_mut(2)?.mount.kill()?;
     let alone = cluster.at(0)?;
     let start_time = Instant::now();
-    let closing = {
-        let path = alone.path("other");
-        std::thread::spawn(move || close_after_write(&path))
-    };
-    let path = alone.path("file");
-    let file = OpenOptions::new().write(true).open(&path)?;
+    fs::remove_dir(marker)?;
     file.write_all_at(b"AS", 0)?;
     file.write_all_at(b"will be", 2)?;
     ensure!(start_time.elapsed() < PROMPT, "a write waited for others");
@@ -218,12 +223,14 @@ pub fn lost(lab: &Lab) -> Check {
     cluster.finish()
 }
 
-/// Writes to a file and returns the name of the errno from close(2).
-fn close_after_write(path: &Path) -> Check<String> {
-    let lines = "import errno, os, sys\n\
+/// Opens a file, creates `marker`, and writes once that is gone. Returns the name of the errno from close(2).
+fn close_after_write(path: &Path, marker: &Path) -> Check<String> {
+    let lines = "import errno, os, sys, time\n\
                  file = os.open(sys.argv[1], os.O_WRONLY)\n\
+                 os.mkdir(sys.argv[2])\n\
+                 while os.path.exists(sys.argv[2]):\n    time.sleep(0.01)\n\
                  os.write(file, b'lost')\n\
                  try:\n    os.close(file)\n\
                  except OSError as error:\n    print(errno.errorcode[error.errno])\n";
-    Tool::python(lines).arg(path).ok()
+    Tool::python(lines).arg(path).arg(marker).ok()
 }
