@@ -24,8 +24,11 @@ APP = f"{VOLUME}/app"
 # The way in which each file is saved.
 FILES = {"in-place.txt": "overwrite", "renamed.txt": "rename", "docs/log.txt": "append", "docs/mixed.txt": "any"}
 GIT = ".git"
+# An editor that a shutdown ends between its truncation and its write leaves an empty file on any file system, since no
+# call has failed. This one goes on with its save, while the daemon shuts down.
 EDITOR = """
-import os, sys
+import os, signal, sys
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
 how, path, line, place = sys.argv[1:]
 lines = [] if how == "append" else open(path).readlines()
 lines.insert(int(place) % (len(lines) + 1), line + "\\n")
