@@ -1,7 +1,7 @@
 //! Saves that meet an outage, a full disk, a crash or Ctrl-C. None may destroy text.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 
 use rustix::io::Errno;
@@ -27,6 +27,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("saves: a full disk destroys no text, and truncating frees space", full_disk),
         Case::new("saves: a read without a quorum never costs a colleague's edit", stale),
         Case::new("saves: a merge between a read and its save loses no text", across_merge),
+        Case::new("saves: late text is kept, however it arrives and wherever the save goes", late_text),
         Case::new("saves: a lock file has one holder", lock_file),
         Case::new("saves: a commit before sleep merges in an eventual zone", |lab| commit(lab, "true", ".git")),
         Case::new("saves: a commit before sleep conflicts in an eventual zone", |lab| {
@@ -195,6 +196,40 @@ fn across_merge(lab: &Lab) -> Check {
         let count = fs::read_dir(node.mount.data().join("zones/rejected"))?.count();
         ensure!(count == names.len(), "{count} texts are kept in place of {names:?}");
     }
+    cluster.finish()
+}
+
+/// Alice reads each file before Bob's text arrives, and saves it afterwards.
+fn late_text(lab: &Lab) -> Check {
+    const NAMES: [&str; 4] = ["read-to-end", "merged-twice", "not-merged", "saved-offline"];
+    let cluster = super::sleep::start(lab, "eventual")?;
+    let alice = cluster.at(0)?;
+    let bob = cluster.at(1)?;
+    let while_offline = |node: &Node, script: &str| -> Check {
+        node.ok("zone offline zone")?;
+        run(node, script)?;
+        node.ok("zone online zone")?;
+        node.ok("zone sync zone --wait")?;
+        cluster.sync()
+    };
+    run(bob, &format!("echo old | tee own {}", NAMES.join(" ")))?;
+    cluster.sync()?;
+    run(alice, "cat *; echo more >>own")?;
+    let reader = File::open(alice.path("read-to-end"))?;
+    io::read_to_string(&reader)?;
+    while_offline(bob, "echo theirs | tee -a read-to-end saved-offline; sed -i '$a first' merged-twice")?;
+    while_offline(bob, "sed -i s/first/theirs/ merged-twice")?;
+    run(bob, "sed -i '$a theirs' not-merged")?;
+    cluster.sync()?;
+    io::read_to_string(&reader)?;
+    drop(reader);
+    run(alice, "echo mine | tee read-to-end not-merged own draft; mv draft merged-twice")?;
+    while_offline(alice, "echo mine >draft; mv draft saved-offline")?;
+    for name in NAMES {
+        expect(&await_rejected(alice, &format!("-{name}.old"))?, b"old\ntheirs\n")?;
+    }
+    let count = fs::read_dir(alice.mount.data().join("zones/rejected"))?.count();
+    ensure!(count == NAMES.len(), "{count} texts are kept in place of {NAMES:?}");
     cluster.finish()
 }
 

@@ -159,6 +159,14 @@ impl DelegationTable {
         }
     }
 
+    /// Whether a command of the member `by` removes another member's delegation.
+    pub(crate) fn is_revoked_by(&self, command: &Command, by: MemberId) -> bool {
+        let (Command::CompareSys { key, value: None, .. } | Command::SetSys { key, value: None }) = command else {
+            return false;
+        };
+        member_of(key.as_bytes()).is_some_and(|holder| holder != by && self.by(holder).is_some())
+    }
+
     /// Whether any member other than `me` has a delegation.
     pub fn is_held_by_others(&self, me: MemberId) -> bool {
         self.count.load(Ordering::Acquire) > 0 && self.holders.read().keys().any(|member| *member != me)

@@ -54,7 +54,6 @@ pub struct Switch<'a> {
 pub struct MergePause<'a> {
     route: &'a Route,
     replica: &'a Replica,
-    began: Instant,
 }
 
 impl<'a> Switch<'a> {
@@ -120,7 +119,9 @@ impl<'a> Switch<'a> {
         let mut diversion = self.proposals.diversion.write();
         let built =
             self.capture(&mut capture).and_then(|(state, in_flight, seqs)| Ok((build(state, &in_flight)?, seqs)));
-        let ((branch, results), seqs) = built.inspect_err(|_| self.route.set(Phase::Online))?;
+        let ((branch, results), seqs) = built.inspect_err(|_| {
+            self.replica.unseen_merges.went_online(&self.replica.state(), || self.route.set(Phase::Online));
+        })?;
         self.route.set(Phase::Draining(branch.clone()));
         *diversion = Some(branch.clone());
         self.replica.disconnection.set(true);
@@ -145,6 +146,7 @@ impl<'a> Switch<'a> {
     fn capture<T>(&self, capture: &mut impl FnMut(&dyn MetaRead) -> Result<T>) -> Result<(T, Vec<InFlight>, Vec<u64>)> {
         let mut captured = None;
         let groups = self.replica.between_entries(|| {
+            self.replica.unseen_merges.went_offline();
             if let Some(view) = &*self.proposals.branch_point.lock() {
                 captured = Some(capture(&Reader { view, caches: &Caches::new(0) })?);
                 return Ok(self.replica.pending.groups());
@@ -179,6 +181,7 @@ impl<'a> Switch<'a> {
 
     /// Continues in the branch of an earlier process. Must be called before programs use the zone.
     pub fn resume(&self, branch: Arc<dyn LocalBranch>) {
+        self.replica.unseen_merges.went_offline();
         self.route.set(Phase::Offline(branch));
         self.disconnect();
     }
@@ -225,7 +228,7 @@ impl<'a> Switch<'a> {
     /// Waits for the changes in progress in the local branch, and makes new ones wait.
     pub fn pause(&self) -> MergePause<'a> {
         self.route.pause();
-        MergePause { route: self.route, replica: self.replica, began: Instant::now() }
+        MergePause { route: self.route, replica: self.replica }
     }
 
     /// Lets go of the local branch, which refers to the zone. For a zone that is no longer served.
@@ -237,12 +240,7 @@ impl<'a> Switch<'a> {
 impl MergePause<'_> {
     /// Leaves the local branch. The waiting changes go to the zone.
     pub fn go_online(self) {
-        if let Ok(Some(branch)) = self.route.branch()
-            && let Err(error) = self.replica.unseen_merges.went_online(&*branch, &self.replica.state(), self.began)
-        {
-            tracing::warn!("cannot protect the merged text from saves in progress: {error}");
-        }
-        self.route.set(Phase::Online);
+        self.replica.unseen_merges.went_online(&self.replica.state(), || self.route.set(Phase::Online));
     }
 }
 

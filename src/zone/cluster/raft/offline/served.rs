@@ -131,8 +131,9 @@ impl Zone for ServedZone {
         if let (Passage::Passed, Some(skipped)) = (passage, skipped) {
             stale_reads.caught_up(skipped, Instant::now());
         }
-        // An eventual zone merges instead.
-        if passage == Passage::Skipped && !self.may_go_offline() {
+        if passage == Passage::Skipped && self.may_go_offline() {
+            self.0.replica().unseen_merges.skipped_barrier();
+        } else if passage == Passage::Skipped {
             match read_set {
                 ReadSet::Inode(ino) if self.inode(ino)?.is_some_and(|inode| !inode.is_dir()) => {
                     stale_reads.skipped(ino, None)

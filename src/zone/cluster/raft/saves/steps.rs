@@ -51,11 +51,18 @@ impl SaveGuard<'_> {
             SaveStep::CreateExclusive { parent, name } => {
                 self.create(Leftover { parent, name: Bytes::copy_from_slice(name), ino, ctime: None }, call)
             }
+            SaveStep::OpenToRead if self.served.may_go_offline() => {
+                let began = Instant::now();
+                call()?;
+                let replica = self.zone.replica();
+                if let Err(error) = replica.unseen_merges.opened(ino, began, self.served, &replica.state()) {
+                    tracing::warn!("cannot record which version of inode {ino} a program has read: {error}");
+                }
+                Ok(())
+            }
+            SaveStep::OpenToRead => call(),
             SaveStep::Read => {
                 stale_reads.read(ino);
-                if self.served.may_go_offline() {
-                    self.zone.replica().unseen_merges.read(ino);
-                }
                 call()
             }
             SaveStep::Resize(size) => self.resize(ino, size, call),
@@ -65,7 +72,10 @@ impl SaveGuard<'_> {
                 stale_reads.forget(ino);
                 call()
             }),
-            SaveStep::Overwrite | SaveStep::Write => self.continue_save(ino, call),
+            SaveStep::Overwrite | SaveStep::Write => {
+                self.zone.replica().unseen_merges.written(ino);
+                self.continue_save(ino, call)
+            }
             SaveStep::Commit => {
                 self.continue_save(ino, call)?;
                 // A shell closes one descriptor before its command writes.
@@ -241,18 +251,16 @@ impl SaveGuard<'_> {
 
     /// Keeps the merged text that a command has displaced. This comes afterwards, because the merge may end while it waits.
     fn keep_unseen(&self, command: &Command, outcome: &Outcome) {
-        let ino = match (command.unfenced(), outcome.removed) {
-            (Command::SetAttr { ino, change, .. }, _) if change.size == Some(0) => *ino,
+        let Some(mut text) = self.zone.replica().unseen_merges.displaced_by(command) else { return };
+        let is_save = match command.unfenced() {
+            Command::SetAttr { .. } => true,
             // Git's index is rewritten by any command, and its refs are compared under the lock.
-            (Command::Rename { name, .. }, Some(removed)) if !is_lock_name(name) => removed.ino,
-            _ => return,
+            Command::Rename { name, .. } => outcome.removed.is_some() && !is_lock_name(name),
+            _ => false,
         };
-        // What is saved in the local branch goes through a merge itself.
-        if let Some(mut text) = self.zone.replica().unseen_merges.take(ino)
-            && !self.served.is_offline()
-        {
+        if is_save {
             // It is listed under the name of the file that has taken its place.
-            text.ino = outcome.inode.map_or(ino, |(successor, _)| successor);
+            text.ino = outcome.inode.map_or(text.ino, |(successor, _)| successor);
             self.keep(text, DISPLACED_MERGE);
         }
     }

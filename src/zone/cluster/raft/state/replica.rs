@@ -537,13 +537,13 @@ impl Replica {
             Some(record) => self.begin_revocation(record, state),
             None => self.revocation.applied(command, &inodes),
         }
+        if self.held.is_revoked_by(command, by) {
+            self.unseen_merges.revoked();
+        }
         self.held.applied(command)?;
         if by != self.me {
             self.stale_reads.applied(command, &outcome, &inodes);
-            // The command has been applied, whatever becomes of this.
-            if let Err(error) = self.unseen_merges.applied(command, &inodes, state) {
-                tracing::warn!("cannot protect the text of another member's merge from saves in progress: {error}");
-            }
+            self.unseen_merges.applied(command, &inodes, state);
         }
         if let Command::SetSys { key, .. } | Command::CompareSys { key, .. } = command
             && [MODE_KEY, IDS_KEY, SETTING.key].contains(&key.as_str())
@@ -762,6 +762,7 @@ impl Replica {
             self.begin_revocation(record, &old);
         }
         self.revocation.replaced();
+        self.unseen_merges.replaced(&state);
         self.commands.store(agreed_version(&state, &applying.mark.membership)?, Ordering::Release);
         self.complete_from_snapshot(&state)?;
         self.listener.reached(self.applied());
