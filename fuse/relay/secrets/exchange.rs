@@ -328,7 +328,7 @@ impl Exchange<'_> {
             return Err(io::Error::other("the server compressed its response unasked, so it cannot be redacted").into());
         }
         let is_chunked = head.headers.contains_key(header::TRANSFER_ENCODING);
-        let awaited = checked.awaited.filter(|_| head.status.is_success());
+        let awaited = if head.status.is_success() { checked.awaited } else { None };
         if is_chunked || awaited.is_some() {
             head.headers.remove(header::CONTENT_LENGTH);
         }

@@ -95,7 +95,7 @@ pub struct UndoArgs {
 /// Runs the command.
 pub fn run(args: &UndoArgs) -> CommandResult {
     let paths = args.paths.iter().map(|path| locate(path)).collect::<Result<Vec<_>, _>>()?;
-    let Some(agent) = args.agent.as_ref().filter(|_| !args.here && !args.force && !args.atomic) else {
+    let UndoArgs { agent: Some(agent), here: false, force: false, atomic: false, .. } = args else {
         return undo_run(args, &paths);
     };
     let volume = args.mount.volume_of_runs(&paths)?;
