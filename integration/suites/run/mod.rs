@@ -180,6 +180,7 @@ const STEP_CASES: &[&str] = &[
     RANDOM_STEPS,
     "rewind and redo keep the owners edits or change nothing",
     "a redo keeps the timeline",
+    "a redo moves no git branch away from its files",
     "a later build blocks no rewind",
     "replaced directories are rewound",
     "rewind and redo cover held and accepted files",

@@ -82,6 +82,23 @@ a_redo_keeps_the_timeline() {
     reads lines '1 2 3 4 5 6 7 8 9 mine'
 }
 
+a_redo_moves_no_git_branch_away_from_its_files() {
+    stepped_project
+    git add . && git commit -qm mine
+    git branch other
+    step 'echo agent >lines; git commit -qam agent'
+    nexus-fuse stop box
+    git switch -q other
+    nexus-fuse rewind 1
+    git switch -q -
+    changes_nothing redo
+    git diff --exit-code HEAD
+    git switch -q other
+    nexus-fuse redo
+    git switch -q -
+    reads lines agent
+}
+
 names_and_texts() { grep -r . -- * | sort; find -- * | sort; }
 
 replaced_directories_are_rewound() {

@@ -161,6 +161,17 @@ impl GitRevert<'_> {
             wanted.remove(HEAD);
             self.keep_ref(HEAD, found.get(HEAD), outcome)?;
         }
+        // Others have checked out a branch that moved while another was checked out. Its files would not go back with it.
+        if let Some(branch) = now.get(HEAD).and_then(|head| refs::target(head))
+            && !self.force
+            && found.get(HEAD).and_then(|head| refs::target(head)).is_some_and(|then| then != branch)
+            && wanted.get(branch).is_some_and(Option::is_some)
+            // The interval can include their checkout. Work in the branch after that would have changed the index.
+            && (found.get(HEAD) == left.get(HEAD) || !self.changed_by(HEAD)?.agent && !self.changed_by(INDEX)?.agent)
+        {
+            wanted.remove(branch);
+            self.keep_ref(branch, found.get(branch), outcome)?;
+        }
         // Others have deleted the branch that the agent switched away from.
         if let Some(Some(old_head)) = wanted.get(HEAD)
             && let Some(branch) = refs::target(old_head)
