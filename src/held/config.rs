@@ -8,7 +8,7 @@ use std::fmt;
 use std::ops::Range;
 
 use nexus_history::rules::path::{file_name, names};
-use nexus_services::holding::git_config;
+use nexus_services::git_syntax::{Item, ItemKind, config_items};
 use serde::{Deserialize, Serialize};
 
 /// Each key has a copy of its section's names.
@@ -112,37 +112,21 @@ impl Config {
             text.push('\n');
         }
         let mut sections: Vec<Section> = Vec::new();
-        let mut input = text.trim_start_matches('\u{feff}').bytes().peekable();
         let mut count = 0;
-        while let Some(&byte) = input.peek() {
-            let start = text.len() - input.len();
-            if matches!(byte, b'#' | b';') {
-                while input.next_if(|byte| *byte != b'\n').is_some() {}
-            } else if byte.is_ascii_whitespace() {
-                input.next();
-            } else if byte == b'[' {
-                input.next();
-                let name = git_config::name(&mut input);
-                let subsection = subsection(&mut input)?;
-                let header = start..text.len() - input.len();
-                if name.is_empty() || header.len() > MAX_HEADER_BYTES {
-                    return None;
-                }
-                sections.push(Section { name, subsection, header, settings: Vec::new() });
-            } else if byte.is_ascii_alphabetic() && count < MAX_SETTINGS {
-                count += 1;
-                let name = git_config::name(&mut input);
-                while input.next_if(|byte| matches!(byte, b' ' | b'\t' | b'\r')).is_some() {}
-                let mut value = None;
-                if input.next_if_eq(&b'=').is_some() {
-                    value = Some(String::from_utf8(git_config::value(&mut input)).ok()?);
-                }
-                if !matches!(input.peek(), Some(b'\n' | b'#' | b';')) {
-                    return None;
-                }
-                sections.last_mut()?.settings.push(Setting { name, value, range: start..text.len() - input.len() });
-            } else {
+        for Item { kind, range, is_well_formed } in config_items(text.as_bytes()) {
+            if !is_well_formed {
                 return None;
+            }
+            match kind {
+                ItemKind::Header { name, subsection } if range.len() <= MAX_HEADER_BYTES => {
+                    sections.push(Section { name, subsection, header: range, settings: Vec::new() });
+                }
+                ItemKind::Setting { name, value } if count < MAX_SETTINGS => {
+                    count += 1;
+                    let value = value.map(String::from_utf8).transpose().ok()?;
+                    sections.last_mut()?.settings.push(Setting { name, value, range });
+                }
+                _ => return None,
             }
         }
         Some(Config { text, sections })
@@ -217,25 +201,6 @@ fn remove(text: &mut String, range: &Range<usize>) -> Option<()> {
     let is_alone = text.get(start..range.start)?.trim().is_empty() && text.get(range.end..end)?.trim().is_empty();
     text.replace_range(if is_alone { start..end } else { range.clone() }, "");
     Some(())
-}
-
-/// Reads the rest of a header after the section's name.
-fn subsection(input: &mut impl Iterator<Item = u8>) -> Option<Option<String>> {
-    let mut name = Vec::new();
-    match input.find(|byte| !matches!(byte, b' ' | b'\t'))? {
-        b']' => return Some(None),
-        b'.' => name.extend(input.take_while(|byte| *byte != b']').map(|byte| byte.to_ascii_lowercase())),
-        b'"' => loop {
-            match input.next()? {
-                b'\\' => name.push(input.next()?),
-                b'"' if input.next() == Some(b']') => break,
-                b'"' => return None,
-                byte => name.push(byte),
-            }
-        },
-        _ => return None,
-    }
-    String::from_utf8(name).ok().filter(|name| !name.contains(['\n', '\r'])).map(Some)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use nexus_history::rules::path::{self, join};
 use nexus_hostfs::{LINKED_GIT_DIR, shown_path};
 use nexus_services::RawPath;
 use nexus_services::api::Redaction;
+use nexus_services::git_syntax::Pointer;
 use serde::{Deserialize, Serialize};
 
 /// The run that holds some changes. It is stored with them, since they outlast the run's own record.
@@ -139,11 +140,11 @@ impl Origin {
 
     /// Follows the content of a `.git` file in `dir`.
     pub(crate) fn follow_dot_git(&self, dir: &[u8], text: &[u8]) -> Option<Vec<u8>> {
-        self.follow_pointer(dir, text.strip_prefix(b"gitdir: ")?)
+        self.follow(dir, Pointer::parse(b".git", text)?.exact()?)
     }
 
     /// Follows the content of a file `commondir` or `gitdir` in `dir`.
     pub(crate) fn follow_pointer(&self, dir: &[u8], text: &[u8]) -> Option<Vec<u8>> {
-        self.follow(dir, text.strip_suffix(b"\n").unwrap_or(text))
+        self.follow(dir, Pointer::bare(text).exact()?)
     }
 }

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use nexus_services::git_syntax::{Pointer, config_value};
 use rustix::fs::FileType;
 
 use crate::machine::Machine;
@@ -63,23 +64,10 @@ impl GitLink {
         [self.common.join("config"), self.own.join("config.worktree")]
     }
 
-    /// Reads a path from the section `core`, in the form in which git itself writes it.
+    /// Reads a path from the section `core`.
     fn core_setting(&self, key: &str, machine: &Machine) -> Option<PathBuf> {
-        let mut found = None;
-        for file in self.settings() {
-            let mut is_in_core = false;
-            for line in String::from_utf8_lossy(&read(&file, machine).unwrap_or_default()).lines().map(str::trim) {
-                if line.starts_with('[') {
-                    is_in_core = line.eq_ignore_ascii_case("[core]");
-                } else if is_in_core
-                    && let Some((name, value)) = line.split_once('=')
-                    && name.trim().eq_ignore_ascii_case(key)
-                {
-                    found = Some(value.trim().trim_matches('"').into());
-                }
-            }
-        }
-        found
+        let value = self.settings().iter().rev().find_map(|file| config_value(&read(file, machine)?, "core", key))?;
+        Some(OsStr::from_bytes(&value).into())
     }
 }
 
@@ -100,7 +88,7 @@ pub fn worktree_files(common: &Path, machine: &Machine) -> Vec<PathBuf> {
 /// Returns the path that one of git's files in `dir` holds.
 pub fn named_path(dir: &Path, name: &str, machine: &Machine) -> Option<PathBuf> {
     let text = read(&dir.join(name), machine)?;
-    Some(dir.join(OsStr::from_bytes(text.strip_prefix(b"gitdir: ").unwrap_or(&text).trim_ascii_end())))
+    Some(dir.join(OsStr::from_bytes(Pointer::parse(name.as_bytes(), &text)?.exact()?)))
 }
 
 fn follow(dir: &Path, name: &str, machine: &Machine) -> Option<PathBuf> {

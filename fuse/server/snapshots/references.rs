@@ -16,6 +16,7 @@ use memchr::memmem::Finder;
 use nexus_control::{RawPath, Reference, References};
 use nexus_kernel::model::{Dentry, FileKind};
 use nexus_kernel::{FileId, NexusFs, Result};
+use nexus_services::git_syntax::{Pointer, config_value};
 
 /// The budget: entries that are visited, names that are listed, bytes that are read, and time, which a slow store needs.
 const MAX_VISITS: usize = 2000;
@@ -120,7 +121,7 @@ impl Search<'_> {
             self.result.is_partial |= size > text.len();
         }
         if let Some(target) = git_pointer(&entry.path, &text) {
-            self.note_if_outside(entry, target);
+            self.note_if_outside(entry, &target);
         } else if let Some(target) = self.dirs.iter().find_map(|dir| named_path(&text, dir)) {
             self.note(entry, target, false);
         }
@@ -159,19 +160,19 @@ fn is_in_repository(path: &Path) -> bool {
 }
 
 /// Returns the path by which a file ties its repository to another directory, wherever that is.
-fn git_pointer<'a>(file: &Path, text: &'a [u8]) -> Option<&'a [u8]> {
-    let path = match file.file_name()?.as_bytes() {
-        b".git" => text.strip_prefix(b"gitdir:")?,
-        b"gitdir" | b"commondir" if is_in_repository(file) => text,
-        b"config" | b"config.worktree" if is_in_repository(file) => {
-            let setting = |line: &'a [u8]| line.trim_ascii().strip_prefix(b"worktree")?.trim_ascii().strip_prefix(b"=");
-            let path = text.split(|byte| *byte == b'\n').find_map(setting)?.trim_ascii();
+fn git_pointer(file: &Path, text: &[u8]) -> Option<Vec<u8>> {
+    if !is_in_repository(file) {
+        return None;
+    }
+    match file.file_name()?.as_bytes() {
+        name @ (b".git" | b"gitdir" | b"commondir") => Some(Pointer::parse(name, text)?.trimmed().to_vec()),
+        b"config" | b"config.worktree" => {
+            let path = config_value(text, "core", "worktree")?;
             // Otherwise the rest of the file is searched like any text.
-            leaves_tree(file, Path::new(OsStr::from_bytes(path))).then_some(path)?
+            leaves_tree(file, Path::new(OsStr::from_bytes(&path))).then_some(path)
         }
-        _ => return None,
-    };
-    Some(path.trim_ascii())
+        _ => None,
+    }
 }
 
 /// Whether `target`, followed from the directory of `file`, leaves the tree that `file` is relative to.

@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use gix_ignore::glob::Pattern;
 use nexus_kernel::Result;
+use nexus_services::git_syntax::{Pointer, config_value};
 use parking_lot::Mutex;
 
 use super::filter::matches;
@@ -197,7 +198,7 @@ impl IgnoreRules {
             return Ok(None);
         }
         let Some(link) = self.texts(&git)?.pop() else { return Ok(Some(git)) };
-        let target = link.strip_prefix(b"gitdir:").unwrap_or_default().trim_ascii();
+        let target = Pointer::parse(GIT, &link).map(Pointer::trimmed).unwrap_or_default();
         let mut candidates = pointer_targets(dir, target);
         while let Some(candidate) = candidates.pop() {
             if self.exists(&path::join(&candidate, b"HEAD"))? {
@@ -211,11 +212,11 @@ impl IgnoreRules {
     /// Returns the user's excludes file and each version of a repository's `info/exclude`, the live one last.
     fn repository_rules(&self, git_dir: &[u8]) -> Result<Vec<Vec<u8>>> {
         let common = self.texts(&path::join(git_dir, b"commondir"))?.pop();
-        let common = common.and_then(|link| follow(git_dir, link.trim_ascii())).unwrap_or_else(|| git_dir.to_vec());
+        let common =
+            common.and_then(|link| follow(git_dir, Pointer::bare(&link).trimmed())).unwrap_or_else(|| git_dir.to_vec());
         let config = path::join(&common, b"config");
-        let names_a_file = |line: &[u8]| line.trim_ascii_start().to_ascii_lowercase().starts_with(b"excludesfile");
         if !self.excludes_file.is_of_repository
-            && self.texts(&config)?.pop().is_some_and(|text| text.split(|byte| *byte == b'\n').any(names_a_file))
+            && self.texts(&config)?.pop().is_some_and(|text| config_value(&text, "core", "excludesFile").is_some())
         {
             self.note(&config, "sets core.excludesFile, which was not read: give its rules with --exclude");
         }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use nexus_kernel::Result;
+use nexus_services::git_syntax::Pointer;
 use nexus_services::{UndoAction, UndoChange};
 
 use super::layout::common_dir;
@@ -76,7 +77,7 @@ pub fn broken_by(
 /// Where the file `name` in a directory points, if that is among the files.
 fn follow(files: &dyn Files, dir: &[u8], name: &[u8]) -> Option<Vec<u8>> {
     let text = files.content(&path::join(dir, name), MAX_POINTER_BYTES).ok()??;
-    let target = text.strip_prefix(b"gitdir:").unwrap_or(&text).trim_ascii();
+    let target = Pointer::parse(name, &text)?.trimmed();
     pointer_targets(dir, target).into_iter().rfind(|path| !path.starts_with(b"/") && files.exists(path) == Ok(true))
 }
 

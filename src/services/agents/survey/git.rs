@@ -15,6 +15,7 @@ use super::git_config::{MAX_INCLUDE_DEPTH, Named, Role, named_paths};
 use crate::agents::Rule;
 use crate::api::RuleRole;
 use crate::error::{Result, refused};
+use crate::git_syntax::Pointer;
 use crate::host::join;
 use crate::namespaces::escape;
 
@@ -89,7 +90,7 @@ fn other_worktrees(files: Files<'_>, top: &Path) -> Result<Vec<Rule>> {
             if matches!(&*entry.name, b"." | b"..") {
                 continue;
             }
-            let dot_git = follow_pointer(files, &dir, files.resolve(&dir.join("gitdir"))?, b"")?;
+            let dot_git = follow_pointer(files, &dir, files.resolve(&dir.join("gitdir"))?, b"gitdir")?;
             if !dot_git.path.is_some_and(|path| path.starts_with(top) && !path.starts_with(&linked.in_view)) {
                 git_dirs.push(dir);
             }
@@ -117,15 +118,15 @@ pub fn git_directory(files: Files<'_>, top: &Path) -> Result<Resolved> {
     if files.find(&dot_git)?.is_none() {
         return files.resolve(top);
     }
-    follow_pointer(files, top, files.resolve(&dot_git)?, b"gitdir:")
+    follow_pointer(files, top, files.resolve(&dot_git)?, b".git")
 }
 
-/// If `found` is a file, follows the path that it holds after `prefix`, from `dir`.
-fn follow_pointer(files: Files<'_>, dir: &Path, found: Resolved, prefix: &[u8]) -> Result<Resolved> {
+/// If `found` is a file, follows the path that it holds, from `dir`. Git knows the file as `name`.
+fn follow_pointer(files: Files<'_>, dir: &Path, found: Resolved, name: &[u8]) -> Result<Resolved> {
     let text = files.read(&found, MAX_CONFIG_BYTES)?;
-    let Some(named) = text.as_ref().and_then(|text| text.strip_prefix(prefix)) else { return Ok(found) };
-    check_length(files, dir, named.trim_ascii())?;
-    let mut target = files.resolve_from(dir, Path::new(OsStr::from_bytes(named.trim_ascii())))?;
+    let Some(pointer) = text.as_ref().and_then(|text| Pointer::parse(name, text)) else { return Ok(found) };
+    check_length(files, dir, pointer.trimmed())?;
+    let mut target = files.resolve_from(dir, Path::new(OsStr::from_bytes(pointer.trimmed())))?;
     // Behind a link, the file may be anywhere.
     target.links.extend(found.path.filter(|_| !found.links.is_empty()));
     target.links.extend(found.links);
@@ -149,7 +150,7 @@ impl Protector<'_> {
         let Some(own) = self.keep_links(found, "the git directory") else { return Ok(()) };
         let pointer = self.files.resolve(&own.join("commondir"))?;
         let common = if pointer.file.is_some() {
-            let found = follow_pointer(self.files, &own, pointer, b"")?;
+            let found = follow_pointer(self.files, &own, pointer, b"commondir")?;
             let Some(common) = self.keep_links(found, "the common git directory") else { return Ok(()) };
             common
         } else {

@@ -1,14 +1,13 @@
 //! Finds the paths that a git configuration file names (see git-config(1)), without running git.
 
 use std::ffi::OsStr;
-use std::iter::Peekable;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use crate::git_syntax::{ItemKind, config_items};
+
 /// Git's limit for nested includes.
 pub const MAX_INCLUDE_DEPTH: usize = 10;
-/// Each setting has a copy of its section's name, which is cut to this length. All names that matter are shorter.
-const MAX_SECTION_BYTES: usize = 32;
 /// The keys, in any section, whose value is a command line.
 pub const COMMAND_KEYS: [&str; 15] = [
     "askpass",
@@ -47,17 +46,20 @@ pub struct Named {
     pub path: PathBuf,
 }
 
-/// One line of a file. The section, without its subsection, and the key are in lower case.
-struct Setting {
-    section: String,
-    key: String,
-    value: Vec<u8>,
-}
-
 /// Returns the paths in a configuration file. `~` stands for this process's home directory.
 pub fn named_paths(text: &[u8]) -> Vec<Named> {
     let mut found = Vec::new();
-    for Setting { section, key, value } in parse(text).into_iter().filter(|setting| !setting.value.is_empty()) {
+    let mut section = String::new();
+    // Malformed items count too, so that no difference from git's own parser hides a path.
+    for item in config_items(text) {
+        let (key, value) = match item.kind {
+            ItemKind::Header { name, .. } => {
+                section = name;
+                continue;
+            }
+            ItemKind::Setting { name, value: Some(value) } if !value.is_empty() => (name, value),
+            _ => continue,
+        };
         let mut add = |role, path: &[u8]| found.push(Named { role, path: expand_home(path) });
         let is_alias = section == "alias";
         match (&*section, &*key) {
@@ -114,82 +116,6 @@ fn expand_home(path: &[u8]) -> PathBuf {
     let path = Path::new(OsStr::from_bytes(path));
     let home = std::env::var_os("HOME").map(PathBuf::from);
     path.strip_prefix("~").ok().zip(home).map_or_else(|| path.to_owned(), |(rest, home)| home.join(rest))
-}
-
-/// Skips what it does not understand, since git would refuse the whole file.
-fn parse(text: &[u8]) -> Vec<Setting> {
-    let mut input = text.iter().copied().peekable();
-    let mut section = String::new();
-    let mut found = Vec::new();
-    while let Some(&byte) = input.peek() {
-        match byte {
-            b'#' | b';' => while input.next_if(|byte| *byte != b'\n').is_some() {},
-            b'[' => {
-                input.next();
-                section = name(&mut input);
-                section.truncate(MAX_SECTION_BYTES);
-                skip_subsection(&mut input);
-            }
-            _ if byte.is_ascii_alphabetic() => {
-                let key = name(&mut input);
-                while input.next_if(|byte| matches!(byte, b' ' | b'\t')).is_some() {}
-                if input.next_if_eq(&b'=').is_some() {
-                    found.push(Setting { section: section.clone(), key, value: value(&mut input) });
-                }
-            }
-            _ => drop(input.next()),
-        }
-    }
-    found
-}
-
-/// Reads the name of a section or key, in lower case.
-pub fn name(input: &mut Peekable<impl Iterator<Item = u8>>) -> String {
-    let bytes = std::iter::from_fn(|| input.next_if(|byte| byte.is_ascii_alphanumeric() || *byte == b'-'));
-    bytes.map(|byte| char::from(byte.to_ascii_lowercase())).collect()
-}
-
-fn skip_subsection(input: &mut impl Iterator<Item = u8>) {
-    let mut is_quoted = false;
-    while let Some(byte) = input.next() {
-        match byte {
-            b'\\' => drop(input.next()),
-            b'"' => is_quoted = !is_quoted,
-            b']' if !is_quoted => break,
-            b'\n' => break,
-            _ => {}
-        }
-    }
-}
-
-/// Reads a value, up to its comment or the end of its line.
-pub fn value(input: &mut Peekable<impl Iterator<Item = u8>>) -> Vec<u8> {
-    let mut value = Vec::new();
-    // The length without trailing white space.
-    let mut len = 0;
-    let mut is_quoted = false;
-    while let Some(byte) = input.next_if(|byte| *byte != b'\n' && (is_quoted || !matches!(byte, b'#' | b';'))) {
-        match byte {
-            b'"' => is_quoted = !is_quoted,
-            b'\\' => {
-                input.next_if_eq(&b'\r');
-                match input.next() {
-                    Some(b'\n') | None => continue,
-                    Some(b'n') => value.push(b'\n'),
-                    Some(b't') => value.push(b'\t'),
-                    Some(other) => value.push(other),
-                }
-            }
-            _ if byte.is_ascii_whitespace() && !is_quoted => {
-                value.extend((len > 0).then_some(byte));
-                continue;
-            }
-            _ => value.push(byte),
-        }
-        len = value.len();
-    }
-    value.truncate(len);
-    value
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::fmt;
 
 use gix_validate::path::component::{Mode, Options};
+use nexus_services::git_syntax::config_value;
 use ring::digest;
 
 use crate::rules::Files;
@@ -40,8 +41,8 @@ impl HashKind {
     /// Returns the hash function that a repository's configuration names.
     pub fn of(git_dir: &dyn Files) -> Result<HashKind> {
         let config = git_dir.content(b"config", MAX_CONFIG_BYTES)?.unwrap_or_default();
-        let config = String::from_utf8_lossy(&config).to_lowercase().replace([' ', '\t'], "");
-        Ok(if config.lines().any(|line| line == "objectformat=sha256") { HashKind::Sha256 } else { HashKind::Sha1 })
+        let format = config_value(&config, "extensions", "objectFormat").unwrap_or_default();
+        Ok(if format.eq_ignore_ascii_case(b"sha256") { HashKind::Sha256 } else { HashKind::Sha1 })
     }
 
     fn algorithm(self) -> &'static digest::Algorithm {

@@ -1,0 +1,10 @@
+//! Parses git's configuration and pointer files, for all crates. Not a stable API.
+//!
+//! Nothing here reads a file or follows a path. A run may have written the text, so each caller bounds what it reads,
+//! and checks where a path leads.
+
+mod config;
+mod pointer;
+
+pub use config::{Item, ItemKind, config_items, config_value};
+pub use pointer::Pointer;
