@@ -1,4 +1,4 @@
-//! Measures checks with many tuples. `scripts/bench --services` runs it.
+//! Measures checks with many tuples. Run it with `--release`, `--ignored` and `--nocapture`.
 
 use std::time::{Duration, Instant};
 

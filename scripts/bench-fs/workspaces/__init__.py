@@ -1,1 +1,0 @@
-"""`scripts/bench --remote workspaces`: measures branches that are mounted through a server."""
