@@ -17,10 +17,10 @@ SECTIONS = {
     "agent": agent.measure,
     "zone": zones.loopback,
     "distance": zones.distance,
-    "age": age.measure,
     "bucket": volumes.bucket,
     "history": volumes.history,
     "remote": volumes.remote,
+    "age": age.measure,
 }
 
 

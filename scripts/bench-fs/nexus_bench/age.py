@@ -18,13 +18,13 @@ FILE_BYTES = 32 << 10
 
 def read_images(lab: Lab, table: Table, name: str, system: Volume | JuiceFs, network: Network) -> None:
     generator = random.Random(0)
-    new = generator.randbytes(lab.size(64) * MIB)
+    new = generator.randbytes(lab.size(32) * MIB)
     aged = bytearray(new)
     for column in ("New", "Aged"):
         (system.root / column).write_bytes(new)
         fsync(system.root / column)
     with (system.root / "Aged").open("r+b") as file:
-        for _ in range(lab.size(5000)):
+        for _ in range(lab.size(2500)):
             block = generator.randbytes(2 * PAGE_BYTES)
             offset = generator.randrange(0, len(aged), len(block))
             aged[offset : offset + len(block)] = block
@@ -92,7 +92,7 @@ def measure(lab: Lab) -> list[Table]:
     search_tree(lab, table)
     sync_database(lab, table)
     network = Network(lab, has_proxies=True)
-    read_images(lab, table, "Nexus", Volume(lab, *store_flags(lab, network), "--store-cache", "16M"), network)
-    read_images(lab, table, "JuiceFS", JuiceFs(lab, network, "--cache-size", 16), network)
+    read_images(lab, table, "Nexus", Volume(lab, *store_flags(lab, network), "--store-cache", "8M"), network)
+    read_images(lab, table, "JuiceFS", JuiceFs(lab, network, "--cache-size", 8), network)
     table.add_ratios("Aged", "New")
     return [table]

@@ -1,9 +1,9 @@
 """Writes tables between the markers of docs/performance.md, and repeats a few of their cells in the README."""
 
-import datetime
 import hashlib
 import os
 import re
+import time
 from collections import defaultdict
 from dataclasses import dataclass
 from pathlib import Path
@@ -48,7 +48,7 @@ def describe(program: Path, temporary: Path) -> str:
     for peer in ("juicefs", "fuse-overlayfs", "bindfs"):
         version = re.search(rf"{peer}\D*([\d.]+)", run(peer, "--version"))
         peers.append(f"{peer} {version[1]}" if version else peer)
-    today = datetime.datetime.now(datetime.timezone.utc).date()
+    today = time.strftime("%Y-%m-%d")
     return f"{build} on {machine}, Linux {os.uname().release.split('-')[0]}, {file_system}, on {today}, beside {', '.join(peers)}"
 
 
