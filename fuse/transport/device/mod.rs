@@ -2,6 +2,7 @@
 
 mod idle;
 pub mod pause;
+mod retention;
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, OwnedFd};
@@ -14,6 +15,7 @@ use rustix::io::Errno as Os;
 
 use self::idle::Idleness;
 use self::pause::Phase;
+use self::retention::Retention;
 use crate::abi::{IN_HEADER, OUT_HEADER, init, opcode};
 use crate::dispatch::{Pending, begin, finish};
 use crate::pool::{MIN_IDLE_THREADS, Queue, WorkerPool};
@@ -23,8 +25,8 @@ use crate::session::Shared;
 use crate::sys::Pages;
 use crate::uring::HUGE_PAGE_MIN_BYTES;
 
-/// After a transfer of more bytes than this, a temporary worker returns its buffer's memory to the system. The few
-/// buffers on huge pages are exempt, because mapping them again costs more than filling them.
+/// A second after its last transfer of more bytes than this, a temporary worker returns its buffer's memory to the system.
+/// The few buffers on huge pages are exempt, because mapping them again costs more than filling them.
 const LARGE_TRANSFER_BYTES: usize = 64 << 10;
 
 /// Space for the headers that precede the payload of a request, in bytes.
@@ -106,12 +108,16 @@ impl DeviceQueue {
     }
 
     /// Serves requests until the connection ends or is parked. A worker that returns `Ok` has released its pool slot.
-    fn serve(self: &Arc<Self>, temporary: bool, phase: &Mutex<Phase>) -> io::Result<()> {
+    fn serve(self: &Arc<Self>, temporary: bool, phase: &Arc<Mutex<Phase>>) -> io::Result<()> {
         let cloned = if self.shared.answers_early { None } else { clone_device(&self.shared.device) };
         let device: &OwnedFd = cloned.as_ref().unwrap_or(&self.shared.device);
         // Holds the request and then its reply. Only the pages that are touched use memory.
         let mut buffer = Pages::new(self.shared.negotiated.payload() + HEADER_BYTES)?;
+        let mut retention: Option<Arc<Retention>> = None;
         loop {
+            if retention.take_if(|retention| retention.has_expired()).is_some() && !buffer.uses_huge_pages() {
+                buffer.release();
+            }
             // epoll(7) does not know of postponed requests.
             if !self.shared.pause.has_postponed() && self.idleness.leave_if_parked(&self.pool) {
                 return Ok(());
@@ -139,7 +145,11 @@ impl DeviceQueue {
                 buffer.use_huge_pages();
             }
             if temporary && used.max(len) > LARGE_TRANSFER_BYTES && !buffer.uses_huge_pages() {
-                buffer.release();
+                retention = retention.or_else(|| Retention::begin(phase));
+                match &retention {
+                    Some(retention) => retention.renew(),
+                    None => buffer.release(),
+                }
             }
             if was_forget && self.beside_rings {
                 std::thread::sleep(FORGET_BATCH_DELAY);

@@ -22,6 +22,16 @@ pub enum Phase {
     Stopped,
 }
 
+impl Phase {
+    /// Ends the read that the worker is blocked in, if any.
+    pub(super) fn interrupt_read(&mut self) {
+        if let Phase::Reading(thread) | Phase::Signalled(thread) = *self {
+            *self = Phase::Signalled(thread);
+            crate::sys::interrupt_thread(thread);
+        }
+    }
+}
+
 /// Whether a connection is paused, and the state of its workers.
 #[derive(Default)]
 pub struct Pause {
@@ -87,10 +97,7 @@ impl Pause {
         let mut have_stopped = true;
         for worker in self.workers.lock().iter().filter_map(Weak::upgrade) {
             let mut phase = worker.lock();
-            if let Phase::Reading(thread) | Phase::Signalled(thread) = *phase {
-                *phase = Phase::Signalled(thread);
-                crate::sys::interrupt_thread(thread);
-            }
+            phase.interrupt_read();
             have_stopped &= matches!(*phase, Phase::Stopped);
         }
         have_stopped
