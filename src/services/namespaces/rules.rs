@@ -228,6 +228,11 @@ impl Rules {
         self.hides_any
     }
 
+    /// Whether any path can get [`Marks::has_no_substitute`].
+    pub fn hides_without_substitute(&self) -> bool {
+        self.rules.iter().any(|rule| rule.hides && rule.role.restricts() && !rule.role.holds())
+    }
+
     /// The pattern that a rule has, or was derived from.
     pub fn pattern(&self, rule: usize) -> &str {
         self.rules.get(rule).map_or("", |rule| rule.origin.as_ref().unwrap_or(&rule.pattern))

@@ -12,9 +12,8 @@ use crate::error::Result;
 use crate::host::Host;
 use crate::namespaces::Viewpoint;
 
-const MAX_INDEX_BYTES: u64 = 64 << 20;
-/// About 40,000 files. A larger index would delay the start of every run in a tracked directory.
-const MAX_TRACKED_INDEX_BYTES: u64 = 4 << 20;
+/// Enough for two million files.
+const MAX_INDEX_BYTES: u64 = 256 << 20;
 /// The most links that are reported for one pattern.
 const MAX_LINKS: usize = 3;
 
@@ -52,7 +51,8 @@ pub(super) fn collect(
         hidden.extend(given.matches.iter().filter(|found| hides && found.is_complete).map(|found| &*found.path));
     }
     match survey.files.tree.tracked() {
-        Some(tracked) if survey.rules.hides_any() => {
+        // Reading a large index takes time, and a preset's patterns need no warning: they show git's version of a file.
+        Some(tracked) if survey.rules.hides_without_substitute() => {
             writer.check_index(&survey.files.tree.path(tracked.root)?, host)?
         }
         _ => writer.check_tracked(&hidden, host)?,
@@ -168,9 +168,7 @@ impl Writer<'_> {
         for (top, hidden) in by_work_tree {
             let hidden: std::collections::HashSet<_> =
                 hidden.iter().filter_map(|path| path.strip_prefix(top).ok()).collect();
-            self.check_repository(top, host, MAX_INDEX_BYTES, |path| {
-                path.ancestors().any(|above| hidden.contains(above))
-            })?;
+            self.check_repository(top, host, |path| path.ancestors().any(|above| hidden.contains(above)))?;
         }
         Ok(())
     }
@@ -189,14 +187,13 @@ impl Writer<'_> {
             }
             above.last().is_some_and(|(_, state)| state.hidden_by.is_some() && state.marks.has_no_substitute)
         };
-        self.check_repository(top, host, MAX_TRACKED_INDEX_BYTES, is_hidden)
+        self.check_repository(top, host, is_hidden)
     }
 
     fn check_repository(
         &mut self,
         top: &Path,
         host: &dyn Host,
-        max_bytes: u64,
         mut is_hidden: impl FnMut(&Path) -> bool,
     ) -> Result<()> {
         let files = self.survey.files;
@@ -204,7 +201,11 @@ impl Writer<'_> {
         if self.access(&index)?.is_none() || !self.may_name(&index) || files.find(&top.join(".git"))?.is_none() {
             return Ok(());
         }
-        let content = files.read(&files.resolve(&index)?, max_bytes).ok().flatten();
+        // A new repository has none yet.
+        if files.find(&index)?.is_none() {
+            return Ok(());
+        }
+        let content = files.read(&files.resolve(&index)?, MAX_INDEX_BYTES).ok().flatten();
         let Some(tracked) = content.and_then(|bytes| host.tracked_paths(&bytes)) else {
             self.lines.push(format!(
                 "cannot tell whether git tracks hidden files in {}: its index is split, sparse, damaged or too large",
