@@ -221,6 +221,17 @@ impl SnapshotManager {
         Ok(found)
     }
 
+    /// Returns the directories of the snapshots with a name, without reading the others.
+    #[doc(hidden)]
+    pub fn places_of(&self, name: &str) -> Result<Vec<Place>> {
+        self.catalog.zones().iter().for_each(Timeline::catch_up);
+        let mut places = Vec::new();
+        for (timeline, snapshot) in self.catalog.snapshots_named(name)? {
+            places.push(self.info(&timeline, snapshot, None)?.place);
+        }
+        Ok(places)
+    }
+
     /// Measures the content that snapshots hold. That takes time proportional to the changes since the oldest, and
     /// stops with a partial result after about `timeout`.
     pub fn space(&self, timeout: Duration) -> Result<SnapshotSpace> {

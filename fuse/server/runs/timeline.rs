@@ -8,6 +8,7 @@ use nexus_control::{
     StepStatus, Timeline,
 };
 use nexus_errors::{CodedResult, error};
+use nexus_history::rules::git::index_cache::IndexCache;
 use nexus_kernel::util::progress::{self, Operation, Progress};
 
 use super::diffs::{Format, MAX_COUNTED_FILES, RunDiff};
@@ -48,6 +49,7 @@ pub fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) ->
     }
     let history = context.history(&run);
     let reader = history.reader()?;
+    let _indexes = IndexCache::begin();
     // It takes the reports of each comparison, which would replace the total.
     let comparison = Arc::<Operation>::default();
     let mut found_files = 0;

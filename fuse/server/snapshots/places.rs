@@ -87,11 +87,10 @@ impl<'a> Places<'a> {
             let own = own.filter(|_| !self.served.paths_from_root);
             return Ok(own.into_iter().chain(branch.parent.iter().flat_map(|parent| self.paths(parent))).collect());
         }
-        let mut snapshots = manager.list(false)?;
-        snapshots
-            .retain(|snapshot| snapshot.name == name.name && (name.dir.is_none() || snapshot.place.dir == name.dir));
-        let dirs: Vec<PathBuf> = snapshots.iter().flat_map(|snapshot| self.paths(&snapshot.place)).collect();
-        if snapshots.is_empty() {
+        let mut places = manager.places_of(&name.name)?;
+        places.retain(|place| name.dir.is_none() || place.dir == name.dir);
+        let dirs: Vec<PathBuf> = places.iter().flat_map(|place| self.paths(place)).collect();
+        if places.is_empty() {
             return Err(error!(NotFound, "there is no snapshot or branch named {}", name.name));
         }
         Ok(dirs.iter().map(|dir| dir.join(SNAPSHOTS_DIR).join(&name.name)).chain(dirs.clone()).collect())

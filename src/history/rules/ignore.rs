@@ -7,7 +7,6 @@
 //! No file that a repository's configuration names is read, since whoever can write to it could name any.
 
 use std::collections::{BTreeSet, HashMap};
-use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 
 use gix_ignore::glob::Pattern;
@@ -16,7 +15,8 @@ use nexus_services::git_syntax::{Pointer, config_value};
 use parking_lot::Mutex;
 
 use super::filter::matches;
-use super::git::index::{INDEX, Index};
+use super::git::index::INDEX;
+use super::git::index_cache::{self, IndexPaths};
 use super::units::GIT;
 use super::{Files, MAX_TEXT_BYTES, Subtree, path};
 use crate::ExcludesFile;
@@ -105,8 +105,8 @@ struct Level {
     rules: Vec<Pattern>,
     /// Its repository, if it is the top of one.
     git_dir: Option<Vec<u8>>,
-    /// The paths in the index of that repository, on any side.
-    tracked: OnceLock<Result<BTreeSet<Vec<u8>>>>,
+    /// The paths in the index of that repository, on each side.
+    tracked: OnceLock<Result<Vec<IndexPaths>>>,
 }
 
 impl IgnoreRules {
@@ -159,9 +159,13 @@ impl IgnoreRules {
             let Some(git_dir) = &level.git_dir else { continue };
             let tracked = level.tracked.get_or_init(|| self.read_indexes(git_dir)).as_ref().map_err(Clone::clone)?;
             let inside = [rest, b"/"].concat();
-            let next = tracked.range::<[u8], _>((Bound::Included(&inside[..]), Bound::Unbounded)).next();
-            if tracked.contains(rest) || next.is_some_and(|next| next.starts_with(&inside)) {
-                return Ok(true);
+            for paths in tracked {
+                let first_from = |start: &[u8]| paths.get(paths.partition_point(|path| path.as_slice() < start));
+                if first_from(rest).is_some_and(|next| next == rest)
+                    || first_from(&inside).is_some_and(|next| next.starts_with(&inside))
+                {
+                    return Ok(true);
+                }
             }
         }
         Ok(false)
@@ -225,16 +229,16 @@ impl IgnoreRules {
         Ok(texts)
     }
 
-    fn read_indexes(&self, git_dir: &[u8]) -> Result<BTreeSet<Vec<u8>>> {
-        let mut tracked = BTreeSet::new();
+    fn read_indexes(&self, git_dir: &[u8]) -> Result<Vec<IndexPaths>> {
+        let mut tracked = Vec::new();
         let mut seen = BTreeSet::new();
         for (side, rest) in self.versions(git_dir) {
             let dir = Subtree { files: &**side, dir: rest };
             if let Some(file) = dir.stat(INDEX)?
                 && seen.insert((file.size_bytes, file.mtime))
             {
-                match Index::read(&dir) {
-                    Ok(Some(index)) => tracked.extend(index.paths.into_keys()),
+                match index_cache::read_paths(&dir, git_dir, file) {
+                    Ok(Some(paths)) => tracked.push(paths),
                     Ok(None) | Err(nexus_kernel::Error::FileTooLarge) => self.note(
                         &path::join(git_dir, INDEX),
                         "is split, sparse, damaged or too large, so tracked files that match an ignore rule were left out",

@@ -4,6 +4,7 @@
 //! index work on such paths, so the few formats that are needed are parsed here, within fixed bounds.
 
 pub mod index;
+pub mod index_cache;
 pub mod layout;
 pub mod objects;
 pub mod reflog;
