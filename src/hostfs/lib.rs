@@ -8,11 +8,12 @@
 //! ```
 //!
 //! `changes/` reads those records: it writes diffs, and plans and applies undos and merges. What may be changed
-//! is decided by the rules in `nexus-history`, which volumes use too.
+//! is decided by the rules in `nexus-history`, which volumes use too. `ahead.rs` prepares the end of a run while it goes on.
 //!
 //! Paths are bytes, relative to the tracked directory, whose own path is empty. The crate serves to wire a daemon,
 //! and may change in any release.
 
+mod ahead;
 mod branch;
 #[allow(missing_docs, reason = "`parts` is shared only with nexus-held")]
 mod changes;
@@ -30,11 +31,13 @@ mod scopes;
 mod tests;
 mod tree;
 
+#[doc(hidden)]
+pub use ahead::WorkAhead;
 pub use branch::Branch;
 #[doc(hidden)]
 pub use changes::{
-    BranchCommits, Revert, SavedVersion, force_undo, merge_commits, redo, revert, saved_versions, unmerged_commits,
-    unmerged_work,
+    BranchCommits, LineCounts, Revert, SavedVersion, force_undo, merge_commits, redo, revert, saved_versions,
+    unmerged_commits, unmerged_work,
 };
 pub use changes::{
     Change, Diff, Filter, IsOpen, MergeOutcome, MergeRequest, MovedRef, UndoOutcome, UndoRequest, copy_commits,
@@ -42,7 +45,7 @@ pub use changes::{
 };
 pub use disk::FileNumber;
 #[doc(hidden)]
-pub use disk::{LINKED_GIT_DIR, shown_path};
+pub use disk::{ChangeClock, LINKED_GIT_DIR, shown_path};
 pub use fs::HostFs;
 pub use nexus_history::rules::git::objects::verify_commits;
 pub use record::Budget;

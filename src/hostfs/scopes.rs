@@ -118,6 +118,11 @@ impl Worth {
     }
 }
 
+/// Whether a file says what git ignores.
+pub fn holds_rules(path: &[u8]) -> bool {
+    path::file_name(path) == b".gitignore" || path.ends_with(b".git/index") || path.ends_with(b".git/info/exclude")
+}
+
 /// Whether a path is among the objects of a `.git` directory, whose names stand for their content.
 pub fn is_git_object(path: &[u8]) -> bool {
     let in_git = path::names(path).skip_while(|name| *name != GIT);

@@ -7,7 +7,7 @@ use nexus_history::rules::path::join;
 use nexus_history::rules::{FileStat, Files};
 use nexus_kernel::command::RenameMode;
 use nexus_kernel::{Error, Result};
-use rustix::fs::{OFlags, RenameFlags};
+use rustix::fs::RenameFlags;
 
 use crate::branch::Branch;
 use crate::disk::{Listed, Location, OrError, Root, Status, read_range};
@@ -119,16 +119,6 @@ impl Tree {
         rustix::fs::renameat_with(&from.dir, from.name, &to.dir, to.name, flags)
             .or_error()
             .map(|()| crate::disk::note_move())
-    }
-
-    /// Makes a file and its name durable, as far as they still exist.
-    pub(crate) fn sync_path(&self, path: &[u8]) -> Result<()> {
-        let file = self.writable().locate(path).and_then(|file| file.open_regular()).ok();
-        let dir = self.writable().directory(crate::disk::split(path).0, OFlags::RDONLY).ok();
-        file.map(Into::into)
-            .into_iter()
-            .chain(dir)
-            .try_for_each(|open| rustix::fs::fsync::<std::os::fd::OwnedFd>(open).or_error())
     }
 }
 

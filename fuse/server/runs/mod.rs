@@ -35,7 +35,9 @@ use nexus_errors::{CodedResult, error};
 use nexus_held::HeldStore;
 #[doc(hidden)]
 pub use nexus_held::shell_word;
-use nexus_hostfs::{HostFs, Recorder};
+#[doc(hidden)]
+pub use nexus_hostfs::ChangeClock;
+use nexus_hostfs::{HostFs, LineCounts, Recorder, WorkAhead};
 use nexus_kernel::{Clock, SystemClock, Timestamp};
 use nexus_services::{Caller, MountMap, Services, View};
 use parking_lot::{Condvar, Mutex};
@@ -64,6 +66,8 @@ pub struct Runs {
     starting: Mutex<()>,
     /// Held while a run ends, so that a second caller waits for the first.
     ending: Mutex<()>,
+    /// That of the run that has ended last.
+    counted_ahead: Mutex<Option<CountedAhead>>,
     /// Whether what a crash has left has been completed.
     is_recovered: Mutex<bool>,
     requests: AtomicUsize,
@@ -91,6 +95,13 @@ struct Active {
 struct TrackedRun {
     recorder: Arc<Recorder>,
     fs: Arc<HostFs>,
+    ahead: Arc<WorkAhead>,
+}
+
+/// What was counted while a run went on, for its summary.
+struct CountedAhead {
+    number: u64,
+    lines: LineCounts,
 }
 
 /// Who has sent a request, and to which volume.
@@ -143,6 +154,7 @@ impl Runs {
             sessions: Arc::default(),
             starting: Mutex::default(),
             ending: Mutex::default(),
+            counted_ahead: Mutex::default(),
             is_recovered: Mutex::default(),
             requests: AtomicUsize::new(0),
             last_request: Mutex::new(Instant::now()),
@@ -297,14 +309,13 @@ impl Runs {
 
     fn end(&self, number: u64) -> CodedResult<()> {
         let _ending = self.ending.lock();
-        let Some(recorder) =
-            self.active.lock().get(&number).map(|run| run.tracked.as_ref().map(|it| it.recorder.clone()))
-        else {
-            return Ok(());
-        };
-        if recorder.is_some() {
+        let Some(tracked) = self.active.lock().get(&number).map(|run| run.tracked.clone()) else { return Ok(()) };
+        if let Some(tracked) = &tracked {
+            let lines = tracked.ahead.stop();
+            *self.counted_ahead.lock() = Some(CountedAhead { number, lines });
             self.ledger.halve_reserve_if_full();
         }
+        let recorder = tracked.map(|tracked| tracked.recorder);
         let synced = recorder.as_ref().map_or(Ok(()), |recorder| recorder.sync());
         let has_changes = recorder.as_ref().is_some_and(|recorder| !recorder.is_empty());
         let keep_sec = self.active.lock().get(&number).map_or(0, |run| run.keep_sec);

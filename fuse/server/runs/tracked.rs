@@ -14,7 +14,7 @@ use nexus_control::{
 use nexus_errors::{CodedError, CodedResult, Context as _, error};
 use nexus_hostfs::{
     Diff, FileNumber, Filter, HostFs, LINKED_GIT_DIR, Recorder, Revert, Span, Tree, UndoOutcome, UndoRequest,
-    shown_path,
+    WorkAhead, shown_path,
 };
 use nexus_kernel::FileId;
 use nexus_kernel::util::cold::ColdCollect;
@@ -61,6 +61,9 @@ impl RunHistory for TrackedHistory<'_> {
             let selection = PathSelection { paths: in_tree(run, &selection.paths), ..selection.clone() };
             let filter = filter(&selection, &run.directory.0, &format!("run {}", run.number))?;
             let mut diff = Diff::of_span(&recorder, extent.span(), &filter)?;
+            if let Some(counted) = runs.counted_ahead.lock().take_if(|counted| counted.number == run.number) {
+                counted.lines.apply(&mut diff);
+            }
             if run.state == RunState::Undone {
                 diff.notes.push(format!("run {} has been undone", run.number));
             }
@@ -221,7 +224,8 @@ pub(super) fn open(context: &Context<'_>, run: &RunStatus, frozen: bool) -> Code
     if let Some(RawPath(repository)) = &run.repository {
         shown.link_repository(dir, linked, repository);
     }
-    Ok((TrackedRun { recorder, fs }, shown))
+    let ahead = Arc::new(WorkAhead::start(recorder.clone())?);
+    Ok((TrackedRun { recorder, fs, ahead }, shown))
 }
 
 /// Identifies a directory, if its file system knows when it was created.
@@ -328,7 +332,7 @@ pub(super) fn filter(selection: &PathSelection, dir: &Path, of: &str) -> CodedRe
 
 /// Says whether a program has a file open. It asks Linux once, and only when it is called.
 pub(super) fn open_file_test() -> impl Fn(FileNumber) -> bool {
-    let open = LazyCell::new(open_files::all);
+    let open = LazyCell::new(|| WorkAhead::with_files_closed(open_files::all));
     move |file| open.contains(&OpenFile { device: file.device, inode: file.inode })
 }
 

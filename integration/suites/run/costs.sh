@@ -42,6 +42,94 @@ tracked_work_needs_few_requests() {
     nexus-fuse stop box
 }
 
+listings_so_far() {
+    nexus-fuse metrics "$private" | awk '/^nexus_operation_duration_seconds_count.*readdir/ { sum += $NF } END { print sum + 0 }'
+}
+
+# Checks that few of 20 listings reach the daemon, one tick of the clock after a change.
+lists_from_the_cache() {
+    local before
+    before=$(listings_so_far)
+    nexus-fuse exec box -- bash -ec 'mktemp -p src; sleep 0.05; for _ in {1..20}; do : src/*; done'
+    between 1 10 $(($(listings_so_far) - before))
+}
+
+tracked_listings_stay_cached_after_own_changes() {
+    new_project
+    nexus-fuse run --preset shell --detach box
+    if printf '6.5\n%s\n' "$(uname -r)" | sort -VC; then wait_until lists_from_the_cache; fi
+    local number
+    for number in 1 2 3; do
+        has "own$number" "$(nexus-fuse exec box -- sh -c "touch src/own$number; sleep 0.02; ls src")"
+        touch "src/other$number"
+        has "other$number" "$(nexus-fuse exec box -- ls src)"
+    done
+    nexus-fuse stop box
+}
+
+# Writes the system calls $1 that the private daemon makes during the command $2... to /tmp/calls.
+with_daemon_traced() {
+    rm -f /tmp/attached /tmp/thread.*
+    strace -ff -y -o /tmp/thread -e trace="$1" -p "$(private_pid)" 2>/tmp/attached &
+    local tracer=$!
+    wait_until grep attached /tmp/attached
+    "${@:2}"
+    kill $tracer
+    wait $tracer || true
+    cat /tmp/thread.* >/tmp/calls
+}
+
+is_synced_by_now() { grep -q "^fsync.*$1>" /tmp/thread.*; }
+
+write_early_and_late() {
+    nexus-fuse exec box -- sh -c 'echo text >early; echo text >twice'
+    wait_until is_synced_by_now /early
+    wait_until is_synced_by_now /twice
+    nexus-fuse exec box -- bash -c 'echo more >>twice; mkdir -p new/dir; for name in {1..70}; do echo text >new/dir/$name; done'
+    nexus-fuse stop box
+    wait_until is_synced_by_now '/runs/[0-9]*/blobs'
+}
+
+tracked_runs_sync_their_own_files_and_no_others() {
+    new_project
+    # It keeps the daemon from exiting.
+    nexus-fuse run --project . --detach idle
+    local flags
+    for flags in '--branch side' ''; do
+        # shellcheck disable=SC2086
+        nexus-fuse run --project . $flags --detach box
+        with_daemon_traced fsync,syncfs write_early_and_late
+        lacks syncfs "$(cat /tmp/calls)"
+        between 1 1 "$(grep -c '/early>' /tmp/calls)"
+        between 2 3 "$(grep -c '/twice>' /tmp/calls)"
+        between 72 72 "$(grep -o '/new[^>]*>' /tmp/calls | sort -u | wc -l)"
+        between 72 73 "$(grep -o '/runs/[0-9]*/blobs/[0-9]*>' /tmp/calls | sort -u | wc -l)"
+    done
+    nexus-fuse stop idle
+}
+
+tracked_indexes_of_any_size_are_read_once() {
+    new_project
+    local long
+    long=$(printf '%0200d/' {1..10})
+    printf "100644 $(git rev-parse :README)\t$long%s\n" {1..2200} | git update-index --index-info
+    lacks index "$(nexus-fuse run --preset shell -- true 2>&1)"
+    has 'git tracks the hidden file' "$(nexus-fuse run --project . --hide README -- true 2>&1)"
+    rm .git/index
+    lacks index "$(nexus-fuse run --project . --hide README -- true 2>&1)"
+
+    git reset -q
+    nexus-fuse run --project . --detach box
+    for _ in {1..6}; do
+        nexus-fuse exec box -- sh -c 'echo more >>build/out'
+        nexus-fuse checkpoint box -m build
+    done
+    with_daemon_traced pread64 nexus-fuse timeline --run box
+    # The thread that works ahead may read it meanwhile.
+    between 1 2 "$(grep -c '"DIRC' /tmp/calls)"
+    nexus-fuse stop box
+}
+
 tracked_names_that_were_absent_appear() {
     new_project
     local flags name
@@ -51,7 +139,7 @@ tracked_names_that_were_absent_appear() {
         for name in src/made src/moved src/folder/file .vscode/tasks.json; do
             nexus-fuse exec box -- test ! -e $name
             if [ $name = src/moved ]; then mv src/made $name; else put $name text; fi
-            # An absent name would expire by itself after a minute.
+            # An absent name would expire by itself after five minutes.
             nexus-fuse exec box -- timeout 30 sh -c "until [ -e $name ]; do sleep 0.02; done"
         done
         # The watch reports the new file when its directory has moved already.

@@ -111,6 +111,9 @@ const HOST_CASES: &[(&str, u32)] = &[
 const COST_CASES: &[(&str, u32)] = &[
     ("tracked work needs few requests", NOBODY),
     ("tracked names that were absent appear", NOBODY),
+    ("tracked listings stay cached after own changes", NOBODY),
+    ("tracked runs sync their own files and no others", ROOT),
+    ("tracked indexes of any size are read once", ROOT),
     ("tracked locks on new files end at close", NOBODY),
     ("tracked reads can be left out of the log", NOBODY),
     ("tracked new files need few system calls", ROOT),

@@ -391,12 +391,6 @@ impl Branch {
         }
         state.journal.append(Entry::Found { path: path.to_vec(), version })
     }
-
-    /// Makes the branch durable.
-    pub(crate) fn sync(&self) -> Result<()> {
-        self.files.sync_all()?;
-        self.state().journal.sync()
-    }
 }
 
 impl State {

@@ -32,8 +32,10 @@ pub struct Change {
     pub path: Vec<u8>,
     /// The old path of a renamed file.
     pub old_path: Option<Vec<u8>>,
-    old: Option<File>,
-    new: Option<File>,
+    pub(super) old: Option<File>,
+    pub(super) new: Option<File>,
+    /// The result of [`Change::line_counts`], if it is known.
+    pub(super) counted_lines: Option<(u64, u64)>,
     /// Where the old side has the file, also if it has only moved with its directory.
     origin: Vec<u8>,
     /// For a renamed directory, the files that have moved with it unchanged, which only a patch names.
@@ -73,6 +75,7 @@ impl Change {
             old_path: None,
             old,
             new,
+            counted_lines: None,
             origin: path.to_vec(),
             contents: Contents::Listed(Vec::new()),
             is_for_review: false,
@@ -142,7 +145,13 @@ impl Change {
 
     /// The numbers of added and of deleted lines, if both sides are text.
     pub fn line_counts(&self) -> Option<(u64, u64)> {
+        if self.counted_lines.is_some() {
+            return self.counted_lines;
+        }
         let [Some(old), Some(new)] = self.texts() else { return None };
+        if old.is_empty() || new.is_empty() {
+            return Some((lines(&new).len() as u64, lines(&old).len() as u64));
+        }
         let edits = edits(&lines(&old), &lines(&new));
         Some(edits.iter().fold((0, 0), |sum, edit| (sum.0 + edit.new.len() as u64, sum.1 + edit.old.len() as u64)))
     }
@@ -237,7 +246,11 @@ impl Diff {
     pub fn of_span(run: &Recorder, span: Span, filter: &Filter) -> Result<Diff> {
         let _access = OwnerAccess::begin();
         let mut recording = run.lock();
-        recording.settle_all()?;
+        // The checkpoint at the end of a step has kept its versions.
+        if span.until.is_none_or(|until| until > recording.record().checkpoint) || !recording.record().moves.is_empty()
+        {
+            recording.settle_all()?;
+        }
         let is_named_inside = |dir: &Vec<u8>| filter.paths.iter().any(|named| named != dir && is_within(named, dir));
         let move_back = |moved: &Move| match moved.is_small {
             _ if !span.covers(moved.checkpoint) => MoveBack::Later,
@@ -245,7 +258,13 @@ impl Diff {
             false if is_named_inside(&moved.paths.from) => MoveBack::Files,
             false => MoveBack::Whole,
         };
-        let reverting = RunVersions::new(&run.tree, &run.store, recording.record()).reverting(span, &move_back)?;
+        let mut versions = RunVersions::new(&run.tree, &run.store, recording.record());
+        // A move takes steps to other paths.
+        if recording.record().moves.is_empty() {
+            versions.filter = Some(filter);
+        }
+        let reverting = versions.reverting(span, &move_back)?;
+        drop(versions);
         drop(recording);
         let mut changes =
             Changes { renames: reverting.renames.iter().map(Renamed::reversed).collect(), ..Changes::default() };

@@ -4,8 +4,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 
 use nexus_history::rules::filter::Scope;
-use nexus_history::rules::path::{ancestors, file_name};
+use nexus_history::rules::path::{ancestors, file_name, is_within};
 use nexus_history::rules::runnable::{Candidate, Role};
+use nexus_history::rules::units::stem;
 use nexus_history::rules::{Files, MemoryFiles};
 use nexus_history::{ExcludesFile, PathFilter};
 use nexus_kernel::Result;
@@ -15,7 +16,7 @@ use super::file::{File, is_dir};
 use super::steps::{Changes, Step, Steps, base_of, target_of};
 use crate::disk::{shown_path, split};
 use crate::record::Renamed;
-use crate::scopes::Scopes;
+use crate::scopes::{Scopes, holds_rules};
 use crate::tree::Tree;
 
 /// A larger index is not read.
@@ -44,12 +45,14 @@ pub(crate) struct Filtered {
     pub runnable: Vec<Candidate>,
 }
 
-/// Whether a file says what git ignores.
-fn holds_rules(path: &[u8]) -> bool {
-    file_name(path) == b".gitignore" || path.ends_with(b".git/index") || path.ends_with(b".git/info/exclude")
-}
-
 impl Filter {
+    /// Whether the changes of a path can make a difference. Ignore rules may be anywhere.
+    pub(crate) fn may_need(&self, path: &[u8]) -> bool {
+        let is_related =
+            |named: &Vec<u8>| is_within(path, named) || is_within(named, path) || stem(path) == stem(named);
+        !self.all || self.paths.is_empty() || self.paths.iter().any(is_related)
+    }
+
     /// Removes the steps that are not covered. They lead from an earlier state to that of `tree`.
     pub(crate) fn apply(&self, changes: &mut Changes, tree: &Tree) -> Result<Filtered> {
         let excludes_file = Some(ExcludesFile { rules: self.user_rules.clone(), is_of_repository: true });

@@ -8,6 +8,7 @@ mod apply;
 mod diff;
 pub(crate) mod file;
 mod filter;
+mod line_counts;
 mod merge;
 mod our_renames;
 mod overlay;
@@ -22,6 +23,7 @@ mod versions;
 pub use apply::finish_interrupted;
 pub use diff::{Change, Diff};
 pub use filter::Filter;
+pub use line_counts::LineCounts;
 pub use merge::commits::{
     BranchCommits, MovedRef, copy_commits, merge_commits, moved_refs, repositories, unmerged_commits,
 };

@@ -8,15 +8,17 @@ use std::cell::OnceCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use nexus_history::rules::path::{entries_within, join, lineage};
 use nexus_kernel::Result;
 use nexus_kernel::util::cold::{ColdCollect, ColdSort};
 
 use super::file::{File, Source};
+use super::filter::Filter;
 use super::steps::{Changes, Doubt, Step, Steps, base_of, target_of};
 use crate::disk::split;
-use crate::record::{Blob, Content, Interval, Move, Record, Renamed, Span, Store, Stored, Version};
+use crate::record::{Blob, Content, Interval, Move, Record, Renamed, Span, Store, Stored, Version, own_blob};
 use crate::tree::Tree;
 
 /// What becomes of a directory that the run has moved as a whole.
@@ -42,7 +44,9 @@ pub struct RunVersions<'a> {
     /// The entries of the reverts that count as part of any span.
     pub reverts: &'a [RangeInclusive<u64>],
     /// For each blob that the run has found, the first path that it had.
-    origins: HashMap<Blob, &'a [u8]>,
+    origins: &'a HashMap<Blob, Arc<[u8]>>,
+    /// The paths that it does not need get no steps.
+    pub filter: Option<&'a Filter>,
     /// See [`RunVersions::holders_of`]. Few comparisons need it, and a timeline makes one for each step.
     holders: OnceCell<HashMap<Blob, Vec<Holder<'a>>>>,
 }
@@ -53,17 +57,10 @@ struct Holder<'a> {
     at: usize,
 }
 
-fn own_blob(version: Option<&Version>) -> Option<Blob> {
-    Some(version?.stored().filter(|stored| !stored.is_below_branch)?.blob)
-}
-
 impl<'a> RunVersions<'a> {
     pub fn new(tree: &'a Tree, store: &'a Store, record: &'a Record) -> RunVersions<'a> {
-        let mut origins = HashMap::with_capacity(record.paths.values().map(|all| all.len().saturating_sub(1)).sum());
-        for (path, all) in &record.paths {
-            origins.extend(all.iter().filter_map(|one| Some((own_blob(one.found.as_ref())?, &**path))));
-        }
-        RunVersions { tree, store, record, reverts: &[], origins, holders: OnceCell::new() }
+        let origins = &record.index().found_at;
+        RunVersions { tree, store, record, reverts: &[], origins, filter: None, holders: OnceCell::new() }
     }
 
     /// Returns the intervals that have left a blob which the run has found.
@@ -85,7 +82,12 @@ impl<'a> RunVersions<'a> {
     /// Returns the steps that take back a part of the run. `move_back` is also asked about the moves after it.
     pub fn reverting(&self, span: Span, move_back: &dyn Fn(&Move) -> MoveBack) -> Result<Changes> {
         let mut changes = Changes::of_record(self.record);
-        for (path, intervals) in &self.record.paths {
+        // A revert may be later than the span.
+        let searched = if self.reverts.is_empty() { span } else { Span::since(span.since) };
+        for (path, intervals) in self.record.paths_in(searched) {
+            if self.filter.is_some_and(|filter| !filter.may_need(path)) {
+                continue;
+            }
             let due = intervals
                 .iter()
                 .rev()
@@ -273,5 +275,5 @@ fn follow(moved: &Move, changes: &mut Changes) {
         }
     }
     changes.relocate_renames(|path| moved.paths.apply(path));
-    changes.directories.insert(moved.paths.to.clone(), moved.id);
+    Arc::make_mut(&mut changes.directories).insert(moved.paths.to.clone(), moved.id);
 }

@@ -1,6 +1,7 @@
 //! [`Changes`]: the steps of each path that an undo or merge carries over, and how a branch's record becomes them.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 
 use nexus_history::rules::Files;
 use nexus_history::rules::path::lineage;
@@ -71,7 +72,7 @@ pub struct Changes {
     /// When the run or branch began.
     pub started: Timestamp,
     /// What the host had at some paths then.
-    pub directories: HashMap<Vec<u8>, DirectoryId>,
+    pub directories: Arc<HashMap<Vec<u8>, DirectoryId>>,
     /// In the undo of one step, the paths at which later steps have added a file.
     pub added_later: HashSet<Vec<u8>>,
 }

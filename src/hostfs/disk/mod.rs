@@ -2,19 +2,23 @@
 
 mod access;
 mod blocks;
+mod clock;
 mod copy;
 mod linked;
 mod memo;
 mod root;
 mod status;
+mod syncer;
 
 pub use access::OwnerAccess;
 pub use blocks::{Digest, has_same_bytes, read_range};
+pub use clock::ChangeClock;
 pub use copy::{Xattr, copy_content, copy_entry, read_xattrs, set_times, write_xattrs};
 pub use linked::{LINKED_GIT_DIR, shown_path};
 pub use memo::{Changing, Memo, note_move};
 pub use root::{Listed, Location, Root, split};
 pub use status::{DirectoryId, FileNumber, Identity, Status};
+pub use syncer::{SYNC_BATCH_FILES, Syncer, start_writeback, with_directories};
 
 use nexus_kernel::{Error, Result};
 use rustix::io::Errno;

@@ -8,6 +8,7 @@ mod file_system;
 mod locks;
 mod nodes;
 mod recent;
+pub(crate) mod recheck;
 mod watch;
 mod work_trees;
 
@@ -38,8 +39,8 @@ use crate::record::LARGE_BYTES;
 use crate::recorder::Recorder;
 use crate::tree::Tree;
 
-/// How long a name and its attributes may be cached. inotify misses writes to a mapping, so even a watch has a limit.
-const WATCHED_TTL: Duration = Duration::from_secs(60);
+/// How long a name and its attributes may be cached. What a watch misses is found by [`recheck`].
+const WATCHED_TTL: Duration = Duration::from_secs(24 * 3600);
 const UNWATCHED_TTL: Duration = Duration::from_secs(1);
 
 type Listener = Box<dyn Fn(&Invalidation<'_>) + Send + Sync>;

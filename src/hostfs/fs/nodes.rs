@@ -89,6 +89,10 @@ impl Nodes {
         self.by_identity.get(&status.identity).copied()
     }
 
+    pub fn all_files(&self) -> Vec<FileId> {
+        self.by_id.keys().copied().collect()
+    }
+
     pub fn all_links(&self) -> Vec<Link> {
         self.by_link.keys().cloned().collect()
     }

@@ -4,17 +4,18 @@ use std::collections::{HashMap, HashSet};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Weak;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use nexus_kernel::FileId;
 use nexus_services::{Edit, EditKind, EntryName};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::OFlags;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
-use super::HostFs;
 use super::nodes::{Link, Nodes};
 use super::recent::Author;
+use super::{HostFs, recheck};
 use crate::disk::{Memo, Root};
 
 /// The file systems that no other machine or mount can change: ext4, XFS, Btrfs, tmpfs, F2FS, ZFS, bcachefs and overlayfs.
@@ -107,7 +108,13 @@ impl Watch {
 
 /// Reports the host's changes until the file system is gone.
 pub fn follow(fs: &Weak<HostFs>, watch: &Watch) {
+    let mut rechecked = Instant::now();
+    let mut modified = HashSet::new();
     loop {
+        if rechecked.elapsed() >= recheck::INTERVAL {
+            rechecked = Instant::now();
+            recheck::start(fs, std::mem::take(&mut modified));
+        }
         watch.wait(WATCH_TIMEOUT);
         let Some(fs) = fs.upgrade() else { return };
         let events = watch.take();
@@ -115,7 +122,7 @@ pub fn follow(fs: &Weak<HostFs>, watch: &Watch) {
             fs.refresh();
         }
         if !events.is_empty() {
-            report(&fs, events);
+            report(&fs, events, &mut modified);
         }
         fs.nodes.lock().recent.end_period();
     }
@@ -145,7 +152,8 @@ fn echo(fs: &HostFs, link: &Link) -> Echo {
     if nodes.recent.is_own(link, status) { Echo::All } else { Echo::Name }
 }
 
-fn report(fs: &HostFs, events: Vec<Event>) {
+/// Adds the known files that the host has changed in place to `modified`.
+fn report(fs: &HostFs, events: Vec<Event>, modified: &mut HashSet<FileId>) {
     let Changes { mut links, summaries } = Changes::new(&mut fs.nodes.lock(), events);
     let memo = Memo::begin();
     links.retain(|link| echo(fs, link) != Echo::All);
@@ -163,6 +171,9 @@ fn report(fs: &HostFs, events: Vec<Event>) {
     fs.revalidate(links, dirs.into_iter().collect(), |nodes, link, status| {
         let Some(summary @ Summary { kind: Some(kind), .. }) = summaries.get(link) else { return };
         let Author::Host { previous } = nodes.recent.take_author(link, status) else { return };
+        if *kind == EditKind::Modified {
+            modified.extend(nodes.at(link));
+        }
         edits.push(Edit {
             entry: entry_name(link),
             kind: if previous.is_some() { EditKind::Replaced } else { *kind },

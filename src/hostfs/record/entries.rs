@@ -1,13 +1,15 @@
 //! The entries of a journal, and the [`Record`] that they add up to.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use nexus_history::rules::path::{below, entries_within, join, lineage};
 use nexus_kernel::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{Blob, Version};
+use super::{Blob, Version, own_blob};
 use crate::disk::{Digest, DirectoryId, FileNumber};
 
 /// One fact. The order of the variants is part of the format.
@@ -179,6 +181,14 @@ impl Span {
     }
 }
 
+/// Spares each step of a timeline a pass over all intervals.
+#[derive(Default)]
+pub struct PathIndex {
+    /// A path at which each blob was found.
+    pub found_at: HashMap<Blob, Arc<[u8]>>,
+    by_checkpoint: BTreeMap<u32, Vec<Arc<[u8]>>>,
+}
+
 /// All that a journal says.
 #[derive(Default)]
 pub struct Record {
@@ -193,7 +203,7 @@ pub struct Record {
     pub moves: Vec<Move>,
     pub remainders: Vec<Remainder>,
     pub digests: HashMap<Blob, Digest>,
-    pub directories: HashMap<Vec<u8>, DirectoryId>,
+    pub directories: Arc<HashMap<Vec<u8>, DirectoryId>>,
     pub names: HashMap<Vec<u8>, Vec<u64>>,
     pub staged: HashMap<Vec<u8>, Digest>,
     /// The first path of what has been renamed, by its current one.
@@ -213,6 +223,8 @@ pub struct Record {
     /// The number of the last [`Entry::Reverting`] or [`Entry::Redone`].
     pub last_revert: u64,
     pub(super) boot: String,
+    /// It lasts until the next entry.
+    index: OnceCell<PathIndex>,
     entries: u64,
     last_blob: u64,
 }
@@ -220,6 +232,30 @@ pub struct Record {
 impl Record {
     pub fn last(&self, path: &[u8]) -> Option<&Interval> {
         self.paths.get(path)?.last()
+    }
+
+    pub fn index(&self) -> &PathIndex {
+        self.index.get_or_init(|| {
+            let mut index = PathIndex::default();
+            for (path, intervals) in &self.paths {
+                let path = Arc::<[u8]>::from(&**path);
+                for one in intervals {
+                    index.found_at.extend(own_blob(one.found.as_ref()).map(|blob| (blob, path.clone())));
+                    index.by_checkpoint.entry(one.checkpoint).or_default().push(path.clone());
+                }
+            }
+            index
+        })
+    }
+
+    /// The paths that may have changed in a span, in order, with all their intervals.
+    pub fn paths_in(&self, span: Span) -> Vec<(&Vec<u8>, &Vec<Interval>)> {
+        let Some(until) = span.until else { return self.paths.iter().collect() };
+        let mut paths = BTreeSet::new();
+        for (_, changed) in self.index().by_checkpoint.range(span.since..until.max(span.since)) {
+            paths.extend(changed.iter().map(|path| &**path));
+        }
+        paths.into_iter().filter_map(|path| self.paths.get_key_value(path)).collect()
     }
 
     /// The number of the last entry.
@@ -308,6 +344,7 @@ impl Record {
 
     pub(super) fn apply(&mut self, entry: Entry) {
         self.entries += 1;
+        self.index.take();
         if let Entry::Found { path, version } | Entry::Left { path, version } = &entry {
             let blob = version.as_ref().and_then(Version::stored).map_or(0, |stored| stored.blob.0);
             self.last_blob = self.last_blob.max(blob);
@@ -372,7 +409,7 @@ impl Record {
                 self.last_blob = self.last_blob.max(blob.0);
                 self.digests.insert(blob, digest);
             }
-            Entry::Directory { path, id } => drop(self.directories.insert(path, id)),
+            Entry::Directory { path, id } => drop(Arc::make_mut(&mut self.directories).insert(path, id)),
             Entry::Renamed(paths) => {
                 let origin = self.origin(&paths.from).unwrap_or(paths.from.clone());
                 let moved = paths.take_from(&mut self.origins);

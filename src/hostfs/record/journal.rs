@@ -20,10 +20,20 @@ const MAGIC_1: &[u8] = b"nexus journal 1\n";
 const GAP: &[u8] = &[0; 16];
 /// While changes go on, the file's modification time is renewed this often.
 const RENEWAL: Duration = Duration::from_millis(10);
+/// Further changes are left out of [`Journal::touched`].
+pub const MAX_TOUCHED: usize = 100_000;
+
+/// A path whose change has begun or ended.
+pub struct Touched {
+    pub path: Vec<u8>,
+    pub is_open: bool,
+}
 
 /// A record and its file. Each entry is its length and its CRC-32C, as 32-bit little-endian numbers, and then postcard.
 pub struct Journal {
     pub record: Record,
+    /// The latest changes, if somebody follows them.
+    pub touched: Option<Vec<Touched>>,
     file: File,
     len: u64,
     /// The time up to which the previous process may have changed files.
@@ -63,6 +73,7 @@ impl Journal {
         }
         let mut journal = Journal {
             record,
+            touched: None,
             file,
             len: len.max(MAGIC.len()) as u64,
             last_alive: inode.mtime,
@@ -99,6 +110,12 @@ impl Journal {
         self.file.write_all(&frame).or_error().inspect_err(|_| drop(self.file.set_len(self.len)))?;
         self.len += frame.len() as u64;
         self.renewed = Instant::now();
+        if let Some(touched) = &mut self.touched
+            && let Entry::Found { path, .. } | Entry::Resumed { path } | Entry::Left { path, .. } = &entry
+            && touched.len() < MAX_TOUCHED
+        {
+            touched.push(Touched { path: path.clone(), is_open: !matches!(entry, Entry::Left { .. }) });
+        }
         let is_redo = matches!(entry, Entry::Redone(_));
         self.record.apply(entry);
         if is_redo {

@@ -1,6 +1,6 @@
 //! [`Store`]: the saved content of one run or branch, as one file for each blob.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
@@ -10,12 +10,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nexus_history::rules::MemoryFiles;
 use nexus_history::rules::path::join;
+use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
 use super::Blob;
-use crate::disk::{Location, OrError, Root, Status, copy_content, read_range};
+use super::copies::{Copies, SHARED_MODE, Sample, is_shared};
+use crate::disk::{Location, OrError, Root, Status, Syncer, copy_content, has_same_bytes, read_range};
 
 /// A larger file is copied without a lock, so that other changes go on.
 pub const LARGE_BYTES: u64 = 8 << 20;
@@ -59,6 +61,33 @@ pub struct Store {
     build_output: Mutex<HashSet<Blob>>,
     has_lost_build_output: AtomicBool,
     last_partial: AtomicU64,
+    copies: Mutex<Copies>,
+    unsynced: Mutex<Unsynced>,
+}
+
+/// The blobs that were saved since the last sync.
+#[derive(Default)]
+struct Unsynced {
+    names: Vec<Vec<u8>>,
+    /// How many of them [`Store::take_new_names`] has returned.
+    taken: usize,
+}
+
+/// The space that some saved files take. Several names of a shared copy count once.
+fn space_of(saved: impl IntoIterator<Item = Status>) -> u64 {
+    let mut seen = HashSet::new();
+    let mut bytes = 0;
+    for status in saved {
+        if !is_shared(&status) || seen.insert(status.number) {
+            bytes += status.inode.allocated;
+        }
+    }
+    bytes
+}
+
+/// The space that a saved file gives up with one of its names.
+fn freed_by_removal(saved: &Status) -> u64 {
+    if is_shared(saved) && saved.inode.nlink > 1 { 0 } else { saved.inode.allocated }
 }
 
 /// Removes the saved build output of the finished run that is stored in `home`, and returns the space that it took.
@@ -68,15 +97,15 @@ pub fn evict_build_output(home: &Path) -> u64 {
 }
 
 fn remove_build_output(root: &Root) -> u64 {
-    let mut freed_bytes = 0;
+    let mut removed = Vec::new();
     for entry in root.list(b"").unwrap_or_default() {
         if entry.name.ends_with(BUILD_SUFFIX.as_bytes())
             && root.locate(&entry.name).and_then(|it| it.remove(false)).is_ok()
         {
-            freed_bytes += entry.status.inode.allocated;
+            removed.push(entry.status);
         }
     }
-    freed_bytes
+    space_of(removed)
 }
 
 impl Store {
@@ -88,10 +117,12 @@ impl Store {
         let entries = root.list(b"")?;
         let of_build = |name: &[u8]| str::from_utf8(name).ok()?.strip_suffix(BUILD_SUFFIX)?.parse().ok().map(Blob);
         Ok(Store {
-            used_bytes: AtomicU64::new(entries.iter().map(|entry| entry.status.inode.allocated).sum()),
+            used_bytes: AtomicU64::new(space_of(entries.iter().map(|entry| entry.status))),
             build_output: Mutex::new(entries.iter().filter_map(|entry| of_build(&entry.name)).collect()),
             has_lost_build_output: AtomicBool::new(false),
             last_partial: AtomicU64::new(0),
+            copies: Mutex::default(),
+            unsynced: Mutex::default(),
             dir,
             root,
             budget,
@@ -132,6 +163,9 @@ impl Store {
 
     /// Saves a file by giving it another name. Returns `false` if that takes a copy.
     pub fn link(&self, blob: Blob, file: &Location<'_>, status: &Status) -> Result<bool> {
+        if is_shared(status) {
+            return Ok(false);
+        }
         let name = self.name(blob);
         let saved = self.root.locate(&name)?;
         self.charged(&name, status.inode.allocated, Room::Needed, || match file.link_to(&saved) {
@@ -142,9 +176,53 @@ impl Store {
         })
     }
 
-    /// Saves a copy, in place of what the blob has had.
+    /// Saves a copy, in place of what the blob has had. It takes no space if the store has made an equal one.
     pub fn copy(&self, blob: Blob, file: &File, room: Room) -> Result<()> {
-        self.write(&self.name(blob), Status::of(file)?.inode.allocated, room, |copy| copy_content(file, copy))
+        let inode = Status::of(file)?.inode;
+        self.copies.lock().remove(blob);
+        // Whatever prevents sharing, a copy will do.
+        let sample = Sample::of(file, inode.size, self.is_build_output(blob)).unwrap_or(None);
+        let candidates = sample.map(|sample| self.copies.lock().candidates(sample));
+        for earlier in candidates.unwrap_or_default() {
+            if self.share_if_equal(earlier, blob, file) == Ok(true) {
+                return Ok(());
+            }
+        }
+        self.write(&self.name(blob), inode.allocated, room, |copy| copy_content(file, copy))?;
+        if let Some(sample) = sample {
+            self.copies.lock().add(blob, sample);
+        }
+        Ok(())
+    }
+
+    fn share_if_equal(&self, earlier: Blob, blob: Blob, file: &File) -> Result<bool> {
+        let compared = self.open_blob(earlier)?;
+        if !has_same_bytes(&compared, file)? {
+            return Ok(false);
+        }
+        // A large file is compared while other changes go on, so the earlier blob may be another file by now.
+        let mut copies = self.copies.lock();
+        let earlier_name = self.name(earlier);
+        let copy = self.root.locate(&earlier_name)?;
+        if !copies.is_candidate(earlier) || copy.status()?.number != Status::of(&compared)?.number {
+            return Ok(false);
+        }
+        let name = self.name(blob);
+        copy.set_mode(SHARED_MODE)?;
+        copy.link_to(&copy.sibling(&name)?)?;
+        copies.duplicates.insert(blob);
+        self.unsynced.lock().names.push(name);
+        Ok(true)
+    }
+
+    /// Whether a blob has taken no space, because an equal one was there.
+    pub fn is_duplicate(&self, blob: Blob) -> bool {
+        self.copies.lock().duplicates.contains(&blob)
+    }
+
+    /// Shares none of the present copies with later blobs, because an undo may make them live files.
+    pub fn stop_sharing(&self) {
+        self.copies.lock().forget_candidates();
     }
 
     /// Durably saves a file of a git pack.
@@ -170,7 +248,7 @@ impl Store {
         let write = || {
             fill(&partial.open(OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC, 0o600)?)?;
             let saved = partial.sibling(name)?;
-            let replaced_bytes = saved.status().map_or(0, |old| old.inode.allocated);
+            let replaced_bytes = saved.status().map_or(0, |old| freed_by_removal(&old));
             partial.move_to(&saved)?;
             self.refund(replaced_bytes);
             Ok(true)
@@ -179,11 +257,33 @@ impl Store {
     }
 
     pub fn remove(&self, blob: Blob) {
-        if let Some(status) = self.status(blob)
-            && self.root.locate(&self.name(blob)).and_then(|file| file.remove(false)).is_ok()
-        {
-            self.refund(status.inode.allocated);
+        if let Some(removed) = self.unlink(blob) {
+            self.refund(freed_by_removal(&removed));
         }
+    }
+
+    /// Removes blobs that have become live files. Those that were shared have lost the mode that says so.
+    pub fn release(&self, blobs: &BTreeSet<Blob>) {
+        let mut seen = HashSet::new();
+        for blob in blobs {
+            if let Some(removed) = self.unlink(*blob)
+                && seen.insert(removed.number)
+            {
+                self.refund(removed.inode.allocated);
+            }
+        }
+    }
+
+    fn unlink(&self, blob: Blob) -> Option<Status> {
+        self.copies.lock().remove(blob);
+        let status = self.status(blob)?;
+        self.root.locate(&self.name(blob)).and_then(|file| file.remove(false)).ok()?;
+        Some(status)
+    }
+
+    /// The size beyond which it takes no copies that it can do without.
+    pub fn share_bytes(&self) -> u64 {
+        self.budget.share_bytes()
     }
 
     /// Whether this much more would leave it within its share of the space.
@@ -191,12 +291,23 @@ impl Store {
         self.used_bytes().saturating_add(bytes) <= self.budget.share_bytes()
     }
 
-    /// Makes these blobs and all names durable.
-    pub fn sync(&self, blobs: &[Blob]) -> Result<()> {
-        for saved in blobs.iter().filter_map(|blob| self.open_blob(*blob).ok()) {
-            saved.sync_all().or_error()?;
-        }
-        self.dir.ancestors().take(3).try_for_each(|dir| File::open(dir)?.sync_all()).or_error()
+    /// The names of the blobs that were saved since the last call or sync.
+    pub fn take_new_names(&self) -> Vec<Vec<u8>> {
+        let mut unsynced = self.unsynced.lock();
+        let new = unsynced.names.get(unsynced.taken..).unwrap_or_default().to_vec();
+        unsynced.taken = unsynced.names.len();
+        new
+    }
+
+    /// Makes the blobs that were saved since it was opened durable, and all names.
+    pub fn sync(&self, syncer: &Syncer) -> Result<()> {
+        let mut unsynced = self.unsynced.lock();
+        unsynced.names.cold_sort();
+        unsynced.names.dedup();
+        syncer.sync(&self.root, &unsynced.names)?;
+        *unsynced = Unsynced::default();
+        // Its directory, that of its run, that of all runs, and the data directory may all be new.
+        self.dir.ancestors().take(4).try_for_each(|dir| File::open(dir)?.sync_all()).or_error()
     }
 
     fn charged(&self, name: &[u8], bytes: u64, room: Room, save: impl FnOnce() -> Result<bool>) -> Result<bool> {
@@ -213,7 +324,9 @@ impl Store {
         }
         self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
         let saved = save();
-        if saved != Ok(true) {
+        if saved == Ok(true) {
+            self.unsynced.lock().names.push(name.to_vec());
+        } else {
             self.refund(bytes);
         }
         saved

@@ -40,6 +40,11 @@ pub struct Stored {
     pub is_below_branch: bool,
 }
 
+/// The blob of a regular file, unless that is the host's below a branch.
+pub fn own_blob(version: Option<&Version>) -> Option<Blob> {
+    Some(version?.stored().filter(|stored| !stored.is_below_branch)?.blob)
+}
+
 impl Version {
     /// Reads the version that `status` describes.
     pub fn read(file: &Location<'_>, status: &Status, blob: Blob) -> Result<Version> {

@@ -29,14 +29,17 @@ use nexus_kernel::{Clock, Error, Result, SystemClock, Timestamp};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::intervals::Purpose;
-use crate::disk::{Changing, FileNumber, Identity, Location, Memo, OwnerAccess, Status, copy_entry};
-use crate::record::{Blob, Budget, Content, Entry, Interval, Journal, Record, Store, Stored};
+use crate::disk::{
+    Changing, FileNumber, Identity, Location, Memo, OwnerAccess, Status, Syncer, copy_entry, with_directories,
+};
+use crate::record::{Blob, Budget, Content, Entry, Interval, Journal, Record, Store, Stored, Touched};
 use crate::scopes::Worth;
 use crate::tree::Tree;
 
 pub(crate) use self::own_files::NewFile;
+pub(crate) use self::saving::Keep;
 
-/// With more changed paths, syncing their file system is cheaper than syncing each.
+/// With more changed paths, and none synced ahead, syncing their file system is cheaper than syncing each.
 const MAX_SYNCED_PATHS: usize = 64;
 /// The name of a copy in the tracked directory, for the moment before it replaces a file.
 pub(crate) const TEMPORARY_NAME: &[u8] = b".nexus-replacement";
@@ -69,8 +72,8 @@ struct State {
     max_saved_entries: usize,
     /// The new paths of what was renamed without a saved copy.
     unsaved_moves: BTreeSet<Vec<u8>>,
-    /// The blobs that were saved since the last sync.
-    unsynced: Vec<Blob>,
+    /// That of a run whose files are synced while it goes on.
+    syncer: Option<Arc<Syncer>>,
     /// The number of changes that failed because a version could not be saved.
     refused: u64,
     /// The symbolic link that was read last. Reading it again would change the time of access that was just set.
@@ -130,7 +133,7 @@ impl Recorder {
             git_dirs: BTreeSet::new(),
             max_saved_entries: moves::MAX_SAVED_ENTRIES,
             unsaved_moves: BTreeSet::new(),
-            unsynced: Vec::new(),
+            syncer: None,
             refused: 0,
             last_link: None,
         };
@@ -152,6 +155,18 @@ impl Recorder {
     /// Makes all that the run has done so far durable, and keeps the versions that it has left.
     pub fn sync(&self) -> Result<()> {
         self.lock().sync()
+    }
+
+    /// Starts to list the changed paths. From now on, a sync skips what `syncer` has done.
+    pub(crate) fn follow_changes(&self, syncer: Arc<Syncer>) {
+        let mut state = self.state.lock();
+        state.journal.touched = Some(Vec::new());
+        state.syncer = Some(syncer);
+    }
+
+    /// The changes since the last call.
+    pub(crate) fn take_touched(&self) -> Vec<Touched> {
+        self.state.lock().journal.touched.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Adds a point to which an undo can return, and returns its number.
@@ -202,7 +217,9 @@ impl Recorder {
         let paths = &state.journal.record.paths;
         let exceeds = |counts: &mut dyn FnMut(&[u8]) -> bool| {
             let intervals = paths.iter().filter(|(path, _)| counts(path)).flat_map(|(_, all)| all);
-            intervals.filter_map(|one| Some(one.left.as_ref()?.stored()?.size)).fold(0, u64::saturating_add) > max_bytes
+            let versions = intervals.filter_map(|one| one.left.as_ref()?.stored());
+            let sizes = versions.filter(|left| !self.store.is_duplicate(left.blob)).map(|left| left.size);
+            sizes.fold(0, u64::saturating_add) > max_bytes
         };
         // The first sum needs no ignore rules.
         Ok(exceeds(&mut |_| true) && exceeds(&mut |path| !state.worth.is_build_output(path)))
@@ -411,10 +428,10 @@ impl Recording<'_> {
         self.state.journal.append(entry)
     }
 
-    /// Removes saved content that no interval needs any more.
+    /// Removes saved content that an undo has made live files.
     pub fn discard(&mut self, blobs: &BTreeSet<Blob>) {
         self.state.known.retain(|_, known| !blobs.contains(&known.blob));
-        blobs.iter().for_each(|blob| self.store.remove(*blob));
+        self.store.release(blobs);
     }
 
     /// Ends all changes in progress, and keeps the versions that the run has left since the last sync.
@@ -432,14 +449,22 @@ impl Recording<'_> {
         if self.record().unsynced.is_empty() {
             return Ok(());
         }
-        let blobs = std::mem::take(&mut self.state.unsynced);
-        if let Some(branch) = &self.tree.branch {
-            branch.sync()?;
-        } else if self.record().unsynced.len().max(blobs.len()) > MAX_SYNCED_PATHS {
-            self.tree.host.sync_all().and_then(|()| self.store.root.sync_all())?;
+        let unsynced = &self.record().unsynced;
+        if self.state.syncer.is_none() && (self.tree.branch.is_some() || unsynced.len() > MAX_SYNCED_PATHS) {
+            self.tree.writable().sync_all().and_then(|()| self.store.root.sync_all())?;
         } else {
-            self.record().unsynced.iter().try_for_each(|path| self.tree.sync_path(path))?;
-            self.store.sync(&blobs)?;
+            let syncer = self.state.syncer.clone().unwrap_or_default();
+            let mut of_branch = HashSet::new();
+            if let Some(branch) = &self.tree.branch {
+                // It also copies files that the run has not changed, with the rest of their repository or database.
+                of_branch.clone_from(&branch.state().journal.record.unsynced);
+                branch.store.sync(&syncer)?;
+            }
+            syncer.sync(self.tree.writable(), &with_directories(unsynced.union(&of_branch)))?;
+            self.store.sync(&syncer)?;
+        }
+        if let Some(branch) = &self.tree.branch {
+            branch.state().journal.sync()?;
         }
         self.state.journal.sync()
     }

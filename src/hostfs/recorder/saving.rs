@@ -18,6 +18,13 @@ const MAX_MOVED_BYTES: u64 = 256 << 20;
 /// With more changed paths, build output gets no digests, and its sizes and times have to do.
 const MAX_PATHS_FOR_BUILD_DIGESTS: usize = 1000;
 
+/// What is kept of a version that the run has left.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Keep {
+    Copy,
+    Digest,
+}
+
 impl Recorder {
     /// Saves a large file that the run is about to destroy, while other changes go on. After a failure, the change itself
     /// tries again, and reports it.
@@ -53,6 +60,24 @@ impl Recorder {
         copied.map(|()| recording.mark_saved(&status, known.blob, Saved::AsCopy))
     }
 
+    /// Keeps what the run has left at a path, as the next sync would. Returns the record, unless the path is being changed.
+    pub(crate) fn keep_ahead(&self, path: &[u8], keep: Keep) -> Option<Recording<'_>> {
+        let mut recording = self.lock_alone(path)?;
+        if recording.record().last(path)?.is_open {
+            return None;
+        }
+        if recording.record().unsynced.contains(path)
+            && let Some((_, known)) = recording.unsaved_left(path)
+            && !known.is_wanted
+        {
+            match keep {
+                Keep::Copy => recording.copy_left(path, known, Room::Spare),
+                Keep::Digest => recording.keep_digest(path, known).ok()?,
+            }
+        }
+        Some(recording)
+    }
+
     /// Locks the record once no copy of a file is in flight, so that the file can be written.
     pub(crate) fn lock_for_write(&self, file: &File) -> Result<Recording<'_>> {
         let mut recording = self.lock();
@@ -71,7 +96,6 @@ impl Recording<'_> {
         if let Some(known) = self.state.known.get_mut(&status.number).filter(|known| known.blob == blob) {
             known.saved = saved;
         }
-        self.state.unsynced.push(blob);
     }
 
     /// Takes the result of saving a version that a change needs. Only build output may be lost.
@@ -218,6 +242,8 @@ impl Recording<'_> {
         let is_unwritten = |now: &Status| known.links != now.inode.nlink || known.ctime == now.inode.ctime;
         location.status().ok().filter(|now| left.describes(now) && is_unwritten(now))?;
         let file = location.open_regular().ok()?;
+        // The run may have set the time of access. Only the owner can leave that alone.
+        let _ = rustix::fs::fcntl_setfl(&file, rustix::fs::OFlags::NOATIME);
         let result = read(&file).ok()?;
         Some((result, Status::of(&file).ok().filter(|now| left.describes(now))?))
     }
@@ -231,6 +257,10 @@ impl Recording<'_> {
         }
         // A new file has destroyed nothing, so its copy must not cost an earlier run its undo.
         let room = if self.is_git_state(path) || self.record().was_found(path) { Room::Needed } else { Room::Spare };
+        self.copy_left(path, known, room);
+    }
+
+    fn copy_left(&mut self, path: &[u8], known: Known, room: Room) {
         if room == Room::Spare && !self.store.is_within_share(known.size) {
             return;
         }
@@ -246,20 +276,21 @@ impl Recording<'_> {
             self.settle(path)?;
             self.keep_left(path);
             let Some((_, known)) = self.unsaved_left(path) else { continue };
-            let is_needless = known.is_wanted || known.size == 0 || is_git_object(path);
             let is_costly = paths.len() > MAX_PATHS_FOR_BUILD_DIGESTS || known.size > LARGE_BYTES;
-            if is_needless
-                || self.record().digests.contains_key(&known.blob)
-                || known.size > Digest::MAX_BYTES
-                || is_costly && self.state.worth.is_build_output(path)
-            {
-                continue;
-            }
-            if let Some((digest, _)) = self.read_left(path, Digest::of_file) {
-                self.append(Entry::Digest { blob: known.blob, digest })?;
+            if !(is_costly && self.state.worth.is_build_output(path)) {
+                self.keep_digest(path, known)?;
             }
         }
         Ok(())
+    }
+
+    fn keep_digest(&mut self, path: &[u8], known: Known) -> Result<()> {
+        let is_needless = known.is_wanted || known.size == 0 || is_git_object(path);
+        if is_needless || self.record().digests.contains_key(&known.blob) || known.size > Digest::MAX_BYTES {
+            return Ok(());
+        }
+        let Some((digest, _)) = self.read_left(path, Digest::of_file) else { return Ok(()) };
+        self.append(Entry::Digest { blob: known.blob, digest })
     }
 }
 

@@ -1,5 +1,7 @@
 //! The conformance suite, in place and on a branch. The suite `run` has the tests that need a mount.
 
+mod long_runs;
+
 use std::path::Path;
 use std::sync::Arc;
 

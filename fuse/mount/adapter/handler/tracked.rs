@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nexus_kernel::vfs::{CachePolicy, Invalidation};
-use nexus_kernel::{Clock, FileId, SystemClock, fs};
+use nexus_kernel::{FileId, fs};
+use nexus_server::runs::ChangeClock;
 use nexus_services::{Edit, EntryName, Tracked};
 
 use super::{FuseHandler, names, replay};
@@ -80,7 +81,7 @@ pub(super) fn listing_version(handler: &FuseHandler, dir: FileId) -> Option<u64>
     let is_watched = matches!(handler.policy(dir), CachePolicy::Expires { ttl, .. } if ttl > FILE_TTL);
     // The watch reports a moment later. The time covers that moment, unless a change within its tick leaves it as it is.
     let changed = handler.fs.cache().peek(dir)?.ctime;
-    let is_settled = changed.sec < SystemClock.now().sec - 1;
+    let is_settled = ChangeClock::now().has_passed(changed);
     let mut hasher = DefaultHasher::new();
     (names::listings_version(handler)?, changed.sec, changed.nsec).hash(&mut hasher);
     (is_watched && is_settled).then(|| hasher.finish())

@@ -22,8 +22,8 @@ use self::executor::execute;
 use super::file::{File, Source};
 use super::plan::Plan;
 use super::three_way::Outcome;
-use crate::disk::{OrError, OwnerAccess, Root, copy_content};
-use crate::record::{Blob, Renamed, Version};
+use crate::disk::{Location, OrError, OwnerAccess, Root, Status, copy_content};
+use crate::record::{Blob, Renamed, SHARED_MODE, Version, is_shared};
 use crate::recorder::Recorder;
 
 const NANOS_PER_SEC: u64 = 1_000_000_000;
@@ -87,7 +87,7 @@ pub fn apply(
         };
         let content = outcome.result.as_ref().filter(is_new_content);
         if let Some(file) = content {
-            stager.stage(number, file)?;
+            stager.stage(number, path, file)?;
             let is_only_moved =
                 matches!(&file.source, Source::Live { path, .. } if Some(path) == outcome.moved_from.as_ref());
             if !is_only_moved && !keeps_time(path, outcome) {
@@ -183,19 +183,72 @@ struct Stager<'a> {
     plan: &'a Plan<'a>,
     consumed: &'a BTreeSet<Blob>,
     /// The first staged file of each source, whose other names become hard links again.
-    first: HashMap<crate::FileNumber, String>,
+    first: HashMap<SourceId, String>,
     copies: Vec<String>,
 }
 
+/// Tells the sources of staged files apart.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct SourceId {
+    number: crate::FileNumber,
+    /// The blobs of a shared copy were separate files, and become such again.
+    blob: Option<Blob>,
+}
+
+impl SourceId {
+    fn of(file: &File, source: &Status) -> SourceId {
+        let is_shared = matches!(file.source, Source::Saved { .. }) && is_shared(source);
+        SourceId { number: source.number, blob: if is_shared { file.blob() } else { None } }
+    }
+}
+
 impl Stager<'_> {
-    fn stage(&mut self, number: usize, file: &File) -> Result<()> {
+    /// Stages a consumed blob by a link, which needs no space. Returns `false` if it has to be copied.
+    fn take_saved(&mut self, name: &str, path: &[u8], file: &File, saved: &Location<'_>) -> Result<bool> {
+        let status = saved.status()?;
+        let id = SourceId::of(file, &status);
+        // An undo that has failed may have changed the mode of a shared copy.
+        let is_original = file.number().is_some_and(|number| number.inode == status.number.inode);
+        let may_be_shared = is_shared(&status) || status.inode.nlink > 1 && !is_original;
+        // A live file changes, so no blob may stay behind that shares it. One of another path stays if its undo fails.
+        if may_be_shared
+            && (self.first.contains_key(&id) || self.consumed_names(path, &status)? != status.inode.nlink as usize)
+        {
+            return Ok(false);
+        }
+        let is_linked = saved.link_to(&self.root.locate(name.as_bytes())?).is_ok();
+        if is_linked {
+            self.first.insert(id, name.to_owned());
+        }
+        Ok(is_linked)
+    }
+
+    /// How many of the consumed blobs of a path are names of one saved file.
+    fn consumed_names(&self, path: &[u8], saved: &Status) -> Result<usize> {
+        let mut names = BTreeSet::new();
+        for file in self.plan.changes.of(path).iter().flat_map(|step| step.base.iter().chain(&step.target)) {
+            if let Source::Saved { root, name } = &file.source
+                && file.blob().is_some_and(|blob| self.consumed.contains(&blob))
+                && root.status(name)?.is_some_and(|other| other.number == saved.number)
+            {
+                names.insert(name);
+            }
+        }
+        Ok(names.len())
+    }
+
+    fn stage(&mut self, number: usize, path: &[u8], file: &File) -> Result<()> {
         let name = number.to_string();
         let staged = self.root.locate(name.as_bytes())?;
         let is_linked = match &file.source {
             // A branch's own store is not the run's to take from.
-            Source::Saved { root, name } if file.version.stored().is_some_and(|stored| !stored.is_below_branch) => {
+            Source::Saved { root, name: saved }
+                if file.version.stored().is_some_and(|stored| !stored.is_below_branch) =>
+            {
                 file.blob().is_some_and(|blob| self.consumed.contains(&blob))
-                    && root.locate(name)?.link_to(&staged).is_ok()
+                    // With this mode, a live file would pass for a shared copy.
+                    && file.version.mode != SHARED_MODE
+                    && self.take_saved(&name, path, file, &root.locate(saved)?)?
             }
             // The plan moves the file.
             Source::Live { root, path } if std::ptr::eq(&**root, self.plan.tree.writable()) => {
@@ -214,8 +267,8 @@ impl Stager<'_> {
         } else {
             Some(file.source.open()?)
         };
-        let number = source.as_ref().map(crate::disk::Status::of).transpose()?.map(|status| status.number);
-        if let Some(first) = number.and_then(|number| self.first.get(&number)) {
+        let id = source.as_ref().map(Status::of).transpose()?.map(|status| SourceId::of(file, &status));
+        if let Some(first) = id.and_then(|id| self.first.get(&id)) {
             return self.root.locate(first.as_bytes())?.link_to(&staged);
         }
         let mut copy = staged.open(OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?;
@@ -224,7 +277,7 @@ impl Stager<'_> {
             (None, Source::Bytes(bytes)) => copy.write_all(bytes).or_error()?,
             (None, _) => {}
         }
-        self.first.extend(number.map(|number| (number, name.clone())));
+        self.first.extend(id.map(|id| (id, name.clone())));
         self.copies.push(name);
         Ok(())
     }

@@ -25,7 +25,7 @@ use super::plan::{IsOpen, Plan};
 use super::steps::Step;
 use super::three_way::Policy;
 use crate::disk::OwnerAccess;
-use crate::record::{Blob, Entry, Interval, Move, Record, Remainder, Version};
+use crate::record::{Blob, Entry, Interval, Move, Record, Remainder, Version, is_shared};
 use crate::recorder::{Recorder, Recording};
 
 /// What to undo.
@@ -101,6 +101,7 @@ fn undo_selected(recording: &mut Recording<'_>, mut selection: Selection<'_>) ->
     // Comparisons read the tree, so they all come before it changes.
     let mut done = finished_paths(&plan, recording.record());
     let consumed = unneeded(recording.record(), &finished_steps(&plan, &done));
+    recording.store.stop_sharing();
     let failed = carry_out(&plan, request, &consumed, &mut outcome)?;
     let has_failed = |path: &Vec<u8>| failed.contains(&reported(&plan.final_path(path)));
     let failed_units: HashSet<_> =
@@ -279,7 +280,7 @@ fn forget(recording: &mut Recording<'_>, finished: &HashSet<u64>) -> Result<()> 
     let mut live = BTreeSet::new();
     let mut entries = Vec::new();
     for blob in unneeded(recording.record(), finished) {
-        if let Some(saved) = recording.store.status(blob).filter(|saved| saved.inode.nlink > 1) {
+        if let Some(saved) = recording.store.status(blob).filter(|saved| saved.inode.nlink > 1 && !is_shared(saved)) {
             live.insert(blob);
             entries.push(Entry::Released { blob, number: saved.number });
         }

@@ -13,6 +13,7 @@ use super::{UndoOutcome, UndoRequest};
 use crate::changes::file::Source;
 use crate::changes::run_steps::RunVersions;
 use crate::disk::OwnerAccess;
+use crate::disk::Syncer;
 use crate::record::{Entry, Room};
 use crate::recorder::{Recorder, Recording};
 
@@ -42,28 +43,28 @@ pub fn redo(
 
 /// Saves the versions again that the undo has moved from the run's store into the tree, as it left them.
 fn save_released_blobs(run: &Recording<'_>, undo: &Recorder, entries: &RangeInclusive<u64>) -> Result<()> {
-    let mut missing = HashMap::new();
+    let mut missing = HashMap::<_, Vec<_>>::new();
     for (entry, released) in &run.record().released {
         if entries.contains(entry) && run.store.status(released.blob).is_none() {
-            missing.insert(released.number, released.blob);
+            missing.entry(released.number).or_default().push(released.blob);
         }
     }
     let of_undo = undo.lock();
     let versions = RunVersions::new(&undo.tree, &undo.store, of_undo.record());
-    let mut saved = Vec::new();
     for (path, intervals) in &of_undo.record().paths {
         for left in intervals.iter().filter_map(|one| one.left.as_ref()) {
             let Some(number) = left.stored().map(|stored| stored.number) else { continue };
-            let Some(&blob) = missing.get(&number) else { continue };
+            let Some(blobs) = missing.get(&number) else { continue };
             // The undo may have moved its directory afterwards.
             let moved = of_undo.record().moves.iter().find_map(|moved| moved.paths.apply(path));
             let file = versions.file(moved.as_ref().unwrap_or(path), left)?;
             if !matches!(file.source, Source::None) {
-                run.store.copy(blob, &file.source.open()?, Room::Needed)?;
+                for blob in blobs {
+                    run.store.copy(*blob, &file.source.open()?, Room::Needed)?;
+                }
                 missing.remove(&number);
-                saved.push(blob);
             }
         }
     }
-    run.store.sync(&saved)
+    run.store.sync(&Syncer::default())
 }
