@@ -37,6 +37,8 @@ pub struct Zone {
     pub has_quorum: bool,
     /// Whether the zone is quiescent.
     pub resting: bool,
+    /// The index of the last entry in this node's log.
+    pub last: Option<u64>,
     /// The bytes of log that are retained for other members.
     pub log_bytes: u64,
     /// The configured number of content replicas.

@@ -13,6 +13,7 @@
 
 #[doc(hidden)]
 pub mod integrity;
+mod latency;
 mod locks;
 pub mod membership;
 pub mod node;

@@ -23,8 +23,8 @@ use crate::volume::engine::Engine;
 
 /// How often [`Offline::sync`] checks for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long it waits for one response of the quorum.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long it waits for one response of the quorum, which takes a follower up to three round trips.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1300);
 
 /// Whether this node works offline in a zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -17,14 +17,16 @@ use nexus_kernel::{Command, Error, Result, Zone, model};
 use parking_lot::Mutex;
 
 use super::records::{incarnation_key, read};
+use crate::cluster::latency::{MAX_ROUND_TRIP, REPLY_TIMEOUT};
 use crate::cluster::node::JoinedZone;
 use crate::cluster::pki::ZoneId;
 use crate::cluster::raft::{Member, MemberId, Membership, Role};
 use crate::cluster::rpc::links::ClientLinks;
 use crate::cluster::rpc::{CallError, PeerClient, RpcError};
 
-/// How long to wait for the other members before opening the zone without their answer.
-const GREET_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for the other members before opening the zone without their answer. TCP and TLS take a round
+/// trip each before the request.
+const GREET_TIMEOUT: Duration = MAX_ROUND_TRIP.saturating_mul(2).saturating_add(REPLY_TIMEOUT);
 /// How long an unresponsive peer is skipped. A node may share many zones with the same peers.
 const SKIP_UNRESPONSIVE: Duration = Duration::from_secs(30);
 /// How long a peer's first Raft requests wait for its answer. It may be unable to receive the question.

@@ -13,6 +13,7 @@ use super::ZoneNode;
 use super::dormancy::{self, FEW_ZONES};
 use super::joined::JoinedZone;
 use super::pacing::{MAX_AWAKE, Pacer};
+use crate::cluster::latency::REPLY_TIMEOUT;
 use crate::cluster::pki::ZoneId;
 use crate::cluster::raft::{MemberId, ProcessId, QuiesceOffer, Vote};
 use crate::cluster::rpc::{Alive, CallError, MAX_QUIESCENT_ZONES, PeerClient};
@@ -23,8 +24,6 @@ const TICK: Duration = Duration::from_millis(100);
 const EMPTY_TICK: Duration = Duration::from_secs(1);
 /// Interval between coalesced heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout of one heartbeat attempt.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(400);
 /// Number of zones' connections that a heartbeat tries in turn.
 const MAX_ATTEMPTS: usize = 3;
 /// Timeout of a follower's reply to an offer to quiesce.
@@ -166,7 +165,7 @@ async fn send_heartbeats(process: ProcessId, carrier: Carrier, led: Vec<Follower
 async fn send_heartbeat(alive: &Alive, carrier: &Carrier, led: &[Follower]) -> Option<Vec<ZoneId>> {
     let last = carrier.lock().clone();
     if let Some(client) = last
-        && let Ok(awake) = client.alive(alive, HEARTBEAT_TIMEOUT).await
+        && let Ok(awake) = client.alive(alive, REPLY_TIMEOUT).await
     {
         return Some(awake);
     }
@@ -174,7 +173,7 @@ async fn send_heartbeat(alive: &Alive, carrier: &Carrier, led: &[Follower]) -> O
         let membership = joined.zone().group().status().membership;
         let client = membership.members.get(member).map(|about| joined.links().client(*member, about));
         if let Some(Ok(client)) = client
-            && let Ok(awake) = client.alive(alive, HEARTBEAT_TIMEOUT).await
+            && let Ok(awake) = client.alive(alive, REPLY_TIMEOUT).await
         {
             *carrier.lock() = Some(client);
             return Some(awake);

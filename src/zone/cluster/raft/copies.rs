@@ -29,6 +29,10 @@ pub trait Copies: Send + Sync {
     /// stored the bytes durably. Neither call may be made from an async task.
     fn begin(&self, spans: Vec<Span>) -> Copying;
 
+    /// Hints that [`Copies::begin`] will soon be called with all of `spans`. It never blocks or reads the zone's state.
+    #[doc(hidden)]
+    fn send_ahead(&self, _spans: Vec<Span>) {}
+
     /// Whether the zone has been granted access to `span`. Backs
     /// [`Zone::is_entitled`](nexus_kernel::Zone::is_entitled).
     fn is_disclosed(&self, span: &Span) -> bool {

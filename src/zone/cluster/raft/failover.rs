@@ -21,9 +21,8 @@ use super::log::entry::{MemberId, Membership, Position, Vote};
 use super::messages::{Links, TransferLeader, VoteRequest};
 use super::reachability::Reachability;
 use super::read::outage::is_in_contact;
+use crate::cluster::latency::REPLY_TIMEOUT;
 
-/// How long to wait for members to report their last log positions.
-const POLL_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a leader that sends heartbeats may ignore a follower's requests.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Extra time per follower, in order of id, so that they do not start competing elections.
@@ -151,7 +150,7 @@ impl FastFailover {
                 true => self.group.on_vote(pre_vote),
                 false => self.links.link(*id, member).vote(pre_vote),
             };
-            let reply = tokio::time::timeout(POLL_TIMEOUT, reply).await.ok()?.ok()?;
+            let reply = tokio::time::timeout(REPLY_TIMEOUT, reply).await.ok()?.ok()?;
             Some((reply.vote.term, Candidate { last: reply.last, has_files: !member.witness, id: Reverse(*id) }))
         });
         let replies: Vec<_> = join_all(sent).await.into_iter().flatten().collect();

@@ -4,6 +4,8 @@
 //! [`ReplicaStore`], `replica_repair` makes up for missing copies, and `replica_cleanup` deletes dead ones. Readers
 //! fetch what they lack through [`SharedContent`], from the `serving` side of other members.
 
+mod content_stream;
+mod distances;
 pub(crate) mod grants;
 pub(crate) mod locators;
 pub(crate) mod replica_cleanup;
@@ -12,6 +14,7 @@ pub(crate) mod replica_store;
 pub(crate) mod replicator;
 #[doc(hidden)]
 pub mod room;
+mod sent_ahead;
 pub(crate) mod serving;
 mod shared_content;
 mod shortfall;

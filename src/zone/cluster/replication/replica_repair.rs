@@ -95,6 +95,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
         }
         if Instant::now() >= next_probe {
             probe_others(&joined).await;
+            joined.copies().measure_distances();
             next_probe = Instant::now() + PROBE_INTERVAL;
         }
         let began = Instant::now();

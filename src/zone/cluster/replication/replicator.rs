@@ -1,26 +1,28 @@
 //! Replicates newly written content to other members before its metadata is proposed.
 //!
 //! The zone's replica count says how many nodes must hold each byte. Concurrent writers are batched into shared
-//! messages.
+//! messages, and large writes are sent ahead of their proposals.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::ops::RangeInclusive;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{StreamExt, TryStreamExt};
 use nexus_kernel::model;
 use nexus_kernel::{BlobId, ContentStore, Error, Result};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
+use super::content_stream::{ContentStream, Failure, bytes};
+use super::distances::Distances;
 use super::grants::BlobGrants;
 use super::replica_store::Part;
+use super::sent_ahead::{Claim, SentAhead};
 use super::shortfall::{Shortfall, Target};
-use super::transfer_window::TransferWindow;
+use crate::cluster::latency::REPLY_TIMEOUT;
 use crate::cluster::membership::records::{DEFAULT_REPLICAS, REPLICAS_KEY, read};
 use crate::cluster::raft::{Consensus, Copies, Copying, Member, MemberId, QuorumTimeout, Replica, Span};
 use crate::cluster::rpc::PeerClient;
@@ -28,11 +30,6 @@ use crate::cluster::rpc::links::ClientLinks;
 
 /// Maximum size of a batch of concurrent writes.
 const MAX_BATCH_BYTES: u64 = 4 << 20;
-/// Bounds on the size of one message. Small messages let the sender, the network and the receiver's disk work in
-/// parallel.
-const MESSAGE_BYTES: RangeInclusive<u64> = 16 << 10..=1 << 20;
-/// Maximum number of messages of a batch in flight to one member.
-const MESSAGES_IN_FLIGHT: usize = 4;
 /// Maximum number of batches in flight.
 const BATCHES_IN_FLIGHT: usize = 4;
 /// How long a small write waits for the batch in flight, so that more writes share the next message and its fsync.
@@ -49,18 +46,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const FAILURE_PENALTY: Duration = Duration::from_secs(10);
 /// Timeout of the first round if this node and the witnesses form a quorum by themselves.
 const FIRST_TIMEOUT_WITH_WITNESS: Duration = Duration::from_millis(1500);
-/// How long the other data members then have to answer a liveness check.
-const LIVENESS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval of liveness checks while all other data members are presumed down.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Why a copy could not be made.
-enum Failure {
-    /// The data cannot be read on this node.
-    Local(Error),
-    /// The peer failed or did not respond.
-    Remote(String),
-}
 
 struct Request {
     spans: Vec<Span>,
@@ -93,8 +80,9 @@ pub struct ReplicatorDeps {
 struct Shared {
     parts: ReplicatorDeps,
     batch_slots: Arc<Semaphore>,
-    /// The current message size for each member.
-    windows: Mutex<HashMap<MemberId, Arc<TransferWindow>>>,
+    streams: Mutex<HashMap<MemberId, Arc<ContentStream>>>,
+    sent_ahead: SentAhead,
+    distances: Arc<Distances>,
     failed_at: Mutex<HashMap<MemberId, Instant>>,
     /// No other data member is reachable, so new writes exist on this node only.
     unreplicated: AtomicBool,
@@ -110,7 +98,9 @@ impl Replicator {
         let shared = Arc::new(Shared {
             parts,
             batch_slots: Arc::new(Semaphore::new(BATCHES_IN_FLIGHT)),
-            windows: Mutex::default(),
+            streams: Mutex::default(),
+            sent_ahead: SentAhead::default(),
+            distances: Arc::default(),
             failed_at: Mutex::default(),
             unreplicated: AtomicBool::new(false),
             repair_needed: AtomicBool::new(true),
@@ -138,8 +128,27 @@ impl Replicator {
 
     /// Where copies can go now, and how many are required.
     pub fn target(&self) -> Target {
-        let data_members = self.data_members().into_iter().map(|(id, _)| id).collect();
-        Target { data_members, copies: self.replica_count().saturating_sub(1) }
+        self.shared.target()
+    }
+
+    /// Measures the round trips to the members in the background, if that is due and there is a choice among them.
+    pub fn measure_distances(&self) {
+        let shared = &self.shared;
+        if !shared.distances.take_turn() {
+            return;
+        }
+        let members = shared.data_members();
+        if !(2..=members.len()).contains(&shared.replica_count()) {
+            return;
+        }
+        let is_idle = shared.parts.group.status().resting;
+        for (id, member) in members {
+            if !(is_idle && shared.distances.knows(id))
+                && let Ok(client) = shared.parts.links.client(id, &member)
+            {
+                self.runtime.spawn(shared.distances.clone().measure(client));
+            }
+        }
     }
 
     /// The count of bytes that have too few copies.
@@ -161,22 +170,54 @@ impl Copies for Replicator {
         if let Err(error) = self.shared.parts.grants.note(&spans) {
             return Box::new(|| Err(error));
         }
+        let Claim { unsent, transfers } = self.shared.sent_ahead.claim(spans);
         if self.shared.replica_count() < 2 || self.shared.data_members().is_empty() {
             return Box::new(|| Ok(()));
         }
-        let (done, copied) = oneshot::channel();
-        let gone = || Error::Unavailable("the zone is closed".into());
-        let sent = self.sender.blocking_send(Request { spans, done });
+        self.measure_distances();
+        let copied = self.runtime.block_on(enqueue(&self.sender, unsent));
+        let sender = self.sender.clone();
+        let shared = self.shared.clone();
+        let all_copied = async move {
+            let mut failed = Vec::new();
+            for transfer in transfers {
+                failed.extend(transfer.finish(&shared.target()).await);
+            }
+            let resent = enqueue(&sender, failed).await;
+            for result in [copied, resent].into_iter().flatten() {
+                result.await.map_err(|_| Error::Unavailable("the zone is closed".into()))??;
+            }
+            Ok(())
+        };
         let (runtime, replica) = (self.runtime.clone(), self.shared.parts.replica.clone());
-        Box::new(move || {
-            sent.map_err(|_| gone())?;
-            runtime.block_on(replica.disconnection.interrupt(async { copied.await.unwrap_or_else(|_| Err(gone())) }))
-        })
+        Box::new(move || runtime.block_on(replica.disconnection.interrupt(all_copied)))
+    }
+
+    fn send_ahead(&self, spans: Vec<Span>) {
+        let Some(done) = self.shared.sent_ahead.add(spans.clone()) else { return };
+        let shared = self.shared.clone();
+        self.runtime.spawn(async move {
+            if let Some(target) = shared.copy_ahead(&spans).await {
+                // The write may have been dropped meanwhile.
+                let _ = done.send(target);
+            }
+        });
     }
 
     fn is_disclosed(&self, span: &Span) -> bool {
         self.shared.parts.grants.has(span)
     }
+}
+
+/// Queues `spans` for the next batch, if there are any. Returns the receiver of the result.
+async fn enqueue(queue: &mpsc::Sender<Request>, spans: Vec<Span>) -> Option<oneshot::Receiver<Result<()>>> {
+    if spans.is_empty() {
+        return None;
+    }
+    let (done, copied) = oneshot::channel();
+    // A closed queue drops the request, which the receiver reports.
+    let _ = queue.send(Request { spans, done }).await;
+    Some(copied)
 }
 
 async fn run(shared: Arc<Shared>, mut queue: mpsc::Receiver<Request>) {
@@ -216,10 +257,6 @@ async fn run(shared: Arc<Shared>, mut queue: mpsc::Receiver<Request>) {
     }
 }
 
-fn bytes(spans: &[Span]) -> u64 {
-    spans.iter().map(|span| span.len).sum()
-}
-
 impl Shared {
     fn replica_count(&self) -> usize {
         let mut replica_count = None;
@@ -241,56 +278,46 @@ impl Shared {
         let mut others: Vec<(MemberId, Member)> = others.collect();
         let failed_at = self.failed_at.lock();
         // A stable order keeps the copies of one blob on the same members.
-        others.sort_by_key(|(id, _)| {
-            (failed_at.get(id).is_some_and(|since| since.elapsed() < FAILURE_PENALTY), id.0.wrapping_sub(me.0))
+        others.sort_by_cached_key(|(id, _)| {
+            let has_failed = failed_at.get(id).is_some_and(|since| since.elapsed() < FAILURE_PENALTY);
+            (has_failed, self.distances.rank(*id), id.0.wrapping_sub(me.0))
         });
         others
     }
 
-    /// Reads the payload of a message.
-    fn read(&self, spans: &[Span]) -> Result<Vec<Part>> {
-        let part = |span: &Span| {
-            let mut buf = vec![0; span.len as usize];
-            self.parts.content.read_to_copy(span.blob, span.offset, &mut buf)?;
-            Ok(Part { blob: span.blob, offset: span.offset, bytes: buf.into() })
-        };
-        tokio::task::block_in_place(|| spans.iter().map(part).collect())
+    fn target(&self) -> Target {
+        let data_members = self.data_members().into_iter().map(|(id, _)| id).collect();
+        Target { data_members, copies: self.replica_count().saturating_sub(1) }
     }
 
-    /// Sends `spans` to a member as pipelined messages. The last one is sent once all others are acknowledged, and
-    /// makes them durable.
+    fn stream(&self, member: MemberId) -> Arc<ContentStream> {
+        self.streams.lock().entry(member).or_default().clone()
+    }
+
+    /// Stores `spans` durably on one member. `timeout` applies to each message.
     async fn send(&self, client: &PeerClient, spans: &[Span], timeout: Duration) -> std::result::Result<(), Failure> {
-        let blobs: BTreeSet<BlobId> = spans.iter().map(|span| span.blob).collect();
-        let window = self
-            .windows
-            .lock()
-            .entry(client.member())
-            .or_insert_with(|| Arc::new(TransferWindow::within(MESSAGE_BYTES)))
-            .clone();
-        let (window, mut running) = (&*window, FuturesUnordered::new());
-        let mut left: VecDeque<Span> = spans.iter().copied().collect();
-        while !left.is_empty() {
-            let message = next_message(&mut left, window.get());
-            let parts = self.read(&message).map_err(Failure::Local)?;
-            let (max_pending, durable) = match left.front() {
-                Some(_) => (MESSAGES_IN_FLIGHT - 1, Vec::new()),
-                None => (0, blobs.iter().copied().collect()),
-            };
-            while running.len() > max_pending {
-                running.try_next().await?;
-            }
-            running.push(async move {
-                let began = Instant::now();
-                let kept = client.keep_content(parts, &durable, timeout).await;
-                // An immediate failure says nothing about the link's bandwidth.
-                if kept.is_ok() || began.elapsed() >= LIVENESS_TIMEOUT {
-                    window.record(bytes(&message), began.elapsed());
-                }
-                kept.map_err(|error| Failure::Remote(error.to_string()))
-            });
+        let _busy = (bytes(spans) >= SMALL_WRITE).then(|| self.distances.large_transfer());
+        let read = |span: &Span, buf: &mut [u8]| self.parts.content.read_to_copy(span.blob, span.offset, buf);
+        let keep = |parts: Vec<Part>| async move {
+            let blobs: BTreeSet<BlobId> = parts.iter().map(|part| part.blob).collect();
+            client.keep_content(parts, &Vec::from_iter(blobs), timeout).await.map_err(|error| error.to_string())
+        };
+        self.stream(client.member()).send(spans, &read, keep).await
+    }
+
+    /// Makes one attempt to copy `spans` before they are proposed. Returns the target that it has met in full.
+    async fn copy_ahead(&self, spans: &[Span]) -> Option<Target> {
+        let target = self.target();
+        let members = self.data_members();
+        let needed = target.copies.min(members.len());
+        // On a slow link, the commit of the previous layer would time out behind this content.
+        let is_fast = members.iter().take(needed).all(|(id, _)| self.stream(*id).is_fast());
+        if !is_fast || self.unreplicated.load(Ordering::Acquire) {
+            return None;
         }
-        while running.try_next().await?.is_some() {}
-        Ok(())
+        let round = self.round(members.get(..needed)?, needed, spans, FIRST_TIMEOUT);
+        let (kept, _) = self.parts.replica.disconnection.interrupt(round).await.ok()?;
+        (kept == needed).then_some(target)
     }
 
     /// Copies `spans` to as many members as the zone requires.
@@ -351,7 +378,7 @@ impl Shared {
 
     /// Returns whether any of these members responds.
     async fn any_alive(&self, data_members: &[(MemberId, Member)]) -> bool {
-        let until = Instant::now() + LIVENESS_TIMEOUT;
+        let until = Instant::now() + REPLY_TIMEOUT;
         let checks: FuturesUnordered<_> =
             data_members.iter().map(|(id, member)| self.parts.links.is_alive(*id, member, until)).collect();
         checks.any(|is_alive| async move { is_alive }).await
@@ -437,22 +464,6 @@ impl Shared {
         };
         (id, sent.map_err(named))
     }
-}
-
-/// Takes up to `budget` bytes from the front of `left` for the next message.
-fn next_message(left: &mut VecDeque<Span>, mut budget: u64) -> Vec<Span> {
-    let mut message = Vec::new();
-    while budget > 0
-        && let Some(span) = left.pop_front()
-    {
-        let len = span.len.min(budget);
-        message.push(Span { len, ..span });
-        if len < span.len {
-            left.push_front(Span { offset: span.offset + len, len: span.len - len, ..span });
-        }
-        budget -= len;
-    }
-    message
 }
 
 /// Encodes the replica count for the zone's `sys` table.

@@ -26,10 +26,11 @@ use tower_service::Service;
 use super::cork::Corked;
 use super::idle_timeout::IdleTimeoutStream;
 use super::tunnel::{Tunnel, Tunnels};
+use crate::cluster::latency::MAX_ROUND_TRIP;
 use crate::cluster::pki::tls;
 use crate::cluster::raft::MemberId;
 
-/// How long to wait for an address to accept or refuse a connection.
+/// How long to wait for an address to accept or refuse a connection, beyond the round trip.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(200);
 /// A tunnel takes up to this many times the round trips of a direct connection, so its timeouts are that much longer.
 const TUNNEL_FACTOR: u32 = 3;
@@ -42,8 +43,8 @@ const PING_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const MAX_FRAME_SIZE: u32 = 256 << 10;
 /// HTTP/2 flow-control window of one call. It must hold several content messages, or the two ends take turns waiting.
 pub(super) const CALL_WINDOW: u32 = 4 << 20;
-/// HTTP/2 flow-control window of a connection.
-pub(super) const CONNECTION_WINDOW: u32 = 8 << 20;
+/// HTTP/2 flow-control window of a connection: twice the content in flight, since it is replenished in large steps.
+pub(super) const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Maximum number of concurrent calls of one client.
 const MAX_CALLS: usize = 256;
 
@@ -116,6 +117,8 @@ struct State {
     route: Option<Route>,
     /// Whether that connection is known to have ended.
     is_route_stale: bool,
+    /// How long the last TCP handshake took.
+    round_trip: Duration,
 }
 
 impl Target {
@@ -129,6 +132,7 @@ impl Target {
             connected: None,
             route: None,
             is_route_stale: false,
+            round_trip: Duration::ZERO,
         };
         Target { name, detour: OnceLock::new(), state: Mutex::new(state) }
     }
@@ -166,13 +170,18 @@ impl Target {
         (state.connected, state.not_before) = (None, None);
     }
 
+    /// Reads wait for this in an outage, so near members do not get the time that the most distant would need.
+    fn refusal_timeout(&self) -> Duration {
+        REFUSAL_TIMEOUT + self.state.lock().round_trip.min(MAX_ROUND_TRIP)
+    }
+
     pub(super) async fn is_gone(&self) -> bool {
         if self.was_tunnelled() {
             return false;
         }
         let addresses = self.state.lock().addresses.clone();
         let refused = addresses.iter().map(|address| async move {
-            let tried = tokio::time::timeout(REFUSAL_TIMEOUT, TcpStream::connect(address)).await;
+            let tried = tokio::time::timeout(self.refusal_timeout(), TcpStream::connect(address)).await;
             matches!(tried, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
         });
         !addresses.is_empty() && join_all(refused).await.into_iter().all(|refused| refused)
@@ -182,10 +191,10 @@ impl Target {
         let addresses = self.state.lock().addresses.clone();
         let probes = FuturesUnordered::new();
         if self.was_tunnelled() {
-            probes.push(succeeds(REFUSAL_TIMEOUT, self.find_address()).boxed());
+            probes.push(succeeds(self.refusal_timeout(), self.find_address()).boxed());
         } else {
             for address in &addresses {
-                probes.push(succeeds(REFUSAL_TIMEOUT, self.dial(address)).boxed());
+                probes.push(succeeds(self.refusal_timeout(), self.dial(address)).boxed());
             }
         }
         probes.push(succeeds(TUNNEL_FACTOR * REFUSAL_TIMEOUT, self.through_tunnel(Timing::default())).boxed());
@@ -238,7 +247,9 @@ impl Target {
     }
 
     async fn dial(&self, address: &str) -> io::Result<TcpStream> {
+        let began = Instant::now();
         let tcp = TcpStream::connect(address).await?;
+        self.state.lock().round_trip = began.elapsed();
         if let Some(detour) = self.detour.get()
             && detour.tunnels.upgrade().is_some_and(|tunnels| tunnels.is_misdirected(detour.member, &tcp))
         {

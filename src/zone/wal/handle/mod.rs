@@ -25,8 +25,8 @@ use super::writer::{ImagesUpTo, Writer};
 ///
 /// - Opening modifies no WAL file. The first write completes recovery.
 /// - When [`Wal::append`] returns, the record survives a SIGKILL of this process.
-/// - When [`Wal::sync_to`] returns, all records up to that LSN, and the content written before them, survive a power
-///   loss. Concurrent callers share one sync.
+/// - When [`Wal::sync_to`] returns, all records up to that LSN, and the content written before their last command,
+///   survive a power loss. Concurrent callers share one sync.
 /// - After a failed sync, or a write with an unknown outcome, all writes fail with [`Error::Unavailable`].
 /// - Dropping the WAL without [`Wal::close`] is equivalent to a crash.
 pub struct Wal {
@@ -43,6 +43,8 @@ pub struct Wal {
     group_commit: GroupCommit,
     syncs: AtomicU64,
     image_bytes: AtomicU64,
+    /// The LSN of the last command of a local zone. Changed with `state` held.
+    last_command: AtomicU64,
     /// All records after this LSN are retained, whatever the zones need. Changed with `state` held.
     kept_after: AtomicU64,
 }
@@ -133,6 +135,7 @@ impl Wal {
             group_commit: GroupCommit::new(durable),
             syncs: AtomicU64::new(0),
             image_bytes: AtomicU64::new(0),
+            last_command: AtomicU64::new(0),
             kept_after: AtomicU64::new(NO_RETENTION),
         }))
     }
@@ -190,7 +193,8 @@ impl Wal {
         self.append_record(class, zone, RecordKind::Command, payload)
     }
 
-    /// Appends a record of a replicated zone's Raft log. Otherwise like [`Wal::append`].
+    /// Appends a record of a replicated zone's Raft log. Content that it refers to must be durable already. Otherwise
+    /// like [`Wal::append`].
     pub fn append_group(&self, zone: ZoneIndex, class: SpaceClass, payload: &[u8]) -> Result<Lsn> {
         if zone == NO_ZONE {
             return Err(Error::Invalid);
@@ -214,6 +218,7 @@ impl Wal {
         let State::Writing(writer) = &mut *state else { return Err(closed()) };
         let appended = writer.append(&self.pool, class, zone, kind, payload, self.durable());
         match &appended {
+            Ok(lsn) if kind == RecordKind::Command => self.last_command.store(lsn.0, Ordering::Relaxed),
             Ok(_) | Err(Error::NoSpace | Error::QuotaExceeded | Error::TooLong) => {}
             Err(error) => self.poison(error),
         }
@@ -256,7 +261,11 @@ impl Wal {
             let mut state = self.writing()?;
             let State::Writing(writer) = &mut *state else { return Err(closed()) };
             // The lock excludes new records, so the images cover the content of all records so far.
-            let settles = if self.take_images(writer)? { None } else { Some(writer.images()) };
+            let is_journaled = self.take_images(writer)?;
+            // A Raft entry need not wait for the content that a large write has added behind it.
+            let has_command = self.last_command.load(Ordering::Relaxed) > self.durable().0;
+            let is_needed = has_command || writer.unsettled_bytes() >= self.config.unsettled_bytes;
+            let settles = (is_needed && !is_journaled).then(|| writer.images());
             (writer.sync_work(), settles)
         };
         self.syncs.fetch_add(1, Ordering::Relaxed);

@@ -331,3 +331,16 @@ fn file_data_is_never_mistaken_for_records() {
         assert_eq!(Fixture::open(&torn).log.last(), before, "offset {offset}");
     }
 }
+
+#[test]
+fn large_content_is_synced_only_once_a_command_may_refer_to_it() {
+    let fixture = Fixture::open(&SimDisk::new());
+    let piece = fixture.content.write(&[1; 2 * IMAGE_BYTES as usize]);
+    let sync_entry = || {
+        fixture.log.sync_to(fixture.log.append_group(ZoneIndex(4), SpaceClass::Normal, b"entry").unwrap()).unwrap();
+        fixture.synced().0
+    };
+    assert_eq!(sync_entry(), 0);
+    fixture.log.append(ZONE, SpaceClass::Normal, &command(piece).encode().unwrap()).unwrap();
+    assert!(sync_entry() > 0);
+}

@@ -6,8 +6,9 @@ use nexus_kernel::model::Inode;
 use nexus_kernel::ports::write_behind::{FileWrite, WriteBehind};
 use nexus_kernel::{Ino, Result, Timestamp};
 
+use super::Delegate;
+use super::state::Policy;
 use super::writers::Writers;
-use super::{Delegate, Policy};
 use crate::cluster::raft::outage_gate::OutageGate;
 use crate::cluster::raft::proposal::queue::outcome_unknown;
 use crate::cluster::raft::write_behind::WriteBehindBuffer;

@@ -13,10 +13,10 @@
 
 use nexus_kernel::{Command, Error, MetaRead, Outcome, Result, machine};
 
-use super::Shared;
 use super::journal::JournalRound;
 use super::revocation::LaterChanges;
 use super::speculative::SpeculativeState;
+use super::state::Shared;
 use super::table::{AccessSet, DelegationRecord, DelegationScope};
 use super::worker::RETRY_DELAY;
 

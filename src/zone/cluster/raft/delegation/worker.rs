@@ -6,14 +6,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use nexus_kernel::model::keys;
-use nexus_kernel::{Command, Error, Ino, Outcome, Result, Table};
+use nexus_kernel::{Command, Error, Ino, Outcome, Result};
 use parking_lot::MutexGuard;
 
+use super::created;
 use super::journal::{Journal, JournalRound};
 use super::replay::{CutOff, REVOKED, is_refused};
-use super::table::{AccessSet, DELEGATION_VERSION, DelegationRecord, DelegationScope, holder_key, recall_key};
-use super::{Mode, Policy, Shared, State, created};
+use super::state::{Mode, Policy, Shared, State};
+use super::table::{AccessSet, DELEGATION_VERSION, DelegationRecord, DelegationScope, holder_key};
+use crate::cluster::latency::MAX_ROUND_TRIP;
 use crate::cluster::raft::write_behind::Sink;
 use crate::cluster::raft::zone::INO_BLOCK;
 
@@ -25,12 +26,15 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 const CLOSE_DELAY: Duration = Duration::from_secs(5);
 /// How long an unused delegation is kept.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the read lease is renewed. It lasts three times as long.
-const RENEW_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a holder checks the mount options and its deferred changes, which do not wake it.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The initial and maximum exponential backoff before a recalled scope is requested again.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// How long to wait for proposals in flight before postponing a request for a delegation.
-const IN_FLIGHT_TIMEOUT: Duration = Duration::from_millis(50);
+/// The bounds of the wait for proposals in flight. A follower's write takes three round trips.
+const MIN_IN_FLIGHT_TIMEOUT: Duration = Duration::from_millis(50);
+const MAX_IN_FLIGHT_TIMEOUT: Duration = MAX_ROUND_TRIP.saturating_mul(4);
+/// How long a restarted member waits for each step of catching up, before it checks for a shutdown.
+const CATCH_UP_TIMEOUT: Duration = MAX_ROUND_TRIP.saturating_mul(3);
 /// The most individual inodes in a scope, the recent changes that qualify an inode, and the most inode number ranges.
 const MAX_INODES: usize = 64;
 const HOT_THRESHOLD: u32 = 4;
@@ -73,16 +77,17 @@ pub struct Times {
     not_before: Option<Instant>,
     /// The other members' change count at the last check, and since when it has had that value.
     others: Option<(u64, Instant)>,
-    /// When the delegation was last used, and when the lease was last renewed.
+    /// When the delegation was last used.
     used: Option<Instant>,
-    renewed: Option<Instant>,
+    /// The longest that a commit has taken since the last request for a delegation.
+    slowest_commit: Duration,
     /// When the oldest queued command was acknowledged.
     first: Option<Instant>,
     /// The backoffs for the whole zone and for individual inodes.
     everything: Backoff,
     contested: HashMap<Ino, Backoff>,
     /// The recall marker from before the delegation was acquired.
-    recall: Option<Bytes>,
+    pub recall: Option<Bytes>,
 }
 
 impl Times {
@@ -97,6 +102,17 @@ impl Times {
         if is_first {
             self.first = self.used;
         }
+    }
+
+    /// Records the duration of a commit that was not speculative.
+    pub fn committed(&mut self, took: Duration) {
+        self.slowest_commit = self.slowest_commit.max(took);
+    }
+
+    /// How long to wait for proposals in flight before postponing a request for a delegation. All other changes wait
+    /// meanwhile, so it covers an ordinary commit on this network, but not one that is stuck.
+    fn take_in_flight_timeout(&mut self) -> Duration {
+        (3 * std::mem::take(&mut self.slowest_commit)).clamp(MIN_IN_FLIGHT_TIMEOUT, MAX_IN_FLIGHT_TIMEOUT)
     }
 
     /// Backs off from whatever the recall marker `mark` names.
@@ -143,7 +159,6 @@ enum Action {
     CommitRound,
     Acquire,
     Release { recalled: bool },
-    Renew,
     Wait(Duration),
     Idle,
     End,
@@ -160,12 +175,6 @@ impl Shared {
                 Action::CommitRound => self.commit_round(),
                 Action::Acquire => self.acquire(),
                 Action::Release { recalled } => self.release(recalled),
-                Action::Renew => {
-                    self.state.lock().times.renewed = Some(Instant::now());
-                    if let Err(error) = self.renew(Instant::now() + RENEW_INTERVAL) {
-                        tracing::debug!("cannot renew a zone's read lease: {error}");
-                    }
-                }
                 Action::Wait(at_most) => self.signal.wait(seen, at_most),
                 Action::Idle => {
                     self.signal.wait(seen, IDLE_TIMEOUT);
@@ -188,7 +197,7 @@ impl Shared {
         let (now, is_ours) = (Instant::now(), self.held().is_some());
         let policy = self.policy();
         let is_allowed = policy != Policy::Sync;
-        let recall = if is_ours { self.recall_mark() } else { None };
+        let recall = if is_ours { self.recall_mark().unwrap_or_default() } else { None };
         let state = self.state.lock();
         let times = &state.times;
         let since = |at: Option<Instant>| at.map_or(IDLE_SLEEP, |at| now.duration_since(at));
@@ -201,12 +210,9 @@ impl Shared {
             if recalled || state.stopping || state.must_release || !is_allowed || is_idle {
                 return Action::Release { recalled };
             }
-            // On a slow link the next renewal is always due, and must not keep a close waiting.
+            // A request for more must not keep a close waiting.
             if is_deferring && is_due {
                 return Action::CommitRound;
-            }
-            if since(times.renewed) >= RENEW_INTERVAL {
-                return Action::Renew;
             }
             if state.wants_more {
                 return Action::Acquire;
@@ -216,14 +222,12 @@ impl Shared {
             return if is_due {
                 Action::CommitRound
             } else {
-                Action::Wait((delay - since(times.first)).min(RENEW_INTERVAL))
+                Action::Wait((delay - since(times.first)).min(POLL_INTERVAL))
             };
         }
         match state.mode {
             Mode::Switching => Action::Wait(RETRY_DELAY),
-            Mode::Delegated => {
-                Action::Wait((RENEW_INTERVAL - since(times.renewed)).min(IDLE_TIMEOUT - since(times.used)))
-            }
+            Mode::Delegated => Action::Wait(POLL_INTERVAL.min(IDLE_TIMEOUT - since(times.used))),
             Mode::Replicated if state.stopping => Action::End,
             // A request whose outcome was unknown has succeeded after all.
             Mode::Replicated if is_ours => Action::Release { recalled: false },
@@ -312,8 +316,8 @@ impl Shared {
 
     /// Waits until every committed entry is applied locally.
     fn replica_is_current(&self) -> Result<()> {
-        let index = self.proposals.proposer().read_index(Instant::now() + BACKOFF.0)?;
-        match index == 0 || self.replica.wait_applied(index - 1, BACKOFF.0) {
+        let index = self.proposals.proposer().read_index(Instant::now() + CATCH_UP_TIMEOUT)?;
+        match index == 0 || self.replica.wait_applied(index - 1, CATCH_UP_TIMEOUT) {
             true => Ok(()),
             false => Err(Error::Unavailable("this member is behind".into())),
         }
@@ -329,21 +333,6 @@ impl Shared {
         if let Some(journal) = &mut state.journal {
             journal.clear()?;
             journal.begin(state.round);
-        }
-        Ok(())
-    }
-
-    fn recall_mark(&self) -> Option<Bytes> {
-        self.replica.state().fetch(Table::Sys, &keys::sys(&recall_key(self.replica.me()))).unwrap_or_default()
-    }
-
-    /// Renews the read lease. If the delegation cannot then be confirmed, schedules its release.
-    pub(super) fn renew(&self, until: Instant) -> Result<()> {
-        let proposer = self.proposals.proposer();
-        proposer.read_index(until)?;
-        if !proposer.lease().await_delegation_valid() || self.held().is_none() {
-            self.state.lock().must_release = true;
-            self.signal.notify();
         }
         Ok(())
     }
@@ -394,9 +383,10 @@ impl Shared {
             return;
         }
         self.set_mode(&mut state, Mode::Switching);
+        let until = now + state.times.take_in_flight_timeout();
         while state.committing > 0 {
-            if self.changed.wait_until(&mut state, now + IN_FLIGHT_TIMEOUT).timed_out() {
-                state.times.not_before = Some(now + QUIET_PERIOD);
+            if self.changed.wait_until(&mut state, until).timed_out() {
+                state.times.not_before = Some(until + QUIET_PERIOD);
                 self.set_mode(&mut state, was);
                 return;
             }
@@ -405,19 +395,21 @@ impl Shared {
         let round = state.round - 1;
         let began = held.as_ref().filter(|_| was == Mode::Delegated).map_or(round, |held| held.began);
         let ours = DelegationRecord { session: self.replica.session(), began, round, scope };
+        // Started first, so that the delegation is confirmed by the time it is granted.
+        let renewal = self.proposals.proposer().keep_renewing();
         let taken = MutexGuard::unlocked(&mut state, || {
             begun?;
             // Read the marker before the delegation becomes visible, so that any recall of it changes the marker.
-            let recall = self.recall_mark();
+            let recall = self.recall_mark()?;
             self.compare(held.as_ref(), Some(&ours))?;
-            self.proposals.proposer().read_index(Instant::now() + BACKOFF.0)?;
             Ok::<_, Error>(recall)
         });
         let now = Some(Instant::now());
         state.is_request_in_doubt = taken.as_ref().is_err_and(Error::is_indeterminate);
         match taken {
             Ok(recall) => {
-                (state.times.used, state.times.renewed) = (now, now);
+                state.times.used = now;
+                state.renewal.get_or_insert(renewal);
                 if was == Mode::Replicated {
                     (state.times.recall, state.must_release) = (recall, false);
                 }
@@ -477,7 +469,13 @@ impl Shared {
         } else {
             self.speculative.finish_round();
         }
-        self.state.lock().settled += commands.len() as u64;
+        let mut state = self.state.lock();
+        state.settled += commands.len() as u64;
+        // A round can take longer than the idle timeout, and callers that wait for it are not idle.
+        if state.waiting > 0 || state.is_full() {
+            state.times.used = Some(Instant::now());
+        }
+        drop(state);
         self.changed.notify_all();
     }
 
@@ -535,8 +533,9 @@ impl Shared {
                 return;
             }
             self.set_mode(&mut state, Mode::Switching);
+            state.renewal = None;
         }
-        let mark = self.recall_mark();
+        let mark = self.recall_mark().unwrap_or_default();
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let signal_progress = recalled.then(|| scope.spawn(|| self.signal_progress(&done)));

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
+use nexus_kernel::command::SAVES_VERSION;
 use nexus_kernel::{Error, Metastore, Result};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, LinearizableReadError, RaftError};
@@ -26,12 +27,14 @@ use super::timers::RaftTimers;
 use super::tracked_log::TrackedLog;
 use super::types::{TypeConfig, log_id, membership, position, raft_entry, raft_vote, vote};
 use super::writes::Writes;
+use crate::cluster::latency::MAX_ROUND_TRIP;
 use crate::cluster::raft::consensus::{Consensus, GroupStatus, Role};
 use crate::cluster::raft::log::entry::{Member, MemberId, Membership, Position, Vote};
 use crate::cluster::raft::log::unapplied::UnappliedEntries;
 use crate::cluster::raft::messages::{Append, AppendReply, Links, Refusal, TransferLeader, VoteReply, VoteRequest};
+use crate::cluster::raft::proposal::batch::Batch;
 use crate::cluster::raft::quiescence::{ProcessId, QuiesceOffer, Quiescence, QuiescenceConfig};
-use crate::cluster::raft::read::lease_grantor::ReadLeaseGrantor;
+use crate::cluster::raft::read::lease_grantor::{ReadLeaseGrantor, steady_now};
 use crate::cluster::raft::state::replica::{AppliedState, Replica};
 
 /// The timeouts and limits of a Raft group.
@@ -55,7 +58,7 @@ pub struct GroupConfig {
 impl Default for GroupConfig {
     fn default() -> Self {
         GroupConfig {
-            heartbeat: Duration::from_millis(400),
+            heartbeat: MAX_ROUND_TRIP,
             election: Duration::from_millis(500),
             snapshot_entries: 20_000,
             keep_entries: 10_000,
@@ -181,6 +184,16 @@ pub(super) async fn confirm(raft: &Inner) -> std::result::Result<u64, Refusal> {
     }
 }
 
+/// Whether a follower qualifies for a new read lease.
+fn may_hold_lease(replica: &Replica, leases: &ReadLeaseGrantor, member: MemberId) -> bool {
+    // Use the committed membership, which the next leader also knows. Commits never wait for learners.
+    let voters: BTreeSet<MemberId> = replica.applied_state().membership.voters.into_iter().flatten().collect();
+    // Before release 0.4.0, a member cannot use its write delegation without a lease.
+    let depends_on_lease = replica.command_version() < SAVES_VERSION && replica.held.is_held_by(member);
+    voters.contains(&member)
+        && (depends_on_lease || !leases.distant.lock().would_slow_writers(member, &voters, steady_now()))
+}
+
 fn our_vote_reply(reply: &raft::VoteResponse<TypeConfig>) -> VoteReply {
     VoteReply { vote: vote(&reply.vote), granted: reply.vote_granted, last: reply.last_log_id.as_ref().map(position) }
 }
@@ -209,6 +222,9 @@ impl Consensus for Group {
 
     fn propose(&self, batch: Bytes) -> BoxFuture<'static, std::result::Result<Position, Refusal>> {
         self.note_activity();
+        if let Some(member) = Batch::proposer(&batch) {
+            self.leases.distant.lock().note_proposal(member, steady_now());
+        }
         let writes = self.writes.clone();
         async move { writes.propose(batch).await }.boxed()
     }
@@ -245,11 +261,9 @@ impl Consensus for Group {
         self.note_activity();
         let (raft, replica, leases, me) = (self.raft.clone(), self.replica.clone(), self.leases.clone(), self.me);
         async move {
-            // Use the committed membership, which the next leader also knows. Commits never wait for learners.
-            let votes = replica.applied_state().membership.voters.iter().any(|voters| voters.contains(&member));
             let granted = match member == me {
                 true => Some(0),
-                false if votes => leases.grant(member),
+                false if may_hold_lease(&replica, &leases, member) => leases.grant(member),
                 false => None,
             };
             let index = confirm(&raft).await?;

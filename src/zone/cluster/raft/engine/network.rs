@@ -20,7 +20,7 @@ use super::replication_stream;
 use super::types::{RaftVote, TypeConfig, entry, log_id, position, raft_vote, vote};
 use crate::cluster::raft::log::entry::{Member, MemberId, Vote};
 use crate::cluster::raft::messages::{self, Append, AppendReply, Link, Links};
-use crate::cluster::raft::read::lease_grantor::ReadLeaseGrantor;
+use crate::cluster::raft::read::lease_grantor::{ReadLeaseGrantor, steady_now};
 use crate::cluster::raft::state::proposers;
 
 /// Creates openraft's network client for each member.
@@ -163,6 +163,8 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
         // All requests of a stream carry the same vote.
         let by: Arc<OnceLock<Vote>> = Arc::default();
         let noted = by.clone();
+        // Only the first request is timed, since later replies queue behind withheld ones. Each heartbeat is a first.
+        let mut opened = Some(steady_now());
         let appends = input.map(move |rpc| {
             noted.get_or_init(|| vote(&rpc.vote));
             append(&rpc)
@@ -175,6 +177,9 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
         let reads = Box::new(move || given.holds(target));
         let replies =
             replication_stream::replies(link, appends, reads, limit, replication_stream::IDLE).then(move |reply| {
+                if let (Some(sent), Ok(_)) = (opened.take(), &reply) {
+                    leases.distant.lock().note_reply(target, sent, steady_now());
+                }
                 let (leases, by) = (leases.clone(), by.get().copied());
                 async move {
                     if let (Ok(reply), Some(by)) = (&reply, by) {

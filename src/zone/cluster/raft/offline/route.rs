@@ -9,6 +9,7 @@ use nexus_kernel::{Command, Error, Ino, Outcome, Result};
 use parking_lot::{Condvar, Mutex};
 
 use super::{LocalBranch, adopt};
+use crate::cluster::raft::copies::Span;
 use crate::cluster::raft::delegation::Delegate;
 use crate::cluster::raft::write_behind::Sink;
 
@@ -170,6 +171,12 @@ impl Sink for Route {
             Some(branch) => [first, then].map(|command| adopt(branch, command)),
             None => self.delegate.propose_in_order(first, then),
         })
+    }
+
+    fn send_ahead(&self, spans: Vec<Span>) {
+        if !self.is_offline() {
+            self.delegate.send_ahead(spans);
+        }
     }
 
     fn version(&self) -> u8 {

@@ -44,6 +44,17 @@ const BATCH_COMMANDS: usize = 512;
 const BATCH_BYTES: usize = 1 << 20;
 /// How long to wait for news of another leader before retrying the last one.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How often a [`LeaseRenewal`] asks the leader. A read lease lasts three times as long.
+const RENEW_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A task that renews this member's read lease until it is dropped.
+pub(crate) struct LeaseRenewal(JoinHandle<()>);
+
+impl Drop for LeaseRenewal {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
 
 /// Commands that must go into the same entry.
 pub struct Queued {
@@ -120,6 +131,22 @@ impl Proposer {
         let disconnection = &self.client.replica.disconnection;
         self.read_index_batcher
             .request(until, || self.runtime.block_on(disconnection.interrupt(self.client.read_index(until))))
+    }
+
+    /// Renews the read lease in the background, where no commit or reader waits for it.
+    pub(crate) fn keep_renewing(&self) -> LeaseRenewal {
+        let client = self.client.clone();
+        LeaseRenewal(self.runtime.spawn(async move {
+            loop {
+                let began = Instant::now();
+                client.group.rest().note_use(began);
+                let request = client.read_index(began + LEADER_TIMEOUT);
+                if let Err(error) = client.replica.disconnection.interrupt(request).await {
+                    tracing::debug!("cannot renew a zone's read lease: {error}");
+                }
+                tokio::time::sleep_until((began + RENEW_INTERVAL).into()).await;
+            }
+        }))
     }
 
     /// Performs a ReadIndex request of its own, even while this member is offline.
@@ -412,6 +439,7 @@ impl LeaderClient {
             };
             let refusal = match tokio::time::timeout(left, response).await {
                 Ok(Ok((index, granted))) => {
+                    self.lease.note_read_index(sent, index);
                     if granted {
                         self.lease.note_granted(sent, index);
                     }

@@ -25,6 +25,7 @@ use crate::cluster::raft::delegation::{
 use crate::cluster::raft::log::entry::MemberId;
 use crate::cluster::raft::offline::{LocalBranch, adopt};
 use crate::cluster::raft::pause::is_detached;
+use crate::cluster::raft::read::lease::MAX_INDEX_AGE;
 use crate::cluster::raft::read::lease_grantor::steady_now;
 use crate::cluster::raft::saves::{Condition, is_lock_name};
 use crate::cluster::raft::state::replica::Replica;
@@ -37,8 +38,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest time that a change waits for a pause to end.
 const MAX_PAUSE: Duration = Duration::from_secs(300);
 /// How long the holder of a recalled delegation may show no progress before the delegation is revoked. Slightly longer
-/// than the holder needs to restart and replay its intent journal.
+/// than the holder needs to restart and replay its intent journal. Holders rely on it, so it must never shrink.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(3);
+// Clock rates may differ by 25%.
+const _: () = assert!(5 * MAX_INDEX_AGE.as_millis() <= 4 * RECALL_TIMEOUT.as_millis());
 /// The timeout of a command that was already acknowledged under a delegation: in effect, until the node shuts down.
 const FOREVER: Duration = Duration::from_secs(24 * 3600);
 /// How long the leader has to respond when writes have timed out, for them to be proposed again.

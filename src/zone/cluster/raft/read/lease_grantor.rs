@@ -24,6 +24,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::distant_readers::DistantReaders;
 use crate::cluster::raft::log::entry::{MemberId, Vote};
 
 /// The command version that introduced read leases.
@@ -84,6 +85,8 @@ pub struct ReadLeaseGrantor {
     state: Mutex<State>,
     acked: Notify,
     others: OnceLock<Others>,
+    /// Decides who should get no new lease. Leases that were granted are honoured regardless.
+    pub distant: Mutex<DistantReaders>,
 }
 
 impl State {

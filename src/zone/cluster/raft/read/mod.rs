@@ -1,6 +1,7 @@
 //! The read path: linearizable reads through a read lease, or through ReadIndex when there is no lease.
 
 pub mod barrier;
+mod distant_readers;
 pub mod lease;
 pub mod lease_grantor;
 pub mod outage;

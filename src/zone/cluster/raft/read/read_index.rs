@@ -1,7 +1,7 @@
 //! ReadIndex batching: concurrent readers share one request to the leader.
 //!
 //! A reader may use the index from any request that started after the reader arrived. Failures are not shared, because
-//! each reader has its own deadline: a write that may wait for a minute must not fail with a renewal that has 100 ms.
+//! each reader has its own deadline: a write that may wait for a minute must not fail with a read that has a second.
 
 use std::time::Instant;
 

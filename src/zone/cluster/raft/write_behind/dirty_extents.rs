@@ -8,9 +8,13 @@ use nexus_kernel::ports::write_behind::FileWrite;
 use nexus_kernel::{Command, Ino, StoreId, Timestamp};
 use smallvec::SmallVec;
 
+use crate::cluster::raft::copies::Span;
+
 /// The bytes and writes at which a layer is full.
 pub const MAX_BYTES: u64 = 16 << 20;
 const MAX_WRITES: usize = 1024;
+/// Content is sent ahead of its layer in steps of this size.
+pub const SEND_AHEAD_BYTES: u64 = 1 << 20;
 
 /// Buffered writes to one file, in order, and the extents that they cover.
 #[derive(Clone, Default)]
@@ -21,6 +25,9 @@ pub struct DirtyExtents {
     /// The highest end offset of any write.
     end: u64,
     bytes: u64,
+    /// The content that has not been sent ahead, and the size of the rest.
+    unsent: SmallVec<[Span; 1]>,
+    sent_bytes: u64,
     store: StoreId,
     kill_privileges: bool,
     /// The time of the newest write.
@@ -77,6 +84,12 @@ impl DirtyExtents {
         for piece in &write.pieces {
             self.cover(at, Extent { len: piece.len, blob: piece.blob, blob_offset: piece.blob_offset });
             at += piece.len;
+            match self.unsent.last_mut() {
+                Some(last) if last.blob == piece.blob && last.offset + last.len == piece.blob_offset => {
+                    last.len += piece.len
+                }
+                _ => self.unsent.push(Span::from(piece)),
+            }
         }
         self.end = self.end.max(at);
         self.bytes += at - write.offset;
@@ -88,6 +101,15 @@ impl DirtyExtents {
         if !self.merge_with_last(write) {
             self.writes.push(FileRange { offset: write.offset, pieces: write.pieces.clone() });
         }
+    }
+
+    /// Takes the content that has not been sent ahead, if there is enough of it.
+    pub fn take_unsent(&mut self) -> Option<Vec<Span>> {
+        if self.bytes - self.sent_bytes < SEND_AHEAD_BYTES {
+            return None;
+        }
+        self.sent_bytes = self.bytes;
+        Some(std::mem::take(&mut self.unsent).into_vec())
     }
 
     /// Merges `write` into the last write if it is contiguous in both the file and the blob. Returns whether it was.

@@ -2,7 +2,7 @@
 //!
 //! Writes to a file that arrive within a few milliseconds are proposed as one command. A file has at most two layers of
 //! [`DirtyExtents`]: the open layer accepts writes, and the in-flight layer is being proposed. Readers on this node see
-//! both on top of the zone's state.
+//! both on top of the zone's state. The content of a large open layer is replicated while the layer fills.
 //!
 //! A layer is retired only after it has been applied, and readers that started earlier keep seeing it until they
 //! finish. Overlaying a layer on a state that already includes it changes nothing. So no reader ever sees a write
@@ -27,6 +27,7 @@ use nexus_kernel::{Command, Error, Ino, MetaRead, Outcome, Result, Timestamp};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use smallvec::SmallVec;
 
+use super::copies::Span;
 use dirty_extents::DirtyExtents;
 use overlay::OverlayState;
 use readers::Readers;
@@ -51,6 +52,9 @@ pub trait Sink: Send + Sync {
 
     /// Like [`Sink::propose_all`] for two commands, which are applied in this order and usually in one entry.
     fn propose_in_order(&self, first: &Command, then: &Command) -> [Result<Outcome>; 2];
+
+    /// May start to replicate content that will be proposed soon. Called with the buffer's lock, so it must not block.
+    fn send_ahead(&self, _spans: Vec<Span>) {}
 
     /// The newest command version that all members support.
     fn version(&self) -> u8;
@@ -432,6 +436,10 @@ impl Shared {
         let (is_first, before) = (file.open.is_empty(), file.open.len());
         let open = Arc::make_mut(&mut file.open);
         open.add(&write);
+        if let Some(spans) = open.take_unsent() {
+            // Under the lock, or the layer could be proposed first, and its content be sent twice.
+            self.sink.send_ahead(spans);
+        }
         let (added, enough) = (open.len() - before, open.bytes() >= FLUSH_BYTES || open.len() >= FLUSH_WRITES);
         file.pins.push(write.pin);
         let inode = file.layers().iter().fold(below, |inode, layer| layer.over(inode));

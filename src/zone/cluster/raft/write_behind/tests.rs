@@ -13,7 +13,7 @@ use nexus_kernel::ports::content::NoContent;
 use nexus_kernel::ports::direct_zone::DirectZone;
 use nexus_kernel::{BlobId, StoreId, Table, Timestamp, Zone};
 
-use super::dirty_extents::MAX_BYTES;
+use super::dirty_extents::{MAX_BYTES, SEND_AHEAD_BYTES};
 use super::*;
 use crate::testing::Ticks;
 
@@ -71,6 +71,7 @@ struct TestSink {
     waits: AtomicBool,
     version: AtomicUsize,
     seen: Mutex<Vec<Command>>,
+    sent_ahead: Mutex<Vec<Span>>,
     lost: Mutex<Vec<Ino>>,
     rejected: Mutex<Vec<Command>>,
     /// If set, the zone has a quorum again after a failure, and has meanwhile applied these commands.
@@ -88,6 +89,7 @@ impl TestSink {
             waits: AtomicBool::new(false),
             version: AtomicUsize::new(COMMAND_VERSION.into()),
             seen: Mutex::default(),
+            sent_ahead: Mutex::default(),
             lost: Mutex::default(),
             rejected: Mutex::default(),
             on_return: Mutex::default(),
@@ -119,6 +121,10 @@ impl TestSink {
 }
 
 impl Sink for TestSink {
+    fn send_ahead(&self, spans: Vec<Span>) {
+        self.sent_ahead.lock().extend(spans);
+    }
+
     fn propose_all(&self, commands: &[Command]) -> Vec<Result<Outcome>> {
         let mut shut = self.shut.lock();
         while *shut && !self.passes.swap(false, Ordering::SeqCst) {
@@ -616,4 +622,19 @@ fn writes_that_a_shutdown_leaves_behind_are_rejected() {
     behind.write(write(ino, 0, 10, 100, 1)).unwrap();
     behind.stop();
     assert_eq!(*sink.rejected.lock(), commands_of(&write(ino, 0, 10, 100, 1)));
+}
+
+#[test]
+fn large_content_is_sent_before_its_layer_is_proposed() {
+    const HALF: u64 = SEND_AHEAD_BYTES / 2;
+    let (sink, behind, ino) = begin(NEVER);
+    for n in 0..5 {
+        behind.write(write(ino, n * HALF, HALF, n * HALF, 1)).unwrap();
+    }
+    assert!(sink.seen.lock().is_empty());
+    behind.sync(ino, HANDLE).unwrap();
+    // The rest of the first layer went with its proposal.
+    behind.write(write(ino, 5 * HALF, HALF, 5 * HALF, 2)).unwrap();
+    let steps = [0, SEND_AHEAD_BYTES].map(|offset| Span { blob: BlobId(9), offset, len: SEND_AHEAD_BYTES });
+    assert_eq!(*sink.sent_ahead.lock(), steps);
 }

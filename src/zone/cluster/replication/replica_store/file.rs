@@ -34,6 +34,8 @@ pub struct ReplicaFile {
     reporter: DamageReporter,
     /// Whether the file must not be changed, so that damage is noted only in memory.
     is_read_only: bool,
+    /// Held during a sync, so that those who wait for it share the next. Taken before `state`.
+    syncing: Mutex<()>,
     state: Mutex<State>,
 }
 
@@ -188,7 +190,7 @@ impl ReplicaFile {
             reporter.remembered();
         }
 
-        let replica = ReplicaFile { file, reporter, is_read_only, state: Mutex::new(state) };
+        let replica = ReplicaFile { file, reporter, is_read_only, syncing: Mutex::new(()), state: Mutex::new(state) };
         replica.mark_damaged(&unreadable, Some(FileFault::DamagedHeader));
         Ok(replica)
     }
@@ -201,10 +203,14 @@ impl ReplicaFile {
             return Ok(());
         }
         let record = Record::new(state.end, offset, bytes, state.durable)?;
-        let encoded = [&record.encode_head(self.reporter.blob)[..], bytes].concat();
-        self.file.write_at(&encoded, state.end)?;
-        if encoded.len() as u64 > WRITEBACK_THRESHOLD {
-            self.file.start_writeback(state.end, encoded.len() as u64)?;
+        let head = record.encode_head(self.reporter.blob);
+        if bytes.len() as u64 >= WRITEBACK_THRESHOLD {
+            // A second system call costs less than a copy.
+            self.file.write_at(&head, state.end)?;
+            self.file.write_at(bytes, record.data_at())?;
+            self.file.start_writeback(state.end, record.end() - state.end)?;
+        } else {
+            self.file.write_at(&[&head[..], bytes].concat(), state.end)?;
         }
         let lost_before = state.still_lost();
         state.end = record.end();
@@ -216,9 +222,11 @@ impl ReplicaFile {
 
     /// Makes all earlier writes durable.
     pub fn sync(&self) -> Result<()> {
+        let wanted = self.state.lock().end;
+        let _syncing = self.syncing.lock();
         let end = {
             let state = self.state.lock();
-            if state.durable >= state.end || self.is_read_only {
+            if state.durable >= wanted || self.is_read_only {
                 return Ok(());
             }
             state.end

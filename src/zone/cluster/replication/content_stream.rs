@@ -1,0 +1,290 @@
+//! [`ContentStream`]: the content on its way to one member, as a sliding window of messages.
+//!
+//! All transfers share the window, so the link stays full from one to the next. The member acknowledges a message once it
+//! is durable, with one sync for all that have arrived, so a transfer needs no final round trip.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use bytes::BytesMut;
+use futures_util::{TryStreamExt, stream};
+use nexus_kernel::Error;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::replica_store::Part;
+use super::transfer_window::TransferWindow;
+use crate::cluster::latency::REPLY_TIMEOUT;
+use crate::cluster::raft::Span;
+
+/// Bounds on the bytes in flight.
+const WINDOW_BYTES: RangeInclusive<u64> = 64 << 10..=8 << 20;
+/// A window holds at least this many messages, so that the sender, the network and the member's disk work in parallel.
+const MIN_MESSAGES: u64 = 4;
+const MAX_MESSAGE_BYTES: u64 = 1 << 20;
+/// A link with this window carries a full layer of the write buffer within two seconds.
+const FAST_WINDOW_BYTES: u64 = 4 << 20;
+/// The most buffers that are kept for later messages.
+const MAX_BUFFERS: usize = 8;
+
+/// Why a copy could not be made.
+#[derive(Debug)]
+pub enum Failure {
+    /// The data cannot be read on this node.
+    Local(Error),
+    /// The peer failed or did not respond.
+    Remote(String),
+}
+
+/// Fills a buffer with the bytes of a span.
+type ReadSpan<'a> = dyn Fn(&Span, &mut [u8]) -> nexus_kernel::Result<()> + Sync + 'a;
+
+/// The flow control for the content that goes to one member.
+pub struct ContentStream {
+    window: TransferWindow,
+    in_flight_bytes: AtomicU64,
+    /// Held by the message that is next to enter the window. The others queue for it in order.
+    turn: tokio::sync::Mutex<()>,
+    acknowledged: Notify,
+    /// When a message last failed, and why.
+    failure: Mutex<Option<(Instant, String)>>,
+    /// The buffers of earlier messages. An idle stream has none.
+    buffers: Mutex<Vec<BytesMut>>,
+}
+
+/// A message that takes up a part of the window until it is dropped.
+struct Message<'a> {
+    stream: &'a ContentStream,
+    spans: Vec<Span>,
+    /// The bytes that were in flight when it entered, including its own.
+    in_flight_bytes: u64,
+}
+
+impl Drop for Message<'_> {
+    fn drop(&mut self) {
+        let len = bytes(&self.spans);
+        if self.stream.in_flight_bytes.fetch_sub(len, Ordering::AcqRel) == len {
+            self.stream.buffers.lock().clear();
+        }
+        self.stream.acknowledged.notify_one();
+    }
+}
+
+impl Default for ContentStream {
+    fn default() -> ContentStream {
+        ContentStream {
+            window: TransferWindow::within(WINDOW_BYTES),
+            in_flight_bytes: AtomicU64::new(0),
+            turn: tokio::sync::Mutex::default(),
+            acknowledged: Notify::new(),
+            failure: Mutex::default(),
+            buffers: Mutex::default(),
+        }
+    }
+}
+
+impl ContentStream {
+    /// Whether the link has shown enough bandwidth for content that nobody waits for yet.
+    pub fn is_fast(&self) -> bool {
+        self.window.get() >= FAST_WINDOW_BYTES
+    }
+
+    /// Sends `spans` in messages, each of which `keep` stores durably on the member.
+    pub async fn send<F>(
+        &self,
+        spans: &[Span],
+        read: &ReadSpan<'_>,
+        keep: impl Fn(Vec<Part>) -> F,
+    ) -> Result<(), Failure>
+    where
+        F: Future<Output = Result<(), String>>,
+    {
+        // A small write does not queue behind large ones. The limit on batches bounds what it adds to the window.
+        if (1..=self.message_bytes() / 4).contains(&bytes(spans)) {
+            return self.deliver(self.enter(spans.to_vec()), read, &keep).await;
+        }
+        let began = Instant::now();
+        let messages = stream::try_unfold(VecDeque::from(spans.to_vec()), |left| self.admit(left, began));
+        messages.try_for_each_concurrent(None, |message| self.deliver(message, read, &keep)).await
+    }
+
+    fn message_bytes(&self) -> u64 {
+        (self.window.get() / MIN_MESSAGES).min(MAX_MESSAGE_BYTES)
+    }
+
+    /// Waits for room in the window. Returns the next message of a transfer, and what is then left of it.
+    async fn admit(
+        &self,
+        mut left: VecDeque<Span>,
+        began: Instant,
+    ) -> Result<Option<(Message<'_>, VecDeque<Span>)>, Failure> {
+        if left.is_empty() {
+            return Ok(None);
+        }
+        let _turn = self.turn.lock().await;
+        loop {
+            // Otherwise the transfers that queue for a silent member would time out one after another.
+            if let Some((at, why)) = &*self.failure.lock()
+                && *at > began
+            {
+                return Err(Failure::Remote(why.clone()));
+            }
+            let budget = self.message_bytes();
+            if self.in_flight_bytes.load(Ordering::Acquire) + budget <= self.window.get() {
+                let message = self.enter(next_message(&mut left, budget));
+                return Ok(Some((message, left)));
+            }
+            self.acknowledged.notified().await;
+        }
+    }
+
+    fn enter(&self, spans: Vec<Span>) -> Message<'_> {
+        let len = bytes(&spans);
+        Message { stream: self, spans, in_flight_bytes: self.in_flight_bytes.fetch_add(len, Ordering::AcqRel) + len }
+    }
+
+    async fn deliver<F>(
+        &self,
+        message: Message<'_>,
+        read: &ReadSpan<'_>,
+        keep: &impl Fn(Vec<Part>) -> F,
+    ) -> Result<(), Failure>
+    where
+        F: Future<Output = Result<(), String>>,
+    {
+        let parts = tokio::task::block_in_place(|| self.read_parts(&message.spans, read)).map_err(Failure::Local)?;
+        let began = Instant::now();
+        let kept = keep(parts).await;
+        // An immediate failure says nothing about the link's bandwidth.
+        if kept.is_ok() || began.elapsed() >= REPLY_TIMEOUT {
+            self.window.record(message.in_flight_bytes, began.elapsed());
+        }
+        if let Err(why) = &kept {
+            *self.failure.lock() = Some((Instant::now(), why.clone()));
+        }
+        kept.map_err(Failure::Remote)
+    }
+
+    fn read_parts(&self, spans: &[Span], read: &ReadSpan<'_>) -> nexus_kernel::Result<Vec<Part>> {
+        let mut buffer = self.take_buffer(bytes(spans) as usize);
+        let mut parts = Vec::new();
+        for span in spans {
+            buffer.resize(span.len as usize, 0);
+            read(span, &mut buffer)?;
+            parts.push(Part { blob: span.blob, offset: span.offset, bytes: buffer.split().freeze() });
+        }
+        let mut buffers = self.buffers.lock();
+        buffers.insert(0, buffer);
+        buffers.truncate(MAX_BUFFERS);
+        Ok(parts)
+    }
+
+    /// Returns an empty buffer for `len` bytes. That of an earlier message is free once the message has been encoded.
+    fn take_buffer(&self, len: usize) -> BytesMut {
+        let mut buffers = self.buffers.lock();
+        match buffers.iter_mut().position(|buffer| buffer.try_reclaim(len)) {
+            Some(place) => buffers.remove(place),
+            None => BytesMut::with_capacity(len),
+        }
+    }
+}
+
+/// The total length of `spans`.
+pub fn bytes(spans: &[Span]) -> u64 {
+    spans.iter().map(|span| span.len).sum()
+}
+
+/// Takes up to `budget` bytes from the front of `left` for the next message.
+fn next_message(left: &mut VecDeque<Span>, mut budget: u64) -> Vec<Span> {
+    let mut message = Vec::new();
+    while budget > 0
+        && let Some(span) = left.pop_front()
+    {
+        let len = span.len.min(budget);
+        message.push(Span { len, ..span });
+        if len < span.len {
+            left.push_front(Span { offset: span.offset + len, len: span.len - len, ..span });
+        }
+        budget -= len;
+    }
+    message
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use nexus_kernel::BlobId;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    /// A member that replies only when it is told to.
+    #[derive(Default)]
+    struct Member {
+        waiting: Mutex<Vec<oneshot::Sender<Result<(), String>>>>,
+        received_bytes: AtomicU64,
+    }
+
+    impl Member {
+        async fn transfer(&self, stream: &ContentStream, len: u64) -> Result<(), Failure> {
+            let keep = |parts: Vec<Part>| {
+                self.received_bytes.fetch_add(parts[0].bytes.len() as u64, Ordering::Relaxed);
+                let (reply, replied) = oneshot::channel();
+                self.waiting.lock().push(reply);
+                replied.map(Result::unwrap)
+            };
+            stream.send(&[Span { blob: BlobId(1), offset: 0, len }], &|_, _| Ok(()), keep).await
+        }
+
+        /// Gives `reply` to all messages whenever `work` has stalled. Returns its output, and how often that was.
+        fn round_trips<T>(&self, work: impl Future<Output = T>, reply: &Result<(), String>) -> (T, usize) {
+            let mut work = Box::pin(work);
+            for trips in 0..100 {
+                if let Some(output) = (0..100).find_map(|_| work.as_mut().now_or_never()) {
+                    return (output, trips);
+                }
+                for waiting in self.waiting.lock().drain(..) {
+                    let _ = waiting.send(reply.clone());
+                }
+            }
+            panic!("the transfer hangs");
+        }
+    }
+
+    const WINDOW: u64 = 1 << 20;
+
+    fn fixed_window() -> ContentStream {
+        ContentStream { window: TransferWindow::within(WINDOW..=WINDOW), ..ContentStream::default() }
+    }
+
+    #[test]
+    fn transfers_take_one_round_trip_for_each_window() {
+        let stream = fixed_window();
+        let member = Member::default();
+        let both = futures_util::future::try_join_all([0, 1].map(|_| member.transfer(&stream, 3 * WINDOW / 2)));
+        assert!(matches!(member.round_trips(both, &Ok(())), (Ok(_), 3)));
+        assert_eq!(member.received_bytes.load(Ordering::Relaxed), 3 * WINDOW);
+        assert!(stream.buffers.lock().is_empty());
+    }
+
+    #[test]
+    fn a_failure_ends_the_queued_transfers_but_not_later_ones() {
+        let stream = fixed_window();
+        let member = Member::default();
+        let all = futures_util::future::join_all((0..8).map(|_| member.transfer(&stream, WINDOW)));
+        let (results, trips) = member.round_trips(all, &Err("silent".into()));
+        assert!(trips == 1 && results.iter().all(Result::is_err));
+        assert!(matches!(member.round_trips(member.transfer(&stream, WINDOW), &Ok(())), (Ok(()), 1)));
+    }
+
+    #[test]
+    fn a_small_write_passes_a_full_window() {
+        let stream = fixed_window();
+        let member = Member::default();
+        let mut large = Box::pin(member.transfer(&stream, 4 * WINDOW));
+        assert!(large.as_mut().now_or_never().is_none());
+        assert!(matches!(member.round_trips(member.transfer(&stream, 100), &Ok(())), (Ok(()), 1)));
+    }
+}
