@@ -1,0 +1,246 @@
+//! Applies committed entries to the memtable, each command exactly once, and tells the rest of the node what they changed.
+
+use std::sync::atomic::Ordering;
+
+use nexus_kernel::command::SAVES_VERSION;
+use nexus_kernel::machine::{self, Applied};
+use nexus_kernel::model::keys;
+use nexus_kernel::{Command, Error, Ino, Lsn, Outcome, Result, Table};
+use smallvec::SmallVec;
+
+use super::{Applying, Replica, pause_mark, read_settings};
+use crate::cluster::raft::delegation::{self, is_delegation_guard, respects_delegations};
+use crate::cluster::raft::log::entry::{Entry, MemberId, Membership, Payload, Position};
+use crate::cluster::raft::proposal::batch::{Batch, DedupResult, Session, is_deterministic};
+use crate::cluster::raft::saves::Condition;
+use crate::cluster::raft::state::check::{CHECK_KEY, CheckedState};
+use crate::cluster::raft::state::listener::Change;
+use crate::cluster::raft::state::settings::{IDS_KEY, MODE_KEY};
+use crate::cluster::raft::state::versions::{VERSION_PREFIX, agreed_version};
+use crate::cluster::raft::state::{proposers, witness};
+use crate::cluster::store::records::SETTING;
+use crate::cluster::store::rules;
+use crate::replica::{Reader, State};
+
+impl Replica {
+    /// Applies a committed entry. An error means that this replica has failed and applies nothing further.
+    pub fn apply(&self, entry: &Entry) -> Result<()> {
+        self.room.retry(|| self.wait_for_memtable_space())?;
+        let mut applying = self.applying.lock();
+        if let Some(error) = &applying.failed {
+            return Err(error.clone());
+        }
+        let applied = self.apply_locked(&mut applying, entry);
+        if let Err(error) = &applied {
+            tracing::error!(
+                "cannot apply entry {} of a zone: {error}; this node stops taking part in the zone",
+                entry.position
+            );
+            applying.failed = Some(error.clone());
+            drop(applying);
+            self.pending.fail_all(&Error::Unavailable(format!("this replica of the zone has failed: {error}")));
+            return applied;
+        }
+        applying.mark.applied = Some(entry.position);
+        if self.is_check.swap(false, Ordering::AcqRel) {
+            *self.to_check.lock() = Some(CheckedState::of(&self.state(), entry.position));
+        }
+        self.applied.store(entry.position.index + 1, Ordering::Release);
+        self.listener.reached(entry.position.index + 1);
+        drop(applying);
+        self.unflushed.notify_one();
+        self.notify_waiters();
+        Ok(())
+    }
+
+    fn apply_locked(&self, applying: &mut Applying, entry: &Entry) -> Result<()> {
+        match &entry.payload {
+            Payload::Blank => Ok(()),
+            Payload::Membership(membership) => {
+                applying.mark.membership_at = Some(entry.position);
+                applying.mark.membership = membership.clone();
+                self.memberships.fetch_add(1, Ordering::AcqRel);
+                self.commands.store(agreed_version(&self.state(), membership)?, Ordering::Release);
+                Ok(())
+            }
+            Payload::Proposals(bytes) => {
+                let batch = Batch::decode(bytes)?;
+                self.apply_batch(applying, entry.position, &batch)?;
+                if self.announced.swap(false, Ordering::AcqRel) {
+                    let agreed = agreed_version(&self.state(), &applying.mark.membership)?;
+                    self.commands.store(agreed, Ordering::Release);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn apply_batch(&self, applying: &mut Applying, at: Position, batch: &Batch) -> Result<()> {
+        let state = self.state();
+        let mut session = match applying.sessions.remove(&batch.member) {
+            Some(session) => session,
+            None => match state.fetch(Table::Sys, &keys::sys(&Session::key(batch.member)))? {
+                Some(bytes) => Session::decode(&bytes)?,
+                None => Session::default(),
+            },
+        };
+        let current = session.begin(batch);
+        let ours = batch.member == self.me && batch.session == self.session;
+        let (mut results, mut made, mut is_refused) = (Vec::new(), 0, false);
+        let mut is_delegated = false;
+        let mut condition = None;
+        for (seq, command) in batch.commands.iter().filter(|_| current) {
+            if session.dedup(*seq) == DedupResult::Skip {
+                continue;
+            }
+            let result = Command::decode(command).and_then(|command| {
+                made += u64::from(respects_delegations(&command) && !command.is_maintenance());
+                if !ours && batch.member == self.me {
+                    self.listener.inherited(&command);
+                }
+                if is_refused && respects_delegations(&command) {
+                    return Err(Error::Paused);
+                }
+                if let Some(condition) = std::mem::replace(&mut condition, Condition::of(&command)) {
+                    self.check_condition(&state, at, &condition)?;
+                }
+                let result = self.apply_command(
+                    &state,
+                    at,
+                    &command,
+                    (batch.member, ours),
+                    &applying.mark.membership,
+                    is_delegated,
+                );
+                // If a delegation's condition fails, the rest of the batch came from a member that no longer holds it.
+                is_refused |= result.is_err() && is_delegation_guard(&command);
+                is_delegated |= is_delegation_guard(&command);
+                result
+            });
+            if let Err(error) = &result
+                && !is_deterministic(error)
+            {
+                return Err(error.clone());
+            }
+            session.applied(*seq, result.as_ref().map(|_| ()));
+            results.push((*seq, result));
+        }
+        if current {
+            let note = (Table::Sys, keys::sys(&Session::key(batch.member)), Some(session.encode()?));
+            let applied = Applied { outcome: Outcome::default(), writes: vec![note], inodes: Default::default() };
+            state.view.write().apply(applied, lsn(at), &state.caches)?;
+        }
+        applying.sessions.insert(batch.member, session);
+        *applying.made.entry(batch.member).or_default() += made;
+        // Deliver results only after the whole batch is applied, because a caller may read straight away.
+        if ours {
+            results.into_iter().for_each(|(seq, result)| self.pending.answer(seq, result));
+        }
+        Ok(())
+    }
+
+    fn check_condition(&self, state: &State, at: Position, condition: &Condition) -> Result<()> {
+        if self.is_witness || self.command_version() < SAVES_VERSION {
+            return Ok(());
+        }
+        let refusal = condition.refusal(&Reader { view: &state.view.read_recursive(), caches: &state.caches })?;
+        let Some(refusal) = refusal else { return Ok(()) };
+        state.view.write().apply(refusal, lsn(at), &state.caches)?;
+        Err(Error::Stale)
+    }
+
+    fn apply_command(
+        &self,
+        state: &State,
+        at: Position,
+        command: &Command,
+        (by, ours): (MemberId, bool),
+        membership: &Membership,
+        is_delegated: bool,
+    ) -> Result<Outcome> {
+        if self.is_witness && !witness::takes(command) {
+            return Ok(Outcome::default());
+        }
+        if self.paused.load(Ordering::Acquire) && !command.passes_pause() {
+            return Err(Error::Paused);
+        }
+        // Check the named inodes first: executing the command could fail on state that the delegation's holder has
+        // since changed.
+        let held = (self.command_version() >= delegation::DELEGATION_VERSION).then_some(&self.held);
+        held.map_or(Ok(()), |held| held.admit(by, command, &[]))?;
+        let mut applied = {
+            let view = state.view.read_recursive();
+            // Another member may have used up a quota since the holder of the delegation replied.
+            let is_acknowledged = is_delegated && delegation::can_speculate(command);
+            let apply = if is_acknowledged { machine::apply_acknowledged } else { machine::apply };
+            let reader = Reader { view: &view, caches: &state.caches };
+            let mut applied = apply(&reader, command)?;
+            if let Some(writer) = self.settings().store_writer
+                && !self.is_witness
+            {
+                rules::apply(&reader, writer, command, &mut applied)?;
+            }
+            applied
+        };
+        held.map_or(Ok(()), |held| held.admit(by, command, &applied.inodes))?;
+        proposers::note(&mut applied, by, membership);
+        let outcome = applied.outcome.clone();
+        let inodes: SmallVec<[Ino; 4]> = applied.inodes.iter().map(|(ino, _)| *ino).collect();
+        if !ours {
+            self.listener.publishes(Some(command));
+        }
+        let info = {
+            let mut view = state.view.write();
+            view.apply(applied, lsn(at), &state.caches)?;
+            view.info()
+        };
+        if matches!(command, Command::SetSys { .. } | Command::CompareSys { .. } | Command::Import { .. }) {
+            self.records.fetch_add(1, Ordering::AcqRel);
+        }
+        match self.held.removed_by(command, self.me) {
+            Some(_) if ours => self.revocation.end(),
+            Some(record) => self.begin_revocation(record, state),
+            None => self.revocation.applied(command, &inodes),
+        }
+        if self.held.is_revoked_by(command, by) {
+            self.unseen_merges.revoked();
+        }
+        self.held.applied(command)?;
+        if by != self.me {
+            self.stale_reads.applied(command, &outcome, &inodes);
+            self.unseen_merges.applied(command, &inodes, state);
+        }
+        if let Command::SetSys { key, .. } | Command::CompareSys { key, .. } = command
+            && [MODE_KEY, IDS_KEY, SETTING.key].contains(&key.as_str())
+        {
+            *self.settings.write() = read_settings(state)?;
+        }
+        if matches!(command, Command::Pause { .. } | Command::MountFilled { .. }) {
+            self.paused.store(pause_mark(state)?.is_some(), Ordering::Release);
+        }
+        if let Some(info) = info
+            && state.info.get().is_none()
+        {
+            let _ = state.info.set(info);
+        }
+        if matches!(command, Command::SetSys { key, .. } if key.starts_with(VERSION_PREFIX)) {
+            self.announced.store(true, Ordering::Release);
+        }
+        if !self.is_witness && matches!(command, Command::SetSys { key, .. } if key == CHECK_KEY) {
+            self.is_check.store(true, Ordering::Release);
+        }
+        if matches!(command, Command::SetLock { .. } | Command::EndLocks { .. }) {
+            self.locks.notify();
+        }
+        if let Command::DropBlob { blob } = command {
+            self.dropped_blobs.note(*blob);
+        }
+        self.listener.applied(&Change { command, outcome: &outcome, inodes: &inodes, ours });
+        Ok(outcome)
+    }
+}
+
+/// Maps a log position to the increasing LSN that the memtable expects.
+fn lsn(at: Position) -> Lsn {
+    Lsn(at.index + 1)
+}
