@@ -478,7 +478,13 @@ impl Flipped {
     }
 
     fn write(&self, zone: &mut Zone) -> Check {
-        zone.apply(self.writer, &Work::Save(self.path.clone(), self.data))
+        zone.apply(self.writer, &Work::Save(self.path.clone(), self.data))?;
+        // Content that travels in the log becomes a replica when its holder applies the entry.
+        for number in 0..COUNT {
+            let path = zone.members.at(number)?.zone.join(&self.path);
+            wait_until("all members have the file", zone.members.setup.timeout(), || Ok(path.exists()))?;
+        }
+        Ok(())
     }
 
     fn write_and_flip(&mut self, zone: &mut Zone, place: Place) -> Check {

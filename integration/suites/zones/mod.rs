@@ -149,6 +149,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(admin::mode::cases());
     cases.extend(admin::owners::cases());
     cases.extend(consistency::commit_on_close::cases());
+    cases.extend(content::inline::cases());
     cases.extend(content::losses::cases());
     cases.extend(content::repair::cases());
     cases.extend(content::room::cases());

@@ -3,6 +3,7 @@
 pub mod buckets;
 pub mod damage;
 pub mod fsck;
+pub mod inline;
 pub mod isolation;
 pub mod losses;
 pub mod missing;

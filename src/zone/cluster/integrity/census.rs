@@ -174,6 +174,8 @@ pub(crate) fn take(joined: &JoinedZone, enough: usize, visit: &mut Visit<'_>) ->
     let members = others.keys().copied().collect();
     let mut counter = Counter::begin(joined, others)?;
     let mut blobs = live_blobs(joined)?;
+    // The last copy may be in an entry that this node has only just applied. If it does not fit, it counts as missing.
+    let _ = joined.inline.store_unconfirmed(u64::MAX);
     let live_bytes = blobs.iter().map(|(_, blob)| blob.live).sum::<u64>();
     blobs.retain(|(blob, _)| !joined.has_object(*blob));
     let mut missing = counter.count(&blobs, enough, visit)?;

@@ -199,5 +199,6 @@ impl Integrity {
 
 /// A counter that grows whenever this node finds or repairs damage in its blobs or replicas.
 pub(crate) fn damage_events(joined: &JoinedZone) -> u64 {
-    joined.content().damage_events().wrapping_add(joined.replica_store().damage_events())
+    let in_replicas = joined.replica_store().damage_events().wrapping_add(joined.inline.losses());
+    joined.content().damage_events().wrapping_add(in_replicas)
 }

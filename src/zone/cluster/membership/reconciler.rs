@@ -24,7 +24,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// Interval between checks whether the Raft log can be compacted.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(2);
 /// Size of the in-memory Raft log above which it is compacted.
-const MAX_LOG_BYTES: usize = 16 << 20;
+pub(crate) const MAX_LOG_BYTES: usize = 16 << 20;
 /// Interval between a witness's attempts to transfer leadership.
 const WITNESS_TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum lag, in entries, of a member that is to become leader. It catches up before the transfer.

@@ -31,6 +31,9 @@ use crate::cluster::raft::{
     ServedZone, ZoneMode,
 };
 use crate::cluster::replication::grants::BlobGrants;
+use crate::cluster::replication::holder_check::{self, PeerInventories};
+use crate::cluster::replication::inline_policy::InlinePolicy;
+use crate::cluster::replication::inline_replicas::InlineReplicas;
 use crate::cluster::replication::replicator::{Replicator, ReplicatorDeps, encode_replicas};
 use crate::cluster::replication::room::Room;
 use crate::cluster::replication::{ReplicaStore, locators, replica_cleanup, replica_repair};
@@ -58,6 +61,7 @@ pub struct JoinedZone {
     listeners: Arc<dyn Listeners>,
     writer: u32,
     pub(crate) integrity: Integrity,
+    pub(crate) inline: Arc<InlineReplicas>,
     pub(crate) room: Arc<Room>,
     pub(crate) probes: Probes,
     pub(crate) dormancy: Dormancy,
@@ -206,6 +210,9 @@ impl JoinedZone {
         let _ = replica.rejected.set(rejections.clone());
         let grants = Arc::new(BlobGrants::open(&node.zone_dirs.of(index), parts.writer, parts.content.blobs_made())?);
         let integrity = Integrity::open(node.zone_dirs.of(index), replica.clone())?;
+        // Before the group starts, since that applies the committed entries again.
+        let inline = Arc::new(InlineReplicas::new(record.member, index, node.replica_store.clone(), &log));
+        let _ = replica.inline.set(inline.clone());
         // openraft allocates 1.7 MiB of queues and touches little of them. They must not get pages that are resident.
         parts.listeners.release_free_memory();
         let group = Group::start(
@@ -216,6 +223,7 @@ impl JoinedZone {
         )
         .await?;
         let group: Arc<dyn Consensus> = Arc::new(group);
+        let _ = inline.inventories.set(Box::new(PeerInventories::new(&group, &links, node.handle.clone())));
         if peer_checks.is_outdated() {
             group.shut_down().await;
         }
@@ -226,6 +234,7 @@ impl JoinedZone {
             content: parts.content.clone(),
             grants: grants.clone(),
             quorum_timeout: parts.zone.patience.clone(),
+            inline_policy: InlinePolicy::new(log.clone()),
         };
         let copies = Arc::new(Replicator::start(copies, node.handle.clone()));
         if membership.members.contains_key(&record.member) {
@@ -272,6 +281,7 @@ impl JoinedZone {
             room: node.room.clone(),
             content: parts.content.clone(),
             integrity,
+            inline,
             runtime: node.handle.clone(),
             listeners: parts.listeners.clone(),
             writer: parts.writer,
@@ -311,6 +321,7 @@ impl JoinedZone {
         self.tasks.lock().extend([
             spawn(Box::pin(replica_repair::run(Arc::downgrade(self)))),
             spawn(Box::pin(replica_cleanup::run(Arc::downgrade(self)))),
+            spawn(Box::pin(holder_check::run(Arc::downgrade(self)))),
             spawn(Box::pin(digests::run(Arc::downgrade(self)))),
             spawn(Box::pin(released_replicas::run(Arc::downgrade(self)))),
             spawn(Box::pin(locators::run(Arc::downgrade(self), node.parts.content.clone(), node.parts.writer))),

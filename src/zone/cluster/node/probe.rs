@@ -161,7 +161,10 @@ pub(crate) async fn probe_others(joined: &JoinedZone) -> BTreeMap<MemberId, Prob
     let members = joined.zone().group().status().membership.members;
     let others = members.iter().filter(|(id, _)| **id != joined.member());
     let results = join_all(others.map(async |(id, about)| (*id, probe(joined, *id, about).await))).await;
-    let results = results.into_iter().collect();
+    let results: BTreeMap<MemberId, Probe> = results.into_iter().collect();
+    let is_short =
+        |probe: &Probe| matches!(probe, Probe::Reachable(Some(health)) if health.refuses_copies || health.disk_full);
+    joined.copies().inline_policy().set_space_short(room::shortage(joined).is_some() || results.values().any(is_short));
     joined.integrity.observe(joined, &results);
     results
 }

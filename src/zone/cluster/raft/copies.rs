@@ -1,5 +1,6 @@
 //! The [`Copies`] trait, through which a zone has file content replicated to other members.
 
+use bytes::Bytes;
 use nexus_kernel::model::BlobSlice;
 use nexus_kernel::{BlobId, Result};
 
@@ -38,6 +39,14 @@ pub trait Copies: Send + Sync {
     fn is_disclosed(&self, span: &Span) -> bool {
         let _ = span;
         true
+    }
+
+    /// Returns the bytes of `spans`, encoded for a log entry, if committing that entry can take the place of
+    /// [`Copies::begin`].
+    #[doc(hidden)]
+    fn inline(&self, spans: &[Span]) -> Result<Option<Bytes>> {
+        let _ = spans;
+        Ok(None)
     }
 }
 

@@ -12,6 +12,7 @@
 //! | `saves` | Keeps a failed or outdated save from destroying text. |
 //! | `settings` | Changes the zone's mode, and maps its owners by name. |
 //! | `log` | Log entries, and their storage in the WAL. |
+//! | `inline` | Small content that travels in its log entry. |
 //! | `state` | The state machine, Raft snapshots and witnesses. |
 //! | `engine` | Implements [`Consensus`] with openraft, which no other module refers to. |
 //! | `quiescence`, `failover` | Stop an idle group's timers; replace a leader that has exited or is unreachable. |
@@ -22,6 +23,7 @@ mod copies;
 mod delegation;
 mod engine;
 mod failover;
+pub(crate) mod inline;
 mod log;
 mod messages;
 mod offline;

@@ -1,12 +1,17 @@
-//! Replication of file content, which does not go through the Raft log.
+//! Replication of file content.
 //!
 //! A writer copies new data to other members (`replicator`) before it proposes the metadata. They keep it in their
 //! [`ReplicaStore`], `replica_repair` makes up for missing copies, and `replica_cleanup` deletes dead ones. Readers
 //! fetch what they lack through [`SharedContent`], from the `serving` side of other members.
+//!
+//! Small content travels in its log entry instead, if `inline_policy` allows. `inline_replicas` and `holder_check` receive it.
 
 mod content_stream;
 mod distances;
 pub(crate) mod grants;
+pub(crate) mod holder_check;
+pub(crate) mod inline_policy;
+pub(crate) mod inline_replicas;
 pub(crate) mod locators;
 pub(crate) mod replica_cleanup;
 pub(crate) mod replica_repair;

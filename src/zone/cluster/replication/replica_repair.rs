@@ -51,6 +51,8 @@ struct Triggers {
     membership_changes: u64,
     presence_changes: u64,
     inventory_version: u64,
+    /// A member that has returned to an earlier release ignores the content in entries.
+    command_version: u8,
 }
 
 impl Triggers {
@@ -60,6 +62,7 @@ impl Triggers {
             membership_changes: joined.zone().replica().membership_changes(),
             presence_changes: joined.integrity.presence.changes(),
             inventory_version: joined.integrity.inventory_version(joined),
+            command_version: joined.zone().replica().command_version(),
         }
     }
 }

@@ -19,11 +19,13 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use super::content_stream::{ContentStream, Failure, bytes};
 use super::distances::Distances;
 use super::grants::BlobGrants;
+use super::inline_policy::InlinePolicy;
 use super::replica_store::Part;
 use super::sent_ahead::{Claim, SentAhead};
 use super::shortfall::{Shortfall, Target};
 use crate::cluster::latency::REPLY_TIMEOUT;
 use crate::cluster::membership::records::{DEFAULT_REPLICAS, REPLICAS_KEY, read};
+use crate::cluster::raft::inline::{InlineContent, InlinePart};
 use crate::cluster::raft::{Consensus, Copies, Copying, Member, MemberId, QuorumTimeout, Replica, Span};
 use crate::cluster::rpc::PeerClient;
 use crate::cluster::rpc::links::ClientLinks;
@@ -75,6 +77,8 @@ pub struct ReplicatorDeps {
     pub grants: Arc<BlobGrants>,
     /// How long a writer waits for a member to accept a copy.
     pub quorum_timeout: Arc<QuorumTimeout>,
+    /// Chooses the writes whose content travels in the log.
+    pub inline_policy: InlinePolicy,
 }
 
 struct Shared {
@@ -151,6 +155,11 @@ impl Replicator {
         }
     }
 
+    /// The limits on content in the log.
+    pub fn inline_policy(&self) -> &InlinePolicy {
+        &self.shared.parts.inline_policy
+    }
+
     /// The count of bytes that have too few copies.
     pub fn shortfall(&self) -> &Arc<Shortfall> {
         &self.shared.shortfall
@@ -206,6 +215,26 @@ impl Copies for Replicator {
 
     fn is_disclosed(&self, span: &Span) -> bool {
         self.shared.parts.grants.has(span)
+    }
+
+    fn inline(&self, spans: &[Span]) -> Result<Option<bytes::Bytes>> {
+        let ReplicatorDeps { replica, group, content, grants, inline_policy, .. } = &self.shared.parts;
+        let replicas = self.replica_count();
+        if !inline_policy.admit(spans, replicas, replica, &group.status()) {
+            return Ok(None);
+        }
+        let holders: Vec<MemberId> = self.data_members().into_iter().map(|(id, _)| id).take(replicas - 1).collect();
+        if holders.len() < replicas - 1 || holders.iter().any(|id| self.shared.failed_at.lock().contains_key(id)) {
+            return Ok(None);
+        }
+        grants.note(spans)?;
+        let mut parts = Vec::new();
+        for span in spans {
+            let mut buf = vec![0; span.len as usize];
+            content.read_to_copy(span.blob, span.offset, &mut buf)?;
+            parts.push(InlinePart::new(span.blob, span.offset, buf.into()));
+        }
+        InlineContent { holders, parts }.encode().map(Some)
     }
 }
 
@@ -341,6 +370,7 @@ impl Shared {
             }
             let (kept, failure) = self.round(&data_members, needed, spans, timeout).await?;
             if kept > 0 {
+                self.parts.inline_policy.renew_credit();
                 if kept < needed {
                     self.record_shortfall(spans);
                 }

@@ -217,7 +217,7 @@ impl SharedContent {
                 return self.fetch(blob, offset, buf);
             }
         };
-        for range in missing {
+        for range in read_inline(&node, blob, offset, buf, missing) {
             self.fetch(blob, range.start, buf.get_mut(indexes(&range, offset)).ok_or(Error::Invalid)?)?;
         }
         Ok(())
@@ -371,6 +371,24 @@ impl SharedContent {
         cache.put(key, chunk.clone());
         Ok(chunk)
     }
+}
+
+/// Fills `buf` with content that this node has only from log entries. Returns what is left of the `missing` ranges.
+fn read_inline(
+    node: &ZoneNode,
+    blob: BlobId,
+    offset: u64,
+    buf: &mut [u8],
+    missing: Vec<Range<u64>>,
+) -> Vec<Range<u64>> {
+    if missing.is_empty() {
+        return missing;
+    }
+    let mut found = Ranges::default();
+    for joined in node.zones() {
+        found.add_all(&joined.inline.read(blob, offset, buf));
+    }
+    missing.iter().flat_map(|range| found.missing(range.start, range.end)).map(|(start, end)| start..end).collect()
 }
 
 impl ContentSync for SharedContent {

@@ -21,6 +21,7 @@ use crate::cluster::rpc::Query;
 use crate::{Wal, WalConfig};
 
 mod content;
+mod inline;
 mod members;
 mod quiescence;
 

@@ -20,7 +20,7 @@ use openraft::{
 };
 
 use super::errors::{NO_QUORUM, changed, fatal_reason, logged, stopped, unconfirmed};
-use super::machine::{Machine, SnapshotBody, snapshot_meta};
+use super::machine::{Machine, SnapshotBody, in_place, snapshot_meta};
 use super::members::add_member;
 use super::network::Network;
 use super::timers::RaftTimers;
@@ -142,7 +142,7 @@ impl Group {
         }
         let timers = RaftTimers::new(raft.clone(), tokio::runtime::Handle::current(), grace);
         let rest = Arc::new(Quiescence::new(rest, Box::new(timers), std::time::Instant::now()));
-        let writes = Arc::new(Writes::start(raft.clone()));
+        let writes = Arc::new(Writes::start(raft.clone(), replica.clone()));
         Ok(Group { raft, me, rest, replica, leases, tail, writes })
     }
 
@@ -341,7 +341,8 @@ impl Consensus for Group {
     fn add(&self, id: MemberId, member: Member) -> BoxFuture<'static, Result<bool>> {
         self.note_activity();
         let raft = self.raft.clone();
-        async move { add_member(&raft, id, member).await }.boxed()
+        let writes = self.writes.clone();
+        async move { add_member(&raft, &writes, id, member).await }.boxed()
     }
 
     fn remove(&self, id: MemberId) -> BoxFuture<'static, Result<()>> {
@@ -454,7 +455,9 @@ impl Consensus for Group {
     ) -> BoxFuture<'static, Result<Vote>> {
         self.note_activity();
         let raft = self.raft.clone();
+        let replica = self.replica.clone();
         async move {
+            in_place(|| replica.persist_logged_content())?;
             let meta = snapshot_meta(&mark).map_err(|error: io::Error| Error::Corrupt(error.to_string()))?;
             let snapshot = Snapshot { meta, snapshot: SnapshotBody::In(staged) };
             let reply = raft.install_full_snapshot(raft_vote(sender), snapshot).await.map_err(stopped)?;

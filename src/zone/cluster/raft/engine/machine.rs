@@ -12,6 +12,7 @@ use openraft::{OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::types::{RaftLogId, StoredMembershipOf, TypeConfig, entry, io_error, log_id, position, stored_membership};
+use crate::cluster::raft::inline;
 use crate::cluster::raft::log::entry::Payload;
 use crate::cluster::raft::proposal::batch::Batch;
 use crate::cluster::raft::state::replica::{AppliedState, Replica};
@@ -47,7 +48,7 @@ pub fn snapshot_meta(mark: &AppliedState) -> Result<SnapshotMetaOf<TypeConfig>, 
 }
 
 /// Runs blocking work, first handing this thread's tasks to other threads if the runtime has any.
-fn in_place<T>(work: impl FnOnce() -> T) -> T {
+pub(super) fn in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
         _ => work(),
@@ -89,7 +90,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let (theirs, responder) = next?;
             let entry = entry(&theirs);
             // Handing this thread's tasks to another thread costs more than applying most entries.
-            let is_slow = |batch: &[u8]| batch.len() > QUICK || Batch::may_run_staged(batch);
+            let may_write = |batch: &[u8]| inline::is_in(batch) && Batch::proposer(batch) != Some(self.0.me());
+            let is_slow = |batch: &[u8]| batch.len() > QUICK || may_write(batch) || Batch::may_run_staged(batch);
             let is_quick = !matches!(&entry.payload, Payload::Proposals(batch) if is_slow(batch));
             let applied = match is_quick && self.0.has_memtable_space() {
                 true => self.0.apply(&entry),

@@ -10,6 +10,7 @@ use openraft::{ChangeMembers, ServerState};
 use super::errors::{changed, unconfirmed};
 use super::group::{Inner, confirm};
 use super::types::TypeConfig;
+use super::writes::Writes;
 use crate::cluster::raft::log::entry::{Member, MemberId};
 
 /// How long one call waits for a new member to catch up.
@@ -19,7 +20,7 @@ const CATCH_UP: Duration = Duration::from_secs(1);
 ///
 /// This checks the match index itself, because with a short log openraft considers a learner up to date even if it has
 /// never responded. Promoting an unreachable member could cost the group its quorum.
-pub(super) async fn add_member(raft: &Inner, id: MemberId, member: Member) -> Result<bool> {
+pub(super) async fn add_member(raft: &Inner, writes: &Writes, id: MemberId, member: Member) -> Result<bool> {
     confirm(raft).await.map_err(unconfirmed)?;
     let (known, votes, is_joint, last) = {
         let metrics = raft.metrics();
@@ -57,6 +58,7 @@ pub(super) async fn add_member(raft: &Inner, id: MemberId, member: Member) -> Re
         Ok(_) => return Err(Error::Unavailable("this member of the zone is no longer the leader".into())),
         Err(_) => return Ok(false),
     }
+    writes.await_admitted().await;
     let voter = ChangeMembers::AddVoterIds(BTreeSet::from([id.0]));
     raft.change_membership(voter, true).await.map_err(changed)?;
     Ok(true)

@@ -18,6 +18,7 @@ use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use super::machine::SnapshotBody;
 use super::replication_stream;
 use super::types::{RaftVote, TypeConfig, entry, log_id, position, raft_vote, vote};
+use crate::cluster::raft::inline;
 use crate::cluster::raft::log::entry::{Member, MemberId, Vote};
 use crate::cluster::raft::messages::{self, Append, AppendReply, Link, Links};
 use crate::cluster::raft::read::lease_grantor::{ReadLeaseGrantor, steady_now};
@@ -41,6 +42,7 @@ pub struct LinkNetwork {
     me: MemberId,
     is_witness: bool,
     target: MemberId,
+    is_target_witness: bool,
     leases: Arc<ReadLeaseGrantor>,
 }
 
@@ -50,7 +52,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     async fn new_client(&mut self, target: u64, node: &Member) -> LinkNetwork {
         let target = MemberId(target);
         let (link, leases) = (self.links.link(target, node), self.leases.clone());
-        LinkNetwork { link, me: self.me, is_witness: self.is_witness, target, leases }
+        LinkNetwork { link, me: self.me, is_witness: self.is_witness, target, is_target_witness: node.witness, leases }
     }
 }
 
@@ -96,12 +98,17 @@ impl LinkNetwork {
     }
 }
 
-fn append(rpc: &AppendEntriesRequest<TypeConfig>) -> Append {
+fn append(rpc: &AppendEntriesRequest<TypeConfig>, is_for_witness: bool) -> Append {
+    let mut entries: Vec<_> = rpc.entries.iter().map(entry).collect();
+    // Entries from before a witness joined may have content, and any member may be the leader that sends them.
+    if is_for_witness {
+        entries.iter_mut().for_each(inline::purge);
+    }
     Append {
         vote: vote(&rpc.vote),
         previous: rpc.prev_log_id.as_ref().map(position),
         committed: rpc.leader_commit.as_ref().map(position),
-        entries: rpc.entries.iter().map(entry).collect(),
+        entries,
     }
 }
 
@@ -129,7 +136,7 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let one = append(&rpc);
+        let one = append(&rpc, self.is_target_witness);
         let last = one.entries.len();
         let link = self.link.clone();
         let reply = self
@@ -165,9 +172,10 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
         let noted = by.clone();
         // Only the first request is timed, since later replies queue behind withheld ones. Each heartbeat is a first.
         let mut opened = Some(steady_now());
+        let is_for_witness = self.is_target_witness;
         let appends = input.map(move |rpc| {
             noted.get_or_init(|| vote(&rpc.vote));
-            append(&rpc)
+            append(&rpc, is_for_witness)
         });
         let appends = appends.boxed();
         let (link, limit) = (self.link.clone(), option.hard_ttl());

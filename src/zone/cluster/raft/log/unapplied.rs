@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use super::entry::{Entry, MemberId, Payload};
 use crate::cluster::raft::delegation::holder_key;
+use crate::cluster::raft::inline;
 use crate::cluster::raft::proposal::batch::Batch;
 
 /// The most entries and bytes that a reader inspects. Beyond that, it waits for them to be applied.
@@ -144,7 +145,7 @@ impl UnappliedEntries {
 }
 
 fn batch_is_disjoint(batch: &Batch, interest: ReadSet<'_>) -> bool {
-    let mut commands = batch.commands.iter();
+    let mut commands = batch.commands.iter().skip(inline::count(batch));
     commands.all(|(_, command)| Command::decode(command).is_ok_and(|command| command.is_disjoint_from(interest)))
 }
 

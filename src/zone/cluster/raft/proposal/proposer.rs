@@ -17,7 +17,9 @@ use tokio::task::JoinHandle;
 use super::batch::Batch;
 use super::queue::{no_quorum, outcome_unknown};
 use crate::cluster::raft::consensus::Consensus;
+use crate::cluster::raft::copies::{Copies, Span};
 use crate::cluster::raft::failover::FastFailover;
+use crate::cluster::raft::inline::{self, CONTENT_SEQ};
 use crate::cluster::raft::log::entry::{MemberId, Position};
 use crate::cluster::raft::messages::{Links, Refusal};
 use crate::cluster::raft::reachability::Reachability;
@@ -60,13 +62,34 @@ impl Drop for LeaseRenewal {
 pub struct Queued {
     /// Sequence numbers and encoded commands, in the order in which to apply them.
     pub commands: SmallVec<[(u64, Bytes); 2]>,
+    /// Their content, unless it has its copies already.
+    pub content: Option<Attachment>,
     /// The deadline.
     pub until: Instant,
 }
 
+/// Content that is to travel in an entry.
+#[derive(Clone)]
+pub struct Attachment {
+    /// The result of [`Copies::inline`] for `spans`.
+    pub encoded: Bytes,
+    pub spans: Vec<Span>,
+    /// Replicates the spans if the zone stops allowing content in entries before this one commits.
+    pub copies: Arc<dyn Copies>,
+}
+
+/// Replicates content outside the log after all.
+async fn copy_separately(attachments: &[Attachment]) -> Result<()> {
+    let Some(copies) = attachments.first().map(|first| first.copies.clone()) else { return Ok(()) };
+    let spans: Vec<Span> = attachments.iter().flat_map(|attachment| &attachment.spans).copied().collect();
+    let copied = tokio::task::spawn_blocking(move || copies.begin(spans)()).await;
+    copied.unwrap_or_else(|error| Err(Error::Io(error.to_string())))
+}
+
 impl Queued {
     fn bytes(&self) -> usize {
-        self.commands.iter().map(|(_, payload)| payload.len()).sum()
+        let content_bytes = self.content.as_ref().map_or(0, |content| content.encoded.len());
+        content_bytes + self.commands.iter().map(|(_, payload)| payload.len()).sum::<usize>()
     }
 }
 
@@ -298,8 +321,11 @@ impl LeaderClient {
     async fn deliver<P>(&self, queued: Vec<Queued>, permit: P) {
         let pending = &self.replica.pending;
         let until = queued.iter().map(|some| some.until).max().unwrap_or_else(Instant::now);
+        let mut attachments: Vec<Attachment> = queued.iter().filter_map(|some| some.content.clone()).collect();
         let commands: Vec<(u64, Bytes)> = queued.into_iter().flat_map(|some| some.commands).collect();
         let seqs: Vec<u64> = commands.iter().map(|(seq, _)| *seq).collect();
+        let content = attachments.iter().map(|attachment| (CONTENT_SEQ, attachment.encoded.clone()));
+        let commands = content.chain(commands).collect();
         let mut batch =
             Batch { member: self.replica.me(), session: self.replica.session(), floor: pending.floor(), commands };
         // Going offline answers the pending commands, so this floor may be past some that the zone has not applied.
@@ -313,6 +339,18 @@ impl LeaderClient {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return fail(&outcome_unknown(&why));
+            }
+            if !attachments.is_empty()
+                && !inline::is_allowed(&self.group.status().membership, self.replica.command_version())
+            {
+                if let Err(error) = copy_separately(&attachments).await {
+                    why = error.to_string();
+                    tokio::time::sleep(RETRY_DELAY).await;
+                } else {
+                    batch.commands.drain(..attachments.len());
+                    attachments.clear();
+                }
+                continue;
             }
             let withdrawn = pending.withdrawn(&seqs);
             let encoded = match batch.withdraw(&withdrawn).and_then(|()| batch.encode()) {

@@ -17,7 +17,7 @@ use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
 use super::pending::ResultSlot;
-use super::proposer::{Proposer, Queued};
+use super::proposer::{Attachment, Proposer, Queued};
 use crate::cluster::raft::copies::{Copies, Span};
 use crate::cluster::raft::delegation::{
     AccessSet, DelegationRecord, can_speculate, holder_key, recall_key, respects_delegations,
@@ -138,9 +138,9 @@ impl ProposalQueue {
 
     /// Commits a command on a condition, which is left out until all members can check it.
     pub(crate) fn commit_if(&self, command: &Command, condition: Option<&Condition>) -> Result<Outcome> {
-        self.persist_content(std::iter::once(command))?;
+        let content = self.prepare_content(std::iter::once(command))?;
         let condition = if self.replica.command_version() >= SAVES_VERSION { condition } else { None };
-        self.propose_after(command, condition, false)
+        self.propose_after(command, condition, content.as_ref(), false)
     }
 
     /// Waits as long as a change would, until a quorum has responded and this member has all changes of `ino`. It proposes
@@ -189,11 +189,11 @@ impl ProposalQueue {
     /// delegation record still equals `holder`. Waits for the results indefinitely. An outer error means that nothing
     /// was proposed.
     pub fn commit_round(&self, holder: &DelegationRecord, commands: &[Command]) -> Result<Vec<Result<Outcome>>> {
-        self.persist_content(commands.iter())?;
+        let content = self.prepare_content(commands.iter())?;
         let (expect, value) = (Some(holder.encode()?), Some(holder.next().encode()?));
         let condition = Command::CompareSys { key: holder_key(self.replica.me()), expect, value };
         let all: Vec<&Command> = std::iter::once(&condition).chain(commands).collect();
-        let submitted = self.submit(&all, FOREVER)?;
+        let submitted = self.submit(&all, content.as_ref(), FOREVER)?;
         Ok(submitted.iter().map(|submitted| self.wait_for_result(submitted)).skip(1).collect())
     }
 
@@ -257,8 +257,7 @@ impl ProposalQueue {
     /// Syncs and replicates the content that `commands` refer to. Once other members know of it, it must survive the
     /// loss of this node's power or disk.
     pub fn persist_content<'a>(&self, commands: impl Iterator<Item = &'a Command>) -> Result<()> {
-        let spans: Vec<Span> =
-            commands.flat_map(Command::pieces).filter(|piece| !piece.blob.is_zone_object()).map(Span::from).collect();
+        let spans = spans_of(commands);
         if spans.is_empty() || self.is_diverted() {
             return Ok(());
         }
@@ -267,13 +266,37 @@ impl ProposalQueue {
         self.unless_diverted(copying())
     }
 
+    /// Does the work of [`ProposalQueue::persist_content`], except that it returns small content instead of replicating it.
+    /// That must then be submitted with the commands.
+    fn prepare_content<'a>(&self, commands: impl Iterator<Item = &'a Command> + Clone) -> Result<Option<Attachment>> {
+        let spans = spans_of(commands.clone());
+        // Nobody waits for the collector, whose commands also make the earlier copies dead.
+        let is_relocation = commands.clone().any(|command| matches!(command.unfenced(), Command::Relocate { .. }));
+        if !spans.is_empty()
+            && !is_relocation
+            && !self.is_diverted()
+            && let Some(encoded) = self.copies.inline(&spans)?
+        {
+            // The others may commit the entry without this member, which may then catch up by Raft snapshot and never see it.
+            self.content.sync()?;
+            return Ok(Some(Attachment { encoded, spans, copies: self.copies.clone() }));
+        }
+        self.persist_content(commands).map(|()| None)
+    }
+
     /// Proposes a command and waits for its result. If the zone is paused, first waits for it to resume.
     pub fn propose(&self, command: &Command) -> Result<Outcome> {
-        self.propose_after(command, None, false)
+        self.propose_after(command, None, None, false)
     }
 
     /// Implements [`ProposalQueue::propose`]. `paused` says that the command has already run into a pause.
-    fn propose_after(&self, command: &Command, condition: Option<&Condition>, paused: bool) -> Result<Outcome> {
+    fn propose_after(
+        &self,
+        command: &Command,
+        condition: Option<&Condition>,
+        content: Option<&Attachment>,
+        paused: bool,
+    ) -> Result<Outcome> {
         self.check_version(command)?;
         let (mut waited, mut access, mut is_first) = (paused, AccessSet::of(command), true);
         loop {
@@ -292,7 +315,7 @@ impl ProposalQueue {
                 // finds the new zone.
                 return Err(Error::Stale);
             }
-            match self.propose_once(command, condition) {
+            match self.propose_once(command, condition, content) {
                 Err(Error::Paused) if !waited => waited = true,
                 // The command touches a delegated inode that it does not name, such as the file behind a name. Recall
                 // everything.
@@ -345,13 +368,18 @@ impl ProposalQueue {
         }
     }
 
-    fn propose_once(&self, command: &Command, condition: Option<&Condition>) -> Result<Outcome> {
+    fn propose_once(
+        &self,
+        command: &Command,
+        condition: Option<&Condition>,
+        content: Option<&Attachment>,
+    ) -> Result<Outcome> {
         if can_withdraw(command) && interrupt::has_given_up() {
             return Err(Error::Interrupted);
         }
         let condition = condition.map(Condition::to_command).transpose()?;
         let commands: SmallVec<[&Command; 2]> = condition.iter().chain([command]).collect();
-        let submitted = self.submit(&commands, self.timeout())?;
+        let submitted = self.submit(&commands, content, self.timeout())?;
         let submitted = submitted.last().ok_or_else(|| outcome_unknown("it was not submitted"))?;
         while can_withdraw(command) && !submitted.answer.is_withdrawn() && Instant::now() < submitted.until {
             if let Some(result) = submitted.answer.wait(POLL_INTERVAL) {
@@ -374,7 +402,12 @@ impl ProposalQueue {
     }
 
     /// Submits commands that go into one entry, in this order.
-    fn submit(&self, commands: &[&Command], timeout: Duration) -> Result<SmallVec<[Submitted; 2]>> {
+    fn submit(
+        &self,
+        commands: &[&Command],
+        content: Option<&Attachment>,
+        timeout: Duration,
+    ) -> Result<SmallVec<[Submitted; 2]>> {
         self.check()?;
         let payloads: SmallVec<[Bytes; 2]> =
             commands.iter().map(|command| Ok(command.encode()?.into())).collect::<Result<_>>()?;
@@ -393,7 +426,7 @@ impl ProposalQueue {
         drop(diversion);
         let submitted: SmallVec<[Submitted; 2]> = slots.map(|(seq, answer)| Submitted { seq, answer, until }).collect();
         let commands = submitted.iter().map(|submitted| submitted.seq).zip(payloads).collect();
-        self.proposer.send(Queued { commands, until })?;
+        self.proposer.send(Queued { commands, content: content.cloned(), until })?;
         Ok(submitted)
     }
 
@@ -412,41 +445,50 @@ impl ProposalQueue {
 
 impl Sink for ProposalQueue {
     fn propose_all(&self, commands: &[Command]) -> Vec<Result<Outcome>> {
-        if let Err(error) = self.persist_content(commands.iter()) {
-            return commands.iter().map(|_| Err(error.clone())).collect();
-        }
+        // Several commands may end up in different entries, and share one copy anyway.
+        let prepared = match commands {
+            [_] => self.prepare_content(commands.iter()),
+            _ => self.persist_content(commands.iter()).map(|()| None),
+        };
+        let content = match &prepared {
+            Ok(content) => content.as_ref(),
+            Err(error) => return commands.iter().map(|_| Err(error.clone())).collect(),
+        };
         // Submit all before waiting for any, so that they share an entry.
-        let submitted: Vec<_> = commands.iter().map(|command| self.submit(&[command], self.timeout())).collect();
+        let submitted: Vec<_> =
+            commands.iter().map(|command| self.submit(&[command], content, self.timeout())).collect();
         let answer =
             |submitted: SmallVec<[Submitted; 2]>| submitted.first().map(|submitted| self.wait_for_result(submitted));
         let results = submitted
             .into_iter()
             .map(|submitted| answer(submitted?).unwrap_or_else(|| Err(outcome_unknown("it was not submitted"))));
         let results = commands.iter().zip(results).map(|(command, answer)| match answer {
-            Err(Error::Paused) => self.propose_after(command, None, true),
+            Err(Error::Paused) => self.propose_after(command, None, content, true),
             other => other,
         });
         results.collect()
     }
 
     fn propose_in_order(&self, first: &Command, then: &Command) -> [Result<Outcome>; 2] {
-        if let Err(error) = self.persist_content([first, then].into_iter()) {
-            return [Err(error), self.propose(then)];
-        }
+        let prepared = self.prepare_content([first, then].into_iter());
+        let content = match &prepared {
+            Ok(content) => content.as_ref(),
+            Err(error) => return [Err(error.clone()), self.propose(then)],
+        };
         let ready = || {
             self.check_version(then)?;
             self.replica.paused()
         };
         if !matches!(ready(), Ok(None)) {
-            return [self.propose(first), self.propose(then)];
+            return [first, then].map(|command| self.propose_after(command, None, content, false));
         }
-        let submitted = match self.submit(&[first, then], self.timeout()) {
+        let submitted = match self.submit(&[first, then], content, self.timeout()) {
             Ok(submitted) => submitted,
             Err(error) => return [Err(error.clone()), Err(error)],
         };
         let mut results = submitted.iter().map(|submitted| self.wait_for_result(submitted));
         [first, then].map(|command| match results.next() {
-            Some(Err(Error::Paused)) => self.propose_after(command, None, true),
+            Some(Err(Error::Paused)) => self.propose_after(command, None, content, true),
             answer => answer.unwrap_or_else(|| Err(outcome_unknown("it was not submitted"))),
         })
     }
@@ -474,6 +516,11 @@ impl Sink for ProposalQueue {
     fn reject(&self, commands: &[Command], error: &Error) {
         self.replica.reject(commands, &error.to_string());
     }
+}
+
+/// The content of `commands` that needs copies on members.
+fn spans_of<'a>(commands: impl Iterator<Item = &'a Command>) -> Vec<Span> {
+    commands.flat_map(Command::pieces).filter(|piece| !piece.blob.is_zone_object()).map(Span::from).collect()
 }
 
 /// Whether a command can only be that of the call in progress, and never a change that was acknowledged earlier.

@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 
 use super::{Applying, Replica, pause_mark, read_settings};
 use crate::cluster::raft::delegation::{self, is_delegation_guard, respects_delegations};
+use crate::cluster::raft::inline;
 use crate::cluster::raft::log::entry::{Entry, MemberId, Membership, Payload, Position};
 use crate::cluster::raft::proposal::batch::{Batch, DedupResult, Session, is_deterministic};
 use crate::cluster::raft::saves::Condition;
@@ -65,6 +66,11 @@ impl Replica {
             }
             Payload::Proposals(bytes) => {
                 let batch = Batch::decode(bytes)?;
+                if inline::count(&batch) > 0
+                    && let Some(sink) = self.inline.get()
+                {
+                    sink.receive(entry.position.index, &batch, &applying.mark.membership);
+                }
                 self.apply_batch(applying, entry.position, &batch)?;
                 if self.announced.swap(false, Ordering::AcqRel) {
                     let agreed = agreed_version(&self.state(), &applying.mark.membership)?;
@@ -233,6 +239,9 @@ impl Replica {
             self.locks.notify();
         }
         if let Command::DropBlob { blob } = command {
+            if let Some(sink) = self.inline.get() {
+                sink.forget(*blob);
+            }
             self.dropped_blobs.note(*blob);
         }
         self.listener.applied(&Change { command, outcome: &outcome, inodes: &inodes, ours });

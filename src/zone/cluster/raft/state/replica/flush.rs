@@ -101,6 +101,7 @@ impl Replica {
         if let Some(changes) = &mut *self.changes.lock() {
             frozen.iter().for_each(|(table, key, _)| changes.note(table, key));
         }
+        self.persist_inline(&mark)?;
         commit(&*state.metastore, &frozen, &mark)?;
         let base = Base::newest(state.metastore.clone())?;
         let first_new_ino = base.first_new_ino()?;
@@ -110,6 +111,14 @@ impl Replica {
         drop((old, frozen));
         self.notify_waiters();
         Ok(())
+    }
+
+    /// Must precede a durable state at `mark`, whose entries are never applied again.
+    pub(super) fn persist_inline(&self, mark: &AppliedState) -> Result<()> {
+        match (self.inline.get(), mark.applied) {
+            (Some(sink), Some(last)) => sink.persist(last.index),
+            _ => Ok(()),
+        }
     }
 
     /// Returns a Raft snapshot: a read transaction on the metastore, and its position. If `newest` is set, checkpoints

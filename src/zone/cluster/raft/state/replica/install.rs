@@ -22,6 +22,14 @@ impl Replica {
         Ok(if self.is_witness { Incoming::at_witness(staged) } else { Incoming::new(staged) })
     }
 
+    /// Saves the content in the log, before a Raft snapshot replaces that. This member may have helped to commit entries
+    /// that it has not applied, and have their only replica.
+    pub(crate) fn persist_logged_content(&self) -> Result<()> {
+        let Some(sink) = self.inline.get() else { return Ok(()) };
+        let mark = self.applied_state();
+        sink.persist_log(mark.applied.map_or(0, |at| at.index + 1), mark.membership)
+    }
+
     /// Replaces the state with the Raft snapshot in `staged`, whose position must be `expect`.
     pub fn install(&self, staged: &Arc<dyn Metastore>, expect: Option<Position>) -> Result<()> {
         let mark = read_applied_state(&*staged.snapshot()?)?;
@@ -42,6 +50,7 @@ impl Replica {
         if mark != applying.mark {
             return Err(Error::Corrupt("the other member's state does not continue with this node's log".into()));
         }
+        self.persist_inline(&mark)?;
         self.install_locked(applying, staged, mark)
     }
 

@@ -27,6 +27,7 @@ use super::settings::{ZoneMode, ZoneSettings};
 use super::versions::agreed_version;
 use crate::backup::Changes;
 use crate::cluster::raft::delegation::{DelegationRecord, DelegationTable, RevocationWatch};
+use crate::cluster::raft::inline::InlineSink;
 use crate::cluster::raft::log::disk_full::DiskFullGate;
 use crate::cluster::raft::log::entry::MemberId;
 use crate::cluster::raft::offline::Disconnection;
@@ -35,8 +36,7 @@ use crate::cluster::raft::proposal::pending::Pending;
 use crate::cluster::raft::saves::{StaleReads, UnseenMerges};
 use crate::replica::State;
 
-pub use applied_state::AppliedState;
-use applied_state::read_applied_state;
+pub use applied_state::{AppliedState, read_applied_state};
 
 /// Creates and replaces a replica's metastore when a Raft snapshot is installed.
 pub trait Metastores: Send + Sync {
@@ -83,6 +83,8 @@ pub struct Replica {
     pub(crate) unseen_merges: UnseenMerges,
     /// Keeps what [`Replica::reject`] is given.
     pub(crate) rejected: OnceLock<Arc<dyn RejectedChanges>>,
+    /// Takes the content of entries. A replica that is only inspected has none.
+    pub(crate) inline: OnceLock<Arc<dyn InlineSink>>,
     /// Stalls this replica while the disk is full.
     pub room: Arc<DiskFullGate>,
     /// Ends all waits for other members while this one is offline.
@@ -182,6 +184,7 @@ impl Replica {
             stale_reads: StaleReads::default(),
             unseen_merges: UnseenMerges::default(),
             rejected: OnceLock::new(),
+            inline: OnceLock::new(),
             room: Arc::default(),
             disconnection: Disconnection::default(),
             state: RwLock::new(Arc::new(state)),

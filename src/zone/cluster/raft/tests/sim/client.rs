@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use fastrand::Rng;
 use nexus_kernel::model::keys;
 use nexus_kernel::{Command, Error, ReadSet, Table};
@@ -12,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::host::Running;
+use crate::cluster::raft::inline::CONTENT_SEQ;
 use crate::cluster::raft::messages::{Link, Refusal};
 use crate::cluster::raft::proposal::batch::Batch;
 use crate::cluster::raft::read::lease::ReadCheck;
@@ -159,13 +161,24 @@ async fn read(running: &Running, common: &Common) {
 
 /// Proposes a command until it is applied. Returns `None` if the outcome is unknown, as when the member dies.
 pub async fn propose(running: &Running, command: &Command, twice: bool) -> Option<Result<(), Error>> {
+    propose_with(running, command, None, twice).await
+}
+
+/// Proposes a command as [`propose`] does, with encoded content in its entry.
+pub async fn propose_with(
+    running: &Running,
+    command: &Command,
+    content: Option<Bytes>,
+    twice: bool,
+) -> Option<Result<(), Error>> {
+    let content = content.map(|content| (CONTENT_SEQ, content));
     let pending = &running.replica.pending;
     let (seq, answer) = pending.add();
     let batch = Batch {
         member: running.replica.me(),
         session: running.replica.session(),
         floor: pending.floor(),
-        commands: vec![(seq, command.encode().unwrap().into())],
+        commands: content.into_iter().chain([(seq, command.encode().unwrap().into())]).collect(),
     };
     let encoded = batch.encode().unwrap();
     let mut sent = 0;

@@ -14,13 +14,18 @@ use nexus_kernel::{Error, Metastore, Result, ZoneIndex};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use super::net::{Net, SimLinks};
+use super::net::{Net, SimInventories, SimLinks};
 use crate::cluster::raft::read::lease::ReadLease;
+use crate::cluster::raft::state::replica::read_applied_state;
 use crate::cluster::raft::{
     Consensus, FastFailover, Flusher, Group, GroupConfig, GroupLog, Incoming, LogStore, MemberId, Metastores,
     NoopListener, Outgoing, Replica, ReplicaConfig,
 };
+use crate::cluster::replication::ReplicaStore;
+use crate::cluster::replication::inline_replicas::InlineReplicas;
 use crate::{Preallocate, Wal, WalConfig};
+
+pub const ZONE: ZoneIndex = ZoneIndex(1);
 
 /// Stands in for the metastore's file: the next start finds whichever metastore was last promoted.
 struct MetastoreFile(Mutex<Arc<dyn Metastore>>);
@@ -46,10 +51,23 @@ fn copy(state: Arc<dyn MetaSnapshot>) -> Arc<dyn Metastore> {
     into.finish().unwrap()
 }
 
+pub fn open_wal(disk: &SimDisk) -> Arc<Flusher> {
+    let settings =
+        WalConfig { segment_bytes: 16 << 10, max_spares: 3, preallocate: Preallocate::Inline, ..WalConfig::default() };
+    let log = Wal::open(Arc::new(disk.clone()), Path::new("/log"), Arc::new(NoContent), settings).unwrap();
+    log.activate().unwrap();
+    Flusher::manual(log)
+}
+
+pub fn open_replicas(disk: &SimDisk) -> Arc<ReplicaStore> {
+    Arc::new(ReplicaStore::open(Arc::new(disk.clone()), "/mirror".into(), &[ZONE]).unwrap())
+}
+
 /// A running member.
 pub struct Running {
     pub group: Arc<dyn Consensus>,
     pub replica: Arc<Replica>,
+    pub inline: Arc<InlineReplicas>,
     pub links: Arc<SimLinks>,
     pub alive: Arc<AtomicBool>,
     pub lease: ReadLease,
@@ -64,7 +82,7 @@ pub struct Host {
     pub id: MemberId,
     pub is_witness: bool,
     pub running: Option<Arc<Running>>,
-    disk: SimDisk,
+    pub disk: SimDisk,
     store: Arc<dyn Metastore>,
     session: u64,
 }
@@ -79,22 +97,19 @@ impl Host {
     /// Starts the member.
     pub async fn start(&mut self, net: &Arc<Net>, seed: u64, config: &GroupConfig) {
         self.session += 1;
-        let settings = WalConfig {
-            segment_bytes: 16 << 10,
-            max_spares: 3,
-            preallocate: Preallocate::Inline,
-            ..WalConfig::default()
-        };
-        let log = Wal::open(Arc::new(self.disk.clone()), Path::new("/log"), Arc::new(NoContent), settings).unwrap();
-        log.activate().unwrap();
-        let flusher = Flusher::manual(log);
-        let group_log = Arc::new(GroupLog::open(flusher.clone(), ZoneIndex(1)).unwrap());
+        let flusher = open_wal(&self.disk);
+        let group_log = Arc::new(GroupLog::open(flusher.clone(), ZONE).unwrap());
         let place = Arc::new(MetastoreFile(Mutex::new(self.store.clone())));
         let settings = ReplicaConfig { memtable_bytes: 1 << 20, cache_bytes: 1 << 16 };
         let replica =
             Replica::open(self.id, self.session, self.store.clone(), place.clone(), Arc::new(NoopListener), settings)
                 .unwrap();
         let replica = Arc::new(if self.is_witness { replica.of_witness() } else { replica });
+        let replicas = open_replicas(&self.disk);
+        let inline = Arc::new(InlineReplicas::new(self.id, ZONE, replicas.clone(), &group_log));
+        let _ = inline.inventories.set(Box::new(SimInventories { net: Arc::downgrade(net), from: self.id }));
+        let _ = replica.inline.set(inline.clone());
+        net.stores.lock().insert(self.id, replicas);
         let alive = Arc::new(AtomicBool::new(true));
         let links = Arc::new(SimLinks { net: net.clone(), from: self.id, alive: alive.clone() });
         let group =
@@ -114,8 +129,14 @@ impl Host {
         };
         let lease = ReadLease::new(replica.clone(), group.tail().clone());
         let failover = Arc::new(FastFailover::new(self.id, group.clone(), links.clone()));
-        let running = Running { group, replica, links, alive, lease, failover, flusher, flushing, place };
+        let running = Running { group, replica, inline, links, alive, lease, failover, flusher, flushing, place };
         self.running = Some(Arc::new(running));
+    }
+
+    /// The number of entries that the metastore includes.
+    pub fn checkpointed_entries(&self) -> u64 {
+        let store = self.running.as_ref().map_or_else(|| self.store.clone(), |running| running.place.0.lock().clone());
+        read_applied_state(&*store.snapshot().unwrap()).unwrap().applied.map_or(0, |at| at.index + 1)
     }
 
     /// Kills the member, as by SIGKILL or, given a seed in `power`, by a power cut that loses unsynced data.

@@ -10,6 +10,7 @@
 //! Set `NEXUS_SIM_SEED` and `NEXUS_SIM_COUNT` to run other seeds than CI does.
 
 mod client;
+mod content;
 mod host;
 mod net;
 

@@ -2,8 +2,8 @@
 //! twice.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,19 +12,25 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use nexus_kernel::ports::metastore::MetaSnapshot;
-use nexus_kernel::{Error, Result};
+use nexus_kernel::{BlobId, Error, Result};
 use parking_lot::Mutex;
 
+use super::host::ZONE;
 use crate::cluster::raft::messages::{
     Append, AppendReply, Link, Links, Refusal, TransferLeader, VoteReply, VoteRequest,
 };
 use crate::cluster::raft::{AppliedState, Consensus, Member, MemberId, Outgoing, Position, Replica, Vote};
+use crate::cluster::replication::ReplicaStore;
+use crate::cluster::replication::grants::BlobRanges;
+use crate::cluster::replication::inline_replicas::Inventories;
 
 type Peer = (Arc<dyn Consensus>, Arc<Replica>);
 
 /// The network.
 pub struct Net {
     members: Mutex<BTreeMap<MemberId, Peer>>,
+    /// The replica stores of the running members.
+    pub stores: Mutex<BTreeMap<MemberId, Arc<ReplicaStore>>>,
     /// The (sender, receiver) pairs that are partitioned.
     cuts: Mutex<BTreeSet<(MemberId, MemberId)>>,
     random: Mutex<Rng>,
@@ -42,6 +48,7 @@ impl Net {
         let loss = [1_000_000, 200, 40][random.usize(..3)];
         Net {
             members: Mutex::default(),
+            stores: Mutex::default(),
             cuts: Mutex::default(),
             random: Mutex::new(random),
             loss,
@@ -56,6 +63,7 @@ impl Net {
 
     pub fn left(&self, id: MemberId) {
         self.members.lock().remove(&id);
+        self.stores.lock().remove(&id);
     }
 
     pub fn cut(&self, from: MemberId, to: MemberId) {
@@ -91,6 +99,24 @@ impl Net {
         if before.is_some_and(|before| before != candidate) {
             self.violations.lock().push(format!("member {by} voted for {before:?} and {candidate} in term {term}"));
         }
+    }
+}
+
+/// Lets one member list the replicas of those that it can reach.
+pub struct SimInventories {
+    pub net: Weak<Net>,
+    pub from: MemberId,
+}
+
+impl Inventories for SimInventories {
+    fn ask(&self, member: MemberId, blobs: Vec<BlobId>) -> BlobRanges {
+        if let Some(net) = self.net.upgrade()
+            && !net.cuts.lock().contains(&(self.from, member))
+            && let Some(store) = net.stores.lock().get(&member)
+        {
+            return blobs.into_iter().map(|blob| (blob, store.ranges(ZONE, blob).unwrap())).collect();
+        }
+        BlobRanges::new()
     }
 }
 

@@ -1,0 +1,161 @@
+//! Tests of when content travels in log entries.
+
+use std::sync::Barrier;
+
+use nexus_kernel::command::SAVES_VERSION;
+use nexus_kernel::model::{self, BlobSlice};
+use nexus_kernel::ports::content::{ContentSync, Staged, WriteHint};
+use nexus_kernel::ports::disk::DiskSpace;
+use nexus_kernel::{BlobId, ContentStore, StoreId};
+
+use super::*;
+use crate::cluster::raft::{Payload, inline, version_key};
+
+/// A store whose blobs are all ones. If it has a barrier, the next read of a program waits there twice.
+#[derive(Default)]
+struct Ones(Mutex<Option<Arc<Barrier>>>);
+
+impl ContentSync for Ones {
+    fn sync(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn verify(&self, _piece: &BlobSlice) -> Result<bool> {
+        Ok(true)
+    }
+}
+
+impl ContentStore for Ones {
+    fn write(&self, _hint: WriteHint, _data: &[u8]) -> Result<Staged> {
+        Err(Error::NoStore)
+    }
+
+    fn read(&self, _blob: BlobId, _offset: u64, buf: &mut [u8]) -> Result<()> {
+        let is_background = tokio::runtime::Handle::try_current().is_ok();
+        let barrier = if is_background { None } else { self.0.lock().take() };
+        if let Some(barrier) = barrier {
+            barrier.wait();
+            barrier.wait();
+        }
+        buf.fill(1);
+        Ok(())
+    }
+
+    fn closed(&self, _ino: Ino) {}
+
+    fn scattered(&self, _ino: Ino, _range: std::ops::Range<u64>) {}
+
+    fn check_space(&self, _len: u64) -> Result<()> {
+        Ok(())
+    }
+
+    fn space(&self) -> Result<DiskSpace> {
+        Ok(DiskSpace { total: 100, available: 100, ..DiskSpace::default() })
+    }
+}
+
+/// A zone of two, in which the first member writes.
+struct Pair {
+    content: Arc<Ones>,
+    nodes: [Arc<ZoneNode>; 2],
+    writer: Arc<JoinedZone>,
+    holder: Arc<JoinedZone>,
+    _machines: [Machine; 2],
+}
+
+impl Pair {
+    fn new() -> Pair {
+        let content = Arc::new(Ones::default());
+        let machines = [1, 2].map(|writer| Machine { content: content.clone(), ..Machine::new(writer) });
+        let nodes = machines.each_ref().map(Machine::started);
+        let writer = nodes[0].create_zone("project", ROOT).unwrap();
+        let holder = nodes[1].join(&nodes[0].invite(&writer, Duration::from_secs(60)).unwrap()).unwrap();
+        wait_until("the holder votes", TIMEOUT, || Ok(!writer.copies().data_members().is_empty())).unwrap();
+        create(&**writer.zone(), "file").unwrap();
+        let pair = Pair { content, nodes, writer, holder, _machines: machines };
+        assert!(!pair.write(100).is_inline, "the holder has not accepted a copy yet");
+        pair.await_inline();
+        pair
+    }
+
+    fn await_inline(&self) {
+        wait_until("content travels in the log", TIMEOUT, || Ok(self.write(100).is_inline)).unwrap();
+    }
+
+    /// Writes a new blob, and checks that the holder has it once it has caught up.
+    fn write(&self, len: u64) -> Written {
+        let zone = self.writer.zone();
+        let first = zone.replica().applied_state().applied.unwrap().index + 1;
+        let blob = BlobId::new(1, first);
+        let ino = zone.lookup(Ino::ROOT, Name::new(b"file").unwrap()).unwrap().unwrap().1.ino;
+        let pieces = [BlobSlice { len, blob, blob_offset: 0, crc: 0 }].into_iter().collect();
+        let write =
+            Command::Write { ino, offset: 0, pieces, store: StoreId(0), kill_privileges: false, now: zone.now() };
+        zone.propose(&write).unwrap();
+        let last = zone.replica().applied_state().applied.unwrap().index;
+        assert!(self.holder.zone().replica().wait_applied(last, TIMEOUT));
+        assert_eq!(self.holder.replica_store().ranges(self.holder.index(), blob).unwrap().bytes(), len);
+        let mut entries = self.writer.log().entries(first..u64::MAX).into_iter();
+        Written {
+            is_inline: entries.any(|entry| matches!(entry.payload, Payload::Proposals(batch) if inline::is_in(&batch))),
+        }
+    }
+
+    fn close(self) {
+        self.nodes.iter().for_each(|node| node.close().unwrap());
+    }
+}
+
+struct Written {
+    is_inline: bool,
+}
+
+#[test]
+fn large_content_more_replicas_than_a_quorum_and_an_old_member_need_a_separate_copy() {
+    let pair = Pair::new();
+    assert!(!pair.write(100 << 10).is_inline);
+    assert!(!(0..17).all(|_| pair.write(64 << 10).is_inline), "the holder never gets a chance to refuse");
+
+    pair.writer.set_replicas(3).unwrap();
+    assert!(!pair.write(100).is_inline);
+    pair.writer.set_replicas(2).unwrap();
+    pair.await_inline();
+
+    // The holder announces its real version once, at a time of its own.
+    let value = Some(model::encode(&(SAVES_VERSION - 1)).unwrap().to_vec());
+    let downgrade = Command::SetSys { key: version_key(pair.holder.member()), value };
+    loop {
+        pair.writer.zone().propose(&downgrade).unwrap();
+        let written = pair.write(100);
+        if pair.writer.zone().replica().command_version() < SAVES_VERSION {
+            assert!(!written.is_inline);
+            break;
+        }
+    }
+    pair.close();
+}
+
+#[test]
+fn a_write_that_a_witness_overtakes_is_copied_separately() {
+    let pair = Pair::new();
+    let machine = Machine::new(3);
+    let witness = machine.started();
+    let barrier = Arc::new(Barrier::new(2));
+    *pair.content.0.lock() = Some(barrier.clone());
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while pair.content.0.lock().is_some() {
+                assert!(!pair.write(100).is_inline);
+            }
+        });
+        barrier.wait();
+        let invite = pair.nodes[0].invite_witness(&pair.writer, Duration::from_secs(60));
+        let joined = invite.and_then(|invite| witness.witness(&invite));
+        barrier.wait();
+        for entry in joined.unwrap().log().entries(0..u64::MAX) {
+            assert!(!matches!(entry.payload, Payload::Proposals(batch) if inline::is_in(&batch)));
+        }
+    });
+    witness.close().unwrap();
+    pair.close();
+}
