@@ -1,5 +1,6 @@
 //! [`Tree`]: the files of a tracked directory, in place or on a branch.
 
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use nexus_history::rules::path::join;
 use nexus_history::rules::{FileStat, Files};
 use nexus_kernel::command::RenameMode;
 use nexus_kernel::{Error, Result};
-use rustix::fs::RenameFlags;
+use rustix::fs::{OFlags, RenameFlags};
 
 use crate::branch::Branch;
 use crate::disk::{Listed, Location, OrError, Root, Status, read_range};
@@ -59,7 +60,17 @@ impl Tree {
 
     /// See [`Root::probe`].
     pub(crate) fn probe(&self, path: &[u8]) -> Result<Option<Status>> {
-        self.branch.as_ref().map_or_else(|| self.host.probe(path), |branch| branch.status(path))
+        self.branch.as_ref().map_or_else(|| self.host.probe(path), |branch| branch.probe(path))
+    }
+
+    /// Opens a file that is no directory, as [`Root::open_directly`] does, and examines it.
+    pub(crate) fn open_directly(&self, path: &[u8], flags: OFlags) -> Result<(File, Status)> {
+        if let Some(branch) = &self.branch {
+            return branch.open_directly(path, flags);
+        }
+        let file = self.host.open_directly(path, flags)?;
+        let status = Status::of(&file)?;
+        Ok((file, status))
     }
 
     pub(crate) fn list(&self, path: &[u8]) -> Result<Vec<Listed>> {

@@ -42,6 +42,11 @@ pub trait Host: Send + Sync {
     fn shares_cache(&self) -> bool {
         false
     }
+    /// The directory for the services' own files, if they can have any.
+    #[doc(hidden)]
+    fn state_dir(&self) -> Option<PathBuf> {
+        None
+    }
     /// Durably notes the services to load at the next start.
     fn remember(&self, services: &[String]) -> Result<()>;
     /// Starts the journal of a zone or branch, after building the name index if necessary.

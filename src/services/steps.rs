@@ -3,15 +3,33 @@
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
+use nexus_kernel::vfs::Handle;
 use nexus_kernel::{FileId, Result};
 
 use crate::undo_types::UndoChange;
 
 /// Hears of each change through a view, while its caller still waits.
 pub trait ChangeObserver: Send + Sync {
-    /// `thread` is the caller's id in its own namespace, or 0. `written` is the file if the change is one of its many
-    /// writes. The path starts at the volume's root.
-    fn changed(&self, thread: u32, written: Option<FileId>, path: &dyn Fn() -> PathBuf);
+    /// `thread` is the caller's id in its own namespace, or 0. The path starts at the volume's root.
+    fn changed(&self, thread: u32, through: Through, path: &dyn Fn() -> PathBuf);
+}
+
+/// One open of a file.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Descriptor {
+    pub file: FileId,
+    pub handle: Handle,
+}
+
+/// How a change has reached its file.
+#[derive(Clone, Copy)]
+pub enum Through {
+    Name,
+    /// An open with `O_EXCL`. Any other may be a shell's redirection, through which another program will write.
+    ExclusiveCreation(Descriptor),
+    Write(Descriptor),
+    /// A change of the attributes of a file that is open.
+    Attributes(Descriptor),
 }
 
 /// The planned change of a text file.

@@ -20,6 +20,11 @@ pub trait TrackedFiles: FileSystem {
     fn has_entry(&self, dir: FileId, name: &[u8]) -> bool;
     /// A number that changes whenever the path of a directory may have.
     fn layout(&self) -> u64;
+    /// Whether a file has this name and no other. A view keeps its decisions only about such files.
+    #[doc(hidden)]
+    fn is_only_name(&self, _file: FileId, _dir: FileId, _name: &[u8]) -> bool {
+        false
+    }
     /// Whether a lookup has found a name absent, and an invalidation will follow if it appears.
     #[doc(hidden)]
     fn reports_creation(&self, _dir: FileId, _name: &[u8]) -> bool {
@@ -109,6 +114,10 @@ impl Tracked {
 
     pub(crate) fn names(&self, file: FileId) -> Vec<(FileId, Bytes)> {
         self.files.names(Tracked::inner(file)).into_iter().map(|(dir, name)| (self.outer(dir), name)).collect()
+    }
+
+    pub(crate) fn is_only_name(&self, file: FileId, dir: FileId, name: &[u8]) -> bool {
+        self.files.is_only_name(Tracked::inner(file), Tracked::inner(dir), name)
     }
 
     pub(crate) fn has_entry(&self, dir: FileId, name: &[u8]) -> bool {

@@ -336,6 +336,16 @@ impl Tree {
         Ok(self.zone(dir.zone())?.lookup(dir.ino(), Name::new(name)?)?.is_some())
     }
 
+    /// Whether a file has this name and no other, as far as this node knows.
+    pub fn is_only_name(&self, file: FileId, dir: FileId, name: &[u8]) -> bool {
+        if let Some(tracked) = self.tracking(file) {
+            return tracked.is_only_name(file, dir, name);
+        }
+        let (Ok(zone), Ok(name)) = (self.zone(file.zone()), Name::new(name)) else { return false };
+        matches!(zone.lookup(dir.ino(), name), Ok(Some((_, entry))) if entry.ino == file.ino())
+            && matches!(zone.inode(file.ino()), Ok(Some(inode)) if inode.nlink == 1)
+    }
+
     /// Resolves a path from the volume's root. Symbolic links are not followed.
     pub fn resolve(&self, path: &Path) -> Result<Attr> {
         names(path).try_fold(self.fs().getattr(self.root())?, |dir, name| self.child(dir.node, name))

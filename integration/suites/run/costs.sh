@@ -160,14 +160,15 @@ tracked_new_files_need_few_system_calls() {
     kill $tracer
     wait $tracer || true
     nexus-fuse stop box
-    # The calls of the FUSE workers from one creation to the next, without FUSE's own and those that timers cause.
+    # The calls of the FUSE workers from one creation to the next, without FUSE's own, the audit log's and those that timers cause.
     awk 'NR == FNR { if ($2 ~ /^writev/) workers[$1]; if ($2 ~ /^read.*inotify/) watcher = $1; next }
-        !($1 in workers) || $1 == watcher || $2 ~ /^(<|read\(|writev|ppoll|fcntl)|^utimensat.*journal|\.log>/ { next }
+        !($1 in workers) || $1 == watcher || $2 ~ /^(<|read\(|writev|ppoll|fcntl)|^utimensat.*journal|\.log>|events\.[01]>/ { next }
         { calls++ }
         /O_CREAT/ { print calls; calls = 0 }' /tmp/trace /tmp/trace | sort -n >/tmp/calls
     between 200 210 "$(wc -l </tmp/calls)"
-    # Three of them read the name of the program.
-    between 5 23 "$(sed -n 100p /tmp/calls)"
+    between 200 210 "$(grep -c 'pread64(.*/comm>' /tmp/trace)"
+    between 0 10 "$(grep -c posix_acl_default /tmp/trace)"
+    between 5 21 "$(sed -n 100p /tmp/calls)"
 }
 
 tracked_files_that_are_created_in_parallel_are_undone() {
@@ -232,4 +233,29 @@ tracked_reads_can_be_left_out_of_the_log() {
     has denied "$log"
     nexus-fuse run --preset shell -- sh -c "$work"
     has README "$(nexus-fuse log --run 2)"
+}
+
+tracked_events_are_logged_once_across_a_crash() {
+    new_project
+    local pid state=$private/services
+    created() { nexus-fuse log --run 1 | grep -c 'create.*made'; }
+    start_inside --preset shell <<'END'
+touch made{1..20}
+echo
+wait_until test ! -e made1
+END
+    pid=$(private_pid)
+    kill -9 "$pid"
+    wait_until test ! -e "/proc/$pid/exe"
+    kill "$running" || true
+    wait "$running" || true
+    cp "$state"/events.* /tmp
+    [ "$(created)" = 20 ]
+
+    # A power cut may bring back a batch that was copied already, and tear its end.
+    stop_private_daemon
+    cp /tmp/events.* "$state"
+    echo torn >>"$state/events.0"
+    [ "$(created)" = 20 ]
+    has 'were lost' "$(nexus-fuse log --op gap --mount "$private")"
 }

@@ -116,6 +116,7 @@ const COST_CASES: &[(&str, u32)] = &[
     ("tracked indexes of any size are read once", ROOT),
     ("tracked locks on new files end at close", NOBODY),
     ("tracked reads can be left out of the log", NOBODY),
+    ("tracked events are logged once across a crash", NOBODY),
     ("tracked new files need few system calls", ROOT),
     ("tracked files that are created in parallel are undone", NOBODY),
 ];

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use nexus_history::rules::path::{ancestors, below, entries_below, entries_within, join, lineage};
 use nexus_hostfs::parts::{OrError, OwnerAccess, Root, split, unless_absent};
@@ -13,6 +14,7 @@ use nexus_kernel::model::FileKind;
 use nexus_kernel::util::atomic_file::SyncScope;
 use nexus_kernel::{Clock, Result, SystemClock};
 use nexus_services::RawPath;
+use nexus_services::holding::PathRules;
 use serde::{Deserialize, Serialize};
 
 use crate::blobs::Blobs;
@@ -37,7 +39,11 @@ pub struct Claims {
     by_path: BTreeMap<Vec<u8>, Claim>,
     by_slot: HashMap<Vec<u8>, Vec<u8>>,
     last_slot: u64,
+    /// Changes whenever a path is claimed. It is unique in the process, since a view can outlive its claims.
+    generation: u64,
 }
+
+static NEXT_GENERATION: AtomicU64 = AtomicU64::new(1);
 
 pub const FILES: &str = "files";
 const CLAIMS: &str = "claims";
@@ -45,8 +51,13 @@ const CLAIMS: &str = "claims";
 impl Claims {
     /// Reads those in the folder of a run.
     pub fn open(home: &Path) -> Result<Claims> {
-        let mut claims =
-            Claims { home: home.to_owned(), by_path: BTreeMap::new(), by_slot: HashMap::new(), last_slot: 0 };
+        let mut claims = Claims {
+            home: home.to_owned(),
+            by_path: BTreeMap::new(),
+            by_slot: HashMap::new(),
+            last_slot: 0,
+            generation: 0,
+        };
         for name in [FILES, CLAIMS] {
             fs::create_dir_all(home.join(name)).or_error()?;
         }
@@ -66,6 +77,7 @@ impl Claims {
         let path = bytes(&claim.path).to_vec();
         self.by_slot.insert(claim.slot.clone().into(), path.clone());
         self.by_path.insert(path, claim);
+        self.generation = NEXT_GENERATION.fetch_add(1, Ordering::Relaxed);
     }
 
     fn file(&self, claim: &Claim) -> PathBuf {
@@ -78,6 +90,10 @@ impl Claims {
 
     pub fn get(&self, path: &[u8]) -> Option<&Claim> {
         self.by_path.get(path)
+    }
+
+    pub fn has_none_at(&self, rules: &PathRules) -> bool {
+        self.is_empty() || rules.is_unclaimed(self.generation, |path| !self.by_path.contains_key(path))
     }
 
     pub fn path_of(&self, slot: &[u8]) -> Option<&[u8]> {

@@ -197,10 +197,7 @@ impl Overlay {
     /// Whether a name needs nothing but the view, as most do.
     pub fn is_ordinary(&self, rules: &PathRules) -> bool {
         let claims = self.claims.read();
-        !rules.is_secret()
-            && !rules.is_inspected()
-            && rules.on_write() != Effect::Held
-            && (claims.is_empty() || claims.get(&rules.path()).is_none())
+        !rules.is_secret() && !rules.is_inspected() && rules.on_write() != Effect::Held && claims.has_none_at(rules)
     }
 
     /// Says what a name in a real directory leads to, and makes or renews its substitute. The caller has the lock.

@@ -72,7 +72,10 @@ impl Environment {
 
 /// Returns the outermost directory above `path` that has the name of a build directory. It is one only if git ignores it.
 pub fn build_directory_above(path: &[u8]) -> Option<&[u8]> {
-    let has_name = |dir: &&[u8]| BUILD_DIRECTORIES.iter().any(|name| name.as_bytes() == path::file_name(dir));
+    let has_name = |dir: &&[u8]| {
+        let own = path::file_name(dir);
+        BUILD_DIRECTORIES.iter().any(|name| name.as_bytes() == own)
+    };
     path::ancestors(path).map(|(dir, _)| dir).filter(has_name).last()
 }
 

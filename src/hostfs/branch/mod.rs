@@ -12,6 +12,7 @@ mod pins;
 mod start;
 
 use std::collections::{HashMap, HashSet};
+use std::fs::File;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use nexus_history::rules::path::{ancestors, join};
 use nexus_kernel::model::mode::S_ISGID;
 use nexus_kernel::{Error, Result};
 use parking_lot::{Mutex, MutexGuard};
-use rustix::fs::{AtFlags, Mode, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
+use rustix::fs::{AtFlags, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 
 use self::lower::Lower;
 use crate::disk::{
@@ -125,9 +126,34 @@ impl Branch {
     }
 
     fn status_in(&self, state: &State, path: &[u8]) -> Result<Option<Status>> {
-        let own = self.files.status(path)?;
-        let is_hidden = state.hides(path) || own.is_some_and(|own| !own.is_dir());
-        Ok(state.combine(path, own, if is_hidden { None } else { self.lower.root(path).status(path)? }))
+        self.examine(state, path, |layer| layer.status(path))
+    }
+
+    /// See [`Root::probe`].
+    pub(crate) fn probe(&self, path: &[u8]) -> Result<Option<Status>> {
+        self.examine(&self.state(), path, |layer| layer.probe(path))
+    }
+
+    /// Opens and examines the file that a path shows, if it is no directory.
+    pub(crate) fn open_directly(&self, path: &[u8], flags: OFlags) -> Result<(File, Status)> {
+        let mut opened = None;
+        let status = self.examine(&self.state(), path, |layer| match layer.open_directly(path, flags) {
+            Err(Error::NotFound) => Ok(None),
+            file => Status::of(&*opened.insert(file?)).map(Some),
+        })?;
+        opened.zip(status).ok_or(Error::NotFound)
+    }
+
+    /// Returns what a path shows. `status_in` is asked about each layer that has a part in that.
+    fn examine(
+        &self,
+        state: &State,
+        path: &[u8],
+        mut status_in: impl FnMut(&Root) -> Result<Option<Status>>,
+    ) -> Result<Option<Status>> {
+        let own = status_in(&self.files)?;
+        let is_hidden = own.is_some_and(|own| !own.is_dir()) || state.hides(path);
+        Ok(state.combine(path, own, if is_hidden { None } else { status_in(self.lower.root(path))? }))
     }
 
     pub(crate) fn list(&self, path: &[u8]) -> Result<Vec<Listed>> {

@@ -59,7 +59,10 @@ impl State {
 impl Branch {
     /// Pins the units that a change of `path` concerns. `tree` shows this branch.
     pub(crate) fn pin_units_of(&self, tree: &dyn Files, path: &[u8]) -> Result<()> {
-        for dir in lineage(split(path).0) {
+        let (parent, _) = split(path);
+        // A directory is examined after all those above it.
+        let dirs = if self.state().examined.contains(parent) { Vec::new() } else { lineage(parent) };
+        for dir in dirs {
             if self.state().examined.contains(dir) {
                 continue;
             }

@@ -12,14 +12,14 @@ use nexus_kernel::command::{NewKind, RangeOp, RenameMode, XattrMode};
 use nexus_kernel::error::Errno;
 use nexus_kernel::fs::{Attr, DirEntry, FsStats, LockFound, LockRequest, Seek, XattrFlags};
 use nexus_kernel::model::mode::{S_ISGID, S_ISUID, S_IXGRP};
-use nexus_kernel::model::{FileKind, Inode, Protection};
+use nexus_kernel::model::{FileKind, Inode, Protection, XATTR_ACL_ACCESS};
 use nexus_kernel::vfs::{CacheControl, DirSink, Handle, OpenFlags, Opened, Position, SetAttr, SetTime};
 use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result};
 use rustix::fs::{AtFlags, CWD, FallocateFlags, FileType, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 use rustix::io::ReadWriteFlags;
 
 use super::nodes::Link;
-use super::{HostFs, Listing, Open, Resolved};
+use super::{HostFs, LastSeen, Listing, Open, Resolved};
 use crate::disk::{Location, Memo, OrError, Status};
 use crate::recorder::NewFile;
 
@@ -59,6 +59,23 @@ fn adopt(ctx: &RequestContext, new: &Location<'_>, mode: Option<u32>, inode: Ino
     let wanted = inode.mode & !0o777 | mode.unwrap_or(inode.mode) & 0o777;
     let has_lost_bits = wanted != inode.mode || is_given && wanted & (S_ISUID | S_ISGID) != 0;
     if has_lost_bits && inode.kind != FileKind::Symlink { new.set_mode(wanted).map(|()| true) } else { Ok(is_given) }
+}
+
+fn create_regular(ctx: &RequestContext, new: &Location<'_>, mode: u32) -> Result<NewFile> {
+    // Asking for the default ACL takes a path through /proc, so that is done only where it decides the mode.
+    let is_masked = mode & ctx.umask != 0;
+    let mut wanted = if is_masked { masked(ctx, new, mode) } else { Some(mode) };
+    let file = new.open(OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, wanted.unwrap_or(mode))?;
+    let mut status = Status::of(&file)?;
+    if !is_masked && status.inode.mode & 0o777 != mode & 0o777 {
+        wanted = masked(ctx, new, mode);
+    }
+    if adopt(ctx, new, wanted, status.inode)? {
+        status = Status::of(&file)?;
+    }
+    let has_inherited_acl =
+        wanted.is_none() || !is_masked && rustix::fs::fgetxattr(&file, XATTR_ACL_ACCESS, &mut [0u8; 0]).is_ok();
+    Ok(NewFile { file, status, has_inherited_acl })
 }
 
 /// Clears setuid and setgid as Linux would. It does not when a privileged daemon makes the change.
@@ -178,14 +195,17 @@ impl HostFs {
 
     /// Opens a regular file for reading where it was last seen, and checks afterwards that it is the same.
     fn open_by_last_name(&self, file: FileId, flags: OpenFlags) -> Option<Opened> {
-        if self.tree().branch.is_some() {
+        let _paths = self.paths.read();
+        let LastSeen { path, status } = self.last_seen(file).filter(|seen| seen.status.is_regular())?;
+        let (open, now) = self.tree().open_directly(&path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY).ok()?;
+        let mut nodes = self.nodes.lock();
+        let node = nodes.get_mut(file)?;
+        // A branch's copy has the identity of its original.
+        if now.identity != status.identity || now.number != node.status.number {
             return None;
         }
-        let _paths = self.paths.read();
-        let Resolved { path, status, .. } = self.last_seen(file).filter(|seen| seen.status.is_regular())?;
-        let open = self.tree().host.open_directly(&path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY).ok()?;
-        let now = Status::of(&open).ok().filter(|now| now.identity == status.identity)?;
-        self.nodes.lock().get_mut(file)?.status = now;
+        node.status = now;
+        drop(nodes);
         self.report_unless(file, Some(now.stamp()));
         Some(self.add_file(file, open, flags, &now))
     }
@@ -418,15 +438,8 @@ impl FileSystem for HostFs {
         flags: OpenFlags,
     ) -> Result<(Attr, Opened)> {
         let _paths = self.use_paths();
-        let NewFile { file: open, status, .. } = self.recorder.create_file(&self.child(dir, name)?, |new| {
-            let masked = masked(ctx, new, mode);
-            let open = new.open(OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, masked.unwrap_or(mode))?;
-            let mut status = Status::of(&open)?;
-            if adopt(ctx, new, masked, status.inode)? {
-                status = Status::of(&open)?;
-            }
-            Ok(NewFile { file: open, status, has_inherited_acl: masked.is_none() })
-        })?;
+        let NewFile { file: open, status, .. } =
+            self.recorder.create_file(&self.child(dir, name)?, |new| create_regular(ctx, new, mode))?;
         let node = self.nodes.lock().enter(Some(Link::new(dir, name)), status);
         self.nodes.lock().note_own(node);
         Ok((
@@ -437,7 +450,7 @@ impl FileSystem for HostFs {
 
     fn tmpfile(&self, ctx: &RequestContext, dir: FileId, mode: u32) -> Result<(Attr, Opened)> {
         let _paths = self.use_paths();
-        let path = if self.tree().branch.is_some() { Vec::new() } else { self.enter(dir)? };
+        let path = if self.tree().branch.is_some() { Arc::default() } else { self.enter(dir)? };
         let dir = self.tree().writable().directory(&path, OFlags::PATH)?;
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         let open = File::from(rustix::fs::openat(dir, ".", flags, Mode::empty()).or_error()?);

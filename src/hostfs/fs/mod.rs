@@ -12,7 +12,6 @@ pub(crate) mod recheck;
 mod watch;
 mod work_trees;
 
-use std::collections::HashMap;
 use std::fs::File;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -24,8 +23,10 @@ use nexus_history::rules::units;
 use nexus_kernel::fs::Attr;
 use nexus_kernel::model::Inode;
 use nexus_kernel::model::mode::{S_ISGID, S_ISUID};
+use nexus_kernel::util::id_map::IdMap;
 use nexus_kernel::vfs::{Barrier, CacheControl, CachePolicy, Handle, Invalidation, LocalLocks, OpenFlags, Opened};
 use nexus_kernel::{Error, FileId, Name, RequestContext, Result};
+use nexus_services::holding::GitPlace;
 use nexus_services::{Edit, TrackedFiles};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use rustix::fs::OFlags;
@@ -53,7 +54,7 @@ pub struct HostFs {
     /// Held for writing while the paths of files change, and for reading while a call relies on them.
     paths: RwLock<()>,
     nodes: Mutex<Nodes>,
-    handles: Mutex<HashMap<Handle, Open>>,
+    handles: Mutex<IdMap<Handle, Open>>,
     last_handle: AtomicU64,
     locks: LocalLocks,
     watch: Option<Arc<Watch>>,
@@ -87,6 +88,12 @@ struct Resolved {
     /// `None` for the top directory.
     link: Option<Link>,
     path: Vec<u8>,
+    status: Status,
+}
+
+/// The newest name of a file and its last status, neither of which is verified.
+struct LastSeen {
+    path: Arc<[u8]>,
     status: Status,
 }
 
@@ -163,12 +170,9 @@ impl HostFs {
         PathsInUse { _paths: self.paths.read(), _memo: Memo::begin() }
     }
 
-    /// The newest name of a file and its last status, neither of which is verified.
-    fn last_seen(&self, file: FileId) -> Option<Resolved> {
+    fn last_seen(&self, file: FileId) -> Option<LastSeen> {
         let nodes = self.nodes.lock();
-        let node = nodes.get(file)?;
-        let link = node.links.last()?;
-        Some(Resolved { path: nodes.path(link)?, link: Some(link.clone()), status: node.status })
+        Some(LastSeen { path: nodes.path_of(file)?, status: nodes.get(file)?.status })
     }
 
     fn tree(&self) -> &Tree {
@@ -204,6 +208,10 @@ impl HostFs {
             // Another call may have noticed the change first, without the front end's knowledge.
             if let Some(lost) = nodes.recent.lost(&link).filter(|lost| Some(*lost) != current) {
                 replaced.push((link.clone(), Some(lost)));
+            }
+            // Its directory may have become a git directory, or ceased to be one, which changes the rights below it.
+            if GitPlace::MEANINGFUL_NAMES.iter().any(|name| link.name == name.as_bytes()) {
+                nodes.layout += 1;
             }
             if previous != current {
                 nodes.unname(&link);
@@ -264,17 +272,14 @@ impl HostFs {
     }
 
     /// Returns the path of a directory, which is watched from now on if possible.
-    fn enter(&self, dir: FileId) -> Result<Vec<u8>> {
+    fn enter(&self, dir: FileId) -> Result<Arc<[u8]>> {
         let mut nodes = self.nodes.lock();
         let node = nodes.get(dir).ok_or(Error::Stale)?;
         if !node.status.is_dir() {
             return Err(Error::NotDirectory);
         }
         let is_watched = node.watch.is_some();
-        let path = match node.links.first() {
-            None if dir == FileId::ROOT => Vec::new(),
-            link => link.and_then(|link| nodes.path(link)).ok_or(Error::NotFound)?,
-        };
+        let path = nodes.path_of(dir).ok_or(Error::NotFound)?;
         if let Some(watch) = self.watch.as_ref()
             && !is_watched
         {
@@ -470,11 +475,18 @@ impl HostFs {
         change: impl FnOnce(&Status) -> Result<T>,
     ) -> Option<Result<T>> {
         let _paths = self.paths.read();
-        let Resolved { link, path, .. } = self.last_seen(file)?;
+        let mut nodes = self.nodes.lock();
+        let path = nodes.path_of(file)?;
         if self.tree().branch.is_none() {
-            self.nodes.lock().get(link?.dir)?.watch?;
+            nodes.get(nodes.get(file)?.links.last()?.dir)?.watch?;
         }
-        Some(self.recorder.change_new_file(&path, open, change)?.map(|(result, status)| {
+        let mut own = nodes.get_mut(file)?.own.take();
+        drop(nodes);
+        let changed = self.recorder.change_new_file(&path, &mut own, open, change)?;
+        if let Some(node) = self.nodes.lock().get_mut(file) {
+            node.own = own;
+        }
+        Some(changed.map(|(result, status)| {
             self.update(file, status);
             result
         }))
@@ -483,10 +495,11 @@ impl HostFs {
     /// Takes the status of an open file after the run's own change.
     fn update(&self, file: FileId, status: Status) {
         let identified = |node: &Node| Status { identity: node.status.identity, ..status };
-        if let Some(node) = self.nodes.lock().get_mut(file) {
+        let mut nodes = self.nodes.lock();
+        if let Some(node) = nodes.get_mut(file) {
             node.update(identified(node));
         }
-        self.nodes.lock().note_own(file);
+        nodes.note_own(file);
     }
 
     /// Ends the changes through a handle that is being closed.
@@ -497,7 +510,7 @@ impl HostFs {
         }
         let _paths = self.use_paths();
         // The record has the writes under this name, whatever is there now.
-        self.last_seen(file).map_or(Ok(()), |Resolved { path, status, .. }| self.recorder.close(&path, &status))
+        self.last_seen(file).map_or(Ok(()), |LastSeen { path, status }| self.recorder.close(&path, &status))
     }
 
     fn add_handle(&self, file: FileId, open: Open) -> Handle {
@@ -525,7 +538,7 @@ impl HostFs {
             listing.entries.iter().for_each(|(_, entry)| nodes.release(*entry, 1));
         }
         if let Some(node) = nodes.get_mut(file) {
-            node.handles.retain(|other| *other != handle);
+            node.close(handle);
         }
         nodes.release(file, 1);
         Ok(())
@@ -588,6 +601,13 @@ impl TrackedFiles for HostFs {
     fn names(&self, file: FileId) -> Vec<(FileId, Bytes)> {
         let nodes = self.nodes.lock();
         nodes.get(file).into_iter().flat_map(|node| &node.links).map(|link| (link.dir, link.name.clone())).collect()
+    }
+
+    fn is_only_name(&self, file: FileId, dir: FileId, name: &[u8]) -> bool {
+        let nodes = self.nodes.lock();
+        let Some(Node { links, status, .. }) = nodes.get(file) else { return false };
+        matches!(links.as_slice(), [link] if link.dir == dir && link.name == name)
+            && (status.is_dir() || status.inode.nlink == 1)
     }
 
     fn has_entry(&self, dir: FileId, name: &[u8]) -> bool {

@@ -1,17 +1,24 @@
 //! [`Nodes`]: the files that have an id, and the names by which they were reached.
 
+use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use nexus_kernel::FileId;
+use nexus_kernel::util::id_map::IdMap;
 use nexus_kernel::vfs::Handle;
 
 use super::recent::Recent;
 use crate::disk::{Identity, Status};
+use crate::recorder::OwnFile;
 
 /// A path cannot have more names.
 const MAX_DEPTH: usize = 4096;
+
+/// A longer path is rebuilt each time.
+const MAX_KEPT_PATH_BYTES: usize = 512;
 
 /// The most absent names that are remembered in one directory.
 const MAX_ABSENT: usize = 128;
@@ -43,17 +50,29 @@ pub struct Node {
     pub absent: HashSet<Bytes>,
     /// The run has removed its last name.
     pub is_removed: bool,
+    /// The recorder's decision, while the run writes a file that it has created.
+    pub own: Option<Box<OwnFile>>,
+    /// The path of the newest name of a directory or an open file.
+    path: RefCell<Option<KeptPath>>,
+    /// The number of known names in a directory.
+    entries: usize,
     references: u64,
 }
 
+struct KeptPath {
+    path: Arc<[u8]>,
+    /// It is void in any other layout.
+    layout: u64,
+}
+
 pub struct Nodes {
-    by_id: HashMap<FileId, Node>,
-    by_identity: HashMap<Identity, FileId>,
+    by_id: IdMap<FileId, Node>,
+    by_identity: IdMap<Identity, FileId>,
     by_link: HashMap<Link, FileId>,
     pub by_watch: HashMap<i32, FileId>,
     /// The watches of directories that have lost their id.
     pub unused_watches: Vec<i32>,
-    /// Changes whenever the path of a directory may have.
+    /// Changes whenever the path of a directory may have, except when the run removes an empty one.
     pub layout: u64,
     pub recent: Recent,
     last_id: u64,
@@ -62,8 +81,8 @@ pub struct Nodes {
 impl Nodes {
     pub fn new(root: Status) -> Nodes {
         Nodes {
-            by_id: HashMap::from([(FileId::ROOT, Node { references: u64::MAX / 2, ..Node::new(root) })]),
-            by_identity: HashMap::from([(root.identity, FileId::ROOT)]),
+            by_id: IdMap::from_iter([(FileId::ROOT, Node { references: u64::MAX / 2, ..Node::new(root) })]),
+            by_identity: IdMap::from_iter([(root.identity, FileId::ROOT)]),
             by_link: HashMap::new(),
             by_watch: HashMap::new(),
             unused_watches: Vec::new(),
@@ -122,6 +141,33 @@ impl Nodes {
 
     /// The path of a name, unless a directory above it has lost its own.
     pub fn path(&self, link: &Link) -> Option<Vec<u8>> {
+        let dir = self.path_of(link.dir)?;
+        Some(if link.dir == FileId::ROOT { link.name.to_vec() } else { [&*dir, b"/", &link.name].concat() })
+    }
+
+    /// The path of a file's newest name.
+    pub fn path_of(&self, file: FileId) -> Option<Arc<[u8]>> {
+        if file == FileId::ROOT {
+            return Some(Arc::default());
+        }
+        let node = self.get(file)?;
+        let link = node.links.last()?;
+        if let Some(kept) = &*node.path.borrow()
+            && kept.layout == self.layout
+        {
+            debug_assert_eq!(self.trace(link).as_deref(), Some(&*kept.path));
+            return Some(kept.path.clone());
+        }
+        let is_dir = node.status.is_dir();
+        let path = Arc::<[u8]>::from(if is_dir { self.trace(link)? } else { self.path(link)? });
+        if path.len() <= MAX_KEPT_PATH_BYTES && (is_dir || !node.handles.is_empty()) {
+            node.path.replace(Some(KeptPath { path: path.clone(), layout: self.layout }));
+        }
+        Some(path)
+    }
+
+    /// Builds the path of a name from the names above it.
+    fn trace(&self, link: &Link) -> Option<Vec<u8>> {
         let mut names = vec![&*link.name];
         let mut dir = link.dir;
         while dir != FileId::ROOT {
@@ -172,7 +218,14 @@ impl Nodes {
         if self.at(&link) == Some(file) || file == FileId::ROOT {
             return;
         }
-        self.hold(link.dir);
+        if let Some(dir) = self.get_mut(link.dir) {
+            dir.references += 1;
+            dir.entries += 1;
+            // A lookup was overtaken by the removal of its directory.
+            if dir.is_removed {
+                self.layout += 1;
+            }
+        }
         self.unname(&link);
         let moved_from =
             self.get(file).filter(|node| node.status.is_dir()).and_then(|node| node.links.first().cloned());
@@ -181,6 +234,7 @@ impl Nodes {
         }
         if let Some(node) = self.get_mut(file) {
             node.links.push(link.clone());
+            node.path.take();
         }
         self.by_link.insert(link, file);
     }
@@ -191,7 +245,14 @@ impl Nodes {
         self.recent.note_lost(link, file);
         if let Some(node) = self.by_id.get_mut(&file) {
             node.links.retain(|other| other != link);
-            self.layout += u64::from(node.status.is_dir());
+            node.path.take();
+            // Nothing depends on the path of an empty directory that cannot come back.
+            if node.status.is_dir() && (!node.is_removed || node.entries > 0) {
+                self.layout += 1;
+            }
+        }
+        if let Some(dir) = self.get_mut(link.dir) {
+            dir.entries = dir.entries.saturating_sub(1);
         }
         self.release(link.dir, 1);
         Some(file)
@@ -199,15 +260,16 @@ impl Nodes {
 
     /// Records that the run has removed a name. Without any other, the file's numbers may be reused at once.
     pub fn remove(&mut self, link: &Link) {
-        let file = self.unname(link);
-        self.recent.note_own(link.clone(), None);
-        let Some(node) = file.and_then(|file| self.by_id.get_mut(&file)) else { return };
-        let inode = &mut node.status.inode;
-        inode.nlink = if inode.is_dir() { 0 } else { inode.nlink.saturating_sub(1) };
-        if inode.nlink == 0 {
-            node.is_removed = true;
-            self.by_identity.remove(&node.status.identity);
+        if let Some(node) = self.at(link).and_then(|file| self.by_id.get_mut(&file)) {
+            let inode = &mut node.status.inode;
+            inode.nlink = if inode.is_dir() { 0 } else { inode.nlink.saturating_sub(1) };
+            if inode.nlink == 0 {
+                node.is_removed = true;
+                self.by_identity.remove(&node.status.identity);
+            }
         }
+        self.unname(link);
+        self.recent.note_own(link.clone(), None);
     }
 
     /// Records that the name `link` of a file now leads to a copy, which takes over its id.
@@ -222,8 +284,9 @@ impl Nodes {
     }
 
     pub fn release(&mut self, file: FileId, count: u64) {
-        let mut pending = vec![(file, count)];
-        while let Some((file, count)) = pending.pop() {
+        let mut first = Some((file, count));
+        let mut pending = Vec::new();
+        while let Some((file, count)) = first.take().or_else(|| pending.pop()) {
             let Some(node) = self.by_id.get_mut(&file) else { continue };
             node.references = node.references.saturating_sub(count);
             if node.references > 0 {
@@ -239,6 +302,9 @@ impl Nodes {
             }
             for link in node.links {
                 self.by_link.remove(&link);
+                if let Some(dir) = self.get_mut(link.dir) {
+                    dir.entries = dir.entries.saturating_sub(1);
+                }
                 pending.push((link.dir, 1));
             }
         }
@@ -255,7 +321,19 @@ impl Node {
             watch: None,
             absent: HashSet::new(),
             is_removed: false,
+            own: None,
+            path: RefCell::default(),
+            entries: 0,
             references: 0,
+        }
+    }
+
+    /// Removes a handle, and with a file's last one what is kept for its writes.
+    pub fn close(&mut self, handle: Handle) {
+        self.handles.retain(|other| *other != handle);
+        if self.handles.is_empty() && !self.status.is_dir() {
+            self.own = None;
+            self.path.take();
         }
     }
 

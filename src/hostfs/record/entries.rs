@@ -2,7 +2,7 @@
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::ops::RangeInclusive;
+use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
 use nexus_history::rules::path::{below, entries_within, join, lineage};
@@ -258,6 +258,12 @@ impl Record {
         paths.into_iter().filter_map(|path| self.paths.get_key_value(path)).collect()
     }
 
+    /// Whether any longer path starts with the same bytes.
+    pub fn has_extension_of(&self, path: &[u8]) -> bool {
+        let next = self.paths.range::<[u8], _>((Bound::Excluded(path), Bound::Unbounded)).next();
+        next.is_some_and(|(next, _)| next.starts_with(path))
+    }
+
     /// The number of the last entry.
     pub fn position(&self) -> u64 {
         self.entries
@@ -299,6 +305,9 @@ impl Record {
 
     /// Returns the path that a file had before it, or a directory above it, was renamed.
     pub fn origin(&self, path: &[u8]) -> Option<Vec<u8>> {
+        if self.origins.is_empty() {
+            return None;
+        }
         lineage(path).into_iter().rev().find_map(|at| Some(join(self.origins.get(at)?, below(path, at)?)))
     }
 

@@ -24,6 +24,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nexus_history::rules::path::reported;
+use nexus_kernel::util::id_map::IdMap;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{Clock, Error, Result, SystemClock, Timestamp};
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -36,7 +37,7 @@ use crate::record::{Blob, Budget, Content, Entry, Interval, Journal, Record, Sto
 use crate::scopes::Worth;
 use crate::tree::Tree;
 
-pub(crate) use self::own_files::NewFile;
+pub(crate) use self::own_files::{NewFile, OwnFile};
 pub(crate) use self::saving::Keep;
 
 /// With more changed paths, and none synced ahead, syncing their file system is cheaper than syncing each.
@@ -56,7 +57,7 @@ pub struct Recorder {
 struct State {
     journal: Journal,
     /// The content that each regular file had when the run last saw it.
-    known: HashMap<FileNumber, Known>,
+    known: IdMap<FileNumber, Known>,
     /// The names of the files that the run has linked. They have no others.
     links: HashMap<FileNumber, BTreeSet<Vec<u8>>>,
     worth: Worth,
@@ -124,7 +125,7 @@ impl Recorder {
         }
         let state = State {
             journal,
-            known: HashMap::new(),
+            known: IdMap::default(),
             links: HashMap::new(),
             worth: Worth::in_project(&tree.project()),
             copying: HashSet::new(),

@@ -5,6 +5,7 @@
 //! is *in flight*, and [`Recorder::lock`] waits until none is, so no other code meets a half recorded change.
 
 use std::fs::File;
+use std::sync::Arc;
 
 use nexus_history::rules::units::is_journal;
 use nexus_kernel::{Error, Result};
@@ -13,6 +14,7 @@ use parking_lot::MutexGuard;
 use super::intervals::Purpose;
 use super::{Recorder, Recording, Saved};
 use crate::disk::{Changing, Location, Status, read_xattrs};
+use crate::record::Stored;
 
 /// A regular file that has just been created.
 pub(crate) struct NewFile {
@@ -22,12 +24,35 @@ pub(crate) struct NewFile {
     pub has_inherited_acl: bool,
 }
 
+/// The decision that a file is the run's own and still in its first change. Any entry in the journal voids it.
+pub(crate) struct OwnFile {
+    path: Arc<[u8]>,
+    position: u64,
+    stored: Stored,
+}
+
+/// Whether a path is no part of a unit.
+fn stands_alone(recording: &Recording<'_>, path: &[u8]) -> bool {
+    !is_journal(path) && !recording.is_git_state(path)
+}
+
+/// The content at a path where the run has created a file and not closed it since.
+fn own_content(recording: &Recording<'_>, path: &[u8]) -> Option<Stored> {
+    let last = recording.current(path).filter(|last| last.is_open && last.found.is_none() && !last.is_mixed)?;
+    // A mode is part of an ACL.
+    last.left.as_ref().filter(|left| left.xattrs.is_empty())?.stored()
+}
+
 impl Recorder {
     /// Locks the record for a change of one path alone, which need not wait for others. Returns `None` if it has to.
     pub(super) fn lock_alone(&self, path: &[u8]) -> Option<Recording<'_>> {
+        self.lock_if_free(path).filter(|recording| stands_alone(recording, path))
+    }
+
+    fn lock_if_free(&self, path: &[u8]) -> Option<Recording<'_>> {
         let recording = Recording { tree: &self.tree, store: &self.store, state: self.state.lock() };
         let is_free = recording.state.waiting == 0 && !recording.state.in_flight.iter().any(|other| other == path);
-        (is_free && !is_journal(path) && !recording.is_git_state(path)).then_some(recording)
+        is_free.then_some(recording)
     }
 
     fn unlocked<T>(&self, recording: &mut Recording<'_>, path: &[u8], change: impl FnOnce() -> T) -> T {
@@ -77,18 +102,27 @@ impl Recorder {
     }
 
     /// Changes the content, times or mode of a file that the run has created and not closed since. Returns `None`, and does
-    /// nothing, for any other file, or if somebody else has touched it.
+    /// nothing, for any other file, or if somebody else has touched it. The caller keeps `decision` for the next change.
     pub(crate) fn change_new_file<T>(
         &self,
-        path: &[u8],
+        path: &Arc<[u8]>,
+        decision: &mut Option<Box<OwnFile>>,
         file: &File,
         change: impl FnOnce(&Status) -> Result<T>,
     ) -> Option<Result<(T, Status)>> {
-        let mut recording = self.lock_alone(path)?;
-        let last = recording.current(path).filter(|last| last.is_open && last.found.is_none() && !last.is_mixed)?;
-        // A mode is part of an ACL.
-        let stored = last.left.as_ref().filter(|left| left.xattrs.is_empty())?.stored()?;
+        let mut recording = self.lock_if_free(path)?;
+        let position = recording.record().position();
+        let stored = match decision {
+            Some(own) if own.position == position && own.path == *path => own.stored,
+            _ if !stands_alone(&recording, path) => return None,
+            _ => {
+                let stored = own_content(&recording, path)?;
+                *decision = Some(Box::new(OwnFile { path: path.clone(), position, stored }));
+                stored
+            }
+        };
         let known = *recording.state.known.get(&stored.number).filter(|known| known.blob == stored.blob)?;
+        debug_assert!(own_content(&recording, path).is_some_and(|fresh| fresh.blob == stored.blob));
         if known.is_wanted || known.saved != Saved::No || recording.record().digests.contains_key(&known.blob) {
             return None;
         }

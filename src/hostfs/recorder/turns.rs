@@ -138,7 +138,9 @@ impl Recording<'_> {
                 !units::is_shared_memory(path) && (self.current(main).is_some() || self.tree.size_of(main)?.is_some())
             );
         }
-        if units::database_files(main).skip(1).any(|journal| self.current(&journal).is_some()) {
+        if self.record().has_extension_of(main)
+            && units::database_files(main).skip(1).any(|journal| self.current(&journal).is_some())
+        {
             return Ok(true);
         }
         let may_be = self.tree.size_of(main)?.is_some_and(|size| size > 0 && units::may_be_database(main, size));

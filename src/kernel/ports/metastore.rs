@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 use crate::error::Result;
 use crate::ids::Ino;
 use crate::model::{self, Extent, Inode, Usage, ZoneInfo, keys};
+use crate::util::directory_paths::DirectoryPaths;
 
 /// The tables of a metastore, each a separate key space. The numbers are part of the on-disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -123,6 +124,12 @@ pub trait MetaRead {
             Some(bytes) => model::decode("usage", &bytes),
             None => Ok(Usage::default()),
         }
+    }
+
+    /// Returns the cache of paths, if this reader keeps one current. A reader that overlays another must not forward it.
+    #[doc(hidden)]
+    fn directory_paths(&self) -> Option<&DirectoryPaths> {
+        None
     }
 
     /// Returns where the bytes of one of this state's extents, or of a part of one, can be read now. Compaction rewrites

@@ -6,7 +6,11 @@ pub mod block_on;
 pub mod checksum;
 #[doc(hidden)]
 pub mod cold;
+#[doc(hidden)]
+pub mod directory_paths;
 pub mod failpoint;
+#[doc(hidden)]
+pub mod id_map;
 pub mod interrupt;
 pub mod progress;
 #[doc(hidden)]

@@ -121,15 +121,28 @@ impl<'a> Sql<'a> {
         rows: Vec<Vec<sea_query::Value>>,
         on_conflict: Option<OnConflict>,
     ) -> Result<()> {
-        let mut rows = rows.into_iter().peekable();
-        while rows.peek().is_some() {
+        let mut rows = rows.into_iter();
+        // Rendering a statement costs more than running it.
+        let mut full_text: Option<String> = None;
+        while !rows.as_slice().is_empty() {
+            if let Some(text) = &full_text
+                && rows.len() >= INSERT_ROWS
+            {
+                let values = rows.by_ref().take(INSERT_ROWS).flatten().map(parameter).collect::<Result<Vec<_>>>()?;
+                self.execute(text, &values)?;
+                continue;
+            }
             let mut statement = Query::insert();
             statement.into_table(table).columns(columns.iter().copied());
             for row in rows.by_ref().take(INSERT_ROWS) {
                 statement.values(row.into_iter().map(Expr::from)).map_err(|error| malformed(&error.to_string()))?;
             }
             on_conflict.clone().map(|on_conflict| statement.on_conflict(on_conflict));
-            self.run(&statement)?;
+            let (text, values) = self.render(&statement)?;
+            self.execute(&text, &values)?;
+            if values.len() == INSERT_ROWS * columns.len() {
+                full_text = Some(text);
+            }
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Copies the journals of zones and branches to the record store, exactly once, and does the log's other background work.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,8 +16,10 @@ use nexus_kernel::router::View;
 use nexus_kernel::{MetaRead, Zone, ZoneIndex};
 
 use super::AuditLog;
+use super::batches::{Batched, Batches, Contents};
 use super::chain::{self, PAGE, Stored};
 use crate::clock::WallClock;
+use crate::db::Sql;
 use crate::db::sharing::Announcer;
 use crate::error::{Error, Result};
 use crate::event_bus::Topic;
@@ -47,6 +50,10 @@ pub(super) struct Source {
 }
 
 impl Source {
+    fn blank_event(&self) -> Stored {
+        Stored { zone: hex(&self.zone.info().id), principal: Principal::Owner.to_string(), ..Stored::default() }
+    }
+
     /// Reads what no leader change can take back.
     pub fn committed<T>(&self, query: impl Fn(&dyn MetaRead) -> nexus_kernel::Result<T>) -> Result<T> {
         let mut found = None;
@@ -119,9 +126,53 @@ impl AuditLog {
     /// Returns the number below which the source's entries are in the record store.
     pub(super) fn copy_source(&self, source: &Source) -> Result<u64> {
         let mut cursors = self.cursors.lock();
+        // It is read first, because a later entry may have to follow an event of the next batch.
+        let end = source.committed(journal_state)?.next;
+        if let Some(batches) = self.batches_of(source.index) {
+            // While the record store fails, the second batch goes on collecting.
+            let copied = self.copy_sealed(batches, source, &mut cursors).and_then(|()| {
+                batches.seal();
+                self.copy_sealed(batches, source, &mut cursors)
+            });
+            copied.inspect_err(|_| batches.sync())?;
+        }
+        self.copy_entries(source, end, &mut cursors).map(|()| end)
+    }
+
+    /// Copies the sealed batches, and between their events the entries of the volume's own journal.
+    fn copy_sealed(&self, batches: &Batches, root: &Source, cursors: &mut Cursors) -> Result<()> {
+        while let Some(batch) = batches.oldest_sealed()? {
+            let Contents { events, is_torn } = batches.read(batch.name)?;
+            let key = format!("batch:{}:{}", self.host.node(), batch.name);
+            let blank = root.blank_event();
+            let numbers = events.first().map_or(0..0, |first| first.number..first.number + events.len() as u64);
+            let groups = events.chunk_by(|one, next| one.position == next.position);
+            for page in groups.flat_map(|group| group.chunks(PAGE as usize)) {
+                let Some(&Batched { number: last, position, .. }) = page.last() else { continue };
+                self.copy_entries(root, position, cursors)?;
+                self.append_page(&key, |_, stored| {
+                    let copied = stored.filter(|number| numbers.contains(number));
+                    let new = page.iter().filter(|event| Some(event.number) > copied);
+                    Ok((last, new.map(|event| stored_event(event.entry.clone(), 0, Path::new(""), &blank)).collect()))
+                })?;
+            }
+            if is_torn {
+                let detail = "events of tracked directories were lost: the machine went down, or their file is damaged";
+                self.append_page(&key, |sql, stored| {
+                    Ok((stored.unwrap_or(0), vec![gap(&blank, 0, detail, sql.clock())]))
+                })?;
+            }
+            batches.clear(batch.name)?;
+        }
+        Ok(())
+    }
+
+    /// Copies the entries of a journal that are below `end`.
+    fn copy_entries(&self, source: &Source, end: u64, cursors: &mut Cursors) -> Result<()> {
         let state = source.committed(journal_state)?;
-        if state.capacity == 0 || cursors.get(&source.key) == Some(&state.next) {
-            return Ok(state.next);
+        let end = end.min(state.next);
+        if state.capacity == 0 || cursors.get(&source.key).is_some_and(|cursor| (end..=state.next).contains(cursor)) {
+            return Ok(());
         }
         // The log must not have events of changes that a power loss can take back.
         if !source.zone.is_replicated() {
@@ -129,31 +180,45 @@ impl AuditLog {
         }
         let branch = source.is_branch.then(|| self.host.describe_branch(source.index).unwrap_or_default());
         loop {
-            let copy_page = |adapt: fn(Stored) -> Stored| {
-                self.db.transact(|sql| {
-                    let stored = sql.counter(&source.key)?;
-                    let (cursor, events) = page(&*self.host, source, &state, stored, branch.as_ref(), sql.clock())?;
-                    let count = events.len() as u64;
-                    if count > 0 {
-                        sql.set_counter(&source.key, cursor)?;
-                        chain::append(sql, &self.host.node(), events.into_iter().map(adapt).collect())?;
-                    }
-                    Ok((cursor, count))
-                })
-            };
-            let (cursor, count) = match copy_page(std::convert::identity) {
-                Err(Error::Store(nexus_kernel::Error::Io(_)) | Error::Invalid(_)) => copy_page(in_ascii)?,
-                copied => copied?,
-            };
-            if count > 0 {
-                self.copied.fetch_add(count, Ordering::Relaxed);
-                self.bus.signal(Topic::Log);
-            }
-            if cursor >= state.next {
-                cursors.insert(source.key.clone(), state.next);
-                return Ok(state.next);
+            let cursor = self.append_page(&source.key, |sql, stored| {
+                let numbers = stored.unwrap_or(state.first)..end;
+                page(&*self.host, source, &state, numbers, branch.as_ref(), sql.clock())
+            })?;
+            if cursor >= end {
+                cursors.insert(source.key.clone(), end);
+                return Ok(());
             }
         }
+    }
+
+    /// Appends events and advances the cursor `key` in one transaction, and returns that cursor. `next_page` gets its stored
+    /// value, and returns the new one with the events.
+    fn append_page(
+        &self,
+        key: &str,
+        next_page: impl Fn(&Sql<'_>, Option<u64>) -> Result<(u64, Vec<Stored>)>,
+    ) -> Result<u64> {
+        let append = |adapt: fn(Stored) -> Stored| {
+            self.db.transact(|sql| {
+                let stored = sql.counter(key)?;
+                let (cursor, events) = next_page(sql, stored)?;
+                let count = events.len() as u64;
+                if count > 0 {
+                    sql.set_counter(key, cursor)?;
+                    chain::append(sql, &self.host.node(), events.into_iter().map(adapt).collect())?;
+                }
+                Ok((cursor, count))
+            })
+        };
+        let (cursor, count) = match append(std::convert::identity) {
+            Err(Error::Store(nexus_kernel::Error::Io(_)) | Error::Invalid(_)) => append(in_ascii)?,
+            copied => copied?,
+        };
+        if count > 0 {
+            self.copied.fetch_add(count, Ordering::Relaxed);
+            self.bus.signal(Topic::Log);
+        }
+        Ok(cursor)
     }
 
     /// Gives the journals their configured capacity, and removes old events for as long as `go_on` says.
@@ -219,29 +284,37 @@ impl AuditLog {
     }
 }
 
-/// Returns the next events of a journal after the stored cursor, and the new cursor.
+fn gap(blank: &Stored, entry: u64, detail: &str, clock: WallClock<'_>) -> Stored {
+    Stored {
+        op: "gap".into(),
+        path: "/".into(),
+        entry,
+        detail: detail.into(),
+        time_ns: clock.now_ns(),
+        ..blank.clone()
+    }
+}
+
+/// Returns the first events of a journal in a range that starts at the stored cursor, and the new cursor.
 fn page(
     host: &dyn Host,
     source: &Source,
     state: &JournalState,
-    stored: Option<u64>,
+    numbers: Range<u64>,
     branch: Option<&(String, PathBuf)>,
     clock: WallClock<'_>,
 ) -> Result<(u64, Vec<Stored>)> {
-    let zone = hex(&source.zone.info().id);
     let (name, base) = branch.map_or((String::new(), Path::new("")), |(name, base)| (name.clone(), &**base));
-    let blank = Stored { zone, branch: name, principal: Principal::Owner.to_string(), ..Stored::default() };
-    let gap = |entry: u64, detail: &str| {
-        let (op, path) = ("gap".to_owned(), b"/".to_vec());
-        Stored { op, path, entry, detail: detail.to_owned(), time_ns: clock.now_ns(), ..blank.clone() }
-    };
+    let blank = Stored { branch: name, ..source.blank_event() };
+    let gap = |entry: u64, detail: &str| gap(&blank, entry, detail, clock);
     let lost = "events were not recorded: the spool was full, or the log was not loaded";
-    let (mut cursor, mut events) = (stored.unwrap_or(state.first), Vec::new());
+    let Range { start: mut cursor, end } = numbers;
+    let mut events = Vec::new();
     if cursor > state.next && !source.zone.is_replicated() {
         events.push(gap(cursor, "the volume has gone back to an earlier state"));
         cursor = state.next;
     }
-    let entries = source.committed(|read| journal_entries(read, cursor..state.next, PAGE as usize))?;
+    let entries = source.committed(|read| journal_entries(read, cursor..end, PAGE as usize))?;
     let is_last = (entries.len() as u64) < PAGE;
     for (number, entry) in entries {
         events.extend((number > cursor).then(|| gap(number, lost)));
@@ -253,8 +326,8 @@ fn page(
         }
         events.push(event);
     }
-    if is_last && cursor < state.next {
-        cursor = state.next;
+    if is_last && cursor < end {
+        cursor = end;
         events.push(gap(cursor, lost));
     }
     Ok((cursor, events))

@@ -54,7 +54,9 @@ impl AuditLog {
 
     fn has_full_spool(&self) -> bool {
         let zones = self.host.fs().router().zones();
-        let mut states = zones.iter().filter_map(|(_, zone)| read(&**zone, journal_state).ok());
-        states.any(|state| state.capacity > 0 && state.next.saturating_sub(state.copied) >= state.capacity)
+        zones.iter().any(|(index, zone)| {
+            read(&**zone, journal_state)
+                .is_ok_and(|state| state.capacity > 0 && self.spooled(*index, &state) >= state.capacity)
+        })
     }
 }

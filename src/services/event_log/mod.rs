@@ -1,5 +1,6 @@
 //! [`EventLog`] and its implementation. docs/internals/audit.md explains how changes get from the journals into the log.
 
+mod batches;
 mod causes;
 mod chain;
 mod changes;
@@ -13,11 +14,11 @@ mod read;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use nexus_kernel::ZoneIndex;
 use nexus_kernel::command::JournalOp;
-use nexus_kernel::model::{Author, JournalEntry};
+use nexus_kernel::model::{Author, JournalEntry, JournalState};
 use nexus_kernel::query::history::{self, head};
 use nexus_kernel::query::journal::journal_state;
+use nexus_kernel::{Zone, ZoneIndex};
 use parking_lot::Mutex;
 
 use crate::api::LogSettings;
@@ -62,6 +63,8 @@ pub trait EventLog: Send + Sync {
     fn is_running(&self) -> bool;
     /// Records something that is no change of a zone. It is as durable as a change, and waits in the same spool.
     fn note(&self, entry: JournalEntry) -> Result<()>;
+    /// Records an event of a tracked directory, with the guarantees of a note but without a command.
+    fn note_batched(&self, entry: JournalEntry) -> Result<()>;
     /// Records an administrative action or a refusal, if the service is loaded.
     fn note_action(&self, principal: &str, op: &str, detail: String);
     /// Copies all that this node has applied to the record store. Only a failure of that store is an error.
@@ -81,6 +84,7 @@ pub struct AuditLog {
     db: Arc<Db>,
     bus: Arc<EventBus>,
     pub closes: closes::Closes,
+    batches: Option<batches::Batches>,
     cursors: Mutex<copy::Cursors>,
     copied: AtomicU64,
     health: Mutex<health::Health>,
@@ -96,6 +100,7 @@ impl AuditLog {
             this: this.clone(),
             tree: Tree::new(host.clone()),
             closes: closes::Closes::new(host.clone(), bus.clone()),
+            batches: host.state_dir().map(batches::Batches::new),
             host,
             db,
             bus,
@@ -122,6 +127,15 @@ impl AuditLog {
                 tracing::warn!("cannot stop the journal of a zone: {error}");
             }
         }
+    }
+
+    /// The number of a zone's events that wait for the record store.
+    fn spooled(&self, zone: ZoneIndex, state: &JournalState) -> u64 {
+        state.next.saturating_sub(state.copied) + self.batches_of(zone).map_or(0, batches::Batches::waiting)
+    }
+
+    fn batches_of(&self, zone: ZoneIndex) -> Option<&batches::Batches> {
+        if zone == ZoneIndex(0) { self.batches.as_ref() } else { None }
     }
 
     pub fn settings(&self) -> Result<LogSettings> {
@@ -151,6 +165,14 @@ impl AuditLog {
     }
 }
 
+/// Gives a note its time, and bounds its size.
+fn stamped(mut entry: JournalEntry, root: &dyn Zone) -> JournalEntry {
+    if let Some((end, _)) = entry.detail.char_indices().nth(MAX_DETAIL) {
+        entry.detail.truncate(end);
+    }
+    JournalEntry { time: root.now(), ..entry }
+}
+
 impl EventLog for AuditLog {
     fn is_running(&self) -> bool {
         self.is_running.load(Ordering::SeqCst)
@@ -158,9 +180,30 @@ impl EventLog for AuditLog {
 
     fn note(&self, entry: JournalEntry) -> Result<()> {
         let root = self.tree.zone(ZoneIndex(0))?;
-        let detail = entry.detail.chars().take(MAX_DETAIL).collect();
-        root.propose(&JournalOp::Note(JournalEntry { time: root.now(), detail, ..entry }).into())?;
+        root.propose(&JournalOp::Note(stamped(entry, &*root)).into())?;
         Ok(())
+    }
+
+    fn note_batched(&self, entry: JournalEntry) -> Result<()> {
+        let Some(batches) = &self.batches else { return self.note(entry) };
+        let root = self.tree.zone(ZoneIndex(0))?;
+        let state = history::read(&*root, journal_state)?;
+        if self.spooled(ZoneIndex(0), &state) >= state.capacity {
+            // A full spool refuses only the use of files.
+            return if entry.path.is_empty() {
+                self.note(entry)
+            } else {
+                Err(nexus_kernel::Error::QuotaExceeded.into())
+            };
+        }
+        let entry = stamped(entry, &*root);
+        match batches.add(&entry, state.next) {
+            Ok(true) => return Ok(()),
+            Ok(false) => {}
+            // The WAL is allocated ahead, so it may have room on a full disk.
+            Err(error) => tracing::debug!("an event goes to the change journal: {error}"),
+        }
+        self.note(entry)
     }
 
     fn note_action(&self, principal: &str, op: &str, detail: String) {
@@ -212,6 +255,9 @@ impl Service for AuditLog {
         self.is_running.store(false, Ordering::SeqCst);
         self.closes.stop(&*self.host);
         self.worker.lock().take();
+        if let Some(batches) = &self.batches {
+            batches.sync();
+        }
     }
 
     fn troubles(&self) -> Vec<Trouble> {
@@ -219,7 +265,10 @@ impl Service for AuditLog {
     }
 
     fn metrics(&self) -> Vec<Metric> {
-        let states = self.host.fs().router().zones().into_iter().map(|(_, zone)| history::read(&*zone, journal_state));
+        let mut spooled = 0;
+        for (index, zone) in self.host.fs().router().zones() {
+            spooled += history::read(&*zone, journal_state).map_or(0, |state| self.spooled(index, &state));
+        }
         vec![
             Metric {
                 name: "nexus_audit_events_total",
@@ -231,7 +280,7 @@ impl Service for AuditLog {
                 name: "nexus_audit_spooled_events",
                 help: "Events that wait for the record store.",
                 is_counter: false,
-                value: states.flatten().map(|state| state.next.saturating_sub(state.copied)).sum(),
+                value: spooled,
             },
             Metric {
                 name: "nexus_audit_unclosed_files",

@@ -11,8 +11,9 @@ use nexus_kernel::query::journal::journal_state;
 use nexus_kernel::{Error as KernelError, FileId};
 use parking_lot::Mutex;
 
+use super::place::Place;
 use super::policy::Policy;
-use super::viewpoint::{Place, Viewpoint};
+use super::viewpoint::Viewpoint;
 use crate::error::{Error, Result};
 use crate::tree::FileKey;
 

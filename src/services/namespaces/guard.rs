@@ -4,17 +4,20 @@
 //! does not reach a file that the owner's tools run.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use nexus_kernel::vfs::{AttachedFileSystems, Layer, MountTable, chain};
 use nexus_kernel::{Error, FileId, FileSystem, Result};
 
 use super::git_guard::GitPlace;
+use super::place::Place;
 use super::quota::QuotaLayer;
 pub use super::quota::Room;
-use super::viewpoint::{Place, Viewpoint};
+use super::viewpoint::Viewpoint;
 use super::{View, ViewSession};
 use crate::api::Holding;
+use crate::steps::Through;
 
 /// Makes the layer that holds a view's changes.
 pub trait Holder: Send + Sync {
@@ -50,10 +53,22 @@ pub struct PathRules {
 impl PathRules {
     /// The path from the view's root.
     pub fn path(&self) -> Vec<u8> {
-        let mut names: Vec<_> =
-            self.place.upward().take_while(|place| place.id != self.root).map(|place| &*place.name).collect();
-        names.reverse();
-        names.join(&b'/')
+        let root = self.place.upward().find(|place| place.id == self.root);
+        self.place.path_after(root.map_or(0, |root| root.path_len + 1))
+    }
+
+    /// Whether the overlay has nothing at the path. Once `ask` has said so, that holds throughout a `generation`, which
+    /// is never 0.
+    pub fn is_unclaimed(&self, generation: u64, ask: impl Fn(&[u8]) -> bool) -> bool {
+        if self.place.unclaimed_in.load(Ordering::Relaxed) == generation {
+            debug_assert!(ask(&self.path()));
+            return true;
+        }
+        let is_unclaimed = ask(&self.path());
+        if is_unclaimed {
+            self.place.unclaimed_in.store(generation, Ordering::Relaxed);
+        }
+        is_unclaimed
     }
 
     pub fn on_write(&self) -> Effect {
@@ -152,8 +167,8 @@ impl ViewGuard {
     /// The rules at each name of a file.
     pub fn of_file(&self, file: FileId) -> Result<Vec<PathRules>> {
         let view = decide(self.session.viewpoint())?;
-        let places = decide(view.places(file, view.has_several_names(file)))?;
-        Ok(places.into_iter().map(|place| self.rules(&view, Arc::new(place))).collect())
+        let places = decide(view.all_places(file))?;
+        Ok(places.into_iter().map(|place| self.rules(&view, place)).collect())
     }
 
     /// Returns the function that gives the directory which the view shows for another: a branch replaces its origin.
@@ -178,7 +193,7 @@ impl ViewGuard {
 
     /// Tells the view's observer of a held change.
     pub fn report_change(&self, thread: u32, rules: &PathRules) {
-        self.session.report_change(thread, None, &rules.place);
+        self.session.report_change(thread, Through::Name, &rules.place);
     }
 
     pub fn record_denial(&self, rules: &PathRules, op: &str) {

@@ -8,8 +8,10 @@ pub mod git_guard;
 pub mod guard;
 mod layer;
 mod open_files;
+mod place;
 mod policy;
 mod quota;
+mod records;
 mod rights;
 mod rules;
 mod saved;
@@ -164,6 +166,13 @@ impl View {
 
     pub(crate) fn has_foreign_layers(&self) -> bool {
         self.has_foreign_layers
+    }
+
+    /// Compares each decision that the view would reuse with a fresh one, and returns their number. For tests, which must
+    /// change nothing meanwhile.
+    #[doc(hidden)]
+    pub fn verify_records(&self) -> Result<usize> {
+        self.session.viewpoint()?.verify_records(&self.session.fresh_viewpoint()?)
     }
 
     /// What a restart must carry over.

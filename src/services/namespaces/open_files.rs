@@ -1,18 +1,18 @@
 //! [`OpenFile`]: what a view remembers of a file that is open through it.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
+use nexus_kernel::util::id_map::IdMap;
 use nexus_kernel::vfs::Handle;
 use serde::{Deserialize, Serialize};
 
-use super::viewpoint::Place;
+use super::place::Place;
 
 /// A file that is open through a view.
 pub struct OpenFile {
     /// Where it was last opened. That place decides its rights once it has no name.
     pub place: Arc<Place>,
-    pub handles: HashMap<Handle, OpenHandle>,
+    pub handles: IdMap<Handle, OpenHandle>,
 }
 
 /// One of its handles. The next release reads this, after a restart.

@@ -106,7 +106,7 @@ pub struct Advance {
 }
 
 /// How the rules stand at one path.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq)]
 pub struct RuleState {
     /// The steps that the next name is compared with, in order.
     pending: Arc<[usize]>,
@@ -124,7 +124,7 @@ pub struct RuleState {
 }
 
 /// What follows from the [roles](RuleRole) of the patterns that have matched a path or a directory above it.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, PartialEq)]
 pub struct Marks {
     /// A change is refused, and not held.
     pub is_refused: bool,
@@ -224,6 +224,11 @@ impl Rules {
         names.into_iter().map(Vec::from).collect()
     }
 
+    /// Whether any pattern starts at a file. For no other does the key matter to [`Rules::descend`].
+    pub fn start_at(&self, key: FileKey) -> bool {
+        self.starts.contains_key(&Some(key))
+    }
+
     pub fn hides_any(&self) -> bool {
         self.hides_any
     }
@@ -250,7 +255,7 @@ impl Rules {
         if self.is_empty() {
             return dir.clone();
         }
-        if dir.is_steady && self.is_unmentioned(name) && key.is_none_or(|key| !self.starts.contains_key(&Some(key))) {
+        if dir.is_steady && self.is_unmentioned(name) && key.is_none_or(|key| !self.start_at(key)) {
             let marks = Marks { is_inspected: false, ..dir.marks };
             return RuleState {
                 leads_to_read_only: false,

@@ -7,17 +7,19 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use nexus_kernel::model::{Author, JournalEntry, MAX_JOURNAL_PATH_BYTES};
+use nexus_kernel::util::id_map::IdMap;
 use nexus_kernel::{FileId, Ino};
 use parking_lot::{Mutex, RwLock};
 
 use super::Namespaces;
 use super::open_files::OpenFile;
-use super::viewpoint::{BucketNames, Place, Viewpoint};
+use super::place::Place;
+use super::viewpoint::{BucketNames, Viewpoint};
 use crate::api::{Connection, Event};
 use crate::error::{Error, Result};
 use crate::event_log::BRANCH_MARK;
 use crate::principal::Principal;
-use crate::steps::ChangeObserver;
+use crate::steps::{ChangeObserver, Through};
 use crate::tasks::Task;
 use crate::tree::Tree;
 
@@ -34,7 +36,7 @@ pub struct ViewSession {
     pub author: Author,
     pub tree: Tree,
     pub bucket_names: Arc<BucketNames>,
-    pub(super) open_files: Mutex<HashMap<FileId, OpenFile>>,
+    pub(super) open_files: Mutex<IdMap<FileId, OpenFile>>,
     /// What the view was opened for, if a service did that.
     pub task: Option<Task>,
     pub principal: Principal,
@@ -180,11 +182,15 @@ impl ViewSession {
         if let Some(viewpoint) = current.at(revision) {
             return Ok(viewpoint);
         }
-        let policy = self.service.policy(&self.principal, self.task.as_ref())?;
-        let viewpoint = Arc::new(Viewpoint::new(policy, self.tree.clone(), self.bucket_names.clone()));
+        let viewpoint = Arc::new(self.fresh_viewpoint()?);
         *current = Current { revision, loaded: Instant::now(), viewpoint: viewpoint.clone() };
         self.reloads.fetch_add(1, Ordering::SeqCst);
         Ok(viewpoint)
+    }
+
+    pub(super) fn fresh_viewpoint(&self) -> Result<Viewpoint> {
+        let policy = self.service.policy(&self.principal, self.task.as_ref())?;
+        Ok(Viewpoint::new(policy, self.tree.clone(), self.bucket_names.clone()))
     }
 
     pub fn reloads(&self) -> u64 {
@@ -198,13 +204,13 @@ impl ViewSession {
         }
         let entry = self.entry("open", Some(place), "read");
         if window.is_zero() {
-            return self.service.log.note(entry);
+            return self.note(entry);
         }
         let key = (place.id, entry.path.clone());
         if self.reads.lock().get(&key).is_some_and(|at| at.elapsed() < window) {
             return Ok(());
         }
-        self.service.log.note(entry)?;
+        self.note(entry)?;
         let mut reads = self.reads.lock();
         if reads.len() >= MAX_FOLDED_READS {
             reads.clear();
@@ -240,18 +246,18 @@ impl ViewSession {
     pub fn record(&self, op: &str, place: &Place, target: Option<&Place>, detail: &str) -> Result<()> {
         let entry = self.entry(op, Some(place), detail);
         let target = target.map(|target| path_in_zone(&self.tree, target).1).or(entry.target);
-        self.service.log.note(JournalEntry { target, ..entry })
+        self.note(JournalEntry { target, ..entry })
     }
 
     /// See [`ChangeObserver::changed`].
-    pub fn report_change(&self, thread: u32, written: Option<FileId>, place: &Place) {
+    pub fn report_change(&self, thread: u32, through: Through, place: &Place) {
         if let Some(observer) = self.observer.get() {
-            observer.changed(thread, written, &|| self.tree.host_path(place.path()));
+            observer.changed(thread, through, &|| self.tree.host_path(place.path()));
         }
     }
 
     pub fn record_connection(&self, connection: &Connection) -> Result<()> {
-        self.service.log.note(self.entry(connection.op(), None, &connection.to_string()))
+        self.note(self.entry(connection.op(), None, &connection.to_string()))
     }
 
     /// Records a denial, unless the spool is full.
@@ -261,10 +267,14 @@ impl ViewSession {
         let is_repeat = last.as_ref().is_some_and(|(last, at)| *last == entry && at.elapsed() < REPEAT_INTERVAL);
         if !is_repeat && self.service.log.is_running() {
             *last = Some((entry.clone(), Instant::now()));
-            if let Err(error) = self.service.log.note(entry) {
+            if let Err(error) = self.note(entry) {
                 tracing::debug!("cannot record a denial: {error}");
             }
         }
+    }
+
+    fn note(&self, entry: JournalEntry) -> Result<()> {
+        if self.tree.tracked().is_some() { self.service.log.note_batched(entry) } else { self.service.log.note(entry) }
     }
 
     fn entry(&self, op: &str, place: Option<&Place>, detail: &str) -> JournalEntry {

@@ -1,8 +1,8 @@
 //! [`Viewpoint`]: applies a policy to the directory tree as it is now.
 
 use std::collections::HashMap;
-use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,10 +11,11 @@ use nexus_kernel::fs::Attr;
 use nexus_kernel::vfs::is_attached;
 use nexus_kernel::{Error as KernelError, FileId, Ino, ZoneIndex};
 use parking_lot::Mutex;
-use quick_cache::sync::Cache;
 
 use super::ancestors::Ancestors;
+use super::place::Place;
 use super::policy::{Policy, Standing, allowed_by};
+use super::records::Records;
 use super::rules::RuleState;
 use crate::agents::Anchor;
 use crate::api::{Action, Containment};
@@ -24,56 +25,11 @@ use crate::principal::Principal;
 use crate::rebac::Rights;
 use crate::tree::{FileKey, Link, MAX_DEPTH, Tree};
 
-const CACHED_DIRECTORIES: usize = 2048;
 /// How many levels of files without tuples stand for all deeper ones.
 const PLAIN_LEVELS: usize = 5;
 
 /// The names by which a view has reached the files of attached buckets, which have no index, and its references to them.
 pub type BucketNames = Mutex<HashMap<FileId, (Link, u64)>>;
-
-/// A file at one of its paths.
-pub struct Place {
-    pub id: FileId,
-    /// `None` inside an attached bucket.
-    pub key: Option<FileKey>,
-    pub parent: Option<Arc<Place>>,
-    pub name: Bytes,
-    pub standing: Standing,
-    depth: usize,
-    /// The zones that the path runs through, each with its layout from before the path was read.
-    layouts: Arc<[(ZoneIndex, u64)]>,
-}
-
-impl Place {
-    /// Returns the place of a new name, now that `file` has it.
-    pub fn of(self, file: FileId) -> Place {
-        Place { id: file, ..self }
-    }
-
-    /// This place, and the directories above it.
-    pub fn upward(&self) -> impl Iterator<Item = &Place> {
-        std::iter::successors(Some(self), |place| place.parent.as_deref())
-    }
-
-    /// The path from the volume's root.
-    pub fn path(&self) -> PathBuf {
-        let Some(parent) = &self.parent else { return "/".into() };
-        let names: Vec<_> = parent.upward().map(|place| &*place.name).collect();
-        let path = names.iter().rev().flat_map(|name| [*name, b"/"]).chain([&*self.name]).collect::<Vec<_>>().concat();
-        OsString::from_vec(path).into()
-    }
-
-    /// The id of the innermost zone on the path, and the path from that zone's root.
-    pub fn in_zone(&self) -> ([u8; 16], PathBuf) {
-        let root_of = |place: &Place| place.key.filter(|key| key.ino == Ino::ROOT.0).map(|key| key.zone);
-        let mut below = Vec::with_capacity(self.depth);
-        below.extend(self.upward().take_while(|place| root_of(place).is_none()).map(|place| &*place.name));
-        let mut path = PathBuf::with_capacity(below.iter().map(|name| name.len() + 1).sum());
-        path.push("/");
-        path.extend(below.into_iter().rev().map(OsStr::from_bytes));
-        (self.upward().find_map(root_of).unwrap_or_default(), path)
-    }
-}
 
 /// A principal's rights on every file.
 pub struct Viewpoint {
@@ -81,18 +37,12 @@ pub struct Viewpoint {
     pub(super) ancestors: Ancestors,
     tree: Tree,
     bucket_names: Arc<BucketNames>,
-    directories: Cache<FileId, Arc<Place>>,
+    records: Records,
 }
 
 impl Viewpoint {
     pub(super) fn new(policy: Policy, tree: Tree, bucket_names: Arc<BucketNames>) -> Viewpoint {
-        Viewpoint {
-            ancestors: Ancestors::new(&policy),
-            policy,
-            tree,
-            bucket_names,
-            directories: Cache::new(CACHED_DIRECTORIES),
-        }
+        Viewpoint { ancestors: Ancestors::new(&policy), records: Records::new(&tree), policy, tree, bucket_names }
     }
 
     /// The viewpoint of the volume's owner on a tree.
@@ -122,7 +72,7 @@ impl Viewpoint {
     pub(super) fn directory(&self, dir: FileId) -> Result<Arc<Place>> {
         let (mut steps, mut at) = (Vec::new(), dir);
         let mut place = loop {
-            if let Some(place) = self.cached(at) {
+            if let Some(place) = self.records.directory(&self.tree, at) {
                 break place;
             }
             let layouts = self.layouts(at)?;
@@ -130,34 +80,75 @@ impl Viewpoint {
                 let key = self.tree.key(at)?;
                 let rules = self.refine(self.policy.rules.root(key), Some(at))?;
                 let standing = self.confine(self.policy.root(key, rules), at.zone());
-                let (name, layouts) = (Bytes::new(), layouts.into());
-                let root = Arc::new(Place { id: at, key: Some(key), parent: None, name, standing, depth: 0, layouts });
-                self.directories.insert(at, root.clone());
+                let mut root = Place::new(None, Bytes::new(), at, Some(key), standing);
+                root.layouts = layouts.into();
+                let root = Arc::new(root);
+                self.records.add_directory(&self.tree, &root);
                 break root;
             }
             let link = self.links(at, false)?.pop().filter(|_| steps.len() < MAX_DEPTH).ok_or(KernelError::NotFound)?;
             steps.push((std::mem::replace(&mut at, link.dir), link.name, layouts));
         };
         for (id, name, own) in steps.into_iter().rev() {
-            let child = self.entry(&place, name, Some(id))?;
-            let is_covered = own.iter().all(|layout| place.layouts.contains(layout));
-            let layouts = if is_covered { child.layouts.clone() } else { [&child.layouts[..], &own].concat().into() };
-            place = Arc::new(Place { layouts, ..child });
-            if !self.tree.is_in_bucket(id) {
-                self.directories.insert(id, place.clone());
+            let mut child = self.entry(&place, name, Some(id))?;
+            if self.tree.tracked().is_some_and(|tracked| tracked.root == id) {
+                // The directories above it only spell its path on the host, and never move.
+                child.layouts = own.into();
+            } else if !own.iter().all(|layout| place.layouts.contains(layout)) {
+                child.layouts = [&child.layouts[..], &own].concat().into();
             }
+            place = Arc::new(child);
+            self.records.add_directory(&self.tree, &place);
         }
         Ok(place)
     }
 
     /// Forgets the places of directories, some of which may have become git directories.
     pub(super) fn forget_directories(&self) {
-        self.directories.clear();
+        self.records.clear();
     }
 
-    fn cached(&self, dir: FileId) -> Option<Arc<Place>> {
-        let is_current = |(zone, layout): &(ZoneIndex, u64)| self.tree.layout(*zone).is_ok_and(|now| now == *layout);
-        self.directories.get(&dir).filter(|place| place.layouts.iter().all(is_current))
+    fn cached(&self, file: FileId) -> Option<Arc<Place>> {
+        self.records.file(&self.tree, file).or_else(|| self.records.directory(&self.tree, file))
+    }
+
+    /// Returns the record of a file that has exactly one name and is no directory, which is made if necessary.
+    fn record(&self, file: FileId) -> Result<Option<Arc<Place>>> {
+        if let Some(place) = self.records.file(&self.tree, file) {
+            return Ok(Some(place));
+        }
+        if !self.tree.peek(file).is_some_and(|inode| inode.nlink == 1 && !inode.is_dir()) {
+            return Ok(None);
+        }
+        let Some(place) = self.places(file, false)?.pop().map(Arc::new) else { return Ok(None) };
+        self.records.add_file(&self.tree, &place);
+        Ok(Some(place))
+    }
+
+    /// Returns the place of each name of a file.
+    pub(super) fn all_places(&self, file: FileId) -> Result<Vec<Arc<Place>>> {
+        if let Some(place) = self.record(file)? {
+            return Ok(vec![place]);
+        }
+        Ok(self.places(file, self.has_several_names(file))?.into_iter().map(Arc::new).collect())
+    }
+
+    /// Fails unless `fresh` decides as each valid record says. Returns their number.
+    pub(super) fn verify_records(&self, fresh: &Viewpoint) -> Result<usize> {
+        let all = self.records.all(&self.tree);
+        for kept in &all {
+            fresh.records.clear();
+            let is_same = fresh.derive_place(kept.id).is_ok_and(|now| {
+                now.in_zone() == kept.in_zone()
+                    && now.standing.rights == kept.standing.rights
+                    && now.standing.granted == kept.standing.granted
+                    && now.standing.rules == kept.standing.rules
+            });
+            if !is_same || self.tree.path(kept.id)? != kept.path() {
+                return Err(refused!(InvalidState, "the record of {:?} is outdated", kept.path()));
+            }
+        }
+        Ok(all.len())
     }
 
     /// The layouts that a directory's name depends on.
@@ -188,18 +179,10 @@ impl Viewpoint {
             (None, _) => None,
         };
         let id = file.unwrap_or(FileId::new(dir.id.zone(), Ino(0)));
-        let rules = self.refine(self.policy.rules.descend(&dir.standing.rules, &name, key), file)?;
+        let rules = self.refine(dir.descend(&self.policy.rules, &name, key), file)?;
         let link = dir.key.map(|dir| (dir, &*name));
         let standing = self.confine(self.policy.derive(&dir.standing, link, key, rules), id.zone());
-        Ok(Place {
-            id,
-            key,
-            parent: Some(dir.clone()),
-            name,
-            standing,
-            depth: dir.depth + 1,
-            layouts: dir.layouts.clone(),
-        })
+        Ok(Place::new(Some(dir), name, id, key, standing))
     }
 
     /// Tells git directories by their content. In an attached bucket, `.git` is read-only as a whole.
@@ -225,6 +208,10 @@ impl Viewpoint {
         if let Some(place) = self.cached(file) {
             return Ok(place);
         }
+        self.record(file)?.map_or_else(|| self.derive_place(file), Ok)
+    }
+
+    fn derive_place(&self, file: FileId) -> Result<Arc<Place>> {
         if file == self.tree.root() {
             return self.directory(file);
         }

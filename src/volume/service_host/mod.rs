@@ -105,6 +105,10 @@ impl Host for VolumeHost {
         self.stores.has_server() && self.stores.has_cache_server
     }
 
+    fn state_dir(&self) -> Option<PathBuf> {
+        self.stores.state_dir()
+    }
+
     fn remember(&self, services: &[String]) -> Result<()> {
         self.has_records.store(true, Ordering::SeqCst);
         let Some(dir) = self.stores.state_dir() else { return Ok(()) };

@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 use nexus_control::RawPath;
 use nexus_errors::{CodedResult, error};
 use nexus_history::rules::ignore::build_directory_above;
-use nexus_kernel::FileId;
-use nexus_services::steps::ChangeObserver;
+use nexus_services::steps::{ChangeObserver, Descriptor, Through};
 use parking_lot::Mutex;
 use rustix::fs::PROC_SUPER_MAGIC;
 use serde::{Deserialize, Serialize};
@@ -63,14 +62,14 @@ struct CurrentStep {
     summary: Option<Summary>,
     paths: HashMap<Vec<u8>, Vec<String>>,
     path_bytes: usize,
-    /// Their further writes need no name.
+    /// Their further changes need no name.
     writers: HashSet<Writer>,
 }
 
 #[derive(PartialEq, Eq, Hash)]
 struct Writer {
     thread: u32,
-    file: FileId,
+    descriptor: Descriptor,
 }
 
 impl CurrentStep {
@@ -152,14 +151,22 @@ impl Activity {
 }
 
 impl ChangeObserver for Activity {
-    fn changed(&self, thread: u32, written: Option<FileId>, path: &dyn Fn() -> PathBuf) {
+    fn changed(&self, thread: u32, through: Through, path: &dyn Fn() -> PathBuf) {
+        let written = if let Through::Write(descriptor) = through { Some(descriptor.file) } else { None };
         self.pauses.lock().add_change(Instant::now(), written, path);
         let mut step = self.current.lock();
         step.touch();
         if step.writers.len() >= MAX_PATHS {
             step.writers.clear();
         }
-        if thread == 0 || written.is_some_and(|file| !step.writers.insert(Writer { thread, file })) {
+        let is_named = match through {
+            Through::Name => false,
+            Through::ExclusiveCreation(descriptor) | Through::Write(descriptor) => {
+                !step.writers.insert(Writer { thread, descriptor })
+            }
+            Through::Attributes(descriptor) => step.writers.contains(&Writer { thread, descriptor }),
+        };
+        if thread == 0 || is_named {
             return;
         }
         drop(step);
@@ -169,10 +176,9 @@ impl ChangeObserver for Activity {
             return;
         };
         let path = path();
-        let is_log = has_log_name(&path);
-        let path = path.as_os_str().as_bytes();
-        let overlaps = is_earlier && !is_log && build_directory_above(path).is_none();
-        let path = build_directory_above(path).unwrap_or(path);
+        let build_directory = build_directory_above(path.as_os_str().as_bytes());
+        let overlaps = is_earlier && !has_log_name(&path) && build_directory.is_none();
+        let path = build_directory.unwrap_or(path.as_os_str().as_bytes());
         let mut step = self.current.lock();
         add_program(&mut step.touch().programs, &program);
         if overlaps {

@@ -12,6 +12,7 @@ use crate::model::{FileKind, JournalEntry, MAX_JOURNAL_PATH_BYTES};
 use crate::ports::clock::Timestamp;
 use crate::ports::metastore::MetaRead;
 use crate::query::names::first_name;
+use crate::util::directory_paths::DirectoryPaths;
 
 /// The operation of an entry about a file's content.
 pub(super) const WRITE: &str = "write";
@@ -79,6 +80,12 @@ fn attributes(change: &AttrChange) -> String {
     facts.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
+/// A name on a path, and the directory that it is known to lead to.
+struct Step {
+    name: Bytes,
+    dir: Option<Ino>,
+}
+
 /// Makes the entries of one command.
 pub(super) struct Describer<'a> {
     state: &'a dyn MetaRead,
@@ -136,21 +143,52 @@ impl<'a> Describer<'a> {
     }
 
     /// Returns the path of a file, or of `name` in it. It is empty if the file cannot be reached from the root.
-    pub fn path(&self, mut ino: Ino, name: Option<&[u8]>) -> Result<Vec<u8>> {
-        let mut names: Vec<Bytes> = name.map(Bytes::copy_from_slice).into_iter().collect();
-        while names.len() < MAX_DEPTH {
-            let (parent, name) = match self.added.get(&ino) {
-                Some(added) => (added.parent, added.name.clone()),
-                None if self.state.inode(ino)?.is_some_and(|inode| inode.is_dir() && inode.parent == ino) => break,
-                None => match first_name(self.state, ino)? {
-                    Some(found) => (found.parent, found.name),
-                    None => return Ok(Vec::new()),
-                },
-            };
-            names.push(name);
-            ino = parent;
+    pub fn path(&self, ino: Ino, name: Option<&[u8]>) -> Result<Vec<u8>> {
+        let cache = if self.added.is_empty() { self.state.directory_paths() } else { None };
+        let path = self.walk(ino, name, cache)?;
+        debug_assert!(cache.is_none() || self.walk(ino, name, None).ok().is_none_or(|fresh| fresh == path));
+        Ok(path)
+    }
+
+    /// Walks up to the root, or to a directory that `cache` has. The result is the same.
+    fn walk(&self, mut ino: Ino, name: Option<&[u8]>, cache: Option<&DirectoryPaths>) -> Result<Vec<u8>> {
+        let mut steps = Vec::from_iter(name.map(|name| Step { name: Bytes::copy_from_slice(name), dir: None }));
+        let mut path = Vec::with_capacity(128);
+        let mut is_rooted = false;
+        while steps.len() < MAX_DEPTH {
+            if steps.len() + DirectoryPaths::MAX_PATH_BYTES < MAX_DEPTH
+                && let Some(known) = cache.and_then(|cache| cache.get(ino.0))
+            {
+                path.extend_from_slice(&known);
+                is_rooted = true;
+                break;
+            }
+            if let Some(added) = self.added.get(&ino) {
+                steps.push(Step { name: added.name.clone(), dir: None });
+                ino = added.parent;
+                continue;
+            }
+            let dir = self.state.inode(ino)?.filter(|inode| inode.is_dir());
+            if dir.is_some_and(|dir| dir.parent == ino) {
+                if let Some(cache) = cache {
+                    cache.insert(ino.0, ino.0, b"");
+                }
+                is_rooted = true;
+                break;
+            }
+            let Some(found) = first_name(self.state, ino)? else { return Ok(Vec::new()) };
+            steps.push(Step { name: found.name, dir: dir.map(|_| ino) });
+            ino = found.parent;
         }
-        let mut path: Vec<u8> = names.iter().rev().flat_map(|name| b"/".iter().chain(&**name)).copied().collect();
+        let mut parent = is_rooted.then_some(ino);
+        for Step { name, dir } in steps.into_iter().rev() {
+            path.push(b'/');
+            path.extend_from_slice(&name);
+            if let (Some(cache), Some(dir), Some(parent)) = (cache, dir, parent) {
+                cache.insert(dir.0, parent.0, &path);
+            }
+            parent = dir;
+        }
         if path.len() > MAX_JOURNAL_PATH_BYTES {
             path.truncate(MAX_JOURNAL_PATH_BYTES - 3);
             path.extend(b"...");

@@ -10,7 +10,8 @@ use nexus_kernel::{Error, FileId, RequestContext, Result};
 
 use super::ViewFs;
 use crate::api::Action;
-use crate::namespaces::viewpoint::{Place, Viewpoint};
+use crate::namespaces::place::Place;
+use crate::namespaces::viewpoint::Viewpoint;
 
 pub struct Checker<'a> {
     fs: &'a ViewFs,

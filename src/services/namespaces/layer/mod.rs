@@ -3,7 +3,6 @@
 
 mod checks;
 
-use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -11,14 +10,17 @@ use bytes::Bytes;
 use nexus_kernel::command::{NewKind, RangeOp, RenameMode};
 use nexus_kernel::fs::{Attr, DirEntry, LockFound, LockRequest, Seek, XattrFlags};
 use nexus_kernel::model::{FileKind, InodeFlags, Protection, XATTR_ACL_ACCESS};
+use nexus_kernel::util::id_map::IdMap;
 use nexus_kernel::vfs::{DirSink, Handle, Layer, OpenFlags, Opened, Position, SetAttr, Stage, is_attached};
 use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result, forward};
 
 use super::open_files::{OpenFile, OpenHandle};
+use super::place::Place;
 use super::session::ViewSession;
-use super::viewpoint::{Place, Viewpoint};
+use super::viewpoint::Viewpoint;
 use crate::api::Action;
 use crate::event_log::OFFLINE;
+use crate::steps::{Descriptor, Through};
 use checks::{Checker, Found, present};
 
 pub struct ViewLayer {
@@ -54,7 +56,7 @@ impl ViewFs {
 
     fn track(&self, view: &Viewpoint, place: Arc<Place>, handle: Handle) {
         let mut open = self.session.open_files.lock();
-        let file = open.entry(place.id).or_insert_with(|| OpenFile { place: place.clone(), handles: HashMap::new() });
+        let file = open.entry(place.id).or_insert_with(|| OpenFile { place: place.clone(), handles: IdMap::default() });
         file.place = place;
         file.handles
             .insert(handle, OpenHandle { fence: view.policy.fence(), has_written: false, has_written_offline: false });
@@ -79,7 +81,8 @@ impl ViewFs {
         place: &Place,
         change: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
-        self.recorded_with(op, place, None, "", change).inspect(|_| self.session.report_change(ctx.pid, None, place))
+        self.recorded_with(op, place, None, "", change)
+            .inspect(|_| self.session.report_change(ctx.pid, Through::Name, place))
     }
 
     fn recorded_with<T>(
@@ -117,7 +120,12 @@ impl ViewFs {
         change: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
         let place = self.check(op)?.file(file, Action::Write)?;
-        self.recorded(ctx, op, &place, change)
+        let result = self.recorded_with(op, &place, None, "", change)?;
+        // Linux does not say through which descriptor attributes are changed.
+        let handle = self.session.open_files.lock().get(&file).and_then(|open| open.handles.keys().next().copied());
+        let through = handle.map_or(Through::Name, |handle| Through::Attributes(Descriptor { file, handle }));
+        self.session.report_change(ctx.pid, through, &place);
+        Ok(result)
     }
 
     /// Checks a change of content, and makes it. Rights are checked each time, so that a revocation stops open
@@ -130,7 +138,7 @@ impl ViewFs {
         change: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
         let place = self.check("write")?.through(file, handle)?.file(file, Action::Write)?;
-        self.session.report_change(ctx.pid, Some(file), &place);
+        self.session.report_change(ctx.pid, Through::Write(Descriptor { file, handle }), &place);
         let is_offline = self.is_offline(file);
         let is_covered = |state: &OpenHandle| if is_offline { state.has_written_offline } else { state.has_written };
         if self.session.open_files.lock().get(&file).and_then(|open| open.handles.get(&handle)).is_none_or(is_covered) {
@@ -317,8 +325,8 @@ impl FileSystem for ViewFs {
         let op = if mode == RenameMode::Exchange { "exchange" } else { "rename" };
         let detail = if replaced.is_some() && mode != RenameMode::Exchange { "replaced" } else { "" };
         self.recorded_with(op, &source, Some(&target), detail, || self.inner.rename(ctx, from, to, mode, whiteout))?;
-        self.session.report_change(ctx.pid, None, &source);
-        self.session.report_change(ctx.pid, None, &target);
+        self.session.report_change(ctx.pid, Through::Name, &source);
+        self.session.report_change(ctx.pid, Through::Name, &target);
         self.note_name(attr.node, to.0, to.1, 0);
         Ok(())
     }
@@ -339,7 +347,7 @@ impl FileSystem for ViewFs {
         let is_change = flags.truncate && !is_attached(file);
         let opened = if is_change { self.recorded(ctx, "truncate", &place, open)? } else { open()? };
         if flags.truncate && !is_change {
-            self.session.report_change(ctx.pid, None, &place);
+            self.session.report_change(ctx.pid, Through::Name, &place);
         }
         let recorded = match (flags.read, flags.write) {
             (true, false) => self.session.record_read(&place, check.view.policy.fold_reads),
@@ -362,7 +370,7 @@ impl FileSystem for ViewFs {
         let check = self.check("create")?;
         let place = check.new_name(dir, name, None, false)?;
         let create = || self.inner.create(ctx, dir, name, mode, flags);
-        let (attr, opened) = match self.recorded(ctx, "create", &place, create) {
+        let (attr, opened) = match self.recorded_with("create", &place, None, "", create) {
             // The caller would go on to open a file that it cannot find.
             Err(Error::Exists)
                 if check.find(ctx, &check.directory(dir)?, name)?.is_some_and(|found| !found.is_shown) =>
@@ -371,6 +379,9 @@ impl FileSystem for ViewFs {
             }
             created => created?,
         };
+        let descriptor = Descriptor { file: attr.node, handle: opened.handle };
+        let through = if flags.exclusive { Through::ExclusiveCreation(descriptor) } else { Through::Name };
+        self.session.report_change(ctx.pid, through, &place);
         self.note_name(attr.node, dir, name, 1);
         self.track(&check.view, Arc::new(place.of(attr.node)), opened.handle);
         Ok((attr, opened))

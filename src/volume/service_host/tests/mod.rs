@@ -5,6 +5,7 @@ mod clock;
 mod jobs;
 mod log;
 mod model;
+mod records;
 mod registry;
 mod runs;
 mod speed;

@@ -256,7 +256,7 @@ fn run(record_store: &str, seed: u64) -> usize {
     world.allowed
 }
 
-fn first_seed() -> u64 {
+pub(super) fn first_seed() -> u64 {
     std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap())
 }
 

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_kernel::machine::Applied;
-use nexus_kernel::model::history_keys::{HEAD, NAME, QUOTA};
+use nexus_kernel::model::history_keys::{self, HEAD, JOURNAL, NAME, QUOTA};
 use nexus_kernel::model::{self, Inode, Usage, ZoneInfo, keys};
 use nexus_kernel::ports::metastore::Visitor;
 use nexus_kernel::query::empty_ranges::EmptyRanges;
 use nexus_kernel::query::overlay::{self, Direction};
+use nexus_kernel::util::directory_paths::DirectoryPaths;
 use nexus_kernel::{Ino, Lsn, MetaRead, Result, Table};
 
 use super::base::{Base, is_keyed_by_inode};
@@ -31,6 +32,9 @@ pub struct View {
     head: Option<Bytes>,
     /// The list of directories with quotas, which most commands read.
     quota_dirs: Option<Bytes>,
+    /// The state of the change journal, which each call of a view reads.
+    journal: Option<Bytes>,
+    directory_paths: DirectoryPaths,
     /// Ranges of the `sys` table in which scans have found only tombstones.
     empty_ranges: EmptyRanges,
 }
@@ -44,6 +48,8 @@ impl View {
             active: MemTable::default(),
             frozen: None,
             first_new_ino: base.first_new_ino()?,
+            journal: base.get(Table::Sys, &[JOURNAL])?,
+            directory_paths: DirectoryPaths::default(),
             base,
             usage,
             info,
@@ -61,6 +67,8 @@ impl View {
             base: self.base.clone(),
             head: self.head.clone(),
             quota_dirs: self.quota_dirs.clone(),
+            journal: self.journal.clone(),
+            directory_paths: DirectoryPaths::default(),
             empty_ranges: EmptyRanges::default(),
             ..*self
         }
@@ -98,6 +106,10 @@ impl View {
             }
         }
         for (ino, inode) in applied.inodes {
+            // A path ends at a directory that is its own parent.
+            if inode.is_none_or(|inode| !inode.is_dir() || (inode.parent == ino) != (ino == Ino::ROOT)) {
+                self.directory_paths.invalidate(ino.0);
+            }
             caches.put_inode(ino, inode);
         }
         self.active.set_last(lsn);
@@ -123,6 +135,12 @@ impl View {
             self.head = change.cloned();
         } else if key == [QUOTA] {
             self.quota_dirs = change.cloned();
+        } else if key == [JOURNAL] {
+            self.journal = change.cloned();
+        } else if key.first() == Some(&NAME)
+            && let Ok([ino]) = history_keys::numbers(key)
+        {
+            self.directory_paths.invalidate(ino);
         }
         Ok(())
     }
@@ -205,6 +223,7 @@ impl MetaRead for Reader<'_> {
         match (table, key) {
             (Table::Sys, [HEAD]) => return Ok(self.view.head.clone()),
             (Table::Sys, [QUOTA]) => return Ok(self.view.quota_dirs.clone()),
+            (Table::Sys, [JOURNAL]) => return Ok(self.view.journal.clone()),
             _ => {}
         }
         let is_new = self.view.is_newer_than_base(table, key);
@@ -248,6 +267,10 @@ impl MetaRead for Reader<'_> {
             self.caches.put_inode(ino, found);
         }
         Ok(found)
+    }
+
+    fn directory_paths(&self) -> Option<&DirectoryPaths> {
+        Some(&self.view.directory_paths)
     }
 
     fn zone_info(&self) -> Result<Option<ZoneInfo>> {
