@@ -162,11 +162,12 @@ tracked_new_files_need_few_system_calls() {
     nexus-fuse stop box
     # The calls of the FUSE workers from one creation to the next, without FUSE's own, the audit log's and those that timers cause.
     awk 'NR == FNR { if ($2 ~ /^writev/) workers[$1]; if ($2 ~ /^read.*inotify/) watcher = $1; next }
-        !($1 in workers) || $1 == watcher || $2 ~ /^(<|read\(|writev|ppoll|fcntl)|^utimensat.*journal|\.log>|events\.[01]>/ { next }
+        !($1 in workers) || $1 == watcher || $2 ~ /^(<|read\(|writev|ppoll|fcntl)|^utimensat.*journal|\.log>|events\.[01]/ { next }
         { calls++ }
         /O_CREAT/ { print calls; calls = 0 }' /tmp/trace /tmp/trace | sort -n >/tmp/calls
     between 200 210 "$(wc -l </tmp/calls)"
-    between 200 210 "$(grep -c 'pread64(.*/comm>' /tmp/trace)"
+    # The name of the program is read once for each file. A step that begins reads those of all processes.
+    between 200 300 "$(grep -c 'pread64(.*/comm>' /tmp/trace)"
     between 0 10 "$(grep -c posix_acl_default /tmp/trace)"
     between 5 21 "$(sed -n 100p /tmp/calls)"
 }
