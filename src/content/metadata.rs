@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use nexus_kernel::model::{BlobState, Extent};
-use nexus_kernel::query::history::{head, pins_in, read};
+use nexus_kernel::model::{Blob, BlobState, Extent};
+use nexus_kernel::query::history::{head, read};
+use nexus_kernel::query::scan::{covered_bytes, pinned_extents};
 use nexus_kernel::{BlobId, Ino, Result, Zone, machine};
 
 pub use nexus_kernel::query::scan::{BlobExtent, blob_extents, find_blob, member_blobs};
@@ -36,20 +37,25 @@ impl KnownBlob {
 pub fn known_blobs(zones: &[Arc<dyn Zone>]) -> Result<BTreeMap<BlobId, KnownBlob>> {
     let mut known: BTreeMap<BlobId, KnownBlob> = BTreeMap::new();
     for zone in zones {
-        for (id, blob) in member_blobs(&**zone)? {
-            let one = known.entry(id).or_insert(KnownBlob { state: BlobState::Sealed, len: 0, live: 0 });
-            one.len = one.len.max(blob.len);
-            one.live = one.live.saturating_add(blob.live);
-            if blob.state == BlobState::Open {
-                one.state = BlobState::Open;
-            }
-        }
+        add_records(&mut known, &member_blobs(&**zone)?);
     }
     Ok(known)
 }
 
-/// Like [`known_blobs`], but a byte that is both pinned and in a live file counts once, if that may put its blob below
-/// `percent`. This reads the pins of every blob, and the extents of those blobs.
+/// Combines the records of one more zone with those in `known`.
+pub fn add_records(known: &mut BTreeMap<BlobId, KnownBlob>, records: &BTreeMap<BlobId, Blob>) {
+    for (id, blob) in records {
+        let one = known.entry(*id).or_insert(KnownBlob { state: BlobState::Sealed, len: 0, live: 0 });
+        one.len = one.len.max(blob.len);
+        one.live = one.live.saturating_add(blob.live);
+        if blob.state == BlobState::Open {
+            one.state = BlobState::Open;
+        }
+    }
+}
+
+/// Like [`known_blobs`], but a byte that has several pins, or is pinned and in a live file, counts once, if that may
+/// put its blob below `percent`. This reads the pins of every blob, and the extents of those blobs.
 pub fn known_blobs_exactly(zones: &[Arc<dyn Zone>], percent: u64) -> Result<BTreeMap<BlobId, KnownBlob>> {
     let mut known = known_blobs(zones)?;
     for zone in zones {
@@ -57,8 +63,9 @@ pub fn known_blobs_exactly(zones: &[Arc<dyn Zone>], percent: u64) -> Result<BTre
             continue;
         }
         for (id, blob) in member_blobs(&**zone)?.into_iter().filter(|(_, blob)| blob.live > 0) {
-            let pinned: u64 = read(&**zone, |state| pins_in(state, id))?.iter().map(|(_, pin)| pin.len).sum();
-            let overlap = pinned.min(blob.live.saturating_sub(pinned));
+            let pins = pinned_extents(&**zone, id)?;
+            let in_files = blob.live.saturating_sub(pins.iter().map(|pin| pin.len).sum());
+            let overlap = blob.live.saturating_sub(in_files.max(covered_bytes(pins)));
             let Some(all) = known.get_mut(&id).filter(|_| overlap > 0) else { continue };
             if !(KnownBlob { live: all.live.saturating_sub(overlap), ..*all }).is_below(percent) {
                 continue;
@@ -69,18 +76,6 @@ pub fn known_blobs_exactly(zones: &[Arc<dyn Zone>], percent: u64) -> Result<BTre
         }
     }
     Ok(known)
-}
-
-/// The number of a blob's bytes that any of the extents refers to.
-fn covered_bytes(mut extents: Vec<BlobExtent>) -> u64 {
-    extents.sort_unstable_by_key(|extent| extent.blob_offset);
-    let (mut bytes, mut end) = (0, 0);
-    for extent in extents {
-        let stop = extent.blob_offset + extent.len;
-        bytes += stop.saturating_sub(extent.blob_offset.max(end));
-        end = end.max(stop);
-    }
-    bytes
 }
 
 /// Lists a file's extents that start at or after `from` and are in blobs that `choose` selects, up to about `limit`.

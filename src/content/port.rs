@@ -110,6 +110,10 @@ impl ContentStore for SegmentStore {
         self.segments.is_pending_upload(blob)
     }
 
+    fn pending_uploads(&self) -> Option<Vec<BlobId>> {
+        Some(self.segments.ids().into_iter().filter(|blob| self.segments.is_pending_upload(*blob)).collect())
+    }
+
     fn blobs_made(&self) -> u64 {
         self.segments.counter().next()
     }

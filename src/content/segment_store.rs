@@ -162,7 +162,7 @@ impl SegmentStore {
                 signal.clone(),
             ),
             replay: Replay::new(ctx.clone(), stores.clone(), segments.clone(), reader.clone(), overlay),
-            residency: ResidencyManager::new(ctx.clone(), stores.clone(), segments.clone()),
+            residency: ResidencyManager::new(ctx.clone(), stores.clone(), segments.clone(), reader.clone()),
             fragmented: FragmentedFiles::default(),
             backup_pins: BackupPins::default(),
             gc_lock: Mutex::default(),

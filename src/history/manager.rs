@@ -237,9 +237,13 @@ impl SnapshotManager {
     pub fn space(&self, timeout: Duration) -> Result<SnapshotSpace> {
         let deadline = Instant::now() + timeout;
         let mut total = SnapshotSpace::default();
-        for timeline in self.catalog.timelines()? {
-            space::add_to_total(&self.catalog, &timeline, deadline, &mut total)
-                .map_err(|error| self.catalog.error("measure the snapshots", error))?;
+        let failed = |error| self.catalog.error("measure the snapshots", error);
+        let timelines = self.catalog.timelines()?;
+        for timeline in &timelines {
+            space::add_to_total(&self.catalog, timeline, deadline, &mut total).map_err(failed)?;
+        }
+        for timeline in timelines.iter().filter(|timeline| timeline.branch.is_none()) {
+            total.recounted_bytes += space::recounted_bytes(&*timeline.zone, deadline).map_err(failed)?;
         }
         Ok(total)
     }

@@ -1,14 +1,16 @@
 //! Computes how much content snapshots hold: each one alone, or several together.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use nexus_kernel::machine::extents;
 use nexus_kernel::model::{self, Extent, Snapshot, SnapshotKind};
-use nexus_kernel::query::history::{SnapshotView, all_snapshots, read, visit_saved_values_of};
-use nexus_kernel::query::scan::blob_extents;
-use nexus_kernel::{BlobId, Ino, Result, SnapshotId, Table};
+use nexus_kernel::query::history::{
+    SnapshotView, all_snapshots, pinned_blobs, pins_between, read, visit_saved_values_of,
+};
+use nexus_kernel::query::scan::{blob_extents, covered_bytes};
+use nexus_kernel::{BlobId, Ino, Result, SnapshotId, Table, Zone};
 
 use super::SnapshotSpace;
 use super::catalog::{Catalog, Timeline};
@@ -68,6 +70,26 @@ pub(super) fn add_to_total(
     }
     total.is_partial |= !has_index || Instant::now() >= deadline;
     Ok(())
+}
+
+/// Returns the pinned bytes that a live file or another pin has too, as far as they are found before `deadline`.
+pub(super) fn recounted_bytes(zone: &dyn Zone, deadline: Instant) -> Result<u64> {
+    let mut seen = BTreeSet::new();
+    let mut total = 0;
+    for address in read(zone, pinned_blobs)? {
+        for (_, pin) in read(zone, |state| pins_between(state, address, 0, u64::MAX))? {
+            if Instant::now() >= deadline {
+                return Ok(total);
+            }
+            if seen.insert(pin.blob) {
+                let all = blob_extents(zone, pin.blob, usize::MAX)?.0;
+                let (pins, live): (Vec<_>, Vec<_>) = all.iter().copied().partition(|extent| extent.ino == Ino(0));
+                let only_pinned = covered_bytes(all) - covered_bytes(live);
+                total += pins.iter().map(|pin| pin.len).sum::<u64>() - only_pinned;
+            }
+        }
+    }
+    Ok(total)
 }
 
 fn measure(

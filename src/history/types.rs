@@ -77,6 +77,15 @@ pub struct SnapshotSpace {
     pub held_bytes: u64,
     /// Whether `held_bytes` is only a lower bound, because time ran out or the name index is still being built.
     pub is_partial: bool,
+    /// By how much the zones' content counters are too high, because they count bytes again for snapshots and branches.
+    /// It is a lower bound if time ran out.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub recounted_bytes: u64,
+}
+
+fn is_zero(bytes: &u64) -> bool {
+    *bytes == 0
 }
 
 /// A branch.

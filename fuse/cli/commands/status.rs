@@ -303,7 +303,8 @@ fn summary(status: &Status, zone_stores: &ZoneStoreMap) -> Vec<String> {
     lines.extend(status.elsewhere.iter().map(|zone| field("Note", zone.advice())));
 
     let inodes = status.zones.iter().map(|zone| zone.inodes).sum();
-    let used = status.zones.iter().map(|zone| zone.content_bytes).sum();
+    let counted: u64 = status.zones.iter().map(|zone| zone.content_bytes).sum();
+    let used = counted.saturating_sub(status.snapshots.map_or(0, |space| space.recounted_bytes));
     lines.push(field("Used", format!("{} in {}", size(used), count(inodes, "inode"))));
     lines.extend(snapshot_lines(status));
     let (available, total) = (size(status.space.available_bytes), size(status.space.total_bytes));

@@ -27,6 +27,7 @@ pub fn cases() -> Vec<Case> {
     let mut cases = vec![
         Case::new("reported request counts match the traffic", request_counts::bill).alone(),
         Case::new("a cold tar of small files fetches whole objects", request_counts::cold_tar),
+        Case::new("an overwritten image is fetched in few requests", request_counts::aged_image),
         Case::new("a slow link causes no timeouts", slow::slow_link).long(),
         Case::new("the store is unreachable at mount", unreachable::at_mount).long().alone(),
         Case::new("unmounting while the store is unreachable", unreachable::at_unmount),

@@ -1,6 +1,7 @@
 //! How many billable requests a workload causes, and that `status` counts them all.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 
 use super::fixture::{Fixture, expect, write};
 use super::requests::Requests;
@@ -85,6 +86,39 @@ pub fn cold_tar(lab: &Lab) -> Check {
     ensure!((total..total + total / 4).contains(&bytes), "{bytes} bytes were fetched for {total}");
     for (number, photo) in content.chunks(PHOTO_BYTES).enumerate() {
         ensure!(fs::read(name(number))? == photo, "file {number} has wrong content");
+    }
+    fixture.finish(&[])
+}
+
+/// The extents of a file that was overwritten at random share requests, for a reader and for `warmup`.
+pub fn aged_image(lab: &Lab) -> Check {
+    const BLOCKS: usize = 2048;
+    const BLOCK_BYTES: usize = 8192;
+    const MAX_IMAGE_GETS: u64 = 80;
+    let mut fixture = Fixture::new(lab)?;
+    let path = fixture.path("image");
+    let mut content = write(&path, lab.seed, BLOCKS * BLOCK_BYTES)?;
+    let file = fs::File::options().write(true).open(&path)?;
+    let mut random = Random::new(1);
+    for _ in 0..BLOCKS / 3 {
+        let offset = random.below(BLOCKS as u64) as usize * BLOCK_BYTES;
+        let block = random.bytes(BLOCK_BYTES);
+        file.write_all_at(&block, offset as u64)?;
+        content.splice(offset..offset + BLOCK_BYTES, block);
+    }
+    drop(file);
+    fixture.flush()?;
+    for warms_up in [false, true] {
+        fixture.stop_and_clear_cache()?;
+        fixture.mount.start()?;
+        let start = fixture.requests();
+        if warms_up {
+            fixture.mount.program().arg("warmup").arg(&path).ok()?;
+        }
+        expect(&path, &content)?;
+        let gets = fixture.requests().since(start).gets;
+        println!("        {gets} gets");
+        ensure!(gets <= MAX_IMAGE_GETS, "{gets} gets, at most {MAX_IMAGE_GETS} expected");
     }
     fixture.finish(&[])
 }

@@ -26,6 +26,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("automatic snapshots are taken and expire", automatic),
         Case::new("a directory has several schedules at once", several_schedules),
         Case::new("the oldest automatic snapshots give way to max-size, and status shows their space", max_size),
+        Case::new("status counts bytes once that a file shares with a snapshot", used_once),
         Case::new("keep-at-least outlasts keep and max-size", keep_at_least),
     ]
 }
@@ -266,6 +267,20 @@ fn rebuild(fixture: &Fixture, round: u8, flags: &str) -> Check {
 
 fn snapshot_names(fixture: &Fixture) -> Check<Vec<String>> {
     Ok(column(&fixture.json("snapshot ls")?, "name"))
+}
+
+fn used_once(lab: &Lab) -> Check {
+    let fixture = Fixture::new(lab)?;
+    let image = fixture.project.join("image");
+    fs::write(&image, vec![1; 4 << 20])?;
+    fixture.ok("snapshot create project before")?;
+    // This pins a whole extent, nearly all of which stays in the file.
+    fs::File::options().write(true).open(&image)?.set_len((4 << 20) - 1)?;
+    wait_until("shared bytes count once", Duration::from_secs(30), || {
+        let status = fixture.ok("status .")?;
+        Ok(status.contains(" 4 MiB in ") || status.contains(" 4.0 MiB in "))
+    })?;
+    fixture.finish()
 }
 
 fn max_size(lab: &Lab) -> Check {

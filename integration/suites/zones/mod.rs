@@ -79,6 +79,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("members with the same bucket read from it", buckets::shared),
         Case::new("members with the same bucket and key read from it", buckets::shared_transformed).long(),
         Case::new("another member's large file is prefetched", buckets::ahead),
+        Case::new("a search of an aged tree fetches little else", content::aged::search),
         Case::new("a member whose bucket is down reads other members' content", buckets::own_store_down),
         Case::new("content in an added store is readable by other members", buckets::added_store),
         Case::new("a write is visible locally at once, and soon everywhere", write_behind::seen),

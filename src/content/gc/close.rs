@@ -9,7 +9,6 @@ use nexus_kernel::Result;
 
 use super::state::GcState;
 use super::{Reclaimer, Urgency};
-use crate::metadata::known_blobs;
 use crate::segment::OpenSegment;
 
 /// A segment filled to at least this fraction (1/n) is large enough never to be merged, and is exempt from the rate
@@ -19,10 +18,10 @@ const WORTH_UPLOAD_DIVISOR: u64 = 8;
 impl Reclaimer {
     /// Closes the segments that are due.
     pub(super) fn close_segments(&self, urgency: Urgency, state: &mut GcState) -> Result<()> {
-        let known = known_blobs(&self.zones.all())?;
+        let survey = state.survey(self, urgency)?;
         let (now, config) = (self.now_ms(), &self.config);
         self.store.stores.close_segments(|open| {
-            let live = known.get(&open.id).map_or(0, |blob| blob.live);
+            let live = survey.known.get(&open.id).map_or(0, |blob| blob.live);
             let (idle_ms, idle_bytes) = self.store.stores.idle_seal(open.id);
             let worth_sealing = open.bytes >= config.idle_seal_bytes.min(idle_bytes).max(1);
             let idle = now.saturating_sub(open.last_write_ms) >= config.idle_seal_ms.min(idle_ms);

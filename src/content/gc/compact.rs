@@ -9,13 +9,14 @@ use std::sync::Arc;
 use nexus_kernel::command::Relocation;
 use nexus_kernel::model::{BlobSlice, BlobState};
 use nexus_kernel::ports::content::SecurityDomain;
+use nexus_kernel::query::scan::{ExtentsByBlob, extents_by_blob};
 use nexus_kernel::{BlobId, Error, Result, Zone};
 
 use super::batch::{Batch, Batches};
 use super::{GcState, LAST_RESORT_LIVE_PERCENT, Progress, Reclaimer, Urgency};
 use crate::integrity::defects::{Defect, WHOLE_BLOB};
 use crate::integrity::extents_within;
-use crate::metadata::{BlobExtent, KnownBlob, blob_extents, find_blob, known_blobs, known_blobs_exactly};
+use crate::metadata::{BlobExtent, KnownBlob, blob_extents, find_blob, known_blobs_exactly};
 
 /// Maximum bytes copied at a time, and so held in memory.
 const COPY_BYTES: u64 = 1 << 20;
@@ -26,6 +27,10 @@ const EXTENTS: usize = 1 << 16;
 const MAX_UNREADABLE_BYTES: u64 = 1 << 20;
 /// An oversized blob is compacted early once fewer than this many of it fit on the disk.
 const OVERSIZED_HEADROOM: u64 = 4;
+/// Finding a blob's extents means reading all extents of its files. Merging pauses for a second for every this many
+/// that were read in vain, so that the fsyncs of a large, old file cost no more than those of a new one.
+const SKIPPED_EXTENTS_PER_S: u64 = 10_000;
+const MAX_MERGE_PAUSE_MS: u64 = 60_000;
 
 /// A range of the blob to copy, and the extents that refer to it, clipped to the range.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -48,7 +53,7 @@ impl Reclaimer {
             return Ok(());
         }
         let known = match urgency {
-            Urgency::Routine => known_blobs(&self.zones.all())?,
+            Urgency::Routine => state.survey(self, urgency)?.known.clone(),
             _ => known_blobs_exactly(&self.zones.all(), self.compact_below(urgency))?,
         };
         let headroom = self.store.space.copy_headroom()?;
@@ -76,7 +81,10 @@ impl Reclaimer {
             return Ok(());
         }
         let now = self.now_ms();
-        let remote: BTreeSet<_> = remote.into_iter().chain(self.small(&known, state)?).collect();
+        let mut remote = BTreeSet::from_iter(remote);
+        if urgency == Urgency::Full || now >= state.no_merge_until_ms {
+            remote.extend(self.small(&known, state)?);
+        }
         let mut remote: Vec<_> = remote
             .into_iter()
             .filter(|id| !state.is_unreachable(id.store()) && !state.is_in_backoff(id.store(), now))
@@ -110,11 +118,7 @@ impl Reclaimer {
         state: &GcState,
     ) -> Vec<BlobId> {
         // 0.1.0 (de83ad5) made blobs that are larger than the reserve. They are split while their copies still fit.
-        let is_oversized = |id: BlobId, len: u64| {
-            headroom / OVERSIZED_HEADROOM < len
-                && !self.store.stores.is_remote(id)
-                && len > self.store.stores.largest_segment_bytes(id.store())
-        };
+        let is_oversized = |id: BlobId, len: u64| headroom / OVERSIZED_HEADROOM < len && self.exceeds_segments(id, len);
         let percent =
             |id, len| if is_oversized(id, len) { LAST_RESORT_LIVE_PERCENT } else { self.compact_below(urgency) };
         // A copy would look verified, so such a blob waits for its comparison unless space is wanted.
@@ -129,6 +133,17 @@ impl Reclaimer {
             .collect();
         sparse.sort_unstable();
         sparse.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// Whether a local blob is larger than any that is made today.
+    fn exceeds_segments(&self, id: BlobId, len: u64) -> bool {
+        !self.store.stores.is_remote(id) && len > self.store.stores.largest_segment_bytes(id.store())
+    }
+
+    /// Whether a routine pass can find a blob sparse, however full the disk is.
+    pub(super) fn may_be_sparse(&self, id: BlobId, blob: &KnownBlob) -> bool {
+        blob.is_below(self.compact_below(Urgency::Routine))
+            || blob.is_below(LAST_RESORT_LIVE_PERCENT) && self.exceeds_segments(id, blob.len)
     }
 
     /// Whether this node owns the blob and can compact it.
@@ -152,12 +167,28 @@ impl Reclaimer {
         progress: &mut Progress,
     ) -> Result<()> {
         let mut batches = Batches::new();
+        let now = self.now_ms();
+        let mut zones = Vec::new();
+        for zone in self.zones.all().into_iter().filter(|zone| !self.is_unavailable(&**zone)) {
+            let listed = list_extents(&*zone, blobs, *budget)?;
+            let pause_ms = (listed.skipped / SKIPPED_EXTENTS_PER_S * 1000).min(MAX_MERGE_PAUSE_MS);
+            // Only a list that may have included small blobs starts a pause, or other work could starve them.
+            let is_remote = blobs.first().is_some_and(|id| self.store.stores.is_remote(*id));
+            if is_remote && pause_ms > 0 && now >= state.no_merge_until_ms {
+                state.no_merge_until_ms = now + pause_ms;
+            }
+            zones.push((zone, listed));
+        }
         for id in blobs {
             let store = id.store();
-            for zone in self.zones.all().iter().filter(|zone| !self.is_unavailable(&***zone)) {
+            for (zone, listed) in zones.iter_mut().filter(|(zone, _)| !self.is_unavailable(&**zone)) {
                 let batch =
                     batches.entry((store, SecurityDomain::of(&**zone))).or_insert_with(|| Batch::new(store, &**zone));
-                match self.compact_blob(zone, *id, batch, budget, state, progress) {
+                let compacted = match listed.blobs.remove(id) {
+                    Some(extents) => self.copy_out(zone, *id, extents, batch, budget, state, progress),
+                    None => self.compact_blob(zone, *id, batch, budget, state, progress),
+                };
+                match compacted {
                     // Space is freed once the blobs compacted so far are dropped.
                     Err(Error::NoSpace) => return self.commit_all(batches, state, progress),
                     Err(error) => {
@@ -283,6 +314,21 @@ impl Reclaimer {
         }
         self.commit_if_large(batch, true, progress)
     }
+}
+
+/// Lists the extents of as many of `blobs` as `budget` can move, or of none if they have too many.
+fn list_extents(zone: &dyn Zone, blobs: &[BlobId], mut budget: u64) -> Result<ExtentsByBlob> {
+    let mut chosen = BTreeSet::new();
+    for id in blobs {
+        if budget == 0 {
+            break;
+        }
+        if let Some(record) = find_blob(zone, *id)? {
+            budget = budget.saturating_sub(record.live);
+            chosen.insert(*id);
+        }
+    }
+    Ok(extents_by_blob(zone, &chosen, EXTENTS)?.unwrap_or_default())
 }
 
 /// The relocation of one extent of a chunk to the chunk's copy.

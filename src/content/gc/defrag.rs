@@ -1,8 +1,8 @@
 //! Defragmentation of files that were written at random and are read sequentially.
 //!
 //! Data is stored in write order, so such a file has many small extents and needs one read for each. Once a reader
-//! reports this, the extents are copied into file order. Shared extents stay where they are, since a copy would double
-//! their space.
+//! reports this, the extents are copied into file order. Extents stay where they are if other files, pins or backups
+//! refer to their bytes, since each copy would add to the space that those hold.
 
 use std::collections::HashMap;
 use std::ops::{ControlFlow, Range};
@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use nexus_kernel::command::Relocation;
 use nexus_kernel::model::{self, BlobSlice, Extent, keys};
-use nexus_kernel::query::scan::pages_between;
+use nexus_kernel::query::scan::{pages_between, pinned_extents};
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Table, Zone};
 
 use super::batch::Batch;
@@ -26,7 +26,7 @@ const MAX_EXTENTS: usize = 1 << 16;
 /// Maximum number of other files' records scanned to find shared extents.
 const MAX_SHARED_SCAN: usize = 1 << 20;
 
-/// Finds the ranges that other files use in the blobs of one file.
+/// Finds the ranges that other files and pins use in the blobs of one file.
 struct SharedRanges<'a> {
     zones: Vec<Arc<dyn Zone>>,
     zone: &'a Arc<dyn Zone>,
@@ -154,12 +154,13 @@ impl Reclaimer {
     /// Whether this node may move data out of the blob now.
     fn may_defragment(&self, blob: BlobId, state: &GcState) -> bool {
         let is_unreachable = || state.is_unreachable(blob.store()) || state.is_in_backoff(blob.store(), self.now_ms());
-        self.may_compact(blob, state) && !(self.store.stores.is_remote(blob) && is_unreachable())
+        let is_in_backups = !self.store.deletions.may_delete(blob);
+        !is_in_backups && self.may_compact(blob, state) && !(self.store.stores.is_remote(blob) && is_unreachable())
     }
 }
 
 impl SharedRanges<'_> {
-    /// Whether another file uses part of the extent, or this cannot be determined.
+    /// Whether another file or a pin uses part of the extent, or this cannot be determined.
     fn is_shared(&mut self, blob: BlobId, piece: &BlobExtent) -> bool {
         if !self.used.contains_key(&blob) {
             let used = self.find(blob).unwrap_or_default();
@@ -176,6 +177,7 @@ impl SharedRanges<'_> {
         let mut used = Vec::new();
         let (first, last) = (keys::blob_ref(blob, Ino(0)), keys::blob_ref(blob, Ino(u64::MAX)));
         for zone in &self.zones {
+            used.extend(pinned_extents(&**zone, blob)?.iter().map(|pin| pin.blob_offset..pin.blob_offset + pin.len));
             let mut inos = Vec::new();
             pages_between(&**zone, Table::BlobRef, first.to_vec(), &last, &mut |key, _| {
                 let ino = Ino(keys::parse_pair(key)?.1);

@@ -20,13 +20,17 @@ use crate::metadata::KnownBlob;
 const CLASS_BITS: u32 = 4;
 
 impl Reclaimer {
+    /// Whether a blob is a candidate for merging.
+    pub(super) fn is_small(&self, id: BlobId, blob: &KnownBlob) -> bool {
+        let below = self.config.merge_below_bytes.min(self.store.stores.segment_bytes(id.store()) / 8);
+        blob.state == BlobState::Sealed && (1..below).contains(&blob.live) && self.store.stores.is_remote(id)
+    }
+
     /// The small blobs to merge now, grouped by store and in id order.
     pub(super) fn small(&self, known: &BTreeMap<BlobId, KnownBlob>, state: &GcState) -> Result<Vec<BlobId>> {
         let mut small: BTreeMap<(StoreId, SecurityDomain, u32), Vec<BlobId>> = BTreeMap::new();
         for (id, blob) in known {
-            let below = self.config.merge_below_bytes.min(self.store.stores.segment_bytes(id.store()) / 8);
-            let is_small = blob.state == BlobState::Sealed && blob.live > 0 && blob.live < below;
-            if is_small && self.may_compact(*id, state) && self.store.stores.is_remote(*id) {
+            if self.is_small(*id, blob) && self.may_compact(*id, state) {
                 let class = blob.live.ilog2() / CLASS_BITS;
                 for (zone, _) in self.records(*id)?.into_iter().filter(|(_, record)| record.live > 0) {
                     small.entry((id.store(), SecurityDomain::of(&*zone), class)).or_default().push(*id);

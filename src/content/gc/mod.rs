@@ -23,6 +23,7 @@ mod migrate;
 mod scrub;
 mod seal;
 mod state;
+mod survey;
 mod thread;
 mod unavailable;
 mod writer;
@@ -37,7 +38,7 @@ use parking_lot::Mutex;
 
 use crate::SegmentStore;
 use crate::config::ReclaimConfig;
-use crate::metadata::{find_blob, member_blobs};
+use crate::metadata::find_blob;
 use crate::segment::table::BlobPhase;
 use crate::space::{LAST_RESORT_LIVE_PERCENT, LOW_SPACE_LIVE_PERCENT};
 use crate::time::now_ms;
@@ -172,7 +173,7 @@ impl Reclaimer {
         let mut budget = self.config.pass_bytes;
         self.close_segments(Urgency::Routine, &mut state)?;
         self.seal_settled(Urgency::Routine, &mut budget, &mut state, &mut progress)?;
-        self.finish_seals()?;
+        self.finish_seals(Urgency::Full, &mut state)?;
         // Dead segments are never uploaded. Drop them now, or they would appear to be pending.
         self.drop_dead(Urgency::LowSpace, &mut state, &mut progress)?;
         self.delete_condemned(Urgency::Routine, &mut state, &mut progress)?;
@@ -217,7 +218,7 @@ impl Reclaimer {
         self.delete_condemned(urgency, &mut state, progress)?;
         self.close_segments(urgency, &mut state)?;
         self.seal_settled(urgency, &mut budget, &mut state, progress)?;
-        self.finish_seals()?;
+        self.finish_seals(urgency, &mut state)?;
         loop {
             self.compact(urgency, &mut budget, &mut state, progress)?;
             let before = progress.freed_bytes;
@@ -296,14 +297,11 @@ impl Reclaimer {
     }
 
     /// Proposes `SealBlob` for blobs that were sealed without the metadata being updated.
-    fn finish_seals(&self) -> Result<()> {
+    fn finish_seals(&self, urgency: Urgency, state: &mut GcState) -> Result<()> {
         let mut unreachable = BTreeSet::new();
-        for zone in &self.zones.all() {
-            for (id, blob) in member_blobs(&**zone)? {
-                if !self.is_own(id)
-                    || blob.state != BlobState::Open
-                    || self.store.segments.phase_of(id) != BlobPhase::NotASegment
-                {
+        for (zone, records) in state.survey(self, urgency)?.unfinished() {
+            for (&id, blob) in records {
+                if blob.state != BlobState::Open || self.store.segments.phase_of(id) != BlobPhase::NotASegment {
                     continue;
                 }
                 if unreachable.contains(&id.store()) {
@@ -323,7 +321,7 @@ impl Reclaimer {
                     }
                     Err(error) => return Err(error),
                 };
-                match self.propose(&**zone, &Command::SealBlob { blob: id, len }) {
+                match self.propose(&*zone, &Command::SealBlob { blob: id, len }) {
                     None => break,
                     // Sealed, and maybe dropped, since it was listed.
                     Some(Ok(_) | Err(Error::NotFound | Error::Invalid)) => {}
@@ -339,9 +337,9 @@ impl Reclaimer {
         let now = self.now_ms();
         let mut dead = BTreeSet::new();
         let mut dropped = BTreeSet::new();
-        for zone in &self.zones.all() {
-            for (id, blob) in member_blobs(&**zone)? {
-                if !self.is_own(id) || blob.state != BlobState::Sealed || blob.live != 0 {
+        for (zone, records) in state.survey(self, urgency)?.unfinished() {
+            for (&id, blob) in records {
+                if blob.state != BlobState::Sealed || blob.live != 0 {
                     continue;
                 }
                 // The backup has yet to see that it was uploaded.
@@ -353,7 +351,7 @@ impl Reclaimer {
                 if urgency == Urgency::Routine && now.saturating_sub(since) < self.config.drop_grace_ms {
                     continue;
                 }
-                match self.propose(&**zone, &Command::DropBlob { blob: id }) {
+                match self.propose(&*zone, &Command::DropBlob { blob: id }) {
                     None => break,
                     Some(Ok(_)) => {
                         reach("drop.told");

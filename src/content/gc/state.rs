@@ -1,10 +1,11 @@
 //! [`GcState`]: in-memory state carried between GC passes. None of it needs to survive a restart.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
 use nexus_kernel::{BlobId, Error, Result, StoreId, Zone};
 
+use super::survey::Survey;
 use crate::config::ReclaimConfig;
 
 /// How long copying is suspended for a store after a read or upload failed. Each attempt costs requests.
@@ -15,6 +16,9 @@ const BACKOFF_MS: u64 = 60_000;
 pub(super) struct GcState {
     /// The zones that have caught up since this process started.
     pub(super) caught_up: Vec<Weak<dyn Zone>>,
+    pub(super) last_survey: Arc<Survey>,
+    /// Until when routine passes merge no small blobs.
+    pub(super) no_merge_until_ms: u64,
     /// When a blob was first seen dead.
     pub(super) dead_since: HashMap<BlobId, u64>,
     /// Blobs excluded from compaction because they are unreadable or their counters disagree with their extents. Each

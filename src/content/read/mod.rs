@@ -255,7 +255,9 @@ impl BlobReader {
         let Ok(store) = self.stores.of(blob) else { return true };
         // The read itself will report the error.
         let Ok(sums) = self.checksums.get(blob) else { return true };
-        store.objects.want(blob, sums.len, range.start..range.end.min(sums.len))
+        // A read takes whole checksum frames. The store rounds to its own block size.
+        let step = if sums.frame_bytes() > store.objects.grain() { sums.frame_bytes() } else { 1 };
+        store.objects.want(blob, sums.len, range.start / step * step..range.end.next_multiple_of(step).min(sums.len))
     }
 
     /// Verifies a range of a blob as its file or store holds it, bypassing any cache, and updates the list of defects.

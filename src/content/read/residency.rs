@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
+use nexus_kernel::util::fetch_plan::fetch_all;
 use nexus_kernel::{BlobId, Error, Ino, Result, Zone, block_on};
 
+use super::BlobReader;
 use crate::context::Context;
 use crate::integrity::defects::{Defect, WHOLE_BLOB};
 use crate::metadata::{BlobExtent, file_extents};
 use crate::segment::table::SegmentTable;
 use crate::store_table::StoreTable;
 
-/// Maximum size of one fetch.
-const PIECE: u64 = 2 << 20;
 /// Extents listed per metadata scan.
 const PAGE: usize = 1 << 10;
 
@@ -53,11 +53,17 @@ pub struct ResidencyManager {
     ctx: Arc<Context>,
     stores: Arc<StoreTable>,
     segments: Arc<SegmentTable>,
+    reader: Arc<BlobReader>,
 }
 
 impl ResidencyManager {
-    pub fn new(ctx: Arc<Context>, stores: Arc<StoreTable>, segments: Arc<SegmentTable>) -> ResidencyManager {
-        ResidencyManager { ctx, stores, segments }
+    pub fn new(
+        ctx: Arc<Context>,
+        stores: Arc<StoreTable>,
+        segments: Arc<SegmentTable>,
+        reader: Arc<BlobReader>,
+    ) -> ResidencyManager {
+        ResidencyManager { ctx, stores, segments, reader }
     }
 
     fn is_foreign(&self, blob: BlobId) -> bool {
@@ -99,44 +105,39 @@ impl ResidencyManager {
         from: Cursor,
         budget: u64,
     ) -> Result<(u64, Option<Cursor>)> {
-        let (mut done, mut theirs) = (0, Vec::new());
-        for (file, ino) in inos.iter().enumerate().skip(from.file) {
+        let mut done = 0;
+        let mut next = None;
+        let mut own = Vec::new();
+        let mut theirs = Vec::new();
+        'files: for (file, ino) in inos.iter().enumerate().skip(from.file) {
             let start = if file == from.file { from.offset } else { 0 };
             for extent in extents_from(zone, *ino, start) {
                 let (blob, extent) = extent?;
                 if done >= budget {
-                    return others.keep(theirs).map(|()| (done, Some(Cursor { file, offset: extent.offset })));
+                    next = Some(Cursor { file, offset: extent.offset });
+                    break 'files;
                 }
                 done += extent.len;
+                let range = extent.blob_offset..extent.blob_offset + extent.len;
                 if self.is_foreign(blob) {
-                    theirs.push((blob, extent.blob_offset..extent.blob_offset + extent.len));
-                    continue;
-                }
-                match self.warm_extent(blob, &extent) {
-                    // Relocated since it was listed.
-                    Ok(()) | Err(Error::NotFound) => {}
-                    Err(error) => return Err(error),
+                    theirs.push((blob, range));
+                } else if !self.stores.of(blob)?.is_local() && !self.reader.is_cached(blob, range.clone()) {
+                    own.push((blob, range));
                 }
             }
         }
-        others.keep(theirs).map(|()| (done, None))
+        fetch_all(own, &|blob, range| self.warm_range(blob, range))?;
+        others.keep(theirs).map(|()| (done, next))
     }
 
-    fn warm_extent(&self, blob: BlobId, extent: &BlobExtent) -> Result<()> {
-        let store = self.stores.of(blob)?;
-        let end = extent.blob_offset + extent.len;
-        let mut at = extent.blob_offset;
-        while at < end {
-            let stop = (at + PIECE).min(end);
-            if store.is_local() || self.segments.contains(blob) {
-                return Ok(());
-            }
-            if store.objects.cached(blob, at..stop) < stop - at {
-                block_on(store.objects.get(blob, at..stop))?;
-            }
-            at = stop;
+    fn warm_range(&self, blob: BlobId, range: Range<u64>) -> Result<()> {
+        // This tells the cache the blob's length, for which each thread would otherwise ask the store.
+        self.reader.prefetch(blob, 0..0);
+        match block_on(self.stores.of(blob)?.objects.get_ahead(blob, range)) {
+            // Relocated since it was listed.
+            Ok(_) | Err(Error::NotFound) => Ok(()),
+            Err(error) => Err(error),
         }
-        Ok(())
     }
 
     /// See [`crate::SegmentStore::evict`].

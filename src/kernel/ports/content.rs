@@ -231,6 +231,12 @@ pub trait ContentStore: ContentSync {
         false
     }
 
+    /// Lists all blobs for which [`ContentStore::is_only_here`] holds, or returns `None` if it cannot.
+    #[doc(hidden)]
+    fn pending_uploads(&self) -> Option<Vec<BlobId>> {
+        None
+    }
+
     /// Returns an exclusive upper bound on the counters of all blobs that this node has created.
     fn blobs_made(&self) -> u64 {
         u64::MAX

@@ -154,11 +154,86 @@ pub fn blob_extents(zone: &dyn Zone, blob: BlobId, limit: usize) -> Result<(Vec<
             }
         }
     }
-    let pins = history::read(zone, |state| history::pins_in(state, blob))?;
+    let pins = pinned_extents(zone, blob)?;
     let is_complete = found.len() + pins.len() <= limit;
-    let pinned = |(_, pin): (_, Pin)| BlobExtent { ino: Ino(0), offset: 0, blob_offset: pin.blob_offset, len: pin.len };
-    found.extend(pins.into_iter().take(limit - found.len()).map(pinned));
+    found.extend(pins.into_iter().take(limit - found.len()));
     Ok((found, is_complete))
+}
+
+/// The result of [`extents_by_blob`].
+#[doc(hidden)]
+#[derive(Default)]
+pub struct ExtentsByBlob {
+    /// The extents and pins of each blob that has any.
+    pub blobs: BTreeMap<BlobId, Vec<BlobExtent>>,
+    /// The number of extents in other blobs that had to be read.
+    pub skipped: u64,
+}
+
+/// Lists the extents and pins of several blobs. It reads each file once, where [`blob_extents`] would read it for every
+/// blob. Returns `None` if there are more than `limit` extents or files.
+#[doc(hidden)]
+pub fn extents_by_blob(zone: &dyn Zone, blobs: &BTreeSet<BlobId>, limit: usize) -> Result<Option<ExtentsByBlob>> {
+    let mut inos = BTreeSet::new();
+    for blob in blobs {
+        pages(zone, Table::BlobRef, blob.0, blob.0.saturating_add(1), &mut |key, _| {
+            inos.insert(keys::parse_pair(key)?.1);
+            Ok(if inos.len() <= limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })?;
+        if inos.len() > limit {
+            return Ok(None);
+        }
+    }
+    let mut found = ExtentsByBlob::default();
+    let mut count = 0;
+    for ino in inos.into_iter().map(Ino) {
+        let start = keys::extent(ino, 0).to_vec();
+        pages_between(zone, Table::Extent, start, &keys::extent(ino, u64::MAX), &mut |key, value| {
+            let Extent { blob, blob_offset, len } = model::decode("extent", value)?;
+            if blobs.contains(&blob) {
+                let offset = keys::parse_pair(key)?.1;
+                found.blobs.entry(blob).or_default().push(BlobExtent { ino, offset, blob_offset, len });
+                count += 1;
+            } else {
+                found.skipped += 1;
+            }
+            Ok(if count <= limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })?;
+        if count > limit {
+            return Ok(None);
+        }
+    }
+    for blob in blobs {
+        for pin in pinned_extents(zone, *blob)? {
+            found.blobs.entry(*blob).or_default().push(pin);
+            count += 1;
+        }
+        if count > limit {
+            return Ok(None);
+        }
+    }
+    Ok(Some(found))
+}
+
+/// Returns the ranges of a blob that snapshots and branches have pinned. Those that have been moved there can overlap.
+#[doc(hidden)]
+pub fn pinned_extents(zone: &dyn Zone, blob: BlobId) -> Result<Vec<BlobExtent>> {
+    let pinned = |(_, pin): (_, Pin)| BlobExtent { ino: Ino(0), offset: 0, blob_offset: pin.blob_offset, len: pin.len };
+    Ok(history::read(zone, |state| history::pins_in(state, blob))?.into_iter().map(pinned).collect())
+}
+
+/// Returns the number of a blob's bytes that any of the extents refers to.
+#[doc(hidden)]
+pub fn covered_bytes(mut extents: Vec<BlobExtent>) -> u64 {
+    extents.sort_unstable_by_key(|extent| extent.blob_offset);
+    let mut bytes = 0;
+    let mut end = 0;
+    for extent in extents {
+        let stop = extent.blob_offset + extent.len;
+        bytes += stop.saturating_sub(extent.blob_offset.max(end));
+        end = end.max(stop);
+    }
+    bytes
 }
 
 /// Visits the records of a table whose keys start with a number in `from..to`.

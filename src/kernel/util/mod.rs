@@ -10,6 +10,8 @@ pub mod cold;
 pub mod directory_paths;
 pub mod failpoint;
 #[doc(hidden)]
+pub mod fetch_plan;
+#[doc(hidden)]
 pub mod id_map;
 pub mod interrupt;
 pub mod progress;

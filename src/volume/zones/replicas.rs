@@ -5,7 +5,8 @@ use std::collections::hash_map::{Entry, HashMap};
 use std::ops::Range;
 
 use nexus_content::OthersContent;
-use nexus_kernel::{BlobId, Error, Result, ZoneIndex};
+use nexus_kernel::util::fetch_plan::fetch_all;
+use nexus_kernel::{BlobId, Error, Result, ZoneIndex, block_on};
 use nexus_zone::cluster::replication::{Ranges, SharedContent};
 use nexus_zone::cluster::store::ObjectAccess;
 
@@ -70,7 +71,12 @@ impl OthersContent for CachedContent<'_> {
     }
 
     fn keep(&self, mut ranges: Vec<(BlobId, Range<u64>)>) -> Result<()> {
-        for (object, range) in ranges.extract_if(.., |(blob, _)| blob.is_zone_object()) {
+        let objects: Vec<_> = ranges.extract_if(.., |(blob, _)| blob.is_zone_object()).collect();
+        // The reads below verify what this has cached, and report what it could not fetch.
+        let _ = fetch_all(objects.clone(), &|object, range| {
+            block_on(self.stores.resources.cache()?.get_ahead(object, range)).map(drop)
+        });
+        for (object, range) in objects {
             match self.stores.read(object, range.start, &mut vec![0; (range.end - range.start) as usize]) {
                 // It was compacted since it was listed.
                 Ok(()) | Err(Error::NotFound) => {}

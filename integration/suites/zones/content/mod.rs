@@ -1,5 +1,6 @@
 //! File content in a zone: where it is stored, replicated, repaired and verified.
 
+pub mod aged;
 pub mod buckets;
 pub mod damage;
 pub mod fsck;

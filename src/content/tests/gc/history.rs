@@ -90,3 +90,19 @@ fn a_defragmented_file_still_shares_its_bytes_with_a_snapshot_and_a_branch() {
     assert!([rig.at(point), branch, rig.clone()].iter().all(|files| files.read(file).unwrap() == data));
     rig.assert_consistent("defragmented");
 }
+
+#[test]
+fn reading_an_image_with_daily_snapshots_adds_no_space() {
+    let rig = Rig::new();
+    let file = rig.create().unwrap();
+    rig.write(file, 0, &[0; 30_000]).unwrap();
+    for day in 1..=6 {
+        rig.snapshot(Ino::ROOT, &format!("day{day}"));
+        for block in 0..10 {
+            rig.write(file, block * 3000 + day * 400, &[day as u8; 200]).unwrap();
+        }
+        rig.store.scattered(file, 0..u64::MAX);
+        assert_eq!(rig.collect().unwrap().copied_bytes, 0);
+    }
+    assert_eq!(stored_bytes(&rig), 30_000 + 6 * 2000);
+}

@@ -1,6 +1,7 @@
 //! Garbage collection.
 
 mod adopt;
+mod age;
 mod compaction;
 mod concurrency;
 mod history;

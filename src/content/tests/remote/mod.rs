@@ -3,4 +3,4 @@
 mod durability;
 mod power_cuts;
 mod reads;
-mod uploads;
+pub mod uploads;

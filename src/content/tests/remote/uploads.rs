@@ -22,7 +22,7 @@ use crate::tests::rig::{ROOT, Rig, memory, small};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
-struct RemoteStore {
+pub struct RemoteStore {
     blobs: MemoryStore,
     uploads: Mutex<Uploads>,
     begun: Condvar,
@@ -40,6 +40,15 @@ struct Uploads {
     heads: usize,
     /// HEAD requests fail.
     fails_head: bool,
+}
+
+impl RemoteStore {
+    /// A store whose uploads do not wait for concurrent ones.
+    pub fn without_waits() -> RemoteStore {
+        let store = RemoteStore::default();
+        store.uploads.lock().max = 2;
+        store
+    }
 }
 
 impl ObjectStore for RemoteStore {

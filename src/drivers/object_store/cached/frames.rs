@@ -121,9 +121,17 @@ impl Frames {
         gaps
     }
 
-    /// The units of these 64 KiB frames that are neither cached nor in flight.
-    pub fn missing(&self, frames: &Range<u64>) -> Vec<Range<u64>> {
-        self.gaps(self.units(frames))
+    /// The ranges to fetch for the whole blob. Short runs are fetched again even if they are in flight, to save requests.
+    pub fn rest(&self) -> Vec<Range<u64>> {
+        let mut gaps = self.gaps(0..self.total);
+        gaps.dedup_by(|next, last| {
+            let is_near = next.start - last.end < MERGE_DISTANCE * self.per_frame();
+            if is_near {
+                last.end = next.end;
+            }
+            is_near
+        });
+        gaps
     }
 
     /// Whether any of these units is in flight.

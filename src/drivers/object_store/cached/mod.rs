@@ -453,6 +453,9 @@ impl Shared {
         match whole {
             Some(bytes) if may_hold => {
                 state.hold(id, units.clone(), bytes.clone(), read);
+                if !self.make_room(&mut state, id) {
+                    state.keep_in_memory_only(id);
+                }
                 self.chunk_ready.notify_one();
             }
             Some(_) if is_written => {
@@ -468,10 +471,32 @@ impl Shared {
         got
     }
 
+    /// Evicts other blobs for a new chunk of `newest`, but none whose own chunks have yet to be read. Returns
+    /// whether the cache is within its size.
+    fn make_room(&self, state: &mut State, newest: BlobId) -> bool {
+        let Some((_, limits)) = &self.disk else { return true };
+        while state.disk_bytes() > limits.bytes {
+            let others = state.blobs.iter().filter(|(id, _)| **id != newest);
+            let unused = others.filter(|(_, cached)| !cached.frames.is_busy() && !cached.awaits_reader());
+            let Some((&oldest, _)) = unused.min_by_key(|(_, cached)| cached.used) else { return false };
+            self.remove(state, oldest);
+        }
+        true
+    }
+
+    /// Makes all further fetches of a blob go straight to its file.
+    fn write_through(&self, id: BlobId) -> Result<()> {
+        let len = self.len(id)?;
+        if let Some(cached) = self.cached(&mut self.state.lock(), id, len) {
+            cached.writes_through = self.disk.is_some();
+        }
+        Ok(())
+    }
+
     /// Evicts blobs until the cache is within its limits. `newest` is evicted last.
     fn enforce_limits(&self, state: &mut State, newest: Option<BlobId>) {
         let Some((dir, limits)) = &self.disk else { return };
-        while state.bytes > 0 && (state.bytes > limits.bytes || is_tight(dir, limits)) {
+        while state.disk_bytes() > 0 && (state.disk_bytes() > limits.bytes || is_tight(dir, limits)) {
             if !self.remove_oldest(state, newest) {
                 return;
             }

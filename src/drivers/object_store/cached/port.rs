@@ -33,7 +33,14 @@ impl ObjectStore for CachedStore {
     }
 
     fn want(&self, id: BlobId, len: u64, range: Range<u64>) -> bool {
-        self.0.want(id, len, range)
+        let is_accepted = self.0.want(id, len, range);
+        self.0.add_fetcher();
+        is_accepted
+    }
+
+    /// Data that is read for later goes straight to the disk. From memory, it could be dropped before it is written.
+    fn get_ahead<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
+        Box::pin(ready(self.0.write_through(id).and_then(|()| self.0.get(id, range))))
     }
 
     fn depth(&self) -> u64 {
@@ -136,7 +143,7 @@ impl ObjectStore for CachedStore {
         let traffic = self.0.store.traffic()?;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         Some(StoreStats {
-            cached_bytes: self.0.state.lock().bytes,
+            cached_bytes: self.0.state.lock().disk_bytes(),
             cache_hits: read(&self.0.reads.hits),
             cache_hit_bytes: read(&self.0.reads.hit_bytes),
             cache_misses: read(&self.0.reads.misses),

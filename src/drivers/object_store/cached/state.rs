@@ -15,10 +15,12 @@ use super::whole_blob::Budget;
 use super::window::PrefetchWindow;
 
 /// The length limit of the prefetch queue. Anything beyond it is fetched on demand.
-const MAX_QUEUED: usize = 128;
+const MAX_QUEUED: usize = 1024;
 /// How long an unread chunk is protected from eviction from memory. Its reader is about to arrive, and would otherwise
 /// have to read it from disk.
 const UNREAD_GRACE: Duration = Duration::from_secs(1);
+/// How long a prefetched chunk that awaits its reader keeps its blob in a full cache.
+const READER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most chunks that wait to be written to disk.
 const MAX_DIRTY_CHUNKS: usize = 256;
 /// How many streams that reached the end of a blob are remembered.
@@ -38,13 +40,18 @@ pub struct State {
     pub lens: HashMap<BlobId, u64>,
     /// The total of cached bytes.
     pub bytes: u64,
+    /// The part of `bytes` that will never be on disk.
+    memory_only_bytes: u64,
+    /// The prefetch threads that wait for work, and those that were added for a long queue.
+    pub idle_fetchers: usize,
+    pub extra_fetchers: usize,
     pub clock: u64,
     /// The clock after the files of an earlier run were loaded.
     pub opened_at: u64,
     pub budget: Budget,
     /// Queued prefetch requests.
     pub queue: VecDeque<(BlobId, Range<u64>)>,
-    /// Frames to prefetch once there is memory.
+    /// Units to prefetch once there is memory.
     pub deferred: VecDeque<(BlobId, Range<u64>)>,
     /// Chunks waiting to be written to disk.
     pub dirty: VecDeque<ChunkId>,
@@ -84,6 +91,8 @@ pub struct Cached {
     /// Whether fetched data goes straight to the file. Most of a blob that is fetched whole is not read soon, and would
     /// hold memory that the next blob needs.
     pub writes_through: bool,
+    /// Whether small files or extents in it have been prefetched, by a caller that knows where they are.
+    pub is_scattered: bool,
     /// Its chunks in memory.
     held: Vec<Chunk>,
 }
@@ -95,6 +104,10 @@ struct Chunk {
     bytes: Bytes,
     /// The approximate number of bytes not yet read.
     unread: u64,
+    /// Whether none of it was read when it arrived.
+    is_prefetched: bool,
+    /// Whether its reader has reached its end, and skipped the gaps between extents.
+    is_passed: bool,
     fetched_at: Instant,
     copy: Writeback,
 }
@@ -108,7 +121,7 @@ enum Writeback {
     InProgress,
     /// It has been written.
     Done,
-    /// There is no file.
+    /// There is no file, or no room in the cache.
     Never,
 }
 
@@ -131,8 +144,16 @@ impl Cached {
             used: generation,
             separate_misses: 0,
             writes_through: false,
+            is_scattered: false,
             held: Vec::new(),
         }
+    }
+
+    /// Whether it has a prefetched chunk that is about to be read.
+    pub fn awaits_reader(&self) -> bool {
+        self.held.iter().any(|held| {
+            held.is_prefetched && held.unread > 0 && !held.is_passed && held.fetched_at.elapsed() < READER_TIMEOUT
+        })
     }
 
     /// Locates the parts of a cached range, in order, and counts them as read.
@@ -145,6 +166,7 @@ impl Cached {
                 Some(held) => {
                     let (start, end) = (held.units.start * unit, held.range(unit).end.min(range.end));
                     held.unread = held.unread.saturating_sub(end - at);
+                    held.is_passed |= self.is_scattered && end == held.range(unit).end;
                     (end, Part::Memory(held.bytes.slice((at - start) as usize..(end - start) as usize)))
                 }
                 None => {
@@ -182,7 +204,7 @@ impl Chunk {
         if self.unread == 0 {
             self.copy != Writeback::InProgress
         } else {
-            self.is_settled() && self.fetched_at.elapsed() >= UNREAD_GRACE
+            self.is_settled() && (self.is_passed || self.fetched_at.elapsed() >= UNREAD_GRACE)
         }
     }
 }
@@ -196,6 +218,9 @@ impl State {
             blobs: HashMap::new(),
             lens: HashMap::new(),
             bytes: 0,
+            memory_only_bytes: 0,
+            idle_fetchers: 0,
+            extra_fetchers: 0,
             clock: 0,
             opened_at: 0,
             budget: Budget::default(),
@@ -284,11 +309,33 @@ impl State {
         let place = (id, cached.generation, number);
         let unread = (bytes.len() as u64).saturating_sub(read);
         let copy = if self.has_files { Writeback::Pending } else { Writeback::Never };
-        cached.held.push(Chunk { number, units, bytes, unread, fetched_at: Instant::now(), copy });
+        cached.held.push(Chunk {
+            number,
+            units,
+            bytes,
+            unread,
+            is_prefetched: read == 0,
+            is_passed: false,
+            fetched_at: Instant::now(),
+            copy,
+        });
         self.held.push_back(place);
         if self.has_files {
             self.dirty.push_back(place);
         }
+    }
+
+    /// The cached bytes that are on disk, or on their way there.
+    pub fn disk_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(self.memory_only_bytes)
+    }
+
+    /// Cancels the writeback of the chunk that [`State::hold`] has just added to a blob.
+    pub fn keep_in_memory_only(&mut self, id: BlobId) {
+        let Some(held) = self.blobs.get_mut(&id).and_then(|cached| cached.held.last_mut()) else { return };
+        held.copy = Writeback::Never;
+        self.memory_only_bytes += (held.units.end - held.units.start) * self.unit;
+        self.dirty.pop_back();
     }
 
     fn chunk(&self, (id, generation, number): ChunkId) -> Option<&Chunk> {
@@ -352,6 +399,9 @@ impl State {
         let Some(cached) = self.blobs.get_mut(&id).filter(|cached| cached.generation == generation) else { return };
         let Some(at) = cached.held.iter().position(|held| held.number == number) else { return };
         let held = cached.held.swap_remove(at);
+        if held.copy == Writeback::Never && self.has_files {
+            self.memory_only_bytes -= (held.units.end - held.units.start) * unit;
+        }
         if held.copy != Writeback::Done {
             self.bytes = self.bytes.saturating_sub(cached.frames.set(held.units.clone(), false) * unit);
         }
@@ -399,6 +449,10 @@ impl State {
     /// starts a blob that was created soon after.
     pub fn read(&mut self, id: BlobId, wanted: &Range<u64>) -> Vec<Range<u64>> {
         let Some(cached) = self.blobs.get_mut(&id) else { return Vec::new() };
+        // The order of such reads in the blob is accidental.
+        if cached.is_scattered && (wanted.end - wanted.start) * self.unit < FRAME && cached.awaits_reader() {
+            return Vec::new();
+        }
         let streams = cached.frames.streams();
         streams.set_max_window(self.depth.bytes() / FRAME);
         if wanted.start == 0 && streams.is_new() {

@@ -8,7 +8,7 @@ use std::ops::Range;
 use nexus_kernel::ids::BlobId;
 
 use super::Shared;
-use super::frames::{FRAME, Frames};
+use super::frames::Frames;
 use super::state::State;
 
 /// How many separate misses make a blob worth fetching. A strided stream is detected one read earlier.
@@ -43,32 +43,42 @@ impl Budget {
     }
 }
 
+/// What has become of the rest of a blob after a miss.
+#[derive(PartialEq, Eq)]
+pub enum WholeBlob {
+    NotWorthFetching,
+    Queued,
+    /// The next miss tries again.
+    LacksMemory,
+}
+
 impl Shared {
-    /// Records that a read of `units` missed, and queues the rest of the blob if that is likely to pay.
-    pub(super) fn record_miss(&self, state: &mut State, id: BlobId, units: &Range<u64>) {
-        let Some(cached) = state.blobs.get_mut(&id) else { return };
+    /// Records that a read or prefetch of `units` missed, and queues the rest of the blob if that is likely to pay.
+    pub(super) fn record_miss(&self, state: &mut State, id: BlobId, units: &Range<u64>) -> WholeBlob {
+        let Some(cached) = state.blobs.get_mut(&id) else { return WholeBlob::NotWorthFetching };
         if self.disk.is_none() || cached.len > MAX_BLOB_BYTES || !is_separate(&cached.frames, units) {
-            return;
+            return WholeBlob::NotWorthFetching;
         }
         cached.separate_misses = cached.separate_misses.saturating_add(1);
-        if cached.separate_misses < MISSES {
-            return;
+        if cached.separate_misses < MISSES || !working_set_fits(state, self.capacity_bytes(state)) {
+            return WholeBlob::NotWorthFetching;
         }
-        let all = 0..cached.len.div_ceil(FRAME);
-        let missing_bytes =
-            |frames: &Frames| -> u64 { frames.missing(&all).iter().map(|gap| (gap.end - gap.start) * self.unit).sum() };
-        let cost = missing_bytes(&cached.frames);
-        if cost > state.budget.0 || !working_set_fits(state, self.capacity_bytes(state)) {
-            return;
+        let rest = |state: &State| state.blobs.get(&id).map(|cached| cached.frames.rest()).unwrap_or_default();
+        let bytes = |gaps: &[Range<u64>]| -> u64 { gaps.iter().map(|gap| (gap.end - gap.start) * self.unit).sum() };
+        let gaps = rest(state);
+        let cost = bytes(&gaps);
+        if cost > state.budget.0 {
+            return WholeBlob::NotWorthFetching;
         }
-        let is_queued = self.prefetch_frames(state, id, &all);
-        let Some(cached) = state.blobs.get_mut(&id) else { return };
-        state.budget.0 -= cost.saturating_sub(missing_bytes(&cached.frames));
-        cached.writes_through = true;
-        // If memory was short, the next miss tries again.
-        if is_queued {
-            cached.separate_misses = 0;
+        let is_queued = self.prefetch_gaps(state, id, gaps);
+        state.budget.0 -= cost.saturating_sub(bytes(&rest(state)));
+        if let Some(cached) = state.blobs.get_mut(&id) {
+            cached.writes_through = true;
+            if is_queued {
+                cached.separate_misses = 0;
+            }
         }
+        if is_queued { WholeBlob::Queued } else { WholeBlob::LacksMemory }
     }
 
     /// The size that the cache can reach, given its limit and the free space of its disk.

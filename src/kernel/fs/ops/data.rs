@@ -61,11 +61,17 @@ impl NexusFs {
             })?;
             // The file's size may have changed since the last pass.
             let (inode, end, plan) = seen.ok_or(Error::Stale)?;
-            if at == offset
-                && retries == 0
+            if retries == 0
                 && let Some((_, remote)) = plan.runs.iter().find(|(_, extent)| self.content.is_fetched(extent.blob))
             {
-                self.prefetch(zone, (file, ino), &(offset..end), inode.size, remote.blob);
+                // An error in prefetching is reported by the read that needs the data.
+                if at == 0 && file.zone() != NO_ZONE {
+                    let _ = self.prefetch_siblings(zone, file, inode.size, &plan);
+                }
+                self.fetch_in_parallel(&plan);
+                if at == offset {
+                    let _ = self.prefetch(zone, file, &(offset..end), inode.size, remote.blob);
+                }
             }
             if plan.is_fragmented() && file.zone() == ZoneIndex(0) {
                 self.content.scattered(ino, at..end);

@@ -79,6 +79,7 @@ impl NexusFs {
             let page = entries(zone, file.ino(), after, page_len)?;
             for (position, dentry) in &page {
                 after = *position;
+                self.prefetcher.siblings.note_entry(dentry.ino, file.ino(), *position);
                 let child = child(file.zone(), dentry);
                 let inode = if with_attr { zone.inode(dentry.ino)? } else { None };
                 let entry = DirEntry {

@@ -52,9 +52,10 @@ impl NexusFs {
             found = zone.lookup(dir, name)?;
         }
         directory_inode(&self.router, &*zone, dir)?;
-        let Some((_, dentry)) = found else {
+        let Some((position, dentry)) = found else {
             return if name.as_bytes() == SNAPSHOTS_NAME { self.snapshot_list(parent) } else { Err(Error::NotFound) };
         };
+        self.prefetcher.siblings.note_entry(dentry.ino, dir, position);
         let file = child(index, &dentry);
         self.revalidate_if_strict(&*zone, ReadSet::Inode(dentry.ino))?;
         match zone.inode(dentry.ino)? {

@@ -7,11 +7,16 @@ use crate::error::{Error, Result};
 use crate::fs::{NexusFs, existing_inode};
 use crate::ids::{BlobId, FileId, Ino};
 use crate::machine;
-use crate::model::{FileKind, Placement};
+use crate::model::{FileKind, Placement, keys};
+use crate::ports::metastore::Table;
 use crate::ports::zone::Zone;
+use crate::query::history;
+use crate::query::scan::find_blob;
 
 /// The number of extents per read transaction.
 const EXTENTS: usize = 4096;
+/// A file with fewer extents is searched for pending uploads extent by extent.
+const FEW_EXTENTS: usize = 64;
 
 impl NexusFs {
     /// Sets the placement of a file's new data, or the placement that a directory's new entries inherit. Existing data
@@ -53,15 +58,41 @@ impl NexusFs {
             return Ok(());
         }
         let mut waiting = BTreeSet::new();
-        self.each_blob(zone, ino, &mut |blob, _| {
-            if self.content.is_only_here(blob) {
-                waiting.insert(blob);
-            }
-        })?;
+        match self.pending_by_index(zone, ino)? {
+            Some(blobs) => waiting.extend(blobs),
+            None => self.each_blob(zone, ino, &mut |blob, _| {
+                if self.content.is_only_here(blob) {
+                    waiting.insert(blob);
+                }
+            })?,
+        }
         if waiting.is_empty() {
             return Ok(());
         }
         self.content.upload(&waiting.into_iter().collect::<Vec<_>>())
+    }
+
+    /// Finds the pending blobs of a file with many extents through the index of the blobs' users. That may add blobs
+    /// whose part of the file has been overwritten. Returns `None` if the extents have to be read instead.
+    fn pending_by_index(&self, zone: &dyn Zone, ino: Ino) -> Result<Option<Vec<BlobId>>> {
+        // Snapshots, branches and offline work have no such index.
+        if zone.is_read_only()
+            || zone.is_offline()
+            || history::read(zone, |state| machine::extents(state, ino, 0, u64::MAX, FEW_EXTENTS))?.len() < FEW_EXTENTS
+            || history::read(zone, history::head)?.is_some_and(|head| head.is_branch)
+        {
+            return Ok(None);
+        }
+        let Some(pending) = self.content.pending_uploads() else { return Ok(None) };
+        let mut used = Vec::new();
+        for blob in pending {
+            if history::read(zone, |state| state.get(Table::BlobRef, &keys::blob_ref(blob, ino)))?.is_some()
+                && find_blob(zone, blob)?.is_some_and(|record| record.live > 0)
+            {
+                used.push(blob);
+            }
+        }
+        Ok(Some(used))
     }
 
     /// Backs up the metadata if the file's placement makes fsync wait for a store. Replicated zones need no backup,

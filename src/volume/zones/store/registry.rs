@@ -358,6 +358,11 @@ impl ObjectAccess for Registry {
         self.resources.cache().ok().is_none_or(|cache| cache.want(object, record.len, range))
     }
 
+    fn is_cached(&self, object: BlobId, range: Range<u64>) -> bool {
+        let len = range.end - range.start;
+        self.resources.cache().is_ok_and(|cache| cache.cached(object, range) >= len)
+    }
+
     fn prefetch_window(&self) -> u64 {
         self.resources.cache().map_or(0, |cache| cache.depth())
     }

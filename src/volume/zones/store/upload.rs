@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use nexus_kernel::command::Relocation;
 use nexus_kernel::model::{BlobSlice, Extent};
-use nexus_kernel::query::scan::{BlobExtent, blob_extents};
+use nexus_kernel::query::scan::{BlobExtent, blob_extents, extents_by_blob};
 use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Command, ContentStore, Error, Result, Zone, block_on};
 use nexus_zone::cluster::replication::Ranges;
@@ -149,14 +149,24 @@ fn in_turn(pending: &BTreeMap<BlobId, u64>) -> Vec<BlobId> {
 
 /// Lists the extents in as many of `blobs` as one round takes.
 pub fn batches_of(store: &ZoneStore, blobs: Vec<BlobId>) -> Result<Vec<Batch>> {
+    /// The files of this many blobs are read once for all of them.
+    const LISTED_TOGETHER: usize = 16;
     let mut batches = Vec::new();
     let mut bytes = 0;
     let mut count = 0;
-    for blob in blobs {
+    let mut listed = BTreeMap::new();
+    for (index, &blob) in blobs.iter().enumerate() {
         if bytes >= ROUND_OBJECTS * object_bytes() || count >= ROUND_EXTENTS {
             break;
         }
-        let (extents, _) = blob_extents(store.zone(), blob, ROUND_EXTENTS)?;
+        if index.is_multiple_of(LISTED_TOGETHER) {
+            let group = blobs.iter().skip(index).take(LISTED_TOGETHER).copied().collect();
+            listed = extents_by_blob(store.zone(), &group, ROUND_EXTENTS)?.unwrap_or_default().blobs;
+        }
+        let extents = match listed.remove(&blob) {
+            Some(extents) => extents,
+            None => blob_extents(store.zone(), blob, ROUND_EXTENTS)?.0,
+        };
         bytes += extents.iter().map(|extent| extent.len).sum::<u64>();
         count += extents.len();
         batches.push(Batch { blob, extents });

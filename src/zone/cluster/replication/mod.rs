@@ -13,6 +13,7 @@ pub(crate) mod holder_check;
 pub(crate) mod inline_policy;
 pub(crate) mod inline_replicas;
 pub(crate) mod locators;
+mod range_cache;
 pub(crate) mod replica_cleanup;
 pub(crate) mod replica_repair;
 pub(crate) mod replica_store;

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, Shared};
 use nexus_kernel::model::{BlobLocator, BlobSlice, Placement};
 use nexus_kernel::ports::content::{
     ContentStore, ContentSync, JournalLimits, JournaledData, SecurityDomain, Staged, WriteHint,
@@ -17,11 +16,13 @@ use nexus_kernel::ports::content::{
 use nexus_kernel::ports::disk::DiskSpace;
 use nexus_kernel::query::history;
 use nexus_kernel::query::scan::find_blob;
+use nexus_kernel::util::fetch_plan::coalesce;
 use nexus_kernel::util::interrupt::unless_cancelled;
 use nexus_kernel::util::verified_read::{indexes, overlap};
 use nexus_kernel::{BlobId, Error, Ino, ReadSet, Result, StoreId, Zone, ZoneIndex};
 use parking_lot::Mutex;
 
+use super::range_cache::{Fetched, RangeCache};
 use super::replica_store::{Part, Ranges, ReplicaStore};
 use super::room::Urgency;
 use super::sources::{RecentFailures, Sources};
@@ -40,6 +41,8 @@ const CACHED_CHUNKS: usize = 64;
 const BLOB_PREFETCH_CHUNKS: u64 = 8;
 /// Maximum number of chunks prefetched for a sequential reader of a file, which may span blobs.
 const FILE_PREFETCH_CHUNKS: u64 = 40;
+/// Maximum number of short ranges that a copy fetches together.
+const COPY_BATCH_RANGES: usize = 256;
 /// How long a prefetched chunk that nobody has read counts against the prefetch window.
 const PREFETCH_EXPIRY: Duration = Duration::from_secs(2);
 /// If chunks arrive within this time, [`BLOB_PREFETCH_CHUNKS`] of them saturate the link, and more would only sit in
@@ -52,6 +55,7 @@ pub struct SharedContent {
     writer: u32,
     node: OnceLock<Weak<ZoneNode>>,
     cache: Mutex<ChunkCache>,
+    ranges: RangeCache,
     failures: Arc<RecentFailures>,
     /// The prefetch window, in bytes.
     window: Arc<TransferWindow>,
@@ -62,7 +66,7 @@ pub struct SharedContent {
 /// A blob and the offset of a chunk in it.
 type ChunkKey = (BlobId, u64);
 /// A cached or in-flight chunk. It is shorter than [`CHUNK`] if the blob ended within it at the time of the fetch.
-type Chunk = Shared<BoxFuture<'static, Option<Arc<Padded>>>>;
+type Chunk = Fetched;
 
 #[derive(Default)]
 struct ChunkCache {
@@ -120,6 +124,7 @@ impl ChunkCache {
 impl SharedContent {
     /// Wraps `local`, whose blobs carry the writer id `writer`.
     pub fn new(local: Arc<dyn ContentStore>, writer: u32) -> Arc<SharedContent> {
+        let window = Arc::new(TransferWindow::within(CHUNK / 2..=FILE_PREFETCH_CHUNKS * CHUNK));
         Arc::new(SharedContent {
             local,
             writer,
@@ -127,7 +132,8 @@ impl SharedContent {
             cache: Mutex::default(),
             failures: Arc::default(),
             last_fast_fetch: Arc::default(),
-            window: Arc::new(TransferWindow::within(CHUNK / 2..=FILE_PREFETCH_CHUNKS * CHUNK)),
+            ranges: RangeCache::new(window.clone()),
+            window,
         })
     }
 
@@ -149,8 +155,12 @@ impl SharedContent {
         ranges.into_iter().for_each(|(blob, range)| wanted.entry(blob).or_default().add(range.start, range.end));
         for (blob, ranges) in wanted {
             let here = node.replica_store.ranges(zone, blob)?;
-            for (start, end) in ranges.iter().flat_map(|(start, end)| here.missing(start, end)) {
+            let missing: Vec<_> = ranges.iter().flat_map(|(start, end)| here.missing(start, end)).collect();
+            for (index, &(start, end)) in missing.iter().enumerate() {
                 node.room.admit(&*self.local, end - start, Urgency::Background)?;
+                if !blob.is_zone_object() && end - start < CHUNK && !self.is_requested(blob, &(start..end)) {
+                    self.prefetch_batch(&node, blob, missing.get(index..).unwrap_or_default());
+                }
                 for offset in (start..end).step_by(CHUNK as usize) {
                     let mut bytes = vec![0; CHUNK.min(end - offset) as usize];
                     self.read_to_copy(blob, offset, &mut bytes)?;
@@ -160,6 +170,21 @@ impl SharedContent {
             node.replica_store.put(zone, &[], &[blob])?;
         }
         Ok(())
+    }
+
+    /// Starts to fetch the first few of these short ranges together.
+    fn prefetch_batch(&self, node: &ZoneNode, blob: BlobId, bounds: &[(u64, u64)]) {
+        let mut batch = Vec::new();
+        let mut total_bytes = 0;
+        for &(start, end) in bounds.iter().take(COPY_BATCH_RANGES) {
+            total_bytes += end - start;
+            if total_bytes <= BLOB_PREFETCH_CHUNKS * CHUNK && !self.is_requested(blob, &(start..end)) {
+                batch.push((blob, start..end));
+            }
+        }
+        for (blob, range) in coalesce(batch) {
+            self.prefetch_remote(node, blob, range);
+        }
     }
 
     /// Returns this node's copies of other members' blobs, while the node runs.
@@ -292,6 +317,9 @@ impl SharedContent {
 
     /// Reads a range that lies within one chunk.
     async fn part(&self, node: &ZoneNode, blob: BlobId, range: Range<u64>) -> Result<Bytes> {
+        if let Some(bytes) = self.ranges.read(blob, &range).await {
+            return Ok(bytes);
+        }
         let start = range.start - range.start % CHUNK;
         let (skip, needed) = ((range.start - start) as usize, (range.end - start) as usize);
         let chunk = self.get_or_fetch(node, (blob, start), needed)?;
@@ -321,6 +349,13 @@ impl SharedContent {
 
     /// Prefetches a range of another member's blob. Returns `false` if the prefetch window is full.
     fn prefetch_remote(&self, node: &ZoneNode, blob: BlobId, range: Range<u64>) -> bool {
+        if range.end - range.start < CHUNK {
+            // A prefetch error is reported by the read that needs the range.
+            let Ok(sources) = Sources::of(node, blob, self.failures.clone()) else { return true };
+            if !sources.has_bucket() {
+                return self.ranges.start(&node.handle, blob, range.clone(), sources.range(range).boxed());
+            }
+        }
         let is_low_latency = self.last_fast_fetch.lock().is_some_and(|at| at.elapsed() < PREFETCH_EXPIRY);
         let max_bytes =
             self.window.get().min(if is_low_latency { BLOB_PREFETCH_CHUNKS } else { FILE_PREFETCH_CHUNKS } * CHUNK);
@@ -337,6 +372,12 @@ impl SharedContent {
             }
         }
         true
+    }
+
+    /// Whether a range of another member's blob is in memory or in flight.
+    fn is_requested(&self, blob: BlobId, range: &Range<u64>) -> bool {
+        let is_here = |number| self.cache.lock().chunks.contains_key(&(blob, number * CHUNK));
+        (range.start / CHUNK..range.end.div_ceil(CHUNK)).all(is_here) || self.ranges.has(blob, range)
     }
 
     /// Returns the cached or in-flight chunk, or starts to fetch it.
@@ -414,9 +455,15 @@ impl ContentSync for SharedContent {
 
     fn published(&self, piece: Option<&BlobSlice>) {
         match piece {
-            None => *self.cache.lock() = ChunkCache::default(),
+            None => {
+                *self.cache.lock() = ChunkCache::default();
+                self.ranges.clear();
+            }
             Some(piece) if piece.blob.origin().0 == self.writer => {}
-            Some(piece) => self.cache.lock().forget(piece),
+            Some(piece) => {
+                self.cache.lock().forget(piece);
+                self.ranges.forget(piece.blob, piece.blob_offset..piece.blob_offset.saturating_add(piece.len));
+            }
         }
     }
 
@@ -470,6 +517,10 @@ impl ContentStore for SharedContent {
         self.local.is_only_here(blob)
     }
 
+    fn pending_uploads(&self) -> Option<Vec<BlobId>> {
+        self.local.pending_uploads()
+    }
+
     fn upload(&self, blobs: &[BlobId]) -> Result<()> {
         self.local.upload(blobs)
     }
@@ -483,6 +534,19 @@ impl ContentStore for SharedContent {
             true => self.local.is_fetched(blob),
             false => self.node.get().and_then(Weak::upgrade).is_some_and(|node| !node.replica_store.knows(blob)),
         }
+    }
+
+    fn is_at_hand(&self, blob: BlobId, range: Range<u64>) -> bool {
+        if blob.origin().0 == self.writer {
+            return self.local.is_at_hand(blob, range);
+        }
+        if !self.is_fetched(blob) {
+            return true;
+        }
+        if blob.is_zone_object() {
+            return self.objects().is_some_and(|objects| objects.is_cached(blob, range));
+        }
+        self.is_requested(blob, &range)
     }
 
     fn want(&self, blob: BlobId, range: Range<u64>) -> bool {

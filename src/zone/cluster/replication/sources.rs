@@ -119,11 +119,8 @@ impl Sources {
     pub async fn chunk(&self, start: u64, needed: u64) -> Option<Padded> {
         let range = start..start + self.len.saturating_sub(start).min(BlobLocator::CHUNK).max(needed);
         let has_store = self.store.is_some() && self.is_usable(self.store_holder());
-        for peer in self.writers.iter().chain(&self.others).filter(|peer| self.is_usable(peer.holder)) {
-            let range = self.blob_range(&range, has_store);
-            if let Ok(chunk) = self.result_from(peer, peer.client.fetch_range(range, true, FETCH_TIMEOUT).await) {
-                return Some(chunk);
-            }
+        if let Some(chunk) = self.ask_members(&range, has_store).await {
+            return Some(chunk);
         }
         if !has_store {
             return None;
@@ -138,6 +135,29 @@ impl Sources {
             self.failures.0.lock().insert(self.store_holder(), Instant::now() + STORE_PENALTY);
         }
         stored.ok().map(Padded::from)
+    }
+
+    /// Whether this node can read the blob from a bucket. Only whole chunks of it can be verified there.
+    pub fn has_bucket(&self) -> bool {
+        self.store.is_some()
+    }
+
+    /// Fetches a range from the first member that responds in time. It has gaps where that member has nothing for the zone.
+    pub async fn range(self, range: Range<u64>) -> Option<Padded> {
+        self.ask_members(&range, self.has_bucket()).await
+    }
+
+    async fn ask_members(&self, range: &Range<u64>, at_hand: bool) -> Option<Padded> {
+        for peer in self.writers.iter().chain(&self.others) {
+            if !self.is_usable(peer.holder) {
+                continue;
+            }
+            let reply = peer.client.fetch_range(self.blob_range(range, at_hand), true, FETCH_TIMEOUT).await;
+            if let Ok(padded) = self.result_from(peer, reply) {
+                return Some(padded);
+            }
+        }
+        None
     }
 
     /// Takes `range` out of the result of [`Sources::chunk`], or else fetches it from any source.

@@ -32,6 +32,9 @@ pub trait ObjectAccess: Send + Sync {
     /// Starts to fetch a range into the cache. Returns `false` under backpressure.
     fn prefetch(&self, object: BlobId, range: Range<u64>) -> bool;
 
+    /// Whether the cache has a range.
+    fn is_cached(&self, object: BlobId, range: Range<u64>) -> bool;
+
     /// How many bytes ahead of a reader are worth prefetching.
     fn prefetch_window(&self) -> u64;
 

@@ -133,3 +133,31 @@ fn without_a_disk_cache_no_blob_is_fetched_whole() {
     bench.read_scattered(1);
     assert_eq!(bench.fetched(), (u64::from(MISSES), u64::from(MISSES) * PAGE));
 }
+
+#[test]
+fn scattered_prefetches_count_as_misses() {
+    let bench = Bench::new(1, PLENTY);
+    for page in SCATTERED {
+        assert!(bench.store.want(BlobId(1), BLOB_BYTES, page * PAGE..(page + 1) * PAGE));
+    }
+    settle(&bench.store);
+    assert!(bench.is_whole(1));
+    assert_eq!(bench.fetched().0, u64::from(MISSES));
+}
+
+#[test]
+fn scattered_prefetches_for_a_small_cache_are_exact_and_in_flight_together() {
+    const REQUESTS: u64 = 100;
+    let bench = Bench::new(1, CacheLimits { bytes: 10 * PAGE, keep_free: 0 });
+    bench.remote.ahead_is_stuck.store(true, Ordering::SeqCst);
+    for page in (0..REQUESTS).map(|number| 4 * number) {
+        assert!(bench.store.want(BlobId(1), BLOB_BYTES, page * PAGE..(page + 1) * PAGE));
+    }
+    while bench.remote.stuck.load(Ordering::SeqCst) < 32 {
+        std::thread::yield_now();
+    }
+    bench.remote.ahead_is_stuck.store(false, Ordering::SeqCst);
+    settle(&bench.store);
+    assert_eq!(bench.fetched(), (REQUESTS, REQUESTS * PAGE));
+    assert_eq!(bench.store.0.state.lock().disk_bytes(), 10 * PAGE, "the rest waits in memory, and evicts nothing");
+}
