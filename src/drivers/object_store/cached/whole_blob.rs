@@ -59,7 +59,9 @@ impl Shared {
         if self.disk.is_none() || cached.len > MAX_BLOB_BYTES || !is_separate(&cached.frames, units) {
             return WholeBlob::NotWorthFetching;
         }
-        cached.separate_misses = cached.separate_misses.saturating_add(1);
+        // Scattered prefetches come in batches, so each one announces more.
+        let weight = if cached.is_scattered { 2 } else { 1 };
+        cached.separate_misses = cached.separate_misses.saturating_add(weight);
         if cached.separate_misses < MISSES || !working_set_fits(state, self.capacity_bytes(state)) {
             return WholeBlob::NotWorthFetching;
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use super::*;
-use crate::ids::ZoneIndex;
+use crate::ids::{BlobId, ZoneIndex};
 use crate::model::Extent;
 
 const FRAME: u64 = 64 << 10;
@@ -19,11 +19,15 @@ fn remote_file() -> (Rig, FileId) {
     (rig, file)
 }
 
-fn read(rig: &Rig, file: FileId, frame: u64) {
+/// Reads a frame. Returns the requests for its own extents, which it removes from the record of prefetches.
+fn read(rig: &Rig, file: FileId, frame: u64) -> usize {
+    let earlier = rig.content.wanted.lock().len();
     assert_eq!(
         rig.read(file, frame * FRAME, FRAME as usize),
         pattern(1, ((frame + 1) * FRAME) as usize)[(frame * FRAME) as usize..]
     );
+    let frame_of = |blob: BlobId, offset: u64| ((blob.0 - 1) * TestContent::BLOB_BYTES as u64 + offset) / FRAME;
+    rig.content.wanted.lock().extract_if(earlier.., |(blob, range)| frame_of(*blob, range.start) == frame).count()
 }
 
 /// Returns the frames that were prefetched completely, and the total bytes prefetched.
@@ -50,6 +54,12 @@ fn wanted(rig: &Rig, file: FileId) -> (BTreeSet<u64>, u64) {
     }
     let whole = (0..FRAMES).filter(|frame| bytes[*frame as usize] >= FRAME).collect();
     (whole, bytes.iter().sum())
+}
+
+#[test]
+fn the_extents_of_one_read_are_requested_together() {
+    let (rig, file) = remote_file();
+    assert_eq!(read(&rig, file, 0), (FRAME as usize).div_ceil(TestContent::BLOB_BYTES));
 }
 
 #[test]

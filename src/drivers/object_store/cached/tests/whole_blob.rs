@@ -142,7 +142,7 @@ fn scattered_prefetches_count_as_misses() {
     }
     settle(&bench.store);
     assert!(bench.is_whole(1));
-    assert_eq!(bench.fetched().0, u64::from(MISSES));
+    assert_eq!(bench.fetched().0, u64::from(MISSES.div_ceil(2)));
 }
 
 #[test]
