@@ -156,9 +156,6 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("nexus-integration", &["nexus-errors", "nexus-harness"]),
     ("nexus-harness", &[]),
     ("nexus-s3-server", &[]),
-    // The benchmark's no-op file system uses the same transports, and its database servers are those of the tests. It
-    // compares the Python package with the library.
-    ("nexus-bench", &["nexus", "nexus-fuse-transport", "nexus-harness"]),
     // The fuzz targets call each parser directly.
     (
         "nexus-fuzz",
