@@ -442,7 +442,10 @@ impl Zone for RaftZone {
     }
 
     fn is_renaming(&self, name: Option<(Ino, &[u8])>) -> bool {
+        // A distant voter that is denied its lease cannot tell from its log, and so runs the barrier.
+        let is_voter = || self.group().status().membership.voters.iter().flatten().any(|id| *id == self.replica().me());
         self.group().tail().renames(self.replica().applied(), name)
+            || self.proposals.proposer().lease().is_denied() && is_voter()
     }
 
     fn is_paused(&self) -> Result<bool> {

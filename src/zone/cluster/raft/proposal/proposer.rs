@@ -480,6 +480,8 @@ impl LeaderClient {
                     self.lease.note_read_index(sent, index);
                     if granted {
                         self.lease.note_granted(sent, index);
+                    } else if wants_lease && leader != Some(self.replica.me()) {
+                        self.lease.note_denied(sent);
                     }
                     return Ok(index);
                 }

@@ -40,12 +40,14 @@ pub struct ReadLease {
     lease: Mutex<Lease>,
     /// The last two read indexes, and until when each is recent. The older serves until the newer is applied.
     indexes: Mutex<[Lease; 2]>,
+    /// When the last lease that was denied would have expired.
+    denied_until: Mutex<Duration>,
 }
 
 impl ReadLease {
     /// Starts without a lease.
     pub fn new(replica: Arc<Replica>, tail: Arc<UnappliedEntries>) -> ReadLease {
-        ReadLease { replica, tail, lease: Mutex::default(), indexes: Mutex::default() }
+        ReadLease { replica, tail, lease: Mutex::default(), indexes: Mutex::default(), denied_until: Mutex::default() }
     }
 
     /// Whether all members support read leases, so that one may be requested.
@@ -59,6 +61,18 @@ impl ReadLease {
         if sent + LEASE_DURATION > lease.until {
             *lease = Lease { until: sent + LEASE_DURATION, index };
         }
+    }
+
+    /// Records that a lease that was requested at `sent` was denied.
+    pub fn note_denied(&self, sent: Duration) {
+        *self.denied_until.lock() = sent + LEASE_DURATION;
+    }
+
+    /// Whether this member lacks a lease only because it was denied. Others' commits then do not wait for its log.
+    pub fn is_denied(&self) -> bool {
+        let now = steady_now();
+        let was_denied = now < *self.denied_until.lock();
+        was_denied && now >= self.lease.lock().until
     }
 
     /// Records a read index that was requested at `sent`. It is recent for just long enough that the next one arrives in
