@@ -59,6 +59,7 @@ const EXTENTS: u64 = 1000;
 struct Aged {
     rig: Rig,
     file: Ino,
+    remote: Arc<RemoteStore>,
     records: Arc<AtomicU64>,
 }
 
@@ -66,7 +67,7 @@ impl Aged {
     fn new() -> Aged {
         let memory = MemoryMetastore::new();
         let remote = Arc::new(RemoteStore::without_waits());
-        let rig = Rig::over(SimDisk::new(), Metadata::Memory(memory.clone()), remote, small()).unwrap();
+        let rig = Rig::over(SimDisk::new(), Metadata::Memory(memory.clone()), remote.clone(), small()).unwrap();
         let records = Arc::<AtomicU64>::default();
         let counting = Arc::new(Counting { inner: memory, records: records.clone() });
         let zone: Arc<dyn Zone> =
@@ -78,7 +79,7 @@ impl Aged {
             rig.write(file, block * 100, &[1; 100]).unwrap();
         }
         rig.collect().unwrap();
-        Aged { rig, file, records }
+        Aged { rig, file, remote, records }
     }
 
     fn scanned_by(&self, work: impl FnOnce()) -> u64 {
@@ -113,6 +114,21 @@ fn fsync_reads_few_extents_and_merging_its_blobs_reads_the_file_once() {
     }
     let scanned = aged.scanned_by(|| assert_eq!(rig.collect().unwrap().copied_bytes, 2000));
     assert!(scanned < 2 * EXTENTS, "{scanned}");
+}
+
+#[test]
+fn a_failed_upload_fails_fsync_only_while_the_file_uses_the_blob() {
+    let Aged { rig, file, remote, .. } = Aged::new();
+    let fs = NexusFs::with_zone(rig.zone.clone(), rig.store.clone(), FsOptions::default()).unwrap();
+    let id = FileId::new(ZoneIndex(0), file);
+    fs.place(id, Placement { store: StoreId(0), fsync: FsyncLevel::Remote }).unwrap();
+    remote.disconnect();
+    rig.write(file, EXTENTS * 100, &[2; 100]).unwrap();
+    assert!(fs.fsync(id, true).is_err());
+    // The snapshot keeps the blob alive.
+    rig.snapshot(Ino::ROOT, "s");
+    rig.truncate(file, EXTENTS * 100).unwrap();
+    assert_eq!(fs.fsync(id, true), Ok(()));
 }
 
 #[test]

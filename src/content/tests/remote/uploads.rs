@@ -49,6 +49,11 @@ impl RemoteStore {
         store.uploads.lock().max = 2;
         store
     }
+
+    /// Makes all further uploads fail.
+    pub fn disconnect(&self) {
+        self.uploads.lock().unreachable = true;
+    }
 }
 
 impl ObjectStore for RemoteStore {

@@ -57,19 +57,34 @@ impl NexusFs {
         if inode.kind != FileKind::Regular || !self.content.fsync_uploads(inode.flags.placement()) {
             return Ok(());
         }
-        let mut waiting = BTreeSet::new();
-        match self.pending_by_index(zone, ino)? {
-            Some(blobs) => waiting.extend(blobs),
-            None => self.each_blob(zone, ino, &mut |blob, _| {
-                if self.content.is_only_here(blob) {
-                    waiting.insert(blob);
-                }
-            })?,
+        let Some(indexed) = self.pending_by_index(zone, ino)? else {
+            return self.upload_blobs(&self.pending_by_extents(zone, ino)?);
+        };
+        let error = match self.upload_blobs(&indexed) {
+            Err(error) if error != Error::Interrupted => error,
+            result => return result,
+        };
+        // A blob that the file no longer uses must not fail its fsync. It may be damaged, or for a store that is gone.
+        let needed = self.pending_by_extents(zone, ino)?;
+        if indexed.iter().all(|blob| needed.contains(blob) || !self.content.is_only_here(*blob)) {
+            return Err(error);
         }
-        if waiting.is_empty() {
-            return Ok(());
-        }
-        self.content.upload(&waiting.into_iter().collect::<Vec<_>>())
+        self.upload_blobs(&needed)
+    }
+
+    fn upload_blobs(&self, blobs: &[BlobId]) -> Result<()> {
+        if blobs.is_empty() { Ok(()) } else { self.content.upload(blobs) }
+    }
+
+    /// Finds exactly the pending blobs of a file, by reading all its extents.
+    fn pending_by_extents(&self, zone: &dyn Zone, ino: Ino) -> Result<Vec<BlobId>> {
+        let mut pending = BTreeSet::new();
+        self.each_blob(zone, ino, &mut |blob, _| {
+            if self.content.is_only_here(blob) {
+                pending.insert(blob);
+            }
+        })?;
+        Ok(pending.into_iter().collect())
     }
 
     /// Finds the pending blobs of a file with many extents through the index of the blobs' users. That may add blobs
