@@ -9,7 +9,7 @@ use nexus_kernel::model::{self, Extent, Snapshot, SnapshotKind};
 use nexus_kernel::query::history::{
     SnapshotView, all_snapshots, pinned_blobs, pins_between, read, visit_saved_values_of,
 };
-use nexus_kernel::query::scan::{blob_extents, covered_bytes};
+use nexus_kernel::query::scan::{BlobExtent, blob_extents, covered_bytes, extents_by_blob};
 use nexus_kernel::{BlobId, Ino, Result, SnapshotId, Table, Zone};
 
 use super::SnapshotSpace;
@@ -17,6 +17,9 @@ use super::catalog::{Catalog, Timeline};
 
 /// How long a listing works on a name index that is not complete, before it gives up on sizes.
 const INDEX_TIME: Duration = Duration::from_millis(500);
+/// The files of this many blobs are read once for all of them, unless those blobs have more extents than this.
+const GROUP_BLOBS: usize = 64;
+const MAX_GROUP_EXTENTS: usize = 1 << 18;
 
 /// A range of a blob, and the snapshot that it is charged to. `None` keeps it from being charged to any.
 type Claim = (u64, u64, Option<SnapshotId>);
@@ -74,22 +77,44 @@ pub(super) fn add_to_total(
 
 /// Returns the pinned bytes that a live file or another pin has too, as far as they are found before `deadline`.
 pub(super) fn recounted_bytes(zone: &dyn Zone, deadline: Instant) -> Result<u64> {
-    let mut seen = BTreeSet::new();
-    let mut total = 0;
+    let mut blobs = BTreeSet::new();
     for address in read(zone, pinned_blobs)? {
-        for (_, pin) in read(zone, |state| pins_between(state, address, 0, u64::MAX))? {
-            if Instant::now() >= deadline {
-                return Ok(total);
-            }
-            if seen.insert(pin.blob) {
-                let all = blob_extents(zone, pin.blob, usize::MAX)?.0;
-                let (pins, live): (Vec<_>, Vec<_>) = all.iter().copied().partition(|extent| extent.ino == Ino(0));
-                let only_pinned = covered_bytes(all) - covered_bytes(live);
-                total += pins.iter().map(|pin| pin.len).sum::<u64>() - only_pinned;
+        if Instant::now() >= deadline {
+            return Ok(0);
+        }
+        let pins = read(zone, |state| pins_between(state, address, 0, u64::MAX))?;
+        blobs.extend(pins.iter().map(|(_, pin)| pin.blob));
+    }
+    let mut total = 0;
+    visit_blobs(zone, &Vec::from_iter(blobs), |_, all| {
+        let (pins, live): (Vec<_>, Vec<_>) = all.iter().copied().partition(|extent| extent.ino == Ino(0));
+        let only_pinned = covered_bytes(all) - covered_bytes(live);
+        total += pins.iter().map(|pin| pin.len).sum::<u64>() - only_pinned;
+        if Instant::now() < deadline { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    Ok(total)
+}
+
+/// Calls `visit` with the extents and pins of each blob. An old file is in many blobs, so they are listed in groups.
+fn visit_blobs(
+    zone: &dyn Zone,
+    blobs: &[BlobId],
+    mut visit: impl FnMut(BlobId, Vec<BlobExtent>) -> ControlFlow<()>,
+) -> Result<()> {
+    for group in blobs.chunks(GROUP_BLOBS) {
+        let ids: BTreeSet<BlobId> = group.iter().copied().collect();
+        let mut listed = extents_by_blob(zone, &ids, MAX_GROUP_EXTENTS)?;
+        for blob in ids {
+            let all = match &mut listed {
+                Some(listed) => listed.blobs.remove(&blob).unwrap_or_default(),
+                None => blob_extents(zone, blob, usize::MAX)?.0,
+            };
+            if visit(blob, all).is_break() {
+                return Ok(());
             }
         }
     }
-    Ok(total)
+    Ok(())
 }
 
 fn measure(
@@ -131,14 +156,23 @@ fn measure(
             })?;
         }
     }
+    claims.retain(|_, claims| claims.iter().any(|claim| claim.2.is_some()));
     let mut bytes = HashMap::new();
-    for (blob, mut claims) in claims.into_iter().filter(|(_, claims)| claims.iter().any(|claim| claim.2.is_some())) {
-        if timeline.branch.is_none() {
-            let live = blob_extents(zone, blob, usize::MAX)?.0.into_iter().filter(|extent| extent.ino != Ino(0));
-            claims.extend(live.map(|extent| (extent.blob_offset, extent.blob_offset + extent.len, None)));
+    if timeline.branch.is_some() {
+        for claims in claims.values() {
+            add_charges(claims, shared, &mut bytes);
+        }
+        return Ok(bytes);
+    }
+    let blobs: Vec<BlobId> = claims.keys().copied().collect();
+    visit_blobs(zone, &blobs, |blob, all| {
+        let mut claims = claims.remove(&blob).unwrap_or_default();
+        for live in all.iter().filter(|extent| extent.ino != Ino(0)) {
+            claims.push((live.blob_offset, live.blob_offset + live.len, None));
         }
         add_charges(&claims, shared, &mut bytes);
-    }
+        ControlFlow::Continue(())
+    })?;
     Ok(bytes)
 }
 
