@@ -506,9 +506,9 @@ impl Shared {
     /// Evicts blobs to free `bytes`, and returns the bytes freed.
     fn shrink(&self, bytes: u64) -> u64 {
         let mut state = self.state.lock();
-        let before = state.bytes;
-        while state.bytes > before.saturating_sub(bytes) && self.remove_oldest(&mut state, None) {}
-        before.saturating_sub(state.bytes)
+        let before = state.disk_bytes();
+        while state.disk_bytes() > before.saturating_sub(bytes) && self.remove_oldest(&mut state, None) {}
+        before.saturating_sub(state.disk_bytes())
     }
 
     /// Evicts the least recently used blob, with `newest` last. Returns `false` if all remaining blobs are being

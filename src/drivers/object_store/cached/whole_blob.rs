@@ -87,7 +87,7 @@ impl Shared {
     fn capacity_bytes(&self, state: &State) -> u64 {
         let Some((dir, limits)) = &self.disk else { return 0 };
         let free = super::free_bytes(dir).unwrap_or(u64::MAX);
-        limits.bytes.min(state.bytes.saturating_add(free).saturating_sub(limits.keep_free))
+        limits.bytes.min(state.disk_bytes().saturating_add(free).saturating_sub(limits.keep_free))
     }
 }
 

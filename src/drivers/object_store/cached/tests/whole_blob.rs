@@ -160,4 +160,5 @@ fn scattered_prefetches_for_a_small_cache_are_exact_and_in_flight_together() {
     settle(&bench.store);
     assert_eq!(bench.fetched(), (REQUESTS, REQUESTS * PAGE));
     assert_eq!(bench.store.0.state.lock().disk_bytes(), 10 * PAGE, "the rest waits in memory, and evicts nothing");
+    assert_eq!(bench.store.shrink(u64::MAX), 10 * PAGE, "memory is no disk space");
 }
