@@ -27,10 +27,6 @@ const EXTENTS: usize = 1 << 16;
 const MAX_UNREADABLE_BYTES: u64 = 1 << 20;
 /// An oversized blob is compacted early once fewer than this many of it fit on the disk.
 const OVERSIZED_HEADROOM: u64 = 4;
-/// Finding a blob's extents means reading all extents of its files. Merging pauses for a second for every this many
-/// that were read in vain, so that the fsyncs of a large, old file cost no more than those of a new one.
-const SKIPPED_EXTENTS_PER_S: u64 = 10_000;
-const MAX_MERGE_PAUSE_MS: u64 = 60_000;
 
 /// A range of the blob to copy, and the extents that refer to it, clipped to the range.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -82,7 +78,7 @@ impl Reclaimer {
         }
         let now = self.now_ms();
         let mut remote = BTreeSet::from_iter(remote);
-        if urgency == Urgency::Full || now >= state.no_merge_until_ms {
+        if urgency == Urgency::Full || !state.merge_pause.is_active(now) {
             remote.extend(self.small(&known, state)?);
         }
         let mut remote: Vec<_> = remote
@@ -171,11 +167,9 @@ impl Reclaimer {
         let mut zones = Vec::new();
         for zone in self.zones.all().into_iter().filter(|zone| !self.is_unavailable(&**zone)) {
             let listed = list_extents(&*zone, blobs, *budget)?;
-            let pause_ms = (listed.skipped / SKIPPED_EXTENTS_PER_S * 1000).min(MAX_MERGE_PAUSE_MS);
-            // Only a list that may have included small blobs starts a pause, or other work could starve them.
-            let is_remote = blobs.first().is_some_and(|id| self.store.stores.is_remote(*id));
-            if is_remote && pause_ms > 0 && now >= state.no_merge_until_ms {
-                state.no_merge_until_ms = now + pause_ms;
+            // Only remote blobs are merged.
+            if blobs.first().is_some_and(|id| self.store.stores.is_remote(*id)) {
+                state.merge_pause.start(now, listed.skipped);
             }
             zones.push((zone, listed));
         }

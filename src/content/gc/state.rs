@@ -1,6 +1,7 @@
 //! [`GcState`]: in-memory state carried between GC passes. None of it needs to survive a restart.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use nexus_kernel::{BlobId, Error, Result, StoreId, Zone};
@@ -10,6 +11,10 @@ use crate::config::ReclaimConfig;
 
 /// How long copying is suspended for a store after a read or upload failed. Each attempt costs requests.
 const BACKOFF_MS: u64 = 60_000;
+/// Finding a blob's extents means reading all extents of its files. Merging pauses for a second for every this many
+/// that were read in vain, so that the fsyncs of a large, old file cost no more than those of a new one.
+const SKIPPED_EXTENTS_PER_S: u64 = 10_000;
+const MAX_MERGE_PAUSE_MS: u64 = 60_000;
 
 /// State carried between passes.
 #[derive(Default)]
@@ -17,8 +22,7 @@ pub(super) struct GcState {
     /// The zones that have caught up since this process started.
     pub(super) caught_up: Vec<Weak<dyn Zone>>,
     pub(super) last_survey: Arc<Survey>,
-    /// Until when routine passes merge no small blobs.
-    pub(super) no_merge_until_ms: u64,
+    pub(super) merge_pause: MergePause,
     /// When a blob was first seen dead.
     pub(super) dead_since: HashMap<BlobId, u64>,
     /// Blobs excluded from compaction because they are unreadable or their counters disagree with their extents. Each
@@ -131,6 +135,26 @@ impl TokenBucket {
     }
 }
 
+/// The time in which routine passes merge no small blobs.
+#[derive(Default)]
+pub(super) struct MergePause {
+    during_ms: Range<u64>,
+}
+
+impl MergePause {
+    pub(super) fn is_active(&self, now_ms: u64) -> bool {
+        self.during_ms.contains(&now_ms)
+    }
+
+    /// Starts a pause. An active one is not extended, or steady compaction would starve merging.
+    pub(super) fn start(&mut self, now_ms: u64, skipped_extents: u64) {
+        if !self.is_active(now_ms) {
+            let pause_ms = (skipped_extents / SKIPPED_EXTENTS_PER_S * 1000).min(MAX_MERGE_PAUSE_MS);
+            self.during_ms = now_ms..now_ms.saturating_add(pause_ms);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -162,5 +186,15 @@ mod tests {
         assert_eq!(sent[..6], [0, 1, 2, 3, 4, 5], "a few at once");
         assert!((16..=18).contains(&sent.len()), "{sent:?}");
         assert!(state.seal_early(StoreId(2), 1_000_000, &config), "each store has its own");
+    }
+
+    #[test]
+    fn a_merge_pause_ends_despite_further_work_or_a_clock_that_is_set_back() {
+        let mut pause = MergePause::default();
+        pause.start(5000, u64::MAX);
+        pause.start(6000, u64::MAX);
+        assert!(pause.is_active(6000));
+        assert!(!pause.is_active(5000 + MAX_MERGE_PAUSE_MS));
+        assert!(!pause.is_active(4000));
     }
 }
