@@ -400,8 +400,10 @@ impl ReplicaFile {
     /// Syncs the file and returns the ranges that it holds.
     pub fn durable(&self) -> Result<Ranges> {
         self.check_length()?;
+        // The sync does not cover what arrives while it runs.
+        let before = self.state.lock().covered();
         self.sync()?;
-        Ok(self.state.lock().covered())
+        Ok(before.within(&self.state.lock().covered()))
     }
 
     /// Returns the number of its in-memory index entries.

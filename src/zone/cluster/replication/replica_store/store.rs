@@ -100,9 +100,14 @@ impl ReplicaStore {
         for blob in &blobs {
             self.file((zone, *blob), false)?.sync()?;
         }
+        if blobs.is_empty() { Ok(()) } else { self.sync_names(zone) }
+    }
+
+    /// Makes the names of a zone's new files durable.
+    fn sync_names(&self, zone: ZoneIndex) -> Result<()> {
         // Hold the lock across the fsync, so that no other caller sees the flag cleared too early.
         let mut state = self.state.lock();
-        if !blobs.is_empty() && state.new_names.contains(&zone) {
+        if !self.is_read_only && state.new_names.contains(&zone) {
             self.disk.sync_dir(&self.dir(zone))?;
             state.new_names.remove(&zone);
         }
@@ -214,12 +219,12 @@ impl ReplicaStore {
 
     /// Returns the ranges of `blob` that are stored durably for `zone`, without those that are known to be damaged.
     pub fn ranges(&self, zone: ZoneIndex, blob: BlobId) -> Result<Ranges> {
-        match self.existing_file((zone, blob))? {
-            Some(file) => Ok(match (file.durable()?, self.state.lock().distrusted.get(&(zone, blob))) {
-                (held, Some(distrusted)) => held.without(distrusted),
-                (held, None) => held,
-            }),
-            None => Ok(Ranges::default()),
+        let Some(file) = self.existing_file((zone, blob))? else { return Ok(Ranges::default()) };
+        let held = file.durable()?;
+        self.sync_names(zone)?;
+        match self.state.lock().distrusted.get(&(zone, blob)) {
+            Some(distrusted) => Ok(held.without(distrusted)),
+            None => Ok(held),
         }
     }
 

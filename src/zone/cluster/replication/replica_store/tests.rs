@@ -43,6 +43,18 @@ fn only_stored_ranges_are_readable() {
 }
 
 #[test]
+fn listed_ranges_survive_a_power_cut() {
+    let disk = SimDisk::new();
+    let store = open(&disk);
+    let blob = BlobId(7);
+    store.put(ZONE, &[part(blob, 0, 50)], &[]).unwrap();
+    assert_eq!(store.ranges(ZONE, blob).unwrap(), Ranges::of(0..50));
+    for seed in 0..20 {
+        assert!(open(&disk.power_cut(seed)).read(blob, 0, &mut [0; 50]).unwrap(), "seed {seed}");
+    }
+}
+
+#[test]
 fn copies_are_removed_by_blob_and_by_zone() {
     let disk = SimDisk::new();
     let store = open(&disk);
