@@ -55,6 +55,8 @@ struct State {
     lost: Ranges,
     end: u64,
     durable: u64,
+    /// The value of `end` when the file was opened.
+    opened_end: u64,
 }
 
 /// The end of a range of the blob, and the number of the record that has it.
@@ -181,6 +183,7 @@ impl ReplicaFile {
             }
         }
         state.durable = found.durable.min(state.end);
+        state.opened_end = state.end;
         for record in found.records.into_iter().filter(|record| record.at < intact) {
             state.note(record);
         }
@@ -231,7 +234,7 @@ impl ReplicaFile {
             }
             state.end
         };
-        self.file.sync_data()?;
+        self.file.sync_data().inspect_err(|_| self.discard_unsynced())?;
         let mut state = self.state.lock();
         state.durable = state.durable.max(end);
         // Without this, later damage to the last records would be mistaken for a torn write. The data is durable anyway.
@@ -354,6 +357,25 @@ impl ReplicaFile {
             tracing::error!("cannot record the damage to the copy of blob {:016x}: {error}", self.reporter.blob.0);
         }
         self.reporter.found(fault);
+    }
+
+    /// Marks the records of a failed sync as damaged. Linux does not write them again, although the next sync succeeds.
+    fn discard_unsynced(&self) {
+        let mut state = self.state.lock();
+        // The recorded durable length may lag, so older records are left to the scrub.
+        let first = state.durable.max(state.opened_end);
+        let unsynced = state.records.iter().filter(|record| record.at >= first);
+        let positions = Ranges::from_bounds(unsynced.map(|record| (record.at, record.end()))).without(&state.damaged);
+        if positions.is_empty() {
+            return;
+        }
+        state.damaged.add_all(&positions);
+        state.reindex();
+        if let Err(error) = self.append_marks(&mut state, Kind::Damage, &positions) {
+            tracing::error!("cannot record the damage to the copy of blob {:016x}: {error}", self.reporter.blob.0);
+        }
+        drop(state);
+        self.reporter.found(None);
     }
 
     /// Stops holding `ranges` of the blob, durably, and returns their space to the file system.

@@ -55,6 +55,21 @@ fn listed_ranges_survive_a_power_cut() {
 }
 
 #[test]
+fn the_ranges_of_a_failed_sync_are_absent_until_they_are_stored_again() {
+    let disk = SimDisk::new();
+    let store = open(&disk);
+    let blob = BlobId(7);
+    store.put(ZONE, &[part(blob, 0, 50)], &[blob]).unwrap();
+    disk.lose_at_sync(&disk.files()[0].0).unwrap();
+    assert!(store.put(ZONE, &[part(blob, 50, 50)], &[blob]).is_err());
+    assert_eq!(store.ranges(ZONE, blob).unwrap(), Ranges::of(0..50));
+    assert_eq!(store.damage_events(), 1);
+
+    store.put(ZONE, &[part(blob, 50, 50)], &[blob]).unwrap();
+    assert!(open(&disk.power_cut(1)).read(blob, 0, &mut [0; 100]).unwrap());
+}
+
+#[test]
 fn copies_are_removed_by_blob_and_by_zone() {
     let disk = SimDisk::new();
     let store = open(&disk);
