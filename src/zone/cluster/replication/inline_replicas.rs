@@ -121,7 +121,7 @@ impl InlineReplicas {
                 return false;
             }
             if result.is_ok() {
-                result = self.put(&waiting.part);
+                result = self.fail_only_if_full(self.put(&waiting.part));
             }
             result.is_err()
         });
@@ -141,7 +141,7 @@ impl InlineReplicas {
     }
 
     fn put(&self, part: &Part) -> Result<()> {
-        self.fail_only_if_full(self.store.put(self.zone, std::slice::from_ref(part), &[]))?;
+        self.store.put(self.zone, std::slice::from_ref(part), &[])?;
         self.unsynced.lock().insert(part.blob);
         Ok(())
     }
@@ -181,7 +181,7 @@ impl InlineReplicas {
                 return Err(Error::Corrupt("it is damaged, or not of the member that proposed it".into()));
             }
             let part = Part { blob: carried.slice.blob, offset: carried.slice.blob_offset, bytes: carried.bytes };
-            // A full disk must not hold up the entries that would free space.
+            // After a failure the content waits too: a full disk must not hold up the entries that would free space.
             if !content.holders.contains(&self.me) || self.put(&part).is_err() {
                 self.waiting.lock().push(Waiting { index, holders: content.holders.clone(), part });
             }

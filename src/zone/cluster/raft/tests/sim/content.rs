@@ -265,6 +265,21 @@ fn a_full_disk_postpones_the_checkpoint_and_the_content_stays_readable() {
 }
 
 #[test]
+fn an_io_error_during_apply_loses_no_copy() {
+    simulate(1, undisturbed, async |mut zone| {
+        zone.checkpoint_all().await;
+        let holder = zone.running(1);
+        let disk = &zone.world.hosts[1].disk;
+        let part = Write { by: MemberId(1), number: 0 }.part();
+        let blob = part.slice.blob;
+        disk.fail_once_after(0, Error::Io("too many open files".into()));
+        receive(&holder, part);
+        holder.inline.persist(0).unwrap();
+        assert_eq!(open_replicas(&disk.power_cut(1)).ranges(ZONE, blob).unwrap().bytes(), WRITE_BYTES);
+    });
+}
+
+#[test]
 fn damaged_content_and_that_of_another_writer_are_refused_and_counted() {
     simulate(1, undisturbed, async |mut zone| {
         zone.checkpoint_all().await;
