@@ -29,6 +29,7 @@ use super::types::{TypeConfig, log_id, membership, position, raft_entry, raft_vo
 use super::writes::Writes;
 use crate::cluster::latency::MAX_ROUND_TRIP;
 use crate::cluster::raft::consensus::{Consensus, GroupStatus, Role};
+use crate::cluster::raft::inline;
 use crate::cluster::raft::log::entry::{Member, MemberId, Membership, Position, Vote};
 use crate::cluster::raft::log::unapplied::UnappliedEntries;
 use crate::cluster::raft::messages::{Append, AppendReply, Links, Refusal, TransferLeader, VoteReply, VoteRequest};
@@ -431,6 +432,14 @@ impl Consensus for Group {
     fn on_replicate(&self, appends: BoxStream<'static, Append>) -> BoxStream<'static, Result<AppendReply>> {
         let rest = self.rest.clone();
         let appends = appends.inspect(move |_| rest.note_leader_contact(std::time::Instant::now()));
+        let is_witness = self.replica.is_witness();
+        let appends = appends.map(move |mut append| {
+            // A leader of an earlier release does not purge what it sends.
+            if is_witness {
+                append.entries.iter_mut().for_each(inline::purge);
+            }
+            append
+        });
         // An invalid request ends the stream, and with it the connection.
         let appends = appends.map(their_append).scan((), |(), one| {
             futures_util::future::ready(

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
+use futures_util::{StreamExt, stream};
 use nexus_kernel::command::SAVES_VERSION;
 use nexus_kernel::{BlobId, Command, Error};
 use parking_lot::Mutex;
@@ -20,7 +21,9 @@ use super::host::{Host, Running, ZONE, open_replicas, open_wal};
 use super::{FAULT_PERIOD, World, client, member, setting};
 use crate::cluster::raft::engine::tests::seeded;
 use crate::cluster::raft::inline::{CONTENT_SEQ, InlineContent, InlinePart, InlineSink};
-use crate::cluster::raft::{Batch, GroupLog, MemberId, Payload, Role, version_key};
+use crate::cluster::raft::{
+    Append, AppendReply, Batch, Entry, GroupLog, MemberId, Payload, Position, Role, Vote, version_key,
+};
 
 const WRITE_BYTES: u64 = 200;
 
@@ -235,10 +238,38 @@ fn a_witness_gets_no_earlier_content_and_the_leader_admits_no_more() {
     });
 }
 
+#[test]
+fn a_witness_purges_the_content_that_an_old_leader_sends() {
+    simulate(1, undisturbed, async |mut zone| {
+        for _ in 0..5 {
+            zone.add_witness().await;
+            sleep(Duration::from_secs(1)).await;
+        }
+        let witness = zone.running(zone.voters as usize);
+        let status = witness.group.status();
+        let batch = batch_with(Write { by: MemberId(1), number: 1 }.part(), MemberId(2));
+        let position = Position { term: status.term, index: status.applied.unwrap().index + 1 };
+        let append = Append {
+            vote: Vote { term: status.term, candidate: status.leader.unwrap(), committed: true },
+            previous: status.applied,
+            committed: status.applied,
+            entries: vec![Entry { position, payload: Payload::Proposals(batch.encode().unwrap()) }],
+        };
+        let reply = witness.group.on_replicate(stream::iter([append]).boxed()).next().await;
+        assert_eq!(reply, Some(Ok(AppendReply::Matched(Some(position)))));
+        zone.check();
+    });
+}
+
+/// Returns a batch of member 1 that has only content.
+fn batch_with(part: InlinePart, holder: MemberId) -> Batch {
+    let content = InlineContent { holders: vec![holder], parts: vec![part] }.encode().unwrap();
+    Batch { member: MemberId(1), session: 1, floor: 1, commands: vec![(CONTENT_SEQ, content)] }
+}
+
 /// Hands a member the content of an entry of member 1, with itself as the holder.
 fn receive(running: &Running, part: InlinePart) {
-    let content = InlineContent { holders: vec![running.replica.me()], parts: vec![part] }.encode().unwrap();
-    let batch = Batch { member: MemberId(1), session: 1, floor: 1, commands: vec![(CONTENT_SEQ, content)] };
+    let batch = batch_with(part, running.replica.me());
     running.inline.receive(0, &batch, &running.replica.applied_state().membership);
 }
 
