@@ -110,11 +110,13 @@ fn read_replica(joined: &JoinedZone, blob: BlobId, range: Range<u64>, gaps: Gaps
     if replicas.read_for(joined.index(), blob, range.start, &mut bytes)? {
         return Ok(Bytes::from(bytes).into());
     }
-    let wanted = Ranges::of(range.clone());
-    let missing = wanted.without(&replicas.ranges(joined.index(), blob)?);
-    check_gaps(&missing, &range, gaps)?;
     // The first attempt may have left damaged bytes behind.
     bytes.fill(0);
+    // Inline content moves from memory into the replica, so this order cannot miss it.
+    let in_memory = joined.inline.read(blob, range.start, &mut bytes);
+    let wanted = Ranges::of(range.clone()).without(&in_memory);
+    let missing = wanted.without(&replicas.ranges(joined.index(), blob)?);
+    check_gaps(&missing, &range, gaps)?;
     for (start, end) in wanted.without(&missing).iter() {
         if !replicas.read_for(joined.index(), blob, start, part_of(&mut bytes, &range, start..end)?)? {
             return Err(Error::NotFound);

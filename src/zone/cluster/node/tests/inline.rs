@@ -9,7 +9,9 @@ use nexus_kernel::ports::disk::DiskSpace;
 use nexus_kernel::{BlobId, ContentStore, StoreId};
 
 use super::*;
-use crate::cluster::raft::{Payload, inline, version_key};
+use crate::cluster::raft::inline::{InlineContent, InlinePart, InlineSink};
+use crate::cluster::raft::{Batch, MemberId, Payload, inline, version_key};
+use crate::cluster::replication::serving::{self, Gaps};
 
 /// A store whose blobs are all ones. If it has a barrier, the next read of a program waits there twice.
 #[derive(Default)]
@@ -157,5 +159,18 @@ fn a_write_that_a_witness_overtakes_is_copied_separately() {
         }
     });
     witness.close().unwrap();
+    pair.close();
+}
+
+#[test]
+fn content_that_is_only_in_memory_is_served_to_other_members() {
+    let pair = Pair::new();
+    let blob = BlobId::new(1, 1_000_000);
+    let parts = vec![InlinePart::new(blob, 2, bytes::Bytes::from_static(b"text"))];
+    let content = InlineContent { holders: vec![MemberId(99)], parts }.encode().unwrap();
+    let batch = Batch { member: pair.writer.member(), session: 1, floor: 1, commands: vec![(0, content)] };
+    pair.holder.inline.receive(u64::MAX, &batch, &pair.holder.zone().replica().applied_state().membership);
+    assert_eq!(serving::read(&pair.holder, blob, 2..6, Gaps::Refuse).unwrap().bytes, "text");
+    assert_eq!(serving::read(&pair.holder, blob, 0..6, Gaps::Pad).unwrap().gaps.bytes(), 2);
     pair.close();
 }
