@@ -149,7 +149,9 @@ impl Integrity {
 
     /// A number that changes whenever this node's content does, other than by writes and their copies.
     pub fn inventory_version(&self, joined: &JoinedZone) -> u64 {
-        self.inventory_changes.load(Ordering::Acquire).wrapping_add(damage_events(joined))
+        // A Raft snapshot lacks the content of the entries that it replaces.
+        let events = damage_events(joined).wrapping_add(self.replica.install_count());
+        self.inventory_changes.load(Ordering::Acquire).wrapping_add(events)
     }
 
     /// Makes all members, this one included, take a new census soon.

@@ -196,10 +196,7 @@ impl Peer for ZoneNode {
                 return Err(rpc::RpcError::Invalid("the Raft snapshot is truncated".into()));
             }
             let staged = tokio::task::block_in_place(|| incoming.finish()).map_err(|error| refused(&error))?;
-            let installed = joined.zone().group().on_snapshot(head.vote, mark, staged).await;
-            // This node has missed the content of the entries that the snapshot replaces.
-            joined.integrity.announce_inventory();
-            installed.map_err(|error| refused(&error))
+            joined.zone().group().on_snapshot(head.vote, mark, staged).await.map_err(|error| refused(&error))
         })
     }
 

@@ -9,8 +9,9 @@ use nexus_kernel::ports::disk::DiskSpace;
 use nexus_kernel::{BlobId, ContentStore, StoreId};
 
 use super::*;
+use crate::cluster::node::probe::probe_others;
 use crate::cluster::raft::inline::{InlineContent, InlinePart, InlineSink};
-use crate::cluster::raft::{Batch, MemberId, Payload, inline, version_key};
+use crate::cluster::raft::{Batch, MemberId, Outgoing, Payload, inline, version_key};
 use crate::cluster::replication::serving::{self, Gaps};
 
 /// A store whose blobs are all ones. If it has a barrier, the next read of a program waits there twice.
@@ -78,6 +79,10 @@ impl Pair {
         assert!(!pair.write(100).is_inline, "the holder has not accepted a copy yet");
         pair.await_inline();
         pair
+    }
+
+    fn probe_holder(&self) {
+        self.writer.block_on(probe_others(&self.writer));
     }
 
     fn await_inline(&self) {
@@ -172,5 +177,28 @@ fn content_that_is_only_in_memory_is_served_to_other_members() {
     pair.holder.inline.receive(u64::MAX, &batch, &pair.holder.zone().replica().applied_state().membership);
     assert_eq!(serving::read(&pair.holder, blob, 2..6, Gaps::Refuse).unwrap().bytes, "text");
     assert_eq!(serving::read(&pair.holder, blob, 0..6, Gaps::Pad).unwrap().gaps.bytes(), 2);
+    pair.close();
+}
+
+#[test]
+fn a_raft_snapshot_makes_a_census_due_on_the_writer() {
+    let pair = Pair::new();
+    // No entry may be applied while the test installs a snapshot.
+    pair.holder.block_on(pair.holder.zone().group().shut_down());
+    let (mark, state) = pair.writer.zone().replica().snapshot(true).unwrap();
+    let mut outgoing = Outgoing::new(state);
+    let mut incoming = pair.holder.zone().replica().stage().unwrap();
+    while let Some(piece) = outgoing.piece().unwrap() {
+        incoming.take(&piece).unwrap();
+    }
+    pair.probe_holder();
+    let before = pair.writer.integrity.presence.changes();
+
+    pair.holder.zone().replica().install(&incoming.finish().unwrap(), mark.applied).unwrap();
+    wait_until("a census is due", TIMEOUT, || {
+        pair.probe_holder();
+        Ok(pair.writer.integrity.presence.changes() > before)
+    })
+    .unwrap();
     pair.close();
 }

@@ -30,6 +30,11 @@ impl Replica {
         sink.persist_log(mark.applied.map_or(0, |at| at.index + 1), mark.membership)
     }
 
+    /// How often the whole state has been replaced since this replica was opened.
+    pub(crate) fn install_count(&self) -> u64 {
+        self.installs.load(Ordering::Acquire)
+    }
+
     /// Replaces the state with the Raft snapshot in `staged`, whose position must be `expect`.
     pub fn install(&self, staged: &Arc<dyn Metastore>, expect: Option<Position>) -> Result<()> {
         let mark = read_applied_state(&*staged.snapshot()?)?;
@@ -81,6 +86,7 @@ impl Replica {
         self.applied.store(expect.map_or(0, |at| at.index + 1), Ordering::Release);
         self.records.fetch_add(1, Ordering::AcqRel);
         self.memberships.fetch_add(1, Ordering::AcqRel);
+        self.installs.fetch_add(1, Ordering::AcqRel);
         self.paused.store(pause_mark(&state)?.is_some(), Ordering::Release);
         let held = self.held.by(self.me).filter(|held| held.session == self.session);
         self.held.reload(&state)?;

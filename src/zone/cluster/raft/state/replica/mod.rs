@@ -108,6 +108,8 @@ pub struct Replica {
     records: AtomicU64,
     /// Counts the membership entries and snapshots that were applied.
     memberships: AtomicU64,
+    /// Counts the times that the whole state was replaced.
+    installs: AtomicU64,
     /// The newest command version that all members support.
     commands: AtomicU8,
     /// Whether the entry being applied announces a member's command version.
@@ -199,6 +201,7 @@ impl Replica {
             paused,
             records: AtomicU64::new(0),
             memberships: AtomicU64::new(0),
+            installs: AtomicU64::new(0),
             commands,
             announced: AtomicBool::new(false),
             settings,
