@@ -1,6 +1,7 @@
 //! Tests of when content travels in log entries.
 
 use std::sync::Barrier;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use nexus_kernel::command::SAVES_VERSION;
 use nexus_kernel::model::{self, BlobSlice};
@@ -14,9 +15,16 @@ use crate::cluster::raft::inline::{InlineContent, InlinePart, InlineSink};
 use crate::cluster::raft::{Batch, MemberId, Outgoing, Payload, inline, version_key};
 use crate::cluster::replication::serving::{self, Gaps};
 
-/// A store whose blobs are all ones. If it has a barrier, the next read of a program waits there twice.
+const DISK_BYTES: u64 = 1 << 30;
+
+/// A store whose blobs are all ones.
 #[derive(Default)]
-struct Ones(Mutex<Option<Arc<Barrier>>>);
+struct Ones {
+    /// The next read of a program waits here twice.
+    barrier: Mutex<Option<Arc<Barrier>>>,
+    /// Leaves room for the replicas of new writes, but not for background copies.
+    is_space_short: AtomicBool,
+}
 
 impl ContentSync for Ones {
     fn sync(&self) -> Result<()> {
@@ -35,7 +43,7 @@ impl ContentStore for Ones {
 
     fn read(&self, _blob: BlobId, _offset: u64, buf: &mut [u8]) -> Result<()> {
         let is_background = tokio::runtime::Handle::try_current().is_ok();
-        let barrier = if is_background { None } else { self.0.lock().take() };
+        let barrier = if is_background { None } else { self.barrier.lock().take() };
         if let Some(barrier) = barrier {
             barrier.wait();
             barrier.wait();
@@ -48,18 +56,19 @@ impl ContentStore for Ones {
 
     fn scattered(&self, _ino: Ino, _range: std::ops::Range<u64>) {}
 
-    fn check_space(&self, _len: u64) -> Result<()> {
-        Ok(())
+    fn check_space(&self, len: u64) -> Result<()> {
+        if self.is_space_short.load(Ordering::Acquire) && len > DISK_BYTES / 16 { Err(Error::NoSpace) } else { Ok(()) }
     }
 
     fn space(&self) -> Result<DiskSpace> {
-        Ok(DiskSpace { total: 100, available: 100, ..DiskSpace::default() })
+        Ok(DiskSpace { total: DISK_BYTES, available: DISK_BYTES, ..DiskSpace::default() })
     }
 }
 
 /// A zone of two, in which the first member writes.
 struct Pair {
-    content: Arc<Ones>,
+    writer_content: Arc<Ones>,
+    holder_content: Arc<Ones>,
     nodes: [Arc<ZoneNode>; 2],
     writer: Arc<JoinedZone>,
     holder: Arc<JoinedZone>,
@@ -68,14 +77,18 @@ struct Pair {
 
 impl Pair {
     fn new() -> Pair {
-        let content = Arc::new(Ones::default());
-        let machines = [1, 2].map(|writer| Machine { content: content.clone(), ..Machine::new(writer) });
+        let writer_content = Arc::new(Ones::default());
+        let holder_content = Arc::new(Ones::default());
+        let machines = [
+            Machine { content: writer_content.clone(), ..Machine::new(1) },
+            Machine { content: holder_content.clone(), ..Machine::new(2) },
+        ];
         let nodes = machines.each_ref().map(Machine::started);
         let writer = nodes[0].create_zone("project", ROOT).unwrap();
         let holder = nodes[1].join(&nodes[0].invite(&writer, Duration::from_secs(60)).unwrap()).unwrap();
         wait_until("the holder votes", TIMEOUT, || Ok(!writer.copies().data_members().is_empty())).unwrap();
         create(&**writer.zone(), "file").unwrap();
-        let pair = Pair { content, nodes, writer, holder, _machines: machines };
+        let pair = Pair { writer_content, holder_content, nodes, writer, holder, _machines: machines };
         assert!(!pair.write(100).is_inline, "the holder has not accepted a copy yet");
         pair.await_inline();
         pair
@@ -148,10 +161,10 @@ fn a_write_that_a_witness_overtakes_is_copied_separately() {
     let machine = Machine::new(3);
     let witness = machine.started();
     let barrier = Arc::new(Barrier::new(2));
-    *pair.content.0.lock() = Some(barrier.clone());
+    *pair.writer_content.barrier.lock() = Some(barrier.clone());
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            while pair.content.0.lock().is_some() {
+            while pair.writer_content.barrier.lock().is_some() {
                 assert!(!pair.write(100).is_inline);
             }
         });
@@ -200,5 +213,23 @@ fn a_raft_snapshot_makes_a_census_due_on_the_writer() {
         Ok(pair.writer.integrity.presence.changes() > before)
     })
     .unwrap();
+    pair.close();
+}
+
+#[test]
+fn content_stays_out_of_the_log_while_a_member_is_short_of_space() {
+    let pair = Pair::new();
+    for content in [&pair.holder_content, &pair.writer_content] {
+        content.is_space_short.store(true, Ordering::Release);
+        // One separate copy may be that which renews the credit.
+        wait_until("content is copied separately", TIMEOUT, || {
+            pair.probe_holder();
+            Ok((0..3).all(|_| !pair.write(100).is_inline))
+        })
+        .unwrap();
+        content.is_space_short.store(false, Ordering::Release);
+        pair.probe_holder();
+        pair.await_inline();
+    }
     pair.close();
 }
