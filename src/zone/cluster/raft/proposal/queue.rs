@@ -25,8 +25,8 @@ use crate::cluster::raft::delegation::{
 use crate::cluster::raft::log::entry::MemberId;
 use crate::cluster::raft::offline::{LocalBranch, adopt};
 use crate::cluster::raft::pause::is_detached;
-use crate::cluster::raft::read::lease::MAX_INDEX_AGE;
 use crate::cluster::raft::read::lease_grantor::steady_now;
+use crate::cluster::raft::read::recent_indexes::MAX_INDEX_AGE;
 use crate::cluster::raft::saves::{Condition, is_lock_name};
 use crate::cluster::raft::state::replica::Replica;
 use crate::cluster::raft::timeout::QuorumTimeout;

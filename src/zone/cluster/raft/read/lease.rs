@@ -9,11 +9,9 @@ use nexus_kernel::command::{ReadSet, ZONE_STORE_VERSION};
 use parking_lot::Mutex;
 
 use super::lease_grantor::{LEASE_DURATION, LEASE_VERSION, steady_now};
+use super::recent_indexes::RecentIndexes;
 use crate::cluster::raft::log::unapplied::UnappliedEntries;
 use crate::cluster::raft::state::replica::Replica;
-
-/// The longest that a read index counts as recent, from its request.
-pub const MAX_INDEX_AGE: Duration = Duration::from_secs(2);
 
 /// What must happen before a read is linearizable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,8 +36,7 @@ pub struct ReadLease {
     replica: Arc<Replica>,
     tail: Arc<UnappliedEntries>,
     lease: Mutex<Lease>,
-    /// The last two read indexes, and until when each is recent. The older serves until the newer is applied.
-    indexes: Mutex<[Lease; 2]>,
+    indexes: Mutex<RecentIndexes>,
     /// When the last lease that was denied would have expired.
     denied_until: Mutex<Duration>,
 }
@@ -75,23 +72,16 @@ impl ReadLease {
         was_denied && now >= self.lease.lock().until
     }
 
-    /// Records a read index that was requested at `sent`. It is recent for just long enough that the next one arrives in
-    /// time, so that a holder that is cut off soon stops acknowledging changes.
+    /// Records a read index that was requested at `sent`.
     pub fn note_read_index(&self, sent: Duration, index: u64) {
-        let took = steady_now().saturating_sub(sent);
-        let until = sent + (4 * took).clamp(LEASE_DURATION, MAX_INDEX_AGE);
-        let [older, newer] = &mut *self.indexes.lock();
-        *older = std::mem::replace(newer, Lease { until, index });
+        self.indexes.lock().note(index, sent, steady_now());
     }
 
-    /// Whether this member has applied all that was committed at some moment within [`MAX_INDEX_AGE`].
+    /// Whether this member has applied all that was committed at some moment within `MAX_INDEX_AGE`.
     pub fn has_applied_recent_index(&self) -> bool {
-        let indexes = *self.indexes.lock();
         let applied = self.replica.applied();
-        let now = steady_now();
         // Only from release 0.3.0 on are members held to the timeout of a recall.
-        self.replica.command_version() >= ZONE_STORE_VERSION
-            && indexes.iter().any(|recent| applied >= recent.index && now < recent.until)
+        self.replica.command_version() >= ZONE_STORE_VERSION && self.indexes.lock().is_reached(applied, steady_now())
     }
 
     /// Whether the delegation that the local state shows for this member is certainly still valid: the lease holds, and

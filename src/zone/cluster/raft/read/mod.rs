@@ -6,3 +6,4 @@ pub mod lease;
 pub mod lease_grantor;
 pub mod outage;
 pub mod read_index;
+pub mod recent_indexes;
