@@ -49,6 +49,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("members work with high latency", latency::apart).long(),
         Case::new("a distant member of a fast zone batches its changes", latency::delegated),
         Case::new("replicas go to the nearest member", latency::nearest),
+        Case::new("a distant member without a lease reads nothing stale", latency::denied_lease),
         Case::new("a directory is shared, and joined elsewhere", shared),
         Case::new("exactly one concurrent exclusive create wins", exclusive),
         Case::new("open with O_CREAT succeeds while the name is created and removed", |lab| {

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use crate::zones::content::replication::{bytes, mirrored};
 use crate::zones::{Cluster, Node, TIMEOUT, expect};
-use nexus_harness::failure::{Check, ensure};
+use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::ports;
 use nexus_harness::proxy::Proxy;
-use nexus_harness::tool::wait_until;
+use nexus_harness::tool::{Tool, wait_until};
 
 const ROUND_TRIP: Duration = Duration::from_millis(250);
 
@@ -65,6 +65,24 @@ pub fn delegated(lab: &Lab) -> Check {
     })?;
     expect(&cluster.at(leader)?.path(&format!("file {written}")), b"text")?;
     proxies.iter().for_each(|proxy| proxy.delay(Duration::ZERO));
+    cluster.finish()
+}
+
+/// Commits stop waiting for a distant reader, which still sees current names, attributes and content.
+pub fn denied_lease(lab: &Lab) -> Check {
+    // Below the delay at which any holder loses its lease.
+    let round_trip = Duration::from_millis(80);
+    let (nodes, proxies) = behind_proxies(lab, Duration::ZERO)?;
+    let cluster = Cluster::of(nodes, &[])?;
+    let leader = cluster.leader()?;
+    let reader = (leader + 1) % 3;
+    let Some(proxy) = proxies.get(reader) else { fail!("node {reader} has no proxy") };
+    proxy.delay(round_trip);
+    Tool::python(include_str!("denied_lease.py"))
+        .args([&cluster.at(leader)?.zone, &cluster.at(reader)?.zone])
+        .arg(round_trip.as_secs_f64().to_string())
+        .ok()?;
+    proxy.delay(Duration::ZERO);
     cluster.finish()
 }
 

@@ -442,10 +442,13 @@ impl Zone for RaftZone {
     }
 
     fn is_renaming(&self, name: Option<(Ino, &[u8])>) -> bool {
+        if self.group().tail().renames(self.replica().applied(), name) {
+            return true;
+        }
         // A distant voter that is denied its lease cannot tell from its log, and so runs the barrier.
-        let is_voter = || self.group().status().membership.voters.iter().flatten().any(|id| *id == self.replica().me());
-        self.group().tail().renames(self.replica().applied(), name)
-            || self.proposals.proposer().lease().is_denied() && is_voter()
+        let me = self.replica().me();
+        self.proposals.proposer().lease().is_denied()
+            && self.group().status().membership.voters.iter().any(|voters| voters.contains(&me))
     }
 
     fn is_paused(&self) -> Result<bool> {

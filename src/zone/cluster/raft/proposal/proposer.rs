@@ -481,7 +481,7 @@ impl LeaderClient {
                     if granted {
                         self.lease.note_granted(sent, index);
                     } else if wants_lease && leader != Some(self.replica.me()) {
-                        self.lease.note_denied(sent);
+                        self.lease.note_denied();
                     }
                     return Ok(index);
                 }

@@ -37,7 +37,7 @@ pub struct ReadLease {
     tail: Arc<UnappliedEntries>,
     lease: Mutex<Lease>,
     indexes: Mutex<RecentIndexes>,
-    /// When the last lease that was denied would have expired.
+    /// Until when the last denial of a lease counts.
     denied_until: Mutex<Duration>,
 }
 
@@ -60,9 +60,9 @@ impl ReadLease {
         }
     }
 
-    /// Records that a lease that was requested at `sent` was denied.
-    pub fn note_denied(&self, sent: Duration) {
-        *self.denied_until.lock() = sent + LEASE_DURATION;
+    /// Records that a lease was denied. That counts from the reply, or it would reach a distant member expired.
+    pub fn note_denied(&self) {
+        *self.denied_until.lock() = steady_now() + LEASE_DURATION;
     }
 
     /// Whether this member lacks a lease only because it was denied. Others' commits then do not wait for its log.
