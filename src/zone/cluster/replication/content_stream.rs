@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use futures_util::{TryStreamExt, stream};
@@ -48,6 +48,8 @@ pub struct ContentStream {
     /// Held by the message that is next to enter the window. The others queue for it in order.
     turn: tokio::sync::Mutex<()>,
     acknowledged: Notify,
+    /// When the member last acknowledged a message.
+    heard_at: Mutex<Option<Instant>>,
     /// When a message last failed, and why.
     failure: Mutex<Option<(Instant, String)>>,
     /// The buffers of earlier messages. An idle stream has none.
@@ -79,6 +81,7 @@ impl Default for ContentStream {
             in_flight_bytes: AtomicU64::new(0),
             turn: tokio::sync::Mutex::default(),
             acknowledged: Notify::new(),
+            heard_at: Mutex::default(),
             failure: Mutex::default(),
             buffers: Mutex::default(),
         }
@@ -91,10 +94,12 @@ impl ContentStream {
         self.window.get() >= FAST_WINDOW_BYTES
     }
 
-    /// Sends `spans` in messages, each of which `keep` stores durably on the member.
+    /// Sends `spans` in messages, each of which `keep` stores durably on the member. A wait for room in the window
+    /// fails once the member has been silent for `timeout`.
     pub async fn send<F>(
         &self,
         spans: &[Span],
+        timeout: Duration,
         read: &ReadSpan<'_>,
         keep: impl Fn(Vec<Part>) -> F,
     ) -> Result<(), Failure>
@@ -106,7 +111,7 @@ impl ContentStream {
             return self.deliver(self.enter(spans.to_vec()), read, &keep).await;
         }
         let began = Instant::now();
-        let messages = stream::try_unfold(VecDeque::from(spans.to_vec()), |left| self.admit(left, began));
+        let messages = stream::try_unfold(VecDeque::from(spans.to_vec()), |left| self.admit(left, began, timeout));
         messages.try_for_each_concurrent(None, |message| self.deliver(message, read, &keep)).await
     }
 
@@ -119,10 +124,40 @@ impl ContentStream {
         &self,
         mut left: VecDeque<Span>,
         began: Instant,
+        timeout: Duration,
     ) -> Result<Option<(Message<'_>, VecDeque<Span>)>, Failure> {
         if left.is_empty() {
             return Ok(None);
         }
+        // The messages that fill the window may be a repair's, whose timeout is much longer than a writer's.
+        let admitted = tokio::select! {
+            biased;
+            message = self.enter_in_turn(&mut left, began) => Some(message?),
+            () = self.silence(timeout) => None,
+        };
+        let Some(message) = admitted else {
+            // The failure cancels this transfer's messages, which then cannot shrink the window themselves.
+            self.window.record(self.in_flight_bytes.load(Ordering::Acquire), timeout);
+            return Err(Failure::Remote("it did not acknowledge earlier content in time".into()));
+        };
+        Ok(Some((message, left)))
+    }
+
+    /// Returns once the member has acknowledged nothing for `timeout`.
+    async fn silence(&self, timeout: Duration) {
+        let mut since = Instant::now();
+        loop {
+            tokio::time::sleep_until((since + timeout).into()).await;
+            let heard_at = *self.heard_at.lock();
+            match heard_at {
+                Some(at) if at > since => since = at,
+                _ => return,
+            }
+        }
+    }
+
+    /// Takes a message from `left`, once earlier messages have entered the window and it has room.
+    async fn enter_in_turn(&self, left: &mut VecDeque<Span>, began: Instant) -> Result<Message<'_>, Failure> {
         let _turn = self.turn.lock().await;
         loop {
             // Otherwise the transfers that queue for a silent member would time out one after another.
@@ -133,8 +168,7 @@ impl ContentStream {
             }
             let budget = self.message_bytes();
             if self.in_flight_bytes.load(Ordering::Acquire) + budget <= self.window.get() {
-                let message = self.enter(next_message(&mut left, budget));
-                return Ok(Some((message, left)));
+                return Ok(self.enter(next_message(left, budget)));
             }
             self.acknowledged.notified().await;
         }
@@ -161,8 +195,9 @@ impl ContentStream {
         if kept.is_ok() || began.elapsed() >= REPLY_TIMEOUT {
             self.window.record(message.in_flight_bytes, began.elapsed());
         }
-        if let Err(why) = &kept {
-            *self.failure.lock() = Some((Instant::now(), why.clone()));
+        match &kept {
+            Ok(()) => *self.heard_at.lock() = Some(Instant::now()),
+            Err(why) => *self.failure.lock() = Some((Instant::now(), why.clone())),
         }
         kept.map_err(Failure::Remote)
     }
@@ -216,6 +251,7 @@ fn next_message(left: &mut VecDeque<Span>, mut budget: u64) -> Vec<Span> {
 mod tests {
     use futures_util::FutureExt;
     use nexus_kernel::BlobId;
+    use tokio::runtime::Runtime;
     use tokio::sync::oneshot;
 
     use super::*;
@@ -229,13 +265,17 @@ mod tests {
 
     impl Member {
         async fn transfer(&self, stream: &ContentStream, len: u64) -> Result<(), Failure> {
+            self.transfer_within(stream, len, Duration::from_secs(600)).await
+        }
+
+        async fn transfer_within(&self, stream: &ContentStream, len: u64, timeout: Duration) -> Result<(), Failure> {
             let keep = |parts: Vec<Part>| {
                 self.received_bytes.fetch_add(parts[0].bytes.len() as u64, Ordering::Relaxed);
                 let (reply, replied) = oneshot::channel();
                 self.waiting.lock().push(reply);
                 replied.map(Result::unwrap)
             };
-            stream.send(&[Span { blob: BlobId(1), offset: 0, len }], &|_, _| Ok(()), keep).await
+            stream.send(&[Span { blob: BlobId(1), offset: 0, len }], timeout, &|_, _| Ok(()), keep).await
         }
 
         /// Gives `reply` to all messages whenever `work` has stalled. Returns its output, and how often that was.
@@ -261,6 +301,8 @@ mod tests {
 
     #[test]
     fn transfers_take_one_round_trip_for_each_window() {
+        let runtime = Runtime::new().unwrap();
+        let _timers = runtime.enter();
         let stream = fixed_window();
         let member = Member::default();
         let both = futures_util::future::try_join_all([0, 1].map(|_| member.transfer(&stream, 3 * WINDOW / 2)));
@@ -271,6 +313,8 @@ mod tests {
 
     #[test]
     fn a_failure_ends_the_queued_transfers_but_not_later_ones() {
+        let runtime = Runtime::new().unwrap();
+        let _timers = runtime.enter();
         let stream = fixed_window();
         let member = Member::default();
         let all = futures_util::future::join_all((0..8).map(|_| member.transfer(&stream, WINDOW)));
@@ -281,10 +325,22 @@ mod tests {
 
     #[test]
     fn a_small_write_passes_a_full_window() {
+        let runtime = Runtime::new().unwrap();
+        let _timers = runtime.enter();
         let stream = fixed_window();
         let member = Member::default();
         let mut large = Box::pin(member.transfer(&stream, 4 * WINDOW));
         assert!(large.as_mut().now_or_never().is_none());
         assert!(matches!(member.round_trips(member.transfer(&stream, 100), &Ok(())), (Ok(()), 1)));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_write_behind_a_repair_keeps_its_own_timeout() {
+        let stream = fixed_window();
+        let member = Member::default();
+        let mut repair = Box::pin(member.transfer(&stream, 4 * WINDOW));
+        assert!(repair.as_mut().now_or_never().is_none());
+        let write = member.transfer_within(&stream, WINDOW, Duration::from_millis(10));
+        assert!(matches!(tokio::time::timeout(Duration::from_secs(10), write).await, Ok(Err(Failure::Remote(_)))));
     }
 }

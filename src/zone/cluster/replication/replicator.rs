@@ -331,7 +331,7 @@ impl Shared {
             let blobs: BTreeSet<BlobId> = parts.iter().map(|part| part.blob).collect();
             client.keep_content(parts, &Vec::from_iter(blobs), timeout).await.map_err(|error| error.to_string())
         };
-        self.stream(client.member()).send(spans, &read, keep).await
+        self.stream(client.member()).send(spans, timeout, &read, keep).await
     }
 
     /// Makes one attempt to copy `spans` before they are proposed. Returns the target that it has met in full.
