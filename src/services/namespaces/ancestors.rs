@@ -69,9 +69,13 @@ impl Ancestors {
     }
 }
 
-/// A number that grows with every change of a name, in any zone. There is none while a zone is offline.
+/// A number that grows with every change of a name, in any zone. There is none while a zone is offline, nor with a
+/// tracked directory, whose changes reach no journal.
 fn changes(view: &Viewpoint) -> Result<Option<u64>> {
     let tree = view.tree();
+    if tree.tracked().is_some() {
+        return Ok(None);
+    }
     let branch = tree.branch().map(|index| tree.zone(index)).transpose()?;
     let mut zones = tree.fs().router().zones().into_iter().map(|(_, zone)| zone).chain(branch);
     Ok(zones.try_fold(0u64, |sum, zone| {

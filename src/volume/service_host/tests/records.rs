@@ -117,6 +117,11 @@ struct World {
 
 impl World {
     fn new(site: Site) -> World {
+        World::with_scope(site, "/app")
+    }
+
+    /// The run gets only the directory `writable`. One below `/app` needs a tracked site.
+    fn with_scope(site: Site, writable: &str) -> World {
         let fixture = Fixture::new("sqlite");
         let app = mkdir(fixture.owner(), FileId::ROOT, "app");
         fixture.add_user("bob");
@@ -125,7 +130,7 @@ impl World {
         let temp = tempfile::tempdir().unwrap();
         let top = temp.path().canonicalize().unwrap();
         let project = top.join("project");
-        std::fs::create_dir(&project).unwrap();
+        std::fs::create_dir_all(project.join(Path::new(writable).strip_prefix("/app").unwrap())).unwrap();
         let serve = |name: &str, branch| {
             let tree = Tree::open(&project, branch).unwrap();
             HostFs::unwatched(Recorder::open(tree, &top.join(name), Arc::new(Unlimited)).unwrap()).unwrap()
@@ -145,7 +150,7 @@ impl World {
         let scope = Scope {
             hide: HIDDEN.map(String::from).into(),
             read_only: READ_ONLY.map(String::from).into(),
-            ..writing("/app")
+            ..writing(writable)
         };
         let start = RunStart {
             agent: "fixer",
@@ -261,6 +266,23 @@ fn a_rename_or_a_link_by_the_owner_voids_a_record() {
         fs.rename(CTX, (*root, b"a"), (*root, b"conf"), RenameMode::Replace, false).unwrap();
         assert!(is_read_only(below, b"conf"), "{site:?}");
     }
+}
+
+#[test]
+fn the_directories_that_lead_to_a_tracked_scope_follow_its_move() {
+    let world = World::with_scope(Site::Tracked, "/app/a/b");
+    let World { run, owner, host, .. } = &world;
+    let find =
+        |fs: &dyn FileSystem, dir: FileId, name: &str| fs.lookup(CTX, dir, name.as_bytes()).map(|attr| attr.node);
+    find(&*run.fs, run.root, "a").unwrap();
+    let from = find(&*owner.fs, owner.root, "a").unwrap();
+    let to = mkdir(&*owner.fs, owner.root, "c");
+    owner.fs.rename(CTX, (from, b"b"), (to, b"b"), RenameMode::Replace, false).unwrap();
+    // These lookups stand in for the watch.
+    let host: &HostFs = host.as_ref().unwrap();
+    find(host, find(host, FileId::ROOT, "c").unwrap(), "b").unwrap();
+    assert_eq!(find(&*run.fs, run.root, "a"), Err(Error::NotFound));
+    find(&*run.fs, run.root, "c").unwrap();
 }
 
 #[test]
