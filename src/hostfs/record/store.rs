@@ -63,6 +63,8 @@ pub struct Store {
     last_partial: AtomicU64,
     copies: Mutex<Copies>,
     unsynced: Mutex<Unsynced>,
+    #[cfg(test)]
+    pub simulates_full_disk: AtomicBool,
 }
 
 /// The blobs that were saved since the last sync.
@@ -123,6 +125,8 @@ impl Store {
             last_partial: AtomicU64::new(0),
             copies: Mutex::default(),
             unsynced: Mutex::default(),
+            #[cfg(test)]
+            simulates_full_disk: AtomicBool::new(false),
             dir,
             root,
             budget,
@@ -132,6 +136,15 @@ impl Store {
     /// The space that the saved content takes.
     pub fn used_bytes(&self) -> u64 {
         self.used_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The free space on its disk.
+    pub fn free_bytes(&self) -> u64 {
+        #[cfg(test)]
+        if self.simulates_full_disk.load(Ordering::Relaxed) {
+            return 0;
+        }
+        self.root.free_bytes()
     }
 
     /// Whether build output has been evicted, or was not saved, for lack of room.

@@ -32,7 +32,7 @@ fn copies(run: &Recorder) -> usize {
 }
 
 #[test]
-fn equal_copies_take_space_once_and_an_undo_moves_them_back() {
+fn equal_copies_take_space_once_and_an_undo_on_a_full_disk_moves_them_back() {
     let fixture = Fixture::new(false);
     std::fs::write(fixture.path("file"), content(1)).unwrap();
     let run = fixture.recorder("run", u64::MAX);
@@ -49,7 +49,14 @@ fn equal_copies_take_space_once_and_an_undo_moves_them_back() {
     let run = fixture.recorder("run", u64::MAX);
     assert_eq!(copies(&run), 2);
     let first_entry = run.position() + 1;
-    fixture.undo(&run);
+    let new_recorder = || {
+        let own = fixture.recorder("undo", u64::MAX);
+        own.store.simulates_full_disk.store(true, std::sync::atomic::Ordering::Relaxed);
+        Ok((own, fixture.temp.path().join("undo")))
+    };
+    let request =
+        UndoRequest { paths: &[], since: 0, dry_run: false, is_open: &|_| false, new_recorder: &new_recorder };
+    undo(&run, &request).unwrap();
     assert!(std::fs::read(fixture.path("file")).unwrap() == content(1));
     assert_eq!(fixture.path("file").metadata().unwrap().nlink(), 1);
     assert_eq!(copies(&run), 1);
@@ -60,6 +67,25 @@ fn equal_copies_take_space_once_and_an_undo_moves_them_back() {
     redo(&run, &fixture.recorder("undo", u64::MAX), first_entry..=run.position(), &request, &|_| false).unwrap();
     assert_eq!(copies(&run), 2);
     assert!(saved_versions(&run, b"file").unwrap().iter().all(SavedVersion::is_saved));
+}
+
+#[test]
+fn an_undo_leaves_shared_copies_as_they_are() {
+    let fixture = Fixture::new(false);
+    std::fs::write(fixture.path("file"), content(1)).unwrap();
+    let run = fixture.recorder("run", u64::MAX);
+    let fs = HostFs::unwatched(run.clone()).unwrap();
+    for middle in [2, 1, 2] {
+        overwrite(&fs, "file", &content(middle));
+        run.checkpoint().unwrap();
+    }
+    fs.unlink(CTX, FileId::ROOT, b"file").unwrap();
+    let saved = run.store.root.list(b"").unwrap();
+    fixture.undo(&run);
+    assert!(std::fs::read(fixture.path("file")).unwrap() == content(1));
+    for blob in saved {
+        assert_eq!(run.store.root.status(&blob.name).unwrap().map(|now| now.stamp()), Some(blob.status.stamp()));
+    }
 }
 
 #[test]

@@ -11,15 +11,13 @@ use nexus_kernel::util::failpoint;
 use nexus_kernel::{Error, Result};
 use rustix::fs::{FileType, Mode, OFlags};
 
-use super::{Action, Failure, INTENT, Order, STAGED};
+use super::{Action, Failure, INTENT, MARGIN_BYTES, Order, STAGED};
 use crate::disk::{Location, OrError, Root, copy_content, read_xattrs, set_times, split, write_xattrs};
 use crate::record::{Content, Renamed, Version};
 use crate::recorder::{Recorder, Recording, TEMPORARY_NAME};
 
 /// Starts the name of the directory that has staged files in a project on another file system, while an intent runs.
 const NEAR_PREFIX: &[u8] = b".nexus-staged-";
-/// A file is written in place only if this much space stays free, which the journal may need.
-const MARGIN_BYTES: u64 = 32 << 20;
 
 fn is_dir(version: &Option<Version>) -> bool {
     version.as_ref().is_some_and(Version::is_dir)

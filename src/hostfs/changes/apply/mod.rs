@@ -23,7 +23,7 @@ use super::file::{File, Source};
 use super::plan::Plan;
 use super::three_way::Outcome;
 use crate::disk::{Location, OrError, OwnerAccess, Root, Status, copy_content};
-use crate::record::{Blob, Renamed, SHARED_MODE, Version, is_shared};
+use crate::record::{Blob, Renamed, SHARED_MODE, Store, Version, is_shared};
 use crate::recorder::Recorder;
 
 const NANOS_PER_SEC: u64 = 1_000_000_000;
@@ -31,6 +31,8 @@ const INTENT: &str = "intent";
 const STAGED: &str = "staged";
 /// With more staged files, syncing their file system is cheaper than syncing each.
 const MAX_SYNCED_FILES: usize = 64;
+/// A copy that can be avoided is made only if this much space stays free, which the journal may need.
+const MARGIN_BYTES: u64 = 32 << 20;
 
 /// The change of one path. Its fields are the intent's format.
 #[derive(Serialize, Deserialize)]
@@ -72,6 +74,7 @@ pub fn apply(
     std::fs::create_dir_all(&staged).or_error()?;
     let mut stager = Stager {
         root: Root::open(&staged.canonicalize().or_error()?)?,
+        store: &recorder.store,
         plan,
         consumed,
         first: HashMap::new(),
@@ -180,6 +183,8 @@ pub fn finish_interrupted(recorder: &Recorder, home: &Path) -> Result<Vec<PathBu
 
 struct Stager<'a> {
     root: Root,
+    /// It is on the same disk as `root`.
+    store: &'a Store,
     plan: &'a Plan<'a>,
     consumed: &'a BTreeSet<Blob>,
     /// The first staged file of each source, whose other names become hard links again.
@@ -210,11 +215,15 @@ impl Stager<'_> {
         // An undo that has failed may have changed the mode of a shared copy.
         let is_original = file.number().is_some_and(|number| number.inode == status.number.inode);
         let may_be_shared = is_shared(&status) || status.inode.nlink > 1 && !is_original;
-        // A live file changes, so no blob may stay behind that shares it. One of another path stays if its undo fails.
-        if may_be_shared
-            && (self.first.contains_key(&id) || self.consumed_names(path, &status)? != status.inode.nlink as usize)
-        {
-            return Ok(false);
+        if may_be_shared {
+            // Its other blobs would lose their content, so it is taken only to let an undo work on a full disk.
+            if self.store.free_bytes() > MARGIN_BYTES.saturating_add(status.inode.allocated) {
+                return Ok(false);
+            }
+            // A live file changes, so no blob may stay behind that shares it. One of another path stays if its undo fails.
+            if self.first.contains_key(&id) || self.consumed_names(path, &status)? != status.inode.nlink as usize {
+                return Ok(false);
+            }
         }
         let is_linked = saved.link_to(&self.root.locate(name.as_bytes())?).is_ok();
         if is_linked {
