@@ -89,6 +89,10 @@ impl Branch {
             start::start(&host, &project, &mut journal, None)?;
         }
         let lower = Lower::open(&host, &home, &journal.record)?;
+        let store = Store::open(&home, budget)?;
+        if !journal.record.unsynced.is_empty() {
+            store.mark_all_unsynced()?;
+        }
         let worth = Worth::in_project(&project);
         let state = State { journal, origins: HashMap::new(), worth, examined: HashSet::new(), ahead: None };
         Ok(Arc::new(Branch {
@@ -97,7 +101,7 @@ impl Branch {
             pins: AtomicU64::new(0),
             files: Arc::new(Root::open(&home.join(FILES))?),
             home: Root::open(&home)?,
-            store: Store::open(&home, budget)?,
+            store,
             state: Mutex::new(state),
         }))
     }

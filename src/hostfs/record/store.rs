@@ -312,7 +312,14 @@ impl Store {
         new
     }
 
-    /// Makes the blobs that were saved since it was opened durable, and all names.
+    /// Has the next sync cover all blobs. Whoever had the store open before may have left some that are not durable.
+    pub fn mark_all_unsynced(&self) -> Result<()> {
+        let entries = self.root.list(b"")?;
+        self.unsynced.lock().names.extend(entries.iter().map(|entry| entry.name.to_vec()));
+        Ok(())
+    }
+
+    /// Makes the blobs that were saved or marked since the last sync durable, and all names.
     pub fn sync(&self, syncer: &Syncer) -> Result<()> {
         let mut unsynced = self.unsynced.lock();
         unsynced.names.cold_sort();

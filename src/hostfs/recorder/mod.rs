@@ -123,6 +123,9 @@ impl Recorder {
         if journal.is_new() {
             journal.append(Entry::Started(SystemClock.now()))?;
         }
+        if !journal.record.unsynced.is_empty() {
+            store.mark_all_unsynced()?;
+        }
         let state = State {
             journal,
             known: IdMap::default(),

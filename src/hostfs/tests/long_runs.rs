@@ -169,6 +169,27 @@ fn quiet_files_are_kept_counted_and_synced_ahead_until_they_change_again() {
 }
 
 #[test]
+fn a_sync_covers_the_blobs_that_an_earlier_daemon_has_left_unsynced() {
+    for on_branch in [false, true] {
+        let mut fixture = Fixture::new(on_branch);
+        std::fs::write(fixture.path("file"), "old").unwrap();
+        overwrite(&HostFs::unwatched(fixture.recorder("run", u64::MAX)).unwrap(), "file", b"new");
+        if on_branch {
+            let top = fixture.temp.path().canonicalize().unwrap();
+            let branch = Branch::open(&top.join("project"), &top.join("branch"), Arc::new(Limit(u64::MAX))).unwrap();
+            fixture.tree = Tree::open(&top.join("project"), Some(branch)).unwrap();
+        }
+        let run = fixture.recorder("run", u64::MAX);
+        let worker = Worker::new(run.clone());
+        let store = fixture.tree.branch.as_ref().map_or(&run.store, |branch| &branch.store);
+        let blobs = settled_paths(&store.root).split_off(1);
+        assert!(!blobs.is_empty());
+        run.sync().unwrap();
+        assert!(blobs.iter().all(|name| worker.syncer.is_synced(&store.root, name)));
+    }
+}
+
+#[test]
 fn a_step_reads_only_its_own_paths() {
     let fixture = Fixture::new(false);
     let run = fixture.recorder("run", u64::MAX);
