@@ -29,7 +29,7 @@ impl FuseHandler {
             let added = match &entry.attr {
                 _ if !with_attr => listing.add(&line),
                 Some(attr) => {
-                    let ttl = names::limit_ttl(dir, &entry.name, file, self.ttl(attr, since, false));
+                    let ttl = names::limit_ttl(self, dir, &entry.name, file, self.ttl(attr, since, false));
                     let node = self.view.fuse_id(file);
                     let added = listing.add_plus(&line, &Entry { node, attr: self.shown(attr), ttl });
                     if added {

@@ -201,7 +201,10 @@ pub(super) fn may_cache_listing(handler: &FuseHandler, dir: FileId) -> bool {
 }
 
 /// Limits the lifetime of a name whose changes would not be reported.
-pub(super) fn limit_ttl(dir: FileId, name: &[u8], file: FileId, ttl: Duration) -> Duration {
+pub(super) fn limit_ttl(handler: &FuseHandler, dir: FileId, name: &[u8], file: FileId, ttl: Duration) -> Duration {
+    if handler.is_tracked && ViewRights::may_cover(name) {
+        return ttl.min(NAME_TTL);
+    }
     let is_reported = || file.zone() == dir.zone() && !ViewRights::may_cover(name);
     if ttl == CACHED_TTL && !is_reported() { NAME_TTL } else { ttl }
 }
@@ -262,7 +265,7 @@ pub(super) fn dispatch(handler: &FuseHandler, header: &Header, operation: Operat
             if is_change {
                 handler.names.take_absent(&CachedName { dir: header.node, name: name.into() });
             }
-            entry.ttl = limit_ttl(file, name, handler.view.node(entry.node), entry.ttl);
+            entry.ttl = limit_ttl(handler, file, name, handler.view.node(entry.node), entry.ttl);
         }
         (Err(Error::NotFound), _) if follows_name && may_retry() => return retry(),
         _ => {}
