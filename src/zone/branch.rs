@@ -23,10 +23,13 @@ use nexus_kernel::ports::subtree_locks::SubtreeLocks;
 use nexus_kernel::ports::zone::ZoneStats;
 use nexus_kernel::query::history::{BranchView, read};
 use nexus_kernel::query::scan::pages_between;
+use nexus_kernel::util::directory_paths::DirectoryPaths;
 use nexus_kernel::{BranchId, Command, Error, Ino, MetaRead, Name, Outcome, Result, StoreId, Table, Timestamp, Zone};
 use parking_lot::{Mutex, MutexGuard};
 use quick_cache::Weighter;
 use quick_cache::sync::{Cache, GuardResult};
+
+use crate::replica::invalidate_paths;
 
 /// The memory per cached record, excluding its value.
 const RECORD_BYTES: u64 = 160;
@@ -113,6 +116,8 @@ pub struct BranchZone {
     /// Whether the inode numbers come from the host, which must then learn which are used.
     draws_from_host: bool,
     cache: Arc<BranchCache>,
+    /// An offline branch has none, since its overlay and its base also change without a command.
+    directory_paths: Option<Mutex<DirectoryPaths>>,
     /// Serializes commands, and says whether the branch has been closed.
     is_closed: Mutex<bool>,
     subtree_locks: SubtreeLocks,
@@ -147,6 +152,7 @@ impl BranchZone {
             first_new_ino: record.base.usage.next_ino,
             draws_from_host: origin == BranchParent::Host,
             cache,
+            directory_paths: (record.role != BranchRole::Offline).then(Mutex::default),
             is_closed: Mutex::new(false),
             subtree_locks: SubtreeLocks::default(),
             guard: OnceLock::new(),
@@ -242,17 +248,23 @@ impl Zone for BranchZone {
             MutexGuard::unlocked(&mut is_closed, || guard.admit())?;
         }
         let locks = &self.subtree_locks;
-        while !locks.is_empty() && self.with_view(|view| locks.delays(&CachedView { branch: self, view }, command))? {
+        while !locks.is_empty()
+            && self.with_view(|view| locks.delays(&CachedView { branch: self, view, paths: None }, command))?
+        {
             MutexGuard::unlocked(&mut is_closed, || locks.wait())?;
         }
         if *is_closed {
             return Err(Error::Stale);
         }
+        let paths = self.directory_paths.as_ref().map(|paths| paths.lock());
         let (applied, write) = self.with_view(|view| {
-            let applied = machine::apply(&CachedView { branch: self, view }, command)?;
+            let applied = machine::apply(&CachedView { branch: self, view, paths: paths.as_deref() }, command)?;
             let write = self.to_write(command, &applied, view.base)?;
             Ok((applied, write))
         })?;
+        if let Some(mut paths) = paths {
+            invalidate_paths(&mut paths, &applied);
+        }
         if !applied.writes.is_empty() {
             self.host.propose_large(&HistoryOp::WriteBranch(write).into())?;
         }
@@ -348,6 +360,7 @@ impl Zone for BranchZone {
 struct CachedView<'a> {
     branch: &'a BranchZone,
     view: &'a BranchView<'a>,
+    paths: Option<&'a DirectoryPaths>,
 }
 
 impl MetaRead for CachedView<'_> {
@@ -361,6 +374,10 @@ impl MetaRead for CachedView<'_> {
 
     fn scan_back(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         self.view.scan_back(table, start, end, visit)
+    }
+
+    fn directory_paths(&self) -> Option<&DirectoryPaths> {
+        self.paths
     }
 
     fn zone_info(&self) -> Result<Option<ZoneInfo>> {

@@ -12,4 +12,4 @@ pub use base::Base;
 pub use caches::Caches;
 pub use memtable::MemTable;
 pub use state::State;
-pub use view::{Reader, View};
+pub use view::{Reader, View, invalidate_paths};

@@ -286,6 +286,21 @@ fn the_directories_that_lead_to_a_tracked_scope_follow_its_move() {
 }
 
 #[test]
+fn the_log_has_the_new_paths_below_a_renamed_directory() {
+    for site in [Site::Volume, Site::VolumeBranch] {
+        let world = World::new(site);
+        let run = &world.run;
+        let outer = mkdir(&*run.fs, run.root, "a");
+        let inner = mkdir(&*run.fs, outer, "b");
+        run.create(inner, b"x").unwrap();
+        world.owner.fs.rename(CTX, (outer, b"b"), (outer, b"c"), RenameMode::Replace, false).unwrap();
+        run.create(inner, b"y").unwrap();
+        let events = world.events();
+        assert!(events.iter().any(|line| line.starts_with("create") && line.ends_with("/a/c/y")), "{events:?}");
+    }
+}
+
+#[test]
 fn batched_events_need_no_command_and_keep_their_order_among_the_others() {
     let world = World::new(Site::Tracked);
     let World { run, fixture, .. } = &world;

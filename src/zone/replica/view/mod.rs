@@ -39,6 +39,24 @@ pub struct View {
     empty_ranges: EmptyRanges,
 }
 
+/// Drops the paths that a command outdates.
+pub fn invalidate_paths(paths: &mut DirectoryPaths, applied: &Applied) {
+    for (table, key, _) in &applied.writes {
+        if *table == Table::Sys
+            && key.first() == Some(&NAME)
+            && let Ok([ino]) = history_keys::numbers(key)
+        {
+            paths.invalidate(ino);
+        }
+    }
+    for &(ino, inode) in &applied.inodes {
+        // A path ends at a directory that is its own parent.
+        if inode.is_none_or(|inode| !inode.is_dir() || (inode.parent == ino) != (ino == Ino::ROOT)) {
+            paths.invalidate(ino.0);
+        }
+    }
+}
+
 impl View {
     /// Starts from `base`, with empty memtables.
     pub fn new(base: Base) -> Result<View> {
@@ -91,6 +109,7 @@ impl View {
 
     /// Applies the writes of an executed command.
     pub fn apply(&mut self, applied: Applied, lsn: Lsn, caches: &Caches) -> Result<()> {
+        invalidate_paths(&mut self.directory_paths, &applied);
         for (table, key, change) in applied.writes {
             match table {
                 Table::Dentry if !self.is_newer_than_base(table, &key) => {
@@ -106,10 +125,6 @@ impl View {
             }
         }
         for (ino, inode) in applied.inodes {
-            // A path ends at a directory that is its own parent.
-            if inode.is_none_or(|inode| !inode.is_dir() || (inode.parent == ino) != (ino == Ino::ROOT)) {
-                self.directory_paths.invalidate(ino.0);
-            }
             caches.put_inode(ino, inode);
         }
         self.active.set_last(lsn);
@@ -137,10 +152,6 @@ impl View {
             self.quota_dirs = change.cloned();
         } else if key == [JOURNAL] {
             self.journal = change.cloned();
-        } else if key.first() == Some(&NAME)
-            && let Ok([ino]) = history_keys::numbers(key)
-        {
-            self.directory_paths.invalidate(ino);
         }
         Ok(())
     }
