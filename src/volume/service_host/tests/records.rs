@@ -2,7 +2,8 @@
 
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use fastrand::Rng;
 use nexus_hostfs::{Branch, Budget, HostFs, Recorder, Tree};
@@ -29,6 +30,8 @@ enum Site {
     VolumeBranch,
     Tracked,
     TrackedBranch,
+    /// A tracked directory that learns of the owner's changes from inotify.
+    Watched,
 }
 
 struct Unlimited;
@@ -109,7 +112,6 @@ struct World {
     run: Side,
     owner: Side,
     view: View,
-    /// It has no watch, so that nothing changes while records are compared.
     host: Option<Arc<HostFs>>,
     fixture: Fixture,
     _temp: tempfile::TempDir,
@@ -133,11 +135,17 @@ impl World {
         std::fs::create_dir_all(project.join(Path::new(writable).strip_prefix("/app").unwrap())).unwrap();
         let serve = |name: &str, branch| {
             let tree = Tree::open(&project, branch).unwrap();
-            HostFs::unwatched(Recorder::open(tree, &top.join(name), Arc::new(Unlimited)).unwrap()).unwrap()
+            let recorder = Recorder::open(tree, &top.join(name), Arc::new(Unlimited)).unwrap();
+            let fs = if site == Site::Watched && name == "run" {
+                HostFs::new(recorder)
+            } else {
+                HostFs::unwatched(recorder)
+            };
+            fs.unwrap()
         };
         let host = match site {
             Site::Volume | Site::VolumeBranch => None,
-            Site::Tracked => Some(serve("run", None)),
+            Site::Tracked | Site::Watched => Some(serve("run", None)),
             Site::TrackedBranch => {
                 Some(serve("run", Some(Branch::open(&project, &top.join("branch"), Arc::new(Unlimited)).unwrap())))
             }
@@ -210,6 +218,10 @@ fn race(site: Site, seed: u64) {
     let verify = |round| {
         world.view.verify_records().unwrap_or_else(|error| panic!("{site:?}, seed {seed}, round {round}: {error}"))
     };
+    let (sender, edited_names) = mpsc::channel();
+    if let Some(host) = host {
+        host.set_edit_listener(move |edit| drop(sender.send(edit.entry.name)));
+    }
     for round in 0..48 {
         std::thread::scope(|scope| {
             for side in [run, owner] {
@@ -218,7 +230,9 @@ fn race(site: Site, seed: u64) {
                     for _ in 0..6 {
                         let _ = side.change(&mut random);
                     }
-                    if let Some(host) = host {
+                    if let Some(host) = host
+                        && site != Site::Watched
+                    {
                         host.refresh();
                     }
                 });
@@ -226,6 +240,12 @@ fn race(site: Site, seed: u64) {
             scope.spawn(|| run.visit(run.root, 3));
             change_rules(fixture, round);
         });
+        if site == Site::Watched {
+            // Nothing may change while records are compared. The watch reports in order, so this is its last event.
+            let mark = format!(".round-{round}");
+            mkdir(&*owner.fs, owner.root, &mark);
+            while edited_names.recv_timeout(Duration::from_secs(60)).unwrap() != mark.as_bytes() {}
+        }
         verify(round);
         run.visit(run.root, 3).unwrap();
         assert_eq!(run.open(untouched, OpenFlags::WRITE).is_ok(), round % 16 != 7);
@@ -239,7 +259,7 @@ fn race(site: Site, seed: u64) {
 fn records_agree_with_fresh_decisions_after_racing_renames_links_and_changes_of_rules() {
     let seeds = if std::env::var_os("NEXUS_TEST_FULL").is_some() { 30 } else { 1 };
     for seed in (first_seed()..).take(seeds) {
-        for site in [Site::Volume, Site::VolumeBranch, Site::Tracked, Site::TrackedBranch] {
+        for site in [Site::Volume, Site::VolumeBranch, Site::Tracked, Site::TrackedBranch, Site::Watched] {
             race(site, seed);
         }
     }
