@@ -245,6 +245,7 @@ impl SnapshotManager {
         for timeline in timelines.iter().filter(|timeline| timeline.branch.is_none()) {
             total.recounted_bytes += space::recounted_bytes(&*timeline.zone, deadline).map_err(failed)?;
         }
+        total.is_partial |= total.snapshots + total.bases > 0 && Instant::now() >= deadline;
         Ok(total)
     }
 

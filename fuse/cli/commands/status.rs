@@ -305,7 +305,8 @@ fn summary(status: &Status, zone_stores: &ZoneStoreMap) -> Vec<String> {
     let inodes = status.zones.iter().map(|zone| zone.inodes).sum();
     let counted: u64 = status.zones.iter().map(|zone| zone.content_bytes).sum();
     let used = counted.saturating_sub(status.snapshots.map_or(0, |space| space.recounted_bytes));
-    lines.push(field("Used", format!("{} in {}", size(used), count(inodes, "inode"))));
+    let bound = if status.snapshots.is_some_and(|space| space.is_partial) { "at most " } else { "" };
+    lines.push(field("Used", format!("{bound}{} in {}", size(used), count(inodes, "inode"))));
     lines.extend(snapshot_lines(status));
     let (available, total) = (size(status.space.available_bytes), size(status.space.total_bytes));
     lines.push(field("Local disk", format!("{available} available of {total}")));
