@@ -27,6 +27,8 @@ use crate::scopes::{Worth, holds_rules};
 const INTERVAL: Duration = Duration::from_millis(100);
 /// How long a path must have been left alone.
 pub(crate) const QUIET: Duration = Duration::from_secs(1);
+/// The same for build output, unless the run pauses. Much of it is soon deleted, which takes far longer once it is on the disk.
+pub(crate) const BUILD_OUTPUT_QUIET: Duration = Duration::from_secs(5);
 /// The run's changes wait while a file is copied, so a larger one is left to the sync.
 const MAX_KEPT_BYTES: u64 = 1 << 20;
 /// Early copies take at most this part of the run's share of the space, since a later change may need it more.
@@ -76,8 +78,9 @@ pub(crate) struct Worker {
     recorder: Arc<Recorder>,
     pub syncer: Arc<Syncer>,
     must_stop: Arc<AtomicBool>,
-    /// When the last change of each path was noticed.
+    /// When each path will have been left alone for long enough.
     closed: HashMap<Vec<u8>, Instant>,
+    last_change: Instant,
     /// How much of each file that is being written has been sent to the disk.
     open: HashMap<Vec<u8>, u64>,
     /// The blobs of the last round, for each of [`stores`]. Their ctimes were too new then.
@@ -102,6 +105,7 @@ impl Worker {
             syncer,
             must_stop: Arc::default(),
             closed: HashMap::new(),
+            last_change: Instant::now(),
             open: HashMap::new(),
             blobs: Default::default(),
             copied_bytes: 0,
@@ -125,7 +129,8 @@ impl Worker {
     pub fn round(&mut self, now: Instant) {
         self.take_changes(now);
         self.write_growing_files();
-        let quiet = self.closed.extract_if(|_, changed| now.duration_since(*changed) >= QUIET);
+        let has_paused = now >= self.last_change + QUIET;
+        let quiet = self.closed.extract_if(|_, due| has_paused || now >= *due);
         let quiet: Vec<_> = quiet.map(|(path, _)| path).collect();
         for path in &quiet {
             if !self.must_stop() {
@@ -149,6 +154,7 @@ impl Worker {
             self.open.clear();
         }
         for Touched { path, is_open } in touched {
+            self.last_change = now;
             if holds_rules(&path) {
                 self.worth = Worth::in_project(&self.recorder.tree.project());
             }
@@ -161,7 +167,8 @@ impl Worker {
             if self.open.remove(&path).is_some_and(|sent_bytes| sent_bytes > 0) {
                 send_to_disk(self.recorder.tree.writable(), &path, 0);
             }
-            self.closed.insert(path, now);
+            let delay = if self.worth.is_build_output(&path) { BUILD_OUTPUT_QUIET } else { QUIET };
+            self.closed.insert(path, now + delay);
         }
     }
 

@@ -7,7 +7,7 @@ use nexus_kernel::vfs::Invalidation;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::ahead::{QUIET, Worker};
+use crate::ahead::{BUILD_OUTPUT_QUIET, QUIET, Worker};
 use crate::disk::Root;
 
 const SIZE: usize = 256 << 10;
@@ -165,6 +165,30 @@ fn quiet_files_are_kept_counted_and_synced_ahead_until_they_change_again() {
         let mut diff = Diff::of_run(&run, 0, &Filter::default()).unwrap();
         assert_eq!(worker.counts.apply(&mut diff), 1);
         assert_eq!(Vec::from_iter(diff.changes.iter().map(Change::line_counts)), [Some((1, 0)), Some((2, 0))]);
+    }
+}
+
+#[test]
+fn build_output_is_synced_later_unless_the_run_pauses() {
+    for (elapsed, is_busy, is_synced) in [(QUIET, true, false), (QUIET, false, true), (BUILD_OUTPUT_QUIET, true, true)]
+    {
+        let fixture = Fixture::new(false);
+        std::fs::write(fixture.path(".gitignore"), "/target\n").unwrap();
+        std::fs::create_dir(fixture.path("target")).unwrap();
+        let run = fixture.recorder("run", u64::MAX);
+        let mut worker = Worker::new(run.clone());
+        let fs = HostFs::unwatched(run).unwrap();
+        let target = fs.lookup(CTX, FileId::ROOT, b"target").unwrap().node;
+        fs.mknod(CTX, target, b"out", nexus_kernel::command::NewKind::Regular, 0o644).unwrap();
+        overwrite(&fs, "source", b"first");
+        settled_paths(fixture.tree.writable());
+        let start = Instant::now();
+        worker.round(start);
+        if is_busy {
+            overwrite(&fs, "source", b"second");
+        }
+        worker.round(start + elapsed);
+        assert_eq!(worker.syncer.is_synced(fixture.tree.writable(), b"target/out"), is_synced, "{elapsed:?} {is_busy}");
     }
 }
 
