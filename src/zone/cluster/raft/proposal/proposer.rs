@@ -172,6 +172,23 @@ impl Proposer {
         }))
     }
 
+    /// Renews a lease that is about to expire, in the background. If that fails, the next reader asks by itself.
+    pub(crate) fn renew_expiring_lease(&self) {
+        if !self.lease.claim_renewal() {
+            return;
+        }
+        let client = self.client.clone();
+        let queue = self.sender.clone();
+        client.group.rest().note_use(Instant::now());
+        self.runtime.spawn(async move {
+            let request = client.read_index(Instant::now() + LEADER_TIMEOUT);
+            tokio::select! {
+                _ = client.replica.disconnection.interrupt(request) => {}
+                () = queue.closed() => {}
+            }
+        });
+    }
+
     /// Performs a ReadIndex request of its own, even while this member is offline.
     pub fn probe(&self, until: Instant) -> Result<u64> {
         self.runtime.block_on(self.client.read_index(until))

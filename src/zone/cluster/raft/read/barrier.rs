@@ -130,6 +130,7 @@ impl ReadBarrier<'_> {
 
     /// Waits until this node has applied every entry that was committed before the call and may affect `interest`.
     fn await_entries(&self, interest: ReadSet<'_>, known_index: &mut Option<u64>, timeout: Duration) -> Result<()> {
+        self.proposals.proposer().renew_expiring_lease();
         match self.proposals.proposer().lease().check(interest) {
             ReadCheck::Current => return Ok(()),
             ReadCheck::WaitFor(index) if self.replica.wait_applied(index - 1, APPLY_WAIT) => return Ok(()),

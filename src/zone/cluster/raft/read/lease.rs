@@ -13,6 +13,12 @@ use super::recent_indexes::RecentIndexes;
 use crate::cluster::raft::log::unapplied::UnappliedEntries;
 use crate::cluster::raft::state::replica::Replica;
 
+/// A read renews a lease that has fewer round trips left than this: one for the renewal, and the rest for the commits between
+/// two reads.
+const RENEWAL_LEAD_TRIPS: u32 = 4;
+/// Further away a renewal would come too late, and only delay the request of the reader that finds the lease expired.
+const MAX_RENEWAL_TRIP: Duration = Duration::from_millis(100);
+
 /// What must happen before a read is linearizable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadCheck {
@@ -29,6 +35,21 @@ struct Lease {
     until: Duration,
     /// Entries before this index may already have been committed when the lease was granted.
     index: u64,
+    /// From when a read starts a renewal, unless one has done so.
+    renew_from: Option<Duration>,
+}
+
+impl Lease {
+    fn new(sent: Duration, received: Duration, index: u64) -> Lease {
+        let until = sent + LEASE_DURATION;
+        let trip = received.saturating_sub(sent);
+        let renew_from = (trip <= MAX_RENEWAL_TRIP).then(|| until.saturating_sub(trip * RENEWAL_LEAD_TRIPS));
+        Lease { until, index, renew_from }
+    }
+
+    fn claim_renewal(&mut self, now: Duration) -> bool {
+        now < self.until && self.renew_from.take_if(|from| now >= *from).is_some()
+    }
 }
 
 /// This member's read lease.
@@ -56,8 +77,13 @@ impl ReadLease {
     pub fn note_granted(&self, sent: Duration, index: u64) {
         let mut lease = self.lease.lock();
         if sent + LEASE_DURATION > lease.until {
-            *lease = Lease { until: sent + LEASE_DURATION, index };
+            *lease = Lease::new(sent, steady_now(), index);
         }
+    }
+
+    /// Whether the lease is about to expire. Only one caller is told so.
+    pub(crate) fn claim_renewal(&self) -> bool {
+        self.lease.lock().claim_renewal(steady_now())
     }
 
     /// Records that a lease was denied. That counts from the reply, or it would reach a distant member expired.
@@ -113,5 +139,25 @@ impl ReadLease {
             true => ReadCheck::Current,
             false => ReadCheck::WaitFor(end),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The milliseconds at which a renewal starts, if a lease was requested at 0 and there is a read in each from `first_read` on.
+    fn renewals(trip: u64, first_read: u64) -> Vec<u64> {
+        let mut lease = Lease::new(Duration::ZERO, Duration::from_millis(trip), 0);
+        (first_read..1000).filter(|now| lease.claim_renewal(Duration::from_millis(*now))).collect()
+    }
+
+    #[test]
+    fn a_lease_in_use_is_renewed_once_and_earlier_over_distance() {
+        assert_eq!(renewals(1, 1), [296]);
+        assert_eq!(renewals(30, 30), [180]);
+        assert_eq!(renewals(90, 90), [90]);
+        assert!(renewals(200, 200).is_empty());
+        assert!(renewals(30, 300).is_empty(), "the reader of an expired lease asks by itself");
     }
 }
