@@ -92,8 +92,16 @@ impl GarbageCollector {
 
     /// Reports what [`reclaim`](Self::reclaim) would free.
     pub fn dry_run(&self) -> Result<Garbage> {
-        let garbage = self.engine.reclaimer(ReclaimConfig::default()).estimate_garbage();
+        let garbage = self.engine.reclaimer(self.config()).estimate_garbage();
         garbage.map_err(|error| self.engine.error("look for garbage in", error))
+    }
+
+    /// Estimates the deleted content in the volume's stores, apart from the objects that backups have retired.
+    #[doc(hidden)]
+    pub fn dead_bytes_in_stores(&self) -> Result<u64> {
+        let recorded = self.engine.reclaimer(self.config()).dead_remote_bytes();
+        let recorded = recorded.map_err(|error| self.engine.error("look for garbage in", error))?;
+        Ok(recorded.saturating_add(self.backups.remote().map_or(0, |backups| backups.unretired_bytes())))
     }
 
     /// Reads back and verifies the next batch of blobs with ids above `after`: this node's own, sealed or not, and its

@@ -5,10 +5,11 @@ use nexus::state::ConditionKind;
 use nexus_client::{find, notice};
 use nexus_control::format::rfc3339;
 use nexus_control::{BackupRequest, calls};
+use nexus_kernel::util::text::printable;
 use serde_json::json;
 
 use crate::args::VolumeSelector;
-use crate::commands::zone::store::show::{kept_backups, stores_of};
+use crate::commands::zone::store::show::{kept_backups, old_content, stores_of};
 use crate::exit::CommandResult;
 use crate::output::{Format, count, duration, size, table};
 use crate::progress::Progress;
@@ -65,7 +66,7 @@ pub fn run(args: &GcArgs) -> CommandResult {
     let rows = [
         ["dead blobs".to_owned(), dead.to_string(), size(dead_bytes)],
         ["blobs to compact".to_owned(), sparse.to_string(), size(sparse_bytes)],
-        ["unknown files".to_owned(), unknown.to_string(), "-".to_owned()],
+        ["blobs awaiting deletion".to_owned(), unknown.to_string(), "-".to_owned()],
     ];
     let json = json!({
         "dead_blobs": dead,
@@ -82,16 +83,22 @@ pub fn run(args: &GcArgs) -> CommandResult {
 /// Says what the stores keep for backups and takeovers.
 fn still_kept(volume: &find::Volume, args: &GcArgs) -> Vec<String> {
     let kept = volume.call(calls::status()).ok().and_then(|status| status.backup?.kept).unwrap_or_default();
-    let of_zones = stores_of(volume).unwrap_or_default().into_values().filter_map(|store| store.takeover_seconds);
+    let zone_stores = stores_of(volume).unwrap_or_default();
+    let of_zones = zone_stores.values().filter_map(|store| store.takeover_seconds);
     let mut lines = Vec::new();
     if let Some(sec) = of_zones.chain(kept.takeover_seconds).max() {
         lines
             .push(format!("all from before the takeover stays for another {}, or until --end-takeover", duration(sec)));
     }
-    if kept.is_default && args.dry_run && kept.count > 1 {
-        lines.push(format!("gc drops the earlier backups, which hold {}", size(kept.retained_bytes)));
-    } else if !kept.is_default && kept.keep_seconds > 0 && kept.retained_bytes > 0 {
-        lines.push(format!("{} stay, since {}", size(kept.retained_bytes), kept_backups(kept.keep_seconds)));
+    let old = size(kept.old_bytes());
+    if kept.is_default && args.dry_run && (kept.count > 1 || kept.old_bytes() > 0) {
+        lines.push(format!("to free space in a store, gc drops the earlier backups, with about {old} of old content"));
+    } else if !kept.is_default && kept.keep_seconds > 0 && kept.old_bytes() > 0 {
+        lines.push(format!("about {old} of old content stays, since {}", kept_backups(kept.keep_seconds)));
+    }
+    for store in zone_stores.values().filter(|store| store.retained_bytes > 0 || store.dead_bytes > 0) {
+        let rule = kept_backups(store.keep_backups_seconds);
+        lines.push(format!("the zone store {} has {}; {rule}", printable(&store.url), old_content(store)));
     }
     lines
 }

@@ -361,7 +361,10 @@ fn kept_line(kept: &KeptSummary) -> Option<String> {
         (None, sec) => format!("for {}{}", if kept.is_default { "up to " } else { "" }, duration(sec)),
     };
     let backups = count(kept.count, "backup");
-    Some(field("Kept", format!("{backups} since {since}, with {} of old content; {rule}", size(kept.retained_bytes))))
+    Some(field(
+        "Kept",
+        format!("{backups} since {since}, with about {} of old content; {rule}", size(kept.old_bytes())),
+    ))
 }
 
 fn server_lines(server: &ServerStatus) -> Vec<String> {

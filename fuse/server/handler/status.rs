@@ -35,6 +35,14 @@ impl VolumeServer {
                 .push(nexus::state::Condition::unreadable(&error, "its branch is kept: repair or delete that note"));
         }
         conditions.extend(self.daemon.conditions());
+        let mut backup = self.backup();
+        // No zone is listed while the WAL is stalled, and the scan would wait for it.
+        if !state.zones.is_empty()
+            && let Some(kept) = backup.as_mut().and_then(|backup| backup.kept.as_mut())
+        {
+            // Unreadable records are among the conditions.
+            kept.dead_bytes = self.volume().gc().dead_bytes_in_stores().ok();
+        }
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             pid: std::process::id(),
@@ -64,7 +72,7 @@ impl VolumeServer {
                 })
                 .collect(),
             elsewhere: self.served.zones.elsewhere(),
-            backup: self.backup(),
+            backup,
             content: ContentStatus {
                 segments: state.content.segments,
                 segment_bytes: state.content.segment_bytes,

@@ -5,7 +5,7 @@ use nexus_kernel::{BlobId, Result};
 
 use super::Reclaimer;
 use crate::integrity::{Integrity, scrub_step};
-use crate::metadata::known_blobs_exactly;
+use crate::metadata::{known_blobs, known_blobs_exactly};
 
 /// What GC would free.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -41,18 +41,32 @@ impl Reclaimer {
     /// Reports what GC would free, without changing anything.
     pub fn estimate_garbage(&self) -> Result<Garbage> {
         let mut found = Garbage { unknown: self.store.deletions.condemned().len() as u64, ..Garbage::default() };
-        let known = known_blobs_exactly(&self.zones.all(), self.compact_below(super::Urgency::Full))?;
+        let percent = self.compact_below(super::Urgency::Full);
+        let known = known_blobs_exactly(&self.zones.all(), percent)?;
         for (_, blob) in known.into_iter().filter(|(id, _)| self.is_own(*id)) {
-            let percent = u128::from(self.config.compact_below_percent);
             if blob.live == 0 {
                 found.dead += 1;
                 found.dead_bytes += blob.len;
-            } else if blob.state == BlobState::Sealed && u128::from(blob.live) * 100 < u128::from(blob.len) * percent {
+            } else if blob.is_below(percent) {
+                // An open blob counts too, since it is sealed first.
                 found.sparse += 1;
                 found.sparse_bytes += blob.len - blob.live;
             }
         }
         Ok(found)
+    }
+
+    /// The dead bytes in this node's uploaded blobs. It reads only their records, so bytes that are shared within a blob
+    /// hide as many dead ones.
+    #[doc(hidden)]
+    pub fn dead_remote_bytes(&self) -> Result<u64> {
+        let mut bytes = 0;
+        for (id, blob) in known_blobs(&self.zones.all())? {
+            if blob.state == BlobState::Sealed && self.is_own(id) && self.store.stores.is_remote(id) {
+                bytes += blob.len.saturating_sub(blob.live);
+            }
+        }
+        Ok(bytes)
     }
 
     /// Reads about `budget` bytes of the segments and blobs with ids above `after` and verifies their checksums. Call it

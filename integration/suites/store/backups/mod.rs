@@ -38,7 +38,31 @@ pub fn cases() -> Vec<Case> {
         ]);
     }
     cases.push(Case::new("backups: turning them off respects a set time", turned_off));
+    for (kind, of) in [(Kind::Volume, "a volume"), (Kind::ZoneWithStore, "a zone with a store")] {
+        let name = format!("backups: the dead part of an object is accounted for, of {of}");
+        cases.push(Case::new(name, move |lab| partly_dead(lab, kind)));
+    }
     cases
+}
+
+fn partly_dead(lab: &Lab, kind: Kind) -> Check {
+    let files = BackedUp::new(lab, kind, Site::Directory)?;
+    let owner = files.owner()?;
+    files.back_up(owner)?;
+    fs::write(owner.path("file"), vec![1u8; 300 << 10])?;
+    files.back_up(owner)?;
+    // Too much stays for the background collector to compact it.
+    fs::File::options().write(true).open(owner.path("file"))?.set_len(200 << 10)?;
+    files.back_up(owner)?;
+    for command in ["status .", "gc -n ."] {
+        let said = owner.ok(command)?;
+        ensure!(said.contains("100 KiB of old content"), "{command}: {said}");
+    }
+    if kind == Kind::Volume {
+        let said = owner.ok("gc -n .")?;
+        ensure!(said.lines().any(|line| line.contains("to compact") && line.contains("100 KiB")), "{said}");
+    }
+    Ok(())
 }
 
 fn earlier(lab: &Lab, kind: Kind) -> Check {

@@ -31,10 +31,20 @@ pub struct KeptSummary {
     pub keep_seconds: u64,
     /// Whether that time is the default, which has a cap in bytes and gives way to `gc`.
     pub is_default: bool,
-    /// The content that only backups still need, before compression.
+    /// The size of the objects that only backups still need, before compression.
     pub retained_bytes: u64,
+    /// The deleted content in all other objects. Counting it takes a scan, so only a status has it.
+    pub dead_bytes: Option<u64>,
     /// How much longer the previous owner can take the store back.
     pub takeover_seconds: Option<u64>,
+}
+
+impl KeptSummary {
+    /// Estimates the deleted and overwritten content that the stores still have.
+    #[doc(hidden)]
+    pub fn old_bytes(&self) -> u64 {
+        self.retained_bytes.saturating_add(self.dead_bytes.unwrap_or(0))
+    }
 }
 
 #[doc(hidden)]
@@ -60,6 +70,7 @@ impl Backups {
             keep_seconds: keep.time().as_secs(),
             is_default: keep == Keep::Default,
             retained_bytes: history.retired.values().map(|object| object.len).sum(),
+            dead_bytes: None,
             takeover_seconds: time_left.map(|time| time.as_secs()),
         }
     }
@@ -217,6 +228,11 @@ impl Backups {
         let history = self.history.lock();
         self.is_index_outdated.load(Ordering::Relaxed)
             || history.plan(None, keep, self.elapsed_ms()) != history.retention
+    }
+
+    /// The size of the objects that have lost their records, but that no backup has retired yet.
+    pub(crate) fn unretired_bytes(&self) -> u64 {
+        self.lengths_of_new(&self.content.retained()).values().sum()
     }
 
     /// Whether any content has died since the last backup was made.

@@ -30,8 +30,10 @@ pub struct ZoneStoreStatus {
     pub members_with_access: Vec<String>,
     pub objects: u64,
     pub stored_bytes: u64,
-    /// What only backups still need.
+    /// The size of the objects that only backups still need.
     pub retained_bytes: u64,
+    /// An estimate of the deleted content within `stored_bytes`.
+    pub dead_bytes: u64,
     /// What waits for upload, on all members.
     pub pending_bytes: u64,
     /// The most that this member may have waiting.
@@ -77,6 +79,7 @@ pub fn status(store: &ZoneStore) -> Result<ZoneStoreStatus> {
     store.for_each_object(|_, blob| {
         status.objects += 1;
         status.stored_bytes += blob.len;
+        status.dead_bytes += blob.len.saturating_sub(blob.live);
     })?;
     RETIRED.for_each(store.zone(), |_, retired| status.retained_bytes += retired.len)?;
     Ok(status)

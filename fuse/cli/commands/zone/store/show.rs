@@ -35,6 +35,9 @@ pub fn summary(store: &ZoneStoreStatus) -> String {
     if !store.moving_from.is_empty() {
         text += &format!(", {} left to move there", size(store.moving_bytes));
     }
+    if store.retained_bytes > 0 || store.dead_bytes > 0 {
+        text += &format!(", {}", old_content(store));
+    }
     if !store.direct {
         text += "; through other members";
     }
@@ -48,12 +51,11 @@ pub fn fields(store: &ZoneStoreStatus) -> Vec<String> {
     let members =
         if store.members_with_access.is_empty() { "none".to_owned() } else { store.members_with_access.join(", ") };
     let objects = count(store.objects, "object");
-    let retained = size(store.retained_bytes);
     let limit = size(store.backlog_limit_bytes);
     let mut lines = vec![
         field("Store", format!("{} (compression {}, {encryption})", address(store), store.compression)),
         field("Access", format!("{own}; members with access: {members}")),
-        field("Stored", format!("{} in {objects}; {retained} only for backups", size(store.stored_bytes))),
+        field("Stored", format!("{} in {objects}; {}", size(store.stored_bytes), old_content(store))),
         field("Pending", format!("{} on all members; this one may have {limit}", size(store.pending_bytes))),
     ];
     if !store.moving_from.is_empty() {
@@ -63,6 +65,11 @@ pub fn fields(store: &ZoneStoreStatus) -> Vec<String> {
     let newest = store.last_backup.map_or_else(|| "none yet".to_owned(), |sec| rfc3339(Timestamp { sec, nsec: 0 }));
     lines.push(field("Backup", format!("{newest}; {}", kept_backups(store.keep_backups_seconds))));
     lines
+}
+
+/// Says how much deleted and overwritten content a store still has.
+pub fn old_content(store: &ZoneStoreStatus) -> String {
+    format!("about {} of old content", size(store.retained_bytes.saturating_add(store.dead_bytes)))
 }
 
 /// Says which backups are kept.
