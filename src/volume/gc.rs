@@ -59,7 +59,7 @@ impl GarbageCollector {
     }
 
     /// Frees all unreferenced content now, without a grace period, and drops the earlier backups unless a time to
-    /// keep them is set. Returns the bytes of disk space freed.
+    /// keep them is set. Returns the size of the blobs that were deleted.
     pub fn reclaim(&self) -> Result<u64> {
         // This disk comes first, since a zone's store may be down.
         let own = self.reclaim_own_with(BackupManager::back_up_and_drop_default)?;
@@ -75,19 +75,21 @@ impl GarbageCollector {
 
     fn reclaim_own_with(&self, back_up: fn(&BackupManager) -> Result<()>) -> Result<u64> {
         let engine = &self.engine;
+        // These steps wake the background collector, which may then be the one that deletes.
+        let freed_before = engine.content.gc_totals().freed_bytes;
         engine.fs.reap_now().map_err(|error| engine.error("free the unlinked files of", error))?;
         maintenance::collect(&self.catalog)?;
         engine.checkpoint()?;
         let reclaimer = engine.reclaimer(ReclaimConfig { drop_grace_ms: 0, idle_seal_ms: 0, ..self.config() });
         let replicas = self.zones.free_dead_replicas().map_err(|error| engine.error("free the replicas of", error))?;
-        let freed = replicas.saturating_add(self.run_passes(&reclaimer)?);
+        self.run_passes(&reclaimer)?;
         let has_retired = self.backups.remote().is_some_and(|backups| backups.summary().retained_bytes > 0);
-        if engine.content.retained().is_empty() && !has_retired {
-            return Ok(freed);
+        if has_retired || !engine.content.retained().is_empty() {
+            // A new backup releases the content that only the previous one refers to.
+            back_up(&self.backups)?;
+            self.run_passes(&reclaimer)?;
         }
-        // A new backup releases the content that only the previous one refers to.
-        back_up(&self.backups)?;
-        Ok(freed.saturating_add(self.run_passes(&reclaimer)?))
+        Ok(replicas.saturating_add(engine.content.gc_totals().freed_bytes.saturating_sub(freed_before)))
     }
 
     /// Reports what [`reclaim`](Self::reclaim) would free.
@@ -136,16 +138,14 @@ impl GarbageCollector {
         self.scrubber.set_policy(policy);
     }
 
-    fn run_passes(&self, reclaimer: &Reclaimer) -> Result<u64> {
-        let mut freed = 0u64;
+    fn run_passes(&self, reclaimer: &Reclaimer) -> Result<()> {
         for _ in 0..MAX_PASSES {
             let progress = reclaimer.collect_all().map_err(|error| self.engine.error("collect garbage in", error))?;
-            freed = freed.saturating_add(progress.freed_bytes);
             if !progress.more {
                 break;
             }
         }
-        Ok(freed)
+        Ok(())
     }
 
     fn config(&self) -> ReclaimConfig {

@@ -49,17 +49,27 @@ pub fn run(args: &GcArgs) -> CommandResult {
         // The daemon of an earlier release keeps none.
         let backups = || volume.call(calls::list_backups()).unwrap_or_default();
         let mut dropped = backups();
+        let copied_before = copied_bytes(&volume);
         let bytes = Progress::during("collecting garbage", || volume.call(calls::gc()))?;
+        let copied = copied_bytes(&volume).zip(copied_before).map_or(0, |(after, before)| after.saturating_sub(before));
         warn_of_kept_versions(&volume);
         let kept = backups();
         dropped.retain(|backup| kept.iter().all(|kept| kept.number != backup.number));
         let times: Vec<String> = dropped.iter().map(|backup| rfc3339(backup.time())).collect();
-        let mut lines = vec![format!("freed {}", size(bytes))];
+        let mut lines = vec![format!("freed {}", size(bytes.saturating_sub(copied)))];
+        if copied > 0 {
+            lines.push(format!(
+                "deleted {} of blobs, and copied {} of live content to new ones",
+                size(bytes),
+                size(copied)
+            ));
+        }
         if let (Some(first), Some(last)) = (times.first(), times.last()) {
             lines.push(format!("dropped {}, from {first} to {last}", count(times.len() as u64, "backup")));
         }
         lines.extend(still_kept(&volume, args));
-        return args.format.print(&lines, &json!({ "freed_bytes": bytes, "dropped_backups": times }));
+        let json = json!({ "freed_bytes": bytes, "copied_bytes": copied, "dropped_backups": times });
+        return args.format.print(&lines, &json);
     }
     let calls::Garbage { dead, dead_bytes, sparse, sparse_bytes, unknown } =
         Progress::during("looking for garbage", || volume.call(calls::garbage()))?;
@@ -78,6 +88,13 @@ pub fn run(args: &GcArgs) -> CommandResult {
     let mut lines = table(["TYPE", "COUNT", "RECLAIMABLE"], rows);
     lines.extend(still_kept(&volume, args));
     args.format.print(&lines, &json)
+}
+
+/// The live content that the daemon has copied in compactions so far, if it says.
+fn copied_bytes(volume: &find::Volume) -> Option<u64> {
+    let own = volume.call(calls::status()).ok()?.activity?.gc_copied_bytes;
+    let of_zones: u64 = stores_of(volume).ok()?.values().map(|store| store.gc_copied_bytes).sum();
+    Some(own.saturating_add(of_zones))
 }
 
 /// Says what the stores keep for backups and takeovers.

@@ -61,6 +61,9 @@ fn partly_dead(lab: &Lab, kind: Kind) -> Check {
     if kind == Kind::Volume {
         let said = owner.ok("gc -n .")?;
         ensure!(said.lines().any(|line| line.contains("to compact") && line.contains("100 KiB")), "{said}");
+        owner.ok(&files.keep_command("0"))?;
+        let said = owner.ok("gc .")?;
+        ensure!(said.contains("freed 100 KiB"), "{said}");
     }
     Ok(())
 }

@@ -64,7 +64,7 @@ impl Collector {
             store.try_commit(&Command::DropBlob { blob })?;
             reach("zone-store.retired");
         }
-        upload::move_all(store, &upload::batches_of(store, sparse)?)?;
+        upload::compact(store, sparse)?;
         Ok(!self.candidates.is_empty())
     }
 }

@@ -1,5 +1,6 @@
 //! Reports the state and the health of a zone's store.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use nexus_kernel::util::text::printable;
@@ -34,6 +35,8 @@ pub struct ZoneStoreStatus {
     pub retained_bytes: u64,
     /// An estimate of the deleted content within `stored_bytes`.
     pub dead_bytes: u64,
+    /// The live content that this member has copied in compactions since it started.
+    pub gc_copied_bytes: u64,
     /// What waits for upload, on all members.
     pub pending_bytes: u64,
     /// The most that this member may have waiting.
@@ -69,6 +72,7 @@ pub fn status(store: &ZoneStore) -> Result<ZoneStoreStatus> {
             .map(u64::cast_signed),
         takeover_seconds: history::takeover_time_left(store)?.map(|time| time.as_secs()),
         keep_backups_seconds: keep_s,
+        gc_copied_bytes: store.uploads.copied_bytes.load(Ordering::Relaxed),
         problem: conditions(store)?.into_iter().find(Condition::is_error).map(|condition| condition.message),
         ..ZoneStoreStatus::default()
     };

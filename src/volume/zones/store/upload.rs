@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
@@ -64,6 +64,8 @@ fn fill_time() -> Duration {
 pub struct Uploads {
     /// Held while members' blobs are uploaded, so that this node sends no byte twice.
     pub exclusive: Mutex<()>,
+    /// The bytes that compaction has copied.
+    pub copied_bytes: AtomicU64,
     ids: Mutex<Range<u64>>,
     waiting_since: Mutex<Option<Instant>>,
     is_hurried: AtomicBool,
@@ -177,6 +179,15 @@ pub fn batches_of(store: &ZoneStore, blobs: Vec<BlobId>) -> Result<Vec<Batch>> {
 /// Moves the extents into new objects. Those that cannot be read stay where they are.
 pub fn move_all(store: &ZoneStore, batches: &[Batch]) -> Result<()> {
     send_each(store, &plan(batches), |pack| upload(store, pack))
+}
+
+/// Moves the live content of objects into new ones, and counts it as copied.
+pub fn compact(store: &ZoneStore, objects: Vec<BlobId>) -> Result<()> {
+    let batches = batches_of(store, objects)?;
+    move_all(store, &batches)?;
+    let bytes: u64 = plan(&batches).iter().map(|pack| pack.bytes).sum();
+    store.uploads.copied_bytes.fetch_add(bytes, Ordering::Relaxed);
+    Ok(())
 }
 
 /// Calls `send` for the items in parallel, but one at a time while the link is saturated. Uploads that share such a

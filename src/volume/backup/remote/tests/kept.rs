@@ -33,9 +33,7 @@ fn the_default_keeps_deleted_files_until_an_explicit_gc() {
         assert_eq!(fixture.read_at(number, "file").unwrap(), b"file");
         assert_eq!(volume.backups().unwrap().summary().retained_bytes, 4);
         // The background collector may be the one that deletes the object.
-        let freed_before = volume.engine.content.gc_totals().freed_bytes;
-        volume.reclaim().unwrap();
-        assert_eq!(volume.engine.content.gc_totals().freed_bytes - freed_before, 4);
+        assert_eq!(volume.reclaim().unwrap(), 4);
         assert!(!fixture.listed().contains(&number));
     }
 }
