@@ -515,11 +515,15 @@ impl Zones {
         let content = if !lacking.is_empty() {
             format!("content stored only on these members is lost: {}; {list}", lacking.join(", "))
         } else if self.volume.zone_manager().repair().lost(&*self.named(name)?)?.files.is_empty() {
-            "no content was lost".to_owned()
+            "the files that this node knows of have their content".to_owned()
         } else {
             format!("some content has no copy left: {list}")
         };
-        let mut text = format!("recovered (remaining members: {}); {content}", plan.membership.members.len());
+        let mut text = format!(
+            "recovered (remaining members: {}); {content}. Later changes may exist only on the removed members: keep \
+             their disks until you have checked",
+            plan.membership.members.len()
+        );
         if self.volume.zone_manager().stores().is_out_of_reach(&self.named(name)?) {
             text.push_str(
                 ". This member cannot use the zone's store, which is not fenced until a remaining member can: keep the \

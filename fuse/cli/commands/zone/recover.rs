@@ -17,8 +17,9 @@ Examples:
 
 Use this only if a majority of the members is gone for good. This node continues from its own log,
 alone or with the members that --keep names. If several nodes survive, run it on the one whose last
-log entry in `zone status` is the highest. All other nodes stop being members: if one comes back,
-run `zone destroy --here` on it, then join again. `zone audit` keeps a record of the recovery.";
+log entry in `zone status` is the highest. All other nodes stop being members. Keep their disks,
+since later changes may exist only there. If one comes back, copy what you need from it, run
+`zone destroy --here` on it, then join again. `zone audit` keeps a record of the recovery.";
 
 /// Recover a zone that has permanently lost its quorum
 #[derive(Args, Debug, Clone)]

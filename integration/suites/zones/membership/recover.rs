@@ -35,7 +35,11 @@ pub fn without_quorum(lab: &Lab) -> Check {
         "{reported:?}"
     );
     let output = a.zone(&["recover", "zone", "--yes"]).ok()?;
-    ensure!(output.contains("(remaining members: 1); no content was lost"), "{output}");
+    ensure!(
+        output.contains("(remaining members: 1); the files that this node knows of have their content"),
+        "{output}"
+    );
+    ensure!(output.contains("may exist only on the removed members: keep their disks"), "{output}");
     let whole = |node: &Node| -> Check {
         expect(&node.path("before"), b"from before")?;
         expect(&node.path("of a"), b"a")?;

@@ -140,7 +140,7 @@ pub fn recovered(lab: &Lab) -> Check {
     old.nodes.iter_mut().try_for_each(|node| node.mount.kill())?;
     wait_until("the quorum is lost", TIMEOUT, || Ok(!alice.status()?.has_quorum))?;
     let output = alice.ok("zone recover zone --yes")?;
-    ensure!(output.trim_end().ends_with("no content was lost"), "{output}");
+    ensure!(output.contains("have their content") && !output.contains("not fenced"), "{output}");
     // The command itself must have fenced them, and they must not learn of it from this member.
     alice.mount.kill()?;
 
