@@ -183,7 +183,8 @@ impl<'a> Daemon<'a> {
         notes.push(format!("this is {view}"));
         if workspace.is_none() && is_empty(&*self.fs) == Ok(true) {
             notes.push(format!(
-                "the view is empty. Without a grant it stays so: on the server, `nexus-fuse grant {principal} editor /`"
+                "the view is empty. Without a grant it stays so: on the server, \
+                 `nexus-fuse grant {principal} editor /`, with the mount point for / if the volume is mounted there"
             ));
         }
         if let Some(refusal) = self.fs.delegation().filter(|status| !status.is_held).and_then(|status| status.refusal) {

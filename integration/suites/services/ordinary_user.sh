@@ -10,6 +10,7 @@ echo shared >mnt/team/file
 echo private >mnt/secret
 nexus-fuse user add bob --mount mnt
 nexus-fuse grant bob editor mnt/team
+[[ $(nexus-fuse token create user:eve --mount ./data 2>&1) == *"grant eve editor $(realpath mnt)"* ]]
 nexus-fuse mount view --data data --as bob
 
 [ "$(ls -A view)" = team ]

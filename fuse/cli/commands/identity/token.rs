@@ -1,7 +1,8 @@
 //! `nexus-fuse token`: creates, lists and revokes API tokens.
 
 use clap::{Args, Subcommand};
-use nexus_client::find::Volume;
+use nexus_client::connect;
+use nexus_client::find::{self, Volume};
 use nexus_client::values::ttl;
 use nexus_control::{BranchStatus, calls};
 use nexus_errors::{CodedResult, ErrorCode, error};
@@ -9,7 +10,7 @@ use nexus_services::api::{Level, Request, Scope, TokenInfo};
 use serde_json::json;
 
 use crate::exit::CommandResult;
-use crate::output::{Format, table, warn};
+use crate::output::{Format, shell_word, table, warn};
 use crate::services::{MountFlag, change, or_dash, time};
 use crate::snapshots::explain_unknown;
 
@@ -120,12 +121,34 @@ fn add_missing_user(volume: &Volume, principal: &str) -> CodedResult<()> {
         && users.iter().all(|user| user.name != name)
     {
         volume.send(Request::AddUser { name: name.to_owned(), level: Level::Agent, uid: None, oidc: None })?;
-        let root = volume.mount.as_ref().map_or("/".into(), |mount| mount.target.to_string_lossy());
+        let root = root_arguments(volume);
         warn(&format!(
             "added user {name}, who sees only what is granted: `nexus-fuse grant {name} editor {root}` shares all"
         ));
     }
     Ok(())
+}
+
+/// The arguments that name the volume's root in a suggested command.
+fn root_arguments(volume: &Volume) -> String {
+    if let Some(mount) = &volume.mount {
+        return shell_word(&mount.target);
+    }
+    if volume.has_paths_from_root() {
+        return match connect::mount_flag() {
+            Some(name) => format!("/ --mount {}", shell_word(name)),
+            None => "/".to_owned(),
+        };
+    }
+    // A volume that was found by its name or data directory can still be mounted.
+    for other in find::mounted().into_iter().flatten() {
+        if let Some(mount) = other.mount
+            && find::is_mount_of(volume, &mount)
+        {
+            return shell_word(&mount.target);
+        }
+    }
+    "MOUNT_POINT".to_owned()
 }
 
 fn find_branch(volume: &Volume, name: &str) -> CodedResult<BranchStatus> {

@@ -35,6 +35,9 @@ echo hello > hello
 n cp hello nexus:/hello
 [[ -z $(bob ls /) ]]
 n grant bob editor /
+data=$(dirname "$(find "$HOME" -type s -print -quit)")
+n token create user:eve --mount "$data" 2>&1 | has "grant eve editor / --mount $data"
+n grant eve editor / --mount "$data"
 bob cat hello | has hello
 n status | has "listening on $address"
 n whoami --token-file bob.token | has user:bob
