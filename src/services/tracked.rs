@@ -30,6 +30,11 @@ pub trait TrackedFiles: FileSystem {
     fn reports_creation(&self, _dir: FileId, _name: &[u8]) -> bool {
         false
     }
+    /// The id by which rules know a file. In a branch, a directory gets another id when the host renames it.
+    #[doc(hidden)]
+    fn original_id(&self, file: FileId) -> FileId {
+        file
+    }
     /// The paths of the working trees below the top directory, as far as a short search finds them.
     #[doc(hidden)]
     fn nested_work_trees(&self) -> Vec<Vec<u8>> {
@@ -122,6 +127,10 @@ impl Tracked {
 
     pub(crate) fn has_entry(&self, dir: FileId, name: &[u8]) -> bool {
         self.files.has_entry(Tracked::inner(dir), name)
+    }
+
+    pub(crate) fn original_id(&self, file: FileId) -> FileId {
+        self.outer(self.files.original_id(Tracked::inner(file)))
     }
 
     pub(crate) fn nested_work_trees(&self) -> Vec<Vec<u8>> {

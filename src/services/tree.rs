@@ -191,7 +191,7 @@ impl Tree {
     pub fn key(&self, file: FileId) -> Result<FileKey> {
         match self.tracking(file) {
             Some(tracked) if file == tracked.root => self.key(tracked.site),
-            Some(_) => Ok(FileKey { zone: TRACKED_ZONE, ino: file.ino().0 }),
+            Some(tracked) => Ok(FileKey { zone: TRACKED_ZONE, ino: tracked.original_id(file).ino().0 }),
             None => Ok(FileKey { zone: self.zone(file.zone())?.info().id, ino: file.ino().0 }),
         }
     }

@@ -63,6 +63,7 @@ const TRACKED_CASES: &[&str] = &[
     STORY,
     "tracked branches are resumed and merged",
     "tracked rules guards and limits hold",
+    "tracked rules follow renames below a branch",
     "tracked presets bring tools and keep settings safe",
     "tracked sandboxes outlive their commands",
     "tracked runs nest and serve mcp",

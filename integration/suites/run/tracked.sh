@@ -267,6 +267,19 @@ END
     fails 'mine.toml, line 1, column 1: unknown field `wirte`' nexus-fuse run --preset mine
 }
 
+tracked_rules_follow_renames_below_a_branch() {
+    new_project
+    put config/key secret
+    put config/open public
+    start_inside --project . --branch try --hide config/key <<'END'
+echo started
+wait_until test -e cfg/open
+fails 'No such file' cat cfg/key
+END
+    mv config cfg
+    wait "$running"
+}
+
 tracked_sandboxes_outlive_their_commands() {
     new_project
     [ "$(nexus-fuse run --project . --detach box)" = 'sandbox box is run 1' ]

@@ -31,6 +31,13 @@ pub struct Identity {
     pub path_hash: u64,
 }
 
+impl Identity {
+    /// The identity that all names of the file share.
+    pub(crate) fn on_host(self) -> Identity {
+        Identity { path_hash: 0, ..self }
+    }
+}
+
 /// Recognises a directory after a rename, and after a restart, which may change the numbers of devices.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct DirectoryId {

@@ -624,6 +624,13 @@ impl TrackedFiles for HostFs {
         nodes.is_absent(&link) && nodes.at(&link).is_none()
     }
 
+    fn original_id(&self, file: FileId) -> FileId {
+        if self.tree().branch.is_none() {
+            return file;
+        }
+        self.nodes.lock().get(file).and_then(|node| node.original).unwrap_or(file)
+    }
+
     fn nested_work_trees(&self) -> Vec<Vec<u8>> {
         work_trees::nested(&self.tree().host)
     }

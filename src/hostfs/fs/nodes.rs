@@ -44,6 +44,8 @@ pub struct Node {
     /// A directory has at most one. Each holds a reference to its directory.
     pub links: Vec<Link>,
     pub handles: Vec<Handle>,
+    /// In a branch, the id that a directory had before the host renamed it.
+    pub original: Option<FileId>,
     /// The inotify watch of a directory.
     pub watch: Option<i32>,
     /// The names in a watched directory that the front end may have cached as absent.
@@ -68,6 +70,8 @@ struct KeptPath {
 pub struct Nodes {
     by_id: IdMap<FileId, Node>,
     by_identity: IdMap<Identity, FileId>,
+    /// The first id of each directory of a branch, by its identity on the host.
+    originals: HashMap<Identity, FileId>,
     by_link: HashMap<Link, FileId>,
     pub by_watch: HashMap<i32, FileId>,
     /// The watches of directories that have lost their id.
@@ -83,6 +87,7 @@ impl Nodes {
         Nodes {
             by_id: IdMap::from_iter([(FileId::ROOT, Node { references: u64::MAX / 2, ..Node::new(root) })]),
             by_identity: IdMap::from_iter([(root.identity, FileId::ROOT)]),
+            originals: HashMap::new(),
             by_link: HashMap::new(),
             by_watch: HashMap::new(),
             unused_watches: Vec::new(),
@@ -189,6 +194,9 @@ impl Nodes {
             FileId(self.last_id)
         });
         let node = self.by_id.entry(file).or_insert_with(|| Node::new(status));
+        if status.is_dir() && status.identity.path_hash != 0 && node.original.is_none() {
+            node.original = Some(*self.originals.entry(status.identity.on_host()).or_insert(file));
+        }
         node.status = status;
         node.references += 1;
         if let Some(link) = link {
@@ -296,6 +304,9 @@ impl Nodes {
             if self.with_identity(&node.status) == Some(file) {
                 self.by_identity.remove(&node.status.identity);
             }
+            if node.original == Some(file) {
+                self.originals.remove(&node.status.identity.on_host());
+            }
             if let Some(watch) = node.watch.filter(|watch| self.by_watch.get(watch) == Some(&file)) {
                 self.by_watch.remove(&watch);
                 self.unused_watches.push(watch);
@@ -318,6 +329,7 @@ impl Node {
             reported: status.stamp(),
             links: Vec::new(),
             handles: Vec::new(),
+            original: None,
             watch: None,
             absent: HashSet::new(),
             is_removed: false,
