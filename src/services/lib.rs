@@ -115,5 +115,5 @@ pub use {
     },
     principal::Caller,
     tasks::{Runner, Stream, Watcher, is_temporary_branch},
-    tracked::{Tracked, TrackedFiles},
+    tracked::{HostEntry, HostFile, Tracked, TrackedFiles},
 };

@@ -8,9 +8,29 @@ use bytes::Bytes;
 use nexus_kernel::fs::Attr;
 use nexus_kernel::model::Dentry;
 use nexus_kernel::vfs::{AttachedFileSystems, OpenFlags};
-use nexus_kernel::{FileId, FileSystem, RequestContext, Result, ZoneIndex};
+use nexus_kernel::{FileId, FileSystem, RequestContext, Result, Timestamp, ZoneIndex};
 
 const CTX: &RequestContext = &RequestContext::ROOT;
+
+/// A file of the host, whichever name leads to it.
+#[doc(hidden)]
+pub struct HostFile {
+    /// A hash that its hard links share.
+    pub identity: u64,
+    /// Changes when it gains or loses a name.
+    pub ctime: Timestamp,
+}
+
+/// An entry of a directory of the host.
+#[doc(hidden)]
+pub struct HostEntry {
+    /// Its name in that directory.
+    pub name: Bytes,
+    /// `None` for a directory.
+    pub file: Option<HostFile>,
+    /// The id of a directory that has one.
+    pub id: Option<FileId>,
+}
 
 /// A file system that knows the names of its files, as a view needs them.
 pub trait TrackedFiles: FileSystem {
@@ -34,6 +54,16 @@ pub trait TrackedFiles: FileSystem {
     #[doc(hidden)]
     fn original_id(&self, file: FileId) -> FileId {
         file
+    }
+    /// The host's file behind an id, if it has hard links that [`TrackedFiles::names`] lacks.
+    #[doc(hidden)]
+    fn with_unknown_names(&self, _file: FileId) -> Option<HostFile> {
+        None
+    }
+    /// Up to `limit` of the subdirectories and wanted files at a path of the host. None gets an id or a watch.
+    #[doc(hidden)]
+    fn host_entries(&self, _dir: &[u8], _is_wanted: &mut dyn FnMut(&[u8]) -> bool, _limit: usize) -> Vec<HostEntry> {
+        Vec::new()
     }
     /// The paths of the working trees below the top directory, as far as a short search finds them.
     #[doc(hidden)]
@@ -131,6 +161,23 @@ impl Tracked {
 
     pub(crate) fn original_id(&self, file: FileId) -> FileId {
         self.outer(self.files.original_id(Tracked::inner(file)))
+    }
+
+    pub(crate) fn with_unknown_names(&self, file: FileId) -> Option<HostFile> {
+        self.files.with_unknown_names(Tracked::inner(file))
+    }
+
+    pub(crate) fn host_entries(
+        &self,
+        dir: &Path,
+        is_wanted: &mut dyn FnMut(&[u8]) -> bool,
+        limit: usize,
+    ) -> Vec<HostEntry> {
+        let mut entries = self.files.host_entries(dir.as_os_str().as_encoded_bytes(), is_wanted, limit);
+        for entry in &mut entries {
+            entry.id = entry.id.map(|id| self.outer(id));
+        }
+        entries
     }
 
     pub(crate) fn nested_work_trees(&self) -> Vec<Vec<u8>> {

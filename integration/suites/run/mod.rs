@@ -64,6 +64,7 @@ const TRACKED_CASES: &[&str] = &[
     "tracked branches are resumed and merged",
     "tracked rules guards and limits hold",
     "tracked rules follow renames below a branch",
+    "tracked rules cover hard links",
     "tracked presets bring tools and keep settings safe",
     "tracked sandboxes outlive their commands",
     "tracked runs nest and serve mcp",

@@ -280,6 +280,28 @@ END
     wait "$running"
 }
 
+tracked_rules_cover_hard_links() {
+    new_project
+    put deep/.env secret
+    put private/key secret
+    put deep/a.lock locked
+    ln .env top
+    ln deep/.env src/nested
+    ln private/key below
+    ln deep/a.lock locked
+    ln README plain
+    local mode flags
+    for mode in '' '--branch live' '--branch cold --frozen'; do
+        read -ra flags <<<"$mode"
+        inside --project . "${flags[@]}" --hide .env --hide private --read-only '*.lock' <<'END'
+for link in top src/nested below; do fails 'No such file' cat $link; done
+fails '' put locked changed
+holds locked locked
+holds plain hello
+END
+    done
+}
+
 tracked_sandboxes_outlive_their_commands() {
     new_project
     [ "$(nexus-fuse run --project . --detach box)" = 'sandbox box is run 1' ]

@@ -13,6 +13,7 @@ mod watch;
 mod work_trees;
 
 use std::fs::File;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -27,15 +28,15 @@ use nexus_kernel::util::id_map::IdMap;
 use nexus_kernel::vfs::{Barrier, CacheControl, CachePolicy, Handle, Invalidation, LocalLocks, OpenFlags, Opened};
 use nexus_kernel::{Error, FileId, Name, RequestContext, Result};
 use nexus_services::holding::GitPlace;
-use nexus_services::{Edit, TrackedFiles};
+use nexus_services::{Edit, HostEntry, HostFile, TrackedFiles};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
-use rustix::fs::OFlags;
+use rustix::fs::{FileType, OFlags};
 
 use self::file_system::drop_privileges;
 use self::locks::HostLocks;
 use self::nodes::{Link, Node, Nodes};
 use self::watch::{Watch, follow};
-use crate::disk::{Memo, Status, split};
+use crate::disk::{Listed, Memo, Status, split};
 use crate::record::LARGE_BYTES;
 use crate::recorder::Recorder;
 use crate::tree::Tree;
@@ -597,6 +598,12 @@ impl CacheControl for HostFs {
     }
 }
 
+fn host_file(status: &Status) -> HostFile {
+    let mut hasher = DefaultHasher::new();
+    status.identity.on_host().hash(&mut hasher);
+    HostFile { identity: hasher.finish(), ctime: status.inode.ctime }
+}
+
 impl TrackedFiles for HostFs {
     fn names(&self, file: FileId) -> Vec<(FileId, Bytes)> {
         let nodes = self.nodes.lock();
@@ -629,6 +636,43 @@ impl TrackedFiles for HostFs {
             return file;
         }
         self.nodes.lock().get(file).and_then(|node| node.original).unwrap_or(file)
+    }
+
+    fn with_unknown_names(&self, file: FileId) -> Option<HostFile> {
+        let nodes = self.nodes.lock();
+        let node = nodes.get(file).filter(|node| !node.status.is_dir())?;
+        let known_names = node.links.len().max(1);
+        let mut status = node.status;
+        if let Some(branch) = &self.tree().branch {
+            if !status.is_below_branch {
+                return None;
+            }
+            let path = nodes.path_of(file)?;
+            drop(nodes);
+            // A frozen copy has lost the links of its original.
+            if branch.lower.is_frozen(&path) {
+                status = self.tree().host.status(&path).ok().flatten()?;
+            }
+        }
+        (status.inode.nlink as usize > known_names).then(|| host_file(&status))
+    }
+
+    fn host_entries(&self, dir: &[u8], is_wanted: &mut dyn FnMut(&[u8]) -> bool, limit: usize) -> Vec<HostEntry> {
+        let is_listed = |name: &[u8], kind| is_wanted(name) || matches!(kind, FileType::Directory | FileType::Unknown);
+        let Ok(listed) = self.tree().host.list_some(dir, is_listed, limit) else { return Vec::new() };
+        let nodes = self.nodes.lock();
+        let parent = names(dir).try_fold(FileId::ROOT, |above, name| nodes.at(&Link::new(above, name)));
+        let mut entries = Vec::new();
+        for Listed { name, status } in listed {
+            if status.is_dir() {
+                // A frozen directory has only its path in common with the host's.
+                let id = nodes.of_host_directory(&status).or_else(|| nodes.at(&Link::new(parent?, &name)));
+                entries.push(HostEntry { name, file: None, id });
+            } else {
+                entries.push(HostEntry { name, file: Some(host_file(&status)), id: None });
+            }
+        }
+        entries
     }
 
     fn nested_work_trees(&self) -> Vec<Vec<u8>> {

@@ -113,6 +113,11 @@ impl Nodes {
         self.by_identity.get(&status.identity).copied()
     }
 
+    /// The id of one of the host's directories, also in a branch.
+    pub fn of_host_directory(&self, status: &Status) -> Option<FileId> {
+        self.with_identity(status).or_else(|| self.originals.get(&status.identity).copied())
+    }
+
     pub fn all_files(&self) -> Vec<FileId> {
         self.by_id.keys().copied().collect()
     }

@@ -6,6 +6,7 @@ mod delegation;
 mod edits;
 pub mod git_guard;
 pub mod guard;
+mod hard_links;
 mod layer;
 mod open_files;
 mod place;

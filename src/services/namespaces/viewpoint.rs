@@ -13,6 +13,7 @@ use nexus_kernel::{Error as KernelError, FileId, Ino, ZoneIndex};
 use parking_lot::Mutex;
 
 use super::ancestors::Ancestors;
+use super::hard_links::HardLinks;
 use super::place::Place;
 use super::policy::{Policy, Standing, allowed_by};
 use super::records::Records;
@@ -37,12 +38,20 @@ pub struct Viewpoint {
     pub(super) ancestors: Ancestors,
     tree: Tree,
     bucket_names: Arc<BucketNames>,
+    hard_links: HardLinks,
     records: Records,
 }
 
 impl Viewpoint {
     pub(super) fn new(policy: Policy, tree: Tree, bucket_names: Arc<BucketNames>) -> Viewpoint {
-        Viewpoint { ancestors: Ancestors::new(&policy), records: Records::new(&tree), policy, tree, bucket_names }
+        Viewpoint {
+            ancestors: Ancestors::new(&policy),
+            records: Records::new(&tree),
+            hard_links: HardLinks::default(),
+            policy,
+            tree,
+            bucket_names,
+        }
     }
 
     /// The viewpoint of the volume's owner on a tree.
@@ -181,7 +190,16 @@ impl Viewpoint {
         let id = file.unwrap_or(FileId::new(dir.id.zone(), Ino(0)));
         let rules = self.refine(dir.descend(&self.policy.rules, &name, key), file)?;
         let link = dir.key.map(|dir| (dir, &*name));
-        let standing = self.confine(self.policy.derive(&dir.standing, link, key, rules), id.zone());
+        let mut standing = self.confine(self.policy.derive(&dir.standing, link, key, rules), id.zone());
+        if standing.rights.read
+            && !self.policy.rules.is_empty()
+            && let Some(tracked) = self.tree.tracking(id)
+            && let Some(linked) = tracked.with_unknown_names(id)
+        {
+            let top = self.directory(tracked.root)?;
+            let allowed = self.hard_links.allowed(&linked, &self.tree, &self.policy.rules, &top.standing.rules)?;
+            standing.rights = standing.rights.and(allowed);
+        }
         Ok(Place::new(Some(dir), name, id, key, standing))
     }
 
