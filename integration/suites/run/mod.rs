@@ -65,6 +65,7 @@ const TRACKED_CASES: &[&str] = &[
     "tracked rules guards and limits hold",
     "tracked rules follow renames below a branch",
     "tracked rules cover hard links",
+    "tracked rules find nested directories",
     "tracked presets bring tools and keep settings safe",
     "tracked sandboxes outlive their commands",
     "tracked runs nest and serve mcp",

@@ -302,6 +302,20 @@ END
     done
 }
 
+tracked_rules_find_nested_directories() {
+    new_project
+    put sub/cf/key secret
+    put sub/cf/open public
+    lacks 'matches nothing' "$(nexus-fuse run --preset shell --hide cf/key -- true 2>&1)"
+    start_inside --preset shell --hide cf/key <<'END'
+echo started
+wait_until test -e sub/cf2/open
+fails 'No such file' cat sub/cf2/key
+END
+    mv sub/cf sub/cf2
+    wait "$running"
+}
+
 tracked_sandboxes_outlive_their_commands() {
     new_project
     [ "$(nexus-fuse run --project . --detach box)" = 'sandbox box is run 1' ]

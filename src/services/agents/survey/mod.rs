@@ -33,6 +33,8 @@ pub use git_config::{named_paths, user_git_paths};
 /// The most names that are listed, for patterns and for `--protect-git`.
 const MAX_NAMES: usize = 200_000;
 const MAX_NAMES_FOR_GIT: usize = 2_000_000;
+/// The most directories that are searched in a tracked directory, where a run must start at once.
+const MAX_TRACKED_DIRECTORIES: usize = 1000;
 const PAGE_NAMES: usize = 1024;
 /// The most rules that are derived from patterns. Every view of the agent compiles them.
 const MAX_DERIVED: usize = 512;
@@ -55,6 +57,8 @@ pub struct Survey<'a> {
     notes: Vec<Note>,
     /// The number of names after which the walk gave up, if it did.
     stopped_after: Option<usize>,
+    /// The search of a tracked directory gave up.
+    has_unsearched_directories: bool,
     has_too_many_directories: bool,
 }
 
@@ -101,6 +105,7 @@ impl<'a> Survey<'a> {
             repositories: BTreeSet::new(),
             notes: Vec::new(),
             stopped_after: None,
+            has_unsearched_directories: false,
             has_too_many_directories: false,
         };
         if !survey.rules.is_empty() {
@@ -169,10 +174,15 @@ impl<'a> Survey<'a> {
                 continue;
             }
             let is_repository = self.note_repository(&dir)?;
-            // A run must start at once in a host's directory of any size, so that is never listed.
+            // A run must start at once in a host's directory of any size, so its files are never examined.
             if let Some(tracked) = self.files.tree.tracking(dir.file) {
                 if dir.file == tracked.root && self.protects_git() {
                     self.repositories.extend(tracked.nested_work_trees().iter().map(|path| join(&dir.path, path)));
+                }
+                if dir.file == tracked.root {
+                    for path in self.search_tracked(&dir)? {
+                        pending.extend(self.descend_to(&path)?);
+                    }
                 }
                 let names: Vec<_> = self.rules.expected_names(&dir.state).into_iter().map(<[u8]>::to_vec).collect();
                 for name in names {
@@ -208,6 +218,42 @@ impl<'a> Survey<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the directories in a tracked one that advance a pattern which refuses, as far as a short search gets.
+    fn search_tracked(&mut self, top: &Visit) -> Result<Vec<PathBuf>> {
+        let mut found = Vec::new();
+        let tree = self.files.tree;
+        let given = &self.limits.rules;
+        let refuses = |rule: &Rule| rule.role.restricts() && !rule.role.holds();
+        let Some(tracked) = tree.tracked() else { return Ok(found) };
+        if !given.iter().any(refuses) {
+            return Ok(found);
+        }
+        let mut pending = VecDeque::from([(PathBuf::new(), top.state.clone())]);
+        let mut budget = MAX_TRACKED_DIRECTORIES;
+        while budget > 0
+            && let Some((dir, above)) = pending.pop_front()
+        {
+            for entry in tracked.host_entries(&dir, &mut |_| false, budget) {
+                budget = budget.saturating_sub(1);
+                if entry.file.is_some() || is_dot_git(&entry.name) {
+                    continue;
+                }
+                let path = join(&dir, &entry.name);
+                let advances = self.rules.advances(&above, &entry.name);
+                if advances.iter().any(|advance| given.get(advance.rule).is_some_and(refuses)) {
+                    found.push(top.path.join(&path));
+                }
+                let key = entry.id.map(|id| tree.key(id)).transpose()?;
+                let state = self.rules.descend(&above, &entry.name, key);
+                if state.hidden_by.is_none() && state.has_pending() {
+                    pending.push_back((path, state));
+                }
+            }
+        }
+        self.has_unsearched_directories = budget == 0;
+        Ok(found)
     }
 
     /// Enters each name on the way to a path of the scope, and returns that if it is a directory.

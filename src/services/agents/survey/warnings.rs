@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use nexus_kernel::model::FileKind;
 
-use super::{MAX_DERIVED, Match, Survey, git};
+use super::{MAX_DERIVED, MAX_TRACKED_DIRECTORIES, Match, Survey, git};
 use crate::error::Result;
 use crate::host::Host;
 use crate::namespaces::Viewpoint;
@@ -115,7 +115,14 @@ impl Writer<'_> {
             && !is_unknown
             && let Some(hint) = hint_if_unmatched(text)
         {
-            self.lines.push(format!("{label} matches nothing in the paths of the volume that the command has: {hint}"));
+            self.lines.push(if self.survey.has_unsearched_directories && !text.starts_with('/') {
+                format!(
+                    "{label} matches nothing in the first {MAX_TRACKED_DIRECTORIES} directories. Beyond them, it holds \
+                     but does not follow renames: give an absolute path"
+                )
+            } else {
+                format!("{label} matches nothing in the paths of the volume that the command has: {hint}")
+            });
         }
     }
 
