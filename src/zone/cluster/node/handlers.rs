@@ -420,7 +420,12 @@ impl ZoneNode {
         let denied = |why: &str| rpc::RpcError::Denied(why.to_owned());
         let failed = |error: Error| refused(&error);
         let zone = joined.zone();
-        zone.be_current(ReadSet::Anything).map_err(failed)?;
+        // A member that has just been removed may not have heard of it.
+        zone.be_current(ReadSet::Anything).map_err(|error| {
+            rpc::RpcError::Unavailable(format!(
+                "the member that made the invitation cannot verify it ({error}): try again, or ask another member for one"
+            ))
+        })?;
         let key = invite_key(&request.token.hash());
         let only_witness = witness_invite_key(&request.token.hash());
         let (mut invite, mut ca, mut is_for_witness) = (None, None, false);
