@@ -202,3 +202,22 @@ fn a_removed_member_cannot_return_with_an_invitation_or_the_ca_key() {
     assert_eq!(admission(forged), Admission::Unknown);
     alone.close().unwrap();
 }
+
+#[test]
+fn closing_a_node_ends_a_request_that_waits_for_a_quorum() {
+    let machines = [1, 2].map(Machine::new);
+    let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
+    let a = nodes[0].create_zone("project", ROOT).unwrap();
+    let b = nodes[1].join(&nodes[0].invite(&a, TTL).unwrap()).unwrap();
+    nodes[0].close().unwrap();
+    std::thread::scope(|scope| {
+        let reader = scope.spawn(|| {
+            wait_until("the barrier says that the zone is closed", TIMEOUT, || {
+                let result = nexus_kernel::Zone::be_current(&**b.zone(), nexus_kernel::ReadSet::Anything);
+                Ok(result.is_err_and(|error| error.to_string().contains("closed")))
+            })
+        });
+        nodes[1].close().unwrap();
+        reader.join().unwrap().unwrap();
+    });
+}

@@ -144,7 +144,18 @@ impl Proposer {
     /// Queues commands, blocking while the queue is full. Must not be called from an async task.
     pub fn send(&self, queued: Queued) -> Result<()> {
         self.client.group.rest().note_use(Instant::now());
-        self.sender.blocking_send(queued).map_err(|_| Error::Unavailable("the zone is closed".into()))
+        self.sender.blocking_send(queued).map_err(|_| zone_closed())
+    }
+
+    /// Blocks on `work` until the proposer stops. The runtime may shut down after that, and its timers then panic.
+    pub(crate) fn block_while_open<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        self.runtime.block_on(async {
+            tokio::select! {
+                biased;
+                () = self.sender.closed() => Err(zone_closed()),
+                result = work => Ok(result),
+            }
+        })
     }
 
     /// Performs a ReadIndex request, shared with concurrent callers, and renews the read lease if possible. Must not be
@@ -153,7 +164,7 @@ impl Proposer {
         self.client.group.rest().note_use(Instant::now());
         let disconnection = &self.client.replica.disconnection;
         self.read_index_batcher
-            .request(until, || self.runtime.block_on(disconnection.interrupt(self.client.read_index(until))))
+            .request(until, || self.block_while_open(disconnection.interrupt(self.client.read_index(until)))?)
     }
 
     /// Renews the read lease in the background, where no commit or reader waits for it.
@@ -191,7 +202,7 @@ impl Proposer {
 
     /// Performs a ReadIndex request of its own, even while this member is offline.
     pub fn probe(&self, until: Instant) -> Result<u64> {
-        self.runtime.block_on(self.client.read_index(until))
+        self.block_while_open(self.client.read_index(until))?
     }
 
     /// Performs a ReadIndex request of its own, for as long as `check` succeeds. That is polled on the calling thread.
@@ -199,7 +210,7 @@ impl Proposer {
         self.client.group.rest().note_use(Instant::now());
         let mut request = std::pin::pin!(self.client.read_index(until));
         loop {
-            match self.runtime.block_on(async { tokio::time::timeout(POLL_INTERVAL, &mut request).await }) {
+            match self.block_while_open(async { tokio::time::timeout(POLL_INTERVAL, &mut request).await })? {
                 Ok(index) => return index.map_err(|_| no_quorum()),
                 Err(_) => check()?,
             }
@@ -225,7 +236,7 @@ impl Proposer {
                 }
             }
         };
-        self.runtime.block_on(async { tokio::time::timeout_at(until.into(), commit).await.ok() })
+        self.block_while_open(async { tokio::time::timeout_at(until.into(), commit).await }).ok()?.ok()
     }
 
     /// Calls `done` once the zone may have a quorum again. Keeps trying in the background until then, or until the
@@ -278,6 +289,10 @@ impl Proposer {
             task.abort();
         }
     }
+}
+
+fn zone_closed() -> Error {
+    Error::Unavailable("the zone is closed".into())
 }
 
 async fn run(client: Arc<LeaderClient>, mut queue: mpsc::Receiver<Queued>) {

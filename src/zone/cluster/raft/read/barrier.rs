@@ -154,10 +154,11 @@ impl ReadBarrier<'_> {
         let proposer = self.proposals.proposer();
         let voters = proposer.reachability();
         let began = steady_now();
-        let (may_have_quorum, listening) = proposer.runtime().block_on(async {
+        let polled = proposer.block_while_open(async {
             let nobody = Default::default();
             tokio::join!(voters.may_have_quorum(self.timeout / 2), voters.listening(&nobody))
         });
+        let Ok((may_have_quorum, listening)) = polled else { return false };
         // The poll of a process that was suspended meanwhile proves nothing.
         let was_suspended = steady_now().saturating_sub(began) > self.timeout;
         // The entries that this member is fetching can fill a slow link, so that no reply gets through.
