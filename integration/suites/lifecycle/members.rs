@@ -314,16 +314,28 @@ pub fn conditions(member: &Node) -> Check<Vec<Condition>> {
 
 /// Deletes the changes that the zone has rejected, which `status` must have reported. Returns the kept files.
 pub fn take_rejected(member: &Node) -> Check<Vec<Vec<u8>>> {
-    let directory = member.mount.data().join("zones/rejected");
-    let mut files = Vec::new();
     wait_until("the text of each failed save is kept", KEEP_TIMEOUT, || {
         Ok(conditions(member)?.iter().all(|condition| condition.kind != "zone_save_failed"))
     })?;
+    take_kept(member, |_| true)
+}
+
+/// Deletes the texts that a member has kept because it overwrote a file that it had read while it was cut off.
+pub fn take_displaced(member: &Node) -> Check<Vec<Vec<u8>>> {
+    take_kept(member, |list| list.contains("had changed while this node was cut off"))
+}
+
+fn take_kept(member: &Node, is_wanted: impl Fn(&str) -> bool) -> Check<Vec<Vec<u8>>> {
+    let directory = member.mount.data().join("zones/rejected");
+    let mut files = Vec::new();
     if !directory.exists() {
         return Ok(files);
     }
     for rejection in fs::read_dir(directory)? {
         let rejection = rejection?.path();
+        if !is_wanted(&fs::read_to_string(rejection.join("changes.txt")).unwrap_or_default()) {
+            continue;
+        }
         let conditions = conditions(member)?;
         let is_reported = conditions.iter().any(|condition| condition.kind == "zone_changes_rejected");
         ensure!(is_reported, "status is silent about {}: {conditions:?}", rejection.display());

@@ -18,6 +18,8 @@ pub struct Zone {
     pub members: Members,
     pub oracle: Oracle,
     pub allowance: Allowance,
+    /// The members on which the comparisons have read outdated files.
+    were_cut_off: Vec<usize>,
     steps: u32,
 }
 
@@ -25,7 +27,13 @@ impl Zone {
     /// Starts the machines, lets `life` take its steps, and checks the data directories.
     pub fn live(lab: &Lab, setup: Setup, life: impl FnOnce(&mut Zone) -> Check) -> Check {
         let members = Members::start(lab, setup)?;
-        let mut zone = Zone { members, oracle: Oracle::new(&lab.scratch)?, allowance: Allowance::default(), steps: 0 };
+        let mut zone = Zone {
+            members,
+            oracle: Oracle::new(&lab.scratch)?,
+            allowance: Allowance::default(),
+            were_cut_off: Vec::new(),
+            steps: 0,
+        };
         let result = life(&mut zone).and_then(|()| zone.members.cluster.shut_down());
         if result.is_err() {
             println!("    the end of each daemon's log:\n{}", zone.members.cluster.log_tail());
@@ -55,6 +63,9 @@ impl Zone {
     /// Applies file work to a member and to the oracle, as a part of a step.
     pub fn apply(&mut self, member: usize, work: &Work) -> Check {
         work.apply(&self.members.at(member)?.zone)?;
+        if self.were_cut_off.contains(&member) {
+            members::take_displaced(self.members.at(member)?)?;
+        }
         self.apply_to_oracle(work)
     }
 
@@ -112,6 +123,9 @@ impl Zone {
 
     /// Begins a fault, as a part of a step.
     pub fn begin(&mut self, fault: Fault) {
+        if let Fault::CutOff(member) = fault {
+            self.were_cut_off.push(member);
+        }
         self.allowance.fault = Some(fault);
     }
 
