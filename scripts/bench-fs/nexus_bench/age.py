@@ -92,7 +92,9 @@ def measure(lab: Lab) -> list[Table]:
     search_tree(lab, table)
     sync_database(lab, table)
     network = Network(lab, has_proxies=True)
-    read_images(lab, table, "Nexus", Volume(lab, *store_flags(lab, network), "--store-cache", "8M"), network)
-    read_images(lab, table, "JuiceFS", JuiceFs(lab, network, "--cache-size", 8), network)
+    read_images(lab, table, "Nexus", Volume(lab, *store_flags(lab, network)), network)
+    read_images(lab, table, "JuiceFS", JuiceFs(lab, network), network)
+    read_images(lab, table, "Nexus, small cache", Volume(lab, *store_flags(lab, network), "--store-cache", "8M"), network)
+    read_images(lab, table, "JuiceFS, small cache", JuiceFs(lab, network, "--cache-size", 8), network)
     table.add_ratios("Aged", "New")
     return [table]
