@@ -173,7 +173,10 @@ fn backup(backup: Option<&BackupStatus>) -> Finding {
 
 fn explain(condition: &Condition) -> Finding {
     let (check, mut fix) = remedy(condition.kind);
-    if condition.zone.is_some() && check == "stores" {
+    // A bucket's own settings are corrected in the same way, whoever uses it.
+    let is_bucket_setting =
+        matches!(condition.kind, ConditionKind::StoreRefusesDeletions | ConditionKind::StoreKeepsVersions);
+    if condition.zone.is_some() && check == "stores" && !is_bucket_setting {
         fix = "see `nexus-fuse zone store ZONE`, and the daemon's log on a member with access";
     }
     let level = if condition.is_error() { Level::Error } else { Level::Warning };
@@ -205,8 +208,8 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
         AttachmentUnconditional => ("stores", "write to the bucket from one machine only, or keep locks in a zone"),
         BackupFailing => ("backup", "check the store with `nexus-fuse store test URL`, then run `nexus-fuse flush`"),
         ZoneNotBackedUp => ("backup", "run `nexus-fuse zone backup ZONE` on a member that has a store"),
-        StoreRefusesDeletions => ("store", "allow deletions below the store's prefix, or accept that it only grows"),
-        StoreKeepsVersions => ("store", "add the lifecycle rule with the provider's tools"),
+        StoreRefusesDeletions => ("stores", "allow deletions below the store's prefix, or accept that it only grows"),
+        StoreKeepsVersions => ("stores", "add the lifecycle rule with the provider's tools"),
         ZoneBackupLost => ("backup", "look for further damage with `nexus-fuse scrub`"),
         ZoneBackupUnchecked => ("backup", "bring the zone's members back, then run `nexus-fuse flush`"),
         ZoneNotOpen => {
@@ -259,6 +262,17 @@ mod tests {
         let level = |available_bytes, total_bytes| space(&SpaceStatus { total_bytes, available_bytes }).level;
         assert_eq!([level(100 << 20, 1 << 30), level(4 << 30, 100 << 30)], [Level::Warning; 2]);
         assert_eq!([level(300 << 20, 1 << 30), level(6 << 30, 100 << 30), level(11 << 30, 1 << 50)], [Level::Ok; 3]);
+    }
+
+    #[test]
+    fn a_bucket_that_keeps_garbage_fails_the_check_of_stores() {
+        for kind in [ConditionKind::StoreRefusesDeletions, ConditionKind::StoreKeepsVersions] {
+            let mut condition = Condition::new(kind, "garbage stays");
+            let in_volume = explain(&condition);
+            condition.zone = Some("app".to_owned());
+            assert_eq!(in_volume.check, "stores");
+            assert_eq!(explain(&condition).fix, in_volume.fix);
+        }
     }
 
     #[test]
