@@ -103,6 +103,8 @@ fn lost_under_load(lab: &Lab) -> Check {
         let stop = AtomicBool::new(false);
         let point = far.mount.point().to_owned();
         let first = next;
+        // The backups of the earlier rounds are kept, and have none of this round's files.
+        let earlier = far.server.backups("volume")?;
         let (worked, lost) = std::thread::scope(|scope| {
             let worker = scope.spawn(|| {
                 let mut i = first;
@@ -111,8 +113,10 @@ fn lost_under_load(lab: &Lab) -> Check {
                 }
                 i
             });
-            let come =
-                wait_until("some backups are made", TIMEOUT, || Ok(far.server.backups("volume")?.len() > 2 + round));
+            let come = wait_until("some backups are made", TIMEOUT, || {
+                let backups = far.server.backups("volume")?;
+                Ok(backups.iter().filter(|backup| !earlier.contains(backup)).count() > 2 + round)
+            });
             let lost = come.and_then(|()| far.lose());
             stop.store(true, Ordering::Relaxed);
             (worker.join(), lost)

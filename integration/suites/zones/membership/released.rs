@@ -141,6 +141,11 @@ fn refuses_snapshots(lab: &Lab) -> Check {
     fs::create_dir(&store)?;
     let (store, data) = (format!("file://{}", store.display()), scratch.path().join("data"));
     let mut mount = lab.mount_on(&data, &scratch)?.with_arguments(&["--store", &store]);
+    // A volume with a store that the current build creates has format 3 from the start.
+    mount.set_binary(&old);
+    mount.start()?;
+    mount.stop()?;
+    mount.set_binary(&lab.binary);
     mount.start()?;
     fs::write(mount.point().join("file"), "content")?;
     mount.stop()?;

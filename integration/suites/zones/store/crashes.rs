@@ -77,6 +77,12 @@ fn verify_and_empty(bucket: &Bucket, node: &Node, files: &[TestFile]) -> Check {
     bucket.collect_down_to(node, 0)
 }
 
+/// Like [`verify_and_empty`], for a restored zone. That would otherwise keep the objects that it has found for a week.
+fn verify_and_empty_restored(bucket: &Bucket, node: &Node, files: &[TestFile]) -> Check {
+    node.ok("gc . --end-takeover")?;
+    verify_and_empty(bucket, node, files)
+}
+
 fn every_step(lab: &Lab) -> Check {
     let bucket = Bucket::start(lab)?;
     let mut cluster = zone_with_one_maintainer(&bucket)?;
@@ -104,7 +110,7 @@ fn restored_after(lab: &Lab, step: &str) -> Check {
     drop(cluster);
     let restored = bucket.restore("")?;
     Tool::shell("cat ./* >/dev/null").within(&restored.zone).ok()?;
-    verify_and_empty(&bucket, &restored, &[flushed])?;
+    verify_and_empty_restored(&bucket, &restored, &[flushed])?;
     Cluster::from(vec![restored]).finish()
 }
 
@@ -134,6 +140,6 @@ fn move_and_restore(lab: &Lab) -> Check {
     fs::create_dir(&restored.zone)?;
     crash_during(&mut restored, &second.restore_command(""), "fenced")?;
     restored.ok(&second.restore_command(""))?;
-    verify_and_empty(&second, &restored, &files)?;
+    verify_and_empty_restored(&second, &restored, &files)?;
     Cluster::from(vec![restored]).finish()
 }
