@@ -49,8 +49,10 @@ impl HostNetwork {
 /// The entries of a hosts file for loopback, which mean the sandbox's own. All other names must go to the relay.
 fn loopback_names(hosts: &str, hostname: &str, network: &[Rules]) -> String {
     let rules: Vec<_> = network.iter().flat_map(|rules| &rules.allow_host).collect();
-    // With rules for a name and for its address, the user means this machine's server, which may have a secret.
-    let allows_loopback = rules.iter().any(|rule| ["127.", "::1", "[::1"].iter().any(|start| rule.starts_with(start)));
+    // With rules for a name and for its address or a local port, the user means this machine's server. That may have a
+    // secret, which only the relay can add.
+    let allows_address = rules.iter().any(|rule| ["127.", "::1", "[::1"].iter().any(|start| rule.starts_with(start)));
+    let allows_loopback = allows_address || network.iter().any(|rules| !rules.allow_local.is_empty());
     let has_rule =
         |name: &str| rules.iter().any(|rule| rule.split(':').next().unwrap_or(rule).eq_ignore_ascii_case(name));
     let mut entries = String::new();
@@ -101,4 +103,23 @@ pub fn give_socket(sockets: &Channel) -> io::Result<bool> {
     let family = AddressFamily::from_raw(family);
     let socket = rustix::net::socket_with(family, SocketType::from_raw(kind), SocketFlags::CLOEXEC, None);
     sockets.send(&Message::Continue, socket.as_ref().ok().map(AsFd::as_fd).as_slice()).map(|()| true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_for_loopback_goes_to_the_relay_only_if_it_and_this_machine_are_allowed() {
+        let is_own = |hosts: &[&str], allow_local: &[u16]| {
+            let allow_host = hosts.iter().map(|host| host.to_string()).collect();
+            let rules = Rules { allow_host, allow_local: allow_local.to_vec(), ..Rules::default() };
+            loopback_names("127.0.0.1 localhost model.test\n", "laptop", &[rules]).contains("model.test")
+        };
+        assert!(is_own(&[], &[]));
+        assert!(is_own(&[], &[8443]));
+        assert!(is_own(&["model.test:8443"], &[]));
+        assert!(!is_own(&["model.test:8443", "127.0.0.1:8443"], &[]));
+        assert!(!is_own(&["model.test:8443"], &[8443]));
+    }
 }
