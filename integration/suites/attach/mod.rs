@@ -14,7 +14,7 @@ use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::{Mount, is_mount_point};
 use nexus_harness::random::Random;
-use nexus_harness::s3::Server;
+use nexus_harness::s3::{self, Server};
 use nexus_harness::scratch::Scratch;
 use nexus_harness::status;
 use nexus_harness::tool::{Tool, wait_until};
@@ -305,7 +305,14 @@ fn copies(lab: &Lab) -> Check {
     let large = Random::new(bench.seed).bytes(100 << 20);
     fs::write(bench.mounted("large"), &large)?;
     expect(&bench.in_bucket("large"), &large)?;
-    fs::write(bench.in_bucket("other"), &large)?;
+    // The server would compute the ETag of a file that was put into its directory again for each range that is read.
+    let login = format!("{}:{}", s3::KEYS.0, s3::KEYS.1);
+    Tool::new("curl")
+        .args(["--silent", "--show-error", "--fail", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3"])
+        .args(["--user", &login, "--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "--upload-file"])
+        .arg(bench.in_bucket("large"))
+        .arg(format!("{}/bucket/shared/other", bench.server.endpoint()))
+        .ok()?;
     let mut read = Vec::new();
     fs::File::open(bench.mounted("other"))?.read_to_end(&mut read)?;
     ensure!(read == large, "a large file has wrong content");
