@@ -466,6 +466,11 @@ impl Zones {
 
     fn recover(&self, name: &str, keep: &[String], yes: bool, user: u32) -> CodedResult<Reply> {
         let joined = self.named(name)?;
+        // Members that refuse a removed node look like lost ones, and a recovery would take their store over.
+        if joined.is_removed() || joined.confirm_removed() {
+            return Err(error!(InvalidState, "this node was removed from zone {name}, which has gone on without it")
+                .hint("copy out the files that you need, then run `nexus-fuse zone leave`"));
+        }
         let report = joined.report()?;
         let keep = keep.iter().map(|member| find_member(&joined, member)).collect::<Result<Vec<_>, _>>()?;
         let plan = plan_recovery(&report.group.membership, joined.member(), &keep).map_err(|why| match why {

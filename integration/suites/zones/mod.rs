@@ -439,6 +439,12 @@ fn leaving(lab: &Lab) -> Check {
     fs::write(cluster.at(1)?.path("after the removal"), "x")?;
     // A member that was removed while it was down is not readmitted.
     gone.mount.start()?;
+    // Even before it knows that, it cannot take the members that refuse it for lost.
+    wait_until("a recovery is refused", TIMEOUT, || {
+        let refused = gone.zone(&["recover", "zone", "--yes"]).run()?;
+        ensure!(refused.code != 0, "a removed member has split the zone: {refused:?}");
+        Ok(refused.err.contains("was removed from"))
+    })?;
     let zone = cluster.at(0)?.status()?;
     ensure!(zone.members.len() == 2, "{zone:?}");
     ensure!(!gone.path("after the removal").exists(), "a removed member receives changes");
@@ -451,6 +457,8 @@ fn leaving(lab: &Lab) -> Check {
         fs::write(gone.path("x"), "x").is_err() && start_time.elapsed() < PROMPT,
         "a removed member's write did not fail promptly"
     );
+    let advice = gone.command("doctor .").run()?.out;
+    ensure!(advice.contains("zone leave ZONE") && !advice.contains("zone destroy"), "{advice}");
     // Its stale replica cannot be mounted elsewhere, or used to invite.
     let invite = cluster.at(0)?.invite()?;
     let elsewhere = gone.mount.point().join("elsewhere");

@@ -216,7 +216,7 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
             ("peers", "restore the damaged file, or run `nexus-fuse zone destroy ZONE --here` and join again")
         }
         ZoneNotMounted => ("peers", "fix what the daemon's log names, and mount the volume again"),
-        ZoneRemoved => ("peers", "run `nexus-fuse zone destroy ZONE --here`, and join again with a new invitation"),
+        ZoneRemoved => ("peers", "run `nexus-fuse zone leave ZONE`, and join again with a new invitation"),
         ZoneNoQuorum => ("peers", "start the members, and check the network and the firewalls between them"),
         ZoneSaveFailed => ("peers", "bring the other members back, and free space on this node's disk"),
         ZoneChangesRejected => ("peers", "read each changes.txt, copy back what you need, then delete the directories"),

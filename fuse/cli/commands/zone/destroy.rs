@@ -56,10 +56,12 @@ pub fn run(args: &DestroyArgs) -> CommandResult {
             } else {
                 format!("give the zone's name: `nexus-fuse zone destroy {}{flag} --yes`", target.key)
             };
+            let last_copies =
+                if here { " Unlike `zone leave`, it does not check for the last copy of a file." } else { "" };
             return Err(error!(
                 InvalidInput,
                 "this would permanently delete all files of zone {zone} on {scope}, also those in its snapshots and \
-                 branches. To confirm, {confirm}"
+                 branches.{last_copies} To confirm, {confirm}"
             ));
         }
         let user = rustix::process::getuid().as_raw();

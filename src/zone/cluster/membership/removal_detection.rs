@@ -63,7 +63,8 @@ impl JoinedZone {
 
     /// Asks the other members whether this node was removed. Returns `true` if at least one says so and none disagrees.
     /// Must not be called from an async task.
-    pub(crate) fn confirm_removed(&self) -> bool {
+    #[doc(hidden)]
+    pub fn confirm_removed(&self) -> bool {
         let members = self.zone().group().status().membership.members;
         let others = members.iter().filter(|(id, _)| **id != self.member());
         let replies: Vec<bool> = others.filter_map(|(id, about)| self.links().has_revoked_us(*id, about)).collect();
