@@ -225,6 +225,10 @@ pub struct StoreStatus {
     /// Whether it is in memory, and so lost when the daemon exits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub volatile: bool,
+    /// Whether it has a key.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypted: bool,
     /// Maximum concurrent requests, if limited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_requests: Option<u32>,

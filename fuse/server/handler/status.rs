@@ -187,6 +187,7 @@ fn store_status(
 ) -> StoreStatus {
     StoreStatus {
         volatile: place.url.is_volatile(),
+        encrypted: place.coding.key.is_some(),
         waiting_bytes,
         ..requests(name, &place.url.to_string(), limits, traffic)
     }
@@ -198,6 +199,7 @@ fn requests(name: &str, url: &str, limits: StoreLimits, traffic: &StoreStats) ->
         name: name.to_owned(),
         url: url.to_owned(),
         volatile: false,
+        encrypted: false,
         max_requests: limits.max_requests,
         upload_limit: limits.upload,
         download_limit: limits.download,

@@ -18,6 +18,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("content is compressed and encrypted, and its key is needed", transformed),
         Case::new("keys are rotated", rotated),
         Case::new("a key that would encrypt nothing is refused", useless),
+        Case::new("adding a store says what is not encrypted", mixed),
     ]
 }
 
@@ -155,4 +156,30 @@ fn useless(lab: &Lab) -> Check {
     plain.stop()?;
     refused()?;
     plain.fsck()
+}
+
+fn mixed(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "mixed")?;
+    let key = scratch.path().join("key");
+    write_key(&key, &[("first", 1)])?;
+    let source = format!("file:{}", key.display());
+    let add = |far: &RemoteVolume, name: &str, flags: &[&str]| -> Check<String> {
+        let url = format!("file://{}/{name}", scratch.path().display());
+        let command = far.mount.program().args(["store", "add", name, &url]).args(flags);
+        let added = command.arg("--mount").arg(far.mount.point()).run()?;
+        added.check().map(|()| added.err)
+    };
+    let plain = RemoteVolume::new(lab, "plain")?;
+    let said = add(&plain, "also-plain", &[])?;
+    ensure!(!said.contains("encrypted"), "{said}");
+    let said = add(&plain, "secret", &["--key", &source])?;
+    ensure!(said.contains("stay in store default, which is NOT encrypted"), "{said}");
+    plain.finish()?;
+
+    let encrypted = RemoteVolume::with(lab, "encrypted", &["--store-key", &source])?;
+    let said = add(&encrypted, "also-secret", &["--key", &source])?;
+    ensure!(!said.contains("encrypted"), "{said}");
+    let said = add(&encrypted, "open", &[])?;
+    ensure!(said.contains("store open is NOT encrypted"), "{said}");
+    encrypted.finish()
 }

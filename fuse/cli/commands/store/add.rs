@@ -6,7 +6,7 @@ use clap::Args;
 use nexus::cloud::NO_FENCING_RISK;
 use nexus::config::{Compression, KeySource, compression_name, fsync_name, parse_compression, parse_fsync};
 use nexus_client::find;
-use nexus_control::{Request, StorePlace};
+use nexus_control::{Request, Status, StorePlace};
 use nexus_errors::Context;
 use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::util::text::printable;
@@ -15,7 +15,7 @@ use super::common::TIMEOUT;
 use super::set::{BACKUPS_HELP, begin_backups};
 use crate::args::{LimitArgs, LocationArgs};
 use crate::exit::CommandResult;
-use crate::output::print_lines;
+use crate::output::{print_lines, warn};
 use crate::progress::Progress;
 
 const EXAMPLES: &str = "\
@@ -102,6 +102,9 @@ pub fn run(args: &AddArgs) -> CommandResult {
             ));
         }
     }
+    if let Some(warning) = volume.status(TIMEOUT).ok().and_then(|status| unencrypted_part(args, &status)) {
+        warn(&warning);
+    }
     match credentials {
         Some(from) => lines.push(format!("The daemon reads its credentials from {}", printable(&from.file))),
         None if url.is_bucket() => lines.push(
@@ -120,4 +123,22 @@ pub fn run(args: &AddArgs) -> CommandResult {
         );
     }
     print_lines(&lines)
+}
+
+/// Says what leaves the machine in the clear, if the user has asked for encryption elsewhere in the volume.
+fn unencrypted_part(args: &AddArgs, status: &Status) -> Option<String> {
+    let mut stores = status.store.iter().chain(&status.stores);
+    if args.key.is_none() {
+        let (name, encrypted) = (&args.name, &stores.find(|store| store.encrypted)?.name);
+        return Some(format!(
+            "unlike store {encrypted}, store {name} is NOT encrypted. To encrypt it, run `nexus-fuse store rm {name}` \
+             before you place anything there, and add it again with --key"
+        ));
+    }
+    let of_backups = status.backup.as_ref()?.store.as_ref()?;
+    stores.any(|store| store.name == *of_backups && !store.encrypted).then(|| {
+        format!(
+            "the volume's backups, with the names of all its files, stay in store {of_backups}, which is NOT encrypted"
+        )
+    })
 }
