@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use nexus::data_dir::{DataDir, Layout};
 use nexus_client::find;
-use nexus_control::{ControlError, Request};
+use nexus_control::{BackupStatus, ControlError, Request};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_mount::mounting::{self as mount, Unmount};
 use nexus_mount::remote::{Farewell, RemoteMount};
@@ -18,7 +18,7 @@ use rustix::fs::inotify;
 use super::{branch, flush};
 use crate::exit::CommandResult;
 use crate::mount_helper::{UmountCall, enter_namespace, is_in_other_namespace};
-use crate::output::{count, size, warn};
+use crate::output::{count, duration, size, warn};
 use crate::progress::Progress;
 
 /// How long to wait for the daemon to close the volume.
@@ -181,6 +181,7 @@ fn unmount_volume(
         return unmount_one_of_several(volume, &mount.target, mount.target == *first, how, !others.is_empty());
     }
     let waiting = volume.as_ref().and_then(flush::pending_bytes).unwrap_or(0);
+    let backup = volume.as_ref().filter(|_| waiting > 0).and_then(|volume| volume.status(REQUEST_TIMEOUT).ok()?.backup);
     let files = volume.as_ref().map_or(0, pending_files);
     let attached = volume.clone();
     let data = volume.and_then(|volume| volume.data);
@@ -216,6 +217,11 @@ fn unmount_volume(
              uploads it first)",
             size(waiting)
         ));
+    }
+    if let Some(BackupStatus { age_sec, .. }) = backup {
+        let missing = |sec: u64| format!("lack all changes of the last {}", duration(sec.max(1)));
+        let missing = age_sec.map_or("find nothing".to_owned(), missing);
+        warn(&format!("until then, a restore from the store may {missing}, so keep the data directory"));
     }
     if files > 0 {
         warn(&format!(

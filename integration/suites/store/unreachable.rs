@@ -220,6 +220,7 @@ fn unmounting(lab: &Lab) -> Check {
     far.file("late", 3 << 20)?;
     let reported = Tool::new(&lab.binary).arg("umount").arg(far.mount.point()).run()?;
     ensure!(reported.code == 0 && reported.err.contains("umount --wait"), "{reported:?}");
+    ensure!(reported.err.contains("a restore from the store may lack"), "{reported:?}");
     far.mount.ended()?;
     far.mount.fsck()
 }
