@@ -1,10 +1,13 @@
 //! `nexus-fuse gc`: frees the space of deleted content now.
 
+use std::io::IsTerminal;
+
 use clap::Args;
 use nexus::state::ConditionKind;
 use nexus_client::{find, notice};
 use nexus_control::format::rfc3339;
 use nexus_control::{BackupRequest, calls};
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
@@ -43,6 +46,9 @@ pub struct GcArgs {
 pub fn run(args: &GcArgs) -> CommandResult {
     let volume = find::by_name(args.volume.name(), None)?;
     if !args.dry_run {
+        if args.volume.name().is_none() && std::io::stdin().is_terminal() {
+            check_is_meant(&volume)?;
+        }
         if args.end_takeover {
             volume.send(BackupRequest::EndTakeovers)?;
         }
@@ -88,6 +94,20 @@ pub fn run(args: &GcArgs) -> CommandResult {
     let mut lines = table(["TYPE", "COUNT", "RECLAIMABLE"], rows);
     lines.extend(still_kept(&volume, args));
     args.format.print(&lines, &json)
+}
+
+/// Refuses to drop the backups of the default volume for a person who is in another one. Scripts may rely on the default.
+fn check_is_meant(volume: &find::Volume) -> CodedResult<()> {
+    let Some(other) = find::other_around_here(volume) else { return Ok(()) };
+    let kept = volume.call(calls::status())?.backup.and_then(|backup| backup.kept);
+    if kept.is_some_and(|kept| kept.is_default && kept.count > 1) {
+        return Err(error!(InvalidInput, "this would drop the earlier backups of the default volume").hint(format!(
+            "name the volume that you mean: {} or {}",
+            other.name(),
+            volume.name()
+        )));
+    }
+    Ok(())
 }
 
 /// The live content that the daemon has copied in compactions so far, if it says.

@@ -412,11 +412,16 @@ fn announced(volume: Volume) -> Volume {
     volume
 }
 
+/// The volume of the current directory, unless that is `chosen`.
+#[doc(hidden)]
+pub fn other_around_here(chosen: &Volume) -> Option<Volume> {
+    let real = |volume: &Volume| volume.data.as_deref().map(resolve);
+    around(&std::env::current_dir().ok()?).filter(|other| real(other) != real(chosen))
+}
+
 /// Whoever runs a command inside another volume is unlikely to mean the default one.
 fn warn_if_within_another(default: &Volume) {
-    let real = |volume: &Volume| volume.data.as_deref().map(resolve);
-    let here = std::env::current_dir().ok().and_then(|here| around(&here));
-    if let Some(other) = here.filter(|other| real(other) != real(default)) {
+    if let Some(other) = other_around_here(default) {
         let name = other.name();
         warn(&format!(
             "that is the default volume, not the one of the current directory: give --mount {name} for that"

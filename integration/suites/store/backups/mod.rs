@@ -13,7 +13,7 @@ use nexus_harness::tree;
 use rustix::process::Signal;
 
 use self::fixture::{BackedUp, Kind, Site, write_files};
-use super::TIMEOUT;
+use super::{RemoteVolume, TIMEOUT};
 
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
@@ -38,11 +38,27 @@ pub fn cases() -> Vec<Case> {
         ]);
     }
     cases.push(Case::new("backups: turning them off respects a set time", turned_off));
+    cases.push(Case::new("backups: a person in another volume cannot drop them by mistake", gc_elsewhere));
     for (kind, of) in [(Kind::Volume, "a volume"), (Kind::ZoneWithStore, "a zone with a store")] {
         let name = format!("backups: the dead part of an object is accounted for, of {of}");
         cases.push(Case::new(name, move |lab| partly_dead(lab, kind)));
     }
     cases
+}
+
+fn gc_elsewhere(lab: &Lab) -> Check {
+    let (default, other) = (RemoteVolume::new(lab, "default")?, RemoteVolume::new(lab, "other")?);
+    for bytes in [1000, 2000] {
+        default.file("file", bytes)?;
+        default.flush(lab)?;
+    }
+    let gc = |tool: Tool| tool.env("NEXUS_DATA", default.mount.data()).within(other.mount.point()).ok();
+    let typed = gc(Tool::python("import pty, sys; pty.spawn([sys.argv[1], 'gc'])").arg(&lab.binary))?;
+    ensure!(typed.contains("would drop the earlier backups") && !typed.contains("freed"), "{typed}");
+    let scripted = gc(Tool::new(&lab.binary).arg("gc"))?;
+    ensure!(scripted.contains("dropped"), "{scripted}");
+    default.finish()?;
+    other.finish()
 }
 
 fn partly_dead(lab: &Lab, kind: Kind) -> Check {
