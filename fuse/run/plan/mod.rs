@@ -62,6 +62,7 @@ use crate::rules::limit::SizeLimit;
 use crate::rules::{Variable, Warnings};
 use crate::saved::Grants;
 use crate::site::{Answers, Site, remote};
+use crate::start::denials::Liftable;
 
 const DEFAULT_KEEP_SEC: u64 = 7 * 24 * 3600;
 const LOGS_READS: &str = "--no-read-log applies only to tracked directories, so this run's reads are logged";
@@ -98,8 +99,7 @@ pub struct Plan {
     /// The rules that the daemon compares with its files before the start, for further warnings.
     pub(crate) to_check: Option<RightsSpec>,
     pub(crate) context: Option<PlannedContext>,
-    /// The values that `--lift` takes.
-    pub(crate) liftable: Vec<String>,
+    pub(crate) liftable: Liftable,
 }
 
 /// The manifest of `--context`.
@@ -235,7 +235,7 @@ impl Inputs {
             home: lasting,
             prompt_hint: policy.preset.as_ref().and_then(|settings| settings.prompt_hint(&policy.command)),
             context,
-            liftable: policy.worth_lifting.clone(),
+            liftable: Liftable { rules: policy.worth_lifting.clone(), of_preset: policy.preset_patterns.clone() },
             saved: policy.saved.clone(),
             prompts: None,
             expects_hook: false,

@@ -2,18 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::os::fd::AsFd;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use nexus_client::notice::{shell_word, warn};
-use nexus_control::{PortGrant, RunStatus, calls};
+use nexus_control::{PortGrant, RawPath, RunStatus, calls};
 use nexus_errors::CodedResult;
 use nexus_sandbox::Monitor;
 use nexus_services::api::{Connection, LogFilter};
 use rustix::termios::{LocalModes, tcgetattr};
 
+use super::denials::{Attempt, Liftable};
 use super::hosts::{self, MissingRule};
 use super::servers::Servers;
-use super::summary::lift_for;
 use crate::preset::ACP_IS_ON;
 use crate::site::Site;
 use crate::status::{Denial, Server, Status};
@@ -33,7 +34,7 @@ pub struct Advisor {
     status: Status,
     /// What the file has.
     written: Status,
-    liftable: Vec<String>,
+    liftable: Liftable,
     /// Whether a person reads standard error.
     is_watched: bool,
     run: Option<Followed>,
@@ -57,7 +58,7 @@ struct Followed {
 }
 
 impl Advisor {
-    pub fn new(status: Status, liftable: Vec<String>, is_watched: bool) -> Advisor {
+    pub fn new(status: Status, liftable: Liftable, is_watched: bool) -> Advisor {
         Advisor { written: status.clone(), status, liftable, is_watched, ..Advisor::default() }
     }
 
@@ -180,13 +181,18 @@ impl Advisor {
         let page = page?;
         *log_cursor = Some(page.next);
         let events = page.events.into_iter().filter(|event| event.generation == run.generation);
-        for path in events.filter_map(|event| event.path) {
-            let path = path.0.strip_prefix(&run.directory.0).unwrap_or(&path.0);
-            let lift = lift_for(run, path, &self.liftable);
+        for event in events {
+            let Some(RawPath(absolute)) = event.path else { continue };
+            let path = absolute.strip_prefix(&run.directory.0).unwrap_or(&absolute);
+            let project = site.remote().map_or(&run.directory.0, |remote| &remote.directory);
+            let lift = self
+                .liftable
+                .rule_for(&absolute, Attempt::of(&event.detail))
+                .map(|rule| if rule.has_exemptions { project.join(path) } else { PathBuf::from(rule.text) });
             self.status.paths.add(Denial {
                 target: path.display().to_string(),
                 reason: "denied by the rules".to_owned(),
-                grant: lift.map(|rule| format!("{allow} --lift {}", shell_word(rule))),
+                grant: lift.map(|rule| format!("{allow} --lift {}", shell_word(&rule))),
             });
         }
         Ok(())

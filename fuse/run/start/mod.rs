@@ -2,6 +2,7 @@
 
 mod advisor;
 mod automounts;
+pub(crate) mod denials;
 mod home;
 mod hosts;
 mod identity;
@@ -212,11 +213,7 @@ fn supervise(
     }
     let has_kept_files = session.end(
         wants_summary,
-        summary::Advice {
-            liftable: &liftable,
-            remote_project: site.remote().map(|remote| &*remote.directory),
-            has_failed: !matches!(result, Ok(0)),
-        },
+        summary::Advice { liftable: Some(&liftable), remote_project: site.remote().map(|remote| &*remote.directory) },
     );
     let has_kept_editor = prompts.finish(run.as_ref(), &mut notices);
     for notice in &notices {

@@ -1,6 +1,6 @@
 //! The closing summary of a run, on standard error.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use nexus_client::find::Volume;
@@ -11,8 +11,8 @@ use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{Connection, Event, LogFilter};
 
+use super::denials::{Attempt, Liftable};
 use super::hosts::UnreachedHosts;
-use crate::rules::{GIT_RULE, covers};
 
 /// What a sandbox withholds without noticing.
 pub const IF_SOMETHING_WAS_MISSING: &str = "if the command missed a file or variable, --explain shows what it sees, and \
@@ -20,46 +20,53 @@ pub const IF_SOMETHING_WAS_MISSING: &str = "if the command missed a file or vari
 /// The most paths and rules that are named.
 const MAX_NAMED: usize = 5;
 
+/// The denied paths of a run, each with the most that the command has tried there.
+type Denied = BTreeMap<PathBuf, Attempt>;
+
 /// What decides the advice about denied paths.
 #[derive(Clone, Copy, Default)]
 pub struct Advice<'a> {
-    /// The values for `--lift`.
-    pub liftable: &'a [String],
+    /// Without it, there is no advice.
+    pub liftable: Option<&'a Liftable>,
     /// Where the command sees its project, if that is on a server.
     pub remote_project: Option<&'a Path>,
-    pub has_failed: bool,
 }
 
 impl Advice<'_> {
-    fn print(self, run: &RunStatus, denied: &BTreeSet<PathBuf>) {
+    fn print(self, run: &RunStatus, denied: &Denied) {
+        let Some(liftable) = self.liftable else { return };
         let mut by_rule = BTreeMap::new();
-        for path in denied {
-            if let Some(rule) = lift_for(run, path, self.liftable) {
-                by_rule.insert(rule, path);
+        for (path, attempt) in denied {
+            if let Some(rule) = liftable.rule_for(&run.directory.0.join(path), *attempt) {
+                by_rule.insert(rule, (path, *attempt));
             }
         }
-        // A program that lacks its variables goes on with defaults, and nothing else shows that.
-        let has_variables = |path: &Path| {
-            path.file_name()
-                .and_then(|name| name.to_str())
-                .is_some_and(|name| name.split('.').any(|part| ["env", "vars", "tfvars"].contains(&part)))
-        };
         // The flags take the files of a server only by their whole paths.
         let here =
             if self.remote_project.is_some() { PathBuf::new() } else { std::env::current_dir().unwrap_or_default() };
         let project = self.remote_project.unwrap_or(&run.directory.0);
         let mut by_rule = Vec::from_iter(by_rule);
-        by_rule.sort_by_key(|(_, path)| !has_variables(path));
-        for (rule, path) in by_rule.into_iter().take(MAX_NAMED) {
-            if self.has_failed || !has_variables(path) {
-                warn(&format!("--lift {} would allow {}", shell_word(&rule), path.display()));
-                continue;
-            }
-            let path = project.join(path);
-            let path = shell_word(path.strip_prefix(&here).unwrap_or(&path));
-            warn(&format!("{path} was hidden from the command: --read {path} would show it"));
+        by_rule.sort_by_key(|(_, (path, _))| !has_variables(path));
+        for (rule, (path, attempt)) in by_rule.into_iter().take(MAX_NAMED) {
+            let absolute = project.join(path);
+            let file = shell_word(absolute.strip_prefix(&here).unwrap_or(&absolute));
+            warn(&match (rule.has_exemptions, attempt) {
+                (true, Attempt::FilteredRead) => {
+                    format!("the command saw {file} without its secrets: --read {file} would show them")
+                }
+                (true, Attempt::Lookup) => format!("{file} was hidden from the command: --read {file} would show it"),
+                (true, Attempt::Change) => format!("--lift {file} would allow {}", path.display()),
+                (false, _) => format!("--lift {} would allow {}", shell_word(rule.text), path.display()),
+            });
         }
     }
+}
+
+/// A program that lacks its variables goes on with defaults, and nothing else shows that.
+fn has_variables(path: &Path) -> bool {
+    path.file_name()
+        .and_then(|name| name.to_str())
+        .is_some_and(|name| name.split('.').any(|part| ["env", "vars", "tfvars"].contains(&part)))
 }
 
 /// Says what has gone wrong in a run, and with `is_wanted`, what it has done.
@@ -91,17 +98,11 @@ pub(super) fn print_held(report: HoldReport, is_wanted: bool, advice: Advice<'_>
     if is_wanted && let Some(project) = advice.remote_project {
         let mut run = RunStatus::default();
         run.directory = RawPath(project.to_owned());
-        advice.print(&run, &report.withheld.into_iter().map(|path| path.0).collect());
+        advice.print(&run, &report.withheld.into_iter().map(|path| (path.0, Attempt::Lookup)).collect());
     }
     for notice in &report.notices {
         warn(notice);
     }
-}
-
-/// The value of `--lift` that would allow a denied path, which is absolute or relative to the run's directory.
-pub(super) fn lift_for(run: &RunStatus, path: &Path, liftable: &[String]) -> Option<String> {
-    let absolute = run.directory.0.join(path);
-    liftable.iter().find(|rule| covers(if *rule == GIT_RULE { ".git" } else { rule }, &absolute)).cloned()
 }
 
 /// The size of a run's diff in words, once that has been counted.
@@ -119,13 +120,13 @@ pub fn changes(run: &RunStatus) -> Option<String> {
     Some(text)
 }
 
-fn headline(volume: &Volume, run: &RunStatus, denied: &BTreeSet<PathBuf>) -> String {
+fn headline(volume: &Volume, run: &RunStatus, denied: &Denied) -> String {
     let mut line = format!("run {}: {}", run.number, changes(run).as_deref().unwrap_or("ended"));
     if let Some(held) = run.held {
         line += &format!(", {held} held");
     }
     if !denied.is_empty() {
-        let named = denied.iter().take(MAX_NAMED).map(|path| path.display().to_string());
+        let named = denied.keys().take(MAX_NAMED).map(|path| path.display().to_string());
         let named: Vec<_> = named.chain((denied.len() > MAX_NAMED).then(|| "...".to_owned())).collect();
         line += &format!(", {} denied ({})", denied.len(), named.join(", "));
     }
@@ -146,9 +147,14 @@ fn headline(volume: &Volume, run: &RunStatus, denied: &BTreeSet<PathBuf>) -> Str
 }
 
 /// The paths that a run was denied, relative to its directory if they are in it.
-fn denied_paths(volume: &Volume, run: &RunStatus) -> CodedResult<BTreeSet<PathBuf>> {
-    let paths = events(volume, run, "denied")?.into_iter().filter_map(|event| event.path);
-    Ok(paths.map(|path| path.0.strip_prefix(&run.directory.0).unwrap_or(&path.0).to_owned()).collect())
+fn denied_paths(volume: &Volume, run: &RunStatus) -> CodedResult<Denied> {
+    let mut denied = Denied::new();
+    for event in events(volume, run, "denied")? {
+        let (Some(RawPath(path)), attempt) = (event.path, Attempt::of(&event.detail)) else { continue };
+        let most = denied.entry(path.strip_prefix(&run.directory.0).unwrap_or(&path).to_owned()).or_insert(attempt);
+        *most = attempt.max(*most);
+    }
+    Ok(denied)
 }
 
 /// Names the hosts that a run did not reach, if another process has followed it.

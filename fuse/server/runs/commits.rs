@@ -1,38 +1,113 @@
-//! Counts the commits of a run or a step, which its diff leaves out like ignored files.
+//! Reads from the reflogs what a run or a step has done to git's history, which its diff leaves out like ignored files.
 
 use std::collections::HashSet;
 
+use nexus::remote::messages::status_name;
 use nexus_control::{GitCounts, PathArgument, PathSelection, RawPath, RunStatus};
+use nexus_history::ChangeStatus;
+use nexus_history::rules::git::reflog::new_ids;
+use nexus_kernel::util::text::printable;
 
 use super::diffs::RunDiff;
-use super::history::Reader;
+use super::history::{Reader, flags_for};
 use super::steps::log::Extent;
 
-/// Returns `None` unless `diffs`, which are of `extent`, have left out a repository.
-pub(super) fn count(run: &RunStatus, reader: &Reader<'_>, extent: Extent<'_>, diffs: &[RunDiff]) -> Option<GitCounts> {
-    let mut reflogs = PathSelection { all: true, ..PathSelection::default() };
-    for diff in diffs {
-        for path in diff.left_out() {
-            let path = RawPath(diff.top.join(path));
-            if path.0.ends_with(".git") || run.repository.as_ref() == Some(&path) {
-                let logs = RawPath(path.0.join("logs/refs/heads"));
-                reflogs.paths.push(PathArgument { typed: logs.clone(), absolute: Some(logs) });
+const BRANCH_LOGS: &str = "logs/refs/heads";
+const STASH_LOG: &str = "logs/refs/stash";
+/// The most branches that a notice names.
+const MAX_NAMED: usize = 5;
+
+#[derive(Default)]
+pub(super) struct GitChanges {
+    pub counts: GitCounts,
+    deleted_branches: Vec<String>,
+    /// Those that may lack commits which they had.
+    reset_branches: Vec<String>,
+    removed_stashes: u64,
+}
+
+impl GitChanges {
+    /// Returns `None` unless `diffs`, which are of `extent`, have left out a repository.
+    pub(super) fn read(
+        run: &RunStatus,
+        reader: &Reader<'_>,
+        extent: Extent<'_>,
+        diffs: &[RunDiff],
+    ) -> Option<GitChanges> {
+        let left_out = diffs.iter().flat_map(|diff| diff.left_out().iter().map(|path| RawPath(diff.top.join(path))));
+        let repositories: Vec<_> =
+            left_out.filter(|path| path.0.ends_with(".git") || run.repository.as_ref() == Some(path)).collect();
+        if repositories.is_empty() {
+            return None;
+        }
+        let logs = repositories.iter().flat_map(|dir| [BRANCH_LOGS, STASH_LOG].map(|log| RawPath(dir.0.join(log))));
+        let paths = logs.map(|log| PathArgument { typed: log.clone(), absolute: Some(log) }).collect();
+        let mut changes = GitChanges::default();
+        changes.counts.paths = repositories.len() as u64;
+        // Without a reflog, the repository is only said to have changed.
+        for diff in reader(extent, &PathSelection { all: true, paths, ..PathSelection::default() }).unwrap_or_default()
+        {
+            for (index, change) in diff.paths(false).enumerate() {
+                let Some([old, new]) = diff.texts(index) else { continue };
+                let path = change.path.0.to_string_lossy();
+                let Some((_, branch)) = path.split_once(&format!("{BRANCH_LOGS}/")) else {
+                    let kept: HashSet<_> = new_ids(&new).collect();
+                    changes.removed_stashes += new_ids(&old).filter(|id| !kept.contains(id)).count() as u64;
+                    continue;
+                };
+                let [old, new] = [&old, &new].map(|log| String::from_utf8_lossy(log));
+                changes.counts.commits += added_commits(&old, &new);
+                if change.status == status_name(ChangeStatus::Deleted) && !old.is_empty() {
+                    changes.deleted_branches.push(printable(branch).to_string());
+                } else if is_reset(&old, &new) {
+                    changes.reset_branches.push(printable(branch).to_string());
+                }
             }
         }
+        Some(changes)
     }
-    if reflogs.paths.is_empty() {
-        return None;
-    }
-    let mut counts = GitCounts { paths: reflogs.paths.len() as u64, commits: 0 };
-    // Without a reflog, the repository is only said to have changed.
-    for diff in reader(extent, &reflogs).unwrap_or_default() {
-        for index in 0..diff.paths(false).count() {
-            if let Some([old, new]) = diff.texts(index) {
-                counts.commits += added_commits(&String::from_utf8_lossy(&old), &String::from_utf8_lossy(&new));
-            }
+
+    /// Names what the owner's repositories have lost. A run on a branch has changed only its own copy.
+    pub(super) fn notice(&self, run: &RunStatus) -> Option<String> {
+        let mut parts = Vec::new();
+        for (verb, names) in [("deleted", &self.deleted_branches), ("reset", &self.reset_branches)] {
+            let noun = if names.len() == 1 { "branch" } else { "branches" };
+            let more = if names.len() > MAX_NAMED { " and more" } else { "" };
+            let named: Vec<_> = names.iter().take(MAX_NAMED).map(String::as_str).collect();
+            parts.extend((!named.is_empty()).then(|| format!("{verb} the {noun} {}{more}", named.join(", "))));
         }
+        match self.removed_stashes {
+            0 => {}
+            1 => parts.push("removed 1 stash".to_owned()),
+            many => parts.push(format!("removed {many} stashes")),
+        }
+        (!parts.is_empty() && run.branch.is_none()).then(|| {
+            format!(
+                "in your git repository, the run has {}. `nexus-fuse undo {}` takes that back",
+                parts.join("; "),
+                flags_for(run)
+            )
+        })
     }
-    Some(counts)
+}
+
+/// Compares two versions of a branch's reflog. A branch is reset if it has been moved to a commit from before its old tip
+/// or from elsewhere, or if its log has been replaced by one that does not start at that tip.
+fn is_reset(old: &str, new: &str) -> bool {
+    let Some(tip) = old.lines().next_back().and_then(|line| line.split(' ').nth(1)) else { return false };
+    let known: HashSet<_> = old.lines().collect();
+    // The tip, and the commits that the branch has reached from it.
+    let mut descendants = HashSet::from([tip]);
+    let mut is_reset = false;
+    for line in new.lines().filter(|line| !known.contains(line)) {
+        let (mut ids, message) = (line.split(' '), line.split_once('\t').map_or("", |(_, message)| message));
+        let (Some(from), Some(to)) = (ids.next(), ids.next()) else { continue };
+        if descendants.contains(from) && !["reset:", "branch: Reset"].iter().any(|action| message.starts_with(action)) {
+            descendants.insert(to);
+        }
+        is_reset = !descendants.contains(to);
+    }
+    is_reset
 }
 
 /// Compares two versions of a reflog. An amended commit counts once.

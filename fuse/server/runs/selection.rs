@@ -7,10 +7,11 @@ use nexus_control::{PathSelection, RawPath, RunKind, RunPart, RunPointStatus, Ru
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 
+use super::commits::GitChanges;
 use super::diffs::RunDiff;
 use super::ledger::{Unreadable, versions_gone};
 use super::steps::log::StepLog;
-use super::{Context, commits, tracked};
+use super::{Context, tracked};
 use crate::snapshots::Places;
 
 /// The most runs whose changes one list counts.
@@ -185,6 +186,8 @@ fn count(context: &Context<'_>, status: &mut RunStatus) -> CodedResult<()> {
     let diffs = reader(extent, &PathSelection::default())?;
     status.notices.extend(diffs.iter().filter_map(|diff| diff.notice.clone()));
     status.changes = Some(RunDiff::count(&diffs));
-    status.git = commits::count(run, &reader, extent, &diffs);
+    let git = GitChanges::read(run, &reader, extent, &diffs);
+    status.notices.extend(git.as_ref().and_then(|git| git.notice(run)));
+    status.git = git.map(|git| git.counts);
     Ok(())
 }

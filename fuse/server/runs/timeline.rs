@@ -11,10 +11,11 @@ use nexus_errors::{CodedResult, error};
 use nexus_history::rules::git::index_cache::IndexCache;
 use nexus_kernel::util::progress::{self, Operation, Progress};
 
+use super::commits::GitChanges;
 use super::diffs::{Format, MAX_COUNTED_FILES, RunDiff};
 use super::selection::{find, run_before, usable, with_repeats};
 use super::steps::log::{Entry, Extent, StepLog, Undo};
-use super::{Context, commits, held};
+use super::{Context, held};
 use crate::snapshots::changes;
 
 /// Returns the run that a request about a part means.
@@ -63,7 +64,8 @@ pub fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) ->
             match diffs.and_then(|own| with_held(context, &run, extent, own)) {
                 Ok(diffs) => {
                     let counts = RunDiff::count(&diffs);
-                    status.git = comparison.run(|| commits::count(&run, &reader, extent, &diffs));
+                    status.git =
+                        comparison.run(|| GitChanges::read(&run, &reader, extent, &diffs)).map(|git| git.counts);
                     found_files += counts.files as usize;
                     if status.changes.replace(counts).is_none() && step < last {
                         // Without the entry, the step is only compared again.

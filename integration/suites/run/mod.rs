@@ -130,6 +130,8 @@ const PROMPT_CASES: &[&str] = &[
     "a resumed conversation is told of undos",
     "an agent cannot act through its editor",
     "advice arrives at prompts and at the exit",
+    "advice grants no more than was denied",
+    "lost branches and stashes are named",
     "the flag for a subfolder or second folder is named and saved",
     "another repository gets another home",
     "mcp tokens are reported or get stand ins",

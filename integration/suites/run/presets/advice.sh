@@ -38,6 +38,46 @@ END
     nexus-fuse allow . --read ../lib --forget
 }
 
+advice_grants_no_more_than_was_denied() {
+    held_project
+    git remote add other https://me:DUMMY@git.example.test/app
+    put .env.local DUMMY
+    put .npmrc //registry.example.test/:_authToken=DUMMY
+    said=$(nexus-fuse run --preset shell -- sh -c 'git status; cat .npmrc .env.local' 2>&1 || true)
+    lacks --lift "$said"
+    has '--read .env.local would show it' "$said"
+    has '--read .npmrc would show them' "$said"
+    holding --read .env.local --read .npmrc <<<'holds .env.local DUMMY; grep DUMMY .npmrc'
+}
+
+lost_branches_and_stashes_are_named() {
+    held_project
+    local main script
+    main=$(git branch --show-current)
+    git branch wip
+    put .vscode/settings.json edited
+    git stash -q
+    holding <<'END'
+put new text
+git stash -u && git stash pop
+git add new && git commit -m new && git reset HEAD~
+git branch own && git branch -d own && git branch -m wip renamed && git branch -m renamed wip
+git gc
+END
+    lacks 'your git repository' "$said"
+    holding <<<'git branch -D wip; git stash clear; git reset HEAD~'
+    has "has deleted the branch wip; reset the branch $main; removed 1 stash. \`nexus-fuse undo --run 2\`" "$said"
+    nexus-fuse undo
+    for script in 'rm -rf .git' "rm -rf .git; git init -b $main; git add -A; git commit -m fresh"; do
+        holding <<<"$script"
+        has "$main" "${said#*your git repository}"
+        has 'wip; ' "$said"
+        has 'removed 1 stash' "$said"
+        nexus-fuse undo
+        git rev-parse wip stash
+    done
+}
+
 the_flag_for_a_subfolder_or_second_folder_is_named_and_saved() {
     held_project
     local top=$PWD second=${PWD%/*}/second

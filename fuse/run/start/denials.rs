@@ -1,0 +1,54 @@
+//! [`Liftable`]: finds the narrowest flag that would allow a denied path.
+
+use std::path::Path;
+
+use crate::rules::{GIT_RULE, covers};
+
+/// What the command has tried at a denied path. A later variant needs more rights.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Attempt {
+    /// It has read the file, and got it without its secrets.
+    FilteredRead,
+    Lookup,
+    Change,
+}
+
+impl Attempt {
+    /// `op` is the operation of a `denied` event.
+    pub(super) fn of(op: &str) -> Attempt {
+        match op {
+            "substituted" => Attempt::FilteredRead,
+            "lookup" => Attempt::Lookup,
+            _ => Attempt::Change,
+        }
+    }
+}
+
+/// The rules of a run that `--lift` would drop.
+#[derive(Clone, Default)]
+pub struct Liftable {
+    pub(crate) rules: Vec<String>,
+    /// The patterns from which a single file can be exempted.
+    pub(crate) of_preset: Vec<String>,
+}
+
+/// The rule that has denied a path.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DenyingRule<'a> {
+    /// As `--lift` takes it.
+    pub text: &'a str,
+    /// Whether `--read` and `--lift` also take the path itself.
+    pub has_exemptions: bool,
+}
+
+impl Liftable {
+    pub(super) fn rule_for(&self, absolute: &Path, attempt: Attempt) -> Option<DenyingRule<'_>> {
+        // Git's guard refuses only changes. Lifting it would not show a credential in git's configuration.
+        let denies = |rule: &&String| match rule.as_str() {
+            GIT_RULE => attempt == Attempt::Change && covers(".git", absolute),
+            pattern => covers(pattern, absolute),
+        };
+        let text = self.rules.iter().find(denies)?;
+        Some(DenyingRule { text, has_exemptions: self.of_preset.contains(text) })
+    }
+}
