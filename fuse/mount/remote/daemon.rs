@@ -183,7 +183,7 @@ impl<'a> Daemon<'a> {
         notes.push(format!("this is {view}"));
         if workspace.is_none() && is_empty(&*self.fs) == Ok(true) {
             notes.push(format!(
-                "the view is empty. Without a grant it stays so: on the server, \
+                "the view is empty. If {principal} has no grant yet, it stays so: on the server, \
                  `nexus-fuse grant {principal} editor /`, with the mount point for / if the volume is mounted there"
             ));
         }
