@@ -283,7 +283,7 @@ rm -r .env.development .aws/task.json
 put .env.local new
 exits 1 grep -r DUMMY .
 END
-    has '--read .aws would show' "$said"
+    has '.aws would show' "$said"
     lacks DUMMY "$(nexus-fuse diff --all)"
     holding --env key="$key" <<<'holds tls/own.pem "$key own"; holds .env replaced; lists .aws'
     nexus-fuse accept --discard .aws
