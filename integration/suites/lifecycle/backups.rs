@@ -65,6 +65,8 @@ pub struct Backups {
     verified: BTreeMap<u64, Verified>,
     /// When the backups were last listed for a check.
     listed_s: u64,
+    /// Backups with lower numbers are older than the first recorded state.
+    first_number: u64,
 }
 
 impl State {
@@ -117,7 +119,14 @@ impl Backups {
             states: Vec::new(),
             verified: BTreeMap::new(),
             listed_s: now_s(),
+            first_number: 0,
         })
+    }
+
+    /// Leaves out all present backups but the newest, such as those that a takeover keeps for a week.
+    pub fn start_at_newest(&mut self) -> Check {
+        self.first_number = self.list()?.pop().map_or(0, |newest| newest.number);
+        Ok(())
     }
 
     /// Adds the oracle's current state to those that a backup may have.
@@ -148,6 +157,7 @@ impl Backups {
             listed.push(Listed { number, time: time.to_owned() });
         }
         ensure!(!listed.is_empty() && listed.is_sorted_by(|a, b| a.number < b.number), "{output}");
+        listed.retain(|backup| backup.number >= self.first_number);
         Ok(listed)
     }
 

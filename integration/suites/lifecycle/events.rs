@@ -357,6 +357,7 @@ impl Player<'_> {
         self.zone.back_up()?;
         self.zone.step(format!("member {member} works while backups are kept, and each is mounted"), |zone| {
             let mut backups = zone.members.backups(3600)?;
+            backups.start_at_newest()?;
             backups.record(zone.oracle.root())?;
             zone.members.run(0, &["zone", "store", "zone", "--keep-backups", "1h"])?;
             for _ in 0..rounds {
