@@ -283,7 +283,12 @@ impl BlobReader {
         let mut buffer = Vec::new();
         let mut intact = Vec::new();
         let mut damaged = Vec::new();
-        for group in checksums.chunk_by(|a, b| a.offset / step == b.offset / step) {
+        // Past the end of its file, a segment has only the journaled ranges, and not the gaps between them.
+        let skips_gaps = self.overlay.end(blob) > 0;
+        let is_same_read = |a: &RangeChecksum, b: &RangeChecksum| {
+            a.offset / step == b.offset / step && !(skips_gaps && a.end() < b.offset)
+        };
+        for group in checksums.chunk_by(is_same_read) {
             let (Some(first), Some(last)) = (group.first(), group.last()) else { continue };
             let span = first.offset..last.end();
             let failed = match &file {

@@ -139,6 +139,24 @@ fn a_read_only_volume_sees_journaled_data_and_is_not_modified() {
 }
 
 /// The disk fails briefly, and the volume is remounted without a reboot.
+/// The last write is aligned, so the segment has a gap before it, which is in neither its file nor the WAL.
+#[test]
+fn a_gap_between_journaled_writes_is_no_damage() {
+    let rig = open(SimDisk::new(), "new");
+    let mut model = Model::default();
+    for len in [10, 9000, 9000, 16 << 10] {
+        let (ino, data) = (rig.create().unwrap(), vec![7; len]);
+        rig.write(ino, 0, &data).unwrap();
+        model.write(ino, 0, &data);
+        rig.zone.sync().unwrap();
+    }
+    for seed in 0..20 {
+        let found = Rig::open(rig.disk.power_cut(seed), Metadata::LoggedReadOnly, small()).unwrap();
+        model.assert_same(&found, "read-only");
+        found.assert_consistent(&format!("seed {seed}"));
+    }
+}
+
 #[test]
 fn journaled_data_survives_a_failed_segment_sync() {
     let rig = open(SimDisk::new(), "new");
