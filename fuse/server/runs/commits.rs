@@ -12,7 +12,9 @@ use super::diffs::RunDiff;
 use super::history::{Reader, flags_for};
 use super::steps::log::Extent;
 
-const BRANCH_LOGS: &str = "logs/refs/heads";
+/// The whole directory is compared, because a volume's diff refuses a path that does not exist, as the stash's log may not.
+const REF_LOGS: &str = "logs/refs";
+const BRANCH_LOGS: &str = "logs/refs/heads/";
 const STASH_LOG: &str = "logs/refs/stash";
 /// The most branches that a notice names.
 const MAX_NAMED: usize = 5;
@@ -40,7 +42,7 @@ impl GitChanges {
         if repositories.is_empty() {
             return None;
         }
-        let logs = repositories.iter().flat_map(|dir| [BRANCH_LOGS, STASH_LOG].map(|log| RawPath(dir.0.join(log))));
+        let logs = repositories.iter().map(|dir| RawPath(dir.0.join(REF_LOGS)));
         let paths = logs.map(|log| PathArgument { typed: log.clone(), absolute: Some(log) }).collect();
         let mut changes = GitChanges::default();
         changes.counts.paths = repositories.len() as u64;
@@ -50,9 +52,11 @@ impl GitChanges {
             for (index, change) in diff.paths(false).enumerate() {
                 let Some([old, new]) = diff.texts(index) else { continue };
                 let path = change.path.0.to_string_lossy();
-                let Some((_, branch)) = path.split_once(&format!("{BRANCH_LOGS}/")) else {
-                    let kept: HashSet<_> = new_ids(&new).collect();
-                    changes.removed_stashes += new_ids(&old).filter(|id| !kept.contains(id)).count() as u64;
+                let Some((_, branch)) = path.split_once(BRANCH_LOGS) else {
+                    if path.ends_with(STASH_LOG) {
+                        let kept: HashSet<_> = new_ids(&new).collect();
+                        changes.removed_stashes += new_ids(&old).filter(|id| !kept.contains(id)).count() as u64;
+                    }
                     continue;
                 };
                 let [old, new] = [&old, &new].map(|log| String::from_utf8_lossy(log));
