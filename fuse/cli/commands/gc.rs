@@ -96,7 +96,8 @@ pub fn run(args: &GcArgs) -> CommandResult {
     args.format.print(&lines, &json)
 }
 
-/// Refuses to drop the backups of the default volume for a person who is in another one. Scripts may rely on the default.
+/// Refuses to drop the default volume's backups from inside another volume. Unattended scripts may rely on that default,
+/// so this is only for a terminal.
 fn check_is_meant(volume: &find::Volume) -> CodedResult<()> {
     let Some(other) = find::other_around_here(volume) else { return Ok(()) };
     let kept = volume.call(calls::status())?.backup.and_then(|backup| backup.kept);

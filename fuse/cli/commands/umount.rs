@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use nexus::data_dir::{DataDir, Layout};
 use nexus_client::find;
-use nexus_control::{BackupStatus, ControlError, Request};
+use nexus_control::{ControlError, Request};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_mount::mounting::{self as mount, Unmount};
 use nexus_mount::remote::{Farewell, RemoteMount};
@@ -181,7 +181,8 @@ fn unmount_volume(
         return unmount_one_of_several(volume, &mount.target, mount.target == *first, how, !others.is_empty());
     }
     let waiting = volume.as_ref().and_then(flush::pending_bytes).unwrap_or(0);
-    let backup = volume.as_ref().filter(|_| waiting > 0).and_then(|volume| volume.status(REQUEST_TIMEOUT).ok()?.backup);
+    // Pending content holds the final backup back, so a restore can lack far more than that content.
+    let backup_gap = if waiting > 0 { volume.as_ref().and_then(backup_gap) } else { None };
     let files = volume.as_ref().map_or(0, pending_files);
     let attached = volume.clone();
     let data = volume.and_then(|volume| volume.data);
@@ -218,10 +219,8 @@ fn unmount_volume(
             size(waiting)
         ));
     }
-    if let Some(BackupStatus { age_sec, .. }) = backup {
-        let missing = |sec: u64| format!("lack all changes of the last {}", duration(sec.max(1)));
-        let missing = age_sec.map_or("find nothing".to_owned(), missing);
-        warn(&format!("until then, a restore from the store may {missing}, so keep the data directory"));
+    if let Some(gap) = backup_gap {
+        warn(&format!("until then, a restore from the store may {gap}, so keep the data directory"));
     }
     if files > 0 {
         warn(&format!(
@@ -236,6 +235,14 @@ fn unmount_volume(
         }
         _ => Ok(()),
     }
+}
+
+/// What a restore would miss now, in words. Returns `None` if the volume makes no backups, or its daemon does not answer.
+fn backup_gap(volume: &find::Volume) -> Option<String> {
+    Some(match volume.status(REQUEST_TIMEOUT).ok()?.backup?.age_sec {
+        Some(age_sec) => format!("lack all changes of the last {}", duration(age_sec.max(1))),
+        None => "find nothing".to_owned(),
+    })
 }
 
 /// The mount points that the volume's daemon serves and that are still in the mount table, oldest first.

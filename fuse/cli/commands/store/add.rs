@@ -131,8 +131,7 @@ fn unencrypted_part(args: &AddArgs, status: &Status) -> Option<String> {
     if args.key.is_none() {
         let (name, encrypted) = (&args.name, &stores.find(|store| store.encrypted)?.name);
         return Some(format!(
-            "unlike store {encrypted}, store {name} is NOT encrypted. To encrypt it, run `nexus-fuse store rm {name}` \
-             before you place anything there, and add it again with --key"
+            "unlike store {encrypted}, store {name} is NOT encrypted, since it was added without --key"
         ));
     }
     let of_backups = status.backup.as_ref()?.store.as_ref()?;
