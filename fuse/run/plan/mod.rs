@@ -58,11 +58,11 @@ use crate::baseline::Baseline;
 use crate::creation::Creation;
 use crate::machine::Machine;
 use crate::policy::{Policy, RunSecrets};
+use crate::rules::denials::Liftable;
 use crate::rules::limit::SizeLimit;
 use crate::rules::{Variable, Warnings};
 use crate::saved::Grants;
 use crate::site::{Answers, Site, remote};
-use crate::start::denials::Liftable;
 
 const DEFAULT_KEEP_SEC: u64 = 7 * 24 * 3600;
 const LOGS_READS: &str = "--no-read-log applies only to tracked directories, so this run's reads are logged";

@@ -1,6 +1,7 @@
 //! The rules of a run, from its flags and its profile file.
 
 mod containment;
+pub(crate) mod denials;
 pub(crate) mod held;
 pub mod limit;
 mod patterns;

@@ -12,10 +12,10 @@ use nexus_sandbox::Monitor;
 use nexus_services::api::{Connection, LogFilter};
 use rustix::termios::{LocalModes, tcgetattr};
 
-use super::denials::{Attempt, Liftable};
 use super::hosts::{self, MissingRule};
 use super::servers::Servers;
 use crate::preset::ACP_IS_ON;
+use crate::rules::denials::{Attempt, Liftable};
 use crate::site::Site;
 use crate::status::{Denial, Server, Status};
 

@@ -2,7 +2,6 @@
 
 mod advisor;
 mod automounts;
-pub(crate) mod denials;
 mod home;
 mod hosts;
 mod identity;

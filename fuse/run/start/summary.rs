@@ -11,8 +11,8 @@ use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{Connection, Event, LogFilter};
 
-use super::denials::{Attempt, Liftable};
 use super::hosts::UnreachedHosts;
+use crate::rules::denials::{Attempt, Liftable};
 
 /// What a sandbox withholds without noticing.
 pub const IF_SOMETHING_WAS_MISSING: &str = "if the command missed a file or variable, --explain shows what it sees, and \

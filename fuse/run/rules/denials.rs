@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use crate::rules::{GIT_RULE, covers};
+use super::{GIT_RULE, covers};
 
 /// What the command has tried at a denied path. A later variant needs more rights.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Attempt {
+pub(crate) enum Attempt {
     /// It has read the file, and got it without its secrets.
     FilteredRead,
     Lookup,
@@ -15,7 +15,7 @@ pub(super) enum Attempt {
 
 impl Attempt {
     /// `op` is the operation of a `denied` event.
-    pub(super) fn of(op: &str) -> Attempt {
+    pub(crate) fn of(op: &str) -> Attempt {
         match op {
             "substituted" => Attempt::FilteredRead,
             "lookup" => Attempt::Lookup,
@@ -34,7 +34,7 @@ pub struct Liftable {
 
 /// The rule that has denied a path.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct DenyingRule<'a> {
+pub(crate) struct DenyingRule<'a> {
     /// As `--lift` takes it.
     pub text: &'a str,
     /// Whether `--read` and `--lift` also take the path itself.
@@ -42,7 +42,7 @@ pub(super) struct DenyingRule<'a> {
 }
 
 impl Liftable {
-    pub(super) fn rule_for(&self, absolute: &Path, attempt: Attempt) -> Option<DenyingRule<'_>> {
+    pub(crate) fn rule_for(&self, absolute: &Path, attempt: Attempt) -> Option<DenyingRule<'_>> {
         // Git's guard refuses only changes. Lifting it would not show a credential in git's configuration.
         let denies = |rule: &&String| match rule.as_str() {
             GIT_RULE => attempt == Attempt::Change && covers(".git", absolute),
