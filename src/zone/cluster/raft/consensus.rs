@@ -116,7 +116,7 @@ pub trait Consensus: Send + Sync {
     /// Handles a stream of AppendEntries requests. Replies are in request order.
     fn on_replicate(&self, appends: BoxStream<'static, Append>) -> BoxStream<'static, Result<AppendReply>>;
 
-    /// Installs a fully received Raft snapshot, then returns this member's vote.
+    /// Installs a fully received Raft snapshot, unless the log already has its entries. Then returns this member's vote.
     fn on_snapshot(
         &self,
         vote: Vote,

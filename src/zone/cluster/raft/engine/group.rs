@@ -466,6 +466,12 @@ impl Consensus for Group {
         let raft = self.raft.clone();
         let replica = self.replica.clone();
         async move {
+            // Delayed requests can extend the log beyond the snapshot. Installing it then would move openraft's log progress
+            // back, and nothing more would be applied until the next write. Once openraft knows that the snapshot's entries
+            // are committed, it skips a snapshot that the log covers.
+            let commit = Append { vote: sender, previous: mark.applied, committed: mark.applied, entries: Vec::new() };
+            let reply = raft.append_entries(their_append(commit)?).await;
+            reply.map_err(|error| stopped(error.into_fatal().unwrap_or(Fatal::Stopped)))?;
             in_place(|| replica.persist_logged_content())?;
             let meta = snapshot_meta(&mark).map_err(|error: io::Error| Error::Corrupt(error.to_string()))?;
             let snapshot = Snapshot { meta, snapshot: SnapshotBody::In(staged) };

@@ -43,8 +43,8 @@ impl Write {
 }
 
 /// A simulated zone, and the writes that it has acknowledged.
-struct Zone {
-    world: World,
+pub(super) struct Zone {
+    pub(super) world: World,
     /// The copies besides the writer's.
     copies: u64,
     voters: u64,
@@ -156,12 +156,12 @@ impl Zone {
         }
     }
 
-    fn running(&self, place: usize) -> Arc<Running> {
+    pub(super) fn running(&self, place: usize) -> Arc<Running> {
         self.world.hosts[place].running.clone().unwrap()
     }
 }
 
-fn simulate<T>(seed: u64, configure: fn(&mut World), test: impl AsyncFnOnce(Zone) -> T) -> T {
+pub(super) fn simulate<T>(seed: u64, configure: fn(&mut World), test: impl AsyncFnOnce(Zone) -> T) -> T {
     println!("NEXUS_SIM_SEED={seed} NEXUS_SIM_COUNT=1");
     seeded::seed(seed);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
@@ -177,7 +177,7 @@ fn frequent_snapshots(world: &mut World) {
 }
 
 /// No lost message, no election and no Raft snapshot.
-fn undisturbed(world: &mut World) {
+pub(super) fn undisturbed(world: &mut World) {
     Arc::get_mut(&mut world.net).unwrap().loss = u64::MAX;
     world.config.election = Duration::from_secs(5);
     world.config.snapshot_entries = 1 << 20;

@@ -42,7 +42,7 @@ impl Metastores for MetastoreFile {
 }
 
 /// A copy that later commits do not change.
-fn copy(state: Arc<dyn MetaSnapshot>) -> Arc<dyn Metastore> {
+pub fn copy(state: Arc<dyn MetaSnapshot>) -> Arc<dyn Metastore> {
     let mut into = Incoming::new(Arc::new(MemoryMetastore::new()));
     let mut from = Outgoing::new(state);
     while let Some(piece) = from.piece().unwrap() {

@@ -13,6 +13,7 @@ mod client;
 mod content;
 mod host;
 mod net;
+mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
