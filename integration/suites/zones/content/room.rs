@@ -99,9 +99,12 @@ fn surplus(lab: &Lab) -> Check {
         let Ok(result) = trim.join() else { fail!("a thread has panicked") };
         result?;
     }
-    ensure!(has_copy(b) || has_copy(c), "each member has relied on the other's replica");
+    // A trim verifies chunk by chunk, so two that overlap can leave each member with a part of the replica.
+    let kept = || [b, c].map(|node| mirrored(node.mount.data()));
+    let one_replica = u64::from(SIZE)..u64::from(SIZE) * 11 / 10;
+    ensure!(kept().iter().sum::<u64>() >= one_replica.start, "each has relied on the other's replica: {:?}", kept());
     b.ok("zone trim zone")?;
-    ensure!(has_copy(b) != has_copy(c), "exactly one replica should be left");
+    ensure!(one_replica.contains(&kept().iter().sum()), "exactly one replica should be left: {:?}", kept());
 
     cluster.make_eventual()?;
     b.ok("zone pin zone/file")?;
