@@ -58,6 +58,8 @@ pub use recovery::stale_copy::StaleCopyCheck;
 pub use segment_store::{SegmentStore, init_blob_counter};
 pub use space::deletion::Sent;
 pub use space::waiter::{DiskFullPolicy, WhenFull};
+#[doc(hidden)]
+pub use space::waiter::{ZoneBacklog, ZoneBacklogCounter};
 pub use store_table::StoreShape;
 pub use zones::{Held, ZoneSet, is_own};
 

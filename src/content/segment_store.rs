@@ -32,7 +32,7 @@ use crate::space::deletion::{DeletionQueue, Sent};
 use crate::space::gauge::{SpaceGauge, default_reserve};
 use crate::space::gc_signal::GcSignal;
 use crate::space::reservations::Reservations;
-use crate::space::waiter::{DiskFullPolicy, SpaceWaiter};
+use crate::space::waiter::{DiskFullPolicy, SpaceWaiter, ZoneBacklogCounter};
 use crate::space::zones::ZoneRegistry;
 use crate::store_table::{MountedStore, StoreShape, StoreTable};
 use crate::upload::Uploader;
@@ -185,6 +185,19 @@ impl SegmentStore {
     #[doc(hidden)]
     pub fn set_dead_replica_counter(&self, count: Box<dyn Fn() -> u64 + Send + Sync>) {
         self.space.waiter.dead_replicas.set_counter(count);
+    }
+
+    /// Sets how to count the content on this disk that waits for the zones' stores. A write that finds the disk full
+    /// waits while that is being uploaded.
+    #[doc(hidden)]
+    pub fn set_zone_backlog_counter(&self, count: ZoneBacklogCounter) {
+        self.space.waiter.set_zone_backlog_counter(count);
+    }
+
+    /// Whether one of this node's blobs takes space on its disk, outside the caches.
+    #[doc(hidden)]
+    pub fn is_on_disk(&self, blob: BlobId) -> bool {
+        !self.stores.is_remote(blob) || self.segments.contains(blob)
     }
 
     /// Makes the cache of the zones' stores give up disk space before a write is refused.

@@ -75,7 +75,8 @@ impl SegmentWriter {
             let admit = |len| self.space.admit(hint, len, is_retry, &has_drawn).map(|()| !has_drawn.get());
             match self.stage(hint.store, Origin::File(hint), &admit, data) {
                 Err(full @ (Error::NoSpace | Error::QuotaExceeded)) => {
-                    self.space.waiter.wait(&mut wait, WaitFor::Space, full)?
+                    let shortfall_bytes = self.space.budget.gauge.shortfall(data.len() as u64, SpaceClass::Writer);
+                    self.space.waiter.wait(&mut wait, WaitFor::Space { shortfall_bytes }, full)?
                 }
                 other => return other.inspect(|_| self.space.waiter.count_write()),
             }

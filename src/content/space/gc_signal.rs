@@ -21,11 +21,12 @@ pub enum WakeReason {
     Stop,
 }
 
-/// Counters that change with every write and every deletion.
+/// Counters that change with every write, every deletion and every upload to a zone's store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Changes {
     pub writes: u64,
     pub allocated_bytes: u64,
+    pub zone_backlog_bytes: u64,
 }
 
 /// A space pass that achieved nothing. Another would fail too, until files change or some time has passed.

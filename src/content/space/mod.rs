@@ -2,7 +2,7 @@
 //!
 //! [`SpaceManager`] admits writes. It draws on the free space ([`budget`], [`gauge`]) and on space set aside by
 //! fallocate(2) ([`reservations`]). A write that does not fit waits ([`waiter`]) while GC, woken through [`gc_signal`],
-//! deletes blobs ([`deletion`]), or while zones free their [`dead_replicas`].
+//! deletes blobs ([`deletion`]), or while zones upload their content and free their [`dead_replicas`].
 
 pub(crate) mod budget;
 pub(crate) mod dead_replicas;
@@ -121,8 +121,11 @@ impl SpaceManager {
                     // Rewriting the whole disk for a request that can't fit anyway would only delay the error.
                     let orphan_bytes = self.zones.orphans()?.bytes;
                     let freeable = orphan_bytes.saturating_add(self.waiter.garbage_bytes(LAST_RESORT_LIVE_PERCENT)?);
-                    let may_fit = self.budget.gauge.shortfall(len, SpaceClass::Writer) <= freeable;
-                    self.waiter.wait(&mut wait, if may_fit { WaitFor::Space } else { WaitFor::Uploads }, full)?;
+                    let shortfall_bytes = self.budget.gauge.shortfall(len, SpaceClass::Writer);
+                    let may_fit =
+                        shortfall_bytes <= freeable.saturating_add(self.waiter.zone_backlog().advancing_bytes);
+                    let wanted = if may_fit { WaitFor::Space { shortfall_bytes } } else { WaitFor::Uploads };
+                    self.waiter.wait(&mut wait, wanted, full)?;
                 }
                 other => return other,
             }

@@ -57,13 +57,28 @@ pub enum WhenFull {
 }
 
 /// What a blocked write is waiting for.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub enum WaitFor {
     /// Uploads, and whatever else is cheap to free.
     Uploads,
     /// Disk space, even if much must be copied to free a little.
-    Space,
+    Space {
+        /// The bytes that must be freed before the write fits.
+        shortfall_bytes: u64,
+    },
 }
+
+/// The content on this disk that waits for the zones' stores.
+#[derive(Clone, Copy, Default)]
+pub struct ZoneBacklog {
+    /// All of it.
+    pub bytes: u64,
+    /// The part whose uploads advance, so that its space is about to be free.
+    pub advancing_bytes: u64,
+}
+
+/// Measures the [`ZoneBacklog`] when the disk is full.
+pub type ZoneBacklogCounter = Box<dyn Fn() -> ZoneBacklog + Send + Sync>;
 
 /// The state of one write across its retries.
 #[derive(Default)]
@@ -107,6 +122,7 @@ pub struct SpaceWaiter {
     /// The orphans that a blocked write last saw, and since when they have been the same.
     orphans: Mutex<Option<(Orphans, Instant)>>,
     pub(crate) dead_replicas: DeadReplicas,
+    zone_backlog: Mutex<Option<ZoneBacklogCounter>>,
 }
 
 impl SpaceWaiter {
@@ -132,7 +148,16 @@ impl SpaceWaiter {
             writes: AtomicU64::new(0),
             orphans: Mutex::new(None),
             dead_replicas: DeadReplicas::default(),
+            zone_backlog: Mutex::new(None),
         }
+    }
+
+    pub fn set_zone_backlog_counter(&self, count: ZoneBacklogCounter) {
+        *self.zone_backlog.lock() = Some(count);
+    }
+
+    pub fn zone_backlog(&self) -> ZoneBacklog {
+        self.zone_backlog.lock().as_ref().map(|count| count()).unwrap_or_default()
     }
 
     /// Counts a write, which may have turned older data into garbage.
@@ -175,10 +200,21 @@ impl SpaceWaiter {
         if wait.progress.is_none() {
             self.record_progress(wait);
         }
-        // Check this before GC's state, so that a file freed right now shows up in one or the other.
-        let is_reaping = wanted == WaitFor::Space && self.is_reaping()?;
-        let has_dead_replicas = wanted == WaitFor::Space && self.dead_replicas.are_being_freed();
-        if self.await_gc(wait, wanted)? {
+        // Check in this order, and before GC's state, so that bytes that die right now show up in one of the checks.
+        let awaits_zone_uploads = match wanted {
+            // A smaller backlog does not help, and other members may keep it from ever being empty.
+            WaitFor::Space { shortfall_bytes } => self.zone_backlog().advancing_bytes >= shortfall_bytes.max(1),
+            WaitFor::Uploads => false,
+        };
+        if awaits_zone_uploads {
+            // An upload leaves garbage, and the time to free that begins only afterwards.
+            wait.futile_passes = 0;
+            wait.exhausted_at = None;
+        }
+        let needs_space = matches!(wanted, WaitFor::Space { .. });
+        let is_reaping = needs_space && self.is_reaping()?;
+        let has_dead_replicas = needs_space && self.dead_replicas.are_being_freed();
+        if self.await_gc(wait, needs_space)? {
             return Ok(());
         }
         wait.futile_passes = 0;
@@ -187,14 +223,16 @@ impl SpaceWaiter {
         let is_reaping =
             is_reaping && is_within(ZONE_REAP_TIMEOUT) || has_dead_replicas && is_within(dead_replicas::FREE_TIMEOUT);
         let waits = !wait.ignores_policy && self.waits.load(Ordering::Relaxed);
-        let waits =
-            waits || is_reaping || self.signal.has_freed_within(FREE_DELAY) || self.uploads_are_progressing(wait);
+        let waits = waits
+            || is_reaping
+            || awaits_zone_uploads
+            || self.signal.has_freed_within(FREE_DELAY)
+            || self.uploads_are_progressing(wait);
         if waits && self.signal.pause(POLL_INTERVAL) { Ok(()) } else { Err(full) }
     }
 
     /// Asks GC to free space and waits briefly. Returns false once GC can do no more.
-    fn await_gc(&self, wait: &mut WaitState, wanted: WaitFor) -> Result<bool> {
-        let needs_space = wanted == WaitFor::Space;
+    fn await_gc(&self, wait: &mut WaitState, needs_space: bool) -> Result<bool> {
         wait.waiter = needs_space.then(|| self.signal.waiter());
         if wait.pass.is_none() {
             if wait.futile_passes >= MAX_FUTILE_PASSES
@@ -221,7 +259,11 @@ impl SpaceWaiter {
 
     /// A value that changes after any operation that can create garbage.
     pub fn changes(&self) -> Changes {
-        Changes { writes: self.writes.load(Ordering::Relaxed), allocated_bytes: self.zones.allocated_bytes() }
+        Changes {
+            writes: self.writes.load(Ordering::Relaxed),
+            allocated_bytes: self.zones.allocated_bytes(),
+            zone_backlog_bytes: self.zone_backlog().bytes,
+        }
     }
 
     /// Whether files were deleted so recently that their space may be about to come back.
@@ -236,7 +278,7 @@ impl SpaceWaiter {
         Ok(seen.get_or_insert_with(|| (orphans, Instant::now())).1.elapsed() < timeout)
     }
 
-    /// Whether uploads are making progress. Each one frees its segment when it completes.
+    /// Whether the volume's uploads are making progress. Each one frees its segment when it completes.
     fn uploads_are_progressing(&self, wait: &mut WaitState) -> bool {
         // Read in this order, so that an upload that completes right now shows up in one or the other.
         let is_sending = self.uploads.is_active();

@@ -1,12 +1,17 @@
 //! Content is in the bucket, once, and depends on no member or disk.
 
+use std::fs::File;
+use std::io::ErrorKind;
+use std::time::Instant;
+
 use nexus_harness::cluster::Machine;
-use nexus_harness::failure::{Check, During, ensure};
+use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
+use rustix::fs::FallocateFlags;
 
 use super::files::{TestFile, await_freed, bytes_below, local_copies, verify_all, write};
 use super::fixture::{Bucket, await_health, flush, join, store_status};
-use crate::zones::{Node, expect_cached};
+use crate::zones::{Node, TIMEOUT, expect_cached};
 
 const DISK_MIB: u64 = 128;
 const CACHE_MIB: u64 = 16;
@@ -50,6 +55,52 @@ pub fn outgrows_disks(lab: &Lab) -> Check {
         ensure!(cached <= (2 * CACHE_MIB) << 20, "a cache of {CACHE_MIB} MiB has {cached} bytes");
     }
     await_health(&cluster)?;
+    cluster.finish()
+}
+
+/// Fills a member's disk with another program's file, until content has only `free_bytes` left.
+fn leave_free(node: &Node, free_bytes: usize) -> Check {
+    let space = rustix::fs::statvfs(node.mount.data())?;
+    // No write may use a twentieth of a small disk.
+    let reserve_bytes = space.f_blocks * space.f_frsize / 20;
+    let ballast_bytes = space.f_bavail * space.f_frsize - reserve_bytes - free_bytes as u64;
+    let ballast = File::create(node.disk()?.join("ballast"))?;
+    Ok(rustix::fs::fallocate(&ballast, FallocateFlags::empty(), 0, ballast_bytes)?)
+}
+
+/// Bob has less space than his backlog may take, and too little to fill an object.
+pub fn nearly_full_disk(lab: &Lab) -> Check {
+    const FREE_BYTES: usize = 7 << 20;
+    let mut bucket = Bucket::start(lab)?;
+    let cluster = bucket.share(vec![on_disk(lab, &bucket, &[])?, on_disk(lab, &bucket, &[])?], "")?;
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
+    flush(bob)?;
+    leave_free(bob, FREE_BYTES)?;
+
+    let own = TestFile::sized("own", 3 * FREE_BYTES);
+    own.write(&bob.zone).during("writing while the writer's own backlog fills the disk")?;
+    flush(bob)?;
+    bob.ok("gc .")?;
+
+    let replicated = TestFile::sized("replicated", 2 << 20);
+    replicated.write(&alice.zone)?;
+    let private = TestFile::sized("private", FREE_BYTES - (3 << 19));
+    private.write(bob.mount.point()).during("writing outside the zone while a replica takes the space")?;
+    private.verify(bob.mount.point())?;
+    let is_refused = |file: TestFile, dir| file.write(dir).is_err_and(|error| error.kind() == ErrorKind::StorageFull);
+    ensure!(is_refused(TestFile::sized("private", 2 * FREE_BYTES), bob.mount.point()), "a full disk refuses nothing");
+    private.remove(bob.mount.point())?;
+
+    bucket.server.stop()?;
+    let began = Instant::now();
+    let refused = TestFile::sized("refused", 2 * FREE_BYTES);
+    ensure!(is_refused(refused, &bob.zone), "a backlog that cannot be uploaded gives no ENOSPC");
+    ensure!(began.elapsed() < TIMEOUT, "a write has waited {:?} for a store that is down", began.elapsed());
+    bucket.server.resume()?;
+    flush(bob)?;
+    let later = TestFile::sized("later", 2 * FREE_BYTES);
+    later.write(&bob.zone).during("writing after the outage")?;
+    verify_all(alice, &[own, replicated, later])?;
     cluster.finish()
 }
 

@@ -1,10 +1,11 @@
 //! [`Backlog`]: bounds the content that waits for a zone's store on the members' disks.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use nexus_content::WhenFull;
+use nexus_content::{WhenFull, ZoneBacklog};
 use nexus_kernel::util::interrupt::is_cancelled;
-use nexus_kernel::{ContentStore, Error, Result};
+use nexus_kernel::{BlobId, ContentStore, Error, Result};
 use nexus_zone::cluster::store::records::{MAX_OBJECT_BYTES, MEMBERS};
 use nexus_zone::or_tiny;
 use parking_lot::Mutex;
@@ -25,6 +26,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct Backlog {
     /// The bytes that may be written before the backlog is measured again.
     credit: Mutex<u64>,
+    /// Shared by the writes that find the disk full, so that a stall is not waited out by each of them.
+    on_disk: Mutex<Option<OnDisk>>,
+}
+
+/// The bytes of each pending blob on this disk, and how long they have been the same.
+struct OnDisk {
+    blobs: BTreeMap<BlobId, u64>,
+    progress: upload::Progress,
 }
 
 /// The most that this node may have waiting. The backlogs of all members fit into half of the smallest disk, since any
@@ -71,15 +80,42 @@ pub fn admit(store: &ZoneStore, len: u64) -> Result<()> {
             return Err(Error::Interrupted);
         }
         let has_stopped = store.members.obstacle().is_some();
-        let timeout = if has_stopped || store.uploaders()?.is_empty() {
-            OUTAGE_TIMEOUT
-        } else {
-            or_tiny(STALL_TIMEOUT, Duration::from_secs(20))
-        };
         let must_wait = store.resources.content.disk_full_policy().when_full == WhenFull::Wait && !has_stopped;
-        if progress.stalled_for(store, bytes)? >= timeout && !must_wait {
+        if progress.stalled_for(store, bytes)? >= stall_timeout(store)? && !must_wait {
             return Err(Error::NoSpace);
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// For a node whose disk is full: hurries the uploads, and returns what they would free on it, in its own blobs and in replicas.
+pub fn hurry_for_space(store: &ZoneStore) -> Result<ZoneBacklog> {
+    // Read first, so that a write that commits right now shows up in one or the other.
+    let buffered_bytes = store.zone().buffered_bytes();
+    let replicas = store.members.replica_sizes();
+    let mut blobs = store.pending()?;
+    for (id, bytes) in &mut blobs {
+        if !store.is_own(*id) || !store.resources.content.is_on_disk(*id) {
+            *bytes = replicas.get(id).map_or(0, |size| *size.min(bytes));
+        }
+    }
+    blobs.retain(|_, bytes| *bytes > 0);
+    let committed_bytes: u64 = blobs.values().sum();
+    let bytes = committed_bytes + buffered_bytes;
+    if blobs.is_empty() {
+        // Buffered writes commit or are rejected within the zone's timeout.
+        return Ok(ZoneBacklog { bytes, advancing_bytes: bytes });
+    }
+    store.uploads.hurry();
+    let mut seen = store.backlog.on_disk.lock();
+    seen.take_if(|seen| seen.blobs != blobs);
+    let seen = seen.get_or_insert_with(|| OnDisk { blobs, progress: upload::Progress::start() });
+    let is_stalled = seen.progress.stalled_for(store, committed_bytes)? >= stall_timeout(store)?;
+    Ok(ZoneBacklog { bytes, advancing_bytes: if is_stalled { 0 } else { bytes } })
+}
+
+/// How long a write waits for uploads that do not advance.
+fn stall_timeout(store: &ZoneStore) -> Result<Duration> {
+    let is_outage = store.members.obstacle().is_some() || store.uploaders()?.is_empty();
+    Ok(if is_outage { OUTAGE_TIMEOUT } else { or_tiny(STALL_TIMEOUT, Duration::from_secs(20)) })
 }

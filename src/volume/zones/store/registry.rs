@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use nexus_content::ZoneBacklog;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::util::worker::Worker;
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Zone, ZoneIndex, machine};
@@ -57,8 +58,19 @@ impl Registry {
     }
 
     /// Follows the zones of `node` from now on.
-    pub fn attach(&self, node: &Arc<ZoneNode>) {
+    pub fn attach(self: &Arc<Self>, node: &Arc<ZoneNode>) {
         *self.node.write() = Arc::downgrade(node);
+        let weak = Arc::downgrade(self);
+        self.resources.content.set_zone_backlog_counter(Box::new(move || {
+            let stores = weak.upgrade().map(|this| this.all()).unwrap_or_default();
+            let mut total = ZoneBacklog::default();
+            // A zone that cannot be read uploads nothing.
+            for backlog in stores.iter().filter_map(|store| backlog::hurry_for_space(store).ok()) {
+                total.bytes += backlog.bytes;
+                total.advancing_bytes += backlog.advancing_bytes;
+            }
+            total
+        }));
     }
 
     /// Lets go of the zones, which are about to close.

@@ -261,6 +261,12 @@ impl RaftZone {
         self.replica().pending.fail_all(&Error::Unavailable("this node is shutting down".into()));
     }
 
+    /// The bytes of the writes that this node has acknowledged and not yet committed.
+    #[doc(hidden)]
+    pub fn buffered_bytes(&self) -> u64 {
+        self.behind.bytes()
+    }
+
     /// Whether [`RaftZone::stop_waiting`] or [`RaftZone::close`] has been called.
     pub(crate) fn is_closing(&self) -> bool {
         self.proposals.is_closed()

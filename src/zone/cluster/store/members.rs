@@ -88,6 +88,11 @@ impl Members {
         Ok(())
     }
 
+    /// The disk space that each replica on this node takes.
+    pub fn replica_sizes(&self) -> BTreeMap<BlobId, u64> {
+        self.joined.replica_store().file_sizes(self.joined.index())
+    }
+
     /// Fills `buf` from the copy of an object that a pin keeps on this node. Returns whether there is one.
     pub fn read_pinned(&self, object: BlobId, offset: u64, buf: &mut [u8]) -> bool {
         self.joined.replica_store().read_for(self.joined.index(), object, offset, buf).unwrap_or(false)

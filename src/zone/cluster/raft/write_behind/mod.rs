@@ -232,6 +232,11 @@ impl WriteBehindBuffer {
         }
     }
 
+    /// The bytes in all layers.
+    pub fn bytes(&self) -> u64 {
+        self.shared.state.lock().files.values().flat_map(File::layers).map(|layer| layer.bytes()).sum()
+    }
+
     /// Proposes a file's buffered writes and waits for the result.
     pub fn settle(&self, ino: Ino) -> Result<()> {
         if self.shared.is_clean() { Ok(()) } else { self.shared.settle(ino) }
