@@ -110,8 +110,9 @@ impl SpaceGauge {
         let stale = match *last {
             Some(measured) if charge => {
                 let headroom = measured.space.available.saturating_sub(self.floor(&measured.space, SpaceClass::Writer));
-                // Writes use more space than their length, so measure more often as the disk fills.
-                let drifted = measured.charged > headroom / 8;
+                // Writes use more space than their length, so measure more often as the disk fills. Another program may
+                // also have filled it, and then all that was charged has come out of the reserve.
+                let drifted = measured.charged > (headroom / 8).min(self.reserve(&measured.space) / 4);
                 drifted || now.abs_diff(measured.at_ms) > MAX_AGE_MS || !self.fits(&measured, len, class)
             }
             _ => true,
@@ -182,10 +183,22 @@ impl SpaceGauge {
 
 #[cfg(test)]
 mod tests {
-    use nexus_drivers::disk::RealDisk;
+    use nexus_drivers::disk::{RealDisk, SimDisk};
     use nexus_kernel::SystemClock;
 
     use super::*;
+
+    #[test]
+    fn writes_leave_most_of_the_reserve_when_another_program_fills_the_disk() {
+        const RESERVE: u64 = 16 * MIB;
+        let disk = Arc::new(SimDisk::new());
+        disk.set_capacity(Some(1024 * MIB));
+        let gauge = SpaceGauge::new(disk.clone(), Arc::new(SystemClock), "/".into(), Some(RESERVE));
+        gauge.charge(MIB, SpaceClass::Writer).unwrap();
+        disk.set_capacity(Some(RESERVE));
+        let admitted = (0..64).take_while(|_| gauge.charge(MIB, SpaceClass::Writer).is_ok()).count() as u64 * MIB;
+        assert!(admitted <= RESERVE / 4, "{admitted} bytes of the reserve were given to new data");
+    }
 
     #[test]
     fn a_missing_directory_is_an_io_error() {
