@@ -1,21 +1,23 @@
 //! Content is in the bucket, once, and depends on no member or disk.
 
-use std::fs::File;
-use std::io::ErrorKind;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
 use std::time::Instant;
 
 use nexus_harness::cluster::Machine;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
+use nexus_harness::tool::wait_until;
 use rustix::fs::FallocateFlags;
 
 use super::files::{TestFile, await_freed, bytes_below, local_copies, verify_all, write};
-use super::fixture::{Bucket, await_health, flush, join, store_status};
+use super::fixture::{Bucket, await_health, await_store, flush, join, store_status};
 use crate::zones::{Node, TIMEOUT, expect_cached};
 
 const DISK_MIB: u64 = 128;
 const CACHE_MIB: u64 = 16;
 const LARGE_FILE_MIB: u64 = 10;
+const BALLAST: &str = "ballast";
 
 /// Starts a daemon with the default sizes, whose data directory is on a small disk.
 fn on_disk(lab: &Lab, bucket: &Bucket, arguments: &[&str]) -> Check<Node> {
@@ -64,7 +66,7 @@ fn leave_free(node: &Node, free_bytes: usize) -> Check {
     // No write may use a twentieth of a small disk.
     let reserve_bytes = space.f_blocks * space.f_frsize / 20;
     let ballast_bytes = space.f_bavail * space.f_frsize - reserve_bytes - free_bytes as u64;
-    let ballast = File::create(node.disk()?.join("ballast"))?;
+    let ballast = File::create(node.disk()?.join(BALLAST))?;
     Ok(rustix::fs::fallocate(&ballast, FallocateFlags::empty(), 0, ballast_bytes)?)
 }
 
@@ -101,6 +103,53 @@ pub fn nearly_full_disk(lab: &Lab) -> Check {
     let later = TestFile::sized("later", 2 * FREE_BYTES);
     later.write(&bob.zone).during("writing after the outage")?;
     verify_all(alice, &[own, replicated, later])?;
+    cluster.finish()
+}
+
+/// More than the reserve of a disk, and less than an object, so that it waits some seconds for its upload.
+const PENDING_BYTES: usize = 15 << 19;
+
+/// The zone's first upload falls into a time in which another program takes every block that becomes free.
+pub fn upload_from_full_disk(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let cluster = bucket.share(vec![on_disk(lab, &bucket, &[])?, on_disk(lab, &bucket, &[])?], "")?;
+    let [alice, bob] = cluster.nodes.as_slice() else { fail!("two nodes") };
+    // Alice maintains the store, so no backup by Bob uploads the content for her.
+    flush(alice)?;
+    let pending = TestFile::sized("pending", PENDING_BYTES);
+    pending.write(&alice.zone)?;
+    leave_free(alice, 0)?;
+    let path = alice.disk()?.join("rest");
+    let mut rest = File::create(&path)?;
+    wait_until("the content is uploaded from the full disk", TIMEOUT, || {
+        while rest.write_all(&[0; 1024]).is_ok() {}
+        Ok(store_status(bob)?.pending_bytes == 0)
+    })?;
+    drop(rest);
+    fs::remove_file(path)?;
+    fs::remove_file(alice.disk()?.join(BALLAST))?;
+    pending.verify(&bob.zone)?;
+    cluster.finish()
+}
+
+/// An upload frees nothing until the zone has recorded it.
+pub fn full_disk_without_quorum(lab: &Lab) -> Check {
+    let bucket = Bucket::start(lab)?;
+    let mut cluster = bucket.share(vec![on_disk(lab, &bucket, &[])?, on_disk(lab, &bucket, &[])?], "")?;
+    flush(cluster.at(0)?)?;
+    let pending = TestFile::sized("pending", PENDING_BYTES);
+    pending.write(&cluster.at(1)?.zone)?;
+    cluster.at_mut(0)?.mount.kill()?;
+    let bob = cluster.at(1)?;
+    leave_free(bob, 0)?;
+    let began = Instant::now();
+    let written = TestFile::sized("private", 2 * PENDING_BYTES).write(bob.mount.point());
+    ensure!(written.is_err_and(|error| error.kind() == ErrorKind::StorageFull), "a full disk gives no ENOSPC");
+    ensure!(began.elapsed() < TIMEOUT, "a write has waited {:?} for a zone without a quorum", began.elapsed());
+    fs::remove_file(bob.disk()?.join(BALLAST))?;
+    cluster.at_mut(0)?.start_again()?;
+    await_store(cluster.at(1)?, "the uploads resume", |store| store.pending_bytes == 0)?;
+    pending.verify(&cluster.at(0)?.zone)?;
     cluster.finish()
 }
 

@@ -19,6 +19,8 @@ pub fn cases() -> Vec<Case> {
     let mut cases = vec![
         Case::new("store: a zone outgrows its members' disks, and is stored once", capacity::outgrows_disks),
         Case::new("store: a write to a nearly full disk waits for the zone's uploads", capacity::nearly_full_disk),
+        Case::new("store: the first upload needs no room on a full disk", capacity::upload_from_full_disk),
+        Case::new("store: a write to a full disk does not wait for a quorum", capacity::full_disk_without_quorum),
         Case::new("store: reads need no writer, and a replacement moves nothing", capacity::replacement),
         Case::new("store: private bytes from before the share stay out of the bucket", privacy::from_before_share),
         Case::new("store: content and backups are compressed and encrypted", privacy::encrypted),

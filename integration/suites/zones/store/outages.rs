@@ -44,6 +44,12 @@ pub fn bound(lab: &Lab) -> Check {
     verify_all(alice, &files)?;
     TestFile::new("private").write(bob.mount.point()).during("writing outside the zone")?;
 
+    // One fast write is buffered before it commits, and must not pass the bound either.
+    let written = TestFile::sized("fast", 4 * BACKLOG_BYTES).write(&alice.zone);
+    ensure!(written.is_err_and(|error| error.kind() == ErrorKind::StorageFull), "one large write gives no ENOSPC");
+    let kept = fs::metadata(alice.path("fast"))?.len();
+    ensure!(kept <= BACKLOG_BYTES as u64 * 3 / 2, "one write has taken {kept} bytes of the backlog");
+
     bucket.server.resume()?;
     await_store(bob, "the backlog is uploaded", |store| store.pending_bytes == 0)?;
     // While uploads make progress, a write waits at the bound.

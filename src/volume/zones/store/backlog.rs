@@ -66,7 +66,7 @@ pub fn admit(store: &ZoneStore, len: u64) -> Result<()> {
             *credit -= len;
             return Ok(());
         }
-        let bytes = own_bytes(store)?;
+        let bytes = store.zone().buffered_bytes() + own_bytes(store)?;
         let room = limit_bytes(store)?.saturating_sub(bytes);
         if bytes == 0 || room >= len || store.zone().switch().is_offline() {
             *credit = room.saturating_sub(len).min(MAX_OBJECT_BYTES);
@@ -110,7 +110,9 @@ pub fn hurry_for_space(store: &ZoneStore) -> Result<ZoneBacklog> {
     let mut seen = store.backlog.on_disk.lock();
     seen.take_if(|seen| seen.blobs != blobs);
     let seen = seen.get_or_insert_with(|| OnDisk { blobs, progress: upload::Progress::start() });
-    let is_stalled = seen.progress.stalled_for(store, committed_bytes)? >= stall_timeout(store)?;
+    // An upload frees nothing until the zone has recorded it.
+    let timeout = if store.members.can_commit() { stall_timeout(store)? } else { OUTAGE_TIMEOUT };
+    let is_stalled = seen.progress.stalled_for(store, committed_bytes)? >= timeout;
     Ok(ZoneBacklog { bytes, advancing_bytes: if is_stalled { 0 } else { bytes } })
 }
 

@@ -134,6 +134,7 @@ impl Registry {
         if !zones.is_empty() {
             return Err(same_ids());
         }
+        self.resources.prepare_cache();
         let new = Arc::new(ZoneStore::new(
             joined.clone(),
             writer,

@@ -89,6 +89,12 @@ impl Resources {
         Ok(slot.insert(cache).clone())
     }
 
+    /// Creates the cache's directory ahead of its first use, when the disk may be full. Uploads and reads both need it.
+    pub fn prepare_cache(&self) {
+        // The first use tries again, and reports the error.
+        let _ = std::fs::create_dir(self.cache_dir());
+    }
+
     /// The size limit of the cache, if it is in use.
     pub fn cache_limit(&self) -> Option<u64> {
         self.cache.lock().as_ref()?.cache_limit()

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use nexus_kernel::{BlobId, Error, Result};
@@ -14,6 +15,9 @@ use crate::cluster::replication::replica_repair::by_chunk;
 use crate::cluster::replication::serving::{self, Gaps};
 use crate::cluster::replication::sources::{RecentFailures, Sources};
 use crate::cluster::rpc::BlobRange;
+
+/// A quorum that is silent for this long is not merely slow, or in an election.
+const QUORUM_SILENCE: Duration = Duration::from_secs(10);
 
 /// The members of one zone. Nothing of another zone is reachable through it, whatever extents a member has forged.
 pub struct Members {
@@ -52,6 +56,13 @@ impl Members {
         } else {
             None
         }
+    }
+
+    /// Whether this node can apply new commands, as far as it knows: it has a quorum, and its log has disk space.
+    pub fn can_commit(&self) -> bool {
+        let status = self.joined.zone().group().status();
+        let has_quorum = status.quorum_silent.map_or(status.leader.is_some(), |silent| silent < QUORUM_SILENCE);
+        has_quorum && !self.joined.zone().replica().room.is_stalled()
     }
 
     /// Makes all members count the zone's lost content again.
