@@ -320,7 +320,7 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
         ConditionKind::MemberMerging => {
             "Another member is back from offline work, but has not merged that yet. A warning."
         }
-        ConditionKind::ZonePinIncomplete => "Pinned content could not be fetched, and is missing offline. A warning.",
+        ConditionKind::ZonePinIncomplete => "Pinned content is not fetched yet, and may be missing offline. A warning.",
         ConditionKind::MemberClockOff => "A member's clock differs from the others' by two seconds or more. A warning.",
         ConditionKind::ZoneQuorumForwarded => {
             "The quorum needs the member that forwards for those behind NAT. A warning."

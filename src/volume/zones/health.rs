@@ -12,7 +12,7 @@ use nexus_zone::cluster::rpc::PeerHealth;
 
 use self::quorum::Quorum;
 pub use self::quorum::{quorum_advice, recovery_obstacle};
-use super::offline::{Offline, OfflineStatus};
+use super::offline::{Offline, OfflineStatus, PinProgress};
 use crate::config::ByteSize;
 use crate::volume::health::{Condition, ConditionKind};
 
@@ -58,7 +58,7 @@ fn examine(joined: &JoinedZone, offline: &Offline<'_>) -> CodedResult<(ZoneRepor
         fails_in_outage: joined.zone().fails_in_outage(),
         replica_room: room::shortage(joined),
         status: offline.status(joined)?,
-        pin_failure: offline.pin_failure(joined),
+        pins: offline.pin_progress(joined),
         conflicts: offline.conflict_count(joined)?,
         damage: integrity::damage(joined),
     };
@@ -87,8 +87,7 @@ struct Eventual {
     /// The replicas that this node refuses.
     replica_room: Option<Urgency>,
     status: OfflineStatus,
-    /// Why pinned content is missing.
-    pin_failure: Option<nexus_kernel::Error>,
+    pins: PinProgress,
     conflicts: u64,
     damage: Damage,
 }
@@ -141,11 +140,16 @@ impl Eventual {
                 false => Condition::new(ZoneOfflineUnavailable, message).warning(),
             });
         }
-        if let Some(error) = &self.pin_failure
-            && self.is_eventual
-        {
-            let message =
-                format!("zone {name}: some pinned content is not on this node, and can't be read offline: {error}");
+        if self.is_eventual && (self.pins.failure.is_some() || self.pins.is_behind()) {
+            let message = match &self.pins.failure {
+                Some(error) => {
+                    format!("zone {name}: some pinned content is not on this node, and can't be read offline: {error}")
+                }
+                None => format!(
+                    "zone {name}: pinned content has not all been fetched yet, so some may be missing offline. While \
+                     online, `nexus-fuse zone pin PATH` waits for it"
+                ),
+            };
             all.push(Condition::new(ZonePinIncomplete, message).warning());
         }
         for member in &report.members {

@@ -10,9 +10,11 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::fixture::{Member, converge, members_of, start, write_synced};
-use crate::zones::TIMEOUT;
-use nexus_harness::cluster::Cluster;
+use crate::zones::content::replication::mirrored;
+use crate::zones::{Node, TIMEOUT};
+use nexus_harness::cluster::{Cluster, Machine};
 use nexus_harness::failure::{Check, During, ensure, fail};
+use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
 use nexus_harness::status;
@@ -51,18 +53,22 @@ pub fn pins(lab: &Lab) -> Check {
     bob.on_path(&["pin"], "pinned").ok()?;
     ensure!(bob.zone(&["pin"]).ok()?.contains("pinned"), "the pin is not listed");
     write_synced(&alice.path("pinned/new"), &new)?;
-    alice.sync()?;
     // Reading online would fetch the content whether it is pinned or not.
-    wait_until("the pinned content has arrived", TIMEOUT, || {
-        bob.reconnect()?;
-        bob.disconnect()?;
-        Ok(["pinned/old", "pinned/new"].iter().all(|name| fs::read(bob.path(name)).is_ok()))
-    })?;
+    let data = cluster.at(1)?.mount.data();
+    wait_until("the pinned content has arrived", TIMEOUT, || Ok(mirrored(data) >= 2 * FILE_BYTES as u64))?;
+    bob.disconnect()?;
+    // The shortest visit brings what was written in the absence.
+    let missed = random.bytes(FILE_BYTES);
+    write_synced(&alice.path("pinned/missed"), &missed)?;
+    alice.sync()?;
+    bob.reconnect()?;
+    bob.zone(&["offline"]).ok()?;
     // The restart empties the caches in memory.
     cluster.nodes.iter_mut().try_for_each(|node| node.stop())?;
     cluster.at_mut(1)?.mount.start()?;
     bob.shows("pinned/old", &old)?;
     bob.shows("pinned/new", &new)?;
+    bob.shows("pinned/missed", &missed)?;
     is_absent("a read", || fs::read(bob.path("absent")))?;
     is_absent("a partial write", || patch(&bob.path("absent")))?;
     patch(&bob.path("pinned/new"))?;
@@ -78,6 +84,34 @@ pub fn pins(lab: &Lab) -> Check {
     alice.has_no_conflicts()?;
     bob.on_path(&["unpin"], "pinned").ok()?;
     ensure!(!bob.zone(&["pin"]).ok()?.contains("/pinned"), "the pin is still listed");
+    cluster.finish()
+}
+
+/// The download takes twelve seconds, which is longer than the commands wait.
+pub fn pins_on_slow_link(lab: &Lab) -> Check {
+    const WARNING: &str = "pinned content has not all been fetched";
+    let hosts = Hosts::new(2)?;
+    let on_host = |name, host| Node::on(lab, name, Machine::host(&hosts, host), |mount| mount);
+    let cluster = Cluster::of(vec![on_host("alice", 0)?, on_host("bob", 1)?], &[])?;
+    let [alice, bob] = members_of(lab, &cluster)?;
+    alice.zone(&["replicas", "zone", "1"]).ok()?;
+    bob.on_path(&["pin"], "").ok()?;
+    let early = bob.zone(&["sync", "--wait"]).run()?;
+    ensure!(early.code == 0 && early.err.is_empty(), "{early:?}");
+
+    hosts.slow_down("4mbit")?;
+    let content = Random::new(lab.seed).bytes(6 * FILE_BYTES);
+    write_synced(&alice.path("large"), &content)?;
+    for words in [&["sync", "--timeout", "3s"][..], &["offline"]] {
+        let ended = bob.zone(words).run()?;
+        ensure!(ended.code == 0 && ended.err.contains(WARNING), "{words:?}: {ended:?}");
+    }
+    bob.reconnect()?;
+    wait_until("the warning has gone", TIMEOUT, || Ok(!bob.zone(&["status"]).ok()?.contains("pinned content")))?;
+    let left = bob.zone(&["offline"]).run()?;
+    ensure!(left.code == 0 && left.err.is_empty(), "{left:?}");
+    bob.shows("large", &content)?;
+    bob.reconnect()?;
     cluster.finish()
 }
 

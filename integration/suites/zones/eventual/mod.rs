@@ -12,6 +12,7 @@ mod mounts;
 mod partitions;
 mod units;
 
+use super::conditions::bandwidth::needs_tbf;
 use nexus_harness::case::Case;
 
 pub fn cases() -> Vec<Case> {
@@ -39,6 +40,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("eventual: synced offline changes survive a power failure", crashes::power_failure),
         Case::new("eventual: a merge that is killed is atomic", crashes::during_merge).long(),
         Case::new("eventual: absent content fails promptly, and pinned content is present", content::pins),
+        Case::new("eventual: going offline warns of pinned content in flight", content::pins_on_slow_link)
+            .requires(|_| needs_tbf()),
         Case::new("eventual: a full disk loses no offline change", content::disk_full).long(),
         Case::new("eventual: a return after the retention time loses nothing", content::expired).long(),
         Case::new("eventual: a removed member keeps its changes", membership::removed),

@@ -18,14 +18,14 @@ use nexus_kernel::query::history::read;
 use nexus_kernel::query::scan;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::util::worker::Stop;
-use nexus_kernel::{Error, FileId, Ino, Result, Timestamp, Zone};
+use nexus_kernel::{FileId, Ino, Result, Timestamp, Zone};
 use nexus_zone::cluster::node::JoinedZone;
 use nexus_zone::cluster::raft::{LocalBranch, ZoneMode, check_no_nested_zones};
 use nexus_zone::cluster::replication::SharedContent;
 use parking_lot::Mutex;
 
 use super::conflicts;
-use super::pins::PinFollower;
+use super::pins::{PinFollower, PinProgress};
 use super::renewal::Renewal;
 use crate::volume::engine::Engine;
 
@@ -57,8 +57,7 @@ pub struct Driver {
     working: Mutex<()>,
     /// Why the member cannot go offline, or cannot merge.
     problem: Mutex<Option<String>>,
-    /// Why the last attempt to fetch pinned content has failed.
-    pub pin_failure: Mutex<Option<Error>>,
+    pub pins: Mutex<PinProgress>,
     /// Whether the threads have nothing left to do.
     pub is_idle: AtomicBool,
     /// What the working thread has left for the next one.
@@ -105,7 +104,7 @@ impl Driver {
             working,
             problem,
             is_idle,
-            pin_failure: Mutex::default(),
+            pins: Mutex::default(),
             progress: Mutex::default(),
             work_due: Mutex::new(Instant::now()),
         };
@@ -325,7 +324,7 @@ impl Driver {
             let content_moves =
                 self.joined.store_writer().is_some() && self.joined.zone().switch().follows_log_offline();
             match result {
-                Ok(()) if (is_online || content_moves) && self.is_eventual() => pins.tick(&self.pin_failure),
+                Ok(()) if (is_online || content_moves) && self.is_eventual() => pins.tick(is_online, &self.pins),
                 Ok(()) => {}
                 // Losing the quorum is no fault.
                 Err(_) if self.joined.zone().switch().is_disconnected() => {}

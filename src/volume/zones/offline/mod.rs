@@ -17,6 +17,7 @@ use nexus_zone::cluster::node::JoinedZone;
 pub use self::conflicts::*;
 use self::driver::Driver;
 pub(super) use self::drivers::Drivers;
+pub(super) use self::pins::PinProgress;
 use super::{ZoneManager, refused};
 use crate::error::{Error, Result};
 use crate::volume::engine::Engine;
@@ -76,6 +77,7 @@ impl Offline<'_> {
                 error!(InvalidState, "only an eventual zone works offline").hint("see `nexus-fuse zone mode`"),
             ));
         }
+        self.await_pins(&driver, pins::MAX_WAIT)?;
         driver.disconnect().map_err(|error| refused(joined, CodedError::from(error).context("cannot go offline")))
     }
 
@@ -107,7 +109,9 @@ impl Offline<'_> {
             if timeout.is_zero() {
                 return Ok(());
             }
-            let Err(obstacle) = Offline::check_synced(&driver) else { return Ok(()) };
+            let Err(obstacle) = Offline::check_synced(&driver) else {
+                return self.await_pins(&driver, timeout.saturating_sub(began.elapsed()).min(pins::MAX_WAIT));
+            };
             if began.elapsed() >= timeout
                 || joined.is_removed()
                 || self.engine.fs.is_read_only() && driver.branch().is_some()

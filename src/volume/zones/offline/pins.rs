@@ -22,7 +22,8 @@ use nexus_zone::cluster::replication::SharedContent;
 use parking_lot::Mutex;
 
 use super::conflicts::find;
-use super::{Offline, refused};
+use super::driver::Driver;
+use super::{Offline, POLL_INTERVAL, refused};
 use crate::error::Result;
 use crate::volume::engine::Engine;
 use crate::volume::zones::replicas::Replicas;
@@ -35,10 +36,32 @@ const STEP_ENTRIES: usize = 256;
 const STEP_BYTES: u64 = 4 << 20;
 /// After this time, a tick of the follower begins no further step.
 const TICK_BUDGET: Duration = Duration::from_millis(15);
+/// The same while a command waits for the follower.
+const HURRIED_TICK_BUDGET: Duration = Duration::from_secs(1);
+/// The longest that a command waits for the follower. Only `zone pin` waits for a long download.
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(5);
 /// The pause after a pass that has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 type Pins = BTreeSet<Vec<u8>>;
+
+/// How far this node has got with the pinned content of a zone.
+#[derive(Clone, Default)]
+pub(in crate::volume::zones) struct PinProgress {
+    /// Why content is missing, if the last attempt to fetch it has failed.
+    pub failure: Option<Error>,
+    /// The zone's applied entries when the last finished online pass began.
+    attempted: u64,
+    /// The applied entries whose content a command has waited for.
+    awaited: u64,
+}
+
+impl PinProgress {
+    /// Whether content that a command has waited for may still be on its way.
+    pub fn is_behind(&self) -> bool {
+        self.attempted < self.awaited
+    }
+}
 
 impl Offline<'_> {
     /// Lists this node's pinned paths, from the zone's root.
@@ -47,9 +70,23 @@ impl Offline<'_> {
         Ok(pins.iter().map(|pin| as_path(pin).to_owned()).collect())
     }
 
-    /// Returns why pinned content is missing, if the last attempt to fetch it has failed.
-    pub(in crate::volume::zones) fn pin_failure(&self, joined: &JoinedZone) -> Option<Error> {
-        self.zones.drivers.get(joined)?.pin_failure.lock().clone()
+    pub(in crate::volume::zones) fn pin_progress(&self, joined: &JoinedZone) -> PinProgress {
+        self.zones.drivers.get(joined).map(|driver| driver.pins.lock().clone()).unwrap_or_default()
+    }
+
+    /// Waits up to `limit` for the pinned content of the changes that this node has. If that takes longer, the zone's
+    /// health says so.
+    pub(super) fn await_pins(&self, driver: &Driver, limit: Duration) -> Result<()> {
+        if !driver.is_eventual() || driver.branch().is_some() || self.pins(&driver.joined)?.is_empty() {
+            return Ok(());
+        }
+        let began = Instant::now();
+        driver.pins.lock().awaited = driver.joined.zone().replica().applied();
+        driver.request_work();
+        while driver.pins.lock().is_behind() && began.elapsed() < limit {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Pins a file or directory by its path from the zone's root, and fetches its content. Returns the size of that.
@@ -70,7 +107,7 @@ impl Offline<'_> {
         while pass.step(self.engine, &self.zones.deps.shared, joined) {}
         let driver = self.driver(joined)?;
         if pass.failure.is_some() {
-            driver.pin_failure.lock().clone_from(&pass.failure);
+            driver.pins.lock().failure.clone_from(&pass.failure);
         }
         driver.request_work();
         pass.failure.map_or(Ok(pass.bytes), |error| {
@@ -256,20 +293,30 @@ impl OthersContent for Missing<'_> {
     }
 }
 
+/// What decides the content that a pass covers.
+#[derive(Default, PartialEq)]
+struct Scope {
+    /// The zone's applied entries.
+    applied: u64,
+    pins: Pins,
+    /// Offline, a pass sees the branch, which lacks the other members' new files.
+    is_online: bool,
+}
+
 /// Fetches new content below the pinned paths of one zone.
 pub(super) struct PinFollower {
     engine: Arc<Engine>,
     shared: Arc<SharedContent>,
     joined: Arc<JoinedZone>,
     pass: Option<Pass>,
-    /// The zone's applied entries and the pins when the last pass began, unless that failed.
-    covered: Option<(u64, Pins)>,
+    /// As of the beginning of the last pass.
+    scope: Scope,
     failed_at: Option<Instant>,
 }
 
 impl PinFollower {
     pub fn new(engine: Arc<Engine>, shared: Arc<SharedContent>, joined: Arc<JoinedZone>) -> PinFollower {
-        PinFollower { engine, shared, joined, pass: None, covered: None, failed_at: None }
+        PinFollower { engine, shared, joined, pass: None, scope: Scope::default(), failed_at: None }
     }
 
     /// Whether a pass is in progress, or has to be repeated.
@@ -278,42 +325,47 @@ impl PinFollower {
     }
 
     /// Does a bounded amount of work, and none unless the zone or the pins have changed. Each pass ends by
-    /// updating `failure`.
-    pub fn tick(&mut self, failure: &Mutex<Option<Error>>) {
-        if self.pass.is_none() && self.failed_at.is_some_and(|at| at.elapsed() < RETRY_DELAY) {
+    /// updating `progress`.
+    pub fn tick(&mut self, is_online: bool, progress: &Mutex<PinProgress>) {
+        let is_hurried = is_online && progress.lock().is_behind();
+        if self.pass.is_none() && !is_hurried && self.failed_at.is_some_and(|at| at.elapsed() < RETRY_DELAY) {
             return;
         }
-        if let Err(error) = self.advance() {
-            if self.failed_at.replace(Instant::now()).is_none() {
-                tracing::warn!("zone {}: cannot fetch pinned content, and will try again: {error}", self.joined.name());
-            }
-            self.covered = None;
-            *failure.lock() = Some(error);
-        } else if self.pass.is_none() {
-            *failure.lock() = None;
+        let failure = self.advance(is_online, if is_hurried { HURRIED_TICK_BUDGET } else { TICK_BUDGET }).err();
+        if self.pass.is_some() {
+            return;
+        }
+        if let Some(error) = failure.as_ref().filter(|_| self.failed_at.is_none()) {
+            tracing::warn!("zone {}: cannot fetch pinned content, and will try again: {error}", self.joined.name());
+        }
+        self.failed_at = failure.is_some().then(Instant::now);
+        let mut progress = progress.lock();
+        progress.failure = failure;
+        if self.scope.is_online {
+            progress.attempted = self.scope.applied;
         }
     }
 
-    fn advance(&mut self) -> KernelResult<()> {
+    fn advance(&mut self, is_online: bool, budget: Duration) -> KernelResult<()> {
         let began = Instant::now();
         let mut pass = match self.pass.take() {
             Some(pass) => pass,
             None => {
-                let state = (self.joined.zone().replica().applied(), load(&self.engine, &self.joined)?.0);
-                if self.covered.as_ref() == Some(&state) {
+                let applied = self.joined.zone().replica().applied();
+                let scope = Scope { applied, pins: load(&self.engine, &self.joined)?.0, is_online };
+                if self.scope == scope && self.failed_at.is_none() {
                     return Ok(());
                 }
-                Pass::new(&*self.joined.served(), &self.covered.insert(state).1)?
+                self.scope = scope;
+                Pass::new(&*self.joined.served(), &self.scope.pins)?
             }
         };
         while pass.step(&self.engine, &self.shared, &self.joined) {
-            if began.elapsed() >= TICK_BUDGET {
+            if began.elapsed() >= budget {
                 self.pass = Some(pass);
                 return Ok(());
             }
         }
-        pass.failure.map_or(Ok(()), Err)?;
-        self.failed_at = None;
-        Ok(())
+        pass.failure.map_or(Ok(()), Err)
     }
 }

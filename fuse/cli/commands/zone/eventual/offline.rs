@@ -1,10 +1,12 @@
 //! `nexus-fuse zone offline` and `zone online`: disconnect this node from an eventual zone, and reconnect it.
 
 use clap::Args;
-use nexus_control::ZoneRequest;
+use nexus::state::ConditionKind;
+use nexus_control::{ZoneRequest, calls};
 
 use crate::commands::zone::common::{Outcome, ZoneSelector};
 use crate::exit::CommandResult;
+use crate::output::warn;
 
 const OFFLINE_EXAMPLES: &str = "\
 Examples:
@@ -12,7 +14,8 @@ Examples:
 
 Changes then stay on this node until `zone online`, also across restarts, and those of the other
 members do not show. A node that loses its quorum goes offline and back by itself, so this is
-needed only on a slow or costly network, or to work undisturbed. See `zone pin` for content.";
+needed only on a slow or costly network, or to work undisturbed. It first waits up to five seconds
+for pinned content (see `zone pin`), and warns if some may be missing.";
 
 const ONLINE_EXAMPLES: &str = "\
 Examples:
@@ -45,6 +48,12 @@ pub struct OnlineArgs {
 pub fn go_offline(args: &OfflineArgs) -> CommandResult {
     args.selector.run_eventual("going offline", |target, zone| {
         target.send(|name| ZoneRequest::Offline { name })?;
+        let zones = target.volume.call(calls::list_zones())?.zones;
+        for condition in zones.iter().filter(|found| found.id == target.zone.id).flat_map(|found| &found.conditions) {
+            if condition.kind == ConditionKind::ZonePinIncomplete {
+                warn(&condition.message);
+            }
+        }
         Ok(Outcome::message(zone, format!("zone {zone} is offline until `nexus-fuse zone online`")))
     })
 }

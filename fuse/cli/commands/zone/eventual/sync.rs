@@ -19,9 +19,9 @@ Examples:
   nexus-fuse zone sync project --wait --timeout 10m
 
 With --wait, succeeds once this node is online, a quorum has its changes, it has the others', and
-in an eventual zone it is ready to go offline. Otherwise the error says what is missing. It does
-not wait for pinned content: `zone pin PATH` does. It warns if that could not be fetched, or if
-another member is still merging.
+in an eventual zone it is ready to go offline. Otherwise the error says what is missing. It waits
+up to five seconds for pinned content; `zone pin PATH` waits for all of it. It warns if some may be
+missing, or if another member is still merging.
 
 Merging needs no command, so without --wait this only says what is left to send. Both forms fail
 after `zone offline`.";
