@@ -53,6 +53,8 @@ pub use config::{ContentConfig, ReclaimConfig};
 pub use fsck::check::{CheckSummary, Finding, NO_FILE, Reading, Scope, Severity, check, check_branches, check_state};
 pub use fsck::repair::{RepairPlan, plan_repair, plan_repair_from};
 pub use gc::{Garbage, GcTotals, Migrated, Progress, ReclaimHandle, Reclaimer, Scrubbed};
+#[doc(hidden)]
+pub use gc::{SealObstacle, Unsealed};
 pub use read::residency::{Cursor, OthersContent, Residency};
 pub use recovery::stale_copy::StaleCopyCheck;
 pub use segment_store::{SegmentStore, init_blob_counter};

@@ -1,8 +1,9 @@
 //! [`CacheManager`]: controls which content is on this disk, for content whose home is a store or another node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use nexus_content::{Cursor, DiskFullPolicy, OthersContent, ReclaimConfig, Residency};
+use nexus_content::{Cursor, DiskFullPolicy, OthersContent, ReclaimConfig, Residency, Unsealed};
 use nexus_kernel::{FileId, Ino, Zone, ZoneIndex};
 
 use super::backup::BackupManager;
@@ -14,6 +15,8 @@ use crate::error::Result;
 
 /// The approximate number of bytes that one flush step uploads: enough to keep two segments in flight.
 const FLUSH_STEP_BYTES: u64 = 128 << 20;
+/// The pause after a flush step that could seal nothing, because writes to its segments are still in flight.
+const FLUSH_PAUSE: Duration = Duration::from_millis(10);
 /// The approximate number of bytes that one warm-up step covers.
 const WARM_STEP_BYTES: u64 = 32 << 20;
 
@@ -56,18 +59,20 @@ impl CacheManager {
         let mark = mark.unwrap_or_else(|| engine.content.newest_segment());
         let config =
             ReclaimConfig { idle_seal_ms: 0, idle_seal_bytes: 1, pass_bytes: FLUSH_STEP_BYTES, ..Default::default() };
-        let progress = engine.reclaimer(config).seal_once().map_err(|error| engine.error("flush", error))?;
-        let left_bytes = engine.content.unsealed_bytes(mark);
-        if left_bytes > 0 && progress.sealed == 0 && engine.zones.holds_everything() {
-            // No open zone refers to these segments, so they are neither uploaded nor deleted.
-            let problem = "the remaining content may belong to a zone that can't be opened: see `nexus-fuse status`";
-            return Err(engine.error("flush", nexus_kernel::Error::Unavailable(problem.to_owned())));
+        let (reclaimer, failed) = (engine.reclaimer(config), |error| engine.error("flush", error));
+        let progress = reclaimer.seal_once().map_err(failed)?;
+        let Unsealed { bytes: left_bytes, obstacle } = reclaimer.unsealed(mark).map_err(failed)?;
+        if let Some(obstacle) = obstacle {
+            return Err(failed(nexus_kernel::Error::Unavailable(format!("{obstacle}: see `nexus-fuse status`"))));
+        }
+        if left_bytes > 0 && progress.sealed == 0 {
+            std::thread::sleep(FLUSH_PAUSE);
         }
         if left_bytes == 0 {
             // Syncing last avoids writing uploaded content to this disk first.
             engine.sync()?;
             self.backups.back_up()?;
-            self.zones.flush_stores().map_err(|error| engine.error("flush", error))?;
+            self.zones.flush_stores().map_err(failed)?;
         }
         Ok(Flushed { left_bytes, mark })
     }

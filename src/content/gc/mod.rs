@@ -26,6 +26,7 @@ mod state;
 mod survey;
 mod thread;
 mod unavailable;
+mod unsealed;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,6 +51,7 @@ use unavailable::ZoneBackoff;
 pub use migrate::Migrated;
 pub use scrub::{Garbage, Scrubbed};
 pub use thread::ReclaimHandle;
+pub use unsealed::{SealObstacle, Unsealed};
 
 /// The results of one GC pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

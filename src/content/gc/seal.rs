@@ -4,12 +4,13 @@
 //! write keeps the network busy.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::model::BlobState;
+use nexus_kernel::model::{Blob, BlobState};
 use nexus_kernel::util::failpoint::reach;
-use nexus_kernel::{BlobId, Command, Error, Result};
+use nexus_kernel::{BlobId, Command, Error, Result, Zone};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{GcState, Progress, Reclaimer, Urgency};
@@ -174,6 +175,13 @@ impl Reclaimer {
         }
     }
 
+    /// Whether a settled segment with these records has no data that a zone or a backup needs.
+    pub(super) fn is_dead(&self, id: BlobId, records: &[(Arc<dyn Zone>, Blob)]) -> bool {
+        let is_open = records.iter().any(|(_, blob)| blob.state == BlobState::Open);
+        let is_pinned = is_open && self.store.stores.is_remote(id) && self.store.backup_pins().may_need(id);
+        !is_pinned && records.iter().all(|(_, blob)| blob.live == 0)
+    }
+
     fn seal_one(&self, id: BlobId) -> Result<Outcome> {
         if self.store.deletions.is_condemned(id) {
             return Ok(Outcome::Skipped);
@@ -186,9 +194,7 @@ impl Reclaimer {
             }
             return Ok(Outcome::Skipped);
         }
-        let is_open = records.iter().any(|(_, blob)| blob.state == BlobState::Open);
-        let is_pinned = is_open && self.store.stores.is_remote(id) && self.store.backup_pins().may_need(id);
-        let (len, outcome) = if !is_pinned && records.iter().all(|(_, blob)| blob.live == 0) {
+        let (len, outcome) = if self.is_dead(id, &records) {
             // It has no live data, so it is dropped without being moved.
             (records.iter().map(|(_, blob)| blob.len).max().unwrap_or(0), Outcome::Skipped)
         } else {

@@ -1,0 +1,93 @@
+//! [`Unsealed`]: what a flush has to wait for.
+//!
+//! Not every segment is ever sealed. A dead one stays on this disk until its zone agrees to drop it, and a zone that is
+//! offline does not.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use nexus_kernel::{BlobId, Result};
+
+use super::{Reclaimer, Urgency};
+
+/// How long the repair of a damaged segment is waited for.
+const REPAIR_TIME: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Why a segment that may have live data cannot be sealed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SealObstacle {
+    /// No open zone has live data in it, but one that is closed, offline or behind may.
+    UnknownOwner,
+    /// It lost data in a power failure, which another member has yet to restore.
+    Damaged,
+}
+
+impl fmt::Display for SealObstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            SealObstacle::UnknownOwner => {
+                "the remaining content may belong to a zone that is offline, has no quorum or can't be opened"
+            }
+            SealObstacle::Damaged => {
+                "the remaining content was damaged in a power failure, and no other member has restored it yet"
+            }
+        })
+    }
+}
+
+/// The segments that are not in their stores yet, and may have live data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Unsealed {
+    /// Their size.
+    pub bytes: u64,
+    /// Set if none of them can be sealed.
+    pub obstacle: Option<SealObstacle>,
+}
+
+impl Reclaimer {
+    /// Examines the segments that are numbered up to `mark`, and waits a while for an obstacle to go.
+    #[doc(hidden)]
+    pub fn unsealed(&self, mark: u64) -> Result<Unsealed> {
+        let began = Instant::now();
+        loop {
+            let found = self.examine_segments(mark)?;
+            match found.obstacle {
+                Some(SealObstacle::Damaged) if began.elapsed() < REPAIR_TIME => std::thread::sleep(POLL_INTERVAL),
+                // This can wait for a quorum, so it is the last resort.
+                Some(SealObstacle::UnknownOwner) => {
+                    let _pass = self.store.gc_lock.lock();
+                    self.resolve_leftovers(Urgency::Full, &mut self.state.lock())?;
+                    return self.examine_segments(mark);
+                }
+                _ => return Ok(found),
+            }
+        }
+    }
+
+    fn examine_segments(&self, mark: u64) -> Result<Unsealed> {
+        let (store, mut needless) = (&self.store, BTreeSet::new());
+        let mut obstacles: BTreeMap<BlobId, SealObstacle> =
+            store.damaged().iter().map(|piece| (piece.blob, SealObstacle::Damaged)).collect();
+        for (id, _) in store.segments.settled() {
+            let records = self.records(id)?;
+            if !self.is_dead(id, &records) {
+                continue;
+            }
+            let may_have_owner = self.zones.holds(id) || records.is_empty() && store.deletions.has_leftovers();
+            // A local store would keep it on the same disk.
+            let needs_seal = store.stores.is_remote(id) || self.zones.holds_everything();
+            if may_have_owner && needs_seal && !store.deletions.is_condemned(id) {
+                obstacles.insert(id, SealObstacle::UnknownOwner);
+            } else {
+                needless.insert(id);
+            }
+        }
+        let is_awaited = |id: BlobId| id.origin().1 <= mark && !needless.contains(&id);
+        obstacles.retain(|id, _| is_awaited(*id) && store.segments.contains(*id));
+        let can_go_on = store.segments.unsealed_bytes(|id| is_awaited(id) && !obstacles.contains_key(&id)) > 0;
+        let bytes = store.segments.unsealed_bytes(is_awaited);
+        Ok(Unsealed { bytes, obstacle: obstacles.into_values().next().filter(|_| bytes > 0 && !can_go_on) })
+    }
+}
