@@ -344,6 +344,12 @@ impl SegmentStore {
         self.segments.local_file(blob)
     }
 
+    /// Whether any store is remote, so that this disk only caches its content.
+    #[doc(hidden)]
+    pub fn has_remote_store(&self) -> bool {
+        self.stores.all().iter().any(|store| !store.is_local())
+    }
+
     /// The number of the newest unsealed segment, or 0 if there is none.
     pub fn newest_segment(&self) -> u64 {
         self.segments.ids().into_iter().map(|id| id.origin().1).max().unwrap_or(0)

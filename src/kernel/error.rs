@@ -29,7 +29,8 @@ pub enum Error {
     TooManyLinks,
     /// The directory is the mount point of a zone.
     Busy,
-    /// The directory is the mount point of a zone that this node has not joined.
+    /// The directory is the mount point of a zone that this node has not joined, or the node is offline and lacks the
+    /// content.
     Remote,
     /// The source and target are in different zones, or a directory is too large to move across a quota's boundary.
     CrossZone,
@@ -200,7 +201,7 @@ impl fmt::Display for Error {
             Error::FileTooLarge => "the file would grow beyond 2^63-1 bytes",
             Error::TooManyLinks => "too many links",
             Error::Busy => "another zone is mounted there",
-            Error::Remote => "another zone is mounted there, which this node has not joined",
+            Error::Remote => "it is on other nodes, and this one is offline or has not joined the zone there",
             Error::CrossZone => "source and target are in different zones",
             Error::NoAttribute => "no such attribute",
             Error::LinkLoop => "too many levels of symbolic links",

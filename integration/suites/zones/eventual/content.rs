@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::fixture::{Member, converge, members_of, start, write_synced};
+use super::fixture::{Member, converge, members_of, refuses, start, write_synced};
 use crate::zones::content::replication::mirrored;
 use crate::zones::{Node, TIMEOUT};
 use nexus_harness::cluster::{Cluster, Machine};
@@ -17,9 +17,12 @@ use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
+use nexus_harness::scratch::Scratch;
 use nexus_harness::status;
-use nexus_harness::tool::wait_until;
+use nexus_harness::tool::{Tool, wait_until};
 
+/// What all warnings of missing pinned content have in common.
+const WARNING: &str = "pinned content is";
 const FILE_BYTES: usize = 1_000_000;
 /// Less than the timeouts for a quorum and for another member's content.
 const PROMPT: Duration = Duration::from_secs(10);
@@ -89,7 +92,6 @@ pub fn pins(lab: &Lab) -> Check {
 
 /// The download takes twelve seconds, which is longer than the commands wait.
 pub fn pins_on_slow_link(lab: &Lab) -> Check {
-    const WARNING: &str = "pinned content has not all been fetched";
     let hosts = Hosts::new(2)?;
     let on_host = |name, host| Node::on(lab, name, Machine::host(&hosts, host), |mount| mount);
     let cluster = Cluster::of(vec![on_host("alice", 0)?, on_host("bob", 1)?], &[])?;
@@ -107,11 +109,95 @@ pub fn pins_on_slow_link(lab: &Lab) -> Check {
         ensure!(ended.code == 0 && ended.err.contains(WARNING), "{words:?}: {ended:?}");
     }
     bob.reconnect()?;
-    wait_until("the warning has gone", TIMEOUT, || Ok(!bob.zone(&["status"]).ok()?.contains("pinned content")))?;
+    wait_until("the warning has gone", TIMEOUT, || Ok(!bob.zone(&["status"]).ok()?.contains(WARNING)))?;
     let left = bob.zone(&["offline"]).run()?;
     ensure!(left.code == 0 && left.err.is_empty(), "{left:?}");
     bob.shows("large", &content)?;
     bob.reconnect()?;
+    cluster.finish()
+}
+
+/// Nobody asks this member to go offline, and it is restarted before the content can arrive.
+pub fn pins_after_link_loss(lab: &Lab) -> Check {
+    const MISSING: &str = "it was not here when this node went offline";
+    let mut cluster = Cluster::on_hosts(lab, (2, 0), "")?;
+    let [alice, bob] = members_of(lab, &cluster)?;
+    alice.zone(&["replicas", "zone", "1"]).ok()?;
+    bob.on_path(&["pin"], "").ok()?;
+    cluster.network(|hosts| hosts.slow_down("4mbit"))?;
+    let content = Random::new(lab.seed).bytes(4 * FILE_BYTES);
+    write_synced(&alice.path("large"), &content)?;
+    let has_file = || Ok(bob.path("large").metadata().is_ok_and(|file| file.len() == content.len() as u64));
+    wait_until("the file shows", TIMEOUT, has_file)?;
+    cluster.isolate(1)?;
+    bob.run("touch note")?;
+    bob.await_offline()?;
+    let left = bob.zone(&["offline"]).run()?;
+    ensure!(left.code == 0 && left.err.contains(WARNING), "{left:?}");
+
+    cluster.at_mut(1)?.stop()?;
+    cluster.at_mut(1)?.mount.start()?;
+    cluster.await_status_text(1, MISSING)?;
+    refuses(bob.on_path(&["pin"], ""), MISSING)?;
+    is_absent("a read", || fs::read(bob.path("large")))?;
+
+    cluster.heal()?;
+    bob.reconnect()?;
+    wait_until("the warning has gone", TIMEOUT, || Ok(!bob.zone(&["status"]).ok()?.contains(WARNING)))?;
+    bob.disconnect()?;
+    bob.shows("large", &content)?;
+    bob.reconnect()?;
+    cluster.finish()
+}
+
+pub fn pins_beyond_cache(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "store")?;
+    let store = format!("file://{}/store", scratch.path().display());
+    let bob = Node::customised(lab, "bob", |mount| mount.with_arguments(&["--store", &store, "--store-cache", "16M"]))?;
+    let cluster = Cluster::of(vec![Node::new(lab, "alice")?, bob], &[])?;
+    let [_, bob] = members_of(lab, &cluster)?;
+    let mut random = Random::new(lab.seed);
+    for name in ["a", "b", "c", "d"] {
+        write_synced(&bob.path(name), &random.bytes(8 * FILE_BYTES))?;
+    }
+    bob.on_mount(&["flush"]).ok()?;
+    refuses(bob.on_path(&["pin"], ""), "--store-cache")?;
+    let synced = bob.zone(&["sync", "--wait"]).run()?;
+    ensure!(synced.code == 0 && synced.err.contains("--store-cache"), "{synced:?}");
+
+    bob.on_path(&["unpin"], "").ok()?;
+    bob.on_path(&["pin"], "a").ok()?;
+    let synced = bob.zone(&["sync", "--wait"]).run()?;
+    ensure!(synced.code == 0 && synced.err.is_empty(), "{synced:?}");
+    cluster.finish()
+}
+
+/// Offline, the zone cannot agree to drop a dead segment, nor tell whether it needs one that a crash has left.
+pub fn flush_beside_garbage(lab: &Lab) -> Check {
+    let (mut cluster, [alice, bob]) = start(lab)?;
+    let flush = || bob.on_mount(&["flush"]).timeout_s(PROMPT.as_secs()).ok();
+    let scratch = Scratch::new(&lab.scratch, "saved")?;
+    let (segments, saved) = (cluster.at(1)?.mount.data().join("segments"), scratch.path().join("segments"));
+    let content = Random::new(lab.seed).bytes(FILE_BYTES);
+    write_synced(&bob.path("../dropped"), &content)?;
+    Tool::new("cp").arg("-a").arg(&segments).arg(&saved).ok()?;
+    fs::remove_file(bob.path("../dropped"))?;
+    flush()?;
+
+    write_synced(&bob.path("dead"), &content)?;
+    fs::remove_file(bob.path("dead"))?;
+    cluster.await_quiescence()?;
+    bob.disconnect()?;
+    cluster.at_mut(0)?.stop()?;
+    flush().during("with a dead segment")?;
+
+    cluster.at_mut(1)?.stop()?;
+    Tool::shell(&format!("cp -n *.seg {}", segments.display())).within(&saved).ok()?;
+    cluster.at_mut(1)?.mount.start()?;
+    flush().during("with a segment that no zone knows")?;
+    cluster.at_mut(0)?.mount.start()?;
+    bob.reconnect()?;
+    converge(&[&alice, &bob])?;
     cluster.finish()
 }
 

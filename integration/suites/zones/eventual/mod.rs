@@ -42,6 +42,10 @@ pub fn cases() -> Vec<Case> {
         Case::new("eventual: absent content fails promptly, and pinned content is present", content::pins),
         Case::new("eventual: going offline warns of pinned content in flight", content::pins_on_slow_link)
             .requires(|_| needs_tbf()),
+        Case::new("eventual: a lost link leaves a warning of missing pinned content", content::pins_after_link_loss)
+            .requires(|_| needs_tbf()),
+        Case::new("eventual: a pin says that the cache is too small for it", content::pins_beyond_cache),
+        Case::new("eventual: flush does not wait for garbage while offline", content::flush_beside_garbage),
         Case::new("eventual: a full disk loses no offline change", content::disk_full).long(),
         Case::new("eventual: a return after the retention time loses nothing", content::expired).long(),
         Case::new("eventual: a removed member keeps its changes", membership::removed),

@@ -109,6 +109,9 @@ impl Driver {
             work_due: Mutex::new(Instant::now()),
         };
         driver.hold_recent_blobs();
+        if driver.branch().is_some() {
+            driver.request_pin_check();
+        }
         Ok(driver)
     }
 
@@ -128,6 +131,12 @@ impl Driver {
     /// Makes the working thread run once more.
     pub fn request_work(&self) {
         *self.work_due.lock() = Instant::now();
+    }
+
+    /// Makes the working thread find out soon whether all pinned content is here.
+    pub fn request_pin_check(&self) {
+        self.pins.lock().request_check();
+        self.request_work();
     }
 
     pub fn is_eventual(&self) -> bool {
@@ -203,6 +212,10 @@ impl Driver {
         if zone.switch().is_offline() {
             tracing::info!("zone {}: offline; changes go to a local branch", self.joined.name());
             self.report(None);
+            // A user who disconnects has waited for a check.
+            if !by_hand {
+                self.request_pin_check();
+            }
             self.engine.fs.offline_locks().make_local(self.joined.index())?;
         }
         switched
@@ -305,7 +318,6 @@ impl Driver {
                 if self.needs_watching() { continue } else { return }
             }
             let working = self.working.lock();
-            let is_online = self.branch().is_none();
             let result = match self.branch() {
                 Some(branch) => {
                     *renewal = Renewal::new();
@@ -321,10 +333,8 @@ impl Driver {
                 }
             };
             drop(working);
-            let content_moves =
-                self.joined.store_writer().is_some() && self.joined.zone().switch().follows_log_offline();
             match result {
-                Ok(()) if (is_online || content_moves) && self.is_eventual() => pins.tick(is_online, &self.pins),
+                Ok(()) if self.is_eventual() => pins.tick(&self.pins),
                 Ok(()) => {}
                 // Losing the quorum is no fault.
                 Err(_) if self.joined.zone().switch().is_disconnected() => {}
@@ -334,10 +344,11 @@ impl Driver {
                     continue;
                 }
             }
-            if self.joined.zone().group().rest().is_parked() {
+            let is_checking = self.is_eventual() && self.pins.lock().is_behind();
+            if self.joined.zone().group().rest().is_parked() && !is_checking {
                 return self.request_work();
             }
-            let has_work = state.relock_until.is_some() || pins.has_work() || self.needs_watching();
+            let has_work = is_checking || state.relock_until.is_some() || pins.has_work() || self.needs_watching();
             if !has_work && renewal.is_settled(self.joined.zone().replica().applied()) {
                 return;
             }

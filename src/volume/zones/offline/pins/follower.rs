@@ -1,0 +1,132 @@
+//! [`PinFollower`]: fetches new content below the pinned paths of one zone, and knows whether some is missing.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nexus_kernel::Result;
+use nexus_zone::cluster::node::JoinedZone;
+use nexus_zone::cluster::replication::SharedContent;
+use parking_lot::Mutex;
+
+use super::pass::{Pass, Shortfall, Task};
+use super::{Pins, load};
+use crate::volume::engine::Engine;
+
+/// After this time, a tick begins no further step.
+const TICK_BUDGET: Duration = Duration::from_millis(15);
+/// The same while a check has been requested.
+const HURRIED_TICK_BUDGET: Duration = Duration::from_secs(1);
+/// The pause after a pass that has failed to fetch something.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// What the follower has found out.
+#[derive(Clone, Default)]
+pub(in crate::volume::zones) struct PinProgress {
+    /// Why content is missing, if the last pass has found that some is.
+    pub shortfall: Option<Shortfall>,
+    /// The number of checks that were requested.
+    requested: u64,
+    /// How many of them came before the beginning of the last finished pass.
+    answered: u64,
+}
+
+impl PinProgress {
+    /// Counts the progress as behind until a pass that begins after this call has ended.
+    pub fn request_check(&mut self) {
+        self.requested += 1;
+    }
+
+    /// Whether a requested check has not ended, so that content may be missing without a known shortfall.
+    pub fn is_behind(&self) -> bool {
+        self.answered < self.requested
+    }
+}
+
+/// What decides the result of a pass.
+#[derive(Default, PartialEq)]
+struct Scope {
+    task: Task,
+    /// The zone's applied entries, if they can change the pinned content.
+    applied: Option<u64>,
+    pins: Pins,
+    /// Offline, a pass sees the branch, which lacks the other members' new files.
+    is_offline: bool,
+}
+
+pub(in crate::volume::zones::offline) struct PinFollower {
+    engine: Arc<Engine>,
+    shared: Arc<SharedContent>,
+    joined: Arc<JoinedZone>,
+    pass: Option<Pass>,
+    /// As of the beginning of the last pass.
+    scope: Scope,
+    /// The checks that were requested before the last pass began.
+    requested: u64,
+    /// When to repeat a pass that has failed.
+    retry_at: Option<Instant>,
+}
+
+impl PinFollower {
+    pub fn new(engine: Arc<Engine>, shared: Arc<SharedContent>, joined: Arc<JoinedZone>) -> PinFollower {
+        PinFollower { engine, shared, joined, pass: None, scope: Scope::default(), requested: 0, retry_at: None }
+    }
+
+    /// Whether a pass is in progress, or has to be repeated.
+    pub fn has_work(&self) -> bool {
+        self.pass.is_some() || self.retry_at.is_some()
+    }
+
+    /// Does a bounded amount of work, and none unless the zone or the pins have changed. Each pass ends by updating
+    /// `progress`.
+    pub fn tick(&mut self, progress: &Mutex<PinProgress>) {
+        let before = progress.lock().clone();
+        let mut pass = match self.pass.take().map_or_else(|| self.begin(&before), |pass| Ok(Some(pass))) {
+            Ok(Some(pass)) => pass,
+            Ok(None) => return progress.lock().answered = self.requested,
+            Err(error) => return self.finish(Some(error.into()), progress),
+        };
+        let until = Instant::now() + if before.is_behind() { HURRIED_TICK_BUDGET } else { TICK_BUDGET };
+        while pass.step(&self.engine, &self.shared, &self.joined) {
+            if Instant::now() >= until {
+                return self.pass = Some(pass);
+            }
+        }
+        self.finish(pass.shortfall, progress);
+    }
+
+    /// Begins a pass, unless the result of the last one still holds.
+    fn begin(&mut self, progress: &PinProgress) -> Result<Option<Pass>> {
+        self.requested = progress.requested;
+        let is_due = match self.retry_at {
+            _ if progress.is_behind() => progress.shortfall.is_some() || self.engine.content.has_remote_store(),
+            Some(at) if Instant::now() < at => return Ok(None),
+            retry => retry.is_some(),
+        };
+        let zone = self.joined.zone();
+        let is_offline = zone.switch().is_offline();
+        let content_moves = self.joined.store_writer().is_some() && zone.switch().follows_log_offline();
+        let task = if is_offline && !content_moves { Task::Check } else { Task::Fetch };
+        let applied = (task == Task::Fetch).then(|| zone.replica().applied());
+        let scope = Scope { task, applied, pins: load(&self.engine, &self.joined)?.0, is_offline };
+        if !is_due && scope == self.scope {
+            return Ok(None);
+        }
+        self.scope = scope;
+        Pass::new(&*self.joined.served(), &self.scope.pins, task).map(Some)
+    }
+
+    fn finish(&mut self, shortfall: Option<Shortfall>, progress: &Mutex<PinProgress>) {
+        let is_worth_retry = match shortfall {
+            Some(Shortfall::Failed(_)) => true,
+            Some(Shortfall::Offline) => self.scope.task == Task::Fetch,
+            Some(Shortfall::Evicted) | None => false,
+        };
+        self.retry_at = is_worth_retry.then(|| Instant::now() + RETRY_DELAY);
+        let mut progress = progress.lock();
+        if let Some(why) = shortfall.as_ref().filter(|_| progress.shortfall.is_none()) {
+            tracing::warn!("zone {}: some pinned content is not on this node: {why}", self.joined.name());
+        }
+        progress.shortfall = shortfall;
+        progress.answered = self.requested;
+    }
+}
