@@ -61,7 +61,7 @@ impl CacheManager {
             ReclaimConfig { idle_seal_ms: 0, idle_seal_bytes: 1, pass_bytes: FLUSH_STEP_BYTES, ..Default::default() };
         let (reclaimer, failed) = (engine.reclaimer(config), |error| engine.error("flush", error));
         let progress = reclaimer.seal_once().map_err(failed)?;
-        let Unsealed { bytes: left_bytes, obstacle } = reclaimer.unsealed(mark).map_err(failed)?;
+        let Unsealed { bytes: left_bytes, obstacle } = Unsealed::of(&reclaimer, mark).map_err(failed)?;
         if let Some(obstacle) = obstacle {
             return Err(failed(nexus_kernel::Error::Unavailable(format!("{obstacle}: see `nexus-fuse status`"))));
         }

@@ -175,10 +175,12 @@ impl Reclaimer {
         }
     }
 
-    /// Whether a settled segment with these records has no data that a zone or a backup needs.
+    /// Whether a settled segment with these records has no data that a zone or a backup may need.
     pub(super) fn is_dead(&self, id: BlobId, records: &[(Arc<dyn Zone>, Blob)]) -> bool {
         let is_open = records.iter().any(|(_, blob)| blob.state == BlobState::Open);
-        let is_pinned = is_open && self.store.stores.is_remote(id) && self.store.backup_pins().may_need(id);
+        let is_pinned = is_open
+            && self.store.stores.is_remote(id)
+            && (self.store.backup_pins().may_need(id) || self.store.deletions.is_open_leftover(id));
         !is_pinned && records.iter().all(|(_, blob)| blob.live == 0)
     }
 

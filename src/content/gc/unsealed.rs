@@ -46,38 +46,39 @@ pub struct Unsealed {
     pub obstacle: Option<SealObstacle>,
 }
 
-impl Reclaimer {
+impl Unsealed {
     /// Examines the segments that are numbered up to `mark`, and waits a while for an obstacle to go.
-    #[doc(hidden)]
-    pub fn unsealed(&self, mark: u64) -> Result<Unsealed> {
-        let began = Instant::now();
+    pub fn of(gc: &Reclaimer, mark: u64) -> Result<Unsealed> {
+        let (began, mut has_asked_zones) = (Instant::now(), false);
         loop {
-            let found = self.examine_segments(mark)?;
+            let found = Unsealed::examine(gc, mark)?;
             match found.obstacle {
                 Some(SealObstacle::Damaged) if began.elapsed() < REPAIR_TIME => std::thread::sleep(POLL_INTERVAL),
                 // This can wait for a quorum, so it is the last resort.
-                Some(SealObstacle::UnknownOwner) => {
-                    let _pass = self.store.gc_lock.lock();
-                    self.resolve_leftovers(Urgency::Full, &mut self.state.lock())?;
-                    return self.examine_segments(mark);
+                Some(SealObstacle::UnknownOwner) if !has_asked_zones => {
+                    let _pass = gc.store.gc_lock.lock();
+                    gc.resolve_leftovers(Urgency::Full, &mut gc.state.lock())?;
+                    has_asked_zones = true;
                 }
                 _ => return Ok(found),
             }
         }
     }
 
-    fn examine_segments(&self, mark: u64) -> Result<Unsealed> {
-        let (store, mut needless) = (&self.store, BTreeSet::new());
+    fn examine(gc: &Reclaimer, mark: u64) -> Result<Unsealed> {
+        let (store, mut needless) = (&gc.store, BTreeSet::new());
         let mut obstacles: BTreeMap<BlobId, SealObstacle> =
             store.damaged().iter().map(|piece| (piece.blob, SealObstacle::Damaged)).collect();
         for (id, _) in store.segments.settled() {
-            let records = self.records(id)?;
-            if !self.is_dead(id, &records) {
+            // These come first: a zone that opens or catches up in between then shows in the records.
+            let (is_held, is_leftover) = (gc.zones.holds(id), store.deletions.is_open_leftover(id));
+            let records = gc.records(id)?;
+            if !gc.is_dead(id, &records) {
                 continue;
             }
-            let may_have_owner = self.zones.holds(id) || records.is_empty() && store.deletions.has_leftovers();
+            let may_have_owner = is_held || is_leftover && records.is_empty();
             // A local store would keep it on the same disk.
-            let needs_seal = store.stores.is_remote(id) || self.zones.holds_everything();
+            let needs_seal = store.stores.is_remote(id) || gc.zones.holds_everything();
             if may_have_owner && needs_seal && !store.deletions.is_condemned(id) {
                 obstacles.insert(id, SealObstacle::UnknownOwner);
             } else {

@@ -125,6 +125,11 @@ impl DeletionQueue {
         self.leftovers.lock().is_some()
     }
 
+    /// Whether the previous process may have committed writes to this segment that a zone has yet to apply.
+    pub fn is_open_leftover(&self, id: BlobId) -> bool {
+        self.leftovers.lock().as_ref().is_some_and(|left| left.open.contains(&id))
+    }
+
     /// Whether this is an unresolved leftover that no zone knew at startup.
     fn is_unknown_leftover(&self, id: BlobId) -> bool {
         self.leftovers.lock().as_ref().is_some_and(|left| left.unknown.contains(&id))
