@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use nexus::data_dir::{DataDir, Layout};
 use nexus_client::find;
-use nexus_control::{ControlError, Request};
+use nexus_control::{ControlError, Request, calls};
 use nexus_errors::{CodedError, CodedResult, Context, error};
+use nexus_kernel::util::text::printable;
 use nexus_mount::mounting::{self as mount, Unmount};
 use nexus_mount::remote::{Farewell, RemoteMount};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -184,6 +185,7 @@ fn unmount_volume(
     // Pending content holds the final backup back, so a restore can lack far more than that content.
     let backup_gap = if waiting > 0 { volume.as_ref().and_then(backup_gap) } else { None };
     let files = volume.as_ref().map_or(0, pending_files);
+    let unsent = volume.as_ref().map(unsent_zone_work).unwrap_or_default();
     let attached = volume.clone();
     let data = volume.and_then(|volume| volume.data);
     // The daemon's pid, unless it belongs to another user.
@@ -229,12 +231,41 @@ fn unmount_volume(
             count(files, "file")
         ));
     }
+    unsent.iter().for_each(|warning| warn(warning));
     match (data, holder, how) {
         (Some(data), Some(pid), Unmount::WhenIdle) => {
             Progress::during("closing the volume", || wait_until_closed(&data, pid))
         }
         _ => Ok(()),
     }
+}
+
+/// Describes what the volume's zones cannot send before it closes.
+fn unsent_zone_work(volume: &find::Volume) -> Vec<String> {
+    let Ok(status) = volume.status(REQUEST_TIMEOUT) else { return Vec::new() };
+    if status.shared_zones.is_empty() {
+        return Vec::new();
+    }
+    let stores = volume.call_within(calls::zone_stores(), REQUEST_TIMEOUT).unwrap_or_default();
+    let mut warnings = Vec::new();
+    for zone in &status.shared_zones {
+        let name = printable(&zone.name);
+        if let Some(work) = zone.offline.as_ref().filter(|work| work.changes > 0) {
+            warnings.push(format!(
+                "zone {name} has {} to send: offline work stays on this disk until the zone is online again",
+                count(work.changes, "change")
+            ));
+        }
+        if let Some(store) = stores.get(&zone.id).filter(|store| store.pending_bytes > 0)
+            && (store.problem.is_some() || zone.offline.is_some() || !zone.has_quorum)
+        {
+            warnings.push(format!(
+                "zone {name} has {} pending upload: it stays on the members' disks until they can reach its store",
+                size(store.pending_bytes)
+            ));
+        }
+    }
+    warnings
 }
 
 /// What a restore would miss now, in words. Returns `None` if the volume makes no backups, or its daemon does not answer.

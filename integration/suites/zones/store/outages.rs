@@ -176,6 +176,13 @@ pub fn offline(lab: &Lab) -> Check {
     edited.extend(b"more");
     Tool::shell("printf more >>pinned/old").within(&bob.zone).ok()?;
     files.push(write(bob, "offline")?);
+    bob.program().arg("flush").arg(bob.path("uploaded")).ok()?;
+    let flushed = bob.program().arg("flush").arg(bob.path("offline")).run()?;
+    ensure!(flushed.code == 1 && flushed.err.contains("this member is offline"), "{flushed:?}");
+    let unmounted = bob.program().arg("umount").arg(bob.mount.point()).run()?;
+    ensure!(unmounted.code == 0 && unmounted.err.contains("changes to send"), "{unmounted:?}");
+    cluster.at_mut(1)?.mount.ended()?;
+    cluster.at_mut(1)?.start_again()?;
 
     bucket.server.resume()?;
     cluster.at_mut(0)?.start_again()?;

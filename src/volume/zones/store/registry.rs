@@ -12,7 +12,7 @@ use bytes::Bytes;
 use nexus_content::ZoneBacklog;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::util::worker::Worker;
-use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Zone, ZoneIndex, machine};
+use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, ZoneIndex, machine};
 use nexus_zone::cluster::node::{JoinedZone, ZoneNode};
 use nexus_zone::cluster::rpc::BlobRange;
 use nexus_zone::cluster::store::ObjectAccess;
@@ -219,7 +219,8 @@ impl Registry {
         let store = self.of_zone(&joined)?;
         let mut bytes = 0;
         for ino in files {
-            joined.zone().read_written(&mut |state| {
+            // Offline, this is the branch, whose content reaches the store only after the merge.
+            joined.served().read_written(&mut |state| {
                 for (_, extent) in machine::extents(state, *ino, 0, u64::MAX, usize::MAX)? {
                     if extent.blob.is_some() && !extent.blob.is_zone_object() {
                         bytes += extent.len;
