@@ -58,7 +58,7 @@ fn examine(joined: &JoinedZone, offline: &Offline<'_>) -> CodedResult<(ZoneRepor
         fails_in_outage: joined.zone().fails_in_outage(),
         replica_room: room::shortage(joined),
         status: offline.status(joined)?,
-        pins: offline.pin_progress(joined)?,
+        pins: offline.pin_progress(joined),
         conflicts: offline.conflict_count(joined)?,
         damage: integrity::damage(joined),
     };
@@ -140,7 +140,7 @@ impl Eventual {
                 false => Condition::new(ZoneOfflineUnavailable, message).warning(),
             });
         }
-        if self.is_eventual && (self.pins.shortfall.is_some() || self.pins.is_behind()) {
+        if self.is_eventual && self.pins.is_incomplete() {
             let message = match &self.pins.shortfall {
                 Some(why) => {
                     format!("zone {name}: some pinned content is not on this node, and can't be read offline: {why}")

@@ -76,7 +76,11 @@ pub fn pins(lab: &Lab) -> Check {
     is_absent("a partial write", || patch(&bob.path("absent")))?;
     patch(&bob.path("pinned/new"))?;
     new.splice(5000..5005, *b"patch");
-    bob.run("echo whole >replaced; mv absent moved")?;
+    bob.run("echo whole >replaced; mv absent pinned/moved")?;
+    ensure!(bob.zone(&["offline"]).run()?.err.contains(WARNING), "no warning of absent content below a pin");
+    bob.run("mv pinned/moved moved")?;
+    let left = bob.zone(&["offline"]).run()?;
+    ensure!(left.code == 0 && left.err.is_empty(), "{left:?}");
 
     cluster.at_mut(0)?.mount.start()?;
     bob.reconnect()?;
@@ -119,7 +123,7 @@ pub fn pins_on_slow_link(lab: &Lab) -> Check {
 
 /// Nobody asks this member to go offline, and it is restarted before the content can arrive.
 pub fn pins_after_link_loss(lab: &Lab) -> Check {
-    const MISSING: &str = "it was not here when this node went offline";
+    const MISSING: &str = "could not be fetched while this node was offline";
     let mut cluster = Cluster::on_hosts(lab, (2, 0), "")?;
     let [alice, bob] = members_of(lab, &cluster)?;
     alice.zone(&["replicas", "zone", "1"]).ok()?;
@@ -165,7 +169,9 @@ pub fn pins_beyond_cache(lab: &Lab) -> Check {
     let synced = bob.zone(&["sync", "--wait"]).run()?;
     ensure!(synced.code == 0 && synced.err.contains("--store-cache"), "{synced:?}");
 
+    cluster.await_quiescence()?;
     bob.on_path(&["unpin"], "").ok()?;
+    ensure!(!bob.zone(&["status"]).ok()?.contains(WARNING), "the warning has outlived the pin");
     bob.on_path(&["pin"], "a").ok()?;
     let synced = bob.zone(&["sync", "--wait"]).run()?;
     ensure!(synced.code == 0 && synced.err.is_empty(), "{synced:?}");

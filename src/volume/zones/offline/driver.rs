@@ -25,7 +25,7 @@ use nexus_zone::cluster::replication::SharedContent;
 use parking_lot::Mutex;
 
 use super::conflicts;
-use super::pins::{PinFollower, PinProgress};
+use super::pins::{self, PinFollower, PinProgress};
 use super::renewal::Renewal;
 use crate::volume::engine::Engine;
 
@@ -125,7 +125,8 @@ impl Driver {
 
     /// Whether the working thread must run although the zone needs no watching.
     pub fn is_work_due(&self, now: Instant) -> bool {
-        now >= *self.work_due.lock() && !self.joined.zone().group().rest().is_parked()
+        let is_due = now >= *self.work_due.lock();
+        is_due && (!self.joined.zone().group().rest().is_parked() || self.is_checking_pins())
     }
 
     /// Makes the working thread run once more.
@@ -135,8 +136,14 @@ impl Driver {
 
     /// Makes the working thread find out soon whether all pinned content is here.
     pub fn request_pin_check(&self) {
-        self.pins.lock().request_check();
-        self.request_work();
+        if pins::may_exist(&self.engine, &self.joined) {
+            self.pins.lock().request_check();
+            self.request_work();
+        }
+    }
+
+    fn is_checking_pins(&self) -> bool {
+        self.is_eventual() && self.pins.lock().is_behind()
     }
 
     pub fn is_eventual(&self) -> bool {
@@ -212,10 +219,7 @@ impl Driver {
         if zone.switch().is_offline() {
             tracing::info!("zone {}: offline; changes go to a local branch", self.joined.name());
             self.report(None);
-            // A user who disconnects has waited for a check.
-            if !by_hand {
-                self.request_pin_check();
-            }
+            self.request_pin_check();
             self.engine.fs.offline_locks().make_local(self.joined.index())?;
         }
         switched
@@ -314,8 +318,12 @@ impl Driver {
             // Set before the work, so that a request during it is not lost.
             let interval = Renewal::settled_interval(&self.member);
             *self.work_due.lock() = Instant::now() + interval;
+            if self.is_eventual() {
+                pins.tick(&self.pins);
+            }
+            let is_checking = self.is_checking_pins();
             if self.engine.fs.is_read_only() {
-                if self.needs_watching() { continue } else { return }
+                if is_checking || pins.has_work() || self.needs_watching() { continue } else { return }
             }
             let working = self.working.lock();
             let result = match self.branch() {
@@ -334,7 +342,6 @@ impl Driver {
             };
             drop(working);
             match result {
-                Ok(()) if self.is_eventual() => pins.tick(&self.pins),
                 Ok(()) => {}
                 // Losing the quorum is no fault.
                 Err(_) if self.joined.zone().switch().is_disconnected() => {}
@@ -344,7 +351,6 @@ impl Driver {
                     continue;
                 }
             }
-            let is_checking = self.is_eventual() && self.pins.lock().is_behind();
             if self.joined.zone().group().rest().is_parked() && !is_checking {
                 return self.request_work();
             }

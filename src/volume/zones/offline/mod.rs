@@ -77,8 +77,12 @@ impl Offline<'_> {
                 error!(InvalidState, "only an eventual zone works offline").hint("see `nexus-fuse zone mode`"),
             ));
         }
-        self.await_pins(&driver, pins::MAX_WAIT)?;
-        driver.disconnect().map_err(|error| refused(joined, CodedError::from(error).context("cannot go offline")))
+        let began = Instant::now();
+        Offline::await_pins(&driver, pins::MAX_WAIT);
+        driver.disconnect().map_err(|error| refused(joined, CodedError::from(error).context("cannot go offline")))?;
+        // The branch may have files that arrived during the wait.
+        Offline::await_pins(&driver, pins::MAX_WAIT.saturating_sub(began.elapsed()).max(pins::MIN_CHECK_WAIT));
+        Ok(())
     }
 
     /// Lets this node merge its changes as soon as it has a quorum.
@@ -110,7 +114,8 @@ impl Offline<'_> {
                 return Ok(());
             }
             let Err(obstacle) = Offline::check_synced(&driver) else {
-                return self.await_pins(&driver, timeout.saturating_sub(began.elapsed()).min(pins::MAX_WAIT));
+                Offline::await_pins(&driver, timeout.saturating_sub(began.elapsed()).min(pins::MAX_WAIT));
+                return Ok(());
             };
             if began.elapsed() >= timeout
                 || joined.is_removed()

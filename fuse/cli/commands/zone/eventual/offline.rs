@@ -14,7 +14,7 @@ Examples:
 
 Changes then stay on this node until `zone online`, also across restarts, and those of the other
 members do not show. A node that loses its quorum goes offline and back by itself, so this is
-needed only on a slow or costly network, or to work undisturbed. It first waits up to five seconds
+needed only on a slow or costly network, or to work undisturbed. It waits some seconds
 for pinned content (see `zone pin`), and warns if some may be missing.";
 
 const ONLINE_EXAMPLES: &str = "\

@@ -18,6 +18,8 @@ const TICK_BUDGET: Duration = Duration::from_millis(15);
 const HURRIED_TICK_BUDGET: Duration = Duration::from_secs(1);
 /// The pause after a pass that has failed to fetch something.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How often an offline member checks again, if its cache may lose content or it may have deleted what is missing.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What the follower has found out.
 #[derive(Clone, Default)]
@@ -39,6 +41,11 @@ impl PinProgress {
     /// Whether a requested check has not ended, so that content may be missing without a known shortfall.
     pub fn is_behind(&self) -> bool {
         self.answered < self.requested
+    }
+
+    /// Whether pinned content is missing, or may be.
+    pub fn is_incomplete(&self) -> bool {
+        self.shortfall.is_some() || self.is_behind()
     }
 }
 
@@ -62,7 +69,7 @@ pub(in crate::volume::zones::offline) struct PinFollower {
     scope: Scope,
     /// The checks that were requested before the last pass began.
     requested: u64,
-    /// When to repeat a pass that has failed.
+    /// When to repeat the last pass although its scope has not changed.
     retry_at: Option<Instant>,
 }
 
@@ -97,16 +104,18 @@ impl PinFollower {
     /// Begins a pass, unless the result of the last one still holds.
     fn begin(&mut self, progress: &PinProgress) -> Result<Option<Pass>> {
         self.requested = progress.requested;
-        let is_due = match self.retry_at {
-            _ if progress.is_behind() => progress.shortfall.is_some() || self.engine.content.has_remote_store(),
-            Some(at) if Instant::now() < at => return Ok(None),
-            retry => retry.is_some(),
-        };
         let zone = self.joined.zone();
         let is_offline = zone.switch().is_offline();
-        let content_moves = self.joined.store_writer().is_some() && zone.switch().follows_log_offline();
-        let task = if is_offline && !content_moves { Task::Check } else { Task::Fetch };
-        let applied = (task == Task::Fetch).then(|| zone.replica().applied());
+        let follows_log = !is_offline || self.joined.store_writer().is_some() && zone.switch().follows_log_offline();
+        let task = if follows_log && !self.engine.fs.is_read_only() { Task::Fetch } else { Task::Check };
+        // The scope shows neither changes to the branch, nor evictions, nor that a shortfall has ended.
+        let may_differ = is_offline || self.engine.content.has_remote_store() || progress.shortfall.is_some();
+        let is_due = match self.retry_at {
+            _ if progress.is_behind() => may_differ,
+            Some(at) if Instant::now() < at && is_offline == self.scope.is_offline => return Ok(None),
+            retry => retry.is_some(),
+        };
+        let applied = follows_log.then(|| zone.replica().applied());
         let scope = Scope { task, applied, pins: load(&self.engine, &self.joined)?.0, is_offline };
         if !is_due && scope == self.scope {
             return Ok(None);
@@ -115,13 +124,17 @@ impl PinFollower {
         Pass::new(&*self.joined.served(), &self.scope.pins, task).map(Some)
     }
 
-    fn finish(&mut self, shortfall: Option<Shortfall>, progress: &Mutex<PinProgress>) {
-        let is_worth_retry = match shortfall {
-            Some(Shortfall::Failed(_)) => true,
-            Some(Shortfall::Offline) => self.scope.task == Task::Fetch,
-            Some(Shortfall::Evicted) | None => false,
+    fn finish(&mut self, mut shortfall: Option<Shortfall>, progress: &Mutex<PinProgress>) {
+        if matches!(shortfall, Some(Shortfall::Offline)) && self.engine.fs.is_read_only() {
+            shortfall = Some(Shortfall::ReadOnly);
+        }
+        let may_evict = self.engine.content.has_remote_store() && !self.scope.pins.is_empty();
+        let delay = match (&shortfall, self.scope.task) {
+            (Some(Shortfall::Failed(_)), _) | (Some(Shortfall::Offline), Task::Fetch) => Some(RETRY_DELAY),
+            (_, Task::Check) if self.scope.is_offline && (shortfall.is_some() || may_evict) => Some(RECHECK_INTERVAL),
+            _ => None,
         };
-        self.retry_at = is_worth_retry.then(|| Instant::now() + RETRY_DELAY);
+        self.retry_at = delay.map(|delay| Instant::now() + delay);
         let mut progress = progress.lock();
         if let Some(why) = shortfall.as_ref().filter(|_| progress.shortfall.is_none()) {
             tracing::warn!("zone {}: some pinned content is not on this node: {why}", self.joined.name());

@@ -31,6 +31,8 @@ use crate::volume::engine::Engine;
 const MAX_RECORD_BYTES: usize = 64 << 10;
 /// The longest that a command waits for the follower. Only `zone pin` waits for a long download.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(5);
+/// The least that `zone offline` waits for the check of its branch.
+pub(super) const MIN_CHECK_WAIT: Duration = Duration::from_secs(1);
 
 type Pins = BTreeSet<Vec<u8>>;
 
@@ -41,25 +43,22 @@ impl Offline<'_> {
         Ok(pins.iter().map(|pin| as_path(pin).to_owned()).collect())
     }
 
-    pub(in crate::volume::zones) fn pin_progress(&self, joined: &JoinedZone) -> Result<PinProgress> {
+    pub(in crate::volume::zones) fn pin_progress(&self, joined: &JoinedZone) -> PinProgress {
         let progress = self.zones.drivers.get(joined).map(|driver| driver.pins.lock().clone()).unwrap_or_default();
-        Ok(if progress.is_behind() && self.pins(joined)?.is_empty() { PinProgress::default() } else { progress })
+        if progress.is_incomplete() && may_exist(self.engine, joined) { progress } else { PinProgress::default() }
     }
 
     /// Waits up to `limit` for the pinned content of the changes that this node has. Offline, it waits only to learn
     /// whether some is missing. If that takes longer, the zone's health says so.
-    pub(super) fn await_pins(&self, driver: &Driver, limit: Duration) -> Result<()> {
-        if !driver.is_eventual() || self.pins(&driver.joined)?.is_empty() {
-            return Ok(());
+    pub(super) fn await_pins(driver: &Driver, limit: Duration) {
+        if !driver.is_eventual() {
+            return;
         }
         let began = Instant::now();
-        if driver.branch().is_none() {
-            driver.request_pin_check();
-        }
+        driver.request_pin_check();
         while driver.pins.lock().is_behind() && began.elapsed() < limit {
             std::thread::sleep(POLL_INTERVAL);
         }
-        Ok(())
     }
 
     /// Pins a file or directory by its path from the zone's root, and fetches its content. Returns the size of that.
@@ -82,7 +81,7 @@ impl Offline<'_> {
         if pass.shortfall.is_some() {
             driver.pins.lock().shortfall.clone_from(&pass.shortfall);
         }
-        driver.request_work();
+        review_shortfall(&driver);
         let problem = match pass.shortfall {
             None => return Ok(pass.bytes),
             Some(why @ Shortfall::Evicted) => {
@@ -98,7 +97,7 @@ impl Offline<'_> {
     /// Removes a pin. The content that has been fetched stays until its files change.
     pub fn unpin(&self, joined: &JoinedZone, path: &Path) -> Result<()> {
         match self.change_pins(joined, |pins| pins.remove(&as_bytes(path)))? {
-            true => Ok(()),
+            true => self.driver(joined).map(|driver| review_shortfall(&driver)),
             false => Err(refused(
                 joined,
                 error!(NotFound, "\"{}\" has no pin", printable(path)).hint("see `nexus-fuse zone pin`"),
@@ -136,6 +135,20 @@ impl Offline<'_> {
             }
         }
     }
+}
+
+/// Tells the follower that the pins or their content have changed, which may have ended a shortfall.
+fn review_shortfall(driver: &Driver) {
+    let has_shortfall = driver.pins.lock().shortfall.is_some();
+    if has_shortfall {
+        driver.request_pin_check();
+    }
+    driver.request_work();
+}
+
+/// Whether the zone has pins, or a record of them that cannot be read.
+pub(super) fn may_exist(engine: &Engine, joined: &JoinedZone) -> bool {
+    !load(engine, joined).is_ok_and(|(pins, _)| pins.is_empty())
 }
 
 /// The key of a membership's pins in the volume's own zone.

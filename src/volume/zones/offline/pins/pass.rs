@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::{ControlFlow, Range};
 
-use nexus_content::{Cursor, OthersContent};
+use nexus_content::{Cursor, OthersContent, Residency};
 use nexus_kernel::model::{self, Dentry, FileKind, keys};
 use nexus_kernel::query::scan::pages_between;
 use nexus_kernel::{BlobId, Error, Ino, Result, Table, Zone};
@@ -12,7 +12,6 @@ use nexus_zone::cluster::node::JoinedZone;
 use nexus_zone::cluster::replication::SharedContent;
 
 use super::{Pins, as_path, find};
-use crate::volume::backup_view::UncachedCopies;
 use crate::volume::engine::Engine;
 use crate::volume::zones::replicas::Replicas;
 
@@ -34,6 +33,7 @@ pub(super) enum Task {
 #[derive(Clone)]
 pub(in crate::volume::zones) enum Shortfall {
     Offline,
+    ReadOnly,
     /// This node's own content is in a remote store, and did not stay in its cache.
     Evicted,
     Failed(Error),
@@ -48,7 +48,8 @@ impl From<Error> for Shortfall {
 impl fmt::Display for Shortfall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Shortfall::Offline => f.write_str("it was not here when this node went offline"),
+            Shortfall::Offline => f.write_str("it could not be fetched while this node was offline"),
+            Shortfall::ReadOnly => f.write_str("a read-only mount does not fetch it"),
             Shortfall::Evicted => f.write_str(
                 "the cache has no room for what this node wrote to its store. Raise `mount --store-cache`, or pin less",
             ),
@@ -97,14 +98,13 @@ impl Pass {
             Some(Work::Fetch(files, from)) => self.fetch(engine, &Missing { shared, joined }, files, from),
             Some(Work::Check(files)) => {
                 let found = engine.content.residency(&*zone, &mut Replicas::new(shared, joined.index()), &files);
-                found.map(|found| self.note(found.cached + found.only_here < found.bytes, Shortfall::Offline))
+                found.map(|found| self.note(found, Shortfall::Offline))
             }
             None if self.shortfall.is_some() || !engine.content.has_remote_store() => return false,
             None => {
                 let Some(files) = self.fetched.pop() else { return false };
-                // What the others wrote is kept as replicas, which are not evicted.
-                let found = engine.content.residency(&*zone, &mut UncachedCopies, &files);
-                found.map(|own| self.note(own.cached + own.only_here + own.of_others < own.bytes, Shortfall::Evicted))
+                let found = engine.content.residency(&*zone, &mut NeverEvicted, &files);
+                found.map(|found| self.note(found, Shortfall::Evicted))
             }
         };
         stepped.unwrap_or_else(|error| self.shortfall = Some(error.into()));
@@ -123,8 +123,8 @@ impl Pass {
         Ok(found)
     }
 
-    fn note(&mut self, is_missing: bool, why: Shortfall) {
-        if is_missing {
+    fn note(&mut self, found: Residency, why: Shortfall) {
+        if found.cached + found.only_here < found.bytes {
             self.shortfall = Some(why);
         }
     }
@@ -145,7 +145,11 @@ impl Pass {
                     None => self.fetched.push(files),
                 }
             }
-            Err(_) if files.len() > 1 => files.into_iter().skip(from.file).for_each(|file| self.add(vec![file])),
+            Err(_) if files.len() > 1 => {
+                let mut done = files;
+                done.split_off(from.file.min(done.len())).into_iter().for_each(|file| self.add(vec![file]));
+                self.fetched.push(done);
+            }
             Err(error) => return Err(error),
         }
         Ok(())
@@ -174,6 +178,19 @@ impl Pass {
             },
         )?;
         self.add(files);
+        Ok(())
+    }
+}
+
+/// Counts all that other members wrote as present, because it is kept as replicas and not in the cache.
+struct NeverEvicted;
+
+impl OthersContent for NeverEvicted {
+    fn has(&mut self, _: BlobId, range: Range<u64>) -> Result<u64> {
+        Ok(range.end - range.start)
+    }
+
+    fn keep(&self, _: Vec<(BlobId, Range<u64>)>) -> Result<()> {
         Ok(())
     }
 }
