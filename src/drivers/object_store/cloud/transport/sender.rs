@@ -45,7 +45,8 @@ impl Sender {
         request.method() == "PUT" && request.body().content_length() > PIECE
     }
 
-    /// Sends the request and reads the whole response. Sets `moved` whenever the connection takes bytes.
+    /// Sends the request and reads the whole response. Sets `moved` whenever the connection takes bytes, and when it
+    /// breaks.
     pub async fn send(&self, request: HttpRequest, moved: &Arc<Mutex<Instant>>) -> Result<HttpResponse, HttpError> {
         let (mut head, body) = request.into_parts();
         head.headers.insert(reqwest::header::CONTENT_LENGTH, body.content_length().into());
@@ -73,7 +74,14 @@ impl Sender {
             let is_blocked = unsent.load(Ordering::Relaxed) > 0;
             let deadline = seen + self.silence + if is_blocked { self.silence * MAX_DRAIN_FACTOR } else { draining };
             match timeout_at(deadline.min(Instant::now() + self.silence), &mut response).await {
-                Ok(response) => return response.map_err(failed),
+                Ok(response) => {
+                    let response = response.map_err(failed);
+                    // Its buffers may have been draining until it broke, which takes long on a slow link.
+                    if response.as_ref().is_err_and(|error| error.kind() == HttpErrorKind::Interrupted) {
+                        *moved.lock() = Instant::now();
+                    }
+                    return response;
+                }
                 Err(late) if *moved.lock() == seen && Instant::now() >= deadline => {
                     return Err(HttpError::new(HttpErrorKind::Timeout, late));
                 }
@@ -140,5 +148,24 @@ mod tests {
         };
         assert_eq!(send(true), HttpErrorKind::Timeout);
         assert_eq!(send(false), HttpErrorKind::Unknown, "nothing is sent without TLS unless that was asked for");
+    }
+
+    #[test]
+    fn a_connection_that_breaks_while_it_drains_leaves_time_for_a_retry() {
+        const DRAIN_TIME: Duration = Duration::from_millis(300);
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut request = HttpRequest::new(vec![0; PIECE + 1].into());
+        *request.uri_mut() = format!("http://{}/a", listener.local_addr().unwrap()).parse().unwrap();
+        let server = std::thread::spawn(move || {
+            let _connection = listener.accept().unwrap();
+            std::thread::sleep(DRAIN_TIME);
+            Instant::now()
+        });
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let sender = Sender::new(true, Duration::from_secs(30), HttpSettings::default(), Arc::default());
+        let moved = Arc::new(Mutex::new(Instant::now()));
+        assert_eq!(runtime.block_on(sender.send(request, &moved)).unwrap_err().kind(), HttpErrorKind::Interrupted);
+        assert!(*moved.lock() >= server.join().unwrap());
     }
 }
