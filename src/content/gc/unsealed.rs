@@ -89,6 +89,7 @@ impl Unsealed {
         obstacles.retain(|id, _| is_awaited(*id) && store.segments.contains(*id));
         let can_go_on = store.segments.unsealed_bytes(|id| is_awaited(id) && !obstacles.contains_key(&id)) > 0;
         let bytes = store.segments.unsealed_bytes(is_awaited);
-        Ok(Unsealed { bytes, obstacle: obstacles.into_values().next().filter(|_| bytes > 0 && !can_go_on) })
+        let obstacle = if bytes == 0 || can_go_on { None } else { obstacles.into_values().next() };
+        Ok(Unsealed { bytes, obstacle })
     }
 }

@@ -78,12 +78,12 @@ impl PinFollower {
         PinFollower { engine, shared, joined, pass: None, scope: Scope::default(), requested: 0, retry_at: None }
     }
 
-    /// Whether a pass is in progress, or has to be repeated.
+    /// Whether a pass is in progress, or is to be repeated.
     pub fn has_work(&self) -> bool {
         self.pass.is_some() || self.retry_at.is_some()
     }
 
-    /// Does a bounded amount of work, and none unless the zone or the pins have changed. Each pass ends by updating
+    /// Does a bounded amount of work, and none while the result of the last pass holds. Each pass ends by updating
     /// `progress`.
     pub fn tick(&mut self, progress: &Mutex<PinProgress>) {
         let before = progress.lock().clone();
@@ -136,7 +136,7 @@ impl PinFollower {
         };
         self.retry_at = delay.map(|delay| Instant::now() + delay);
         let mut progress = progress.lock();
-        if let Some(why) = shortfall.as_ref().filter(|_| progress.shortfall.is_none()) {
+        if let (None, Some(why)) = (&progress.shortfall, &shortfall) {
             tracing::warn!("zone {}: some pinned content is not on this node: {why}", self.joined.name());
         }
         progress.shortfall = shortfall;

@@ -73,7 +73,7 @@ pub(super) struct Pass {
     fetched: Vec<Vec<Ino>>,
     /// The content that it has fetched or found.
     pub bytes: u64,
-    /// The last one. A file that cannot be fetched does not hold up the others.
+    /// Why the last missing content is missing. A file that cannot be fetched does not hold up the others.
     pub shortfall: Option<Shortfall>,
 }
 
