@@ -39,7 +39,7 @@ use super::credentials::HttpSettings;
 use super::limits::Limiter;
 use super::time::ReplyDate;
 use operation::Operation;
-use sender::Sender;
+use sender::{Sender, UploadState};
 
 /// The pause before the first retry. It doubles up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
@@ -160,18 +160,13 @@ impl Transport {
             request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
         }
         let operation = Operation::of(&request);
-        let mut started = Instant::now();
-        let moved = Arc::new(Mutex::new(started));
+        let mut state = UploadState::start();
         let mut pause = FIRST_PAUSE;
         let unanswered_at = &self.settings.unanswered_at;
         let was_down = unanswered_at.lock().is_some_and(|at| at.elapsed() < OUTAGE_MEMORY);
         let limiter = request.extensions().get::<Arc<Limiter>>();
         loop {
-            let outcome = self.attempt(operation, &request, &moved).await;
-            if pause == FIRST_PAUSE {
-                // On a slow link, sending the body once can take longer than the deadline, and would leave no retry.
-                started = *moved.lock();
-            }
+            let outcome = self.attempt(operation, &request, &mut state).await;
             let is_unanswered = outcome.as_ref().is_err_and(|fault| fault.status.is_none());
             if !is_unanswered {
                 *unanswered_at.lock() = None;
@@ -188,7 +183,7 @@ impl Transport {
             if !deadline.is_zero() || fault.status.is_none_or(|status| status.is_server_error()) {
                 self.settings.attempts.failed.fetch_add(1, Ordering::Relaxed);
             }
-            let remaining = deadline.saturating_sub(started.elapsed());
+            let remaining = deadline.saturating_sub(state.deadline_start.elapsed());
             if remaining.is_zero() {
                 if is_unanswered && fault.cause.is_transient() {
                     *unanswered_at.lock() = Some(Instant::now());
@@ -205,10 +200,10 @@ impl Transport {
         &self,
         operation: Operation,
         request: &HttpRequest,
-        moved: &Arc<Mutex<Instant>>,
+        state: &mut UploadState,
     ) -> Result<HttpResponse, Fault> {
         let reply = match Sender::takes(request) {
-            true => self.sender.send(request.clone(), moved).await,
+            true => self.sender.send(request.clone(), state).await,
             false => self.inner.execute(request.clone()).await,
         };
         if let (Some(date), Ok(reply)) = (request.extensions().get::<ReplyDate>(), &reply) {

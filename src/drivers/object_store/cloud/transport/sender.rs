@@ -23,6 +23,34 @@ const MAX_DRAIN_FACTOR: u32 = 6;
 /// Long enough for a retransmission.
 const MIN_TCP_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// What the attempts of one request pass on to each other.
+pub struct UploadState {
+    /// When the time for retries began. Sending the body can take longer than all of that time, so it begins again after
+    /// the first attempt, and when a connection first breaks.
+    pub deadline_start: Instant,
+    is_retry: bool,
+    has_broken: bool,
+    has_timed_out: bool,
+}
+
+impl UploadState {
+    pub fn start() -> UploadState {
+        UploadState { deadline_start: Instant::now(), is_retry: false, has_broken: false, has_timed_out: false }
+    }
+
+    /// Records an attempt whose connection last took bytes at `moved`.
+    fn record(&mut self, moved: Instant, error: Option<HttpErrorKind>) {
+        if !std::mem::replace(&mut self.is_retry, true) {
+            self.deadline_start = moved;
+        }
+        // Its buffers may have been draining until it broke.
+        if error == Some(HttpErrorKind::Interrupted) && !std::mem::replace(&mut self.has_broken, true) {
+            self.deadline_start = Instant::now();
+        }
+        self.has_timed_out |= error == Some(HttpErrorKind::Timeout);
+    }
+}
+
 /// Sends large bodies.
 #[derive(Debug)]
 pub struct Sender {
@@ -45,15 +73,14 @@ impl Sender {
         request.method() == "PUT" && request.body().content_length() > PIECE
     }
 
-    /// Sends the request and reads the whole response. Sets `moved` whenever the connection takes bytes, and when it
-    /// breaks.
-    pub async fn send(&self, request: HttpRequest, moved: &Arc<Mutex<Instant>>) -> Result<HttpResponse, HttpError> {
+    /// Sends the request and reads the whole response.
+    pub async fn send(&self, request: HttpRequest, state: &mut UploadState) -> Result<HttpResponse, HttpError> {
         let (mut head, body) = request.into_parts();
         head.headers.insert(reqwest::header::CONTENT_LENGTH, body.content_length().into());
         let unsent = Arc::new(AtomicUsize::new(body.content_length()));
         let parts: Vec<Bytes> = HttpResponseBody::new(body).bytes_stream().try_collect().await?;
         let began = Instant::now();
-        *moved.lock() = began;
+        let moved = Arc::new(Mutex::new(began));
         let attempts = self.attempts.clone();
         let noted = moved.clone();
         let left = unsent.clone();
@@ -65,29 +92,26 @@ impl Sender {
         });
         let request = self.client()?.put(head.uri.to_string()).headers(head.headers);
         let mut response = std::pin::pin!(response(request.body(reqwest::Body::wrap_stream(pieces))));
-        loop {
+        let result = loop {
             let seen = *moved.lock();
             // The last bytes are still in buffers. The slower the upload has been, the longer they take to drain.
             let draining = (seen - began).min(self.silence * MAX_DRAIN_FACTOR);
             // A full send buffer takes no more until a third of it has drained. Only Linux sees that progress, and it
             // ends the connection if there is none.
             let is_blocked = unsent.load(Ordering::Relaxed) > 0;
-            let deadline = seen + self.silence + if is_blocked { self.silence * MAX_DRAIN_FACTOR } else { draining };
+            // The buffers can take megabytes at once, and so an earlier attempt may have been given up while it advanced.
+            let is_hidden = is_blocked || state.has_timed_out;
+            let deadline = seen + self.silence + if is_hidden { self.silence * MAX_DRAIN_FACTOR } else { draining };
             match timeout_at(deadline.min(Instant::now() + self.silence), &mut response).await {
-                Ok(response) => {
-                    let response = response.map_err(failed);
-                    // Its buffers may have been draining until it broke, which takes long on a slow link.
-                    if response.as_ref().is_err_and(|error| error.kind() == HttpErrorKind::Interrupted) {
-                        *moved.lock() = Instant::now();
-                    }
-                    return response;
-                }
+                Ok(response) => break response.map_err(failed),
                 Err(late) if *moved.lock() == seen && Instant::now() >= deadline => {
-                    return Err(HttpError::new(HttpErrorKind::Timeout, late));
+                    break Err(HttpError::new(HttpErrorKind::Timeout, late));
                 }
                 Err(_) => {}
             }
-        }
+        };
+        state.record(*moved.lock(), result.as_ref().err().map(HttpError::kind));
+        result
     }
 
     fn client(&self) -> Result<&reqwest::Client, HttpError> {
@@ -144,28 +168,35 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let send = |allows_http| {
             let sender = Sender::new(allows_http, Duration::from_millis(50), HttpSettings::default(), Arc::default());
-            runtime.block_on(sender.send(request.clone(), &Arc::new(Mutex::new(Instant::now())))).unwrap_err().kind()
+            runtime.block_on(sender.send(request.clone(), &mut UploadState::start())).unwrap_err().kind()
         };
         assert_eq!(send(true), HttpErrorKind::Timeout);
         assert_eq!(send(false), HttpErrorKind::Unknown, "nothing is sent without TLS unless that was asked for");
     }
 
     #[test]
-    fn a_connection_that_breaks_while_it_drains_leaves_time_for_a_retry() {
-        const DRAIN_TIME: Duration = Duration::from_millis(300);
+    fn a_retry_waits_for_buffers_to_drain_and_may_break_once() {
+        const SILENCE: Duration = Duration::from_millis(500);
         let _ = rustls::crypto::ring::default_provider().install_default();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let mut request = HttpRequest::new(vec![0; PIECE + 1].into());
         *request.uri_mut() = format!("http://{}/a", listener.local_addr().unwrap()).parse().unwrap();
-        let server = std::thread::spawn(move || {
-            let _connection = listener.accept().unwrap();
-            std::thread::sleep(DRAIN_TIME);
-            Instant::now()
+        // Like a proxy before a slow link, it takes each body at once. It then closes the connection without a reply.
+        std::thread::spawn(move || {
+            for mut connection in listener.incoming().take(3).flatten() {
+                connection.set_read_timeout(Some(SILENCE * 3)).unwrap();
+                let _ = std::io::copy(&mut connection, &mut std::io::sink());
+            }
         });
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let sender = Sender::new(true, Duration::from_secs(30), HttpSettings::default(), Arc::default());
-        let moved = Arc::new(Mutex::new(Instant::now()));
-        assert_eq!(runtime.block_on(sender.send(request, &moved)).unwrap_err().kind(), HttpErrorKind::Interrupted);
-        assert!(*moved.lock() >= server.join().unwrap());
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let sender = Sender::new(true, SILENCE, HttpSettings::default(), Arc::default());
+        let mut state = UploadState::start();
+        let mut attempt = || {
+            let error = runtime.block_on(sender.send(request.clone(), &mut state)).unwrap_err();
+            (error.kind(), state.deadline_start.elapsed() < SILENCE)
+        };
+        assert_eq!(attempt(), (HttpErrorKind::Timeout, false));
+        assert_eq!(attempt(), (HttpErrorKind::Interrupted, true));
+        assert_eq!(attempt(), (HttpErrorKind::Interrupted, false));
     }
 }
