@@ -44,6 +44,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("provider attached in a slim container", providers::in_container),
         Case::new("a slow uplink is waited for despite a broken connection", slow::broken_connection).long(),
         Case::new("a slow uplink is waited for by members with and without access", slow::members),
+        Case::new("a short outage that a check has noticed fails no write", slow::short_outage),
         Case::new("one member scrubs a zone's bucket", bills::one_scrubber),
         Case::new("PostgreSQL outlasts an outage, and loses no commit with its machine", database::without_loss),
         Case::new("PostgreSQL commits locally, and is restored to an earlier commit", database::local_commits).long(),

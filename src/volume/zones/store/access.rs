@@ -24,6 +24,10 @@ use crate::volume::backup::retention::UNKNOWN_IDS;
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a store that fails is checked.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the members count on a node whose check has timed out: as long as an upload would have been retried.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// A check that fails sooner than this was refused, and has not timed out.
+const REFUSAL_TIME: Duration = Duration::from_secs(2);
 
 /// Why this node cannot use a store that it has approved.
 #[derive(Clone, PartialEq, Eq)]
@@ -53,6 +57,7 @@ pub struct Access {
     /// Locked during a check.
     last_check: Mutex<Option<Check>>,
     is_check_wanted: AtomicBool,
+    grace_until: Mutex<Option<Instant>>,
 }
 
 struct Check {
@@ -85,6 +90,17 @@ impl Access {
         self.problems.lock().clear();
         *self.missing_key.lock() = None;
         *last_check = None;
+    }
+
+    /// Whether to go on telling the members that this node can use a store, although the check from `began` has failed.
+    ///
+    /// Waiting writes fail once no member can use the store, and a check gives up within seconds.
+    fn is_in_grace_period(&self, generation: Generation, began: Instant) -> bool {
+        let mut until = self.grace_until.lock();
+        if self.problem(generation).is_none() && began.elapsed() >= REFUSAL_TIME {
+            *until = Some(began + GRACE_PERIOD);
+        }
+        until.is_some_and(|until| Instant::now() < until)
     }
 
     pub fn request_check(&self) {
@@ -178,16 +194,24 @@ fn check_unless_within(store: &ZoneStore, interval: Duration) -> Result<()> {
     });
     let mut generations = Vec::new();
     let mut problems = BTreeMap::new();
-    for address in setting.addresses() {
-        match check_one(store, &setting, address.generation) {
-            Ok(true) => generations.push(address.generation),
+    let member = store.joined.member().0;
+    let published = store.read(|state| MEMBERS.get(state, member))?;
+    for generation in setting.addresses().map(|address| address.generation) {
+        let began = Instant::now();
+        match check_one(store, &setting, generation) {
+            Ok(true) => generations.push(generation),
             Ok(false) => {}
-            Err(problem) => drop(problems.insert(address.generation, problem)),
+            Err(problem) => {
+                let is_published = published.as_ref().is_some_and(|old| old.generations.contains(&generation));
+                let takes_uploads = generation == setting.current.generation && problem != Problem::Fenced;
+                if is_published && takes_uploads && access.is_in_grace_period(generation, began) {
+                    generations.push(generation);
+                }
+                problems.insert(generation, problem);
+            }
         }
     }
     *access.problems.lock() = problems;
-    let member = store.joined.member().0;
-    let published = store.read(|state| MEMBERS.get(state, member))?;
     // The size of some file systems changes with their use.
     let disk_bytes = store.resources.content.space()?.total;
     let earlier_size =
