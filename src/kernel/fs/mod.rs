@@ -332,9 +332,10 @@ impl NexusFs {
 
     /// Sets the consistency level for reads in replicated zones.
     pub fn set_consistency(&self, consistency: Consistency) {
-        self.mount.consistency.store(consistency as u8, Ordering::Relaxed);
-        // Clients cached their state under the previous level.
-        self.sinks.replaced(None);
+        if self.mount.consistency.swap(consistency as u8, Ordering::Relaxed) != consistency as u8 {
+            // Clients cached their state under the previous level.
+            self.sinks.replaced(None);
+        }
     }
 
     /// Makes [`NexusFs::errno`] return EROFS instead of EIO when a zone has no quorum.

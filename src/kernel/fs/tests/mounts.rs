@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use super::*;
 use crate::command::{RenameMode, SmallBytes};
 use crate::error::Error;
-use crate::fs::InvalidationSink;
+use crate::fs::{Consistency, InvalidationSink};
 use crate::ids::{Ino, ZoneIndex};
 use crate::model::{self, MountTarget};
 
@@ -72,6 +72,16 @@ struct RecordingSink {
     used: FileId,
     changed: Mutex<Vec<FileId>>,
     unnamed: Mutex<Vec<(FileId, Vec<u8>)>>,
+    replacements: Mutex<usize>,
+}
+
+impl RecordingSink {
+    fn register(rig: &Rig, used: FileId) -> Arc<RecordingSink> {
+        let (changed, unnamed, replacements) = Default::default();
+        let sink = Arc::new(RecordingSink { used, changed, unnamed, replacements });
+        rig.fs.add_invalidation_sink(Arc::downgrade(&sink) as _);
+        sink
+    }
 }
 
 impl InvalidationSink for RecordingSink {
@@ -97,7 +107,9 @@ impl InvalidationSink for RecordingSink {
         self.unnamed.lock().push((dir, name.to_vec()));
     }
 
-    fn replaced(&self) {}
+    fn replaced(&self) {
+        *self.replacements.lock() += 1;
+    }
 
     fn accompanied(&self) {}
 }
@@ -108,9 +120,7 @@ fn detached_entries_are_invalidated_and_freed_unless_in_use() {
     let dir = rig.dir(ROOT, "dir");
     let sub = rig.dir(dir, "sub");
     let (used, unknown) = (rig.file(dir, "used"), rig.file(sub, "unknown"));
-    let client = Arc::new(RecordingSink { used, changed: Mutex::default(), unnamed: Mutex::default() });
-    let sink: Arc<dyn InvalidationSink> = client.clone();
-    rig.fs.add_invalidation_sink(Arc::downgrade(&sink));
+    let client = RecordingSink::register(&rig, used);
     rig.fs.router().zone(ZoneIndex(0)).unwrap().propose(&mount(Ino::ROOT, "dir", true)).unwrap();
     assert_eq!(rig.fs.empty_detached(ZoneIndex(0)), Ok(3));
     rig.fs.reap_now().unwrap();
@@ -125,4 +135,14 @@ fn detached_entries_are_invalidated_and_freed_unless_in_use() {
     rig.fs.forget(&[used]);
     rig.fs.reap_now().unwrap();
     assert_eq!(rig.fs.getattr(used), Err(Error::Stale));
+}
+
+#[test]
+fn only_a_new_consistency_level_invalidates_the_caches() {
+    let rig = Rig::caching();
+    let client = RecordingSink::register(&rig, ROOT);
+    rig.fs.set_consistency(Consistency::default());
+    assert_eq!(*client.replacements.lock(), 0);
+    rig.fs.set_consistency(Consistency::Strict);
+    assert_eq!(*client.replacements.lock(), 1);
 }
