@@ -213,8 +213,6 @@ impl JoinedZone {
         // Before the group starts, since that applies the committed entries again.
         let inline = Arc::new(InlineReplicas::new(record.member, index, node.replica_store.clone(), &log));
         let _ = replica.inline.set(inline.clone());
-        // openraft allocates 1.7 MiB of queues and touches little of them. They must not get pages that are resident.
-        parts.listeners.release_free_memory();
         let group = Group::start(
             replica.clone(),
             LogStore::new(log.clone(), replica.room.clone()),

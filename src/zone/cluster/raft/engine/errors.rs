@@ -42,6 +42,9 @@ pub(super) fn write_reason(error: &ClientWriteError<TypeConfig>) -> String {
         ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)) => {
             "another membership change is in progress; try again".to_owned()
         }
+        ClientWriteError::ChangeMembershipError(ChangeMembershipError::UncommittedLeaderLog(_)) => {
+            "the leader has only just been elected; try again".to_owned()
+        }
         other => logged("the leader rejected the change", other),
     }
 }

@@ -13,7 +13,7 @@ use nexus_kernel::command::SAVES_VERSION;
 use nexus_kernel::{Error, Metastore, Result};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, LinearizableReadError, RaftError};
-use openraft::raft::{self, AppendEntriesRequest, StreamAppendError, TransferLeaderRequest};
+use openraft::raft::{self, AppendEntriesRequest, AppendError, TransferLeaderRequest};
 use openraft::storage::RaftLogStorage;
 use openraft::{
     ChangeMembers, Config, Instant, Raft, ReadPolicy, ServerState, Snapshot, SnapshotPolicy, StepDownPolicy,
@@ -25,7 +25,7 @@ use super::members::add_member;
 use super::network::Network;
 use super::timers::RaftTimers;
 use super::tracked_log::TrackedLog;
-use super::types::{TypeConfig, log_id, membership, position, raft_entry, raft_vote, vote};
+use super::types::{RaftVote, TypeConfig, log_id, membership, position, raft_entry, raft_vote, vote};
 use super::writes::Writes;
 use crate::cluster::latency::MAX_ROUND_TRIP;
 use crate::cluster::raft::consensus::{Consensus, GroupStatus, Role};
@@ -41,8 +41,7 @@ use crate::cluster::raft::state::replica::{AppliedState, Replica};
 /// The timeouts and limits of a Raft group.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
-    /// The heartbeat interval. openraft also uses it as the reply timeout, so it bounds the round-trip time between
-    /// members.
+    /// The heartbeat interval. It is also the reply timeout, so it bounds the round-trip time between members.
     pub heartbeat: Duration,
     /// The minimum election timeout. The actual one is between this and twice this.
     pub election: Duration,
@@ -193,6 +192,15 @@ fn may_hold_lease(replica: &Replica, leases: &ReadLeaseGrantor, member: MemberId
     let depends_on_lease = replica.command_version() < SAVES_VERSION && replica.held.is_held_by(member);
     voters.contains(&member)
         && (depends_on_lease || !leases.distant.lock().would_slow_writers(member, &voters, steady_now()))
+}
+
+/// Returns `current`, this member's vote, if it names the leader that asked `candidate` to take over.
+///
+/// A request says only that it belongs to a transfer. That is enough, because a successor campaigns in the term after
+/// its leader's, and a term has one leader. So a delayed request cannot depose a later leader.
+fn transferring_leader(candidate: Vote, current: RaftVote) -> Option<RaftVote> {
+    let leader = vote(&current);
+    (leader.committed && leader.term.checked_add(1) == Some(candidate.term)).then_some(current)
 }
 
 fn our_vote_reply(reply: &raft::VoteResponse<TypeConfig>) -> VoteReply {
@@ -410,7 +418,10 @@ impl Consensus for Group {
                 return Ok(VoteReply { vote: vote(&metrics.vote), granted: false, last });
             }
             let mut theirs = raft::VoteRequest::new(raft_vote(request.vote), request.last.map(log_id));
-            theirs.leadership_transfer = request.transfer;
+            if request.transfer {
+                let current = raft.with_raft_state(|state| *state.vote_ref()).await.map_err(stopped)?;
+                theirs.leadership_transfer_from = transferring_leader(request.vote, current);
+            }
             let reply = if request.pre { raft.pre_vote(theirs).await } else { raft.vote(theirs).await };
             reply
                 .map(|reply| our_vote_reply(&reply))
@@ -449,8 +460,8 @@ impl Consensus for Group {
         let replies = self.raft.stream_append(appends);
         let replies = replies.map(|reply| match reply {
             Ok(Ok(at)) => Ok(AppendReply::Matched(at.as_ref().map(position))),
-            Ok(Err(StreamAppendError::Conflict(at))) => Ok(AppendReply::Conflict(position(&at))),
-            Ok(Err(StreamAppendError::HigherVote(higher))) => Ok(AppendReply::HigherVote(vote(&higher))),
+            Ok(Err(AppendError::Conflict { log_id: at, .. })) => Ok(AppendReply::Conflict(position(&at))),
+            Ok(Err(AppendError::HigherVote(higher))) => Ok(AppendReply::HigherVote(vote(&higher))),
             Err(fatal) => Err(stopped(fatal)),
         });
         replies.boxed()
@@ -466,12 +477,12 @@ impl Consensus for Group {
         let raft = self.raft.clone();
         let replica = self.replica.clone();
         async move {
-            // Delayed requests can extend the log beyond the snapshot. Installing it then would move openraft's log progress
-            // back, and nothing more would be applied until the next write. Once openraft knows that the snapshot's entries
-            // are committed, it skips a snapshot that the log covers.
+            // Delayed requests can extend the log beyond the snapshot, which is then not needed. Once openraft knows
+            // that the snapshot's entries are committed, it skips a snapshot that the log covers.
             let commit = Append { vote: sender, previous: mark.applied, committed: mark.applied, entries: Vec::new() };
             let reply = raft.append_entries(their_append(commit)?).await;
-            reply.map_err(|error| stopped(error.into_fatal().unwrap_or(Fatal::Stopped)))?;
+            // A conflict means that the snapshot is needed, and a higher vote is returned below.
+            let _ = reply.map_err(|error| stopped(error.into_fatal().unwrap_or(Fatal::Stopped)))?;
             in_place(|| replica.persist_logged_content())?;
             let meta = snapshot_meta(&mark).map_err(|error: io::Error| Error::Corrupt(error.to_string()))?;
             let snapshot = Snapshot { meta, snapshot: SnapshotBody::In(staged) };

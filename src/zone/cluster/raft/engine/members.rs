@@ -40,8 +40,8 @@ pub(super) async fn add_member(raft: &Inner, writes: &Writes, id: MemberId, memb
         }
     }
     if votes {
-        // The leader that promoted it may have died during joint consensus. openraft does not finish the change, and
-        // the group would need quorums of both the old and the new voters forever.
+        // A leader of a release before 0.5.0 promotes through joint consensus, and may have died during it. openraft
+        // does not finish the change, and the group would need quorums of both the old and the new voters forever.
         if is_joint {
             let end = ChangeMembers::AddVoterIds(BTreeSet::new());
             raft.change_membership(end, true).await.map_err(changed)?;

@@ -1,4 +1,6 @@
 //! Adapts a [`Link`] to openraft's network traits.
+//!
+//! openraft waits for every call to end, and leaves timeouts to this module.
 
 use std::future::Future;
 use std::sync::{Arc, OnceLock};
@@ -9,8 +11,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -43,6 +45,8 @@ pub struct LinkNetwork {
     is_witness: bool,
     target: MemberId,
     is_target_witness: bool,
+    /// Whether this client sends heartbeats, each on a stream of its own.
+    is_for_heartbeats: bool,
     leases: Arc<ReadLeaseGrantor>,
 }
 
@@ -51,8 +55,19 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: u64, node: &Member) -> LinkNetwork {
         let target = MemberId(target);
-        let (link, leases) = (self.links.link(target, node), self.leases.clone());
-        LinkNetwork { link, me: self.me, is_witness: self.is_witness, target, is_target_witness: node.witness, leases }
+        LinkNetwork {
+            link: self.links.link(target, node),
+            me: self.me,
+            is_witness: self.is_witness,
+            target,
+            is_target_witness: node.witness,
+            is_for_heartbeats: false,
+            leases: self.leases.clone(),
+        }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> LinkNetwork {
+        LinkNetwork { is_for_heartbeats: true, ..self.new_client(target, node).await }
     }
 }
 
@@ -91,7 +106,7 @@ impl LinkNetwork {
             vote: vote(&rpc.vote),
             last: rpc.last_log_id.as_ref().map(position),
             pre,
-            transfer: rpc.leadership_transfer,
+            transfer: rpc.leadership_transfer_from.is_some(),
         };
         let reply = self.within(RPCTypes::Vote, option, self.link.vote(request)).await?;
         Ok(VoteResponse::new(raft_vote(reply.vote), reply.last.map(log_id), reply.granted))
@@ -116,15 +131,18 @@ fn append(rpc: &AppendEntriesRequest<TypeConfig>, is_for_witness: bool) -> Appen
 async fn hold_ack(leases: &ReadLeaseGrantor, by: Vote, member: MemberId, reply: &AppendReply) {
     if let AppendReply::Matched(Some(at)) = reply {
         leases.acked(by, member, at.index);
-        leases.wait_for_holders(at.index).await;
+        // openraft reads the streams of an earlier term to their end. Their entries may have been replaced since.
+        if leases.is_latest_leadership(by) {
+            leases.wait_for_holders(at.index).await;
+        }
     }
 }
 
-fn stream_result(reply: AppendReply) -> StreamAppendResult<TypeConfig> {
+fn append_result(reply: AppendReply) -> AppendResult<TypeConfig> {
     match reply {
         AppendReply::Matched(at) => Ok(at.map(log_id)),
-        AppendReply::Conflict(at) => Err(StreamAppendError::Conflict(log_id(at))),
-        AppendReply::HigherVote(vote) => Err(StreamAppendError::HigherVote(raft_vote(vote))),
+        AppendReply::Conflict(at) => Err(AppendError::Conflict { log_id: log_id(at), hint: None }),
+        AppendReply::HigherVote(vote) => Err(AppendError::HigherVote(raft_vote(vote))),
     }
 }
 
@@ -135,9 +153,8 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let one = append(&rpc, self.is_target_witness);
-        let last = one.entries.len();
         let link = self.link.clone();
         let reply = self
             .within(RPCTypes::AppendEntries, &option, async move {
@@ -146,14 +163,7 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
             })
             .await?;
         hold_ack(&self.leases, vote(&rpc.vote), self.target, &reply).await;
-        Ok(match stream_result(reply) {
-            Ok(at) if last > 0 && at.as_ref() < rpc.entries.last().map(|entry| &entry.log_id) => {
-                AppendEntriesResponse::PartialSuccess(at)
-            }
-            Ok(_) => AppendEntriesResponse::Success,
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-        })
+        Ok(append_result(reply))
     }
 
     fn stream_append<'s, S>(
@@ -162,7 +172,7 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
         option: RPCOption,
     ) -> BoxFuture<
         's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
+        Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
     >
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
@@ -197,11 +207,20 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
                 }
             });
         let replies = replies.map(move |reply| match reply {
-            Ok(reply) => Ok(stream_result(reply)),
+            Ok(reply) => Ok(append_result(reply)),
             Err(replication_stream::StreamError::TimedOut) => Err(RPCError::Timeout(timed_out.clone())),
             Err(replication_stream::StreamError::Failed(error)) => Err(failed(&error)),
         });
-        Box::pin(future::ready(Ok(replies.boxed() as BoxStream<'s, _>)))
+        let mut replies: BoxStream<'s, _> = replies.boxed();
+        if !self.is_for_heartbeats {
+            return Box::pin(future::ready(Ok(replies)));
+        }
+        // openraft sends the next heartbeat only when this stream ends, so one lost reply would silence the leader.
+        let timed_out = self.timeout(RPCTypes::AppendEntries, &option);
+        Box::pin(async move {
+            let reply = tokio::time::timeout(limit, replies.next()).await.map_err(|_| RPCError::Timeout(timed_out))?;
+            Ok(futures_util::stream::iter(reply).boxed() as BoxStream<'s, _>)
+        })
     }
 
     async fn vote(

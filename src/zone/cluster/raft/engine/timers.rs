@@ -30,8 +30,14 @@ impl RaftTimers {
     fn switch(&self, on: bool) {
         let mut generation = self.generation.lock();
         *generation += 1;
-        self.raft.runtime_config().tick(on);
+        run_timers(&self.raft, on);
     }
+}
+
+/// Starts or stops both timers. openraft's `tick` covers only the heartbeats.
+fn run_timers(raft: &Raft<TypeConfig, Machine>, on: bool) {
+    raft.runtime_config().tick(on);
+    raft.runtime_config().elect(on);
 }
 
 impl Timers for RaftTimers {
@@ -60,7 +66,7 @@ impl Timers for RaftTimers {
             tokio::time::sleep(grace).await;
             let generation = generation.lock();
             if *generation == mine {
-                raft.runtime_config().tick(true);
+                run_timers(&raft, true);
             }
         });
     }

@@ -80,6 +80,10 @@ pub fn membership(theirs: &RaftMembership) -> Membership {
 
 /// Converts a membership to openraft.
 pub fn raft_membership(ours: &Membership) -> Result<RaftMembership> {
+    // openraft accepts an empty set, which can never form a quorum.
+    if ours.voters.iter().any(|set| set.is_empty()) {
+        return Err(Error::Corrupt("invalid membership of a zone: a set of voters is empty".into()));
+    }
     let voters = ours.voters.iter().map(|set| set.iter().map(|id| id.0).collect()).collect();
     let members: std::collections::BTreeMap<u64, Member> =
         ours.members.iter().map(|(id, member)| (id.0, member.clone())).collect();

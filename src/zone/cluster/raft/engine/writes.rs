@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason};
-use openraft::raft::WriteResult;
+use openraft::raft::{WriteOption, WriteResult};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, oneshot};
 
 use super::errors::write_reason;
@@ -96,7 +96,7 @@ impl Writes {
 
 async fn commit(raft: Inner, round: Vec<Write>) {
     let batches: Vec<Proposals> = round.iter().map(|write| Proposals(write.batch.clone())).collect();
-    let Ok(mut replies) = raft.client_write_many(batches).await else { return };
+    let Ok(mut replies) = raft.client_write_many(batches, WriteOption::default()).await else { return };
     for write in round {
         let Some(Ok(answer)) = replies.next().await else { return };
         // The proposer may have given up.

@@ -152,6 +152,11 @@ impl ReadLeaseGrantor {
         self.acked.notify_waiters();
     }
 
+    /// Whether `vote` is that of this member's current or most recent leadership.
+    pub(crate) fn is_latest_leadership(&self, vote: Vote) -> bool {
+        self.state.lock().vote == vote
+    }
+
     /// Waits until every lease holder has the entry at `index` or its lease has expired, so that the entry may commit.
     pub async fn wait_for_holders(&self, index: u64) {
         let began = steady_now();
