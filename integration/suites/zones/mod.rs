@@ -435,6 +435,11 @@ fn leaving(lab: &Lab) -> Check {
     expect(&gone.path("without the third"), b"x")?;
     let member = gone.member()?;
     gone.mount.kill()?;
+    // A dead member cannot be made the leader, and the attempt does not depose the present one.
+    let leader = cluster.at(cluster.leader()?)?;
+    let refused = leader.zone(&["transfer-leader", "zone", &member]).run()?;
+    ensure!(refused.code == 1 && refused.err.contains("does not respond"), "a transfer to a dead member: {refused:?}");
+    ensure!(leader.leads()?, "a refused transfer has deposed the leader");
     cluster.at(0)?.zone(&["remove-member", "zone", &member]).ok()?;
     fs::write(cluster.at(1)?.path("after the removal"), "x")?;
     // A member that was removed while it was down is not readmitted.

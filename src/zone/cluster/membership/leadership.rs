@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use nexus_kernel::{Error, Result};
+use nexus_kernel::Result;
 
-use super::witness::witness_error;
+use super::transfer;
 use crate::cluster::node::JoinedZone;
 use crate::cluster::node::ZoneNode;
 use crate::cluster::raft::MemberId;
@@ -23,8 +23,6 @@ const MIN_CHANGES: u64 = 64;
 /// How long a leader is behind NAT before it hands over. A single failed connection may only mean a busy link.
 const NAT_TENURE: Duration = Duration::from_secs(4);
 
-/// Timeout of a leadership transfer.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a leadership transfer at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -85,36 +83,15 @@ impl Leadership {
 }
 
 impl ZoneNode {
-    /// Transfers leadership from this node to the member `to`.
+    /// Transfers leadership from this node to the member `to`. Succeeds only if that member has become the leader, or
+    /// already is.
     pub fn transfer(&self, joined: &JoinedZone, to: MemberId) -> Result<()> {
-        let group = joined.zone().group();
-        let leader = group.status().leader;
-        if joined.is_witness_member(to) {
-            return Err(witness_error("choose another member as leader"));
-        }
-        if leader == Some(to) {
-            return Ok(());
-        }
-        if leader != Some(joined.member()) {
-            return Err(Error::Unavailable(
-                "this node is not the leader: run the command on the leader shown by `nexus-fuse zone status`".into(),
-            ));
-        }
-        self.handle.block_on(async {
-            group.transfer(to).await?;
-            match group.other_leader(leader, TRANSFER_TIMEOUT).await {
-                Some(_) => Ok(()),
-                None => Err(Error::Unavailable("the member did not take over as leader: check that it is up".into())),
-            }
-        })
+        self.handle.block_on(transfer::make_leader(joined, to))
     }
 
     /// If this node is the leader, transfers leadership to any voter that is not a witness.
     pub(crate) fn transfer_leadership(&self, joined: &JoinedZone) -> Result<()> {
-        match self.handle.block_on(joined.zone().failover().hand_over(TRANSFER_TIMEOUT)) {
-            true => Ok(()),
-            false => Err(Error::Unavailable("no other member has taken over as leader; try again".into())),
-        }
+        self.handle.block_on(transfer::hand_over(joined))
     }
 
     /// Tries to transfer leadership of all zones before shutdown.

@@ -13,6 +13,7 @@ mod recovery;
 pub(crate) mod removal_checks;
 pub(crate) mod removal_detection;
 pub(crate) mod standby;
+mod transfer;
 pub(crate) mod versions;
 pub(crate) mod witness;
 

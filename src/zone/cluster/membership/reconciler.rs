@@ -13,7 +13,7 @@ use nexus_kernel::{Command, Error, MetaRead, Result, Table, Zone};
 
 use super::leadership::Leadership;
 use super::records::{INVITES, revoke_member};
-use super::{removal_checks, witness};
+use super::{removal_checks, transfer, witness};
 use crate::cluster::node::JoinedZone;
 use crate::cluster::node::heartbeat;
 use crate::cluster::pki::proofs::Secrets;
@@ -201,8 +201,10 @@ async fn remove_from_group(joined: &JoinedZone, id: MemberId, how: Departure) ->
     let membership = group.status().membership;
     if id == joined.member() {
         // Another leader has to perform this node's removal.
-        let Some(other) = membership.other_data_voter(id) else { return Ok(()) };
-        return group.transfer(other).await;
+        if membership.other_data_voter(id).is_none() {
+            return Ok(());
+        }
+        return transfer::hand_over(joined).await;
     }
     if how == Departure::Removed && membership.voters.iter().any(|voters| voters.contains(&id)) {
         propose_all(joined, revoke_invitations(joined)?).await?;

@@ -58,7 +58,7 @@ impl FastFailover {
         FastFailover { me, group, links, running: Semaphore::new(1), checking: Semaphore::new(1), reachability }
     }
 
-    pub(super) fn reachability(&self) -> &Reachability {
+    pub(crate) fn reachability(&self) -> &Reachability {
         &self.reachability
     }
 

@@ -24,6 +24,7 @@ mod content;
 mod inline;
 mod members;
 mod quiescence;
+mod transfer;
 
 #[derive(Default)]
 struct InMemory(Mutex<std::collections::HashMap<ZoneIndex, Arc<dyn Metastore>>>);
