@@ -3,9 +3,13 @@
 use super::{DIRECTORY, run_script};
 use crate::sandbox::{Ended, PROGRAM, Sandbox};
 
-const RELEASES: [&str; 4] = ["de83ad5", "cdc5c94e", "4ab2dbd9", "b860cc86"];
-const RELEASES_WITH_SERVICES: [&str; 3] = ["cdc5c94e", "4ab2dbd9", "b860cc86"];
-const RELEASES_WITH_PRIVATE_VOLUMES: [&str; 2] = ["4ab2dbd9", "b860cc86"];
+const RELEASES: [&str; 5] = ["de83ad5", "cdc5c94e", "4ab2dbd9", "b860cc86", "20214b5f"];
+const RELEASES_WITH_SERVICES: [&str; 4] = ["cdc5c94e", "4ab2dbd9", "b860cc86", "20214b5f"];
+const RELEASES_WITH_PRIVATE_VOLUMES: [&str; 3] = ["4ab2dbd9", "b860cc86", "20214b5f"];
+const RELEASES_WITH_STEPS: [&str; 2] = ["b860cc86", "20214b5f"];
+const RELEASES_WITH_ZONE_STORES: [&str; 2] = ["b860cc86", "20214b5f"];
+/// These have left a takeover, a rewound run and the offline changes of a killed member.
+const RELEASES_WITH_UNFINISHED_WORK: [&str; 1] = ["20214b5f"];
 
 /// Shell functions for the scripts below.
 const FUNCTIONS: &str = r#"
@@ -42,6 +46,14 @@ fn run(fixture: &str, script: &str) {
     }
 }
 
+/// Runs an action of a script on the directory of each release.
+fn use_fixture(releases: &[&str], script: &str, action: &str, arguments: &[&str]) {
+    for release in releases {
+        let directory = format!("{DIRECTORY}/{release}");
+        run_script(script, &[&[action, PROGRAM, &directory], arguments].concat());
+    }
+}
+
 fn use_service_fixture(name: &str) {
     for release in RELEASES_WITH_SERVICES {
         run_script("use-service-fixtures", &[PROGRAM, &format!("{DIRECTORY}/{release}/{name}.tar.xz")]);
@@ -51,33 +63,67 @@ fn use_service_fixture(name: &str) {
 #[test]
 #[ignore = "needs root"]
 fn the_runs_checkpoints_branch_and_preset_of_a_private_volume_work() {
-    for release in RELEASES_WITH_PRIVATE_VOLUMES {
-        run_script("tracked", &["use", PROGRAM, &format!("{DIRECTORY}/{release}")]);
-    }
+    use_fixture(&RELEASES_WITH_PRIVATE_VOLUMES, "tracked", "use", &[]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_steps_of_a_timeline_are_shown_and_undone() {
-    run_script("steps", &["use_timeline", PROGRAM, &format!("{DIRECTORY}/b860cc86")]);
+    use_fixture(&RELEASES_WITH_STEPS, "steps", "use_timeline", &[]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn held_changes_stay_held_until_they_are_accepted_or_discarded() {
-    run_script("steps", &["use_held", PROGRAM, &format!("{DIRECTORY}/b860cc86")]);
+    use_fixture(&RELEASES_WITH_STEPS, "steps", "use_held", &[]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_members_of_a_zone_with_a_store_open_whole_and_keep_its_backups() {
-    run_script("zone-store", &["use_members", PROGRAM, &format!("{DIRECTORY}/b860cc86")]);
+    use_fixture(&RELEASES_WITH_ZONE_STORES, "zone-store", "use_members", &[]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_newest_and_an_earlier_backup_of_a_zone_restore_whole() {
-    run_script("zone-store", &["use_backups", PROGRAM, &format!("{DIRECTORY}/b860cc86")]);
+    use_fixture(&RELEASES_WITH_ZONE_STORES, "zone-store", "use_backups", &[]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_rewound_run_is_redone() {
+    use_fixture(&RELEASES_WITH_UNFINISHED_WORK, "steps", "use_rewound", &[]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn every_kept_backup_of_a_volume_restores_whole() {
+    use_fixture(&RELEASES_WITH_UNFINISHED_WORK, "backups", "restore_each", &["volume"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn every_kept_backup_of_a_zone_restores_whole() {
+    use_fixture(&RELEASES_WITH_UNFINISHED_WORK, "backups", "restore_each", &["zone"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_volume_takes_its_store_back_from_a_restore() {
+    use_fixture(&RELEASES_WITH_UNFINISHED_WORK, "backups", "take_back", &["volume"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_zone_takes_its_store_back_from_a_restore() {
+    use_fixture(&RELEASES_WITH_UNFINISHED_WORK, "backups", "take_back", &["zone"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_offline_changes_of_a_killed_member_merge_as_in_the_release() {
+    use_fixture(&RELEASES_WITH_UNFINISHED_WORK, "offline", "use", &[]);
 }
 
 #[test]

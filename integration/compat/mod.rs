@@ -1,4 +1,5 @@
-//! Compatibility with releases de83ad5, cdc5c94e, 4ab2dbd9 and b860cc86: their data opens, and their output keeps every key.
+//! Compatibility with releases de83ad5, cdc5c94e, 4ab2dbd9, b860cc86 and 20214b5f: their data opens, and their output
+//! keeps every key.
 //!
 //! The files in the directories of those names were recorded from them, and are never edited. See docs/reference/compatibility.md.
 
@@ -36,6 +37,7 @@ fn every_json_key_and_metric_is_still_reported() {
     assert_reports(&output, include_str!("cdc5c94e/output.txt"));
     assert_reports(&output, include_str!("4ab2dbd9/output.txt"));
     assert_reports(&output, include_str!("b860cc86/output.txt"));
+    assert_reports(&output, include_str!("20214b5f/output.txt"));
 }
 
 #[test]
@@ -45,6 +47,7 @@ fn every_json_key_metric_and_mcp_tool_of_the_services_is_still_reported() {
     assert_reports(&output, include_str!("cdc5c94e/service-output.txt"));
     assert_reports(&output, include_str!("4ab2dbd9/service-output.txt"));
     assert_reports(&output, include_str!("b860cc86/service-output.txt"));
+    assert_reports(&output, include_str!("20214b5f/service-output.txt"));
 }
 
 #[test]
@@ -53,6 +56,7 @@ fn every_json_key_of_runs_and_every_built_in_preset_is_still_reported() {
     let output = run_script("tracked", &["list", PROGRAM]);
     assert_reports(&output, include_str!("4ab2dbd9/run-output.txt"));
     assert_reports(&output, include_str!("b860cc86/run-output.txt"));
+    assert_reports(&output, include_str!("20214b5f/run-output.txt"));
 }
 
 #[test]
@@ -60,6 +64,7 @@ fn every_json_key_of_runs_and_every_built_in_preset_is_still_reported() {
 fn every_json_key_of_steps_and_held_changes_is_still_reported() {
     let output = run_script("steps", &["list", PROGRAM]);
     assert_reports(&output, include_str!("b860cc86/steps-output.txt"));
+    assert_reports(&output, include_str!("20214b5f/steps-output.txt"));
 }
 
 #[test]
@@ -67,6 +72,7 @@ fn every_json_key_of_steps_and_held_changes_is_still_reported() {
 fn every_json_key_and_metric_of_a_zone_with_a_store_is_still_reported() {
     let output = run_script("zone-store", &["list", PROGRAM]);
     assert_reports(&output, include_str!("b860cc86/zone-store-output.txt"));
+    assert_reports(&output, include_str!("20214b5f/zone-store-output.txt"));
 }
 
 #[test]

@@ -26,7 +26,8 @@ macro_rules! recorded {
             recorded!("de83ad5", $name),
             recorded!("cdc5c94e", $name),
             recorded!("4ab2dbd9", $name),
-            recorded!("b860cc86", $name)
+            recorded!("b860cc86", $name),
+            recorded!("20214b5f", $name)
         )
     };
 }
@@ -138,7 +139,8 @@ fn every_rpc_and_field_keeps_its_name_type_and_number() {
     let mut missing = declarations(concat!(
         recorded!("cdc5c94e", "protocols.txt"),
         recorded!("4ab2dbd9", "protocols.txt"),
-        recorded!("b860cc86", "protocols.txt")
+        recorded!("b860cc86", "protocols.txt"),
+        recorded!("20214b5f", "protocols.txt")
     ));
     assert!(missing.len() > 350, "{missing:#?}");
     // A message without fields may get some.

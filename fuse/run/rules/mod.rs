@@ -241,7 +241,8 @@ mod tests {
         }
         let recorded = concat!(
             include_str!("../../../integration/compat/4ab2dbd9/profile-keys.txt"),
-            include_str!("../../../integration/compat/b860cc86/profile-keys.txt")
+            include_str!("../../../integration/compat/b860cc86/profile-keys.txt"),
+            include_str!("../../../integration/compat/20214b5f/profile-keys.txt")
         );
         for line in recorded.lines() {
             let (flags, toml) = line.split_once(" | ").unwrap();

@@ -8,7 +8,7 @@ import pytest
 COMPAT = Path(__file__).parents[3] / "integration/compat"
 
 
-@pytest.mark.parametrize("release", ["4ab2dbd9", "b860cc86"])
+@pytest.mark.parametrize("release", ["4ab2dbd9", "b860cc86", "20214b5f"])
 def test_every_released_name_parameter_and_default_is_kept(release):
     pytest.importorskip("deepagents", reason="it needs Python 3.11")
     current = set(runpy.run_path(str(COMPAT / "list_python_api.py"))["facts"]())
