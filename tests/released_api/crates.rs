@@ -5,3 +5,5 @@
 mod v0_2_0;
 #[path = "b860cc86.rs"]
 mod v0_3_0;
+#[path = "20214b5f.rs"]
+mod v0_4_0;
