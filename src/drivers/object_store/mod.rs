@@ -20,7 +20,7 @@ pub use cached::{CacheLimits, CachedStore};
 #[cfg(feature = "cloud")]
 pub use cloud::{
     Bucket, Claimant, CloudOptions, CloudStore, Limiter, ObjectInfo, PAGE_KEYS, Page, Precondition, ProbeStep,
-    Properties,
+    Properties, SharedThreads,
 };
 pub use credentials_file::CredentialsFile;
 pub use local_disk_store::LocalDiskStore;

@@ -86,6 +86,19 @@ pub struct CloudStore {
     open_error: Mutex<Option<String>>,
 }
 
+/// The threads of several stores. They are those of the first store that asks for them.
+#[doc(hidden)]
+#[derive(Default)]
+pub struct SharedThreads(Mutex<Option<Runtime>>);
+
+impl Drop for SharedThreads {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.get_mut().take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
 /// The clients and the prefix of a bucket, shared with requests in flight.
 struct Remote {
     objects: Arc<dyn object_store::ObjectStore>,
@@ -116,11 +129,11 @@ impl CloudStore {
         self
     }
 
-    /// Runs the requests on threads that all such stores of the process share, for a node that may have hundreds.
+    /// Runs the requests on threads that other stores share, for a node that may have hundreds. Requests fail once
+    /// `threads` is dropped.
     #[doc(hidden)]
-    pub fn on_shared_threads(mut self) -> CloudStore {
-        static SHARED: Mutex<Option<Runtime>> = Mutex::new(None);
-        let mut shared = SHARED.lock();
+    pub fn on_shared_threads(mut self, threads: &SharedThreads) -> CloudStore {
+        let mut shared = threads.0.lock();
         match &*shared {
             None => *shared = self.runtime.take(),
             Some(runtime) => self.handle = runtime.handle().clone(),

@@ -395,7 +395,7 @@ pub(crate) fn zone_store(location: &StoreLocation) -> CodedResult<CloudStore> {
         follows_redirects: false,
         ..usual
     };
-    Ok(CloudStore::open(&location.url, &options)?.on_shared_threads())
+    Ok(CloudStore::open(&location.url, &options)?)
 }
 
 /// Validates and creates the directory of a `file://` store for a zone of the volume in `data`.

@@ -75,7 +75,8 @@ impl Bucket {
         use nexus_errors::OrCode;
 
         let keys = location.coding.keys().or_code(ErrorCode::InvalidInput)?;
-        let mut store = crate::volume::stores::cloud::zone_store(location)?.within(resources.transfer_memory());
+        let store = crate::volume::stores::cloud::zone_store(location)?;
+        let mut store = store.on_shared_threads(&resources.threads).within(resources.transfer_memory());
         if let Some(is_on) = fencing {
             store = store.with_fencing(is_on);
         }

@@ -1,4 +1,4 @@
-//! [`Resources`]: the cache, the memory and the local store that the stores of all zones of a node share.
+//! [`Resources`]: the cache, memory, threads and local store that the stores of all zones of a node share.
 //!
 //! Each is set up at its first use, so a volume without such zones pays nothing.
 
@@ -31,6 +31,9 @@ pub struct Resources {
     pub clock: Arc<dyn Clock>,
     /// The endpoint in the volume's settings.
     pub endpoint: Option<String>,
+    /// Where the requests to all stores run.
+    #[cfg(feature = "cloud")]
+    pub threads: nexus_drivers::object_store::SharedThreads,
     /// What the cache fetches from.
     origin: Arc<dyn ObjectStore>,
     cache: Mutex<Option<Arc<dyn ObjectStore>>>,
@@ -61,6 +64,8 @@ impl Resources {
             content: parts.content,
             clock: parts.clock,
             endpoint: parts.config.endpoint.clone(),
+            #[cfg(feature = "cloud")]
+            threads: Default::default(),
             origin,
             cache: Mutex::default(),
             cache_bytes: parts.config.store_cache,

@@ -6,12 +6,14 @@ use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use nexus_kernel::model;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::state_file;
 use nexus_kernel::{Error, Result, ZoneIndex};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::pki::{PeerCertificate, ZoneId};
@@ -76,7 +78,11 @@ impl ZoneRecord {
 
 /// The `zones` directory, which has one subdirectory per zone.
 #[derive(Clone)]
-pub struct ZoneDirs(PathBuf);
+pub struct ZoneDirs {
+    path: PathBuf,
+    /// Held while an index is allocated, because concurrent joins must not get the same one.
+    allocating: Arc<Mutex<()>>,
+}
 
 fn failed(what: &str, path: &Path) -> impl FnOnce(io::Error) -> Error {
     move |error| Error::from_io(format_args!("{what} {}", path.display()), &error)
@@ -93,23 +99,23 @@ fn read_trashed(dir: &Path) -> io::Result<Option<i64>> {
 impl ZoneDirs {
     /// Uses `path`, which is created when first needed.
     pub fn new(path: PathBuf) -> ZoneDirs {
-        ZoneDirs(path)
+        ZoneDirs { path, allocating: Arc::default() }
     }
 
     /// Returns the path of a zone's directory.
     pub fn of(&self, index: ZoneIndex) -> PathBuf {
-        self.0.join(index.to_string())
+        self.path.join(index.to_string())
     }
 
     /// Lists all zones by index. A zone whose files cannot be read is listed with the error.
     pub fn list(&self) -> Result<Vec<(ZoneIndex, Result<ZoneFiles>)>> {
-        let entries = match fs::read_dir(&self.0) {
+        let entries = match fs::read_dir(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            other => other.map_err(failed("read", &self.0))?,
+            other => other.map_err(failed("read", &self.path))?,
         };
         let mut found = Vec::new();
         for entry in entries {
-            let entry = entry.map_err(failed("read", &self.0))?;
+            let entry = entry.map_err(failed("read", &self.path))?;
             if let Some(index) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
                 found.push((ZoneIndex(index), self.read(&entry.path())));
             }
@@ -120,7 +126,7 @@ impl ZoneDirs {
 
     /// Returns the id and name of a damaged zone, as far as they can be read.
     pub fn hints(&self, index: ZoneIndex) -> (Option<ZoneId>, Option<String>) {
-        let dir = self.0.join(index.to_string());
+        let dir = self.path.join(index.to_string());
         let record = fs::read(dir.join(RECORD)).ok();
         let record = record.and_then(|bytes| model::decode::<ZoneRecord>("zone record", &bytes).ok());
         if let Some(record) = record {
@@ -132,7 +138,7 @@ impl ZoneDirs {
 
     /// Reads a zone's directory.
     pub fn read_one(&self, index: ZoneIndex) -> Result<ZoneFiles> {
-        self.read(&self.0.join(index.to_string()))
+        self.read(&self.path.join(index.to_string()))
     }
 
     fn read(&self, dir: &Path) -> Result<ZoneFiles> {
@@ -156,11 +162,9 @@ impl ZoneDirs {
 
     /// Allocates an index that this node has never used.
     pub fn next_index(&self) -> Result<ZoneIndex> {
-        // Concurrent joins must not get the same index.
-        static ALLOCATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
-        let _allocating = ALLOCATING.lock();
-        fs::create_dir_all(&self.0).map_err(failed("create", &self.0))?;
-        let path = self.0.join(LAST_INDEX);
+        let _allocating = self.allocating.lock();
+        fs::create_dir_all(&self.path).map_err(failed("create", &self.path))?;
+        let path = self.path.join(LAST_INDEX);
         let last = match fs::read_to_string(&path) {
             Ok(text) => {
                 text.trim().parse().map_err(|_| Error::Corrupt(format!("{} is not a number", path.display())))?
@@ -172,14 +176,14 @@ impl ZoneDirs {
         if next == u16::MAX {
             return Err(Error::NoSpace);
         }
-        replace(&self.0, LAST_INDEX, format!("{next}\n").as_bytes())?;
+        replace(&self.path, LAST_INDEX, format!("{next}\n").as_bytes())?;
         Ok(ZoneIndex(next))
     }
 
     /// Creates a zone's directory. If `import_parent` names a parent zone, the zone counts as being imported until
     /// [`ZoneDirs::finish_import`] is called.
     pub fn add(&self, index: ZoneIndex, files: &ZoneFiles, import_parent: Option<[u8; 16]>) -> Result<()> {
-        let (dir, new) = (self.0.join(index.to_string()), self.0.join(format!("{index}.new")));
+        let (dir, new) = (self.path.join(index.to_string()), self.path.join(format!("{index}.new")));
         let _ = fs::remove_dir_all(&new);
         fs::create_dir_all(&new).map_err(failed("create", &new))?;
         write(&new.join(RECORD), &model::encode(&files.record)?)?;
@@ -194,7 +198,7 @@ impl ZoneDirs {
         }
         sync_dir(&new)?;
         fs::rename(&new, &dir).map_err(failed("create", &dir))?;
-        sync_dir(&self.0)
+        sync_dir(&self.path)
     }
 
     /// Replaces this node's certificate.
@@ -204,7 +208,7 @@ impl ZoneDirs {
 
     /// Appends an incarnation id to the zone's history, and returns the retained history.
     pub fn add_incarnation(&self, index: ZoneIndex, number: u64) -> Result<Vec<u64>> {
-        let dir = self.0.join(index.to_string());
+        let dir = self.path.join(index.to_string());
         let path = dir.join(INCARNATIONS);
         // With another history, this node would count as an outdated copy for good.
         let parse = |bytes: &[u8]| match bytes.as_chunks::<8>() {
@@ -226,13 +230,13 @@ impl ZoneDirs {
 
     /// Records that the zone's import has finished.
     pub fn finish_import(&self, index: ZoneIndex) -> Result<()> {
-        let path = self.0.join(index.to_string()).join(IMPORTING);
+        let path = self.path.join(index.to_string()).join(IMPORTING);
         fs::remove_file(&path).map_err(failed("remove", &path))
     }
 
     /// Records when a zone was moved to the trash, or clears the record.
     pub fn set_trashed(&self, index: ZoneIndex, since: Option<i64>) -> Result<()> {
-        let dir = self.0.join(index.to_string());
+        let dir = self.path.join(index.to_string());
         if let Some(since) = since {
             return replace(&dir, TRASHED, format!("{since}\n").as_bytes());
         }
@@ -249,25 +253,25 @@ impl ZoneDirs {
     }
 
     fn deleted_path(&self, index: ZoneIndex) -> PathBuf {
-        self.0.join(format!("{index}{DELETED_SUFFIX}"))
+        self.path.join(format!("{index}{DELETED_SUFFIX}"))
     }
 
     /// Irrevocably marks a zone for deletion. Call [`ZoneDirs::clear`] once its other data is deleted.
     pub fn mark_deleted(&self, index: ZoneIndex) -> Result<()> {
-        let dir = self.0.join(index.to_string());
+        let dir = self.path.join(index.to_string());
         fs::rename(&dir, self.deleted_path(index)).map_err(failed("remove", &dir))?;
-        sync_dir(&self.0)
+        sync_dir(&self.path)
     }
 
     /// Lists the zones that are marked for deletion.
     pub fn list_deleted(&self) -> Result<Vec<ZoneIndex>> {
-        let entries = match fs::read_dir(&self.0) {
+        let entries = match fs::read_dir(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            other => other.map_err(failed("read", &self.0))?,
+            other => other.map_err(failed("read", &self.path))?,
         };
         let mut found = Vec::new();
         for entry in entries {
-            let name = entry.map_err(failed("read", &self.0))?.file_name();
+            let name = entry.map_err(failed("read", &self.path))?.file_name();
             let index = name.to_str().and_then(|name| name.strip_suffix(DELETED_SUFFIX)?.parse().ok());
             found.extend(index.map(ZoneIndex));
         }
