@@ -36,7 +36,7 @@ CARGO_DENY_VERSION=0.19.0
 # Builds for ARM64, from conda-forge, where rustup cannot add that target.
 ARM64_RUST_VERSION=1.94.0
 # The releases that this build must work with.
-RELEASED_COMMITS=(de83ad5 cdc5c94e 4ab2dbd9 b860cc86)
+RELEASED_COMMITS=(de83ad5 cdc5c94e 4ab2dbd9 b860cc86 20214b5f)
 # What every cargo command of the tests gets, so that they share one build.
 CARGO_FLAGS=(--workspace --locked ${NEXUS_TEST_BUILD:+--config .cargo/test-build.toml})
 # As MALLOC_CONF, lets the compiler's jemalloc use huge pages, which saves most of its page faults.

@@ -15,7 +15,7 @@ const NOT_LONG: &str = "not from_a_git_url and not (glob_edge_cases and remote)"
 /// Of the last two, one expects a long script to fail, and the other reads a private table.
 const STILL_PROMISED: &str =
     "not glob_edge_cases and not learns_why_a_command_was_ended and not every_rule_is_a_flag_of_run";
-/// Leaves out the slowest tests of 0.3.0, the one that reads a private table, and its check of the recorded API.
+/// Leaves out the slowest tests of a release, the one that reads a private table, and its check of the recorded API.
 const NOT_REPEATED: &str =
     "not (glob_edge_cases or thirty or after_its_lease or every_rule_is_a_flag_of_run or test_released_api)";
 
@@ -50,6 +50,9 @@ pub fn cases() -> Vec<Case> {
             .long(),
         case("the tests of release 0.3.0", 1800, &["released/b860cc86", "files", "sandbox", "-k", NOT_REPEATED])
             .requires(|_| needs_commit("b860cc86"))
+            .long(),
+        case("the tests of release 0.4.0", 1800, &["released/20214b5f", "files", "sandbox", "-k", NOT_REPEATED])
+            .requires(|_| needs_commit("20214b5f"))
             .long(),
         case("cargo and pip compile it from a git URL", 7200, &["packaging", "-k", "from_a_git_url", NO_PLUGINS])
             .long(),

@@ -69,7 +69,7 @@ pub fn cases(_: &Lab) -> Vec<Case> {
 }
 
 /// The cases of the upgrade suite.
-pub fn with_releases() -> [Case; 3] {
+pub fn with_releases() -> [Case; 4] {
     let delegation = |commit: &'static str, version: &'static str| {
         Case::new(format!("{commit}: a delegation works with its client and its server"), move |lab| {
             run(lab, &format!("released_delegation {commit} {version}"))
@@ -83,6 +83,7 @@ pub fn with_releases() -> [Case; 3] {
         .requires(|lab| lab.needs_tool(&lab.releases.join("cdc5c94e/nexus-fuse").to_string_lossy())),
         delegation("4ab2dbd9", "0.2.0"),
         delegation("b860cc86", "0.3.0"),
+        delegation("20214b5f", "0.4.0"),
     ]
 }
 

@@ -35,6 +35,7 @@ const DE83AD5: Release = Release { commit: "de83ad5", command_version: 10 };
 const CDC5C94E: Release = Release { commit: "cdc5c94e", command_version: 14 };
 const V0_2_0: Release = Release { commit: "4ab2dbd9", command_version: 15 };
 const V0_3_0: Release = Release { commit: "b860cc86", command_version: 17 };
+const V0_4_0: Release = Release { commit: "20214b5f", command_version: 18 };
 
 impl Release {
     fn binary(self, lab: &Lab) -> Check<PathBuf> {
@@ -57,7 +58,7 @@ enum Build {
 pub fn cases() -> Vec<Case> {
     use Build::{Current, Released};
     let mut cases = vec![DE83AD5.case("it refuses a volume with snapshots, and its backup", refuses_snapshots)];
-    for release in [DE83AD5, CDC5C94E, V0_2_0, V0_3_0] {
+    for release in [DE83AD5, CDC5C94E, V0_2_0, V0_3_0, V0_4_0] {
         for (name, builds) in [
             ("a zone that it created is upgraded", [Released, Current, Released]),
             ("a zone that it joined is upgraded", [Current, Released, Current]),
@@ -76,11 +77,11 @@ pub fn cases() -> Vec<Case> {
         ("members work offline in its zone", "offline", Released),
         ("it works offline in a current zone", "offline", Current),
     ] {
-        for release in [CDC5C94E, V0_2_0, V0_3_0] {
+        for release in [CDC5C94E, V0_2_0, V0_3_0, V0_4_0] {
             cases.push(release.case(name, move |lab| mixed_builds(lab, release, script, first)));
         }
     }
-    for release in [CDC5C94E, V0_2_0, V0_3_0] {
+    for release in [CDC5C94E, V0_2_0, V0_3_0, V0_4_0] {
         let name = "the commands of either build report every key from the other's daemon";
         cases.push(release.case(name, move |lab| reports_every_key(lab, release)));
     }
@@ -96,9 +97,11 @@ pub fn cases() -> Vec<Case> {
         ("the current build uses and restores the store of its zone", "zone_store", Released),
         ("it uses and restores the store of a current zone", "zone_store", Current),
     ] {
-        cases.push(V0_3_0.case(name, move |lab| mixed_builds(lab, V0_3_0, script, first)));
+        for release in [V0_3_0, V0_4_0] {
+            cases.push(release.case(name, move |lab| mixed_builds(lab, release, script, first)));
+        }
     }
-    for release in [V0_2_0, V0_3_0] {
+    for release in [V0_2_0, V0_3_0, V0_4_0] {
         cases.push(release.case("its private daemon serves the current commands, and is replaced", move |lab| {
             script("isolated").args(["bash", PRIVATE_DAEMON]).arg(release.binary(lab)?).arg(&lab.binary).ok().map(drop)
         }));
