@@ -156,6 +156,9 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("nexus-integration", &["nexus-errors", "nexus-harness"]),
     ("nexus-harness", &[]),
     ("nexus-s3-server", &[]),
+    // The simulator runs whole volumes with their servers, on an operating system that knows nothing of them.
+    ("nexus-sim", &["nexus", "nexus-control", "nexus-errors", "nexus-kernel", "nexus-server", "nexus-sim-os"]),
+    ("nexus-sim-os", &[]),
     // The fuzz targets call each parser directly.
     (
         "nexus-fuzz",
