@@ -18,6 +18,7 @@ jobs:
         # Together they would exceed the time limit of a job. scripts/lint checks that each suite is here once.
         suites:
           - check
+          - sim
           - fsx
           - pjdfstest model
           - crash storm programs limits

@@ -55,6 +55,12 @@ use_test_build() {
     [ -n "${RUSTC_WRAPPER-}${NEXUS_TEST_FULL+set}" ] || BUILD_ENV+=("RUSTC_WRAPPER=$PWD/scripts/lib/unoptimised-tests")
 }
 
+# The `python3` of a version manager such as pyenv is a script that takes ten times as long to start as Python does.
+# This puts the interpreter's own directory first in the path, as that script would.
+bypass_python_shim() {
+    [[ $(command -v python3) != */shims/* ]] || PATH=$(python3 -c 'import os, sys; print(os.path.dirname(sys.executable))'):$PATH
+}
+
 # Runs one of the functions here as the build user.
 as_user_call() { as_user env LOGS="$LOGS" bash -c '. scripts/lib/common.sh; "$@"' - "$@"; }
 
@@ -429,6 +435,7 @@ clean_up() {
     trap '' INT TERM HUP
     for group in "${BACKGROUND[@]}"; do { kill -- "-$group" && wait "$group"; } 2>/dev/null || true; done
     bash integration/harness/sweep || true
+    [ -z "${NEXUS_TEST_CPU_LOG-}" ] || scripts/lib/cpu-time --sweep
     [ -z "${SWITCH-}" ] || echo "$SWITCH_WAS" >"$SWITCH"
     [ ${#WITH_USER_NAMESPACES[@]} = 0 ] || apparmor_parser --remove <<<"$TESTS_PROFILE" || true
     return_files
