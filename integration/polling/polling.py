@@ -11,4 +11,4 @@ def wait_until(what: str, condition: Callable[[], object], timeout_seconds: floa
         waited = time.monotonic() - start
         assert waited < timeout_seconds, f"timed out after {timeout_seconds} s waiting until {what}"
         # Short waits keep their precision, and long ones leave the processor to what they wait for.
-        time.sleep(min(max(waited / 8, 0.005), 0.1))
+        time.sleep(min(max(waited / 8, 0.005), 0.2))
