@@ -20,6 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const KEY: &str = "nexus-test";
 /// The server's access key and secret key.
 pub const KEYS: (&str, &str) = (KEY, KEY);
+/// The variables of a client whose server has no TLS. Without them, it would parse all the system's certificates.
+pub const NO_CERTIFICATES: [(&str, &str); 2] = [("SSL_CERT_FILE", "/dev/null"), ("SSL_CERT_DIR", "")];
 /// The one bucket.
 const BUCKET: &str = "bucket";
 
@@ -90,10 +92,9 @@ impl Server {
 
     /// Adds the server's credentials to a mount.
     pub fn credentials(&self, mount: Mount) -> Mount {
-        mount
-            // The server has no TLS, and each of a store's clients would parse all the system's certificates.
-            .with_variable("SSL_CERT_FILE", "/dev/null")
-            .with_variable("SSL_CERT_DIR", "")
+        NO_CERTIFICATES
+            .iter()
+            .fold(mount, |mount, (name, value)| mount.with_variable(name, value))
             .with_variable("AWS_ACCESS_KEY_ID", KEY)
             .with_variable("AWS_SECRET_ACCESS_KEY", KEY)
             .with_variable("AWS_REGION", "us-east-1")

@@ -43,6 +43,8 @@ pub fn without_credentials(program: impl AsRef<OsStr>) -> Command {
     }
     // Ignore ~/.aws/config, and never ask the instance metadata service.
     command.env("AWS_CONFIG_FILE", "/dev/null").env("AWS_EC2_METADATA_DISABLED", "true");
+    // A client would parse each certificate three times: in `SSL_CERT_FILE`, in its own file, and through its link.
+    command.env_remove("SSL_CERT_DIR");
     // `store add` and others prefer a mounted default volume to the one that they run in.
     command.env("NEXUS_DATA", "/dev/null/no-default-volume");
     command
@@ -222,7 +224,7 @@ pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> Ch
         ensure!(start.elapsed() < limit, "timed out after {} s waiting until {what}", limit.as_secs());
         // Many conditions start a process, and polling those without a pause would take a whole core. Short waits
         // and cheap conditions keep their precision.
-        let pause = (asked.elapsed() * 4).min(start.elapsed() / 8);
+        let pause = (asked.elapsed() * 16).min(start.elapsed() / 8);
         std::thread::sleep(pause.clamp(Duration::from_millis(3), Duration::from_millis(200)));
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use nexus_harness::failure::{Check, During, Stop, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
+use nexus_harness::s3::NO_CERTIFICATES;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, needs_feature, wait_until};
 
@@ -118,7 +119,11 @@ impl Emulator {
                 vec![("GOOGLE_APPLICATION_CREDENTIALS", file.to_string_lossy().into_owned())]
             }
             Cloud::Azure => account(KEY),
-            Cloud::Minio => keys(MINIO_KEY),
+            Cloud::Minio => {
+                let mut variables = keys(MINIO_KEY);
+                variables.extend(NO_CERTIFICATES.map(|(name, value)| (name, value.to_owned())));
+                variables
+            }
         }
     }
 

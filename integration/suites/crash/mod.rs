@@ -94,7 +94,7 @@ fn member(lab: &Lab, options: &str, crash: Crash, seed: u64, rounds: u64) -> Che
     // An action closes its file, so it is durable on a quorum when it ends, except with asynchronous commits.
     let guarantee =
         if crash == Crash::Kill || options != ASYNC { Guarantee::EveryAction } else { Guarantee::EverySync };
-    let mut load = Load::new(seed);
+    let mut load = Load::new(lab, seed);
     for round in 0..rounds {
         let context = || format!("round {round}");
         let result = load.crash_under_load(&zone.zone(worker), |moment| {
@@ -119,7 +119,7 @@ fn sigkill(lab: &Lab, seed: u64, rounds: u64) -> Check {
     let scratch = Scratch::new(&lab.scratch, "sigkill")?;
     let mut mount = lab.mount_on(&scratch.path().join("data"), &scratch)?;
     let point = mount.point().to_owned();
-    let mut load = Load::new(seed);
+    let mut load = Load::new(lab, seed);
     for round in 0..rounds {
         mount.start()?;
         let result = load.crash_under_load(&point, |moment| {
@@ -148,7 +148,7 @@ fn power_loss(lab: &Lab, kind: ImageKind, seed: u64, rounds: u64) -> Check {
     let image = Image::new(&scratch, kind, 2048)?;
     let mut mount = lab.mount_on(&image.path().join("data"), &scratch)?;
     let point = mount.point().to_owned();
-    let mut load = Load::new(seed);
+    let mut load = Load::new(lab, seed);
     for round in 0..rounds {
         mount.start()?;
         let context = || format!("round {round}");
@@ -176,13 +176,15 @@ fn power_loss(lab: &Lab, kind: ImageKind, seed: u64, rounds: u64) -> Check {
 struct Load {
     random: Random,
     dirs: Vec<Shadow>,
+    /// By how many actions the length of a round varies.
+    spread: u64,
 }
 
 type Work = Vec<Vec<Step>>;
 
 impl Load {
-    fn new(seed: u64) -> Load {
-        Load { random: Random::new(seed), dirs: Vec::new() }
+    fn new(lab: &Lab, seed: u64) -> Load {
+        Load { random: Random::new(seed), dirs: Vec::new(), spread: lab.shorten(1000, 2500) }
     }
 
     /// Starts the workers and calls `crash` with a function that blocks until it is time to crash. Returns the workers'
@@ -201,7 +203,7 @@ impl Load {
             fs::File::open(point)?.sync_all()?;
         }
         let shared = Shared::default();
-        let goal = if self.random.one_in(6) { self.random.below(40) } else { 100 + self.random.below(2500) };
+        let goal = if self.random.one_in(6) { self.random.below(40) } else { 100 + self.random.below(self.spread) };
         let seeds: Vec<u64> = (0..WORKERS).map(|_| self.random.next_u64()).collect();
         let (crashed, done) = std::thread::scope(|scope| {
             let workers: Vec<_> = dirs(point)

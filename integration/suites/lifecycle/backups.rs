@@ -13,7 +13,6 @@ use nexus_harness::status;
 use nexus_harness::tool::Tool;
 use serde_json::Value;
 
-use super::bucket::without_certificates;
 use super::oracle::{Entry, list, read_uncached};
 use crate::clouds::emulator::Emulator;
 
@@ -67,6 +66,8 @@ pub struct Backups {
     listed_s: u64,
     /// Backups with lower numbers are older than the first recorded state.
     first_number: u64,
+    /// Only backups whose numbers are multiples of this are mounted by their number.
+    stride: u64,
 }
 
 impl State {
@@ -104,12 +105,7 @@ impl Backups {
         let scratch = Scratch::new(&lab.scratch, "reader")?;
         let endpoint = server.endpoint();
         let reader = lab.mount_on(&scratch.path().join("unused"), &scratch)?.with_role(Role::Client);
-        let reader = without_certificates(server.with_credentials(reader)).with_arguments(&[
-            "--from",
-            &url,
-            "--endpoint",
-            &endpoint,
-        ]);
+        let reader = server.with_credentials(reader).with_arguments(&["--from", &url, "--endpoint", &endpoint]);
         Ok(Backups {
             reader,
             _scratch: scratch,
@@ -120,7 +116,13 @@ impl Backups {
             verified: BTreeMap::new(),
             listed_s: now_s(),
             first_number: 0,
+            stride: 1,
         })
+    }
+
+    /// Makes [`Backups::check`] mount only one in `stride` backups.
+    pub fn sample(&mut self, stride: u64) {
+        self.stride = stride;
     }
 
     /// Leaves out all present backups but the newest, such as those that a takeover keeps for a week.
@@ -203,6 +205,9 @@ impl Backups {
         }
         let mut mounted = 0;
         for backup in &listed {
+            if !backup.number.is_multiple_of(self.stride) {
+                continue;
+            }
             if scope == Scope::New && self.verified.contains_key(&backup.number) {
                 continue;
             }

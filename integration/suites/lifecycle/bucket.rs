@@ -78,7 +78,7 @@ impl Bucket {
     }
 
     pub fn with_credentials(&self, mount: Mount) -> Mount {
-        without_certificates(self.server.with_credentials(mount))
+        self.server.with_credentials(mount)
     }
 
     /// Sets the state of the network between all machines and the server.
@@ -105,11 +105,6 @@ impl Bucket {
         *self.gate.lock() = GateState::Open;
         self.gate.changed.notify_all();
     }
-}
-
-/// The server has no TLS, and each client would parse all the system's certificates.
-pub fn without_certificates(mount: Mount) -> Mount {
-    mount.with_variable("SSL_CERT_FILE", "/dev/null").with_variable("SSL_CERT_DIR", "")
 }
 
 impl Drop for Bucket {

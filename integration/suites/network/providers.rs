@@ -9,11 +9,14 @@ use super::quirky::{Quirk, Quirky};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
+use nexus_harness::s3::NO_CERTIFICATES;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 
 const STORE: &str = "s3://b/volume";
-const VARIABLES: [(&str, &str); 4] = [
+const VARIABLES: [(&str, &str); 6] = [
+    NO_CERTIFICATES[0],
+    NO_CERTIFICATES[1],
     ("AWS_ACCESS_KEY_ID", "nexus-test"),
     ("AWS_SECRET_ACCESS_KEY", "nexus-test"),
     ("AWS_REGION", "us-east-1"),

@@ -15,7 +15,6 @@ use nexus_harness::tool::{Tool, wait_until};
 
 use crate::clouds::emulator::{Cloud, Emulator};
 use crate::lifecycle::backups::{Backups, Scope, State};
-use crate::lifecycle::bucket::without_certificates;
 use crate::lifecycle::oracle::Oracle;
 use crate::lifecycle::work::{Work, area};
 
@@ -94,7 +93,7 @@ impl Store {
     fn new_machine(&self) -> Check<Machine> {
         let scratch = Scratch::new(&self.lab.scratch, "machine")?;
         let mount = self.server.with_credentials(self.lab.mount_on(&scratch.path().join("data"), &scratch)?);
-        let mut mount = without_certificates(mount).with_variable("NEXUS_TINY_SIZES", "1");
+        let mut mount = mount.with_variable("NEXUS_TINY_SIZES", "1");
         mount.add_arguments(&["--store", &self.server.url(PREFIX), "--endpoint", &self.endpoint()]);
         mount.add_arguments(&["--store-backup", "1s", "--memory", "32M"]);
         if let Some(keep_s) = self.keep_s {

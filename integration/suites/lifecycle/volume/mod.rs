@@ -1,5 +1,5 @@
 //! The life of a plain volume on MinIO. After each event, the volume must be healthy and equal to its oracle, and each
-//! new backup is mounted. At the end, all listed backups are mounted again.
+//! new backup is mounted. At the end, all listed backups are mounted again. Without `--full`, only some are mounted.
 
 mod events;
 mod life;
@@ -15,6 +15,9 @@ use super::plan::{Length, selected, shuffled};
 use crate::clouds::emulator::Cloud;
 use events::Event;
 use life::Life;
+
+/// Without `--full`, the newest backup and one in this many others are mounted.
+const BRIEF_STRIDE: u64 = 3;
 
 pub fn seeded(seed: u64, length: Length) -> Case {
     let title = format!("{length} volume seed={seed}");
@@ -34,6 +37,7 @@ fn live(lab: &Lab, seed: u64, length: Length) -> Check {
     };
     println!("    backups are kept for {keep_s:?} seconds: {events:?}");
     let mut life = Life::start(lab, Random::new(!seed), keep_s)?;
+    life.backups.sample(lab.shorten(BRIEF_STRIDE, 1));
     let result = play(&mut life, &events);
     if result.is_err() {
         println!("    the end of the daemon's log: {}", life.machine.mount.log_tail());

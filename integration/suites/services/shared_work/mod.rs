@@ -60,14 +60,14 @@ pub fn cases() -> Vec<Case> {
                 cases.push(Case::new(format!("{subject} {name}, {place}"), check).long_if(site != default_site));
             }
         }
-        let session = move |offset: u64, steps: u64| {
-            move |lab: &Lab| run(lab, site, "session.py", &[(lab.seed + offset).to_string(), steps.to_string()])
+        let session = move |lab: &Lab, offset: u64, steps: u64| {
+            run(lab, site, "session.py", &[(lab.seed + offset).to_string(), steps.to_string()])
         };
         let name = format!("random sessions with merges and undos damage nothing, {place}");
-        cases.push(Case::new(name, session(0, 100)).long_if(site == "volume"));
+        cases.push(Case::new(name, move |lab| session(lab, 0, lab.shorten(50, 100))).long_if(site == "volume"));
         for offset in 0..10 {
             let name = format!("long random session {} damages nothing, {place}", offset + 1);
-            cases.push(Case::new(name, session(offset, 300)).long());
+            cases.push(Case::new(name, move |lab| session(lab, offset, 300)).long());
         }
     }
     cases
