@@ -64,7 +64,7 @@ const ALL: usize = usize::MAX;
 /// Each suite's variants, with the number of leading cases that run without `--full`.
 const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     // The second case tests a read-only mount, which Linux enforces whatever is below it.
-    (Suite::Pjdfstest, &[(DEVICE, ALL), (RING, 1), (FUSER, 0), (Store, 1), (Zone, ALL), (ZoneAsync, 0)]),
+    (Suite::Pjdfstest, &[(DEVICE, ALL), (RING, 1), (FUSER, 0), (Store, 1), (Zone, 0), (ZoneAsync, 0)]),
     // Six profiles make one seed.
     (Suite::Fsx, &[(DEVICE, 6), (RING, 2), (FUSER, 1), (Store, 0), (Zone, 0), (ZoneAsync, 0)]),
     (Suite::Model, &[(DEVICE, 0), (RING, 0), (FUSER, 0), (Store, 0), (Zone, 0), (ZoneAsync, 0), (ZoneSpread, 0)]),
@@ -85,7 +85,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Pjdfstest, &[(View, 1)]),
     (Suite::Fsx, &[(View, 1)]),
     (Suite::Model, &[(View, 0)]),
-    (Suite::Pjdfstest, &[(Remote, ALL)]),
+    (Suite::Pjdfstest, &[(Remote, 0)]),
     (Suite::Fsx, &[(Remote, 1)]),
     (Suite::Model, &[(Remote, ALL)]),
     (Suite::Pjdfstest, &[(Delegated, 0), (Disturbed, 0)]),

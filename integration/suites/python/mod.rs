@@ -11,7 +11,9 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/python/run");
 const NO_PLUGINS: &str = "--disable-plugin-autoload";
 const WORKSPACES: &str = "sandbox/test_workspaces.py";
 /// Leaves out the tests of the long cases.
-const NOT_LONG: &str = "not from_a_git_url and not (glob_edge_cases and remote)";
+const NOT_LONG: &str = "not from_a_git_url and not ((TestCopy or TestGet or TestPut) and remote)";
+/// The tests of fsspec's own suite that copy trees. Without `--full`, they run only on an embedded volume.
+const REMOTE_COPIES: &str = "(TestCopy or TestGet or TestPut) and remote";
 /// Of the last two, one expects a long script to fail, and the other reads a private table.
 const STILL_PROMISED: &str =
     "not glob_edge_cases and not learns_why_a_command_was_ended and not every_rule_is_a_flag_of_run";
@@ -28,7 +30,7 @@ pub fn cases() -> Vec<Case> {
     };
     vec![
         case("files, fsspec and installers", 900, &["--ignore=sandbox", "-k", NOT_LONG, NO_PLUGINS]),
-        case("fsspec's patterns on a server", 900, &["files", "-k", "glob_edge_cases and remote", NO_PLUGINS]).long(),
+        case("fsspec's copies on a server", 900, &["files", "-k", REMOTE_COPIES, NO_PLUGINS]).long(),
         case(
             "sandboxes and agent frameworks",
             900,

@@ -196,6 +196,15 @@ const STEP_CASES: &[&str] = &[
     "commands find their run or say why not",
     RANDOM_REWINDS,
 ];
+/// Those of [`STEP_CASES`] and [`PROMPT_CASES`] that run in a volume without `--full` too.
+const STEPS_IN_A_VOLUME: &[&str] = &[
+    "a step is shown and undone alone",
+    "steps are undone across renames commits and held changes",
+    "steps outlast a restart and a crash",
+    "rewind and redo keep the owners edits or change nothing",
+    "a command adds checkpoints and nothing else",
+    "advice grants no more than was denied",
+];
 /// Those of `steps.sh` and `presets/prompts.sh` that need only one kind of directory.
 const SINGLE_STEP_CASES: &[&str] = &[
     "tracked steps are undone and brought back repeatedly",
@@ -293,7 +302,8 @@ pub fn cases() -> Vec<Case> {
         .into_iter()
         .map(|name| case(name, NOBODY));
     let as_user = as_user.chain(PROMPT_CASES.iter().flat_map(|name| {
-        [case(name, NOBODY), case(format!("tracked {name}").leak(), NOBODY), case(name, ROOT).long()]
+        let in_volume = case(name, NOBODY).long_if(!STEPS_IN_A_VOLUME.contains(name));
+        [in_volume, case(format!("tracked {name}").leak(), NOBODY), case(name, ROOT).long()]
     }));
     let as_user = as_user.chain(GRANT_CASES.iter().chain(SECRET_CASES).map(|name| case(name, NOBODY)));
     let as_user = as_user.chain([
@@ -306,8 +316,9 @@ pub fn cases() -> Vec<Case> {
         [case(name, NOBODY).long_if(!HELD_IN_A_VOLUME.contains(name)), case(format!("tracked {name}").leak(), NOBODY)]
     });
     let as_user = as_user.chain(STEP_CASES.iter().flat_map(|name| {
-        [*name, format!("tracked {name}").leak()]
-            .map(|variant| case(variant, NOBODY).long_if([RANDOM_STEPS, RANDOM_REWINDS].contains(name)))
+        let in_volume = case(name, NOBODY).long_if(!STEPS_IN_A_VOLUME.contains(name));
+        let is_random = [RANDOM_STEPS, RANDOM_REWINDS].contains(name);
+        [in_volume, case(format!("tracked {name}").leak(), NOBODY).long_if(is_random)]
     }));
     let as_user = as_user.chain(SINGLE_STEP_CASES.iter().map(|name| case(name, NOBODY)));
     let as_user = as_user.chain(LONG_STEP_CASES.iter().map(|name| case(name, NOBODY).long()));

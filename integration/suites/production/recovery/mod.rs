@@ -40,7 +40,7 @@ pub fn cases() -> Vec<Case> {
         Case::new(title, move |lab| run(lab, CRASHES, name, User::Ordinary))
     };
     vec![
-        case(CRASHES, "all mounts come back"),
+        case(CRASHES, "all mounts come back").long(),
         case(CRASHES, "all mounts come back over fuser").long(),
         case(CRASHES, "all mounts come back over io_uring").long().requires(|_| Transport::Ring.needed()),
         case(CRASHES, "the mounts that are left come back with their options"),

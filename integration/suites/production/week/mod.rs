@@ -11,7 +11,7 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/production/wee
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
     let case = |zone: &'static str| Case::new(format!("a week loses no line: {zone}"), move |lab| run(lab, zone));
-    vec![case("readme"), case("strong2"), case("strong3").long()]
+    vec![case("readme"), case("strong2").long(), case("strong3").long()]
 }
 
 fn run(lab: &Lab, zone: &str) -> Check {

@@ -1,4 +1,4 @@
-//! What every kind of backup promises. Each case runs on all of them.
+//! What every kind of backup promises. With `--full`, each case runs on all of them.
 
 mod fixture;
 
@@ -24,11 +24,14 @@ pub fn cases() -> Vec<Case> {
         (Kind::ZoneInVolume, "a zone in a volume"),
         (Kind::ZoneWithStore, "a zone with a store"),
     ] {
-        let case = |name, body: fn(&Lab, Kind) -> Check| {
+        // A volume and a zone with a store have code of their own for backups. The other two kinds use the volume's.
+        let is_variant = matches!(kind, Kind::LocalVolume | Kind::ZoneInVolume);
+        let on_every_kind = |name, body: fn(&Lab, Kind) -> Check| {
             Case::new(format!("backups: {name}, of {of}"), move |lab| body(lab, kind))
         };
+        let case = |name, body| on_every_kind(name, body).long_if(is_variant);
         cases.extend([
-            case("earlier ones survive a crash, and mounting them changes nothing", earlier),
+            on_every_kind("earlier ones survive a crash, and mounting them changes nothing", earlier),
             case("one that expires while it is mounted says so", expiry),
             case("a takeover is taken back, and both sides keep their files", takeover),
             case("restoring a copy leaves the original alone", copy),
