@@ -16,7 +16,8 @@ use nexus_harness::tool::{Tool, wait_until};
 /// Runs one scenario of `crowd.py` on three nodes.
 pub fn together(lab: &Lab, what: &str) -> Check {
     let cluster = Cluster::new(lab, 3)?;
-    Tool::python(include_str!("crowd.py")).arg(what).args(cluster.nodes.iter().map(|node| &node.zone)).ok()?;
+    let crowd = Tool::python(include_str!("crowd.py")).args([what, lab.shorten("40", "100")]);
+    crowd.args(cluster.nodes.iter().map(|node| &node.zone)).ok()?;
     cluster.finish()
 }
 

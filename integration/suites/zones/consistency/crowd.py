@@ -1,6 +1,6 @@
 """Programs on several nodes of a zone that get in each other's way.
 
-usage: crowd.py names|counter ZONE...
+usage: crowd.py names|counter ROUNDS ZONE...
 """
 import contextlib
 import fcntl
@@ -8,7 +8,7 @@ import multiprocessing
 import os
 import sys
 
-ROUNDS = 100
+ROUNDS = int(sys.argv[2])
 
 
 def names(zone):
@@ -35,7 +35,7 @@ def counter(zone):
         fcntl.flock(lock, fcntl.LOCK_UN)
 
 
-what, zones = sys.argv[1], sys.argv[2:]
+what, zones = sys.argv[1], sys.argv[3:]
 programs = [multiprocessing.get_context("fork").Process(target=globals()[what], args=[zone]) for zone in zones]
 for program in programs:
     program.start()
