@@ -61,7 +61,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend([
         Case::new("a volume is read back from its bucket", read_back),
         Case::new("small files share requests", requests).long(),
-        Case::new("the server is down for a while", away),
+        Case::new("the server is down for a while", away).long(),
         Case::new("the server does not respond", silent),
         Case::new("the daemon is killed during an upload", killed).long(),
         Case::new("an object is damaged", damaged),

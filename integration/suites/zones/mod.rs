@@ -91,7 +91,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a delegation holder that is killed loses nothing", delegation::killed),
         Case::new("an unresponsive holder's delegation is revoked", delegation::replaced).alone(),
         Case::new("a delegation holder without a quorum gets errors", delegation::without_quorum),
-        Case::new("the only writer becomes the leader", delegation::leads),
+        Case::new("the only writer becomes the leader", delegation::leads).long(),
         Case::new("a file closed on another node is complete at open", close_to_open::closed),
         Case::new("a closed file is complete while its attributes change", close_to_open::while_attributes_change),
         Case::new("out-of-order writes are read correctly on other nodes", close_to_open::out_of_order),
