@@ -220,6 +220,12 @@ impl OfflineBranch {
         SnapshotZone::open(self.zone.clone(), snapshot.point)
     }
 
+    /// Opens the state from which the next merge starts.
+    #[doc(hidden)]
+    pub fn open_base(&self) -> Result<SnapshotZone> {
+        self.open_snapshot(self.absence().base)
+    }
+
     /// Frees files without a name that no program uses.
     pub fn reap(&self, inos: Vec<Ino>) -> Result<()> {
         for inos in inos.chunks(64) {

@@ -77,6 +77,7 @@ pub fn merge(upload: &mut Upload, is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bo
                 return Ok(Merged::Done(conflicts));
             }
             let patch = plan.patch(upload, now)?;
+            let mut records = plan.unchanged_locks();
             drop(plan);
             let patch = Patch { staging: upload.finish()?, reason: "offline merge".into(), ..patch };
             let base = snapshot.map_or_else(|| branch.snapshot().map(|point| point.id), Ok)?;
@@ -85,7 +86,7 @@ pub fn merge(upload: &mut Upload, is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bo
             branch.sync()?;
             let expect = Some(encode(&mark)?);
             let value = Some(encode(&Mark { base, ..mark })?);
-            let mut records = vec![RecordChange { key: key.clone(), expect, value }];
+            records.push(RecordChange { key: key.clone(), expect, value });
             for (number, conflict) in (0..).zip(&conflicts) {
                 let key = format!("{}{:016x}", conflict::PREFIX, mark.nonce.wrapping_add(number));
                 records.push(RecordChange { key, expect: None, value: Some(encode(conflict)?) });

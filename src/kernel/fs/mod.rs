@@ -61,6 +61,8 @@ pub use builder::FsBuilder;
 pub use handles::KeptOpen;
 pub use handover::{Handover, Leases, SavedFs, SavedMount};
 pub use invalidation::{ChangeEvent, InvalidationSink};
+#[doc(hidden)]
+pub use locks::LockedDuringMerge;
 pub use locks::{LockFound, LockRequest, LockTicket, OfflineLocks};
 pub use ops::mount_points::ZoneMount;
 pub use options::{AtimePolicy, Consistency, FsOptions, SyncPolicy};

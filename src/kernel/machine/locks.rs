@@ -30,7 +30,9 @@ const MAX_WAITERS: usize = 1024;
 /// Each waiter and the file that it waits for.
 type Waits = Vec<(LockOwner, Ino)>;
 
-fn lock_key(ino: Ino) -> String {
+/// The `sys` key of a file's locks.
+#[doc(hidden)]
+pub fn lock_key(ino: Ino) -> String {
     format!("{LOCK_PREFIX}{ino}")
 }
 

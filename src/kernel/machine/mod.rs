@@ -30,6 +30,8 @@ use crate::ports::metastore::{Key, MetaRead, Table};
 pub use attributes::{MAX_XATTR_BYTES, MAX_XATTR_NAME_BYTES};
 pub use content::extents;
 pub use history::pinned_extent;
+#[doc(hidden)]
+pub use locks::lock_key;
 pub use locks::{lock_sessions, locks_ended, locks_of};
 pub use mounts::{DETACHED_PREFIX, FILLING_KEY, MOUNT_PREFIX, PAUSED_KEY};
 pub(crate) use protection::PROTECTION_VERSION;

@@ -3,15 +3,18 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use nexus_kernel::machine::lock_key;
 use nexus_kernel::model::mode::{S_ISGID, S_ISUID};
-use nexus_kernel::model::{FileKind, Inode};
-use nexus_kernel::{Ino, NexusFs, Result, Zone};
+use nexus_kernel::model::{FileKind, Inode, keys};
+use nexus_kernel::query::history::read;
+use nexus_kernel::{Ino, NexusFs, Result, Table, Zone};
 
 use super::{Content, PlannedInode, Planner};
 use crate::changes::compare::{Attributes, Version, has_same_content, if_readable};
 use crate::changes::plan::replace::must_replace;
 use crate::changes::text;
 use crate::changes::tree::Entry;
+use crate::changes::unit::lock_holders;
 use crate::changes::view::View;
 use crate::rules::attributes::{XATTR_CAPABILITY, merge_attributes};
 
@@ -44,6 +47,11 @@ impl Planner<'_> {
                 None => return Ok(false),
             }
         };
+        let is_replaced = !matches!(content, Content::Unchanged) && self.needs_new_inode(base, local, shared)?;
+        // Whoever holds a lock relies on the content that it has read, and may write what follows from that.
+        if !matches!(content, Content::Unchanged) && !is_replaced && !self.rely_on_no_lock(shared.ino)? {
+            return Ok(false);
+        }
         // Privileges that one side granted must not reach the other side's content or owner.
         let is_privileged = local.inode.kind == FileKind::Regular
             && (attributes.mode & (S_ISUID | S_ISGID) != 0 || attributes.xattrs.contains_key(XATTR_CAPABILITY));
@@ -60,7 +68,6 @@ impl Planner<'_> {
         let takes_time =
             matches!(content, Content::Local(_)) || !local.is_dir() && shared.inode.mtime == base.inode.mtime;
         let mtime = if takes_time { local.inode.mtime } else { shared.inode.mtime };
-        let is_replaced = !matches!(content, Content::Unchanged) && self.needs_new_inode(base, local, shared)?;
         if is_replaced || matches!(content, Content::Text(_)) {
             self.draft.displaced.push((local.clone(), false));
         }
@@ -72,6 +79,18 @@ impl Planner<'_> {
             let xattrs = (xattrs != their_attributes.xattrs).then_some(xattrs);
             self.draft.inodes.insert(shared.ino, PlannedInode { is_new: false, inode, xattrs, content });
         }
+        Ok(true)
+    }
+
+    /// Makes the patch fail if a file is locked before it. Returns `false` if another member holds a lock now.
+    fn rely_on_no_lock(&mut self, ino: Ino) -> Result<bool> {
+        let zone = &*self.sides.shared.view.zone;
+        // Read first, so that a lock that is taken between the two reads fails the patch.
+        let record = read(zone, |state| state.get(Table::Sys, &keys::sys(&lock_key(ino))))?;
+        if lock_holders(zone, ino)?.iter().any(|member| *member != self.member) {
+            return Ok(false);
+        }
+        self.draft.locks.insert(ino, record);
         Ok(true)
     }
 

@@ -35,7 +35,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nexus_kernel::command::{Patch, PatchInode, PatchName, Piece};
+use nexus_kernel::command::{Patch, PatchInode, PatchName, Piece, RecordChange};
+use nexus_kernel::machine::lock_key;
 use nexus_kernel::model::{Extent, FileKind, Inode};
 use nexus_kernel::{Ino, NexusFs, Result, Timestamp, Zone};
 
@@ -87,6 +88,8 @@ struct Draft {
     inodes: BTreeMap<Ino, PlannedInode>,
     /// The ctimes that the plan relies on.
     expect: BTreeMap<Ino, Timestamp>,
+    /// The records of locks that it relies on, for the files whose content it changes in place.
+    locks: BTreeMap<Ino, Option<Bytes>>,
     /// The contested name, the name of the local version if both stay, and the cause.
     conflicts: Vec<(Slot, Option<Bytes>, ConflictKind)>,
     /// The local files that do not stay as they are, and whether each is part of a unit.
@@ -170,6 +173,16 @@ impl Reconciliation {
     pub fn displaced(&self) -> impl Iterator<Item = (Ino, Option<Timestamp>, PathBuf)> {
         let files = self.draft.displaced.iter();
         files.map(|(file, in_unit)| (file.ino, in_unit.then_some(file.inode.ctime), path::reported(&file.path)))
+    }
+
+    /// Returns the conditions under which the patch changes no file that another member has locked.
+    pub(crate) fn unchanged_locks(&self) -> Vec<RecordChange> {
+        let mut conditions = Vec::new();
+        for (ino, record) in &self.draft.locks {
+            let record = record.as_ref().map(|bytes| bytes.to_vec());
+            conditions.push(RecordChange { key: lock_key(*ino), expect: record.clone(), value: record });
+        }
+        conditions
     }
 
     /// Returns the patch for the zone, without its staging file.

@@ -3,6 +3,7 @@
 
 mod offline;
 mod releases;
+mod returning;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,8 +13,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use self::offline::LockedDuringMerge;
 pub use self::offline::OfflineLocks;
 use self::releases::Releases;
+use self::returning::Returns;
 use super::NexusFs;
 use crate::command::{Command, ReadSet};
 use crate::error::{Error, Result};
@@ -93,6 +97,7 @@ pub(super) struct HeldLocks {
     /// The number of tracked handles, readable without the mutex.
     count: AtomicUsize,
     releases: Releases,
+    returns: Returns,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -370,6 +375,7 @@ impl NexusFs {
 
     /// Fails if locks taken through a handle have been lost. The handle must then no longer be used.
     pub fn check_locks(&self, file_id: FileId, handle: u64) -> Result<()> {
+        self.held.returns.await_locks(file_id)?;
         let Some(session) = self.held.session(file_id, handle)? else { return Ok(()) };
         let zone = self.router.zone(file_id.zone())?;
         if zone.is_offline() || sessions(&*zone)?.holds(session) {

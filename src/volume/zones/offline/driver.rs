@@ -431,7 +431,10 @@ impl Driver {
         let upload = state.upload.get_or_insert_with(|| Upload::new(&self.member, branch.clone(), fs.clone(), index));
         upload.send_ahead()?;
         self.joined.served().sync()?;
+        // Before the pause, or a change that waits for its end would reach the zone without the lock.
+        let mut locked = fs.offline_locks().begin_merge(index);
         let (pause, now) = (switch.pause(), branch.now());
+        locked.compare(&branch.open_base()?, &**branch, &*self.member.shared)?;
         let is_recent = |ctime: Timestamp| now.sec.abs_diff(ctime.sec) < UNIT_QUIET_SECS;
         match merge::merge(upload, &|ino, unit_ctime| is_used(ino) || unit_ctime.is_some_and(is_recent))? {
             Merged::Postponed(ino, path) => {
@@ -447,6 +450,7 @@ impl Driver {
                     );
                 }
                 self.go_online(branch, pause)?;
+                locked.merged(&*self.member.shared);
                 tracing::info!("zone {}: online; the offline changes are merged", self.joined.name());
                 conflicts::announce(&**self.joined.zone(), &found);
                 *state = Return { relock_until: Some(Instant::now() + RELOCK_TIME), ..Return::default() };
