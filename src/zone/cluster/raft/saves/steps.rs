@@ -184,8 +184,9 @@ impl SaveGuard<'_> {
         // Taken first, because the handle of a killed caller is released while its call still waits.
         let save = self.save_of(ino);
         let result = call();
+        // A volume that closes, or whose disk has failed, turns read-only under the saves in progress.
         if let (Some(save), Err(error)) = (save, &result)
-            && is_fault(error)
+            && (is_fault(error) || *error == Error::ReadOnly)
         {
             self.fail(&save, error);
         }
