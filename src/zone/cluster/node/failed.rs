@@ -23,7 +23,9 @@ impl FailedZone {
     pub(crate) fn new(zone_dirs: &ZoneDirs, index: ZoneIndex, error: &Error) -> FailedZone {
         let (id, name) = zone_dirs.hints(index);
         let text = error.to_string();
-        let advice = if text.contains("copied") {
+        let advice = if *error == Error::NoSpace {
+            "free some space on the disk of the data directory, then mount again"
+        } else if text.contains("copied") {
             "use a new data directory and join with an invitation; if the original member is permanently gone, \
              remove it first (`nexus-fuse zone remove-member`)"
         } else if text.contains("certificate") || text.contains("private key") {
