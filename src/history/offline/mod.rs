@@ -58,8 +58,7 @@ impl Member {
         let store = staged.store;
         let written = zone.propose(&Command::Write { ino, offset, pieces, store, kill_privileges: false, now });
         if zone.is_replicated() && written.as_ref().is_err_and(Error::is_indeterminate) {
-            // The command may still commit.
-            std::mem::forget(staged.pin);
+            zone.keep_until_decided(staged.pin);
         }
         written.map(drop)
     }

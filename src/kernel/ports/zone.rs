@@ -228,6 +228,13 @@ pub trait Zone: Send + Sync {
         None
     }
 
+    /// Takes the pin on the content of a command whose outcome is unknown, and keeps it until that command can no longer
+    /// commit. By default, that is for good.
+    #[doc(hidden)]
+    fn keep_until_decided(&self, pin: Box<dyn Send>) {
+        std::mem::forget(pin);
+    }
+
     /// Returns what follows the steps of saves, if they can fail for lack of a quorum.
     #[doc(hidden)]
     fn saves(&self) -> Option<&dyn Saves> {

@@ -262,8 +262,7 @@ impl NexusFs {
 fn propose_content(zone: &dyn Zone, command: &Command, pin: Box<dyn Send>) -> Result<Outcome> {
     let proposed = zone.propose(command);
     if zone.is_replicated() && proposed.as_ref().is_err_and(Error::is_indeterminate) {
-        // The command may still commit, so its data must stay pinned for the lifetime of this process.
-        std::mem::forget(pin);
+        zone.keep_until_decided(pin);
         return proposed;
     }
     // Only now may the slices' blobs be sealed or dropped.

@@ -150,7 +150,7 @@ impl RaftZone {
             inos.clone(),
         )?);
         let route = Arc::new(Route::new(delegate.clone()));
-        let behind = Arc::new(WriteBehindBuffer::new(route.clone(), DELAY));
+        let behind = Arc::new(WriteBehindBuffer::new(route.clone(), DELAY).keeping_in(unfinished.undecided.clone()));
         let checkpointer = Checkpointer::start(&shared.replica, config.checkpoint_idle, proposals.proposer().runtime());
         let outage = Outage::default();
         let gate = Arc::new(OutageGate {
@@ -490,6 +490,10 @@ impl Zone for RaftZone {
 
     fn is_replicated(&self) -> bool {
         true
+    }
+
+    fn keep_until_decided(&self, pin: Box<dyn Send>) {
+        self.unfinished.undecided.keep(pin);
     }
 
     fn is_entitled(&self, blob: BlobId, offset: u64, len: u64) -> bool {

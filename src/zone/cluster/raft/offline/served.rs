@@ -83,6 +83,10 @@ impl Zone for ServedZone {
         self.guard().propose(command)
     }
 
+    fn keep_until_decided(&self, pin: Box<dyn Send>) {
+        self.0.keep_until_decided(pin);
+    }
+
     fn saves(&self) -> Option<&dyn Saves> {
         Some(self)
     }

@@ -11,6 +11,7 @@ mod pins;
 mod recovery;
 mod stale_reads;
 mod steps;
+mod undecided;
 mod unfinished;
 mod unseen_merges;
 
@@ -24,6 +25,7 @@ pub(super) use pins::is_pinned;
 pub(crate) use recovery::{Recovery, Users};
 pub(crate) use stale_reads::StaleReads;
 pub(super) use steps::SaveGuard;
+pub(crate) use undecided::UndecidedContent;
 pub(crate) use unfinished::Unfinished;
 pub(crate) use unseen_merges::UnseenMerges;
 

@@ -70,6 +70,10 @@ impl Recovery<'_> {
                 Err(error) => result = Err(error),
             }
         }
+        match self.release_undecided_content() {
+            Ok(is_done) => has_work |= !is_done,
+            Err(error) => result = Err(error),
+        }
         pins::publish(self.zone).and(result).map(|()| has_work)
     }
 
@@ -81,16 +85,36 @@ impl Recovery<'_> {
         self.zone.switch().is_in_contact() && !self.zone.switch().is_offline()
     }
 
+    /// Makes the outcome of this member's commands below `next_seq` final. Returns `false` if that is not possible yet.
+    fn decide_commands(&self, next_seq: u64) -> Result<bool> {
+        if !self.has_quorum() || self.zone.replica().pending.floor() < next_seq {
+            return Ok(false);
+        }
+        // The floor of this entry makes every member skip those commands, wherever they are delayed.
+        self.zone.be_current(ReadSet::Anything)?;
+        self.zone.flush()?;
+        self.zone.propose(&Command::SetSys { key: SETTLED_KEY.into(), value: None })?;
+        Ok(true)
+    }
+
+    /// Returns whether no pin is left.
+    fn release_undecided_content(&self) -> Result<bool> {
+        let undecided = &self.zone.unfinished.undecided;
+        while let Some(next_seq) = undecided.oldest(|| self.zone.replica().pending.next_seq()) {
+            if !self.decide_commands(next_seq)? {
+                return Ok(false);
+            }
+            undecided.release_below(next_seq);
+        }
+        Ok(true)
+    }
+
     /// Returns whether nothing is left to do.
     fn clean_up(&self, failed: &Failed) -> Result<bool> {
         if !self.has_taken_effect(failed)? {
-            if !self.has_quorum() || self.zone.replica().pending.floor() < failed.next_seq {
+            if !self.decide_commands(failed.next_seq)? {
                 return Ok(false);
             }
-            // The floor of this entry makes every member skip the call's commands, wherever they are delayed.
-            self.zone.be_current(ReadSet::Anything)?;
-            self.zone.flush()?;
-            self.zone.propose(&Command::SetSys { key: SETTLED_KEY.into(), value: None })?;
             if !self.has_taken_effect(failed)? {
                 return Ok(true);
             }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::old_text::COPY_BYTES;
-use super::{OldText, SaveHost};
+use super::{OldText, SaveHost, UndecidedContent};
 
 /// The most failed calls that wait to be cleaned up.
 const MAX_FAILED: usize = 4096;
@@ -111,6 +111,7 @@ pub(crate) struct Unfinished {
     pub host: OnceLock<Arc<dyn SaveHost>>,
     /// Notified when there is work for [`Recovery`](super::Recovery).
     pub wake: Arc<Notify>,
+    pub undecided: Arc<UndecidedContent>,
     pub(super) active: Mutex<HashMap<Ino, Arc<Save>>>,
     pub(super) failed: Mutex<Vec<Arc<Failed>>>,
     /// The lock files that this node has created last.
@@ -122,7 +123,8 @@ pub(crate) struct Unfinished {
 impl Unfinished {
     /// Keeps the records in `dir`, if given.
     pub fn new(dir: Option<PathBuf>) -> Unfinished {
-        Unfinished { dir, ..Unfinished::default() }
+        let undecided = Arc::<UndecidedContent>::default();
+        Unfinished { dir, wake: undecided.wake.clone(), undecided, ..Unfinished::default() }
     }
 
     /// Takes over what an earlier process has left. Its saves have failed, unless this process has their handles.

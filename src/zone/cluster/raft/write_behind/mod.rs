@@ -28,6 +28,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use smallvec::SmallVec;
 
 use super::copies::Span;
+use super::saves::UndecidedContent;
 use dirty_extents::DirtyExtents;
 use overlay::OverlayState;
 use readers::Readers;
@@ -88,6 +89,7 @@ pub struct WriteBehindBuffer {
 struct Shared {
     this: Weak<Shared>,
     sink: Arc<dyn Sink>,
+    undecided: OnceLock<Arc<UndecidedContent>>,
     delay: Duration,
     state: Mutex<State>,
     /// The number of files with layers, readable without the lock.
@@ -142,7 +144,7 @@ struct Lost {
     layers: Layers,
     error: Error,
     /// Keeps their content until it has been copied.
-    _pins: Pins,
+    pins: Pins,
 }
 
 /// The next step towards learning a layer's result.
@@ -196,6 +198,7 @@ impl WriteBehindBuffer {
         let shared = Arc::new_cyclic(|this| Shared {
             this: this.clone(),
             sink,
+            undecided: OnceLock::new(),
             delay,
             state: Mutex::default(),
             files: AtomicUsize::new(0),
@@ -204,6 +207,12 @@ impl WriteBehindBuffer {
             progress: Condvar::new(),
         });
         WriteBehindBuffer { shared }
+    }
+
+    /// Gives the content of writes that time out to `undecided`. Otherwise it stays pinned for good.
+    pub(crate) fn keeping_in(self, undecided: Arc<UndecidedContent>) -> WriteBehindBuffer {
+        self.shared.undecided.get_or_init(|| undecided);
+        self
     }
 
     /// Returns an inode with its buffered writes applied. `below` reads it without them.
@@ -549,14 +558,14 @@ impl Shared {
             }
         }
         self.sink.reject(&commands, &first.error);
+        // These commands may still commit.
+        for lost in lost.into_iter().filter(|lost| lost.error.is_indeterminate()) {
+            self.undecided.get_or_init(Arc::default).keep(Box::new(lost.pins));
+        }
     }
 
     fn end(&self, round: Round, result: Result<()>) -> Option<Lost> {
         let Round { ino, layer, mut pins, completion } = round;
-        if result.as_ref().is_err_and(Error::is_indeterminate) {
-            // The command may still commit, so its content must stay pinned for the life of this process.
-            pins.drain(..).for_each(std::mem::forget);
-        }
         let mut state = self.state.lock();
         let state = &mut *state;
         state.readers.keep(self.retired.fetch_add(1, Ordering::SeqCst) + 1, ino, &layer);
@@ -600,7 +609,7 @@ impl Shared {
         let _ = completion.set(result.clone());
         self.progress.notify_all();
         // Only now may the blobs be sealed or dropped.
-        result.err().map(|error| Lost { ino, layers, error, _pins: pins })
+        result.err().map(|error| Lost { ino, layers, error, pins })
     }
 
     fn run_due(&self) {
