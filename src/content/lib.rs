@@ -63,6 +63,8 @@ pub use space::waiter::{DiskFullPolicy, WhenFull};
 #[doc(hidden)]
 pub use space::waiter::{ZoneBacklog, ZoneBacklogCounter};
 pub use store_table::StoreShape;
+#[doc(hidden)]
+pub use zones::catch_up_with_earlier_process;
 pub use zones::{Held, ZoneSet, is_own};
 
 /// Internals for the fuzz targets. Not a stable API.

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
-use nexus_kernel::{BlobId, Zone};
+use nexus_kernel::ports::zone::SETTLED_KEY;
+use nexus_kernel::{BlobId, Command, ReadSet, Result, Zone};
 use parking_lot::RwLock;
 
 use crate::metadata::member_blobs;
@@ -127,4 +128,17 @@ impl ZoneSet {
 /// blobs.
 pub fn is_own(writer: u32, blob: BlobId) -> bool {
     blob.origin().0 == writer
+}
+
+/// Waits until a zone shows every command of this node's earlier processes that it will ever apply.
+///
+/// A read barrier is not enough, because such a command may be in the leader's log without having committed yet. It comes
+/// before any command of this process, and one that arrives after that is skipped.
+#[doc(hidden)]
+pub fn catch_up_with_earlier_process(zone: &dyn Zone) -> Result<()> {
+    zone.be_current(ReadSet::Anything)?;
+    if zone.is_replicated() {
+        zone.propose(&Command::SetSys { key: SETTLED_KEY.into(), value: None })?;
+    }
+    Ok(())
 }

@@ -43,7 +43,7 @@ use crate::metadata::find_blob;
 use crate::segment::table::BlobPhase;
 use crate::space::{LAST_RESORT_LIVE_PERCENT, LOW_SPACE_LIVE_PERCENT};
 use crate::time::now_ms;
-use crate::zones::{ZoneSet, is_own};
+use crate::zones::{ZoneSet, catch_up_with_earlier_process, is_own};
 
 use state::GcState;
 use unavailable::ZoneBackoff;
@@ -264,7 +264,15 @@ impl Reclaimer {
         let mut woken = 0;
         for zone in zones {
             woken += usize::from(zone.is_replicated());
-            if urgency == Urgency::Routine && woken > ZONES_PER_PASS || zone.be_current(ReadSet::Anything).is_err() {
+            if urgency == Urgency::Routine && woken > ZONES_PER_PASS {
+                return Ok(());
+            }
+            let caught_up = if self.store.deletions.has_leftover_blobs() {
+                catch_up_with_earlier_process(&*zone)
+            } else {
+                zone.be_current(ReadSet::Anything)
+            };
+            if caught_up.is_err() {
                 return Ok(());
             }
             state.caught_up.push(Arc::downgrade(&zone));

@@ -125,6 +125,11 @@ impl DeletionQueue {
         self.leftovers.lock().is_some()
     }
 
+    /// Whether any blob is among those leftovers.
+    pub(crate) fn has_leftover_blobs(&self) -> bool {
+        self.leftovers.lock().as_ref().is_some_and(|left| !left.unknown.is_empty() || !left.open.is_empty())
+    }
+
     /// Whether the previous process may have committed writes to this segment that a zone has yet to apply.
     pub fn is_open_leftover(&self, id: BlobId) -> bool {
         self.leftovers.lock().as_ref().is_some_and(|left| left.open.contains(&id))

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nexus_content::catch_up_with_earlier_process;
 use nexus_content::integrity::{RangeSet, WHOLE_BLOB};
 use nexus_kernel::model::{BlobSlice, BlobState};
 use nexus_kernel::query::scan::{blob_extents, find_blob};
@@ -127,8 +128,8 @@ impl ContentRepair<'_> {
             if has_any(&*zone)? {
                 return Ok(true);
             }
-            // The replica may be behind, so check again after a read barrier.
-            zone.be_current(ReadSet::Anything)?;
+            // The replica may be behind, or the write may not have committed yet.
+            catch_up_with_earlier_process(&*zone)?;
             if has_any(&*zone)? {
                 return Ok(true);
             }
