@@ -66,8 +66,6 @@ pub fn members(lab: &Lab) -> Check {
     let site = Site::start(lab, Owner::Zone, |mount| tiny(mount).with_options("backlog=1M"))?;
     let other = site.join(lab, |mount| tiny(mount).with_options("backlog=1M"))?;
     other.ok("zone store zone --revoke")?;
-    // Runs the check of the store that the join has asked for. It would pause the uploads on a link like this.
-    site.node.ok("flush --mount .")?;
     // Each upload takes several requests, none of which times out.
     site.proxy.delay(Duration::from_secs(15));
     write_on_both(&site, &other, || {

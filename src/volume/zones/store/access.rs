@@ -24,8 +24,6 @@ use crate::volume::backup::retention::UNKNOWN_IDS;
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a store that fails is checked.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the members count on a node whose check has timed out: as long as an upload would have been retried.
-const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// A check that fails sooner than this was refused, and has not timed out.
 const REFUSAL_TIME: Duration = Duration::from_secs(2);
 
@@ -35,13 +33,15 @@ pub enum Problem {
     /// A restored or recovered zone has taken it over.
     Fenced,
     Failed(Error),
+    /// A check has timed out. Uploads wait several times as long, so they go on until one of them fails.
+    Slow(Error),
 }
 
 impl Problem {
     pub fn to_error(&self) -> Error {
         match self {
             Problem::Fenced => Error::Unavailable("a restored or recovered copy of the zone has taken it over".into()),
-            Problem::Failed(error) => error.clone(),
+            Problem::Failed(error) | Problem::Slow(error) => error.clone(),
         }
     }
 }
@@ -57,7 +57,6 @@ pub struct Access {
     /// Locked during a check.
     last_check: Mutex<Option<Check>>,
     is_check_wanted: AtomicBool,
-    grace_until: Mutex<Option<Instant>>,
 }
 
 struct Check {
@@ -77,7 +76,10 @@ impl Access {
     /// Takes note of a request's error. A store that is down is then avoided until a check passes.
     pub fn note(&self, generation: Generation, error: &Error) {
         if matches!(error, Error::Unavailable(_)) {
-            self.problems.lock().entry(generation).or_insert_with(|| Problem::Failed(error.clone()));
+            let mut problems = self.problems.lock();
+            if matches!(problems.get(&generation), None | Some(Problem::Slow(_))) {
+                problems.insert(generation, Problem::Failed(error.clone()));
+            }
         } else if TransformStore::is_missing_key(error) {
             *self.missing_key.lock() = Some(error.clone());
         }
@@ -92,15 +94,9 @@ impl Access {
         *last_check = None;
     }
 
-    /// Whether to go on telling the members that this node can use a store, although the check from `began` has failed.
-    ///
-    /// Waiting writes fail once no member can use the store, and a check gives up within seconds.
-    fn is_in_grace_period(&self, generation: Generation, began: Instant) -> bool {
-        let mut until = self.grace_until.lock();
-        if self.problem(generation).is_none() && began.elapsed() >= REFUSAL_TIME {
-            *until = Some(began + GRACE_PERIOD);
-        }
-        until.is_some_and(|until| Instant::now() < until)
+    /// Whether no request but a check has failed since the last check that passed.
+    fn takes_uploads(&self, generation: Generation) -> bool {
+        matches!(self.problem(generation), None | Some(Problem::Slow(_)))
     }
 
     pub fn request_check(&self) {
@@ -162,7 +158,7 @@ pub fn is_usable(store: &ZoneStore) -> Result<bool> {
         return Ok(false);
     }
     let current = store.setting()?.current.generation;
-    Ok(store.access.problem(current).is_none() && matches!(connection(store, current), Ok(Some(_))))
+    Ok(store.access.takes_uploads(current) && matches!(connection(store, current), Ok(Some(_))))
 }
 
 /// Checks the stores, and tells the other members which of them this node can use.
@@ -201,14 +197,17 @@ fn check_unless_within(store: &ZoneStore, interval: Duration) -> Result<()> {
         match check_one(store, &setting, generation) {
             Ok(true) => generations.push(generation),
             Ok(false) => {}
-            Err(problem) => {
-                let is_published = published.as_ref().is_some_and(|old| old.generations.contains(&generation));
-                let takes_uploads = generation == setting.current.generation && problem != Problem::Fenced;
-                if is_published && takes_uploads && access.is_in_grace_period(generation, began) {
-                    generations.push(generation);
-                }
-                problems.insert(generation, problem);
+            // Waiting writes fail once no member can use the store, so a slow reply must not withdraw the access.
+            Err(Problem::Failed(error))
+                if began.elapsed() >= REFUSAL_TIME
+                    && generation == setting.current.generation
+                    && access.takes_uploads(generation)
+                    && published.as_ref().is_some_and(|old| old.generations.contains(&generation)) =>
+            {
+                generations.push(generation);
+                problems.insert(generation, Problem::Slow(error));
             }
+            Err(problem) => drop(problems.insert(generation, problem)),
         }
     }
     *access.problems.lock() = problems;

@@ -129,7 +129,8 @@ enum Priority {
 async fn fetch(store: &ZoneStore, id: BlobId, range: Range<u64>, priority: Priority) -> Result<Bytes> {
     let generation = store.object(id)?.generation;
     let bucket = access::connection(store, generation).unwrap_or(None);
-    let is_down = matches!(store.access.problem(generation), Some(access::Problem::Failed(_)));
+    let is_down =
+        matches!(store.access.problem(generation), Some(access::Problem::Failed(_) | access::Problem::Slow(_)));
     if bucket.is_none() || is_down {
         match store.members.fetch_object(id, range.clone(), true).await {
             Err(Error::Unavailable(_)) => {}
