@@ -32,6 +32,8 @@ pub enum Trigger {
     LostBackup,
     /// `gc` runs while the store is full.
     GcOnFullStore,
+    /// A daemon starts while its disk is full.
+    MountOnFullDisk,
 }
 
 /// What the programs of a member can do.

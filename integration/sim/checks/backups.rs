@@ -65,22 +65,19 @@ pub fn spare_host(name: &str) -> Host {
     Host::new(HostSettings { name: name.to_owned(), disk_bytes: 1 << 30, link: Link::default() })
 }
 
-/// Restores the newest backup in a bucket on the calling thread's host. Returns `None` if the bucket lists none.
+/// Restores the newest backup in a bucket on the calling thread's host. Returns `None` if the bucket has none.
 pub fn restore(cluster: &Cluster, bucket: &str) -> CodedResult<Option<Daemon>> {
+    if !cluster.store().has_backup(bucket) {
+        return Ok(None);
+    }
     let host = Host::current().expect("the caller is simulated");
     if cluster.setup.topology == Topology::Lone {
         let config = cluster.config(host, Some(bucket));
-        if nexus::backup::list_backups(&config).is_ok_and(|backups| backups.is_empty()) {
-            return Ok(None);
-        }
         nexus::backup::restore(&config, &mut |_| {})?;
         return Daemon::open(&config).map(Some);
     }
     let daemon = Daemon::open(&cluster.config(host, None))?;
     daemon.start_zones();
-    if daemon.call(calls::store_backups(cluster.store_place(bucket)))?.is_empty() {
-        return Ok(None);
-    }
     daemon.fs.create_dir(TOP).required("mkdir");
     daemon.call(calls::restore_from_store(cluster.store_place(bucket), None, top_inode(&daemon)))?;
     Ok(Some(daemon))
@@ -108,6 +105,10 @@ impl Expectation {
             {
                 violation!(BackedUp, "in the restored {bucket}, {mismatch}");
             }
+        }
+        // The backups of a zone have no snapshots.
+        if world.plan.setup.topology != Topology::Lone {
+            return;
         }
         let snapshots = world.oracle.lock().snapshots.clone();
         for (name, snapshot) in snapshots {

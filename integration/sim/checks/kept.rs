@@ -74,10 +74,17 @@ fn check_lines(oracle: &Oracle, tree: &Tree, elsewhere: &[Bytes]) {
     let texts = elsewhere.iter().filter(|bytes| std::str::from_utf8(bytes).is_ok());
     let kept: BTreeSet<String> = texts.flat_map(|bytes| lines_of(bytes)).collect();
     for added in oracle.lines.required(&oracle.timeline) {
-        if tree.get(&added.path).is_some_and(|bytes| lines_of(bytes).any(|line| line == added.line)) {
+        let file: Vec<String> = tree.get(&added.path).into_iter().flat_map(|bytes| lines_of(bytes)).collect();
+        if file.contains(&added.line) {
             continue;
         }
-        require!(Acknowledged, kept.contains(&added.line), "\"{}\" of {} is nowhere", added.line, added.path);
+        require!(
+            Acknowledged,
+            kept.contains(&added.line),
+            "{:?} is nowhere, and {} has {file:?}",
+            added.line,
+            added.path
+        );
         let is_split = added.path == DATABASE && oracle.timeline.is_undisturbed();
         require!(Acknowledged, !is_split, "no link has failed, but the database lacks the row \"{}\"", added.line);
     }

@@ -46,7 +46,7 @@ pub fn after_the_faults(world: &Arc<World>) {
     for member in cluster.full_members() {
         check_snapshots(world, member);
         let findings = command(member, "fsck --deep", |daemon| daemon.call(calls::check(true))).findings;
-        require!(Converges, findings.is_empty(), "fsck on {} finds {findings:?}", member.name);
+        require!(Converges, findings.is_empty(), "{} is healthy, but fsck finds {findings:?}", member.name);
     }
     let flushed = os::now();
     command(&cluster.members[0], "flush", Daemon::flush);

@@ -93,6 +93,7 @@ pub fn add_row(fs: &Fs, path: &str, row: &str, pause: Duration) -> io::Result<()
     let transaction = || {
         calls.lock(context, id, handle, &lock, true)?;
         let end = calls.getattr(context, id, Some(handle))?.inode.size;
+        tracing::info!("has locked {path}, which ends at {end}");
         std::thread::sleep(pause);
         calls.write(context, id, handle, Position::At(end), row.as_bytes())?;
         calls.fsync(context, id, handle, false)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -12,6 +12,7 @@ use nexus::config::StoreUrl;
 use nexus_kernel::BlobId;
 use nexus_sim_os::{Host, HostSettings, Link};
 use parking_lot::Mutex;
+use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::SimpleAuth;
 use s3s::dto::{self, ETag, ETagCondition};
 use s3s::service::S3ServiceBuilder;
@@ -50,6 +51,7 @@ struct State {
     /// The faults, which concern only [`BUCKET`].
     quota_bytes: Option<u64>,
     is_refusing: bool,
+    response_delay: Duration,
     lost: Bucket,
 }
 
@@ -77,7 +79,8 @@ impl Store {
 
     async fn serve(self) {
         let listener = TcpListener::bind((self.host.address(), PORT)).await.expect("the port is free");
-        let mut builder = S3ServiceBuilder::new(self);
+        let mut builder = S3ServiceBuilder::new(self.clone());
+        builder.set_access(self);
         builder.set_auth(SimpleAuth::from_single(KEY, KEY));
         let service = builder.build();
         loop {
@@ -107,6 +110,10 @@ impl Store {
         name
     }
 
+    pub fn has_backup(&self, bucket: &str) -> bool {
+        self.state.lock().buckets[bucket].keys().any(|key| kind_of(key) == Some(ObjectKind::Backup))
+    }
+
     pub fn used_bytes(&self) -> u64 {
         self.state.lock().used_bytes()
     }
@@ -117,6 +124,11 @@ impl Store {
 
     pub fn set_refusing(&self, is_refusing: bool) {
         self.state.lock().is_refusing = is_refusing;
+    }
+
+    /// Delays each request. Unlike a slow link, this lets clients connect at once.
+    pub fn set_response_delay(&self, delay: Duration) {
+        self.state.lock().response_delay = delay;
     }
 
     /// Loses an object of a kind, if there is one. `choice` counts from the oldest, and wraps around.
@@ -196,6 +208,17 @@ impl State {
 impl Object {
     fn e_tag(&self) -> ETag {
         ETag::Strong(self.version.to_string())
+    }
+}
+
+#[async_trait::async_trait]
+impl S3Access for Store {
+    async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
+        let delay = self.state.lock().response_delay;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+        context.credentials().map(drop).ok_or_else(|| s3_error!(AccessDenied))
     }
 }
 

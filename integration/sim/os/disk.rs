@@ -23,8 +23,6 @@ pub struct Disk {
     /// Linux's device number, which differs between runs.
     pub device: u64,
     pub size_bytes: u64,
-    /// Whether a sync does nothing, which lets a test show that the checks notice lost data.
-    pub ignores_syncs: bool,
     /// By inode. tmpfs never reuses an inode number.
     unsynced: BTreeMap<u64, Unsynced>,
     /// The time of each file's last write, since the Unix epoch.
@@ -45,7 +43,6 @@ impl Disk {
             device: fs::metadata(&directory)?.dev(),
             directory,
             size_bytes,
-            ignores_syncs: false,
             unsynced: BTreeMap::new(),
             modified: BTreeMap::new(),
         })
@@ -93,7 +90,6 @@ impl Disk {
     /// Makes a file durable, or with `None` all files.
     pub fn sync(&mut self, inode: Option<u64>) {
         match inode {
-            _ if self.ignores_syncs => {}
             Some(inode) => drop(self.unsynced.remove(&inode)),
             None => self.unsynced.clear(),
         }

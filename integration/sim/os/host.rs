@@ -226,11 +226,6 @@ impl Host {
         self.with_disk(|disk| disk.limit_free_space(free_bytes)).expect("a tmpfs can be resized");
     }
 
-    /// Makes its disk ignore syncs.
-    pub fn ignore_syncs(self) {
-        self.with_disk(|disk| disk.ignores_syncs = true);
-    }
-
     fn with_disk<T>(self, work: impl FnOnce(&mut Disk) -> T) -> T {
         kernel::with(|kernel| work(kernel.machine(self).disk.as_mut().expect("the host has a disk")))
     }

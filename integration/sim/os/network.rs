@@ -134,6 +134,8 @@ enum Timer {
     Arrival(SocketId),
     /// A host's uplink has room again.
     Uplink(Host),
+    /// A socket gives up, if it is still connecting.
+    Connect(SocketId),
 }
 
 pub struct Network {
@@ -230,6 +232,7 @@ impl Network {
         socket.remote = Some(remote);
         socket.state = State::Connecting;
         self.transmit(id, Payload::Connect);
+        self.set_timer(self.now + CONNECT_TIMEOUT, Timer::Connect(id));
         Err(Errno(libc::EINPROGRESS))
     }
 
@@ -372,6 +375,11 @@ impl Network {
         {
             match first.remove() {
                 Timer::Arrival(id) => self.deliver_due_packets(id),
+                Timer::Connect(id) => {
+                    if self.sockets.get(&id).is_some_and(|socket| matches!(socket.state, State::Connecting)) {
+                        self.fail(id, Errno(libc::ETIMEDOUT));
+                    }
+                }
                 Timer::Uplink(host) => {
                     self.interface(host).has_timer = false;
                     self.fill_uplink(host);
@@ -512,7 +520,7 @@ impl Network {
         let now = self.now;
         let socket = self.socket(id);
         let waited = now - *socket.lost_since.get_or_insert(now);
-        let timeout = if matches!(socket.state, State::Connecting) { CONNECT_TIMEOUT } else { socket.user_timeout };
+        let timeout = socket.user_timeout;
         if waited >= timeout {
             return self.fail(id, Errno(libc::ETIMEDOUT));
         }

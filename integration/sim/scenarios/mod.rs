@@ -2,6 +2,10 @@
 //! which must give the same result under every seed.
 
 mod known_faults;
+mod locks;
+mod machine;
+mod saves;
+mod timeouts;
 
 use std::time::Duration;
 
@@ -30,7 +34,7 @@ impl Scenario {
 }
 
 pub fn all() -> Vec<Scenario> {
-    [known_faults::all()].into_iter().flatten().collect()
+    [machine::all(), known_faults::all(), locks::all(), saves::all(), timeouts::all()].into_iter().flatten().collect()
 }
 
 pub fn find(name: &str) -> Option<Scenario> {
