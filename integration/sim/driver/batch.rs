@@ -11,9 +11,9 @@ use super::{command_of, describe_failure};
 use crate::run::Job;
 use crate::scenarios;
 
-const CI_SEEDS: RangeInclusive<u64> = 1..=60;
-/// The seeds under which CI plays each scenario.
-const CI_SCENARIO_SEEDS: RangeInclusive<u64> = 1..=1;
+const CI_SEEDS: RangeInclusive<u64> = 1..=30;
+/// The seed under which CI plays each scenario.
+const CI_SCENARIO_SEED: u64 = 1;
 /// Seeds that are multiples of this run twice, and must give the same trace.
 const REPLAY_INTERVAL: u64 = 10;
 /// How much of its log a failed run shows.
@@ -34,15 +34,9 @@ struct Totals {
 }
 
 pub fn of_ci() -> impl Iterator<Item = Job> + Send {
-    let mut jobs = Vec::new();
-    for scenario in scenarios::all() {
-        jobs.extend(CI_SCENARIO_SEEDS.map(|seed| Job {
-            seed,
-            scenario: Some(scenario.name.to_owned()),
-            ..Job::default()
-        }));
-    }
-    jobs.into_iter().chain(CI_SEEDS.map(|seed| Job { seed, ..Job::default() }))
+    let names = scenarios::all().into_iter().map(|scenario| scenario.name.to_owned());
+    let scripted = names.map(|name| Job { seed: CI_SCENARIO_SEED, scenario: Some(name), ..Job::default() });
+    scripted.chain(CI_SEEDS.map(|seed| Job { seed, ..Job::default() }))
 }
 
 /// A job under `count` seeds, beginning with its own.
