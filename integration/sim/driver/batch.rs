@@ -12,8 +12,8 @@ use crate::run::Job;
 use crate::scenarios;
 
 const CI_SEEDS: RangeInclusive<u64> = 1..=30;
-/// The seed under which CI plays each scenario.
-const CI_SCENARIO_SEED: u64 = 1;
+/// How many seeds CI gives each scenario. A race may be lost under only some schedules.
+const CI_SCENARIO_SEEDS: u64 = 3;
 /// Seeds that are multiples of this run twice, and must give the same trace.
 const REPLAY_INTERVAL: u64 = 10;
 /// How much of its log a failed run shows.
@@ -35,7 +35,8 @@ struct Totals {
 
 pub fn of_ci() -> impl Iterator<Item = Job> + Send {
     let names = scenarios::all().into_iter().map(|scenario| scenario.name.to_owned());
-    let scripted = names.map(|name| Job { seed: CI_SCENARIO_SEED, scenario: Some(name), ..Job::default() });
+    let scripted =
+        names.flat_map(|name| of_seeds(Job { seed: 1, scenario: Some(name), ..Job::default() }, CI_SCENARIO_SEEDS));
     scripted.chain(CI_SEEDS.map(|seed| Job { seed, ..Job::default() }))
 }
 
