@@ -80,6 +80,7 @@ impl<'a> OfflineLocks<'a> {
         }
         LockedDuringMerge { fs: self.0, index, files }
     }
+
     pub(in crate::fs) fn lock(
         &self,
         ctx: &RequestContext,
@@ -156,15 +157,15 @@ impl<'a> OfflineLocks<'a> {
                 outdated.push((file, handle));
             }
         }
-        // The owner may have let go in the meantime.
+        // The owner may have let go in the meantime. Nor does a lock that is lost exclude anybody.
         let held = self.0.local_locks.held_in(index);
-        for (file, _, request) in taken {
+        for (file, handle, request) in taken {
             let overlaps = |(other, _, lock): &(FileId, Handle, LockRequest)| {
                 (*other, lock.owner, lock.flock) == (file, request.owner, request.flock)
                     && lock.start <= request.end
                     && request.start <= lock.end
             };
-            if !held.iter().any(overlaps) {
+            if !held.iter().any(overlaps) || outdated.contains(&(file, handle)) {
                 self.0.unlock(file, &request)?;
             }
         }
