@@ -21,6 +21,8 @@ pub fn all() -> Vec<Scenario> {
         Scenario::new("merge-spares-a-file-that-a-colleague-has-locked", colleague_has_lock),
         Scenario::new("offline-lock-is-lost-if-the-file-has-changed", changed_under_lock),
         Scenario::new("offline-lock-lasts-if-the-file-is-unchanged", unchanged_under_lock),
+        Scenario::new("lost-lock-excludes-nobody", lost_lock),
+        Scenario::new("lock-of-an-offline-leader-expires", offline_leader),
     ]
 }
 
@@ -95,4 +97,35 @@ fn unchanged_under_lock(seed: u64) {
         database == "rows\0\n".to_owned() + &"first row\nsecond row\n".repeat(8),
         "it has {database:?}"
     );
+}
+
+fn lost_lock(_: u64) {
+    let cluster = start_with_database();
+    let (alice, bob) = (&cluster.members[0], &cluster.members[1]);
+    let transaction = cluster.during(BOB_OFFLINE, || {
+        let transaction = begin_row(bob, "Bob's row\n", 3 * TRANSACTION_TIME);
+        add_row(alice, "Alice's row\n");
+        transaction
+    });
+    std::thread::sleep(TRANSACTION_TIME);
+    add_row(alice, "Alice's second row\n");
+    require!(Available, !transaction.has_ended(), "a colleague has waited for a lock that is lost");
+    require!(Acknowledged, finish(transaction).is_err(), "a transaction has succeeded without its lock");
+    require_rows(cluster, &["Alice's row", "Alice's second row"]);
+}
+
+/// The leader holds a lock when it goes offline by hand, and stays reachable.
+fn offline_leader(_: u64) {
+    let cluster = start_with_database();
+    let (alice, bob) = (&cluster.members[0], &cluster.members[1]);
+    let first = begin_row(alice, "Alice's row\n", TRANSACTION_TIME);
+    sleep(2.0);
+    cluster.during(Fault::OfflineByHand { host: 0 }, || {
+        finish(first).required("finish the transaction");
+        let second = begin_row(bob, "Bob's row\n", Duration::ZERO);
+        sleep(35.0);
+        require!(Available, second.has_ended(), "a lock stays held although its program has ended");
+        finish(second).required("add a row");
+    });
+    require_rows(cluster, &["Alice's row", "Bob's row"]);
 }

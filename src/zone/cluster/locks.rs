@@ -293,11 +293,11 @@ impl LockSessionManager {
         Ok(sessions)
     }
 
-    /// Returns the sessions whose locks this node must release now.
-    async fn expired(&self, sessions: &BTreeSet<LockSession>) -> Vec<LockSession> {
+    /// Returns the sessions whose locks this node must release now. While it is offline, its own are left to time out.
+    async fn expired(&self, sessions: &BTreeSet<LockSession>, is_offline: bool) -> Vec<LockSession> {
         let (me, number) = (self.me(), self.own.lock().number);
-        let mut expired: Vec<LockSession> =
-            sessions.iter().filter(|session| session.member == me && session.number < number).copied().collect();
+        let is_given_up = |session: &&LockSession| !is_offline && session.member == me && session.number < number;
+        let mut expired: Vec<LockSession> = sessions.iter().filter(is_given_up).copied().collect();
         let overdue = self.overdue(sessions);
         // A leader that was suspended may have been replaced by one that receives the renewals.
         if !overdue.is_empty()
@@ -414,11 +414,25 @@ pub async fn run(zone: Weak<JoinedZone>) {
             }
         }
         is_unused = seen == Some(count) && sessions.is_empty() && lock_manager.own.lock().until.is_none();
-        let expired = lock_manager.expired(&sessions).await;
-        if !expired.is_empty() && !lock_manager.ending.swap(true, Ordering::AcqRel) {
+        let is_offline = joined.zone().switch().is_offline();
+        let expired = lock_manager.expired(&sessions, is_offline).await;
+        if expired.is_empty() || lock_manager.ending.swap(true, Ordering::AcqRel) {
+            continue;
+        }
+        if is_offline {
+            tokio::spawn(leave_to_another_leader(joined));
+        } else {
             tokio::task::spawn_blocking(move || end_sessions(&joined, &expired));
         }
     }
+}
+
+/// Only the leader ends sessions that have timed out, and it cannot propose that after `zone offline`.
+async fn leave_to_another_leader(joined: Arc<JoinedZone>) {
+    if joined.zone().failover().hand_over(REQUEST_TIMEOUT).await {
+        tracing::info!("zone {}: this member is offline, so another leader will release expired locks", joined.name());
+    }
+    joined.lock_manager().ending.store(false, Ordering::Release);
 }
 
 fn end_sessions(joined: &JoinedZone, expired: &[LockSession]) {
