@@ -134,7 +134,13 @@ pub fn isolate(real_time_limit: Duration) -> io::Result<()> {
     }
     mount(Path::new("/"), libc::MS_REC | libc::MS_PRIVATE, "")?;
     mount_tmpfs(Path::new("/tmp"), 1 << 30)?;
-    std::os::unix::fs::chroot("/tmp")?;
+    std::env::set_current_dir("/tmp")?;
+    // After a mere chroot, the namespace would keep the machine's mounts in use.
+    // SAFETY: all pointers are C strings.
+    unsafe {
+        check("pivot_root", libc::syscall(libc::SYS_pivot_root, c".".as_ptr(), c".".as_ptr()) as libc::c_int)?;
+        check("umount", libc::umount2(c".".as_ptr(), libc::MNT_DETACH))?;
+    }
     std::env::set_current_dir("/")?;
     fs::create_dir("/tmp")
 }
