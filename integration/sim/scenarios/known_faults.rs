@@ -1,4 +1,4 @@
-//! The faults that the product is known to have, one for each [`Trigger`](crate::plan::Trigger).
+//! The faults that the product is known to have. Each [`Trigger`](crate::plan::Trigger) has one.
 
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ const HOME_UPLINK: Fault =
 pub fn all() -> Vec<Scenario> {
     vec![
         Scenario::new("late-text-outlasts-another-read", late_text).expected_to_fail(Check::Acknowledged),
+        Scenario::new("late-text-outlasts-a-late-commit", late_commit).expected_to_fail(Check::Acknowledged),
         Scenario::new("full-colleague-fails-no-save", full_colleague).expected_to_fail(Check::Available),
         Scenario::new("in-sync-has-the-content", in_sync).expected_to_fail(Check::InSync),
         Scenario::new("busy-uplink-splits-no-database", busy_uplink).expected_to_fail(Check::Acknowledged),
@@ -45,6 +46,31 @@ fn late_text(_: u64) {
     read(bob, "config");
     save(bob, "config", edited);
     sleep(3.0);
+    require!(Acknowledged, is_kept(cluster, "the colleague's line"), "the colleague's line is nowhere");
+}
+
+/// A rename is in flight when its member goes offline, and is acknowledged there. It reaches the zone's log long after a
+/// colleague's editor has read the file, and that editor saves before the merge.
+fn late_commit(_: u64) {
+    let cluster = start(Setup::of(Topology::Witnessed));
+    let (alice, bob) = (&cluster.members[0], &cluster.members[1]);
+    save(alice, "config", "port = 80\n");
+    save(bob, "config.new", "port = 80\nthe colleague's line\n");
+    cluster.sync_all();
+    // With the read lease that these give, the rename is sent at once.
+    for _ in 0..20 {
+        read(bob, "config.new");
+        sleep(0.05);
+    }
+    let edited = cluster.during(Fault::Delay { host: 1, delay: Duration::from_secs(8) }, || {
+        bob.run(|daemon| daemon.fs.rename(absolute("config.new"), absolute("config"))).required("rename");
+        cluster.begin(Fault::OfflineByHand { host: 1 });
+        read(alice, "config").replace("80", "90")
+    });
+    sleep(20.0);
+    save(alice, "config", edited);
+    cluster.end(Fault::OfflineByHand { host: 1 });
+    cluster.sync_all();
     require!(Acknowledged, is_kept(cluster, "the colleague's line"), "the colleague's line is nowhere");
 }
 
