@@ -45,7 +45,9 @@ pub fn after_the_faults(world: &Arc<World>) {
     kept::check(world, &tree);
     for member in cluster.full_members() {
         check_snapshots(world, member);
-        let findings = command(member, "fsck --deep", |daemon| daemon.call(calls::check(true))).findings;
+        let mut findings = command(member, "fsck --deep", |daemon| daemon.call(calls::check(true))).findings;
+        // A note is no damage, and does not make fsck fail.
+        findings.retain(|finding| !finding.starts_with("note: "));
         require!(Converges, findings.is_empty(), "{} is healthy, but fsck finds {findings:?}", member.name);
     }
     let flushed = os::now();

@@ -42,7 +42,7 @@ pub fn of_ci() -> impl Iterator<Item = Job> + Send {
 
 /// A job under `count` seeds, beginning with its own.
 pub fn of_seeds(first: Job, count: u64) -> impl Iterator<Item = Job> + Send {
-    (first.seed..first.seed.saturating_add(count)).map(move |seed| Job { seed, ..first.clone() })
+    (0..count).map(move |offset| Job { seed: first.seed.wrapping_add(offset), ..first.clone() })
 }
 
 impl Batch {

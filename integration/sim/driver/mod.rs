@@ -41,10 +41,10 @@ struct Arguments {
     #[arg(long)]
     no_shrink: bool,
     /// Run this many seeds.
-    #[arg(long, conflicts_with_all = ["faults", "log", "debug"])]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..), conflicts_with_all = ["faults", "log", "debug"])]
     seeds: Option<u64>,
     /// Run new seeds for this long.
-    #[arg(long, conflicts_with_all = ["faults", "log", "debug"])]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..), conflicts_with_all = ["faults", "log", "debug"])]
     minutes: Option<u64>,
     /// How many runs go on at a time [default: one for each processor].
     #[arg(long)]
@@ -98,6 +98,10 @@ fn execute(arguments: Arguments) -> std::io::Result<bool> {
         triggers: arguments.with,
         only_faults: arguments.faults,
     };
+    let count = Plan::of(&Job { only_faults: None, ..job.clone() }).events.len();
+    if let Some(number) = job.only_faults.iter().flatten().find(|number| **number > count) {
+        return Err(std::io::Error::other(format!("there is no fault {number}: seed {} has {count}", job.seed)));
+    }
     let batch = Batch {
         workers: arguments.jobs.map_or_else(std::thread::available_parallelism, Ok)?.get(),
         time_limit: arguments.minutes.map(|minutes| Duration::from_secs(minutes.saturating_mul(60))),
@@ -117,6 +121,9 @@ fn execute(arguments: Arguments) -> std::io::Result<bool> {
     print!("{}", describe_faults(&job));
     if finished.verdict.violation.is_some() {
         print!("{}", describe_failure(&finished, batch.shrinks)?);
+    }
+    if let Some(check) = job.scenario.as_deref().and_then(scenarios::find).and_then(|scenario| scenario.known_fault) {
+        println!("this scenario pins a known fault, and is expected to fail {check:?}");
     }
     println!("{}", finished.summary());
     Ok(finished.verdict.violation.is_none())

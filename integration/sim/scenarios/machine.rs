@@ -101,7 +101,13 @@ async fn discard_all(host: Host) -> io::Result<()> {
     loop {
         let (stream, _) = listener.accept().await?;
         tokio::spawn(async move {
-            while stream.readable().await.is_ok() && !matches!(stream.try_read(&mut [0; 1 << 16]), Ok(0)) {}
+            while stream.readable().await.is_ok() {
+                match stream.try_read(&mut [0; 1 << 16]) {
+                    Ok(1..) => {}
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                    Ok(0) | Err(_) => return,
+                }
+            }
         });
     }
 }
