@@ -49,7 +49,7 @@ fn is_conflict_copy(path: &str) -> bool {
 }
 
 /// A rejection is real if a call of that member has failed or was cut short, or if it concerns a file that others change
-/// too and the members were apart.
+/// too and the members were apart. So is one that has a colleague's line which a save of that member has overwritten.
 fn has_reason(oracle: &Oracle, member: usize, rejection: &Rejection) -> bool {
     let paths = oracle.versions.paths("");
     let own_attempts = paths.iter().flat_map(|path| oracle.versions.of(path)).map(|version| &version.attempt);
@@ -57,7 +57,11 @@ fn has_reason(oracle: &Oracle, member: usize, rejection: &Rejection) -> bool {
     let has_failed = attempts.any(|attempt| attempt.member == member && !attempt.is_acknowledged(&oracle.timeline));
     let is_contested =
         oracle.lines.0.iter().any(|added| added.attempt.member != member && rejection.list.contains(&added.path));
-    has_failed || is_contested && !oracle.timeline.is_undisturbed()
+    let kept: BTreeSet<String> = rejection.files.values().flat_map(|bytes| lines_of(bytes)).collect();
+    let mut of_colleagues = oracle.lines.0.iter().filter(|added| added.attempt.member != member);
+    let has_overwritten = of_colleagues
+        .any(|added| kept.contains(&added.line) && oracle.lines.is_overwritten_by(member, added, &oracle.timeline));
+    has_failed || has_overwritten || is_contested && !oracle.timeline.is_undisturbed()
 }
 
 fn check_versions(oracle: &Oracle, tree: &Tree, elsewhere: &[Bytes]) {

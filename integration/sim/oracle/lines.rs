@@ -46,6 +46,16 @@ impl Lines {
         self.0.iter().filter(|added| added.attempt.is_acknowledged(timeline) && !self.may_be_lost(added, timeline))
     }
 
+    /// Whether a member has saved the file of a line without it, after it was added.
+    pub fn is_overwritten_by(&self, member: usize, added: &Addition, timeline: &Timeline) -> bool {
+        let mut saves = self.0.iter().filter(|other| other.path == added.path).filter_map(SaveOf::new);
+        saves.any(|save| {
+            save.attempt.member == member
+                && save.attempt.last_moment(timeline) >= added.attempt.began
+                && !save.rewrite.lines.contains(&added.line)
+        })
+    }
+
     fn may_be_lost(&self, added: &Addition, timeline: &Timeline) -> bool {
         let saves: Vec<SaveOf<'_>> =
             self.0.iter().filter(|other| other.path == added.path).filter_map(SaveOf::new).collect();
