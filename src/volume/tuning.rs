@@ -79,12 +79,6 @@ pub(super) fn memory_plan(config: &Config) -> MemoryPlan {
 pub(super) fn wal_config(config: &Config) -> WalConfig {
     match or_tiny(is_small(config), true) {
         true => WalConfig { segment_bytes: 2 << 20, unsettled_bytes: 1 << 20, ..WalConfig::default() },
-        false if is_small_wal_requested() => WalConfig { segment_bytes: 2 << 20, ..WalConfig::default() },
         false => WalConfig::default(),
     }
-}
-
-/// Whether a test has asked for small WAL segments. Zeroing and scanning the usual ones takes a fifth of a short test.
-fn is_small_wal_requested() -> bool {
-    cfg!(debug_assertions) && std::env::var_os("NEXUS_SMALL_WAL").is_some()
 }
