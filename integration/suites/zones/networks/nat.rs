@@ -60,7 +60,12 @@ fn server_and_laptops(count: usize) -> Check<Hosts> {
 /// One laptop invites the other. Content has no replicas, so each read crosses a tunnel.
 pub fn two_laptops(lab: &Lab) -> Check {
     let hosts = server_and_laptops(3)?;
-    let mut cluster = Cluster::of(plain_nodes(lab, &hosts, 3)?, &["--replicas", "1"])?;
+    let mut cluster = Cluster::of(plain_nodes(lab, &hosts, 2)?, &["--replicas", "1"])?;
+    fs::write(cluster.at(1)?.path("early"), "written before the join")?;
+    let newcomer = plain_node(lab, &hosts, 2)?;
+    newcomer.join(&cluster.at(1)?.invite()?).ok()?;
+    expect(&newcomer.path("early"), b"written before the join").during("the first read after the join")?;
+    cluster.nodes.push(newcomer);
     exchange(&cluster, "joined")?;
     await_conditions(&cluster, &["zone_quorum_forwarded"])?;
     cluster.restart(1, true)?;

@@ -27,6 +27,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until the zone is closed. `addresses` are the node's advertised addresses.
 pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
+    keep_peers_current(&zone);
     let mut calls = FuturesUnordered::new();
     let mut running = BTreeSet::new();
     let mut offers: BTreeMap<MemberId, Offer> = BTreeMap::new();
@@ -80,6 +81,17 @@ pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
             }
         }
     }
+}
+
+/// Lets the zone's tunnels read its membership whenever they need it.
+fn keep_peers_current(zone: &Weak<JoinedZone>) {
+    let Some(joined) = zone.upgrade() else { return };
+    let zone = zone.clone();
+    joined.links().tunnels().update_peers_with(Box::new(move || {
+        if let Some(joined) = zone.upgrade() {
+            joined.links().set_members(&known_members(&joined));
+        }
+    }));
 }
 
 /// The last offer to a member.

@@ -114,6 +114,7 @@ fn may_forward(tunnels: &Tunnels, from: MemberId, to: MemberId) -> bool {
 
 /// Connects to the member `to`, and returns the ticket with which `from` gets that connection.
 pub(crate) async fn forward(tunnels: Arc<Tunnels>, from: MemberId, to: MemberId) -> Result<Bytes, RpcError> {
+    tunnels.update_peers();
     if !may_forward(&tunnels, from, to) {
         return Err(RpcError::NotFound("no connection is forwarded to that member".into()));
     }

@@ -22,7 +22,7 @@ mod topology;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -72,6 +72,8 @@ pub(crate) struct Tunnels {
     switchboard: Arc<Switchboard>,
     forwarded: Arc<Semaphore>,
     state: Mutex<State>,
+    /// Calls [`Tunnels::set_peers`] with the members as they are now.
+    update_peers: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 #[derive(Default)]
@@ -91,7 +93,20 @@ impl State {
 
 impl Tunnels {
     pub(super) fn new(zone: ZoneId, me: MemberId, switchboard: Arc<Switchboard>) -> Tunnels {
-        Tunnels { zone, me, switchboard, forwarded: Arc::new(Semaphore::new(MAX_FORWARDED)), state: Mutex::default() }
+        let forwarded = Arc::new(Semaphore::new(MAX_FORWARDED));
+        Tunnels { zone, me, switchboard, forwarded, state: Mutex::default(), update_peers: OnceLock::new() }
+    }
+
+    /// Has `update_peers` called before each tunnel is opened or forwarded. A member that has just joined needs its
+    /// tunnels for its first read, which may come before the next periodic update.
+    pub fn update_peers_with(&self, update_peers: Box<dyn Fn() + Send + Sync>) {
+        self.update_peers.get_or_init(|| update_peers);
+    }
+
+    fn update_peers(&self) {
+        if let Some(update) = self.update_peers.get() {
+            update();
+        }
     }
 
     /// Sets the other members, and forgets former ones.
@@ -130,6 +145,7 @@ impl Tunnels {
         if let Some(result) = self.summon(member).await {
             return Some(result.map(|tcp| Tunnel { tcp, route: Route::Reversed }));
         }
+        self.update_peers();
         let known = self.topology().forwarders(self.me, member);
         let peers = self.state.lock().peers.clone();
         let mut requests = FuturesUnordered::new();
