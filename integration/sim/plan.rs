@@ -32,8 +32,6 @@ pub enum Trigger {
     LostBackup,
     /// `gc` runs while the store is full.
     GcOnFullStore,
-    /// A daemon starts while its disk is full.
-    MountOnFullDisk,
 }
 
 /// What the programs of a member can do.

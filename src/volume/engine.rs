@@ -25,6 +25,8 @@ pub(super) struct Engine {
     /// Every zone whose references keep content alive.
     pub zones: ZoneSet,
     pub clock: Arc<dyn Clock>,
+    /// Whether the volume is read-only because its disk had no room to open it for writing.
+    pub is_out_of_space: bool,
     // Last, so that the directory stays locked until all files are closed.
     pub dir: Arc<DataDir>,
 }

@@ -22,6 +22,7 @@ pub(crate) mod cache;
 pub(crate) mod check;
 pub mod data_dir;
 mod engine;
+mod full_disk;
 pub(crate) mod gc;
 pub(crate) mod health;
 mod open;

@@ -21,12 +21,12 @@ use super::data_dir::{DataDir, Layout};
 use super::engine::Engine;
 use super::gc::GarbageCollector;
 use super::placement::PlacementManager;
-use super::recovery::{Purpose, Storage, failed, recover};
+use super::recovery::{Purpose, Storage, failed};
 use super::service_stores::ServiceStores;
 use super::simulation::Simulation;
 use super::store_manager::StoreManager;
 use super::zones::ZoneStartup;
-use super::{Volume, tuning};
+use super::{Volume, full_disk, tuning};
 use crate::config::{Config, ServiceStoreConfig};
 use crate::error::Result;
 
@@ -99,15 +99,18 @@ fn open(
 ) -> Result<Volume> {
     let is_view = Layout::of(dir.path()).view().exists();
     let purpose = if is_view { Purpose::Check } else { purpose };
-    let options = FsOptions { read_only: options.read_only || is_view, ..options };
-    let (path, is_serving) = (&dir.path().to_owned(), purpose == Purpose::Serve);
+    let path = &dir.path().to_owned();
+    let _loan = if purpose == Purpose::Serve { full_disk::borrow_space(path) } else { None };
     #[cfg(feature = "services")]
     let resumes_services = service_stores.is_some();
     let service_stores = ServiceStores::new(&dir, service_stores.unwrap_or(&ServiceStoreConfig::default()))
         .map_err(failed(path, "set up the services' stores"))?;
     let service_stores = Arc::new(service_stores);
-    let Storage { clock, content, stores, wal, root, remote_backup, recorder, local_backup, .. } =
-        recover(&dir, config, purpose, simulation)?;
+    let (storage, purpose) = full_disk::recover_or_read(&dir, config, purpose, simulation)?;
+    let Storage { clock, content, stores, wal, root, remote_backup, recorder, local_backup, .. } = storage;
+    let is_serving = purpose == Purpose::Serve;
+    let is_out_of_space = purpose == Purpose::OutOfSpace;
+    let options = FsOptions { read_only: options.read_only || is_view || is_out_of_space, ..options };
 
     let mut startup = ZoneStartup::new(&dir, config, &wal, &content, &clock, &stores);
     if is_serving {
@@ -154,7 +157,8 @@ fn open(
     }
 
     let dir = Arc::new(dir);
-    let engine = Arc::new(Engine { fs, root, all_content, wal, content, zones, clock, dir: dir.clone() });
+    let engine =
+        Arc::new(Engine { fs, root, all_content, wal, content, zones, clock, is_out_of_space, dir: dir.clone() });
     // Branches get half as much cache as the volume's own zone, out of the share of the process.
     let catalog =
         Arc::new(Catalog::new(engine.history_parts(), tuning::memory_plan(config).inode_cache / 2, config.memory));

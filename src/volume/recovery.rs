@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use nexus_content::checksum_transfer::{self, Nesting};
 use nexus_content::{ContentConfig, SegmentStore};
 use nexus_drivers::disk::RealDisk;
 use nexus_kernel::model::FsyncLevel;
@@ -13,6 +14,7 @@ use nexus_kernel::{Clock, Metastore, SystemClock, ZoneIndex};
 use nexus_zone::backup::{Changes, Recorder};
 use nexus_zone::{Access, LocalZone, Truncation, Wal, ZoneConfig, ZoneParts};
 
+use super::backup::remote::history::{KEEP_FILE, Keep};
 use super::backup::{local, remote};
 use super::data_dir::{DataDir, Layout, has_zones};
 use super::simulation::Simulation;
@@ -28,6 +30,8 @@ pub(super) enum Purpose {
     Serve,
     /// A read-only check, or the view of a backup.
     Check,
+    /// Reading a volume whose disk has no room to open it for writing.
+    OutOfSpace,
     /// Planning a repair: a damaged WAL is read up to the damage.
     PlanRepair,
     /// Applying a repair: the WAL is flushed to the metastore, and no requests are served.
@@ -106,6 +110,9 @@ pub(super) fn recover(
     };
     let content = SegmentStore::open(disk.clone(), objects.clone(), clock.clone(), path, content_config)
         .map_err(failed(path, "open the content store"))?;
+    if is_serving && is_durable {
+        allow_nested_checksums(dir, &content);
+    }
     stores.mount_added(dir, config, &content)?;
     if let Some(location) = &identity.cloud
         && is_view
@@ -119,7 +126,8 @@ pub(super) fn recover(
         staging::mount(path, disk.clone(), &content).map_err(failed(path, "open the staging store"))?;
     }
 
-    let mut metastore = root_zone::open_metastore(dir, &layout, &disk, &memory)?;
+    let metastore_access = if purpose == Purpose::OutOfSpace { Access::ReadOnly } else { Access::ReadWrite };
+    let mut metastore = root_zone::open_metastore(dir, &layout, &disk, &memory, metastore_access)?;
     let has_local_backup = is_durable && identity.drivers.metastore == MetastoreKind::Redb && simulation.is_none();
     let local_backup = match has_local_backup && is_serving {
         true => local::Parts::open(&layout, identity.id, &mut metastore, tuning::is_small(config))
@@ -157,6 +165,22 @@ pub(super) fn recover(
     let parts = ZoneParts { zone: ZoneIndex(0), log: wal.clone(), metastore: metastore.clone(), clock: clock.clone() };
     let root = Arc::new(root_zone::open_zone(dir, parts, zone_config)?);
     Ok(Storage { clock, content, stores, metastore, wal, truncation, root, remote_backup, recorder, local_backup })
+}
+
+/// Lets the content store nest its checksum files once it has many, which raises the volume's format.
+fn allow_nested_checksums(dir: &DataDir, content: &SegmentStore) {
+    let path = dir.path().to_owned();
+    let format = dir.format().clone();
+    let has_remote_store = dir.identity().cloud.is_some();
+    let prepare = move || {
+        // From format 3 on, a volume with backups must say how long it keeps them. So far it has kept the newest.
+        if !format.allows_earlier_backups() && has_remote_store && !path.join(KEEP_FILE).exists() {
+            Keep::NEWEST.write(&path)?;
+        }
+        format.allow_nested_checksums()
+    };
+    let nesting = Nesting { flat_files: tuning::flat_checksum_files(), prepare: Box::new(prepare) };
+    checksum_transfer::allow_nesting(content, nesting);
 }
 
 /// Returns a function that wraps the error of a step of opening the volume at `path`.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use nexus_drivers::metastore::{MemoryMetastore, RedbMetastore, RedbOptions};
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Ino, Metastore, StoreId, Timestamp, Zone};
-use nexus_zone::{LocalZone, NewZone, ZoneConfig, ZoneParts, numbering};
+use nexus_zone::{Access, LocalZone, NewZone, ZoneConfig, ZoneParts, numbering};
 
 use super::data_dir::{DataDir, Layout, random_u64};
 use crate::config::MetastoreKind;
@@ -39,6 +39,7 @@ pub fn open_metastore(
     layout: &Layout,
     disk: &Arc<dyn Disk>,
     plan: &MemoryPlan,
+    access: Access,
 ) -> Result<Arc<dyn Metastore>> {
     let failed = |error| Error::kernel(dir.path(), format!("open {}", layout.root_meta.display()), error);
     let drivers = dir.identity().drivers;
@@ -50,7 +51,8 @@ pub fn open_metastore(
                 ..RedbOptions::default()
             };
             if !may_be_new(dir) {
-                return match RedbMetastore::open(disk.clone(), &layout.root_meta, options) {
+                let open = if access == Access::ReadOnly { RedbMetastore::open_read_only } else { RedbMetastore::open };
+                return match open(disk.clone(), &layout.root_meta, options) {
                     Ok(metastore) => Ok(Arc::new(metastore)),
                     Err(nexus_kernel::Error::NotFound) => Err(Error::Damaged {
                         path: dir.path().to_owned(),

@@ -1,13 +1,12 @@
 //! [`VolumeState`]: the usage and health that `status` reports for an open volume.
 
-use std::ops::ControlFlow;
 use std::time::Duration;
 
 use nexus_content::GcTotals;
-use nexus_kernel::model::{Blob, BlobState, Usage, ZoneInfo, decode};
+use nexus_kernel::model::{Usage, ZoneInfo};
 use nexus_kernel::ports::disk::DiskSpace;
-use nexus_kernel::ports::metastore::Table;
 use nexus_kernel::ports::zone::ZoneStats;
+use nexus_kernel::query::blob_log::blob_totals;
 use nexus_kernel::query::scan::find_blob;
 use nexus_kernel::{BlobId, ContentStore, Zone, ZoneIndex};
 use nexus_zone::WalStats;
@@ -19,7 +18,7 @@ use super::health::{Condition, ConditionKind, garbage_warnings, problems};
 use super::store_manager::StoreManager;
 use super::stores::{DEFAULT_STORE, unclaimed};
 use super::zones::{ZoneManager, ZoneReport};
-use super::{scrub, stalls};
+use super::{full_disk, scrub, stalls};
 
 /// A store that content has waited for this long makes the volume unhealthy. Shorter delays are only warnings, because
 /// a burst of writes takes time to upload.
@@ -83,7 +82,7 @@ pub(super) fn collect(
     backups: &BackupManager,
     zones: &ZoneManager,
 ) -> VolumeState {
-    use ConditionKind::{ContentMissing, DiskError, DiskFull};
+    use ConditionKind::{ContentMissing, DiskError};
     let stall = stalls::of_root_zone(engine);
     if stall.is_some() && engine.wal.is_stalled(WAL_TIMEOUT) {
         // Everything else would wait for the WAL too.
@@ -116,10 +115,7 @@ pub(super) fn collect(
     state.conditions.extend(missing.into_iter().flatten().map(|problem| Condition::new(ContentMissing, problem)));
     state.conditions.extend(scrub::conditions(engine, zones));
     state.conditions.extend(lost_files::condition(engine));
-    if engine.content.check_space(1).is_err() {
-        let problem = "the disk of the data directory is full, so writes are refused until space is freed";
-        state.conditions.push(Condition::new(DiskFull, problem));
-    }
+    state.conditions.extend(full_disk::condition(engine));
     state.conditions.extend(store_conditions(stores, backups.remote()));
     state.conditions.extend(kept_garbage(engine, stores));
     state.problems = problems(&state.conditions);
@@ -203,17 +199,12 @@ fn lost_ranges(engine: &Engine) -> Option<String> {
 
 /// Adds a zone's blobs to `content`.
 fn count_content(zone: &dyn Zone, content: &mut ContentState) -> nexus_kernel::Result<()> {
-    zone.read(&mut |state| {
-        state.try_scan(Table::Blob, &[], &[0xff; 9], &mut |_, value| {
-            let blob: Blob = decode("blob", value)?;
-            let (count, bytes) = match blob.state {
-                BlobState::Open => (&mut content.segments, &mut content.segment_bytes),
-                BlobState::Sealed => (&mut content.blobs, &mut content.blob_bytes),
-            };
-            *count += 1;
-            *bytes = bytes.saturating_add(blob.len);
-            content.live_bytes = content.live_bytes.saturating_add(blob.live);
-            Ok(ControlFlow::Continue(()))
-        })
-    })
+    for sums in blob_totals(zone)?.values() {
+        content.segments += sums.open;
+        content.segment_bytes = content.segment_bytes.saturating_add(sums.open_bytes);
+        content.blobs += sums.sealed;
+        content.blob_bytes = content.blob_bytes.saturating_add(sums.sealed_bytes);
+        content.live_bytes = content.live_bytes.saturating_add(sums.live_bytes);
+    }
+    Ok(())
 }

@@ -64,6 +64,11 @@ pub(super) fn memtable_bytes(share: u64) -> u64 {
     or_tiny(share, 16 << 10)
 }
 
+/// The most checksum files in one directory, before further ones are spread over subdirectories.
+pub(super) fn flat_checksum_files() -> usize {
+    or_tiny(4096, 8)
+}
+
 /// Whether the memory limit is below that of any daemon.
 pub(super) fn is_small(config: &Config) -> bool {
     config.memory < MIN_BYTES

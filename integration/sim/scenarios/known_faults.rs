@@ -28,7 +28,6 @@ pub fn all() -> Vec<Scenario> {
         Scenario::new("busy-uplink-splits-no-database", busy_uplink).expected_to_fail(Check::Acknowledged),
         Scenario::new("lost-backup-is-noticed", lost_backup).expected_to_fail(Check::BackedUp),
         Scenario::new("full-store-can-be-freed", full_store).expected_to_fail(Check::Available),
-        Scenario::new("zone-opens-on-a-full-disk", full_disk).expected_to_fail(Check::Available),
     ]
 }
 
@@ -184,17 +183,5 @@ fn full_store(_: u64) {
     try_save(alice, Save::PLAIN, "accounts", random_bytes(5, 200 << 10)).required("save");
     if let Err(error) = alice.run(|daemon| daemon.call(calls::gc()).and_then(|_| daemon.flush())) {
         violation!(Available, "gc cannot free a full store: {error}");
-    }
-}
-
-/// A member's daemon is killed, and starts again after another program has filled its disk.
-fn full_disk(_: u64) {
-    let cluster = start(Setup::of(Topology::Strong));
-    save(&cluster.members[0], "notes", "text");
-    cluster.sync_all();
-    cluster.during(Fault::Killed { host: 0 }, || cluster.begin(Fault::FullDisk { host: 0, free_bytes: 0 }));
-    cluster.end(Fault::FullDisk { host: 0, free_bytes: 0 });
-    if let Err(error) = cluster.members[0].run(|daemon| daemon.sync(Duration::from_secs(60))) {
-        violation!(Available, "the disk has room again, but {error}");
     }
 }

@@ -1,6 +1,7 @@
 //! Scripted runs. Any change of the product reshuffles a seed, so a fault that a seed has found is pinned as a scenario,
 //! which must give the same result under every seed.
 
+mod full_disk;
 mod known_faults;
 mod locks;
 mod machine;
@@ -34,7 +35,10 @@ impl Scenario {
 }
 
 pub fn all() -> Vec<Scenario> {
-    [machine::all(), known_faults::all(), locks::all(), saves::all(), timeouts::all()].into_iter().flatten().collect()
+    [machine::all(), full_disk::all(), known_faults::all(), locks::all(), saves::all(), timeouts::all()]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 pub fn find(name: &str) -> Option<Scenario> {

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use super::World;
 use crate::checks;
 use crate::cluster::faults::Fault;
-use crate::plan::{Event, Mishap, Plan, Trigger};
+use crate::plan::{Event, Mishap};
 
 /// How long an unmount waits for the programs. If one still hangs then, it ends with the daemon.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,7 +30,7 @@ enum Resource {
     Objects,
 }
 
-fn resource_of(fault: Fault, plan: &Plan) -> Option<Resource> {
+fn resource_of(fault: Fault) -> Option<Resource> {
     Some(match fault {
         Fault::Isolated { .. } | Fault::Cut { .. } | Fault::OneWayCut { .. } | Fault::ConnectionsReset { .. } => {
             return None;
@@ -41,8 +41,7 @@ fn resource_of(fault: Fault, plan: &Plan) -> Option<Resource> {
         Fault::Delay { host, .. } => Resource::Delay(host),
         Fault::SlowUplink { host, .. } => Resource::Uplink(host),
         Fault::Firewall { host } => Resource::Firewall(host),
-        Fault::FullDisk { host, .. } if plan.has(Trigger::MountOnFullDisk) => Resource::Disk(host),
-        Fault::FullDisk { host, .. } => Resource::Power(host),
+        Fault::FullDisk { host, .. } => Resource::Disk(host),
         Fault::WrongClock { host, .. } => Resource::Clock(host),
         Fault::OfflineByHand { host } => Resource::Offline(host),
         Fault::StoreFull { .. } => Resource::Quota,
@@ -87,9 +86,8 @@ pub fn start(world: &Arc<World>) -> Vec<Task<()>> {
 
 impl Stage {
     fn with_fault(&self, fault: Fault, meanwhile: impl FnOnce()) {
-        let World { plan, cluster, oracle, .. } = &*self.world;
-        let resource =
-            resource_of(fault, plan).map(|resource| self.resources.lock().entry(resource).or_default().clone());
+        let World { cluster, oracle, .. } = &*self.world;
+        let resource = resource_of(fault).map(|resource| self.resources.lock().entry(resource).or_default().clone());
         let _exclusive = resource.as_ref().map(|resource| resource.lock());
         if let Fault::Unmounted { host } = fault {
             self.world.end_programs(host, UNMOUNT_TIMEOUT);

@@ -102,6 +102,7 @@ impl Disk for RealDisk {
                 names.push((name, meta.len()));
             }
         }
+        nexus_kernel::util::work::count_records(names.len());
         names.sort_unstable();
         Ok(names)
     }

@@ -4,6 +4,6 @@ mod memory_metastore;
 mod redb_metastore;
 
 pub use memory_metastore::MemoryMetastore;
-#[doc(hidden)]
-pub use redb_metastore::SharedReserve;
 pub use redb_metastore::{RedbMetastore, RedbOptions};
+#[doc(hidden)]
+pub use redb_metastore::{ReserveLoan, SharedReserve};

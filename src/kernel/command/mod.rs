@@ -20,11 +20,13 @@ use crate::model::{
     Author, BlobSlice, FileLock, Inode, InodeFlags, LockChange, LockSession, Placement, Protection, mode,
 };
 use crate::ports::clock::Timestamp;
+use crate::ports::metastore::SpaceClaim;
 
 #[doc(hidden)]
 pub use crate::compat::command::*;
 pub use encoding::{
-    COMMAND_VERSION, SAFE_CHANGES_VERSION, SAVES_VERSION, ZONE_CONTENT_VERSION, ZONE_STORE_VERSION, known_version,
+    COMMAND_VERSION, KEPT_RANGES_VERSION, SAFE_CHANGES_VERSION, SAVES_VERSION, ZONE_CONTENT_VERSION,
+    ZONE_STORE_VERSION, known_version,
 };
 pub use history::{
     BranchWrite, HISTORY_VERSION, HistoryOp, NewSnapshot, Patch, PatchInode, PatchName, Piece, RecordChange, StagingId,
@@ -347,6 +349,36 @@ impl Command {
             Command::Fenced { command, .. } | Command::Authored { command, .. } => command.frees_space(),
             Command::Journal(op) => matches!(**op, JournalOp::Stop | JournalOp::Copied { .. }),
             Command::History(op) => op.frees_space(),
+        }
+    }
+
+    /// Returns how much of the reserve the command may use on a nearly full disk, unless it turns out to
+    /// [save history](crate::machine::Applied::space_claim).
+    #[doc(hidden)]
+    pub fn space_claim(&self) -> SpaceClaim {
+        /// Settings, leases and certificates are smaller than this. The stored batches of a patch are not.
+        const MAX_SETTING_BYTES: usize = 16 << 10;
+        if self.frees_space() {
+            return SpaceClaim::Essential;
+        }
+        match self.unfenced() {
+            Command::SetSys { value: Some(value), .. } | Command::CompareSys { value: Some(value), .. }
+                if value.len() <= MAX_SETTING_BYTES =>
+            {
+                SpaceClaim::Essential
+            }
+            Command::Format { .. } | Command::ReserveInos { .. } | Command::SetLock { .. } | Command::Pause { .. } => {
+                SpaceClaim::Essential
+            }
+            Command::Write { .. } | Command::Append { .. } | Command::WriteMany { .. } | Command::Journal(_) => {
+                SpaceClaim::Limited
+            }
+            // `rm -r` reads each directory. Refusing its access time would count as a writer that waits for a compaction.
+            Command::SetAtime { .. } => SpaceClaim::Limited,
+            Command::History(op) if matches!(&**op, HistoryOp::WriteBranch(write) if !write.pieces.is_empty()) => {
+                SpaceClaim::Limited
+            }
+            _ => SpaceClaim::Growth,
         }
     }
 

@@ -25,7 +25,8 @@ use crate::command::{Command, Outcome};
 use crate::error::Result;
 use crate::ids::Ino;
 use crate::model::Inode;
-use crate::ports::metastore::{Key, MetaRead, Table};
+use crate::model::history_keys::{OVERLAY, SAVED};
+use crate::ports::metastore::{Key, MetaRead, SpaceClaim, Table};
 
 pub use attributes::{MAX_XATTR_BYTES, MAX_XATTR_NAME_BYTES};
 pub use content::extents;
@@ -48,6 +49,21 @@ pub struct Applied {
     pub writes: Vec<(Table, Key, Option<Bytes>)>,
     /// The changed inodes in decoded form, for updating an inode cache.
     pub inodes: SmallVec<[(Ino, Option<Inode>); 4]>,
+}
+
+impl Applied {
+    /// Returns the claim of the command that has this effect. A deletion adds metadata if it saves old values for a
+    /// snapshot, or hides them in a branch.
+    #[doc(hidden)]
+    pub fn space_claim(&self, command: &Command) -> SpaceClaim {
+        let adds_history = |(table, key, value): &(Table, Key, Option<Bytes>)| {
+            *table == Table::Sys && value.is_some() && matches!(key.first(), Some(&(SAVED | OVERLAY)))
+        };
+        match command.space_claim() {
+            SpaceClaim::Essential if self.writes.iter().any(adds_history) => SpaceClaim::Limited,
+            claim => claim,
+        }
+    }
 }
 
 /// Applies `command` to `state`. An error means that the command changes nothing.

@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 use crate::error::Result;
 use crate::ids::Ino;
 use crate::model::{self, Extent, Inode, Usage, ZoneInfo, keys};
+use crate::query::blob_log::BlobLog;
 use crate::util::directory_paths::DirectoryPaths;
 
 /// The tables of a metastore, each a separate key space. The numbers are part of the on-disk format.
@@ -132,6 +133,13 @@ pub trait MetaRead {
         None
     }
 
+    /// Returns the totals and recent changes of the blob records, if this reader keeps them current. A reader that
+    /// overlays another must not forward it.
+    #[doc(hidden)]
+    fn blob_log(&self) -> Option<&BlobLog> {
+        None
+    }
+
     /// Returns where the bytes of one of this state's extents, or of a part of one, can be read now. Compaction rewrites
     /// the extents of a zone, but not those of snapshots and branches.
     fn locate(&self, extent: Extent) -> Result<Located> {
@@ -166,6 +174,41 @@ pub struct MetastoreStats {
     pub cache_bytes: u64,
 }
 
+/// The writes that a zone has accepted, but not yet committed to its metastore.
+#[doc(hidden)]
+#[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
+pub struct PendingWrites {
+    /// The number of changed keys.
+    pub records: u64,
+    /// At least the size of their keys and values.
+    pub bytes: u64,
+}
+
+impl PendingWrites {
+    /// The most disk space that committing them takes in a copy-on-write B-tree of `stored_bytes`.
+    ///
+    /// Each record may have a leaf and a branch copied for it, but each of the two commits that can be pending copies a
+    /// page only once. New pages are at least half full.
+    pub fn commit_bytes(self, stored_bytes: u64) -> u64 {
+        const COPIED_PER_RECORD: u64 = 8 << 10;
+        let copied = self.records.saturating_mul(COPIED_PER_RECORD).min(stored_bytes.saturating_mul(2));
+        copied.saturating_add(self.bytes.saturating_mul(2))
+    }
+}
+
+/// How much of a metastore's reserve a change may use when the disk is nearly full.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SpaceClaim {
+    /// A change that adds metadata. It leaves the whole reserve.
+    Growth,
+    /// A change that adds metadata, but should outlast the others: it records content that is already on the disk, or
+    /// deletes what a snapshot holds. It leaves half of the reserve.
+    Limited,
+    /// A change that frees space, or is small and keeps the volume working. It may use all of the reserve.
+    Essential,
+}
+
 /// An ordered key-value store.
 ///
 /// Implementors guarantee:
@@ -185,6 +228,21 @@ pub trait Metastore: Send + Sync {
 
     /// Returns the store's disk and cache usage.
     fn stats(&self) -> Result<MetastoreStats>;
+
+    /// Sets disk space aside for committing `pending`, in place of what the last call has set aside. Fails with
+    /// [`crate::Error::NoSpace`] if that takes more than `claim` allows. A store that is not on this disk needs none.
+    #[doc(hidden)]
+    fn reserve(&self, pending: PendingWrites, claim: SpaceClaim) -> Result<()> {
+        let _ = (pending, claim);
+        Ok(())
+    }
+
+    /// Gives the disk the space of deleted records back, if that is worth the time. Read transactions on earlier
+    /// states may fail afterwards, because they keep such space in use.
+    #[doc(hidden)]
+    fn shrink(&self) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// A read transaction that threads can share.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::command::{Command, HistoryOp, Outcome, ReadSet, StagingId};
+use crate::command::{Command, HistoryOp, Outcome, ReadSet, StagingId, known_version};
 use crate::error::Result;
 use crate::ids::{BlobId, Ino, Lsn};
 use crate::model::Name;
@@ -100,6 +100,19 @@ pub trait Zone: Send + Sync {
     /// committed. Every snapshot is complete in it.
     fn read_committed(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         self.read(read)
+    }
+
+    /// Runs `read`, which may take long, on a fixed copy of the committed state, while commands go on. The copy keeps
+    /// disk space in use, so its reads fail once the disk runs short. Without such copies, commands wait for `read`.
+    #[doc(hidden)]
+    fn read_fixed(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
+        self.read_committed(read)
+    }
+
+    /// Returns the newest command version that all members of the zone support.
+    #[doc(hidden)]
+    fn command_version(&self) -> u8 {
+        known_version()
     }
 
     /// Returns an inode, including the effect of this node's buffered writes.
@@ -250,7 +263,7 @@ pub trait Zone: Send + Sync {
     /// Flushes the latest state to the metastore and frees log space.
     fn checkpoint(&self) -> Result<()>;
 
-    /// Frees the disk space that the zone's log holds but does not need. Called when the disk is nearly full.
+    /// Frees the disk space that the zone's log and metastore hold but do not need. Called when the disk is nearly full.
     fn release_space(&self) -> Result<()> {
         Ok(())
     }

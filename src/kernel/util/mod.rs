@@ -21,4 +21,6 @@ pub mod stream_detector;
 pub mod text;
 #[doc(hidden)]
 pub mod verified_read;
+#[doc(hidden)]
+pub mod work;
 pub mod worker;

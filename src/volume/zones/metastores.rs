@@ -10,6 +10,7 @@ use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::{MemoryMetastore, RedbMetastore, RedbOptions, SharedReserve};
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::ports::metastore::Table;
+use nexus_kernel::query::scan::pages;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 use nexus_kernel::{Ino, Metastore, Result as KernelResult, Zone, ZoneIndex};
 use nexus_zone::cluster::node::ZoneMetastores;
@@ -223,12 +224,9 @@ impl RedbZones {
 /// All inodes of a zone except its root.
 pub(super) fn inodes_below_root(zone: &dyn Zone) -> KernelResult<Vec<Ino>> {
     let mut found = Vec::new();
-    zone.read(&mut |state| {
-        found.clear();
-        state.scan(Table::Inode, &[], &[0xff; 9], &mut |key, _| {
-            found.extend(key.try_into().ok().map(u64::from_be_bytes).map(Ino).filter(|ino| *ino != Ino::ROOT));
-            ControlFlow::Continue(())
-        })
+    pages(zone, Table::Inode, 0, u64::MAX, &mut |key, _| {
+        found.extend(key.try_into().ok().map(u64::from_be_bytes).map(Ino).filter(|ino| *ino != Ino::ROOT));
+        Ok(ControlFlow::Continue(()))
     })?;
     Ok(found)
 }

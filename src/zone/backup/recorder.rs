@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use nexus_kernel::ports::metastore::{Durability, MetaSnapshot, MetastoreStats, WriteBatch};
+use nexus_kernel::ports::metastore::{Durability, MetaSnapshot, MetastoreStats, PendingWrites, SpaceClaim, WriteBatch};
 use nexus_kernel::{Metastore, Result};
 use parking_lot::Mutex;
 
@@ -53,5 +53,13 @@ impl Metastore for Recorder {
 
     fn stats(&self) -> Result<MetastoreStats> {
         self.inner.stats()
+    }
+
+    fn reserve(&self, pending: PendingWrites, claim: SpaceClaim) -> Result<()> {
+        self.inner.reserve(pending, claim)
+    }
+
+    fn shrink(&self) -> Result<()> {
+        self.inner.shrink()
     }
 }

@@ -60,6 +60,7 @@ impl Inner {
         flushed?;
         // Freeing this much memory is slow, so do it outside the state's lock.
         drop(frozen);
+        self.renew_claim();
         self.log.checkpointed(self.zone, Lsn(self.checkpoint.load(Ordering::Acquire)))
     }
 

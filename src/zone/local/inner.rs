@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use nexus_kernel::machine::{self, Applied};
 use nexus_kernel::ports::clock::SteadyTime;
+use nexus_kernel::ports::metastore::SpaceClaim;
 use nexus_kernel::ports::subtree_locks::SubtreeLocks;
+use nexus_kernel::util::work;
 use nexus_kernel::{Clock, Command, Error, Lsn, Outcome, Result, Timestamp, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -63,23 +65,89 @@ impl Writing {
     }
 }
 
-impl Inner {
-    pub fn propose(&self, command: &Command) -> Result<Outcome> {
-        match self.propose_once(command) {
-            // The WAL cannot grow, but a checkpoint lets it reuse its full segments.
-            Err(Error::NoSpace | Error::QuotaExceeded) if self.free_log_segments() => self.propose_once(command),
-            proposed => proposed,
+/// How often a command that finds the disk full makes room and tries again. Other commands may take that room.
+const MAX_RETRIES: usize = 8;
+
+/// Why a command was not applied.
+enum Refusal {
+    /// The disk has no room for its WAL record or its checkpoint.
+    DiskFull(Error),
+    Other(Error),
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Refusal {
+        Refusal::Other(error)
+    }
+}
+
+impl Refusal {
+    fn into_error(self) -> Error {
+        let (Refusal::DiskFull(error) | Refusal::Other(error)) = self;
+        error
+    }
+
+    /// Classifies an error of the disk. The same errors from the state machine concern quotas and counters.
+    fn of_disk(error: Error) -> Refusal {
+        match error {
+            Error::NoSpace | Error::QuotaExceeded => Refusal::DiskFull(error),
+            other => Refusal::Other(other),
         }
     }
+}
 
-    /// Checkpoints if this zone pins full WAL segments. Returns whether another try may succeed.
-    fn free_log_segments(&self) -> bool {
-        !self.backpressure.is_stuck() && self.log.held_back_by(self.zone) > 0 && self.checkpoint().is_ok()
+/// What a command does if there is no room for its checkpoint. If it proceeds, the WAL alone may keep it for a while.
+/// That is enough to delete content, which may make the room.
+#[derive(Clone, Copy)]
+enum WithoutRoom {
+    Fail,
+    ProceedIfEssential,
+    Proceed,
+}
+
+impl Inner {
+    pub fn propose(&self, command: &Command) -> Result<Outcome> {
+        for _ in 0..MAX_RETRIES {
+            match self.propose_once(command, WithoutRoom::Fail) {
+                Err(Refusal::DiskFull(_)) => {}
+                proposed => return proposed.map_err(Refusal::into_error),
+            }
+            let has_pending = self.state.view.read_recursive().pending_writes().records > 0;
+            // While a flush is stuck, the flush thread retries it. Doing that for each command would take too long.
+            if self.backpressure.is_stuck() || self.make_room().is_err() || !has_pending {
+                break;
+            }
+        }
+        self.propose_once(command, WithoutRoom::ProceedIfEssential).map_err(Refusal::into_error)
     }
 
-    fn propose_once(&self, command: &Command) -> Result<Outcome> {
+    /// Applies a command even if there is no room for its checkpoint.
+    pub fn propose_regardless(&self, command: &Command) -> Result<Outcome> {
+        self.propose_once(command, WithoutRoom::Proceed).map_err(Refusal::into_error)
+    }
+
+    /// Frees the disk space that the zone holds without need. A checkpoint ends the claim on the reserve, and lets the
+    /// WAL release its full segments.
+    pub fn make_room(&self) -> Result<()> {
+        let flushed = self.checkpoint();
+        let trimmed = self.log.shrink();
+        let _guard = self.flush_lock.lock();
+        let shrunk = self.state.shrink();
+        self.renew_claim();
+        flushed.and(trimmed).and(shrunk)
+    }
+
+    /// Lets the reserve shrink to what the memtables need now.
+    pub fn renew_claim(&self) {
+        // The lock keeps a command that has just made its claim from being left out.
+        let _writer = self.writer.lock();
+        // The next command reports a lack of space.
+        let _ = self.state.reserve(None, SpaceClaim::Essential);
+    }
+
+    fn propose_once(&self, command: &Command, without_room: WithoutRoom) -> std::result::Result<Outcome, Refusal> {
         if self.config.access == Access::ReadOnly {
-            return Err(Error::ReadOnly);
+            return Err(Error::ReadOnly.into());
         }
         let (payload, shared) = (command.encode()?, self.moved.count());
         self.admit(command)?;
@@ -94,7 +162,7 @@ impl Inner {
             }
         }
         self.moved.check(command, shared)?;
-        let outcome = self.order(&mut writer, command, &payload)?;
+        let outcome = work::under_lock(|| self.order(&mut writer, command, &payload, without_room))?;
         drop(writer);
         self.flush_if_due();
         Ok(outcome)
@@ -117,7 +185,8 @@ impl Inner {
         let mut writer = self.writer.lock();
         writer.check()?;
         let (command, tree) = decide()?;
-        let outcome = self.order(&mut writer, &command, &command.encode()?)?;
+        let ordered = self.order(&mut writer, &command, &command.encode()?, WithoutRoom::Proceed);
+        let outcome = ordered.map_err(Refusal::into_error)?;
         self.moved.add(&tree);
         drop(writer);
         self.flush_if_due();
@@ -125,7 +194,13 @@ impl Inner {
     }
 
     /// Executes a command, appends it to the WAL, and applies its writes to the memtable.
-    fn order(&self, writer: &mut Writing, command: &Command, payload: &[u8]) -> Result<Outcome> {
+    fn order(
+        &self,
+        writer: &mut Writing,
+        command: &Command,
+        payload: &[u8],
+        without_room: WithoutRoom,
+    ) -> std::result::Result<Outcome, Refusal> {
         writer.check()?;
         let applied = {
             let view = self.state.view.read_recursive();
@@ -136,10 +211,19 @@ impl Inner {
             self.log.check()?;
             return Ok(applied.outcome);
         }
+        let claim = applied.space_claim(command);
+        if let Err(error) = self.state.reserve(Some(&applied), claim) {
+            match without_room {
+                WithoutRoom::ProceedIfEssential if claim == SpaceClaim::Essential => {}
+                WithoutRoom::Proceed => {}
+                WithoutRoom::Fail | WithoutRoom::ProceedIfEssential => return Err(Refusal::of_disk(error)),
+            }
+        }
         let class = if command.frees_space() { SpaceClass::Reserved } else { SpaceClass::Normal };
-        let lsn = self.log.append(self.zone, class, payload)?;
+        let lsn = self.log.append(self.zone, class, payload).map_err(Refusal::of_disk)?;
         let outcome = applied.outcome.clone();
         self.note_inos(&applied);
+        work::count_records(applied.writes.len());
         let (taken, active) = {
             let mut view = self.state.view.write();
             let taken = view.apply(applied, lsn, &self.state.caches);
@@ -147,7 +231,7 @@ impl Inner {
         };
         if let Err(error) = taken {
             *writer = Writing::Failed(error.clone());
-            return Err(error);
+            return Err(error.into());
         }
         self.last.store(lsn.0, Ordering::Release);
         self.backpressure.appended(active, payload.len() as u64);

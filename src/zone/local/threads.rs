@@ -124,6 +124,10 @@ fn run_flush(inner: &Inner) {
 fn run_sync(inner: &Inner) {
     let (mut last_seen, mut waited) = (0, 0);
     while inner.wake.sleep(inner.config.sync_interval) {
+        // Other zones cannot go on until this one lets the WAL reuse its segments.
+        if inner.log.is_short() && inner.log.held_back_by(inner.zone) > 0 {
+            inner.wake.request_flush();
+        }
         if waited < MAX_POSTPONED && inner.log.may_wait() {
             waited += 1;
             continue;

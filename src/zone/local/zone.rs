@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use super::config::Access;
 use super::inner::Inner;
 use super::threads::Threads;
+use crate::replica::delete_without_history;
 
 /// An unreplicated zone, whose commands are ordered by this node's WAL.
 ///
@@ -36,6 +37,19 @@ impl LocalZone {
         self.inner.backpressure.has_stalled_for(timeout) || self.inner.writer.try_lock_for(timeout).is_none()
     }
 
+    /// The most disk space that the next checkpoint needs.
+    #[doc(hidden)]
+    pub fn checkpoint_bytes(&self) -> Result<u64> {
+        let stored_bytes = self.inner.state.metastore.stats()?.stored_bytes;
+        Ok(self.inner.state.view.read_recursive().pending_writes().commit_bytes(stored_bytes))
+    }
+
+    /// Whether the last checkpoint has failed for lack of disk space.
+    #[doc(hidden)]
+    pub fn lacks_room(&self) -> bool {
+        self.inner.backpressure.is_stuck()
+    }
+
     /// Leaves out the next `count` inode numbers. See [`crate::numbering`].
     pub fn skip_inos(&self, count: u64) {
         self.inner.next_ino.fetch_add(count.min(Ino::MAX.0), Ordering::Relaxed);
@@ -54,11 +68,20 @@ impl LocalZone {
 
 impl Zone for LocalZone {
     fn propose(&self, command: &Command) -> Result<Outcome> {
-        self.inner.propose(command)
+        match self.inner.propose(command) {
+            Err(Error::NoSpace) => delete_without_history(self, command, &|| self.inner.propose_regardless(command)),
+            proposed => proposed,
+        }
     }
 
     fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         self.inner.state.read(read)
+    }
+
+    fn read_fixed(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
+        // A zone that cannot flush can still be read.
+        let _ = self.inner.checkpoint();
+        self.inner.state.read_fixed(read)
     }
 
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
@@ -89,8 +112,7 @@ impl Zone for LocalZone {
         if self.inner.config.access == Access::ReadOnly {
             return Ok(());
         }
-        let flushed = if self.inner.log.held_back_by(self.inner.zone) > 0 { self.inner.checkpoint() } else { Ok(()) };
-        self.inner.log.shrink().and(flushed)
+        self.inner.make_room()
     }
 
     fn allocate_ino(&self) -> Result<Ino> {

@@ -24,13 +24,20 @@ pub fn is_keyed_by_inode(table: Table) -> bool {
 pub struct Base {
     metastore: Arc<dyn Metastore>,
     snapshot: Arc<dyn MetaSnapshot>,
+    /// Whether it is below a copy of the memtables, which does not hide later commits.
+    is_fixed: bool,
 }
 
 impl Base {
     /// Opens a transaction on the metastore's newest state.
     pub fn newest(metastore: Arc<dyn Metastore>) -> Result<Base> {
         let snapshot = metastore.snapshot()?;
-        Ok(Base { metastore, snapshot })
+        Ok(Base { metastore, snapshot, is_fixed: false })
+    }
+
+    /// Returns the same transaction, without the fallback.
+    pub fn fixed(&self) -> Base {
+        Base { is_fixed: true, ..self.clone() }
     }
 
     /// Returns an inode number from which on there is no record.
@@ -52,7 +59,7 @@ impl Base {
     /// Reads from the transaction or, if that fails, from the newest state.
     fn read<T>(&self, mut read: impl FnMut(&dyn MetaRead) -> Result<T>) -> Result<T> {
         match read(&*self.snapshot) {
-            Err(error @ (Error::Io(_) | Error::Unavailable(_))) => {
+            Err(error @ (Error::Io(_) | Error::Unavailable(_))) if !self.is_fixed => {
                 let newest = self.metastore.snapshot()?;
                 if Arc::ptr_eq(&newest, &self.snapshot) { Err(error) } else { read(&*newest) }
             }

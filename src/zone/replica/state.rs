@@ -3,14 +3,19 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use nexus_kernel::machine;
+use nexus_kernel::machine::{self, Applied};
 use nexus_kernel::model::{self, Dentry, Inode, InodeFlags, ZoneInfo, keys, name_hash};
+use nexus_kernel::ports::metastore::SpaceClaim;
+use nexus_kernel::util::work;
 use nexus_kernel::{Ino, MetaRead, Metastore, Name, Result, Table};
 use parking_lot::RwLock;
 
 use super::base::Base;
 use super::caches::Caches;
 use super::view::{Reader, View};
+
+/// The size of the caches of a fixed copy, which is mostly scanned.
+const FIXED_CACHE_BYTES: u64 = 256 << 10;
 
 /// A zone's state on this node. The caches' locks are last in the lock order.
 pub struct State {
@@ -46,7 +51,32 @@ impl State {
     pub fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         // The lock is recursive because `read` may look up an inode separately.
         let view = self.view.read_recursive();
-        read(&Reader { view: &view, caches: &self.caches })
+        work::under_lock(|| read(&Reader { view: &view, caches: &self.caches }))
+    }
+
+    /// Runs `read` on a copy of the newest state, without a lock. A flush beforehand keeps that copy small.
+    pub(crate) fn read_fixed(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
+        let view = self.view.read_recursive().copy();
+        read(&Reader { view: &view, caches: &Caches::new(FIXED_CACHE_BYTES) })
+    }
+
+    /// Sets disk space aside for flushing the memtables, and the writes of `next` with them.
+    pub(crate) fn reserve(&self, next: Option<&Applied>, claim: SpaceClaim) -> Result<()> {
+        let mut pending = self.view.read_recursive().pending_writes();
+        for (_, key, value) in next.iter().flat_map(|next| &next.writes) {
+            pending.records += 1;
+            pending.bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
+        }
+        self.metastore.reserve(pending, claim)
+    }
+
+    /// Has the metastore give the space of deleted records back. No flush may run meanwhile.
+    pub(crate) fn shrink(&self) -> Result<()> {
+        let shrunk = self.metastore.shrink();
+        // The base's transaction may have been ended, and each read would have to find that out.
+        let base = Base::newest(self.metastore.clone())?;
+        self.view.write().renew_base(base);
+        shrunk
     }
 
     /// Reads an inode.

@@ -75,7 +75,7 @@
 //! metastore's checkpoint, it restarts after that checkpoint.
 //!
 //! Each epoch starts a new segment. Everything older is made durable first, then the new header, and only then is a
-//! record written.
+//! record written. On a full disk without a spare, that segment is a short one.
 
 mod config;
 mod format;

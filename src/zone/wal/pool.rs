@@ -101,6 +101,12 @@ impl Pool {
         Ok(spare)
     }
 
+    /// Creates a spare of `len` bytes, outside the pool.
+    pub fn make_short(&self, len: u64) -> Result<Spare> {
+        let serial = self.new_serial();
+        Ok(Spare { serial, file: make_spare(&*self.disk, &self.dir, serial, len)? })
+    }
+
     /// Tries to refill the pool. Returns whether it is full.
     pub fn try_refill(&self) -> bool {
         let mut state = self.state.lock();

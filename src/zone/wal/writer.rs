@@ -20,6 +20,10 @@ use super::pool::{Pool, SpaceClass, Spare};
 use super::scan::{Scan, Scanned};
 use super::segment::{segment_path, spare_path};
 
+/// The size of an epoch's first segment if the disk has no room for a whole one. It holds the records that release the
+/// earlier segments, which are then reused.
+const SHORT_SEGMENT_BYTES: u64 = 128 << 10;
+
 /// The syncs that make everything up to `target` durable.
 pub struct SyncWork {
     /// The last record covered.
@@ -39,6 +43,8 @@ pub struct Writer {
     next: Lsn,
     number: u64,
     file: Arc<dyn DiskFile>,
+    /// The size of the current segment.
+    segment_bytes: u64,
     first: Lsn,
     offset: u64,
     /// Full segments, oldest first.
@@ -83,9 +89,14 @@ impl Writer {
         let epoch = scan.epoch.checked_add(1).ok_or_else(|| overflowed("epoch"))?;
         let last = scan.segments.last().map_or(0, |last| last.header.number);
         let number = last.checked_add(1).ok_or_else(|| overflowed("segment"))?;
-        let Spare { serial, file } = pool.take(SpaceClass::Reserved)?;
+        let (Spare { serial, file }, segment_bytes) = match pool.take(SpaceClass::Reserved) {
+            Err(Error::NoSpace | Error::QuotaExceeded) if config.segment_bytes > SHORT_SEGMENT_BYTES => {
+                (pool.make_short(SHORT_SEGMENT_BYTES)?, SHORT_SEGMENT_BYTES)
+            }
+            spare => (spare?, config.segment_bytes),
+        };
         let durable = Lsn(scan.end.0 - 1);
-        let header = SegmentHeader { epoch, number, first: scan.end, durable, segment_bytes: config.segment_bytes };
+        let header = SegmentHeader { epoch, number, first: scan.end, durable, segment_bytes };
         file.write_at(&header.encode(), 0)?;
         file.sync_data()?;
         disk.rename(&spare_path(dir, serial), &segment_path(dir, number))?;
@@ -98,6 +109,7 @@ impl Writer {
             next: scan.end,
             number,
             file,
+            segment_bytes,
             first: scan.end,
             offset: HEADER_BYTES,
             full: scan.segments.iter().cloned().collect(),
@@ -189,7 +201,7 @@ impl Writer {
     }
 
     fn ensure_space(&mut self, pool: &Pool, class: SpaceClass, bytes: u64, durable: Lsn) -> Result<()> {
-        let left = self.config.segment_bytes - self.offset;
+        let left = self.segment_bytes - self.offset;
         if bytes > left {
             return self.roll(pool, class, durable);
         }
@@ -224,6 +236,7 @@ impl Writer {
         self.full.push_back(Scanned { header: self.current_header(), end: self.next });
         self.unsynced.push(std::mem::replace(&mut self.file, file));
         self.number = number;
+        self.segment_bytes = self.config.segment_bytes;
         self.first = self.next;
         self.offset = HEADER_BYTES;
         Ok(())
@@ -236,7 +249,7 @@ impl Writer {
             number: self.number,
             first: self.first,
             durable: Lsn(0),
-            segment_bytes: self.config.segment_bytes,
+            segment_bytes: self.segment_bytes,
         }
     }
 

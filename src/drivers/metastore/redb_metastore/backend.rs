@@ -13,6 +13,8 @@ use parking_lot::Mutex;
 use redb::{BackendError, StorageBackend, StorageError};
 use rustix::fs::FlockOperation;
 
+use super::SharedReserve;
+
 /// The state of a database's file that redb does not expose. Shared with the backend.
 pub struct FileStatus {
     path: PathBuf,
@@ -22,6 +24,8 @@ pub struct FileStatus {
     moved_bytes: AtomicU64,
     /// Whether corruption has been detected.
     damaged: AtomicBool,
+    /// Where a write gets space on a full disk.
+    pub reserve: Mutex<Option<SharedReserve>>,
 }
 
 /// A failed file operation.
@@ -61,6 +65,7 @@ impl FileStatus {
             failure: Mutex::default(),
             moved_bytes: AtomicU64::new(0),
             damaged: AtomicBool::new(false),
+            reserve: Mutex::default(),
         })
     }
 
@@ -146,6 +151,17 @@ impl FileStatus {
         })
     }
 
+    /// Runs a write of `bytes`, and repeats it with space from the reserve for as long as the disk is full.
+    fn write(&self, bytes: usize, write: impl Fn() -> Result<(), Error>) -> io::Result<()> {
+        loop {
+            let written = write();
+            let is_full = matches!(written, Err(Error::NoSpace | Error::QuotaExceeded));
+            if !is_full || !self.reserve.lock().as_ref().is_some_and(|reserve| reserve.0.lock().draw(bytes as u64)) {
+                return self.done(Operation::Write, written);
+            }
+        }
+    }
+
     fn moved(&self, bytes: usize) {
         self.moved_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
@@ -171,7 +187,15 @@ impl StorageBackend for RedbBackend {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.done(Operation::Write, self.0.file.set_len(len))
+        let before = self.0.file.allocated_bytes().unwrap_or(0);
+        self.0.write(0, || self.0.file.set_len(len))?;
+        if let Some(reserve) = &*self.0.reserve.lock()
+            && let Ok(after) = self.0.file.allocated_bytes()
+            && after < before
+        {
+            reserve.0.lock().take_back(before - after);
+        }
+        Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -180,7 +204,7 @@ impl StorageBackend for RedbBackend {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.0.moved(data.len());
-        self.0.done(Operation::Write, self.0.file.write_at(data, offset))
+        self.0.write(data.len(), || self.0.file.write_at(data, offset))
     }
 
     fn close(&self) -> io::Result<()> {

@@ -10,19 +10,21 @@ use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ports::disk::{Disk, DiskFile};
 use nexus_kernel::ports::metastore::{Durability, Table, Visitor, WriteBatch};
+use nexus_kernel::util::work;
 use redb::{
-    CommitError, Database, DatabaseError, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable,
-    StorageError, TableDefinition, TableError, TransactionError,
+    CommitError, CompactionError, Database, DatabaseError, ReadOnlyTable, ReadTransaction, ReadableDatabase,
+    ReadableTable, StorageError, TableDefinition, TableError, TransactionError,
 };
 
-use super::RedbOptions;
 use super::backend::{Failure, FileStatus, RedbBackend, damaged};
 use super::scratch_file::ScratchFile;
+use super::{RedbOptions, SharedReserve};
 
 /// The format that this build writes, and the only one that it reads.
 const FORMAT: u64 = 1;
@@ -38,6 +40,10 @@ fn raw(table: Table) -> RawTable {
 pub struct RedbDatabase {
     database: Option<Database>,
     status: Arc<FileStatus>,
+    /// Each read transaction has a reference.
+    readers: Arc<()>,
+    /// The size of the records deleted since [`RedbDatabase::unused_bytes`], or the maximum before its first call.
+    deleted_bytes: AtomicU64,
 }
 
 /// Whether to verify the whole file when opening it.
@@ -52,6 +58,7 @@ pub enum Verify {
 pub struct Tables {
     tables: [ReadOnlyTable<&'static [u8], &'static [u8]>; Table::ALL.len()],
     status: Arc<FileStatus>,
+    _reader: Arc<()>,
 }
 
 impl RedbDatabase {
@@ -124,7 +131,49 @@ impl RedbDatabase {
             Ok(Err(error)) => return Err(database_error(&status, error)),
             Err(_) => return Err(status.damaged(&"it can't be read")),
         };
-        Ok(RedbDatabase { database: Some(database), status })
+        let deleted_bytes = AtomicU64::new(u64::MAX);
+        Ok(RedbDatabase { database: Some(database), status, readers: Arc::default(), deleted_bytes })
+    }
+
+    /// Lets writes take space from `reserve` when the disk is full.
+    pub fn draw_on(&self, reserve: &SharedReserve) {
+        *self.status.reserve.lock() = Some(reserve.clone());
+    }
+
+    /// The number of open read transactions.
+    pub fn readers(&self) -> usize {
+        Arc::strong_count(&self.readers) - 1
+    }
+
+    /// The size of the records that were deleted since the unused space was last measured.
+    pub fn deleted_bytes(&self) -> u64 {
+        self.deleted_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Starts to count [`RedbDatabase::deleted_bytes`] anew.
+    pub fn forget_deletions(&self) {
+        self.deleted_bytes.store(0, Ordering::Relaxed);
+    }
+
+    /// Measures the disk space of the free pages. That reads the whole file.
+    pub fn unused_bytes(&self) -> Result<u64> {
+        self.forget_deletions();
+        let stats = self.guard(|database| {
+            let txn = database.begin_write().map_err(|e| transaction_error(&self.status, e))?;
+            txn.stats().map_err(|e| self.status.error(e))
+        })?;
+        Ok(self.file().allocated_bytes()?.saturating_sub(stats.allocated_pages() * stats.page_size() as u64))
+    }
+
+    /// Moves the pages to the start of the file, and truncates it. There must be no read transaction.
+    pub fn compact(&mut self) -> Result<()> {
+        let Some(database) = &mut self.database else { return Ok(()) };
+        match catch_unwind(AssertUnwindSafe(|| database.compact())) {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(CompactionError::Storage(error))) => Err(self.status.error(error)),
+            Ok(Err(error)) => Err(self.status.io(&error)),
+            Err(_) => Err(self.status.damaged(&"a page is malformed")),
+        }
     }
 
     /// The underlying file.
@@ -143,7 +192,7 @@ impl RedbDatabase {
     pub fn tables(&self) -> Result<Tables> {
         self.guard(|database| {
             let txn = database.begin_read().map_err(|error| transaction_error(&self.status, error))?;
-            Tables::open(&txn, &self.status)
+            Tables::open(&txn, &self.status, &self.readers)
         })
     }
 
@@ -162,6 +211,7 @@ impl RedbDatabase {
                     txn.set_durability(redb::Durability::None).map_err(|error| self.status.io(&error))?
                 }
             }
+            let mut deleted_bytes = 0;
             for table in Table::ALL {
                 let writes = batches.clone().into_iter().flat_map(|batch| batch.writes.iter());
                 let mut writes = writes.filter(|(other, _, _)| *other == table).peekable();
@@ -170,12 +220,14 @@ impl RedbDatabase {
                 }
                 let mut open = txn.open_table(raw(table)).map_err(|e| table_error(&self.status, e))?;
                 for (_, key, value) in writes {
-                    match value {
-                        Some(value) => open.insert(key.as_slice(), value.as_ref()).map_err(|e| self.status.error(e))?,
-                        None => open.remove(key.as_slice()).map_err(|e| self.status.error(e))?,
-                    };
+                    if let Some(value) = value {
+                        open.insert(key.as_slice(), value.as_ref()).map_err(|e| self.status.error(e))?;
+                    } else if let Some(old) = open.remove(key.as_slice()).map_err(|e| self.status.error(e))? {
+                        deleted_bytes += (key.len() + old.value().len()) as u64;
+                    }
                 }
             }
+            self.deleted_bytes.store(self.deleted_bytes().saturating_add(deleted_bytes), Ordering::Relaxed);
             {
                 let mut own = txn.open_table(META_TABLE).map_err(|e| table_error(&self.status, e))?;
                 own.insert("commit", commits).map_err(|e| self.status.error(e))?;
@@ -293,11 +345,11 @@ fn database_error(status: &FileStatus, error: DatabaseError) -> Error {
 }
 
 impl Tables {
-    fn open(txn: &ReadTransaction, status: &Arc<FileStatus>) -> Result<Tables> {
+    fn open(txn: &ReadTransaction, status: &Arc<FileStatus>, readers: &Arc<()>) -> Result<Tables> {
         let open = |table: Table| txn.open_table(raw(table)).map_err(|error| table_error(status, error));
         let [a, b, c, d, e, f, g, h, i] = Table::ALL;
         let tables = [open(a)?, open(b)?, open(c)?, open(d)?, open(e)?, open(f)?, open(g)?, open(h)?, open(i)?];
-        Ok(Tables { tables, status: status.clone() })
+        Ok(Tables { tables, status: status.clone(), _reader: readers.clone() })
     }
 
     fn table(&self, table: Table) -> Result<&ReadOnlyTable<&'static [u8], &'static [u8]>> {
@@ -312,6 +364,7 @@ impl Tables {
     /// The value at `key`.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         let table = self.table(table)?;
+        work::count_records(1);
         match catch_unwind(AssertUnwindSafe(|| ReadableTable::get(table, key))) {
             Ok(Ok(value)) => Ok(value.map(|value| Bytes::copy_from_slice(value.value()))),
             Ok(Err(error)) => Err(self.status.error(error)),
@@ -331,6 +384,7 @@ impl Tables {
                     Order::Descending => range.next_back(),
                 };
                 let Some((key, value)) = pair.transpose()? else { return Ok(()) };
+                work::count_records(1);
                 visiting = true;
                 let flow = visit(key.value(), value.value());
                 visiting = false;

@@ -10,6 +10,7 @@ mod backend;
 mod database;
 mod reserve;
 mod scratch_file;
+mod space;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -18,13 +19,15 @@ use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ports::disk::{Disk, DiskFile, replace_on_disk};
 use nexus_kernel::ports::metastore::{
-    Durability, MetaRead, MetaSnapshot, Metastore, MetastoreStats, Table, Visitor, WriteBatch,
+    Durability, MetaRead, MetaSnapshot, Metastore, MetastoreStats, PendingWrites, SpaceClaim, Table, Visitor,
+    WriteBatch,
 };
 use parking_lot::{Mutex, RwLock};
 
 use backend::damaged;
 use database::{Order, RedbDatabase, Tables, Verify};
-pub use reserve::SharedReserve;
+pub use reserve::{ReserveLoan, SharedReserve};
+use space::ReserveShare;
 
 /// The limit on retained batches. Beyond it, a buffered commit is made durable.
 const RETAINED_BYTES: usize = 32 << 20;
@@ -37,7 +40,7 @@ pub struct RedbOptions {
     /// A file up to this size is verified completely when it is opened, which takes about 0.06 s per 100 MiB in RAM. In
     /// a larger file, corruption is detected on access.
     pub verify_up_to_bytes: u64,
-    /// Disk space to reserve, so that commits that free space still succeed on a full disk.
+    /// Disk space to reserve, so that commits that free space still succeed on a full disk. Pending commits add to it.
     pub reserve_bytes: u64,
 }
 
@@ -58,6 +61,8 @@ struct Inner {
     options: RedbOptions,
     writer: Mutex<Writer>,
     current: RwLock<Arc<RedbSnapshot>>,
+    /// `None` if the metastore is read-only. It is apart from `writer`, since changes are admitted during a commit.
+    share: Mutex<Option<ReserveShare>>,
 }
 
 /// The state of the single writer.
@@ -75,8 +80,6 @@ struct Writer {
     retained_bytes: usize,
     /// Why commits are rejected, if they are.
     refused: Option<Error>,
-    /// `None` if the metastore is read-only.
-    reserve: Option<SharedReserve>,
 }
 
 /// The state after one commit.
@@ -114,6 +117,7 @@ impl RedbMetastore {
         reserve: Option<SharedReserve>,
     ) -> Result<RedbMetastore> {
         let tables = database.tables()?;
+        let share = reserve.map(|reserve| ReserveShare::new(reserve, &database));
         let writer = Writer {
             file: database.file(),
             database: Some(database),
@@ -121,14 +125,14 @@ impl RedbMetastore {
             newest,
             retained: Vec::new(),
             retained_bytes: 0,
-            refused: reserve.is_none().then_some(Error::ReadOnly),
-            reserve,
+            refused: share.is_none().then_some(Error::ReadOnly),
         };
         let inner = Arc::new_cyclic(|inner| Inner {
             disk,
             path: path.to_owned(),
             options,
             writer: Mutex::new(writer),
+            share: Mutex::new(share),
             current: RwLock::new(Arc::new(RedbSnapshot { tables, commit: newest, inner: inner.clone() })),
         });
         Ok(RedbMetastore { inner })
@@ -161,7 +165,9 @@ impl RedbMetastore {
     /// Uses `reserve` on a full disk. For a metastore that was opened without a reserve of its own.
     #[doc(hidden)]
     pub fn with_reserve(self, reserve: SharedReserve) -> RedbMetastore {
-        self.inner.writer.lock().reserve = Some(reserve);
+        if let Some(database) = &self.inner.writer.lock().database {
+            *self.inner.share.lock() = Some(ReserveShare::new(reserve, database));
+        }
         self
     }
 
@@ -194,24 +200,27 @@ impl Metastore for RedbMetastore {
         let (stored_bytes, cache_bytes) = current.tables.sizes(self.inner.options.cache_bytes)?;
         Ok(MetastoreStats { stored_bytes, cache_bytes })
     }
+
+    fn reserve(&self, pending: PendingWrites, claim: SpaceClaim) -> Result<()> {
+        self.inner.share.lock().as_mut().map_or(Ok(()), |share| share.claim(pending, claim))
+    }
+
+    fn shrink(&self) -> Result<()> {
+        self.inner.shrink(&mut self.inner.writer.lock()).map(drop)
+    }
 }
 
 impl Inner {
     fn commit(&self, batch: &WriteBatch, durability: Durability) -> Result<()> {
         let mut writer = self.writer.lock();
         let done = match self.commit_once(&mut writer, batch, durability) {
-            Err(Error::NoSpace | Error::QuotaExceeded)
-                if writer.reserve.as_ref().is_some_and(|reserve| reserve.0.lock().release_for(batch)) =>
-            {
+            Err(Error::NoSpace | Error::QuotaExceeded) if self.shrink(&mut writer) == Ok(true) => {
                 self.commit_once(&mut writer, batch, durability)
             }
             done => done,
         };
-        if done.is_ok()
-            && durability == Durability::Durable
-            && let Some(reserve) = &writer.reserve
-        {
-            reserve.0.lock().make();
+        if durability == Durability::Durable {
+            self.note_size(&writer);
         }
         done
     }
@@ -304,6 +313,9 @@ impl Inner {
                         format!("the metastore {} contains a commit that was reported as failed", self.path.display());
                     writer.refuse(&self.path, &Error::Io(text));
                 }
+                if let Some(reserve) = self.shared_reserve() {
+                    database.draw_on(&reserve);
+                }
                 self.replay(writer, &database, held)?;
                 writer.file = database.file();
                 writer.database = Some(database);
@@ -381,7 +393,7 @@ impl Inner {
             Ok(current)
         } else {
             Err(Error::Unavailable(format!(
-                "a read transaction on the metastore {} was lost in a failure",
+                "a long read of the metastore {} was ended, because its disk ran short of space or failed",
                 self.path.display()
             )))
         }

@@ -1,22 +1,33 @@
-//! Reserves space on the metastore's disk with a placeholder file.
+//! Reserves space on the metastore's disk with a placeholder file, so that every accepted change can be committed.
 //!
-//! Deleting files frees their space only after a metastore commit, which itself needs space. On a full disk the
-//! placeholder is deleted first, and it is recreated once there is space again.
+//! The placeholder has a fixed *base*, and grows by what the pending commits may need, their *claims*. A write to the
+//! metastore that finds the disk full takes its space out of the placeholder, a little at a time, so that another
+//! program cannot take it first.
+//!
+//! A change that adds metadata is refused unless the base stays whole. Deleting files needs space too, before it frees
+//! any, and that is what the base is for. With a base of 8 MiB on a disk that is otherwise full, creating a file fails,
+//! and deletions are committed about 500 records at a time.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nexus_kernel::error::Error;
-use nexus_kernel::model::history_keys::{OVERLAY, PIN, SAVED, SNAPSHOT, STAGED};
-use nexus_kernel::ports::disk::Disk;
-use nexus_kernel::ports::metastore::{Table, WriteBatch};
+use nexus_kernel::error::{Error, Result};
+use nexus_kernel::ports::disk::{Disk, DiskFile, DiskSpace};
+use nexus_kernel::ports::metastore::SpaceClaim;
 use parking_lot::Mutex;
 
-/// The reserve is created only if this multiple of its size is available.
-const FREE_SPACE_FACTOR: u64 = 8;
-
-/// The reserve is at most the disk's size divided by this.
-const MAX_PART_OF_DISK: u64 = 64;
+/// The base is at most the disk's size divided by this.
+const BASE_PART_OF_DISK: u64 = 32;
+/// New metadata leaves this part of the disk free, for the collector's copies and for small files.
+const FLOOR_PART_OF_DISK: u64 = 40;
+const MAX_FLOOR_BYTES: u64 = 32 << 20;
+/// The most that the placeholder grows beyond what is claimed.
+const MAX_STEP_BYTES: u64 = 8 << 20;
+/// The least that a write takes out of the placeholder.
+const DRAW_BYTES: u64 = 64 << 10;
+const BLOCK_BYTES: u64 = 4096;
+/// The free space that opening a volume needs for its small files.
+const OPENING_BYTES: u64 = 256 << 10;
 
 /// A reserve that several metastores on one disk can use.
 #[doc(hidden)]
@@ -30,99 +41,266 @@ impl SharedReserve {
     }
 }
 
+/// Space that a reserve has given up so that a volume can be opened on a full disk. Dropping it takes back what is left.
+#[doc(hidden)]
+pub struct ReserveLoan {
+    file: Arc<dyn DiskFile>,
+    original_bytes: u64,
+}
+
+impl ReserveLoan {
+    /// Frees a little of the reserve at `stem`, if its disk is full.
+    pub fn take(disk: &dyn Disk, stem: &Path) -> Option<ReserveLoan> {
+        let lacking = OPENING_BYTES.checked_sub(disk.space(directory_of(stem)).ok()?.available)?;
+        let file = disk.open(&placeholder_path(stem)).ok()?;
+        let original_bytes = file.len().ok()?;
+        file.set_len(original_bytes.saturating_sub(lacking)).ok()?;
+        Some(ReserveLoan { file, original_bytes })
+    }
+}
+
+impl Drop for ReserveLoan {
+    fn drop(&mut self) {
+        const STEP_BYTES: u64 = 16 << 10;
+        while let Ok(len) = self.file.len()
+            && len < self.original_bytes
+            && grow(&*self.file, len, self.original_bytes.min(len + STEP_BYTES)).is_ok()
+        {}
+    }
+}
+
 /// A placeholder file next to the metastore's.
 pub struct Reserve {
     disk: Arc<dyn Disk>,
-    dir: PathBuf,
     path: PathBuf,
-    bytes: u64,
-    held: bool,
+    file: Option<Arc<dyn DiskFile>>,
+    base: u64,
+    /// The length of the placeholder.
+    held: u64,
+    /// The sum of the claims of all metastores.
+    claims: u64,
+    refusals: u64,
+    /// Whether a commit has happened since the placeholder's size was last chosen.
+    is_unsettled: bool,
+    /// Whether the file system cannot allocate space ahead. Free space then counts as if it were held.
+    is_nominal: bool,
 }
 
 impl Reserve {
-    /// Opens or creates the reserve of the metastore at `metastore`.
+    /// Opens or creates the reserve of the metastore at `metastore`. With 0 `bytes` it holds and refuses nothing.
     pub fn open(disk: Arc<dyn Disk>, metastore: &Path, bytes: u64) -> Reserve {
-        let mut path = metastore.as_os_str().to_owned();
-        path.push(".reserve");
-        let path = PathBuf::from(path);
-        let dir = metastore.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let bytes = bytes.min(disk.space(dir).map_or(0, |space| space.total / MAX_PART_OF_DISK));
-        // In a copy of the data directory, the file may be sparse and reserve nothing.
-        let held = bytes > 0
-            && disk.open(&path).is_ok_and(|file| file.len() == Ok(bytes) && file.allocated_bytes() == Ok(bytes));
-        let mut reserve = Reserve { disk, dir: dir.to_owned(), path, bytes, held };
-        if !held {
-            reserve.release();
-            reserve.make();
+        let path = placeholder_path(metastore);
+        let base = bytes.min(disk.space(directory_of(&path)).map_or(0, |space| space.total / BASE_PART_OF_DISK));
+        let file = disk.open(&path).ok().filter(|_| base > 0);
+        if let Some(file) = &file
+            && file.allocated_bytes().is_ok_and(|allocated| file.len().is_ok_and(|len| allocated < len))
+        {
+            // In a copy of the data directory, the file may be sparse and reserve nothing.
+            let _ = file.set_len(0);
         }
+        let mut reserve =
+            Reserve { disk, path, file, base, held: 0, claims: 0, refusals: 0, is_unsettled: false, is_nominal: false };
+        reserve.settle();
         reserve
     }
 
-    /// Creates the file if it is missing and there is plenty of space. A failure only means that there is no reserve.
-    pub fn make(&mut self) {
-        if self.held || self.bytes == 0 {
-            return;
+    /// Replaces a metastore's claim of `old` bytes by one of `new` bytes. On an error it keeps the old one.
+    pub fn claim(&mut self, old: u64, new: u64, claim: SpaceClaim) -> Result<()> {
+        self.claims = self.claims - old + new;
+        if self.is_unsettled {
+            self.settle();
         }
-        let available = self.disk.space(&self.dir).map_or(0, |space| space.available);
-        if available < self.bytes.saturating_mul(FREE_SPACE_FACTOR) {
-            return;
+        let covered = self.cover(claim);
+        if covered.is_err() {
+            self.claims = self.claims - new + old;
+            self.refusals += u64::from(claim == SpaceClaim::Growth);
         }
-        let made = self.disk.create(&self.path).and_then(|file| file.allocate(0, self.bytes));
-        match made {
-            Ok(()) => self.held = true,
-            Err(error) => {
-                tracing::debug!("cannot reserve disk space in {}: {error}", self.path.display());
-                self.release();
-            }
+        covered
+    }
+
+    /// Ends a metastore's claim.
+    pub fn release(&mut self, bytes: u64) {
+        self.claims -= bytes;
+    }
+
+    /// Records a durable commit, which may have used some of the disk or of the placeholder.
+    pub fn committed(&mut self) {
+        if self.held < self.base {
+            self.settle();
+        }
+        // The claim still includes what was committed, until its zone renews it.
+        self.is_unsettled = true;
+    }
+
+    /// Refills the base with `bytes` that a metastore has just freed, before another program takes them. It does not ask
+    /// for the free space, which stays at zero on ext4 while the blocks for root are in use.
+    pub fn take_back(&mut self, bytes: u64) {
+        if self.held < self.base {
+            self.measure();
+            // The file system may need a block for the new extent.
+            let _ = self.resize(self.base.min(self.held + bytes.saturating_sub(BLOCK_BYTES)).max(self.held));
         }
     }
 
-    /// Releases the reserve if `batch` frees space. Returns whether anything was released.
-    pub fn release_for(&mut self, batch: &WriteBatch) -> bool {
-        let frees = |table: &Table, key: &[u8]| match table {
-            Table::Inode | Table::Extent | Table::Blob => true,
-            Table::Sys => matches!(key.first(), Some(&(SNAPSHOT | SAVED | PIN | OVERLAY | STAGED))),
-            _ => false,
+    /// The number of changes that were refused because they add metadata.
+    pub fn refusals(&self) -> u64 {
+        self.refusals
+    }
+
+    /// Whether the disk has no room for new metadata, even once all that is pending has been committed.
+    pub fn is_short(&self) -> bool {
+        self.base > 0 && self.space().is_ok_and(|space| self.affordable(&space) < self.base + self.slack())
+    }
+
+    /// Frees space for a write of `bytes`. Returns `false` if there is none left.
+    pub fn draw(&mut self, bytes: u64) -> bool {
+        self.measure();
+        self.file.is_some() && self.held > 0 && self.resize(self.held.saturating_sub(bytes.max(DRAW_BYTES))).is_ok()
+    }
+
+    /// Makes the placeholder large enough for the claims, and for what a change of this kind must leave.
+    fn cover(&mut self, claim: SpaceClaim) -> Result<()> {
+        let needed = match claim {
+            SpaceClaim::Growth => self.base + self.claims.max(self.slack()),
+            SpaceClaim::Limited => self.base / 2 + self.claims,
+            // Half of what is left always remains for the next commit.
+            SpaceClaim::Essential => 2 * self.claims,
         };
-        self.held
-            && batch.writes.iter().any(|(table, key, value)| value.is_none() && frees(table, key))
-            && self.release()
+        if self.base == 0 || needed <= self.held {
+            return Ok(());
+        }
+        self.measure();
+        let space = self.space()?;
+        let limit = if claim == SpaceClaim::Growth { self.affordable(&space) } else { self.obtainable(&space) };
+        if needed > limit {
+            return Err(Error::NoSpace);
+        }
+        let step = (self.claims / 4).clamp(self.slack().min(MAX_STEP_BYTES), MAX_STEP_BYTES);
+        let generous = (needed + step).min(self.affordable(&space));
+        // A quota can refuse what statfs has offered.
+        self.resize(generous.max(needed)).or_else(|_| self.resize(needed))
     }
 
-    fn release(&mut self) -> bool {
-        self.held = false;
-        match self.disk.remove(&self.path) {
-            Ok(()) => true,
-            Err(Error::NotFound) => false,
-            Err(error) => {
-                tracing::warn!("cannot remove {}: {error}", self.path.display());
-                false
-            }
+    /// Gives the placeholder the size that the claims and the free space call for.
+    fn settle(&mut self) {
+        self.is_unsettled = false;
+        if self.base == 0 {
+            return;
+        }
+        self.measure();
+        let Ok(space) = self.space() else { return };
+        let wanted = self.base + self.claims.max(self.slack());
+        let promised = self.held.min(self.base.max(self.claims));
+        let refilled = self.base.min(self.obtainable(&space).saturating_sub(OPENING_BYTES));
+        let bytes = wanted.min(self.affordable(&space)).max(promised).max(refilled);
+        if let Err(error) = self.resize(bytes) {
+            tracing::debug!("cannot reserve disk space in {}: {error}", self.path.display());
         }
     }
+
+    /// The room for claims that is held even without any, so that small commits need not resize the placeholder.
+    fn slack(&self) -> u64 {
+        self.base / 4
+    }
+
+    /// The size that the placeholder would have if it took all free space.
+    fn obtainable(&self, space: &DiskSpace) -> u64 {
+        space.available.saturating_add(if self.is_nominal { 0 } else { self.held })
+    }
+
+    /// The largest size that leaves the floor free.
+    fn affordable(&self, space: &DiskSpace) -> u64 {
+        self.obtainable(space).saturating_sub(MAX_FLOOR_BYTES.min(space.total / FLOOR_PART_OF_DISK))
+    }
+
+    fn space(&self) -> Result<DiskSpace> {
+        self.disk.space(directory_of(&self.path))
+    }
+
+    /// Reads the placeholder's length, which a [`ReserveLoan`] can change.
+    fn measure(&mut self) {
+        if let Some(file) = self.file.as_ref().filter(|_| !self.is_nominal) {
+            self.held = file.len().unwrap_or(self.held);
+        }
+    }
+
+    fn resize(&mut self, bytes: u64) -> Result<()> {
+        if bytes != self.held && !self.is_nominal {
+            let file = match &self.file {
+                Some(file) => file,
+                None => self.file.insert(self.disk.create(&self.path)?),
+            };
+            match if bytes < self.held { file.set_len(bytes) } else { grow(&**file, self.held, bytes) } {
+                Err(Error::NotSupported) => self.is_nominal = true,
+                Err(Error::QuotaExceeded) => return Err(Error::NoSpace),
+                resized => resized?,
+            }
+        }
+        self.held = bytes;
+        Ok(())
+    }
+}
+
+/// Extends a placeholder of `len` bytes. A failed allocation keeps what it got, so that is given back.
+fn grow(file: &dyn DiskFile, len: u64, new_len: u64) -> Result<()> {
+    file.allocate(len, new_len - len).inspect_err(|_| drop(file.set_len(len)))
+}
+
+fn placeholder_path(stem: &Path) -> PathBuf {
+    let mut path = stem.as_os_str().to_owned();
+    path.push(".reserve");
+    PathBuf::from(path)
+}
+
+fn directory_of(file: &Path) -> &Path {
+    file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::RealDisk;
+    use crate::disk::{RealDisk, SimDisk};
+
+    const MIB: u64 = 1 << 20;
 
     #[test]
-    fn freeing_history_releases_the_reserve() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut reserve = Reserve::open(Arc::new(RealDisk::new()), &dir.path().join("meta"), 1 << 20);
-        let delete = |key: &[u8]| WriteBatch { expect: Vec::new(), writes: vec![(Table::Sys, key.into(), None)] };
-        assert!(!reserve.release_for(&delete(b"lock/1")));
-        assert!(reserve.release_for(&delete(&[SAVED, 1])));
+    fn on_a_full_disk_only_deletions_may_use_the_whole_base() {
+        let disk = SimDisk::new();
+        disk.set_capacity(Some(64 * MIB));
+        let mut reserve = Reserve::open(Arc::new(disk.clone()), Path::new("/meta"), MIB);
+        reserve.claim(0, 10 * MIB, SpaceClaim::Growth).unwrap();
+        assert!(disk.used_bytes() >= 11 * MIB, "the claim is not held");
+        reserve.committed();
+        reserve.claim(10 * MIB, 0, SpaceClaim::Essential).unwrap();
+        assert_eq!(disk.used_bytes(), MIB + MIB / 4);
+
+        disk.create(Path::new("/other")).unwrap().allocate(0, 64 * MIB - disk.used_bytes()).unwrap();
+        assert!(reserve.is_short());
+        assert_eq!(reserve.claim(0, MIB / 2, SpaceClaim::Growth), Err(Error::NoSpace));
+        assert_eq!(reserve.claim(0, MIB, SpaceClaim::Limited), Err(Error::NoSpace));
+        reserve.claim(0, MIB / 2, SpaceClaim::Essential).unwrap();
+        assert!(reserve.draw(4096));
+        assert_eq!(disk.space(Path::new("/")).unwrap().available, DRAW_BYTES);
+    }
+
+    #[test]
+    fn a_loan_is_taken_back_as_far_as_it_was_not_used() {
+        let disk = SimDisk::new();
+        disk.set_capacity(Some(64 * MIB));
+        drop(Reserve::open(Arc::new(disk.clone()), Path::new("/meta"), MIB));
+        disk.set_capacity(Some(disk.used_bytes()));
+        let loan = ReserveLoan::take(&disk, Path::new("/meta")).unwrap();
+        disk.create(Path::new("/small")).unwrap().allocate(0, 64 << 10).unwrap();
+        drop(loan);
+        assert_eq!(disk.open(Path::new("/meta.reserve")).unwrap().len(), Ok(MIB + MIB / 4 - (64 << 10)));
     }
 
     #[test]
     fn a_reserve_that_a_copy_turned_into_a_hole_is_allocated_again() {
-        const BYTES: u64 = 1 << 20;
         let (dir, disk) = (tempfile::tempdir().unwrap(), Arc::new(RealDisk::new()));
         let path = dir.path().join("meta.reserve");
-        disk.create(&path).unwrap().set_len(BYTES).unwrap();
-        assert!(Reserve::open(disk.clone(), &dir.path().join("meta"), BYTES).held);
-        assert_eq!(disk.open(&path).unwrap().allocated_bytes(), Ok(BYTES));
+        disk.create(&path).unwrap().set_len(MIB).unwrap();
+        drop(Reserve::open(disk.clone(), &dir.path().join("meta"), MIB));
+        assert!(disk.open(&path).unwrap().allocated_bytes().unwrap() >= MIB);
     }
 }

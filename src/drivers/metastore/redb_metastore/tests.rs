@@ -309,36 +309,43 @@ fn enospc_at_any_operation_changes_nothing_and_is_recoverable() {
     assert!(healed > 3 && refused == 2, "{healed} healed, {refused} refused");
 }
 
-/// On a full disk, a commit that frees space uses the reserve. The reserve is recreated once there is space.
+/// Whatever has been admitted can be committed, even if another program then takes the rest of the disk. Deleting it
+/// gives the disk its space back, although a reader holds on to an earlier state.
 #[test]
-fn deletions_succeed_on_a_full_disk() {
+fn a_full_disk_commits_what_it_has_admitted_and_gets_the_space_of_deletions_back() {
     let simulated = Simulated::new();
+    let disk = &simulated.0;
+    disk.set_capacity(Some(32 << 20));
     let reserved = || RedbOptions { reserve_bytes: 1 << 20, ..options() };
     let open =
         |disk: &SimDisk| RedbMetastore::open_or_create(Arc::new(disk.clone()), Path::new(PATH), reserved()).unwrap();
-    let reserve = Path::new("/zone/meta.redb.reserve");
-    let store = open(&simulated.0);
-    let fill = |round: u64| {
-        let writes = (0..500).flat_map(|key| put(round * 1000 + key, &[round as u8; 300]).writes).collect();
-        store.commit(&WriteBatch { expect: vec![], writes }, Durability::Durable)
-    };
-    fill(1).unwrap();
-    simulated.0.set_capacity(Some(simulated.0.used_bytes()));
-    let full = (2..20).find(|round| fill(*round).is_err()).unwrap();
-    assert_eq!(fill(full), Err(Error::NoSpace));
-    assert!(simulated.0.open(reserve).is_ok(), "a commit that frees nothing must not use the reserve");
-    let delete = |range: std::ops::Range<u64>| {
-        let writes = range.map(|key| (Table::Inode, Key::from_slice(&key.to_be_bytes()), None)).collect();
-        store.commit(&WriteBatch { expect: vec![], writes }, Durability::Durable)
-    };
-    delete(1000..1500).unwrap();
-    assert_eq!(value(&store, 1001), None);
-    assert!(simulated.0.open(reserve).is_err(), "the reserve was not needed");
-    simulated.0.set_capacity(None);
-    fill(full).unwrap();
-    assert!(simulated.0.open(reserve).is_ok(), "the reserve did not come back");
-    drop(store);
-    assert_eq!(value(&open(&simulated.0.power_cut(1)), full * 1000 + 1).unwrap(), vec![full as u8; 300]);
+    let store = open(disk);
+    let commit = |writes| store.commit(&WriteBatch { expect: vec![], writes }, Durability::Durable).unwrap();
+    let pending = PendingWrites { records: 50, bytes: 50 * 3000 };
+    let keys = |round: u64| (0..50).map(move |key| key * 1000 + round);
+    let mut rounds = 0;
+    while store.reserve(pending, SpaceClaim::Growth).is_ok() {
+        let other = disk.create(Path::new("/other")).unwrap();
+        other.allocate(0, disk.space(Path::new("/")).unwrap().available).unwrap();
+        commit(keys(rounds).flat_map(|key| put(key, &[7; 2900]).writes).collect());
+        other.set_len(0).and_then(|()| disk.remove(Path::new("/other"))).unwrap();
+        rounds += 1;
+    }
+    assert!(rounds > 100, "only {rounds} commits were admitted");
+
+    let old_reader = store.snapshot().unwrap();
+    for round in 1..rounds {
+        if store.reserve(PendingWrites { records: 50, bytes: 0 }, SpaceClaim::Essential).is_err() {
+            store.shrink().unwrap();
+        }
+        commit(keys(round).map(|key| (Table::Inode, Key::from_slice(&key.to_be_bytes()), None)).collect());
+    }
+    store.shrink().unwrap();
+    store.reserve(pending, SpaceClaim::Growth).unwrap();
+    assert!(disk.used_bytes() < 16 << 20, "{} bytes are still in use", disk.used_bytes());
+    drop((old_reader, store));
+    let reopened = open(&disk.power_cut(1));
+    assert_eq!((value(&reopened, 1000).unwrap().len(), value(&reopened, 1001)), (2900, None));
 }
 
 /// While the disk rejects all writes, the durable state stays readable, even if it is only partly cached.

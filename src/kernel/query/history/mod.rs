@@ -1,6 +1,7 @@
 //! Queries on snapshots and branches: their records, their states, and what differs between them.
 
 mod branch_view;
+mod epochs;
 mod layers;
 mod pins;
 mod retention;
@@ -21,8 +22,9 @@ use crate::ports::zone::Zone;
 use crate::query::scan::pages_between;
 
 pub use branch_view::BranchView;
+pub use epochs::visit_values_saved_in;
 pub use pins::{PlacedPins, follow_pins, pinned_blobs, pins_between, pins_in};
-pub use retention::{SavedValue, SnapshotScope, visit_saved_values, visit_saved_values_of};
+pub use retention::{SavedValue, SnapshotScope, unneeded_history_of, visit_saved_values, visit_saved_values_of};
 pub use snapshot_view::SnapshotView;
 
 /// Runs `query` in a read transaction of `zone` and returns its result.

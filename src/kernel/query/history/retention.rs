@@ -10,8 +10,10 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::{SnapshotView, all_snapshots, collect, head, read};
+use crate::command::Command;
 use crate::error::Result;
 use crate::ids::{Ino, SnapshotId};
+use crate::machine;
 use crate::model::history_keys::{self, NAME, SAVED, SNAPSHOT};
 use crate::model::{NameIndex, Snapshot, SnapshotPoint};
 use crate::ports::metastore::{Key, MetaRead, Table};
@@ -19,7 +21,7 @@ use crate::ports::zone::Zone;
 use crate::query::names::names_of;
 
 /// The number of saved values per read transaction.
-const PAGE_RECORDS: usize = 256;
+pub(super) const PAGE_RECORDS: usize = 256;
 /// The number of answers that are remembered about directories.
 const MAX_REMEMBERED: usize = 1 << 16;
 
@@ -57,15 +59,7 @@ pub fn visit_saved_values_of(
     since: SnapshotId,
     visit: &mut dyn FnMut(Vec<SavedValue>) -> Result<ControlFlow<()>>,
 ) -> Result<()> {
-    let Some((head, mut snapshots)) = read(zone, |state| Ok(head(state)?.zip(Some(all_snapshots(state)?))))? else {
-        return Ok(());
-    };
-    snapshots.retain(selects);
-    if head.snapshots > 0 && head.names != NameIndex::Complete {
-        return Ok(());
-    }
-    let (exact, others): (Vec<_>, Vec<_>) = snapshots.iter().partition(|snapshot| snapshot.is_offline_base());
-    let mut scope = SnapshotScope::new(others.iter().map(|snapshot| snapshot.point), head.is_branch);
+    let Some(mut needs) = Needs::of(zone, selects)? else { return Ok(()) };
     let (mut start, end) = match table {
         Some(table) => (Key::from_slice(&[SAVED, table as u8]), Key::from_slice(&[SAVED, table as u8 + 1])),
         None => history_keys::range(SAVED, &[]),
@@ -84,14 +78,8 @@ pub fn visit_saved_values_of(
                 let after = if previous.0 == stem { previous.1 } else { SnapshotId(0) };
                 previous = (stem, epoch);
                 start = saved.iter().copied().chain([0]).collect();
-                // Later epochs belong to snapshots that this scan does not know.
-                if let Some(ino) = history_keys::owner(table, key).filter(|_| (since..=head.epoch).contains(&epoch)) {
-                    let mut needed_by = scope.containing(state, ino, after, epoch)?;
-                    let sees =
-                        |point: &SnapshotPoint| after < point.id && point.id <= epoch && ino < point.usage.next_ino;
-                    let bases = exact.iter().rev().map(|snapshot| snapshot.point).filter(sees);
-                    needed_by.extend(bases.take(2 - needed_by.len()).map(|point| point.id));
-                    values.push(SavedValue { key: saved, table, ino, value, needed_by });
+                if epoch >= since {
+                    values.extend(needs.judge(state, saved, value, after)?);
                 }
             }
             Ok(())
@@ -100,6 +88,69 @@ pub fn visit_saved_values_of(
             return Ok(());
         }
     }
+}
+
+/// Decides which of a zone's snapshots need a saved value.
+pub(super) struct Needs {
+    /// The zone's epoch when the snapshots were listed.
+    epoch: SnapshotId,
+    scope: SnapshotScope,
+    /// The offline bases, oldest first.
+    bases: Vec<SnapshotPoint>,
+}
+
+impl Needs {
+    /// Considers the snapshots that `selects` accepts. Returns `None` if the zone has no history, or its name index is
+    /// still being built.
+    pub(super) fn of(zone: &dyn Zone, selects: &dyn Fn(&Snapshot) -> bool) -> Result<Option<Needs>> {
+        let Some((head, mut snapshots)) = read(zone, |state| Ok(head(state)?.zip(Some(all_snapshots(state)?))))? else {
+            return Ok(None);
+        };
+        if head.snapshots > 0 && head.names != NameIndex::Complete {
+            return Ok(None);
+        }
+        snapshots.retain(selects);
+        let (bases, others): (Vec<_>, Vec<_>) = snapshots.iter().partition(|snapshot| snapshot.is_offline_base());
+        let scope = SnapshotScope::new(others.iter().map(|snapshot| snapshot.point), head.is_branch);
+        Ok(Some(Needs { epoch: head.epoch, scope, bases: bases.iter().map(|base| base.point).collect() }))
+    }
+
+    /// Judges the value at the key `saved`. `after` is the epoch of the same record's previous saved value, or 0. Returns
+    /// `None` for a value that belongs to a later snapshot than those listed.
+    pub(super) fn judge(
+        &mut self,
+        state: &dyn MetaRead,
+        saved: Key,
+        value: Option<Bytes>,
+        after: SnapshotId,
+    ) -> Result<Option<SavedValue>> {
+        let (table, key, epoch) = history_keys::parse_saved(&saved)?;
+        let Some(ino) = history_keys::owner(table, key).filter(|_| epoch <= self.epoch) else { return Ok(None) };
+        let mut needed_by = self.scope.containing(state, ino, after, epoch)?;
+        let sees = |point: &&SnapshotPoint| after < point.id && point.id <= epoch && ino < point.usage.next_ino;
+        let bases = self.bases.iter().rev().filter(sees);
+        needed_by.extend(bases.take(2 - needed_by.len()).map(|point| point.id));
+        Ok(Some(SavedValue { key: saved, table, ino, value, needed_by }))
+    }
+}
+
+/// Returns the keys of the values that `command` would save, if there are some and no snapshot has their files.
+#[doc(hidden)]
+pub fn unneeded_history_of(zone: &dyn Zone, command: &Command) -> Result<Option<Vec<Bytes>>> {
+    let Some(mut needs) = Needs::of(zone, &|_| true)? else { return Ok(None) };
+    read(zone, |state| {
+        let mut keys = Vec::new();
+        for (table, key, value) in machine::apply(state, command)?.writes {
+            if table != Table::Sys || key.first() != Some(&SAVED) || value.is_none() {
+                continue;
+            }
+            match needs.judge(state, key, None, SnapshotId(0))? {
+                Some(saved) if saved.needed_by.is_empty() => keys.push(Bytes::copy_from_slice(&saved.key)),
+                _ => return Ok(None),
+            }
+        }
+        Ok((!keys.is_empty()).then_some(keys))
+    })
 }
 
 /// Decides which snapshots contain an inode, as far as the name index tells.

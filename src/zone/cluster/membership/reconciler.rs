@@ -25,6 +25,8 @@ const TICK: Duration = Duration::from_millis(100);
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(2);
 /// Size of the in-memory Raft log above which it is compacted.
 pub(crate) const MAX_LOG_BYTES: usize = 16 << 20;
+/// The same limit when the WAL cannot grow. The entries have to be written again before their segments can be reused.
+const MAX_LOG_BYTES_ON_FULL_DISK: usize = 64 << 10;
 /// Interval between a witness's attempts to transfer leadership.
 const WITNESS_TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum lag, in entries, of a member that is to become leader. It catches up before the transfer.
@@ -71,7 +73,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
             let log = joined.log().clone();
             if joined.is_witness() {
                 witness::compact_log(&joined).await;
-            } else if log.bytes() > MAX_LOG_BYTES {
+            } else if log.bytes() > if log.lacks_room() { MAX_LOG_BYTES_ON_FULL_DISK } else { MAX_LOG_BYTES } {
                 joined.zone().group().compact().await;
             }
             if joined.zone().group().status().role == Role::Leader

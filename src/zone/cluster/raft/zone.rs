@@ -391,7 +391,11 @@ impl Zone for RaftZone {
         }
         let next = || self.delegate.propose(command);
         // Offline, the buffered writes belong to the local branch.
-        if self.route.is_offline() { next() } else { self.propose_after_writes(command, next) }
+        let propose = || if self.route.is_offline() { next() } else { self.propose_after_writes(command, next) };
+        match self.replica().admit(command) {
+            Err(Error::NoSpace) => crate::replica::delete_without_history(self, command, &propose),
+            admitted => admitted.and_then(|()| propose()),
+        }
     }
 
     fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
@@ -404,6 +408,16 @@ impl Zone for RaftZone {
 
     fn read_committed(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         self.replica().state().read(read)
+    }
+
+    fn read_fixed(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
+        // A replica that cannot flush can still be read.
+        let _ = self.replica().checkpoint();
+        self.replica().state().read_fixed(read)
+    }
+
+    fn command_version(&self) -> u8 {
+        self.replica().command_version()
     }
 
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
@@ -506,6 +520,10 @@ impl Zone for RaftZone {
 
     fn checkpoint(&self) -> Result<()> {
         self.replica().checkpoint()
+    }
+
+    fn release_space(&self) -> Result<()> {
+        self.replica().make_room()
     }
 
     fn allocate_ino(&self) -> Result<Ino> {

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use nexus_kernel::machine::Applied;
 use nexus_kernel::model::history_keys::{self, HEAD, JOURNAL, NAME, QUOTA};
 use nexus_kernel::model::{self, Inode, Usage, ZoneInfo, keys};
-use nexus_kernel::ports::metastore::Visitor;
+use nexus_kernel::ports::metastore::{PendingWrites, Visitor};
+use nexus_kernel::query::blob_log::BlobLog;
 use nexus_kernel::query::empty_ranges::EmptyRanges;
 use nexus_kernel::query::overlay::{self, Direction};
 use nexus_kernel::util::directory_paths::DirectoryPaths;
@@ -35,6 +36,8 @@ pub struct View {
     /// The state of the change journal, which each call of a view reads.
     journal: Option<Bytes>,
     directory_paths: DirectoryPaths,
+    /// `None` in a copy.
+    blob_log: Option<BlobLog>,
     /// Ranges of the `sys` table in which scans have found only tombstones.
     empty_ranges: EmptyRanges,
 }
@@ -68,6 +71,7 @@ impl View {
             first_new_ino: base.first_new_ino()?,
             journal: base.get(Table::Sys, &[JOURNAL])?,
             directory_paths: DirectoryPaths::default(),
+            blob_log: Some(BlobLog::of(&base)),
             base,
             usage,
             info,
@@ -82,7 +86,8 @@ impl View {
         View {
             active: self.active.clone(),
             frozen: self.frozen.clone(),
-            base: self.base.clone(),
+            base: self.base.fixed(),
+            blob_log: None,
             head: self.head.clone(),
             quota_dirs: self.quota_dirs.clone(),
             journal: self.journal.clone(),
@@ -107,6 +112,16 @@ impl View {
         &self.base
     }
 
+    /// The changes in both memtables.
+    pub fn pending_writes(&self) -> PendingWrites {
+        let mut pending = PendingWrites::default();
+        for memtable in std::iter::once(&self.active).chain(self.frozen.as_deref()) {
+            pending.records += memtable.len() as u64;
+            pending.bytes += memtable.bytes();
+        }
+        pending
+    }
+
     /// Applies the writes of an executed command.
     pub fn apply(&mut self, applied: Applied, lsn: Lsn, caches: &Caches) -> Result<()> {
         invalidate_paths(&mut self.directory_paths, &applied);
@@ -116,6 +131,7 @@ impl View {
                     caches.put_dentry(keys::parse_pair(&key)?, change.clone())
                 }
                 Table::Sys => self.note_sys(&key, change.as_ref())?,
+                Table::Blob => self.note_blob(&key, change.as_deref()),
                 _ => {}
             }
             if change.is_none() && self.is_only_in_active(table, &key) {
@@ -136,6 +152,16 @@ impl View {
     fn is_only_in_active(&self, table: Table, key: &[u8]) -> bool {
         self.is_newer_than_base(table, key)
             && self.frozen.as_ref().is_none_or(|frozen| frozen.get(table, key).is_none())
+    }
+
+    fn note_blob(&mut self, key: &[u8], change: Option<&[u8]>) {
+        let old = match self.pending(Table::Blob, key) {
+            Some(old) => Ok(old.clone()),
+            None => self.base.get(Table::Blob, key),
+        };
+        if let Some(log) = &mut self.blob_log {
+            log.note(key, old, change);
+        }
     }
 
     fn note_sys(&mut self, key: &[u8], change: Option<&Bytes>) -> Result<()> {
@@ -170,6 +196,11 @@ impl View {
         self.first_new_ino = self.first_new_ino.max(first_new_ino);
         self.empty_ranges = EmptyRanges::default();
         self.frozen.take()
+    }
+
+    /// Switches to another transaction on the state that the base already has.
+    pub(super) fn renew_base(&mut self, base: Base) {
+        self.base = base;
     }
 
     /// The change to a key in either memtable, if there is one.
@@ -282,6 +313,10 @@ impl MetaRead for Reader<'_> {
 
     fn directory_paths(&self) -> Option<&DirectoryPaths> {
         Some(&self.view.directory_paths)
+    }
+
+    fn blob_log(&self) -> Option<&BlobLog> {
+        self.view.blob_log.as_ref()
     }
 
     fn zone_info(&self) -> Result<Option<ZoneInfo>> {

@@ -60,6 +60,11 @@ impl Wal {
         }
     }
 
+    /// Whether the disk has no room for another segment, so that the WAL depends on reusing its full ones.
+    pub(crate) fn is_short(&self) -> bool {
+        self.pool.is_short()
+    }
+
     /// Whether any full segment is retained.
     pub fn keeps_segments(&self) -> bool {
         match &*self.state.lock() {
@@ -88,6 +93,9 @@ impl Wal {
 
     /// Recycles or deletes the segments that are no longer needed.
     pub fn trim(&self) -> Result<()> {
+        if self.is_short() && self.kept_segments() > 0 {
+            self.keep_after(None);
+        }
         let unkept = || self.durable().min(Lsn(self.kept_after.load(Ordering::Relaxed)));
         let waits = match &*self.writing()? {
             State::Writing(writer) => writer.waits_for_images(unkept()),
@@ -137,8 +145,8 @@ impl Wal {
     }
 
     /// Turns segments of the current `epoch` into spares. Older segments are deleted: recovery read them whole, so
-    /// Linux caches them in folios too large for small in-place writes. After an error, `covered` holds the segments
-    /// that remain.
+    /// Linux caches them in folios too large for small in-place writes. On a full disk they are kept too, or another
+    /// program could take their space. After an error, `covered` holds the segments that remain.
     fn recycle(&self, covered: &mut VecDeque<Scanned>, epoch: u32) -> Result<()> {
         if covered.is_empty() {
             return Ok(());
@@ -158,7 +166,8 @@ impl Wal {
         let free_slots = self.config.max_spares.saturating_sub(self.pool.len());
         while let Some(Scanned { header, .. }) = covered.front() {
             let path = segment_path(&self.dir, header.number);
-            let is_fit = header.segment_bytes == self.config.segment_bytes && header.epoch == epoch;
+            let is_wanted = header.epoch == epoch || self.is_short();
+            let is_fit = header.segment_bytes == self.config.segment_bytes && is_wanted;
             let gone = if is_fit && renamed.len() < free_slots {
                 let serial = self.pool.new_serial();
                 self.disk.rename(&path, &spare_path(&self.dir, serial)).map(|()| renamed.push(serial))

@@ -184,7 +184,13 @@ impl GroupLog {
 
     /// Whether the group pins so many WAL segments that [`GroupLog::release_wal`] is due.
     pub(crate) fn pins_wal(&self) -> bool {
-        self.flusher.log().held_back_by(self.zone) > MAX_PINNED_SEGMENTS
+        let log = self.flusher.log();
+        log.held_back_by(self.zone) > if log.is_short() { 0 } else { MAX_PINNED_SEGMENTS }
+    }
+
+    /// Whether the disk is too full for the WAL to keep more entries than it must.
+    pub(crate) fn lacks_room(&self) -> bool {
+        self.flusher.log().is_short()
     }
 
     /// The index to purge up to so that about `bytes` of entries remain. `None` if the log is already that small.

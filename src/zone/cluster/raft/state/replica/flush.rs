@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use nexus_kernel::model::{self, keys};
-use nexus_kernel::ports::metastore::{Durability, Key, MetaSnapshot, WriteBatch};
+use nexus_kernel::ports::metastore::{Durability, Key, MetaSnapshot, SpaceClaim, WriteBatch};
 use nexus_kernel::ports::zone::APPLIED_KEY;
 use nexus_kernel::{Error, Metastore, Result, Table};
 
@@ -31,6 +31,10 @@ impl Replica {
 
     /// Whether the next entry can be applied without waiting for a flush.
     pub fn has_memtable_space(&self) -> bool {
+        self.has_memory() && !self.needs_early_flush()
+    }
+
+    fn has_memory(&self) -> bool {
         let state = self.state();
         let (active, frozen) = {
             let view = state.view.read_recursive();
@@ -41,8 +45,12 @@ impl Replica {
 
     /// Applies backpressure: freezes a full memtable for flushing, and waits while too much is in memory.
     pub(super) fn wait_for_memtable_space(&self) -> Result<()> {
+        if self.needs_early_flush() {
+            // An entry cannot be refused, so it is applied even if this fails.
+            let _ = self.checkpoint();
+        }
         loop {
-            if self.has_memtable_space() {
+            if self.has_memory() {
                 return Ok(());
             }
             match self.flush_lock.try_lock() {
@@ -59,6 +67,13 @@ impl Replica {
                 }
             }
         }
+    }
+
+    /// Frees the disk space that the metastore and its reserve hold without need.
+    pub(crate) fn make_room(&self) -> Result<()> {
+        let flushed = self.checkpoint();
+        let _guard = self.flush_lock.lock();
+        flushed.and(self.state().shrink())
     }
 
     /// Whether a frozen memtable awaits a flush.
@@ -101,14 +116,17 @@ impl Replica {
         if let Some(changes) = &mut *self.changes.lock() {
             frozen.iter().for_each(|(table, key, _)| changes.note(table, key));
         }
-        self.persist_inline(&mark)?;
-        commit(&*state.metastore, &frozen, &mark)?;
+        let committed = self.persist_inline(&mark).and_then(|()| commit(&*state.metastore, &frozen, &mark));
+        self.is_flush_stuck.store(matches!(committed, Err(Error::NoSpace | Error::QuotaExceeded)), Ordering::Relaxed);
+        committed?;
         let base = Base::newest(state.metastore.clone())?;
         let first_new_ino = base.first_new_ino()?;
         let old = state.view.write().rebase(base, first_new_ino);
         *self.frozen.lock() = None;
         self.applying.lock().flushed = mark;
         drop((old, frozen));
+        // The reserve can shrink now. A lack of space shows at the next entry.
+        let _ = state.reserve(None, SpaceClaim::Essential);
         self.notify_waiters();
         Ok(())
     }

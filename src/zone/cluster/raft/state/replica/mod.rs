@@ -1,12 +1,13 @@
 //! [`Replica`]: a replicated zone's state machine on this node.
 //!
 //! This file opens it and answers questions about it. `apply` applies committed entries to a memtable, `flush` writes that to
-//! the metastore, and `install` replaces both.
+//! the metastore, and `install` replaces both. `room` keeps disk space for the flushes.
 
 mod applied_state;
 mod apply;
 mod flush;
 mod install;
+mod room;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -102,6 +103,8 @@ pub struct Replica {
     changed: Condvar,
     waiting: Mutex<()>,
     closed: AtomicBool,
+    /// Whether the last flush has failed for lack of disk space.
+    is_flush_stuck: AtomicBool,
     /// Whether the state has a pause marker at [`machine::PAUSED_KEY`].
     paused: AtomicBool,
     /// Counts the commands that changed `sys` records, such as members and settings.
@@ -198,6 +201,7 @@ impl Replica {
             changed: Condvar::new(),
             waiting: Mutex::new(()),
             closed: AtomicBool::new(false),
+            is_flush_stuck: AtomicBool::new(false),
             paused,
             records: AtomicU64::new(0),
             memberships: AtomicU64::new(0),

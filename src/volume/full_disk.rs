@@ -1,0 +1,109 @@
+//! Opens a volume whose disk is full, and tells its owner how to get out of that state.
+
+use std::path::Path;
+
+use nexus_drivers::disk::RealDisk;
+use nexus_drivers::metastore::ReserveLoan;
+use nexus_kernel::model::SnapshotKind;
+use nexus_kernel::query::history::{all_snapshots, read};
+use nexus_kernel::util::text::Printable;
+use nexus_kernel::{ContentStore, Error as KernelError};
+use nexus_zone::LocalZone;
+
+use super::data_dir::{DataDir, Layout, has_zones};
+use super::engine::Engine;
+use super::health::{Condition, ConditionKind};
+use super::recovery::{Purpose, Storage, recover};
+use super::simulation::Simulation;
+use crate::config::{ByteSize, Config};
+use crate::error::{Error, Result};
+
+/// The room that a writable volume needs beside its checkpoint: two WAL segments, and the reserve with its floor.
+const WORKING_BYTES: u64 = 80 << 20;
+/// The most snapshots that a message names.
+const MAX_NAMED_SNAPSHOTS: usize = 5;
+
+/// On a full disk, frees a little of the volume's reserve for the small files that opening it writes.
+pub(super) fn borrow_space(data: &Path) -> Option<ReserveLoan> {
+    ReserveLoan::take(&RealDisk::new(), &Layout::of(data).root_meta)
+}
+
+/// Opens the storage for `purpose`. If the disk has no room to serve it, opens it for reading. Returns what it is open for.
+pub(super) fn recover_or_read(
+    dir: &DataDir,
+    config: &Config,
+    purpose: Purpose,
+    simulation: Option<&Simulation>,
+) -> Result<(Storage, Purpose)> {
+    let may_only_read = purpose == Purpose::Serve && dir.is_finished() && !dir.identity().is_ephemeral();
+    match recover(dir, config, purpose, simulation) {
+        Err(error) if may_only_read && is_disk_full(&error) => {
+            tracing::warn!("{error}");
+            let mut storage = recover(dir, config, Purpose::OutOfSpace, simulation)?;
+            storage.stores.warnings.push(describe_read_only(dir.path(), &storage.root));
+            Ok((storage, Purpose::OutOfSpace))
+        }
+        recovered => Ok((recovered?, purpose)),
+    }
+}
+
+fn is_disk_full(error: &Error) -> bool {
+    match error {
+        Error::Kernel { error, .. } => matches!(error, KernelError::NoSpace | KernelError::QuotaExceeded),
+        Error::Io { error, .. } => {
+            matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
+        }
+        _ => false,
+    }
+}
+
+/// Says that the disk is full, if it is, and what would free it.
+pub(super) fn condition(engine: &Engine) -> Option<Condition> {
+    let message = if engine.is_out_of_space {
+        describe_read_only(engine.path(), &engine.root)
+    } else if engine.root.lacks_room() {
+        format!(
+            "the disk of the data directory is full, and the metadata cannot be written: {} more are needed there",
+            room_needed(&engine.root)
+        )
+    } else if engine.content.check_space(1).is_err() {
+        let problem = "the disk of the data directory is full, so writes are refused until space is freed";
+        format!("{problem}{}", describe_snapshots(engine).unwrap_or_default())
+    } else {
+        return None;
+    };
+    Some(Condition::new(ConditionKind::DiskFull, message))
+}
+
+fn room_needed(root: &LocalZone) -> ByteSize {
+    let bytes = root.checkpoint_bytes().unwrap_or(0).saturating_add(WORKING_BYTES);
+    ByteSize(bytes.next_multiple_of(1 << 20))
+}
+
+fn describe_read_only(data: &Path, root: &LocalZone) -> String {
+    let zones = if has_zones(data) { ", and any zones are closed" } else { "" };
+    format!(
+        "the disk of the data directory is full, so the volume is read-only{zones}: free or add {} there, and mount it again",
+        room_needed(root)
+    )
+}
+
+/// Names the oldest snapshots, which keep deleted files from freeing space.
+fn describe_snapshots(engine: &Engine) -> Option<String> {
+    let mut snapshots = Vec::new();
+    for (_, zone) in engine.fs.router().zones() {
+        snapshots.extend(read(&*zone, all_snapshots).ok()?);
+    }
+    snapshots.sort_by_key(|snapshot| (snapshot.kind == SnapshotKind::Internal, snapshot.created));
+    let named = snapshots.iter().take(MAX_NAMED_SNAPSHOTS);
+    let mut names = Vec::from_iter(named.map(|snapshot| format!("\"{}\"", Printable(snapshot.name.as_bytes()))));
+    if snapshots.len() > MAX_NAMED_SNAPSHOTS {
+        names.push(format!("{} more", snapshots.len() - MAX_NAMED_SNAPSHOTS));
+    }
+    (!names.is_empty()).then(|| {
+        format!(
+            ". Deleting a file that a snapshot holds frees nothing, and may fail: first use `nexus-fuse snapshot rm` on {}",
+            names.join(", ")
+        )
+    })
+}

@@ -1,0 +1,44 @@
+//! Admits this member's commands only while its disk has room for their checkpoint.
+//!
+//! The proposer decides that, because no member can refuse a committed entry. A member that applies the entries of
+//! others on a nearly full disk only flushes more often.
+
+use std::sync::atomic::Ordering;
+
+use nexus_kernel::ports::metastore::SpaceClaim;
+use nexus_kernel::{Command, Result, machine};
+
+use super::Replica;
+use crate::replica::Reader;
+
+impl Replica {
+    /// Fails with [`nexus_kernel::Error::NoSpace`] if this member must not propose `command`.
+    pub(crate) fn admit(&self, command: &Command) -> Result<()> {
+        let state = self.state();
+        let claim = match command.space_claim() {
+            SpaceClaim::Growth => SpaceClaim::Growth,
+            // Buffered writes have been acknowledged, and the content store has admitted their bytes.
+            SpaceClaim::Limited => return Ok(()),
+            SpaceClaim::Essential if state.reserve(None, SpaceClaim::Limited).is_ok() => return Ok(()),
+            // Only its effect shows whether a deletion adds history.
+            SpaceClaim::Essential => {
+                let effect =
+                    machine::apply(&Reader { view: &state.view.read_recursive(), caches: &state.caches }, command);
+                effect.map_or(SpaceClaim::Essential, |effect| effect.space_claim(command))
+            }
+        };
+        if claim == SpaceClaim::Essential || state.reserve(None, claim).is_ok() {
+            return Ok(());
+        }
+        if !self.is_flush_stuck.load(Ordering::Relaxed) {
+            self.make_room()?;
+        }
+        self.state().reserve(None, claim)
+    }
+
+    /// Whether the memtables have outgrown the disk space that could be set aside for them. Once a flush has failed, only
+    /// the checkpointer retries it.
+    pub(super) fn needs_early_flush(&self) -> bool {
+        self.state().reserve(None, SpaceClaim::Essential).is_err() && !self.is_flush_stuck.load(Ordering::Relaxed)
+    }
+}
