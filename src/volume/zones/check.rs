@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use nexus_content::integrity::{RangeSet, WHOLE_BLOB};
-use nexus_content::{Finding, Reading, Scope, Severity};
+use nexus_content::{CheckSummary, Finding, Reading, Scope, Severity};
 use nexus_drivers::disk::RealDisk;
 use nexus_kernel::model::{Blob, Extent, decode, keys};
 use nexus_kernel::query::history::pins_in;
@@ -38,10 +38,20 @@ pub(super) fn open_zones(
             skip_witness(joined.name(), checker);
             continue;
         }
-        let reading: &mut Reading<'_> = &mut |read| joined.zone().read_committed(read);
-        check_zone(engine, joined.name(), checker, reading)?;
+        let zone = &**joined.zone();
+        check_zone(engine, joined.name(), checker, &mut |scope, report| {
+            nexus_content::check_zone(zone, &engine.content, scope, report)
+        })?;
+        // Two copies are not from the same moment, so a branch that comes or goes in between looks damaged.
+        let mut is_suspect = false;
+        zone.read_fixed(&mut |origin| {
+            engine.root.read_fixed(&mut |host| nexus_content::check_branches(host, origin, &mut |_| is_suspect = true))
+        })?;
+        if is_suspect {
+            check_branches(engine, joined.name(), checker, &mut |read| zone.read_committed(read))?;
+        }
         if let Some(replicas) = replicas {
-            check_replicas(replicas, joined.index(), joined.name(), checker, reading)?;
+            check_replicas(replicas, joined.index(), joined.name(), checker, &mut |read| zone.read_fixed(read))?;
         }
     }
     for zone in node.failed_zones() {
@@ -63,7 +73,10 @@ pub(super) fn stored_zones(engine: &Engine, checker: &mut Checker) -> Result<()>
                 return Ok(());
             }
             let reading: &mut Reading<'_> = &mut |read| stored.read(read);
-            check_zone(engine, &name, checker, reading)?;
+            check_zone(engine, &name, checker, &mut |scope, report| {
+                nexus_content::check_state(reading, &engine.content, scope, report)
+            })?;
+            check_branches(engine, &name, checker, reading)?;
             reading(&mut |state| {
                 if SETTING.get(state)?.is_some() {
                     checker.add_checked(format!("zone {name}: its store is checked only while the volume is mounted"));
@@ -81,21 +94,26 @@ pub(super) fn stored_zones(engine: &Engine, checker: &mut Checker) -> Result<()>
     Ok(())
 }
 
-fn check_zone(engine: &Engine, name: &str, checker: &mut Checker, reading: &mut Reading<'_>) -> Result<()> {
+/// Checks a zone within a scope, and reports each finding.
+type Check<'a> = dyn FnMut(Scope, &mut dyn FnMut(Finding)) -> Result<CheckSummary> + 'a;
+
+fn check_zone(engine: &Engine, name: &str, checker: &mut Checker, check: &mut Check<'_>) -> Result<()> {
     let scope = Scope { deep: checker.deep, writer: Some(engine.writer()) };
     let prefix = format!("zone {name}: ");
-    let summary = nexus_content::check_state(reading, &engine.content, scope, &mut |finding| {
+    let summary = check(scope, &mut |finding| {
         if !is_unused_blob(&finding) {
             checker.add(&prefix, &finding);
         }
     })?;
-    reading(&mut |zone| {
-        engine
-            .root
-            .read(&mut |host| nexus_content::check_branches(host, zone, &mut |finding| checker.add(&prefix, &finding)))
-    })?;
     checker.add_checked(prefix + &describe(&summary));
     Ok(())
+}
+
+/// Checks this volume's branches of a zone.
+fn check_branches(engine: &Engine, name: &str, checker: &mut Checker, reading: &mut Reading<'_>) -> Result<()> {
+    let prefix = format!("zone {name}: ");
+    let mut report = |finding| checker.add(&prefix, &finding);
+    reading(&mut |zone| engine.root.read(&mut |host| nexus_content::check_branches(host, zone, &mut report)))
 }
 
 /// In a deep check, verifies this node's copies of other members' content in a zone.
@@ -110,21 +128,23 @@ fn check_replicas(
         return Ok(());
     }
     let mut bytes = 0;
-    for (blob, _) in replicas.blobs(zone) {
-        let mut record: Option<Blob> = None;
-        reading(&mut |state| {
-            record = state.get(Table::Blob, &keys::blob(blob))?.map(|value| decode("blob", &value)).transpose()?;
-            Ok(())
-        })?;
-        if record.is_none_or(|record| record.live == 0) {
-            continue;
+    let mut needed = Vec::new();
+    reading(&mut |state| {
+        for (blob, _) in replicas.blobs(zone) {
+            let record = state.get(Table::Blob, &keys::blob(blob))?.map(|value| decode::<Blob>("blob", &value));
+            needed.extend(record.transpose()?.filter(|record| record.live > 0).map(|_| blob));
         }
+        Ok(())
+    })?;
+    for blob in needed {
         let damage = match replicas.scrub(zone, blob, WHOLE_BLOB) {
             Ok(check) => {
                 bytes += check.bytes;
                 describe_replica(blob, &check, reading)?
             }
             Err(Error::Corrupt(text) | Error::Io(text)) => Some(text),
+            // It has been freed since the records were read.
+            Err(Error::NotFound) => None,
             Err(error) => return Err(error),
         };
         if let Some(text) = damage {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use nexus_kernel::model::{self, Blob, BlobState, Extent, keys};
 use nexus_kernel::ports::metastore::MetaRead;
 use nexus_kernel::query::history::pins_in;
+use nexus_kernel::query::scan::find_blob;
 use nexus_kernel::{BlobId, Error, Result, Table};
 
 use super::Checker;
@@ -56,6 +57,9 @@ impl Checker<'_> {
                 Some(len) if *len != u64::MAX => Ok(*len),
                 _ => store.reader.blob_len(id),
             };
+            // The collector may have deleted it since the records were read, but only after it had dropped the record.
+            let is_short = !len.as_ref().is_ok_and(|len| *len >= blob.len);
+            let Some(blob) = (if is_short { self.as_now(id, blob)? } else { Some(blob) }) else { continue };
             let present = self.check_file(store, id, &blob, len)?;
             if !present {
                 self.suspects.insert(id);
@@ -66,12 +70,27 @@ impl Checker<'_> {
             self.verify_blob(store, id, &blob)?;
         }
         for (id, len) in files {
-            if !self.blobs.contains_key(&id) {
+            if !self.blobs.contains_key(&id) && !self.is_new(id)? {
                 let len = if len == u64::MAX { String::new() } else { format!(", {len} bytes,") };
                 self.note(format_args!("blob {:016x}{len} {NO_FILE}", id.0));
             }
         }
         Ok(())
+    }
+
+    /// Returns `blob` with the live bytes that it has now, or `None` if its record is gone.
+    fn as_now(&self, id: BlobId, blob: Blob) -> Result<Option<Blob>> {
+        let Some(zone) = self.live else { return Ok(Some(blob)) };
+        Ok(find_blob(zone, id)?.map(|now| Blob { live: now.live, ..blob }))
+    }
+
+    /// Whether a blob that had no record has got one since.
+    fn is_new(&self, id: BlobId) -> Result<bool> {
+        match self.live.map(|zone| find_blob(zone, id)) {
+            // A record that cannot be decoded has been reported.
+            None | Some(Err(Error::Corrupt(_))) => Ok(false),
+            Some(found) => Ok(found?.is_some()),
+        }
     }
 
     /// Verifies a blob against its checksums.
@@ -97,6 +116,7 @@ impl Checker<'_> {
             }
             Err(error) => return Err(error),
         };
+        let Some(blob) = self.as_now(id, *blob)? else { return Ok(()) };
         if blob.live == 0 {
             self.note(format_args!("blob {:016x} is damaged, and {NO_FILE}", id.0));
         } else {

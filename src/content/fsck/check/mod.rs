@@ -29,15 +29,26 @@ pub use blobs::NO_FILE;
 pub use finding::{CheckSummary, Finding, Severity};
 
 /// Checks a zone and its content, passing each finding to `report`. With `deep`, also verifies the checksums of the
-/// content. The zone is read in one transaction and should not change meanwhile. An error means that the check could not
-/// be completed.
+/// content. It reads a fixed copy of the zone's state, so changes go on meanwhile. An error means that the check could
+/// not be completed.
 pub fn check(
     zone: &dyn Zone,
     store: &SegmentStore,
     deep: bool,
     report: &mut dyn FnMut(Finding),
 ) -> Result<CheckSummary> {
-    check_state(&mut |read| zone.read(read), store, Scope { deep, writer: None }, report)
+    check_zone(zone, store, Scope { deep, writer: None }, report)
+}
+
+/// Like [`check`], with a scope.
+#[doc(hidden)]
+pub fn check_zone(
+    zone: &dyn Zone,
+    store: &SegmentStore,
+    scope: Scope,
+    report: &mut dyn FnMut(Finding),
+) -> Result<CheckSummary> {
+    check_with(&mut |read| zone.read_fixed(read), Some(zone), store, scope, report)
 }
 
 /// What a check covers.
@@ -59,7 +70,18 @@ pub fn check_state(
     scope: Scope,
     report: &mut dyn FnMut(Finding),
 ) -> Result<CheckSummary> {
+    check_with(reading, None, store, scope, report)
+}
+
+fn check_with(
+    reading: &mut Reading<'_>,
+    live: Option<&dyn Zone>,
+    store: &SegmentStore,
+    scope: Scope,
+    report: &mut dyn FnMut(Finding),
+) -> Result<CheckSummary> {
     let mut checker = Checker {
+        live,
         report,
         scope,
         summary: CheckSummary::default(),
@@ -102,6 +124,8 @@ pub fn check_branches(host: &dyn MetaRead, origin: &dyn MetaRead, report: &mut d
 
 /// The state of a check in progress.
 struct Checker<'a> {
+    /// The zone, if it goes on changing during the check.
+    live: Option<&'a dyn Zone>,
     report: &'a mut dyn FnMut(Finding),
     scope: Scope,
     summary: CheckSummary,
