@@ -34,7 +34,22 @@ impl Layout {
         self.segments.join(format!("{:016x}.seg", id.0))
     }
 
-    /// The checksum file of a sealed blob.
+    /// The directory above the nested checksum files.
+    pub fn nested_sums(&self) -> PathBuf {
+        self.sums.join("sealed")
+    }
+
+    /// The directory for a blob's nested checksum file.
+    pub fn nested_sums_of(&self, id: BlobId) -> PathBuf {
+        self.nested_sums().join(format!("{:02x}", id.0 as u8))
+    }
+
+    /// The checksum file of a sealed blob, if it is nested.
+    pub fn nested_sum(&self, id: BlobId) -> PathBuf {
+        self.nested_sums_of(id).join(format!("{:016x}.sum", id.0))
+    }
+
+    /// The checksum file of a sealed blob, unless it is nested.
     pub fn sum(&self, id: BlobId) -> PathBuf {
         self.sums.join(format!("{:016x}.sum", id.0))
     }

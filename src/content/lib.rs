@@ -50,7 +50,9 @@ pub use checksum::transfer as checksum_transfer;
 #[allow(deprecated, reason = "the released names stay available")]
 pub use compat::*;
 pub use config::{ContentConfig, ReclaimConfig};
-pub use fsck::check::{CheckSummary, Finding, NO_FILE, Reading, Scope, Severity, check, check_branches, check_state};
+pub use fsck::check::{
+    CheckSummary, Finding, NO_FILE, Reading, Scope, Severity, check, check_branches, check_state, check_zone,
+};
 pub use fsck::repair::{RepairPlan, plan_repair, plan_repair_from};
 pub use gc::{Garbage, GcTotals, Migrated, Progress, ReclaimHandle, Reclaimer, Scrubbed};
 #[doc(hidden)]

@@ -108,7 +108,7 @@ impl SegmentStore {
         let overlay = Arc::new(RecoveryOverlay::default());
         let uploads = Arc::new(UploadProgress::default());
         let zones = Arc::new(ZoneRegistry::default());
-        let checksums = Arc::new(ChecksumStore::new(ctx.clone(), stores.clone()));
+        let checksums = Arc::new(ChecksumStore::open(ctx.clone(), stores.clone())?);
         let reader = Arc::new(BlobReader::new(stores.clone(), segments.clone(), checksums.clone(), overlay.clone()));
         let syncer = Arc::new(Syncer::new(ctx.clone(), segments.clone(), overlay.clone()));
         let sealer = Arc::new(Sealer::new(

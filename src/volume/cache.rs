@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nexus_content::{Cursor, DiskFullPolicy, OthersContent, ReclaimConfig, Residency, Unsealed};
+use nexus_content::{Cursor, DiskFullPolicy, OthersContent, ReclaimConfig, Reclaimer, Residency, Unsealed};
 use nexus_kernel::{FileId, Ino, Zone, ZoneIndex};
+use parking_lot::Mutex;
 
 use super::backup::BackupManager;
 use super::backup_view::UncachedCopies;
@@ -39,6 +40,8 @@ pub struct CacheManager {
     zones: Arc<ZoneManager>,
     /// Whether the volume only shows a backup.
     is_view: bool,
+    /// What sealed the segments in the last step of a flush.
+    last_sealer: Mutex<Option<Reclaimer>>,
 }
 
 impl CacheManager {
@@ -49,7 +52,7 @@ impl CacheManager {
         zones: Arc<ZoneManager>,
         is_view: bool,
     ) -> CacheManager {
-        CacheManager { stores, backups, engine, zones, is_view }
+        CacheManager { stores, backups, engine, zones, is_view, last_sealer: Mutex::default() }
     }
 
     /// Seals a batch of open segments, which uploads them if their store is remote. Call it with no `mark` first, then
@@ -59,9 +62,11 @@ impl CacheManager {
         let mark = mark.unwrap_or_else(|| engine.content.newest_segment());
         let config =
             ReclaimConfig { idle_seal_ms: 0, idle_seal_bytes: 1, pass_bytes: FLUSH_STEP_BYTES, ..Default::default() };
-        let (reclaimer, failed) = (engine.reclaimer(config), |error| engine.error("flush", error));
+        let reclaimer = engine.reclaimer(config).continuing(self.last_sealer.lock().take());
+        let failed = |error| engine.error("flush", error);
         let progress = reclaimer.seal_once().map_err(failed)?;
         let Unsealed { bytes: left_bytes, obstacle } = Unsealed::of(&reclaimer, mark).map_err(failed)?;
+        *self.last_sealer.lock() = Some(reclaimer);
         if let Some(obstacle) = obstacle {
             return Err(failed(nexus_kernel::Error::Unavailable(format!("{obstacle}: see `nexus-fuse status`"))));
         }

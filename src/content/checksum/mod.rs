@@ -1,21 +1,24 @@
 //! Checksums of sealed blobs: [`ChecksumStore`] reads, writes and rebuilds the files in `sums/`.
 
 pub(crate) mod cache;
+pub(crate) mod files;
 pub(crate) mod format;
 pub(crate) mod inline;
 pub(crate) mod log;
 pub mod transfer;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use nexus_kernel::model::BlobState;
-use nexus_kernel::ports::disk::{DiskFile, replace_on_disk};
+use nexus_kernel::ports::disk::replace_on_disk;
 use nexus_kernel::{BlobId, Error, Result, StoreId, block_on};
 use parking_lot::Mutex;
 
 use crate::context::Context;
 use crate::store_table::{StoreTable, check_length};
 use cache::ChecksumCache;
+use files::ChecksumFiles;
 use format::{FrameChecksums, MAX_FRAME_BYTES};
 use inline::InlineChecksums;
 
@@ -31,13 +34,29 @@ pub struct ChecksumStore {
     ctx: Arc<Context>,
     stores: Arc<StoreTable>,
     cache: ChecksumCache,
+    pub files: ChecksumFiles,
+    /// The blobs whose files were written or deleted since [`ChecksumStore::take_changed`], once that has been called.
+    changed: Mutex<Option<BTreeSet<BlobId>>>,
     /// Striped by blob id; held while a blob's checksums are rebuilt.
     rebuild_locks: [Mutex<()>; REBUILD_LOCKS],
 }
 
 impl ChecksumStore {
-    pub fn new(ctx: Arc<Context>, stores: Arc<StoreTable>) -> ChecksumStore {
-        ChecksumStore { ctx, stores, cache: ChecksumCache::default(), rebuild_locks: Default::default() }
+    pub fn open(ctx: Arc<Context>, stores: Arc<StoreTable>) -> Result<ChecksumStore> {
+        let files = ChecksumFiles::open(ctx.disk.clone(), ctx.layout.clone())?;
+        let cache = ChecksumCache::default();
+        Ok(ChecksumStore { ctx, stores, cache, files, changed: Mutex::default(), rebuild_locks: Default::default() })
+    }
+
+    /// Returns the blobs whose checksum files were written or deleted since the last call. The first returns none.
+    pub fn take_changed(&self) -> BTreeSet<BlobId> {
+        self.changed.lock().replace(BTreeSet::new()).unwrap_or_default()
+    }
+
+    fn note_change(&self, blob: BlobId) {
+        if let Some(changed) = &mut *self.changed.lock() {
+            changed.insert(blob);
+        }
     }
 
     /// A blob's checksums, through the cache.
@@ -52,7 +71,7 @@ impl ChecksumStore {
 
     /// Whether the blob definitely has no checksum file.
     pub fn is_missing(&self, blob: BlobId) -> bool {
-        matches!(self.ctx.disk.open(&self.ctx.layout.sum(blob)), Err(Error::NotFound))
+        matches!(self.files.open_file(blob), Err(Error::NotFound))
     }
 
     /// Whether a blob that has no segment once reached its store. Its record can still be open then.
@@ -65,7 +84,7 @@ impl ChecksumStore {
 
     /// Reads a blob's checksum file, bypassing the cache.
     pub fn load(&self, blob: BlobId) -> Result<FrameChecksums> {
-        let file = self.ctx.disk.open(&self.ctx.layout.sum(blob))?;
+        let file = self.files.open_file(blob)?;
         let len = file.len()?;
         if len > MAX_CHECKSUM_FILE_BYTES {
             return Err(Error::Corrupt(format!("the checksum file of blob {:016x} is too large: {len} bytes", blob.0)));
@@ -142,30 +161,28 @@ impl ChecksumStore {
     pub fn write(&self, sums: &FrameChecksums) -> Result<()> {
         // An object from an earlier attempt is verified against the existing file.
         let is_unchanged = self.load(sums.id).is_ok_and(|existing| existing.encode() == sums.encode());
-        let path = self.ctx.layout.sum(sums.id);
+        let path = self.files.path_for(sums.id)?;
         if is_unchanged {
-            return self.sync_file(&*self.ctx.disk.open(&path)?);
+            self.ctx.disk.open(&path)?.sync_data().map_err(|error| self.ctx.poison.set(error))?;
+        } else {
+            // Replace atomically: any existing checksums must stay valid until the new ones are.
+            let fresh = self.ctx.layout.sum_new(sums.id);
+            replace_on_disk(&*self.ctx.disk, &path, &fresh, || {
+                let file = self.ctx.disk.create(&fresh)?;
+                file.write_at(&sums.encode(), 0)?;
+                file.sync_data().map_err(|error| self.ctx.poison.set(error))
+            })?;
+            self.cache.remove(sums.id);
         }
-        // Replace atomically: any existing checksums must stay valid until the new ones are.
-        let fresh = self.ctx.layout.sum_new(sums.id);
-        replace_on_disk(&*self.ctx.disk, &path, &fresh, || {
-            let file = self.ctx.disk.create(&fresh)?;
-            file.write_at(&sums.encode(), 0)?;
-            file.sync_data().map_err(|error| self.ctx.poison.set(error))
-        })?;
-        self.cache.remove(sums.id);
-        self.ctx.disk.sync_dir(&self.ctx.layout.sums).map_err(|error| self.ctx.poison.set(error))
-    }
-
-    fn sync_file(&self, file: &dyn DiskFile) -> Result<()> {
-        file.sync_data()
-            .and_then(|()| self.ctx.disk.sync_dir(&self.ctx.layout.sums))
-            .map_err(|error| self.ctx.poison.set(error))
+        self.note_change(sums.id);
+        let directory = path.parent().unwrap_or(&self.ctx.layout.sums);
+        self.ctx.disk.sync_dir(directory).map_err(|error| self.ctx.poison.set(error))
     }
 
     /// Deletes a blob's checksum file.
     pub fn remove(&self, blob: BlobId) -> Result<()> {
-        self.ctx.remove_file(&self.ctx.layout.sum(blob))?;
+        self.files.remove(blob)?;
+        self.note_change(blob);
         self.ctx.remove_file(&self.ctx.layout.sum_new(blob))?;
         self.ctx.remove_file(&self.ctx.layout.sum_log(blob))?;
         self.cache.remove(blob);

@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 use nexus_kernel::{BlobId, Result};
 use serde::{Deserialize, Serialize};
 
+pub use super::files::Nesting;
 use super::format::{FrameChecksums, MAX_FRAME_BYTES};
 use crate::SegmentStore;
 use crate::integrity::WHOLE_BLOB;
 use crate::integrity::defects::Defect;
-use crate::layout::{Layout, parse_name};
+use crate::layout::Layout;
 
 /// A blob that is in its store and has checksums.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -27,15 +28,60 @@ pub struct SealedBlob {
 /// Lists the sealed blobs.
 pub fn sealed_blobs(store: &SegmentStore) -> Result<BTreeSet<SealedBlob>> {
     let mut blobs = BTreeSet::new();
-    for (name, _) in store.ctx.disk.list(&store.ctx.layout.sums)? {
+    for id in store.checksums.files.list()? {
         // The checksums of a segment may still be replaced.
-        if let Some(id) = parse_name(&name, ".sum")
-            && !store.segments.contains(id)
-        {
-            blobs.insert(SealedBlob { id, is_damaged: store.segments.defects.affects(id, Defect::WRONG, &WHOLE_BLOB) });
+        if !store.segments.contains(id) {
+            blobs.insert(describe(store, id));
         }
     }
     Ok(blobs)
+}
+
+fn describe(store: &SegmentStore, id: BlobId) -> SealedBlob {
+    SealedBlob { id, is_damaged: store.segments.defects.affects(id, Defect::WRONG, &WHOLE_BLOB) }
+}
+
+/// What a blob has for a backup.
+#[doc(hidden)]
+pub enum Checksums {
+    /// It has no checksum file.
+    None,
+    /// It is still a segment, whose checksums may be replaced.
+    Pending,
+    /// They can be exported.
+    Sealed(SealedBlob),
+}
+
+/// Returns what a blob has for a backup.
+#[doc(hidden)]
+pub fn checksums_of(store: &SegmentStore, id: BlobId) -> Checksums {
+    if store.checksums.is_missing(id) {
+        Checksums::None
+    } else if store.segments.contains(id) {
+        Checksums::Pending
+    } else {
+        Checksums::Sealed(describe(store, id))
+    }
+}
+
+/// Returns the blobs whose checksum files were written or deleted since the last call, and those that are damaged.
+#[doc(hidden)]
+pub fn take_changed(store: &SegmentStore) -> BTreeSet<BlobId> {
+    let mut blobs = store.checksums.take_changed();
+    blobs.extend(Defect::WRONG.iter().flat_map(|defect| store.segments.defects.blobs(*defect)));
+    blobs
+}
+
+/// Lists the blobs that have a checksum file.
+#[doc(hidden)]
+pub fn all_blobs(store: &SegmentStore) -> Result<Vec<BlobId>> {
+    store.checksums.files.list()
+}
+
+/// Lets a content store spread its checksum files over directories.
+#[doc(hidden)]
+pub fn allow_nesting(store: &SegmentStore, nesting: Nesting) {
+    store.checksums.files.allow_nesting(nesting);
 }
 
 /// Encodes the checksums of a sealed blob.
@@ -54,7 +100,15 @@ pub fn verify(blob: BlobId, bytes: &[u8]) -> Result<()> {
 
 /// The file in which the content store in `dir` expects the exported checksums of a blob.
 pub fn path(dir: &Path, blob: BlobId) -> PathBuf {
-    Layout::new(dir).sum(blob)
+    let layout = Layout::new(dir);
+    let is_nested = layout.nested_sums().exists() && !layout.sum(blob).exists();
+    if is_nested { layout.nested_sum(blob) } else { layout.sum(blob) }
+}
+
+/// Makes [`path`] spread the files over directories. The volume's format must allow that.
+#[doc(hidden)]
+pub fn nest(dir: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(Layout::new(dir).nested_sums())
 }
 
 /// Encodes the CRC-32C of each 64 KiB of a blob as [`export`] does.

@@ -153,6 +153,14 @@ impl Reclaimer {
         Reclaimer { source, ..self }
     }
 
+    /// Starts from what `earlier` has read of the blob records, so that only the changed ones are read again. Both must have
+    /// the same settings.
+    #[doc(hidden)]
+    pub fn continuing(mut self, earlier: Option<Reclaimer>) -> Reclaimer {
+        self.state.get_mut().last_survey = earlier.map(|gc| gc.state.into_inner().last_survey).unwrap_or_default();
+        self
+    }
+
     /// Runs one routine pass, within the budget.
     pub fn run_once(&self) -> Result<Progress> {
         self.pass(Urgency::Routine)

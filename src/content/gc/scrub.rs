@@ -1,6 +1,9 @@
 //! Inspection: a GC dry run, and incremental scrubbing.
 
+use std::collections::BTreeMap;
+
 use nexus_kernel::model::BlobState;
+use nexus_kernel::query::blob_log::blob_totals;
 use nexus_kernel::{BlobId, Result};
 
 use super::Reclaimer;
@@ -60,6 +63,21 @@ impl Reclaimer {
     /// hide as many dead ones.
     #[doc(hidden)]
     pub fn dead_remote_bytes(&self) -> Result<u64> {
+        let mut dead_by_store = BTreeMap::new();
+        for zone in self.zones.all() {
+            for (group, sums) in blob_totals(&*zone)? {
+                let id = BlobId::in_store(group.writer, group.store, 1);
+                let counts = self.is_own(id) && !id.is_zone_object() && self.store.stores.is_remote(id);
+                // A blob that two zones share is dead only where neither refers to it, which their sums do not tell.
+                if counts && sums.open + sums.sealed > 0 && dead_by_store.insert(group, sums.dead_bytes).is_some() {
+                    return self.count_dead_remote_bytes();
+                }
+            }
+        }
+        Ok(dead_by_store.values().sum())
+    }
+
+    fn count_dead_remote_bytes(&self) -> Result<u64> {
         let mut bytes = 0;
         for (id, blob) in known_blobs(&self.zones.all())? {
             if blob.state == BlobState::Sealed && self.is_own(id) && self.store.stores.is_remote(id) {

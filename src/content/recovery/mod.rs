@@ -322,8 +322,9 @@ impl Recovery {
         let mut unknown: BTreeSet<BlobId> = self.segments.ids().into_iter().cold_collect();
         unknown.extend(sealed.keys().copied());
         for (name, _) in self.ctx.disk.list(&self.ctx.layout.sums)? {
-            unknown.extend([".sum", ".new", ".log"].into_iter().find_map(|suffix| parse_name(&name, suffix)));
+            unknown.extend([".new", ".log"].into_iter().find_map(|suffix| parse_name(&name, suffix)));
         }
+        unknown.extend(self.checksums.files.list()?);
         unknown.retain(|id| !known.contains_key(id));
         Ok(unknown)
     }

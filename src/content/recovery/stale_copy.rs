@@ -10,6 +10,7 @@ use std::path::Path;
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{BlobId, Error, ObjectStore, Result, StoreId, block_on};
 
+use crate::checksum::files;
 use crate::layout::{Layout, parse_name};
 
 /// Page size when listing a store.
@@ -34,15 +35,14 @@ impl StaleCopyCheck {
         restored_below: u64,
     ) -> Result<StaleCopyCheck> {
         let layout = Layout::new(dir);
-        let blobs = |directory: &Path, suffix| -> Result<BTreeSet<BlobId>> {
-            let names = match disk.list(directory) {
-                Err(Error::NotFound) => Vec::new(),
-                names => names?,
-            };
-            let all = names.iter().filter_map(|(name, _)| parse_name(name, suffix));
-            Ok(all.filter(|id| id.origin().0 == writer && id.store() == store).collect())
+        let is_own = |id: &BlobId| id.origin().0 == writer && id.store() == store;
+        let mut checksummed: BTreeSet<BlobId> = files::list(disk, &layout)?.into_iter().filter(is_own).collect();
+        let names = match disk.list(&layout.segments) {
+            Err(Error::NotFound) => Vec::new(),
+            names => names?,
         };
-        let (mut checksummed, segments) = (blobs(&layout.sums, ".sum")?, blobs(&layout.segments, ".seg")?);
+        let segments: BTreeSet<BlobId> =
+            names.iter().filter_map(|(name, _)| parse_name(name, ".seg")).filter(is_own).collect();
         let sent = checksummed.difference(&segments).last().map_or(0, |id| id.origin().1);
         let before_segments = segments.first().map_or(u64::MAX, |id| id.origin().1.saturating_sub(1));
         let after = BlobId::in_store(writer, store, sent.min(before_segments).max(restored_below.saturating_sub(1)));

@@ -20,6 +20,8 @@ pub const FORMAT_VERSION: u32 = 1;
 const HISTORY_FORMAT_VERSION: u32 = 2;
 /// The format of a volume that may keep more than its newest backup. An earlier build would delete the others' content.
 const BACKUPS_FORMAT_VERSION: u32 = 3;
+/// The format of a volume with checksum files in subdirectories. An earlier build would report them as missing.
+const NESTED_FORMAT_VERSION: u32 = 4;
 
 pub(crate) const FORMAT: &str = "FORMAT";
 pub(super) const FORMAT_NEW: &str = "FORMAT.new";
@@ -93,6 +95,11 @@ impl FormatGate {
         self.raise(BACKUPS_FORMAT_VERSION)
     }
 
+    /// Durably sets `FORMAT` and its copy to the format with nested checksum files, unless that has been done.
+    pub fn allow_nested_checksums(&self) -> nexus_kernel::Result<()> {
+        self.raise(NESTED_FORMAT_VERSION)
+    }
+
     /// Whether the volume may have the format with earlier backups.
     pub fn allows_earlier_backups(&self) -> bool {
         *self.version.lock() >= BACKUPS_FORMAT_VERSION
@@ -104,9 +111,12 @@ impl FormatGate {
         if *version >= wanted {
             return Ok(());
         }
-        let (format, copy) = (self.dir.join(FORMAT), Layout::of(&self.dir).format_copy());
+        // A volume that is being restored has only the unfinished file.
+        let is_unfinished = !self.dir.join(FORMAT).exists() && self.dir.join(FORMAT_NEW).exists();
+        let format = self.dir.join(if is_unfinished { FORMAT_NEW } else { FORMAT });
+        let copy = Layout::of(&self.dir).format_copy();
         let old = fs::read_to_string(&format).map_err(|error| nexus_kernel::Error::from_io("read FORMAT", &error))?;
-        let wanted = if keeps_earlier_backups(old.as_bytes()) { BACKUPS_FORMAT_VERSION } else { wanted };
+        let wanted = wanted.max(version_of(old.as_bytes()).unwrap_or(wanted));
         let new = format!("{FORMAT_TITLE}{wanted}\n{}", old.split_once('\n').unwrap_or_default().1);
         // The copy is first, so that a repair never brings the old format back.
         if fs::read(&copy).is_ok_and(|text| text != new.as_bytes()) {
@@ -122,7 +132,18 @@ impl FormatGate {
 
 /// Whether the text of a `FORMAT` file is that of a volume that may keep earlier backups.
 pub(crate) fn keeps_earlier_backups(text: &[u8]) -> bool {
-    text.starts_with(format!("{FORMAT_TITLE}{BACKUPS_FORMAT_VERSION}\n").as_bytes())
+    version_of(text).is_some_and(|version| version >= BACKUPS_FORMAT_VERSION)
+}
+
+/// Whether the text of a `FORMAT` file is that of a volume that may have nested checksum files.
+pub(crate) fn nests_checksums(text: &[u8]) -> bool {
+    version_of(text).is_some_and(|version| version >= NESTED_FORMAT_VERSION)
+}
+
+/// The format that the text of a `FORMAT` file has, if this build knows it.
+fn version_of(text: &[u8]) -> Option<u32> {
+    (FORMAT_VERSION..=NESTED_FORMAT_VERSION)
+        .find(|known| text.starts_with(format!("{FORMAT_TITLE}{known}\n").as_bytes()))
 }
 
 /// Formats an id as a 36-character UUID.
@@ -145,7 +166,7 @@ pub(crate) fn parse_format(path: &Path, text: &[u8]) -> Result<Identity> {
         .next()
         .and_then(|line| line.strip_prefix(FORMAT_TITLE))
         .ok_or_else(|| damaged("does not begin with \"nexus volume format\""))?;
-    if (FORMAT_VERSION..=BACKUPS_FORMAT_VERSION).all(|known| version != known.to_string()) {
+    if (FORMAT_VERSION..=NESTED_FORMAT_VERSION).all(|known| version != known.to_string()) {
         return Err(Error::OtherVersion { path: path.to_owned(), found: version.to_owned(), known: FORMAT_VERSION });
     }
     let mut field = |name: &str| -> Result<&str> {

@@ -1,7 +1,8 @@
 //! [`DataDir`]: creates, identifies and locks a volume's data directory.
 //!
 //! ```text
-//! FORMAT        "nexus volume format 1" (2 with snapshots, 3 with kept backups), the ids, the drivers and the default store
+//! FORMAT        "nexus volume format 1" (2 with snapshots, 3 with kept backups, 4 with many blobs), the ids, the
+//!               drivers and the default store
 //! LOCK          locked with flock(2) by the process that has the volume open; holds its pid and mount points
 //! log/          the WAL
 //! meta/         a redb file for each zone
@@ -45,7 +46,7 @@ use std::time::Duration;
 
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 
-pub(crate) use format::{FORMAT, FormatGate, keeps_earlier_backups, parse_format};
+pub(crate) use format::{FORMAT, FormatGate, keeps_earlier_backups, nests_checksums, parse_format};
 use format::{FORMAT_NEW, format_text};
 pub use format::{FORMAT_VERSION, Identity, id_text};
 pub use layout::Layout;

@@ -66,7 +66,7 @@ fn a_directory_with_other_files_is_refused_and_unchanged() {
 fn other_versions_and_damage_are_refused_and_left_alone() {
     let good = format_text(&Identity { id: [7; 16], writer: 9, drivers: Drivers::default(), cloud: None });
     let cases: [(&str, String, &str); 9] = [
-        ("newer", good.replace("format 1", "format 4"), "volume format \"4\""),
+        ("newer", good.replace("format 1", "format 5"), "volume format \"5\""),
         ("no number", good.replace("format 1", "format one"), "volume format \"one\""),
         ("empty", String::new(), "does not begin"),
         ("cut in the id", good.get(..40).unwrap().to_owned(), "an invalid id"),

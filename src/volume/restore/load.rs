@@ -25,7 +25,7 @@ use crate::volume::backup::listing::Listing;
 use crate::volume::backup::remote::sections::{Section, next_section};
 use crate::volume::backup::remote::{FILES, LOADED_SERVICES, backup_store, checksums, database};
 use crate::volume::backup::repository::{BackupRepository, chain_of, is_damage};
-use crate::volume::data_dir::{DataDir, FORMAT, Layout, id_text, parse_format};
+use crate::volume::data_dir::{DataDir, FORMAT, Layout, id_text, nests_checksums, parse_format};
 use crate::volume::stores::{StoreList, cloud};
 
 /// The files that belong to a backup's state. The others describe the stores, so the newest version counts.
@@ -100,6 +100,10 @@ pub(super) fn volume(
         None => list.set_location(store, as_read(recorded, source)?)?,
     }
     let dir = DataDir::create_as(work, identity)?;
+    if nests_checksums(format) {
+        dir.format().allow_nested_checksums().map_err(|error| source.failed(error))?;
+        checksum_transfer::nest(work).map_err(|error| Error::io("create the directory for checksums", error))?;
+    }
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let AppliedChain { zones, unchecked_bytes, highest_id } =
         apply_chain(&disk, &layout, &source.repository, &chain, dir.identity().writer, options).map_err(unreadable)?;

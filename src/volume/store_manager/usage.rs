@@ -10,7 +10,7 @@ use nexus_kernel::model::{Inode, Placement, decode, keys};
 use nexus_kernel::ports::metastore::Table;
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::names::names_of;
-use nexus_kernel::query::scan::{blob_extents, member_blobs, pages_between};
+use nexus_kernel::query::scan::{blob_extents, member_blobs, pages, pages_between};
 use nexus_kernel::{BlobId, Ino, MetaRead, Result, StoreId, Zone, ZoneIndex};
 
 use crate::volume::engine::Engine;
@@ -30,13 +30,10 @@ pub(super) struct StoreUsage {
 /// Scans all zones for references to a store.
 pub(super) fn measure(engine: &Engine, store: StoreId) -> Result<StoreUsage> {
     let mut placed_inodes = 0u64;
-    engine.root.read(&mut |state| {
-        placed_inodes = 0;
-        state.try_scan(Table::Inode, &[], &[0xff; 9], &mut |_, value| {
-            let inode: Inode = decode("inode", value)?;
-            placed_inodes += u64::from(inode.flags.placement().store == store);
-            Ok(ControlFlow::Continue(()))
-        })
+    pages(&*engine.root, Table::Inode, 0, u64::MAX, &mut |_, value| {
+        let inode: Inode = decode("inode", value)?;
+        placed_inodes += u64::from(inode.flags.placement().store == store);
+        Ok(ControlFlow::Continue(()))
     })?;
     let mut bytes = 0;
     for zone in engine.zones.all() {

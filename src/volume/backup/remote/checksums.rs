@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use nexus_content::SegmentStore;
-use nexus_content::checksum_transfer::{self, SealedBlob};
+use nexus_content::checksum_transfer::{self, Checksums, SealedBlob};
 use nexus_kernel::model::{decode, encode};
 use nexus_kernel::{BlobId, Error, Result};
 use parking_lot::Mutex;
@@ -36,6 +36,20 @@ pub struct ChecksumBackup {
     content: Arc<SegmentStore>,
     path: PathBuf,
     stored: Mutex<BTreeSet<SealedBlob>>,
+    /// The blobs whose checksums may differ from those in the chain. `None` until they have been listed.
+    candidates: Mutex<Option<BTreeSet<BlobId>>>,
+}
+
+/// What a backup changes about the checksums in its chain.
+#[derive(Default)]
+pub struct Coverage {
+    is_full: bool,
+    /// The blobs that it has checksums of.
+    added: Vec<SealedBlob>,
+    /// The blobs that have been deleted.
+    gone: Vec<BlobId>,
+    /// The blobs that the next backup has to look at again.
+    unsettled: BTreeSet<BlobId>,
 }
 
 /// What is kept while the volume is closed.
@@ -52,14 +66,44 @@ impl ChecksumBackup {
         let path = layout.backup.with_extension("blobs");
         let saved: Option<Saved> = std::fs::read(&path).ok().and_then(|bytes| decode("list of blobs", &bytes).ok());
         let stored = saved.filter(|saved| Some(saved.newest) == newest).map(|saved| saved.blobs);
-        ChecksumBackup { content, path, stored: Mutex::new(stored.unwrap_or_default()) }
+        ChecksumBackup { content, path, stored: Mutex::new(stored.unwrap_or_default()), candidates: Mutex::default() }
     }
 
-    /// Appends the section to a backup. Returns the blobs that the chain covers with it.
-    pub fn append(&self, backup: &File, is_full: bool) -> Result<BTreeSet<SealedBlob>> {
-        let sealed = checksum_transfer::sealed_blobs(&self.content)?;
-        let mut covered = if is_full { BTreeSet::new() } else { &sealed & &*self.stored.lock() };
-        let lacking = &sealed - &covered;
+    /// Returns the blobs whose checksums a backup has to look at. Only the first backup and a full one list them all.
+    fn candidates(&self, is_full: bool) -> Result<BTreeSet<BlobId>> {
+        let mut known = self.candidates.lock();
+        // This comes before the listing, so that a file which is written meanwhile is in the next call's result.
+        let changed = checksum_transfer::take_changed(&self.content);
+        let candidates = match known.take().filter(|_| !is_full) {
+            Some(candidates) => candidates,
+            None => {
+                let mut all = BTreeSet::from_iter(checksum_transfer::all_blobs(&self.content)?);
+                all.extend(self.stored.lock().iter().map(|blob| blob.id));
+                all
+            }
+        };
+        Ok(known.insert(&candidates | &changed).clone())
+    }
+
+    /// Appends the section to a backup.
+    pub fn append(&self, backup: &File, is_full: bool) -> Result<Coverage> {
+        let mut covered = Coverage { is_full, ..Coverage::default() };
+        let mut lacking = Vec::new();
+        for id in self.candidates(is_full)? {
+            match checksum_transfer::checksums_of(&self.content, id) {
+                Checksums::None => covered.gone.push(id),
+                Checksums::Pending => drop(covered.unsettled.insert(id)),
+                Checksums::Sealed(blob) => {
+                    // A repair changes it without writing its checksum file.
+                    if blob.is_damaged {
+                        covered.unsettled.insert(id);
+                    }
+                    if is_full || !self.stored.lock().contains(&blob) {
+                        lacking.push(blob);
+                    }
+                }
+            }
+        }
         if lacking.is_empty() {
             return Ok(covered);
         }
@@ -73,21 +117,31 @@ impl ChecksumBackup {
                 // The next backup tries again. A read or a scrub reports the damage.
                 Err(error) if is_damage(&error) => {
                     tracing::warn!("the backup lacks the checksums of blob {:016x}: {error}", blob.id.0);
+                    covered.unsettled.insert(blob.id);
                     continue;
                 }
                 other => other?,
             };
             out.write_all([blob.id.0, bytes.len() as u64].map(u64::to_be_bytes).as_flattened()).map_err(failed)?;
             out.write_all(&bytes).map_err(failed)?;
-            covered.insert(blob);
+            covered.added.push(blob);
         }
         out.write_all(&0u64.to_be_bytes()).and_then(|()| out.flush()).map_err(failed)?;
         Ok(covered)
     }
 
     /// Records that a backup is in the store. `covered` is the result of [`ChecksumBackup::append`] for it.
-    pub fn record(&self, covered: BTreeSet<SealedBlob>) {
-        *self.stored.lock() = covered;
+    pub fn record(&self, covered: Coverage) {
+        *self.candidates.lock() = Some(covered.unsettled);
+        let mut stored = self.stored.lock();
+        if covered.is_full {
+            stored.clear();
+        }
+        for id in covered.gone.into_iter().chain(covered.added.iter().map(|blob| blob.id)) {
+            stored.remove(&SealedBlob { id, is_damaged: false });
+            stored.remove(&SealedBlob { id, is_damaged: true });
+        }
+        stored.extend(covered.added);
     }
 
     /// Saves what the chain that ends with backup `newest` covers, so that the next start can continue it.

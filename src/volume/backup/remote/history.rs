@@ -78,7 +78,7 @@ pub struct History {
     /// Whether the newest entry was made for an fsync, so that the next one replaces it.
     #[serde(skip)]
     pub is_last_transient: bool,
-    /// For each blob, the last backup of this process that has it.
+    /// The last backup of this process that has a blob. For one that the volume's own zone still has, it is outdated.
     #[serde(skip)]
     last_seen: BTreeMap<BlobId, u64>,
     /// The last backup whose blobs this process does not know.
@@ -159,20 +159,31 @@ impl History {
         retention
     }
 
-    /// Records a stored backup. Its `blobs` are unknown if it has left a zone as an earlier one has it.
-    pub fn record(&mut self, number: u64, retention: Retention, blobs: Option<&[BlobId]>) {
+    /// Records a stored backup. The volume's own zone has lost the blobs `died` since the previous one. `blobs` are those
+    /// that it has changed, and all of the other zones'. They are unknown if it has left a zone as an earlier one has it.
+    pub fn record(
+        &mut self,
+        number: u64,
+        retention: Retention,
+        died: &BTreeSet<BlobId>,
+        blobs: Option<&BTreeSet<BlobId>>,
+    ) {
         let oldest = retention.backups.first().map_or(0, |oldest| oldest.number);
+        let has_expired = self.retention.backups.first().is_some_and(|before| before.number < oldest);
+        self.last_seen.extend(died.iter().map(|blob| (*blob, self.head)));
         self.retention = retention;
         self.head = number;
         if blobs.is_none() {
             self.last_unknown = number;
         }
-        for blob in blobs.unwrap_or_default() {
+        for blob in blobs.into_iter().flatten() {
             self.last_seen.insert(*blob, number);
             // A zone that is restored from a kept backup revives its blobs.
             self.retired.remove(blob);
         }
-        self.last_seen.retain(|_, last| *last >= oldest);
+        if has_expired {
+            self.last_seen.retain(|_, last| *last >= oldest);
+        }
     }
 
     /// Retires objects that the newest backup does not have, and returns those that no kept one needs either.

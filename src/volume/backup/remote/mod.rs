@@ -17,6 +17,7 @@ pub(crate) mod checksums;
 pub(crate) mod database;
 pub(crate) mod history;
 pub(crate) mod keeping;
+mod live_blobs;
 mod parts;
 mod scrub;
 pub(crate) mod sections;
@@ -26,7 +27,6 @@ pub(crate) mod zones;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -34,10 +34,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nexus_content::{Reclaimer, SegmentStore, ZoneSet};
-use nexus_kernel::model::{Blob, BlobState, decode};
+use nexus_kernel::model::BlobState;
 use nexus_kernel::ports::metastore::MetaSnapshot;
 use nexus_kernel::util::worker::{Stop, Worker};
-use nexus_kernel::{BlobId, ContentStore, Error, MetaRead, Result, StoreId, Table, Timestamp, Zone};
+use nexus_kernel::{BlobId, ContentStore, Error, Result, StoreId, Timestamp, Zone};
 use nexus_zone::LocalZone;
 use nexus_zone::backup::{Changes, Header};
 use parking_lot::{Mutex, MutexGuard};
@@ -48,6 +48,7 @@ pub(crate) use parts::{Parts, STORE_FILE, UNCLAIMED_FILE, backup_store};
 use self::checksums::ChecksumBackup;
 use self::database::{DatabaseBackup, Delta};
 use self::history::{History, KEEP_FILE};
+use self::live_blobs::{BlobChanges, LiveBlobs};
 use self::uploads::Lag;
 use self::zones::{CopyTimes, SharedZones, ZoneSections};
 use super::chain_state::{Chain, last_number, record_last_number, record_time, recorded_time, save_state};
@@ -120,6 +121,8 @@ pub struct Backups {
     clock: Arc<BackupClock>,
     /// Changed only while the chain is locked.
     history: Mutex<History>,
+    /// Changed only while the chain is locked.
+    live_blobs: Mutex<LiveBlobs>,
     lost_objects: LostObjects,
     /// The blob counter when the volume was opened.
     first_blob: u64,
@@ -231,6 +234,7 @@ impl Backups {
             format: engine.dir.format().clone(),
             clock,
             history: Mutex::new(history),
+            live_blobs: Mutex::default(),
             lost_objects: LostObjects::default(),
             first_blob: engine.content.blobs_made(),
             swept_chains: Mutex::default(),
@@ -511,7 +515,11 @@ impl Backups {
         let now = self.read_clock();
         let make = || {
             let mut zones = self.capture_zones(chain, occasion)?;
-            zones.blobs.extend(live_blobs(&*state)?);
+            // After a takeover, the history has to learn of every blob again.
+            let everything = Changes::all();
+            let compared = if chain.base().is_none() { &everything } else { &changes };
+            let blobs = self.live_blobs.lock().changes(&*state, compared, &|id| self.is_local(id))?;
+            zones.blobs.extend(blobs.unfinished.clone());
             if zones.blobs.iter().any(|(id, _)| self.is_local(*id)) {
                 let problem = "some content could not be moved out of the data directory: see the log";
                 zones.incomplete.get_or_insert(Error::Io(problem.to_owned()));
@@ -528,11 +536,12 @@ impl Backups {
                 || self.history.lock().retention.backups.is_empty();
             if is_changed || self.has_expired(occasion) {
                 let parcel = Parcel { state, files, database, zones, now, occasion, is_changed };
-                if !self.store(chain, parcel, &changes, stop)? {
+                if !self.store(chain, parcel, &changes, &blobs, stop)? {
                     return Ok(Attempt::Discarded);
                 }
                 self.shared().inspect(|zones| zones.confirm(&self.parts.repository));
             }
+            self.live_blobs.lock().apply(blobs);
             Ok(stored)
         };
         let made = make();
@@ -554,7 +563,14 @@ impl Backups {
     }
 
     /// Returns `false` if the parcel refers to content that will never be uploaded.
-    fn store(&self, chain: &mut Chain, parcel: Parcel, changes: &Changes, stop: &Stop) -> Result<bool> {
+    fn store(
+        &self,
+        chain: &mut Chain,
+        parcel: Parcel,
+        changes: &Changes,
+        own_blobs: &BlobChanges,
+        stop: &Stop,
+    ) -> Result<bool> {
         let Parcel { state, files, database, zones, now, occasion, is_changed } = parcel;
         let is_full = chain.base().is_none();
         // The old chain goes on while it has the last state of a zone.
@@ -585,10 +601,11 @@ impl Backups {
         }
         // Only now do all blobs of the state have their checksums.
         let covered = self.checksums.append(&file, is_full)?;
-        let all_blobs = Vec::from_iter(zones.blobs.iter().map(|(id, _)| *id));
-        let is_complete = zones.incomplete.is_none()
-            && self.late.lock().is_empty()
-            && !self.content.missing().iter().any(|id| all_blobs.contains(id));
+        let mut seen = own_blobs.live.clone();
+        seen.extend(zones.blobs.iter().map(|(id, _)| *id));
+        let is_needed = |id: &BlobId| seen.contains(id) || self.live_blobs.lock().has(own_blobs, *id);
+        let is_complete =
+            zones.incomplete.is_none() && self.late.lock().is_empty() && !self.content.missing().iter().any(is_needed);
         if !is_complete && !Index::follows(&header) {
             // The last complete backup stays, so this one needs the newer format.
             return self.keep_earlier_backups().map(|()| false);
@@ -611,7 +628,7 @@ impl Backups {
         };
         let StoredBackup { number, bytes, retention } = self.put(chain, &header, file, &plan)?;
         let mut history = self.history.lock();
-        history.record(number, retention, zones.held_back.is_none().then_some(&all_blobs));
+        history.record(number, retention, &own_blobs.died, zones.held_back.is_none().then_some(&seen));
         history.is_last_transient = has_entry && occasion == Occasion::Fsync;
         drop(history);
         self.is_index_outdated.store(false, Ordering::Relaxed);
@@ -690,21 +707,6 @@ fn hash_files(files: &[(String, Vec<u8>)]) -> u64 {
     let mut hasher = DefaultHasher::new();
     files.hash(&mut hasher);
     hasher.finish()
-}
-
-/// The blobs that files have content in.
-fn live_blobs(state: &dyn MetaRead) -> Result<Vec<(BlobId, Blob)>> {
-    let mut found = Vec::new();
-    state.try_scan(Table::Blob, &[], &[0xff; 9], &mut |key, value| {
-        let blob: Blob = decode("blob", value)?;
-        if let Ok(id) = key.try_into()
-            && blob.live > 0
-        {
-            found.push((BlobId(u64::from_be_bytes(id)), blob));
-        }
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(found)
 }
 
 /// Whether `numbers` includes a backup that is newer than the data directory.

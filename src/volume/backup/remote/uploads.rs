@@ -1,14 +1,15 @@
 //! Brings the content of a backup into the stores.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use nexus_content::Sent;
-use nexus_kernel::model::BlobState;
-use nexus_kernel::query::scan::{find_blob, member_blobs};
+use nexus_kernel::model::{Blob, BlobState, decode, keys};
+use nexus_kernel::query::scan::{find_blob, pages};
 use nexus_kernel::util::worker::Stop;
-use nexus_kernel::{BlobId, ContentStore, Error, Result, StoreId};
+use nexus_kernel::{BlobId, ContentStore, Error, Result, StoreId, Table, Zone};
 
 use super::{ADDED_STORE_TIMEOUT, Backups, POLL_INTERVAL};
 
@@ -40,9 +41,9 @@ impl Backups {
             return Ok(0);
         }
         for zone in self.users.all() {
-            for (id, blob) in member_blobs(&*zone)? {
+            for (id, blob) in self.local_blobs(&*zone)? {
                 // One call moves only so many extents.
-                while self.is_local(id) && find_blob(&*zone, id)?.is_some_and(|blob| blob.live > 0) {
+                while find_blob(&*zone, id)?.is_some_and(|blob| blob.live > 0) {
                     if stop.is_due() {
                         left_bytes += blob.live;
                         break;
@@ -60,6 +61,17 @@ impl Backups {
             }
         }
         Ok(left_bytes)
+    }
+
+    /// Lists a zone's records of the blobs that this node has written to its data directory.
+    fn local_blobs(&self, zone: &dyn Zone) -> Result<Vec<(BlobId, Blob)>> {
+        let first = BlobId::new(self.content.config().writer, 0).0;
+        let mut found = Vec::new();
+        pages(zone, Table::Blob, first, first + (1 << BlobId::COUNTER_BITS), &mut |key, value| {
+            found.push((BlobId(keys::parse_one(key)?), decode("blob", value)?));
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(found)
     }
 
     /// Waits until `blobs` are in their stores. Returns `false` if one was deleted before its upload.
