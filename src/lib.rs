@@ -159,7 +159,7 @@ pub mod snapshots {
         Side, SnapshotInfo, SnapshotManager, SnapshotSpace, Touched, UndoReport, UndoRequest, UnmergedWork,
     };
     #[doc(hidden)]
-    pub use nexus_history::{ClientChanges, ClientSession};
+    pub use nexus_history::{ClientChanges, ClientSession, release_free_memory};
 }
 
 /// The usage and health of an open volume.

@@ -107,6 +107,7 @@ pub struct Catalog {
     /// The branches with a client that did not send its changes when it was last asked to.
     pub(super) behind_clients: Mutex<HashSet<BranchId>>,
     pub cache: Arc<BranchCache>,
+    pub(super) measurements: crate::measurements::Measurements,
     /// Held by each short change that consists of several commands, so that it is not mistaken for an interrupted one.
     pub changing: Mutex<()>,
     /// What the long changes hold instead.
@@ -130,6 +131,7 @@ impl Catalog {
             expiring: Mutex::default(),
             behind_clients: Mutex::default(),
             cache,
+            measurements: Default::default(),
             changing: Mutex::default(),
             claims: Claims::default(),
             memory_bytes,

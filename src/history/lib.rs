@@ -19,6 +19,7 @@ mod expiry;
 mod hidden_branch;
 pub mod maintenance;
 mod manager;
+mod measurements;
 mod names;
 #[cfg(feature = "cluster")]
 pub mod offline;

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use crate::catalog::{self, Catalog, Timeline};
 use crate::error::{Error, Result};
 use crate::schedules::{self, Times};
+use crate::space::Freshness;
 use crate::types::{FrontEnd, Place, Schedule, Selector, SnapshotInfo, SnapshotSpace};
 use crate::{maintenance, names, renewals, space};
 
@@ -200,6 +201,16 @@ impl SnapshotManager {
     /// Lists the snapshots of one zone or branch, which leaves other zones idle, or else of all.
     #[doc(hidden)]
     pub fn list_in(&self, zone: Option<ZoneIndex>, with_space: bool) -> Result<Vec<SnapshotInfo>> {
+        self.list_with(zone, with_space.then_some(Freshness::Current))
+    }
+
+    /// Like [`SnapshotManager::list_in`] with sizes. Those of a large history come from its last measurement.
+    #[doc(hidden)]
+    pub fn list_with_recent_space(&self, zone: Option<ZoneIndex>) -> Result<Vec<SnapshotInfo>> {
+        self.list_with(zone, Some(Freshness::Recent))
+    }
+
+    fn list_with(&self, zone: Option<ZoneIndex>, sizes: Option<Freshness>) -> Result<Vec<SnapshotInfo>> {
         let mut found = Vec::new();
         let failed = |error| self.catalog.error("list the snapshots", error);
         for timeline in self.catalog.timelines()? {
@@ -208,9 +219,9 @@ impl SnapshotManager {
             }
             timeline.catch_up();
             let snapshots = read(&*timeline.zone, renewals::renewed_snapshots).map_err(failed)?;
-            let space = match with_space && !snapshots.is_empty() {
-                true => space::exclusive_bytes(&self.catalog, &timeline).map_err(failed)?,
-                false => None,
+            let space = match sizes.filter(|_| !snapshots.is_empty()) {
+                Some(freshness) => space::exclusive_bytes(&self.catalog, &timeline, freshness).map_err(failed)?,
+                None => None,
             };
             for snapshot in snapshots {
                 let bytes = space.as_ref().map(|space| space.get(&snapshot.point.id).copied().unwrap_or(0));
@@ -235,17 +246,22 @@ impl SnapshotManager {
     /// Measures the content that snapshots hold. That takes time proportional to the changes since the oldest, and
     /// stops with a partial result after about `timeout`.
     pub fn space(&self, timeout: Duration) -> Result<SnapshotSpace> {
+        self.space_with(timeout, Freshness::Current)
+    }
+
+    /// Like [`SnapshotManager::space`], but the sizes of a large history come from its last measurement.
+    #[doc(hidden)]
+    pub fn recent_space(&self, timeout: Duration) -> Result<SnapshotSpace> {
+        self.space_with(timeout, Freshness::Recent)
+    }
+
+    fn space_with(&self, timeout: Duration, freshness: Freshness) -> Result<SnapshotSpace> {
         let deadline = Instant::now() + timeout;
         let mut total = SnapshotSpace::default();
         let failed = |error| self.catalog.error("measure the snapshots", error);
-        let timelines = self.catalog.timelines()?;
-        for timeline in &timelines {
-            space::add_to_total(&self.catalog, timeline, deadline, &mut total).map_err(failed)?;
+        for timeline in self.catalog.timelines()? {
+            space::add_to_total(&self.catalog, &timeline, deadline, freshness, &mut total).map_err(failed)?;
         }
-        for timeline in timelines.iter().filter(|timeline| timeline.branch.is_none()) {
-            total.recounted_bytes += space::recounted_bytes(&*timeline.zone, deadline).map_err(failed)?;
-        }
-        total.is_partial |= total.snapshots + total.bases > 0 && Instant::now() >= deadline;
         Ok(total)
     }
 

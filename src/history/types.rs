@@ -82,6 +82,9 @@ pub struct SnapshotSpace {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_zero")]
     pub recounted_bytes: u64,
+    /// The age of the sizes, if they come from an earlier measurement and the files have changed since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub measured_seconds_ago: Option<u64>,
 }
 
 fn is_zero(bytes: &u64) -> bool {

@@ -176,6 +176,9 @@ fn snapshot_lines(status: &Status) -> Vec<String> {
     if space.bases > 0 {
         line += &format!(" and {} of branches or offline work", count(space.bases as u64, "base"));
     }
+    if let Some(age) = space.measured_seconds_ago {
+        line += &format!(", as measured {} ago", duration(age));
+    }
     let mut lines = vec![field("Snapshots", line)];
     if status.store.is_none() && space.held_bytes > status.space.available_bytes {
         let advice = "snapshots hold more than is free: see `nexus-fuse snapshot ls --all`, and remove some or limit \

@@ -215,7 +215,7 @@ impl RunHistory for VolumeHistory<'_> {
 /// Reads the run's own snapshots, those that kept versions meanwhile, and the first such one after it.
 fn in_snapshots(context: &Context<'_>, run: &RunStatus, path: &PathArgument) -> CodedResult<Vec<Version>> {
     let volume = &context.served.volume;
-    let mut snapshots = volume.snapshots().list(true)?;
+    let mut snapshots = volume.snapshots().list(false)?;
     snapshots.cold_sort_by_key(|snapshot| snapshot.created);
     let mut all = Vec::new();
     let mut checkpoint = None;

@@ -55,7 +55,7 @@ pub fn handle(
         SnapshotRequest::List { dir, all } => {
             let dir = optional(dir)?;
             let mut places = Places::new(served);
-            let mut snapshots = manager.list_in(dir.map(FileId::zone), true)?;
+            let mut snapshots = manager.list_with_recent_space(dir.map(FileId::zone))?;
             snapshots.retain(|one| {
                 (all || !matches!(one.kind, SnapshotKind::Internal | SnapshotKind::Versions))
                     && is_below(served, &one.place, dir)
@@ -83,7 +83,7 @@ pub fn handle(
             manager.add_schedule(directory(served, &dir)?, to_schedule(schedule))?;
             Ok(SnapshotReply::Done)
         }
-        SnapshotRequest::Space => Ok(SnapshotReply::Space(manager.space(SPACE_TIMEOUT)?)),
+        SnapshotRequest::Space => Ok(SnapshotReply::Space(manager.recent_space(SPACE_TIMEOUT)?)),
         SnapshotRequest::FindReferences { name, dirs } => {
             let branch = manager.open_branch(&name)?;
             Ok(SnapshotReply::References(references::find(served.volume.fs(), branch.root(), &dirs)))

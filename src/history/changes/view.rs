@@ -144,17 +144,26 @@ impl View {
 
     /// Returns the blob ranges that hold a file's bytes now, by file offset.
     pub fn located_extents(&self, ino: Ino) -> Result<Vec<(u64, Extent)>> {
-        let extents = self.extents(ino)?;
-        read(&*self.zone, |state| {
-            let mut located = Vec::new();
-            for (mut offset, extent) in extents.iter().copied() {
-                for part in state.locate(extent)? {
-                    located.push((offset, part));
-                    offset += part.len;
+        self.locate(&self.extents(ino)?)
+    }
+
+    /// Returns where the bytes of some of this view's extents are now.
+    pub fn locate(&self, extents: &[(u64, Extent)]) -> Result<Vec<(u64, Extent)>> {
+        /// The number of extents per read transaction.
+        const PAGE: usize = 1024;
+        let mut located = Vec::with_capacity(extents.len());
+        for page in extents.chunks(PAGE) {
+            self.zone.read(&mut |state| {
+                for (mut offset, extent) in page.iter().copied() {
+                    for part in state.locate(extent)? {
+                        located.push((offset, part));
+                        offset += part.len;
+                    }
                 }
-            }
-            Ok(located)
-        })
+                Ok(())
+            })?;
+        }
+        Ok(located)
     }
 
     /// Returns `len` bytes of a regular file, or fewer at its end.

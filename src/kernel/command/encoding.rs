@@ -13,7 +13,10 @@ use crate::error::{Error, Result};
 /// A command is encoded with the oldest version that has it, so that older builds can keep reading for as long as
 /// possible. Some versions add no commands and only signal capabilities: 8 witnesses, 9 read leases and 10 write
 /// delegations. Version 13 also stands for a zone's mode and its mapping of owners.
-pub const COMMAND_VERSION: u8 = SAVES_VERSION;
+pub const COMMAND_VERSION: u8 = KEPT_RANGES_VERSION;
+/// The command version from which a patch can keep ranges of a file.
+#[doc(hidden)]
+pub const KEPT_RANGES_VERSION: u8 = 19;
 /// The command version of release 0.4.0, whose members check the conditions of commands, and respect the pins of saves.
 #[doc(hidden)]
 pub const SAVES_VERSION: u8 = 18;
@@ -62,6 +65,7 @@ impl Command {
             Command::Fenced { command, .. } => command.version().max(6),
             Command::WriteMany { .. } => 7,
             Command::SetProtection { .. } => crate::machine::PROTECTION_VERSION,
+            Command::History(op) if op.patch().is_some_and(super::Patch::keeps_ranges) => KEPT_RANGES_VERSION,
             Command::History(op) if matches!(**op, super::HistoryOp::PatchWithRecords { .. }) => 13,
             Command::History(op) if matches!(**op, super::HistoryOp::Quota(_)) => super::QUOTA_VERSION,
             Command::Journal(op) if matches!(**op, super::JournalOp::KeepVersions { .. }) => SAFE_CHANGES_VERSION,

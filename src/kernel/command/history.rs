@@ -180,6 +180,33 @@ pub enum Piece {
         /// The length in bytes.
         len: u64,
     },
+    /// A range that stays as the file has it, holes included. The patch must expect the file's ctime.
+    #[doc(hidden)]
+    Kept {
+        /// The length in bytes.
+        len: u64,
+        /// The bytes that its extents have.
+        allocated: u64,
+    },
+}
+
+impl Piece {
+    /// The bytes that the piece allocates in its file.
+    #[doc(hidden)]
+    pub fn allocated_bytes(&self) -> u64 {
+        match *self {
+            Piece::Extent(Extent { len, .. }) | Piece::Staged { len, .. } => len,
+            Piece::Kept { allocated, .. } => allocated,
+        }
+    }
+}
+
+impl Patch {
+    /// Whether it has a [`Piece::Kept`].
+    pub(super) fn keeps_ranges(&self) -> bool {
+        let mut pieces = self.inodes.iter().flat_map(|inode| inode.content.iter().flatten());
+        pieces.any(|(_, piece)| matches!(piece, Piece::Kept { .. }))
+    }
 }
 
 impl HistoryOp {

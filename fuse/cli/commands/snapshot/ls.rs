@@ -36,6 +36,12 @@ pub fn run(args: &LsArgs) -> CommandResult {
     let volume = args.common.volume(dir.iter().map(|dir| dir.path.0.as_path()))?;
     let snapshots = volume.call(calls::list_snapshots(dir, args.all))?;
     InnerZones::below(&volume, snapshots.iter().map(|snapshot| &snapshot.of)).warn_without_snapshots(&snapshots);
+    // A caller who may not ask for the total gets no note.
+    if !snapshots.is_empty()
+        && let Some(age) = volume.call(calls::snapshot_space()).ok().and_then(|space| space.measured_seconds_ago)
+    {
+        crate::output::warn(&format!("the sizes were measured {} ago, and files have changed since", duration(age)));
+    }
     let lines = table(["NAME", "DIRECTORY", "AGE", "EXCLUSIVE", "EXPIRES"], snapshots.iter().map(row));
     args.common.format.print(&lines, &snapshots)
 }

@@ -14,7 +14,7 @@ use super::compare::check_not_shared;
 use crate::catalog::Timeline;
 use crate::changes::delta::{Change, Delta, Purpose};
 use crate::changes::path;
-use crate::changes::plan::{CarriedGrants, Goal, Plan, Sides, Staging};
+use crate::changes::plan::{CarriedGrants, Goal, Plan, Ranges, Sides, Staging};
 use crate::changes::types::{PathFilter, RestorePreview, RestoreReport, Side, UndoReport, UndoRequest};
 use crate::changes::undo::{RevertOptions, RunDetails, RunUndo};
 use crate::changes::unit::check_open_databases;
@@ -29,7 +29,12 @@ impl SnapshotManager {
     pub fn restore(&self, snapshot: &Selector, path: Option<&Path>) -> Result<RestoreReport> {
         let _claim = self.catalog.claim_directory_of(snapshot)?;
         let action = format!("restore {}", names::subject("snapshot", &snapshot.name));
-        self.catalog.retry(&action, || self.try_restore(snapshot, &restored_paths(path)))
+        let mut next = Ranges::Changed;
+        self.catalog.retry(&action, || {
+            // A restore must also succeed while a program keeps writing to a file.
+            let ranges = std::mem::replace(&mut next, Ranges::All);
+            self.try_restore(snapshot, &restored_paths(path), ranges)
+        })
     }
 
     /// Reports what [`SnapshotManager::restore`] would change, and changes nothing.
@@ -110,7 +115,7 @@ impl SnapshotManager {
         self.snapshot_view(&timeline, &found).map_err(|error| self.catalog.error("read the snapshot", error))
     }
 
-    fn try_restore(&self, selector: &Selector, filter: &PathFilter) -> Attempt<RestoreReport> {
+    fn try_restore(&self, selector: &Selector, filter: &PathFilter, ranges: Ranges) -> Attempt<RestoreReport> {
         let (timeline, snapshot) = self.catalog.find_snapshot(selector)?;
         make_current(&timeline, true)?;
         check_not_shared(&timeline, &snapshot)?;
@@ -130,7 +135,8 @@ impl SnapshotManager {
         }
         let changed = count_restored(&delta);
         drop(delta);
-        let patch = Patch { reason: "restore".into(), ..plan.patch(&mut Staging::new(&self.catalog.engine.fs, None))? };
+        let patch = plan.patch_of(ranges, &mut Staging::new(&self.catalog.engine.fs, None))?;
+        let patch = Patch { reason: "restore".into(), ..patch };
         let _grants = CarriedGrants::new(self, &timeline, &plan.replacements(&patch))?;
         drop(plan);
         Ok(RestoreReport { undo: Some(self.apply_restore(&timeline, &snapshot, home, patch)?), changed })

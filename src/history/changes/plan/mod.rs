@@ -29,6 +29,7 @@
 mod draft;
 mod grants;
 mod inodes;
+mod kept;
 mod names;
 mod patch;
 pub mod replace;
@@ -46,7 +47,7 @@ use nexus_kernel::{Ino, Result};
 use self::draft::Draft;
 pub use self::grants::CarriedGrants;
 use self::inodes::Inodes;
-pub use self::patch::Staging;
+pub use self::patch::{Ranges, Staging};
 use self::text_sides::TextSides;
 use self::units::UnitSteps;
 use super::delta::{Change, Delta, Pair, Purpose};

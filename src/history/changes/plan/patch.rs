@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use nexus_kernel::command::{Patch, PatchInode, PatchName, Piece};
+use nexus_kernel::command::{KEPT_RANGES_VERSION, Patch, PatchInode, PatchName, Piece};
 use nexus_kernel::fs::Caller;
 use nexus_kernel::model::FileKind;
 use nexus_kernel::{Error, FileId, Ino, NexusFs, Result};
@@ -10,11 +10,23 @@ use nexus_services::Replacement;
 
 use super::draft::{Draft, Node};
 use super::inodes::{Content, PlannedInode};
-use super::{Goal, Plan, times};
+use super::{Goal, Plan, kept, times};
 use crate::changes::tree::Entry;
 
 /// How many bytes are copied at a time.
 const COPY_BYTES: u64 = 4 << 20;
+
+/// A file with at most this many extents is replaced whole.
+const MAX_REPLACED_EXTENTS: usize = 256;
+
+/// Whether a patch may leave out the ranges that a file already has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Ranges {
+    /// It may. The patch then fails if the file is written in the meantime.
+    Changed,
+    /// It replaces each file's content whole.
+    All,
+}
 
 /// An unnamed file in the target that holds a patch's new bytes. It is created by the first write and freed on drop, so
 /// it must outlive the patch.
@@ -72,6 +84,12 @@ impl Drop for Staging<'_> {
 impl Plan<'_> {
     /// Returns the patch for our zone. The caller adds the snapshots that it takes and depends on.
     pub fn patch(&self, staging: &mut Staging<'_>) -> Result<Patch> {
+        // A merge base is patched without preconditions.
+        self.patch_of(if self.sides.goal == Goal::AdvanceBase { Ranges::All } else { Ranges::Changed }, staging)
+    }
+
+    /// Like [`Plan::patch`], with a choice of ranges.
+    pub fn patch_of(&self, ranges: Ranges, staging: &mut Staging<'_>) -> Result<Patch> {
         let numbers = self.number_new_inodes()?;
         let number = |ino: Ino| numbers.get(&ino).copied().unwrap_or(ino);
         let mut patch = Patch {
@@ -81,7 +99,13 @@ impl Plan<'_> {
             ..Patch::default()
         };
         for (ino, planned) in &self.inodes.planned {
-            patch.inodes.push(self.patch_inode(number(*ino), Draft::is_placeholder(*ino), planned, staging)?);
+            let is_new = Draft::is_placeholder(*ino);
+            let ctime = self.inodes.expect.get(ino).filter(|_| ranges == Ranges::Changed && !is_new);
+            let inode = self.patch_inode(number(*ino), is_new, planned, ctime.map(|_| *ino), staging)?;
+            if inode.content.iter().flatten().any(|(_, piece)| matches!(piece, Piece::Kept { .. })) {
+                patch.expect.extend(ctime.map(|ctime| (*ino, *ctime)));
+            }
+            patch.inodes.push(inode);
         }
         for (slot, entry) in &self.draft.removed {
             patch.unlink.push(PatchName { parent: slot.parent, name: slot.name.clone(), ino: entry.ino });
@@ -141,6 +165,7 @@ impl Plan<'_> {
         ino: Ino,
         is_new: bool,
         planned: &PlannedInode,
+        ours: Option<Ino>,
         staging: &mut Staging<'_>,
     ) -> Result<PatchInode> {
         let theirs = &planned.theirs;
@@ -154,7 +179,7 @@ impl Plan<'_> {
             Content::Same | Content::Ours if !is_new => None,
             Content::Same | Content::Ours | Content::Theirs => {
                 attributes.size = theirs.inode.size;
-                Some(self.pieces_of(theirs, staging)?)
+                Some(self.pieces_of(theirs, ours, staging)?)
             }
             Content::Merged { texts, is_marked } => {
                 let merged = texts.merge(self.sides)?.filter(|merged| *is_marked || merged.conflicts.is_empty());
@@ -170,13 +195,24 @@ impl Plan<'_> {
         Ok(PatchInode { ino, is_new, attributes, target, xattrs, content })
     }
 
-    /// Returns their file's content. What a branch wrote is only on this node, so a replicated zone needs a copy.
-    fn pieces_of(&self, theirs: &Entry, staging: &mut Staging<'_>) -> Result<Vec<(u64, Piece)>> {
+    /// Returns their file's content, which may keep ranges of the file `ours`. What a branch wrote is only on this node,
+    /// so a replicated zone needs a copy.
+    fn pieces_of(&self, theirs: &Entry, ours: Option<Ino>, staging: &mut Staging<'_>) -> Result<Vec<(u64, Piece)>> {
         let view = &self.sides.theirs.view;
         let is_replicated = self.sides.goal.is_three_way() && self.sides.ours.view.zone.is_replicated();
         // Most files have one piece, and a growing vector starts with room for four.
         let mut pieces = Vec::with_capacity(1);
-        for (offset, extent) in view.extents(theirs.ino)? {
+        let mut extents = view.extents(theirs.ino)?;
+        let our_view = &self.sides.ours.view;
+        if let Some(ours) = ours
+            && extents.len() > MAX_REPLACED_EXTENTS
+            && our_view.zone.command_version() >= KEPT_RANGES_VERSION
+        {
+            let difference = kept::difference(&our_view.located_extents(ours)?, &view.locate(&extents)?, &extents);
+            pieces = difference.kept;
+            extents = difference.changed;
+        }
+        for (offset, extent) in extents {
             if !is_replicated || extent.is_inherited() || !extent.blob.is_some() {
                 pieces.push((offset, Piece::Extent(extent)));
                 continue;
@@ -187,6 +223,7 @@ impl Plan<'_> {
                 pieces.push((at, staging.append(&bytes)?));
             }
         }
+        pieces.sort_by_key(|(offset, _)| *offset);
         Ok(pieces)
     }
 }

@@ -242,9 +242,8 @@ impl Reconciliation {
                 let mut pieces = Vec::new();
                 for (mut offset, extent) in local.extents(file.ino)? {
                     for piece in source.extent(extent)? {
-                        let (Piece::Staged { len, .. } | Piece::Extent(Extent { len, .. })) = piece;
                         pieces.push((offset, piece));
-                        offset += len;
+                        offset += piece.allocated_bytes();
                     }
                 }
                 Some(pieces)

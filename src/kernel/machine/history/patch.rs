@@ -205,9 +205,16 @@ impl Patcher<'_, '_> {
     }
 
     fn replace_content(&mut self, ino: Ino, inode: &mut Inode, pieces: &[(u64, Piece)]) -> Result<()> {
-        self.txn.remove_extents(ino, inode, 0, u64::MAX)?;
+        self.remove_all_but_kept(ino, inode, pieces)?;
         let (mut end, mut before) = (0, None);
         for (offset, piece) in pieces {
+            if let Piece::Kept { len, .. } = piece {
+                if *offset < end {
+                    return Err(Error::Invalid);
+                }
+                end = offset.saturating_add(*len);
+                before = None;
+            }
             for (skip, extent) in self.extents_of(piece)? {
                 let at = offset.checked_add(skip).filter(|at| *at >= end && extent.len > 0).ok_or(Error::Invalid)?;
                 end = at.checked_add(extent.len).filter(|end| *end <= MAX_FILE_BYTES).ok_or(Error::Invalid)?;
@@ -220,6 +227,19 @@ impl Patcher<'_, '_> {
         Ok(())
     }
 
+    /// Turns everything outside the kept ranges into a hole. It reads no extent within them.
+    fn remove_all_but_kept(&mut self, ino: Ino, inode: &mut Inode, pieces: &[(u64, Piece)]) -> Result<()> {
+        let mut start = 0;
+        for (offset, piece) in pieces {
+            if let Piece::Kept { len, .. } = piece {
+                self.txn.remove_extents(ino, inode, start, *offset)?;
+                start =
+                    offset.checked_add(*len).filter(|end| *len > 0 && *end <= MAX_FILE_BYTES).ok_or(Error::Invalid)?;
+            }
+        }
+        self.txn.remove_extents(ino, inode, start, u64::MAX).map(drop)
+    }
+
     /// Returns the extents to store for a piece, each with its offset in the piece.
     fn extents_of(&mut self, piece: &Piece) -> Result<Vec<(u64, Extent)>> {
         match *piece {
@@ -229,6 +249,7 @@ impl Patcher<'_, '_> {
                 Ok(located.scan(0, |at, extent| Some((std::mem::replace(at, *at + extent.len), extent))).collect())
             }
             Piece::Extent(address) => Ok(vec![(0, address)]),
+            Piece::Kept { .. } => Ok(Vec::new()),
             Piece::Staged { offset, len } => {
                 let (staging, end) = (self.staging.ok_or(Error::Invalid)?, offset.saturating_add(len));
                 self.txn.find_inode(staging)?.filter(|inode| inode.size >= end).ok_or(Error::Conflict)?;

@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::Step;
 use super::files::{File, Files, existing};
-use crate::command::Piece;
 use crate::error::{Error, Result};
 use crate::ids::Ino;
-use crate::model::{Amount, Extent, Quota, QuotaSet};
+use crate::model::{Amount, Quota, QuotaSet};
 use crate::ports::zone::Zone;
 use crate::query::history::read;
 use crate::query::names::names_of;
@@ -74,8 +73,7 @@ fn apply_names(file: &File<'_>, parents: &mut Vec<Ino>) {
 /// Returns the bytes that a file allocates after the patch, if its content changes.
 fn new_bytes(file: &File<'_>) -> Option<u64> {
     let pieces = file.change?.content.as_ref()?.iter();
-    let lengths = pieces.map(|(_, Piece::Extent(Extent { len, .. }) | Piece::Staged { len, .. })| *len);
-    Some(lengths.fold(0, u64::saturating_add))
+    Some(pieces.map(|(_, piece)| piece.allocated_bytes()).fold(0, u64::saturating_add))
 }
 
 /// Finds the quotas that cover directories, before or after the patch.

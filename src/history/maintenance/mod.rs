@@ -3,23 +3,25 @@
 //! Every step infers its work from the stored state and can be repeated, so it may be interrupted anywhere, and all
 //! members of a zone may run it. The work that is the same for all of them is normally left to the leader.
 
+mod pruning;
+
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use nexus_kernel::command::HistoryOp;
 use nexus_kernel::fs::flush_if_behind;
 use nexus_kernel::model::{BranchParent, BranchRole, HistoryHead, Hold, Snapshot, SnapshotKind};
 use nexus_kernel::ports::subtree_locks::Access;
-use nexus_kernel::query::history::{self, read, visit_saved_values};
+use nexus_kernel::query::history::{self, read};
 use nexus_kernel::router::View;
 use nexus_kernel::util::worker::Stop;
-use nexus_kernel::{Error as KernelError, Ino, Lsn, Result as KernelResult, SnapshotId, Timestamp};
+use nexus_kernel::{Error as KernelError, Ino, Lsn, Result as KernelResult, Timestamp};
 
+#[doc(hidden)]
+pub use self::pruning::Pruner;
 use super::catalog::{Catalog, Timeline};
 use super::schedules::{self, Times};
-use super::{renewals, retention};
+use super::{renewals, retention, space};
 use crate::error::Result;
 use crate::zone_quotas;
 
@@ -28,10 +30,6 @@ const TICK: Duration = Duration::from_secs(1);
 const TICK_PER_ZONE: Duration = Duration::from_millis(15);
 /// How long a zone or branch is left alone after an error. Waiting for a quorum would delay the others.
 const ERROR_BACKOFF: Duration = Duration::from_secs(30);
-/// The minimum time between two searches for unneeded history, if no snapshot has been removed.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(3);
-/// A search is followed by a pause this many times as long, which bounds its share of a core.
-const PRUNE_PAUSE_FACTOR: u32 = 30;
 /// Measuring automatic snapshots for their size limit is followed by a pause this many times as long.
 const SIZE_PAUSE_FACTOR: u32 = 10;
 /// How often holds, staged commands and quotas are checked for leftovers of a crash.
@@ -62,9 +60,7 @@ struct Progress {
     /// When the newest automatic snapshot of each directory was taken, for each lifetime in seconds.
     latest: BTreeMap<(Ino, u64), Timestamp>,
     next_expiry: Option<Timestamp>,
-    /// The head and the log position when the last search for unneeded history began.
-    pruned: Option<(HistoryHead, Lsn)>,
-    prune_after: Option<Instant>,
+    pruner: Pruner,
     /// The log position when the size limits were last checked.
     measured: Option<Lsn>,
     measure_after: Option<Instant>,
@@ -97,6 +93,7 @@ pub(super) fn run(catalog: &Catalog, stop: &Stop, remove_expired_branches: &dyn 
             stop.sleep(ERROR_BACKOFF);
             Vec::new()
         });
+        catalog.measurements.retain(|of| timelines.iter().any(|timeline| timeline.id == of));
         let mut previous = std::mem::take(&mut progress);
         for timeline in timelines {
             let progress = progress.entry(timeline.id).or_insert(previous.remove(&timeline.id).unwrap_or_default());
@@ -117,13 +114,14 @@ pub fn collect(catalog: &Catalog) -> Result<()> {
         return Ok(());
     }
     sweep_removed(catalog, &mut || true)?;
+    catalog.measurements.retain(|_| false);
     for timeline in catalog.timelines()? {
         let collected = read(&*timeline.zone, history::head).and_then(|head| match head {
             None => Ok(()),
             Some(_) => {
                 remove_leftovers(catalog, &timeline, 0)?;
                 expire(catalog, &timeline)?;
-                prune(catalog, &timeline, SnapshotId(0), &mut || true)
+                pruning::prune_all(catalog, &timeline, &mut || true).map(drop)
             }
         });
         match collected {
@@ -164,6 +162,7 @@ fn tick(
         detach_removed(catalog, timeline).map_err(failed)?;
         progress.head = Some(head);
     }
+    space::recent::refresh_if_due(catalog, timeline, head, go_on).map_err(failed)?;
     // A proposal would wait for the end of the pause, and fails while this node is offline.
     let is_offline = catalog.engine.fs.router().zone(timeline.index).is_ok_and(|zone| zone.is_offline());
     if is_offline || timeline.zone.is_paused().map_err(failed)? {
@@ -197,7 +196,7 @@ fn tick(
     enforce_size_limits(catalog, timeline, progress, go_on).map_err(failed)?;
     // A full disk stops new snapshots, but must not stop the steps that free space.
     let taken = take_scheduled(catalog, timeline, progress, if is_leader { 0 } else { FOLLOWER_DELAY_SECS });
-    prune_if_due(catalog, timeline, head, progress, go_on).map_err(failed).and(taken)
+    progress.pruner.prune_if_due(catalog, timeline, head, go_on).map_err(failed).and(taken)
 }
 
 fn summarize(timeline: &Timeline, progress: &mut Progress) -> KernelResult<()> {
@@ -366,51 +365,4 @@ fn sweep_removed(catalog: &Catalog, go_on: GoOn<'_>) -> Result<()> {
         }
     }
     Ok(())
-}
-
-fn prune_if_due(
-    catalog: &Catalog,
-    timeline: &Timeline,
-    head: HistoryHead,
-    progress: &mut Progress,
-    go_on: GoOn<'_>,
-) -> KernelResult<()> {
-    let removals = |head: &HistoryHead| head.epoch.0 - u64::from(head.snapshots);
-    let pruned = progress.pruned.filter(|(then, _)| removals(then) == removals(&head));
-    if pruned.is_some() && head.snapshots == 0 || !is_due(progress.prune_after) {
-        return Ok(());
-    }
-    let position = timeline.zone.stats()?.last;
-    if pruned.is_some_and(|(_, then)| then == position) {
-        return Ok(());
-    }
-    // While the index is built, schedules must go on.
-    let began = Instant::now();
-    if head.snapshots > 0 && !catalog.build_index(timeline, &mut || began.elapsed() < TICK && go_on())? {
-        return Ok(());
-    }
-    let began = Instant::now();
-    // Without a removal, only values that were saved since the last search can be unneeded.
-    prune(catalog, timeline, pruned.map_or(SnapshotId(0), |(then, _)| then.epoch), go_on)?;
-    let pause =
-        if pruned.is_some() { PRUNE_INTERVAL.max(began.elapsed() * PRUNE_PAUSE_FACTOR) } else { began.elapsed() };
-    (progress.pruned, progress.prune_after) = (Some((head, position)), Some(Instant::now() + pause));
-    Ok(())
-}
-
-/// Deletes the values that were saved in epoch `since` or later and that no snapshot needs.
-fn prune(catalog: &Catalog, timeline: &Timeline, since: SnapshotId, go_on: GoOn<'_>) -> KernelResult<()> {
-    let has_snapshots = read(&*timeline.zone, history::head)?.is_some_and(|head| head.snapshots > 0);
-    if (has_snapshots || timeline.branch.is_some()) && !catalog.build_index(timeline, go_on)? {
-        return Ok(());
-    }
-    visit_saved_values(&*timeline.zone, (None, since), &mut |values| {
-        let unneeded = values.iter().filter(|value| value.needed_by.is_empty());
-        let keys: Vec<_> = unneeded.map(|value| Bytes::copy_from_slice(&value.key)).collect();
-        if !keys.is_empty() {
-            catalog.propose(timeline, HistoryOp::Prune { keys })?;
-            flush_if_behind(&*timeline.zone);
-        }
-        Ok(if go_on() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
-    })
 }
