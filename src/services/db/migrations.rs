@@ -37,7 +37,19 @@ pub(super) fn run(sql: &mut Sql<'_>) -> Result<()> {
     // Release 0.1.0 refuses a higher number, and can do without these tables.
     crate::db::shared_cache::epoch::create_tables(sql)?;
     crate::event_log::members::create_tables(sql)?;
-    crate::auth::oidc_groups::create_tables(sql)
+    crate::auth::oidc_groups::create_tables(sql)?;
+    index_event_times(sql)
+}
+
+/// Adds the index with which `log --since` finds its first event. Even for an index that exists, PostgreSQL would make
+/// other nodes' writes wait, so a counter records it.
+fn index_event_times(sql: &mut Sql<'_>) -> Result<()> {
+    const INDEX: &str = "events_by_time";
+    if sql.counter(INDEX)?.is_some() {
+        return Ok(());
+    }
+    sql.define(Index::create().if_not_exists().name(INDEX).table("events").col("time_ns").col("seq"))?;
+    sql.set_counter(INDEX, 1)
 }
 
 fn event_log(sql: &mut Sql<'_>) -> Result<()> {

@@ -199,6 +199,15 @@ pub fn verify(db: &Db) -> Result<Verification> {
     Ok(report)
 }
 
+/// Returns the number of the first event that happened at `since_ns` or later. It reads only such events, whose times
+/// need not be in the order of their numbers.
+pub fn first_since(sql: &mut Sql<'_>, since_ns: i64) -> Result<Option<u64>> {
+    // For the plain column, databases walk the primary key from its start until an event matches.
+    let first = sea_query::Func::min(column("seq").add(0));
+    let query = select("events", &[]).expr(first).and_where(column("time_ns").gte(since_ns)).take();
+    Ok(sql.row(&query, |row| row.optional(Fields::count))?.flatten())
+}
+
 /// Keeps retention from removing the events after `seq`, until `expires`.
 pub fn hold(sql: &mut Sql<'_>, name: &str, seq: u64, expires: i64) -> Result<()> {
     sql.put("log_holds", &["name", "seq", "expires"], 1, vec![vec![name.into(), seq.into(), expires.into()]])

@@ -96,7 +96,14 @@ impl AuditLog {
             return Err(refused!(InvalidState, "the cursor is beyond the end of the log, which is at {last}"));
         }
         let last = std::cmp::min(last, selection.last_event);
-        let mut query = Stored::after(after.unwrap_or(0));
+        let since_ns = selection.since_sec.map(|sec| sec.saturating_mul(1_000_000_000));
+        let start = match (after.unwrap_or(0), since_ns) {
+            (0, Some(since_ns)) => {
+                chain::first_since(&mut sql, since_ns)?.map_or(last, |first| first.saturating_sub(1))
+            }
+            (after, _) => after,
+        };
+        let mut query = Stored::after(start);
         query.and_where(column("seq").lte(last));
         // Whatever else is selected, a gap may hide some of it.
         for (name, values) in [("principal", &*selection.principals), ("op", selection.ops)] {
@@ -106,7 +113,8 @@ impl AuditLog {
             }
             query.and_where_option((!values.is_empty()).then_some(wanted));
         }
-        query.and_where_option(selection.since_sec.map(|sec| column("time_ns").gte(sec.saturating_mul(1_000_000_000))));
+        // The sum keeps the database from using the index of times, and sorting all its matches for each page.
+        query.and_where_option(since_ns.map(|since_ns| column("time_ns").add(0).gte(since_ns)));
         let rows = sql.rows(&query, Stored::parse)?;
         let missed =
             after.map_or(Ok(0), |after| chain::removed(&mut sql).map(|removed| removed.saturating_sub(after)))?;
