@@ -1,14 +1,17 @@
 //! Exports a subtree's records as the initial state of a new zone, with the subtree's top directory as the root.
 //!
 //! File content is not copied. The new zone keeps its own reference counts for it.
+//!
+//! The records come by ascending inode number, which is the order of their keys. In the order of a walk, each checkpoint
+//! of the new zone would rewrite pages all over its metastore, and the cost would grow with the square of its size.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use nexus_kernel::machine::MOUNT_PREFIX;
-use nexus_kernel::model::{self, Blob, Extent, FileKind, Inode, Placement, Usage, keys};
+use nexus_kernel::model::{self, Blob, Extent, FileKind, Inode, InodeFlags, Placement, Usage, keys};
 use nexus_kernel::ports::metastore::{Key, MetaRead};
-use nexus_kernel::query::tree::{Next, WalkEntry, walk};
+use nexus_kernel::query::tree::{Next, walk};
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Table};
 
 /// The approximate size of each emitted batch.
@@ -43,8 +46,7 @@ struct Export<'a> {
     batch: Vec<Pair>,
     bytes: usize,
     usage: Usage,
-    /// Files with hard links that have not all been seen: the number remaining, and one name.
-    linked: HashMap<Ino, (u32, Vec<u8>)>,
+    top: Ino,
     /// The bytes of each blob that the subtree refers to.
     live: BTreeMap<BlobId, u64>,
 }
@@ -62,25 +64,46 @@ pub fn export(
         batch: Vec::new(),
         bytes: 0,
         usage: Usage { next_ino: state.usage()?.next_ino, ..Usage::default() },
-        linked: HashMap::new(),
+        top,
         live: BTreeMap::new(),
     };
     // The counters come last, but a replica ignores inodes above `next_ino`. It may checkpoint after any batch.
     export.put_usage()?;
-    let mut root = state.inode(top)?.ok_or(Error::Stale)?;
-    root.parent = Ino::ROOT;
-    export.inode(top, Ino::ROOT, root)?;
+    let root = state.inode(top)?.ok_or(Error::Stale)?;
+    export.inode(top, Ino::ROOT, Inode { parent: Ino::ROOT, ..root })?;
+    // A file is listed once for each of its names.
+    let mut named = Vec::new();
     walk(state, top, |entry| {
-        let renamed = if entry.parent == top { Ino::ROOT } else { entry.parent };
-        export.entry(entry, renamed).map(|()| Next::Continue)
+        named.push(entry.dentry.ino);
+        Ok(Next::Continue)
     })?;
-    if let Some((ino, (_, name))) = export.linked.iter().next() {
-        return Err(ExportError::Linked { ino: *ino, name: name.clone() });
+    named.sort_unstable();
+    for names in named.chunk_by(|a, b| a == b) {
+        let Some(&ino) = names.first() else { continue };
+        let lost = || Error::Corrupt(format!("an entry below directory {top} refers to missing inode {ino}"));
+        let inode = state.inode(ino)?.ok_or_else(lost)?;
+        if !inode.is_dir() && (names.len() as u64) < u64::from(inode.nlink) {
+            return Err(ExportError::Linked { ino, name: name_below(state, top, ino)? });
+        }
+        export.descendant(ino, inode)?;
     }
     export.blobs()?;
     export.put_usage()?;
     export.emit_batch()?;
     Ok(export.usage)
+}
+
+/// Returns one of the names that a file has below `top`.
+fn name_below(state: &dyn MetaRead, top: Ino, ino: Ino) -> Result<Vec<u8>> {
+    let mut name = Vec::new();
+    walk(state, top, |entry| {
+        if entry.dentry.ino != ino {
+            return Ok(Next::Continue);
+        }
+        name = entry.dentry.name.to_vec();
+        Ok(Next::Stop)
+    })?;
+    Ok(name)
 }
 
 impl Export<'_> {
@@ -99,17 +122,22 @@ impl Export<'_> {
         (self.emit)(std::mem::take(&mut self.batch))
     }
 
-    /// Reads one inode's records in a table, rekeyed to its new number.
-    fn records(&mut self, table: Table, ino: Ino, renamed: Ino) -> Result<Vec<(Key, bytes::Bytes)>> {
-        let mut found = Vec::new();
+    /// Exports one inode's records in a table under its new number, and shows each value to `inspect`.
+    fn records(
+        &mut self,
+        table: Table,
+        ino: Ino,
+        renamed: Ino,
+        inspect: &mut dyn FnMut(&[u8]) -> Result<()>,
+    ) -> Result<()> {
         let (start, end) = keys::prefix(ino.0);
-        self.state.scan(table, &start, &end, &mut |key, value| {
+        let state = self.state;
+        state.try_scan(table, &start, &end, &mut |key, value| {
+            inspect(value)?;
             let mut new = Key::from_slice(&renamed.0.to_be_bytes());
             new.extend_from_slice(key.get(8..).unwrap_or_default());
-            found.push((new, bytes::Bytes::copy_from_slice(value)));
-            ControlFlow::Continue(())
-        })?;
-        Ok(found)
+            self.put(table, new, value).map(ControlFlow::Continue)
+        })
     }
 
     fn inode(&mut self, ino: Ino, renamed: Ino, inode: Inode) -> Result<()> {
@@ -119,22 +147,23 @@ impl Export<'_> {
         let placement = Placement { store: StoreId(0), ..inode.flags.placement() };
         let inode = Inode { flags: inode.flags.placed(placement), ..inode };
         self.put(Table::Inode, keys::ino(renamed), &model::encode(&inode)?)?;
-        for table in [Table::Symlink, Table::Xattr] {
-            for (key, value) in self.records(table, ino, renamed)? {
-                self.put(table, key, &value)?;
-            }
+        self.records(Table::Symlink, ino, renamed, &mut |_| Ok(()))?;
+        self.records(Table::Xattr, ino, renamed, &mut |_| Ok(()))?;
+        // Leftover entries below a zone's mount point are not copied.
+        if inode.is_dir() && !inode.flags.has(InodeFlags::MOUNT) {
+            return self.records(Table::Dentry, ino, renamed, &mut |_| Ok(()));
         }
         if inode.kind != FileKind::Regular {
             return Ok(());
         }
         let mut blobs = BTreeMap::<BlobId, u64>::new();
-        for (key, value) in self.records(Table::Extent, ino, renamed)? {
-            let extent: Extent = model::decode("extent", &value)?;
+        self.records(Table::Extent, ino, renamed, &mut |value| {
+            let extent: Extent = model::decode("extent", value)?;
             if extent.blob.is_some() {
                 *blobs.entry(extent.blob).or_default() += extent.len;
             }
-            self.put(Table::Extent, key, &value)?;
-        }
+            Ok(())
+        })?;
         for (blob, bytes) in blobs {
             *self.live.entry(blob).or_default() += bytes;
             self.put(Table::BlobRef, keys::blob_ref(blob, renamed), &[])?;
@@ -142,35 +171,17 @@ impl Export<'_> {
         Ok(())
     }
 
-    /// Exports an entry and its inode. `renamed` is the number of the entry's directory in the new zone.
-    fn entry(&mut self, entry: WalkEntry, renamed: Ino) -> Result<()> {
-        let WalkEntry { parent: dir, position, dentry } = entry;
-        self.put(Table::Dentry, keys::dentry(renamed, position), &model::encode(&dentry)?)?;
-        let lost = || Error::Corrupt(format!("an entry of directory {dir} refers to missing inode {}", dentry.ino));
-        let mut inode = self.state.inode(dentry.ino)?.ok_or_else(lost)?;
-        match dentry.kind {
-            FileKind::Directory => inode.parent = renamed,
-            FileKind::Mount => {
-                inode.parent = renamed;
-                // Leftover entries below a zone's mount point are not copied.
-                inode.size = 0;
-                inode.nlink = 2;
-                let place = keys::sys(&format!("{MOUNT_PREFIX}{}", dentry.ino));
-                self.put(Table::Sys, place, &renamed.0.to_be_bytes())?;
-            }
-            _ if inode.nlink > 1 => {
-                let left = self.linked.get(&dentry.ino).map_or(inode.nlink, |(left, _)| *left) - 1;
-                let met = self.linked.insert(dentry.ino, (left, dentry.name.to_vec())).is_some();
-                if left == 0 {
-                    self.linked.remove(&dentry.ino);
-                }
-                if met {
-                    return Ok(());
-                }
-            }
-            _ => {}
+    /// Exports an inode below the top directory. It keeps its number.
+    fn descendant(&mut self, ino: Ino, mut inode: Inode) -> Result<()> {
+        if inode.is_dir() && inode.parent == self.top {
+            inode.parent = Ino::ROOT;
         }
-        self.inode(dentry.ino, dentry.ino, inode)
+        if inode.flags.has(InodeFlags::MOUNT) {
+            inode.size = 0;
+            inode.nlink = 2;
+            self.put(Table::Sys, keys::sys(&format!("{MOUNT_PREFIX}{ino}")), &inode.parent.0.to_be_bytes())?;
+        }
+        self.inode(ino, ino, inode)
     }
 
     fn blobs(&mut self) -> Result<()> {
