@@ -15,9 +15,9 @@ use nexus_server::Extras;
 
 use super::events::IDLE_VARIABLE;
 use super::launch::{Reporter, spawn};
+use super::logger;
 use super::plan::Plan;
 use super::run::{raise_file_limit, run_on};
-use super::{allocator, logger};
 use crate::mounting::MountOptions;
 
 /// The `argv[0]` that makes the program run as this daemon. Its argument is the data directory.
@@ -48,7 +48,6 @@ pub fn main(data: &Path) -> ExitCode {
 
 fn serve(data: &Path, reporter: &Reporter) -> CodedResult<()> {
     raise_file_limit();
-    allocator::configure();
     let config = Settings { data: Some(data.to_owned()), ..Settings::default() }.resolve(&Environment::of_process())?;
     logger::init(config.log);
     let plan = Plan { target: "/".into(), source: String::new(), config, log_to_file: true };

@@ -52,7 +52,6 @@ pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
 /// Runs a daemon as [`run`] does, with further settings.
 pub fn run_with(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
     raise_file_limit();
-    allocator::configure();
     let options = MountOptions::parse(&plan.config.options).map_err(MountError::from)?;
     mounting::check_able(&options)?;
     check_may_create(&plan.config, &options)?;
@@ -75,7 +74,6 @@ pub fn run_with(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> 
 /// its address.
 pub fn serve(config: &Config, extras: &Extras, ready: &mut dyn FnMut(&Ready, SocketAddr)) -> Result<(), Failure> {
     raise_file_limit();
-    allocator::configure();
     let options = MountOptions::parse(&config.options).map_err(MountError::from)?;
     check_may_create(config, &options)?;
     distro::check(config, &extras.stores, &extras.composition)?;
@@ -115,6 +113,7 @@ pub(super) fn run_on(
     point: Option<&mounting::MountPoint>,
     ready: &mut dyn FnMut(Ready, Option<SocketAddr>),
 ) -> Result<(), Failure> {
+    let _memory_limit = allocator::keep_within(plan.config.memory);
     let target = point.map(|point| &*point.target);
     if extras.server.is_some() && (options.subdir.is_some() || options.principal.is_some()) {
         let problem = "a server serves the whole volume: leave out subdir= and as=, and limit its clients with grants";

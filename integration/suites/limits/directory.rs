@@ -7,6 +7,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
+use std::time::Duration;
 
 use rustix::fs::{AtFlags, Mode, OFlags, RawDir, SeekFrom, openat, seek, unlinkat};
 
@@ -14,6 +15,8 @@ use crate::limits::{check_memory, memory_option};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
+use nexus_harness::scratch::Scratch;
+use nexus_harness::tool::{Tool, wait_until};
 
 /// Fills one directory with very many files, then lists, looks up and deletes them.
 pub fn many_files(lab: &Lab) -> Check {
@@ -195,4 +198,31 @@ fn expect_names(path: &Path, numbers: std::ops::Range<u64>) -> Check {
         );
     }
     Ok(())
+}
+
+/// With the arenas of a machine with 32 cores, the memory that the caches free must not add up beyond the limit.
+pub fn memory_with_many_arenas(lab: &Lab) -> Check {
+    const LIMIT_MIB: u64 = 64;
+    lab.needs_mount()?;
+    let scratch = Scratch::new(&lab.scratch, "arenas")?;
+    let mut mount = lab.mount_on(&scratch.path().join("data"), &scratch)?.with_variable("MALLOC_ARENA_MAX", "16");
+    mount.add_arguments(&["--memory", &format!("{LIMIT_MIB}M")]);
+    mount.start()?;
+    let archive = scratch.path().join("files.tar");
+    let program = "import io, sys, tarfile
+with tarfile.open(sys.argv[1], 'w', format=tarfile.USTAR_FORMAT) as tar:
+    for number in range(100_000):
+        entry = tarfile.TarInfo(f'{number // 200}/{number:080}')
+        entry.size = 1
+        tar.addfile(entry, io.BytesIO(b'x'))";
+    Tool::python(program).arg(&archive).ok()?;
+    mount.program().arg("import").arg(mount.point().join("files")).arg("-f").arg(&archive).ok()?;
+    Tool::new("du").arg("-s").arg(mount.point()).ok()?;
+    for command in ["flush", "fsck", "fsck"] {
+        mount.program().arg(command).arg(mount.point()).ok()?;
+        wait_until("the daemon is within its limit", Duration::from_secs(2), || {
+            Ok(mount.memory_kib()? >> 10 <= LIMIT_MIB * 11 / 10)
+        })?;
+    }
+    mount.stop()
 }
