@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::error::{Error, Result};
 use crate::ids::{BranchId, FileId, Ino, SnapshotId, ZoneIndex};
@@ -25,8 +26,20 @@ pub enum View {
     SnapshotLists(ZoneIndex),
 }
 
+/// What identifies a view in every process, unlike its index.
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ViewIdentity {
+    /// Differs between any two views.
+    pub instance: u64,
+    /// Is the same for a snapshot and for a later one with its name.
+    pub name: u64,
+}
+
 #[derive(Default)]
 struct Views {
+    /// The identity of the view that has each index, or had it last.
+    identities: BTreeMap<u16, ViewIdentity>,
     by_index: BTreeMap<u16, (View, Arc<dyn Zone>)>,
     indexes: HashMap<View, u16>,
     /// The index that was assigned last. Indexes are assigned in a circle, so that reuse comes as late as possible.
@@ -124,6 +137,15 @@ impl VfsRouter {
 
     /// Returns the index of a view. If it has none, adds the zone that `open` returns.
     pub fn attach_view(&self, view: View, open: impl FnOnce() -> Arc<dyn Zone>) -> Result<ZoneIndex> {
+        self.attach_as(view, None, open)
+    }
+
+    fn attach_as(
+        &self,
+        view: View,
+        identity: Option<ViewIdentity>,
+        open: impl FnOnce() -> Arc<dyn Zone>,
+    ) -> Result<ZoneIndex> {
         let mut views = self.views.write();
         if let Some(index) = views.indexes.get(&view) {
             return Ok(ZoneIndex(*index));
@@ -136,10 +158,40 @@ impl VfsRouter {
         let index = reserved.or_else(|| candidates.find(is_free)).ok_or(Error::NoSpace)?;
         views.by_index.insert(index, (view, open()));
         views.indexes.insert(view, index);
+        match identity {
+            Some(identity) => views.identities.insert(index, identity),
+            None => views.identities.remove(&index),
+        };
         if reserved.is_none() {
             views.last = index;
         }
         Ok(ZoneIndex(index))
+    }
+
+    /// Does as [`VfsRouter::attach_view`]. `name` and `instance` tell the view from the others of its zone or branch.
+    pub(crate) fn attach_identified_view(
+        &self,
+        view: View,
+        name: &[u8],
+        instance: &[u8],
+        open: impl FnOnce() -> Arc<dyn Zone>,
+    ) -> Result<ZoneIndex> {
+        let parent = match view {
+            View::Snapshot(of, _) | View::SnapshotLists(of) => of,
+            View::Branch(_) => ZoneIndex(0),
+        };
+        let seed = match self.view_identity(parent) {
+            Some(branch) => branch.instance,
+            None => xxh3_64_with_seed(&self.zone(parent)?.info().id, 0),
+        };
+        let name = xxh3_64_with_seed(name, seed);
+        self.attach_as(view, Some(ViewIdentity { instance: xxh3_64_with_seed(instance, name), name }), open)
+    }
+
+    /// Returns the identity of the view that has an index, or had it last.
+    #[doc(hidden)]
+    pub fn view_identity(&self, index: ZoneIndex) -> Option<ViewIdentity> {
+        if self.is_view(index) { self.views.read().identities.get(&index.0).copied() } else { None }
     }
 
     pub(crate) fn view_indexes(&self) -> ViewIndexes {

@@ -22,6 +22,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a snapshot is read-only", |lab| in_each_mount(lab, "", read_only)),
         Case::new("a read never sees the bytes of a refused write", refused_bytes),
         Case::new("a snapshot's files have inode numbers of their own", |lab| in_each_mount(lab, "", own_inodes)),
+        Case::new("a snapshot's files keep their identity across remounts", lasting_identity),
         Case::new(".snapshots fits 32-bit programs with readdir32", |lab| in_each_mount(lab, "readdir32", narrow)),
         Case::new(".snapshots works with root_only and strictatime", |lab| {
             let fixture = Fixture::with(lab, |mount| mount.with_options("root_only,strictatime"))?;
@@ -159,6 +160,41 @@ fn own_inodes(fixture: &Fixture, dir: &Path) -> Check {
     ensure!(Tool::new("diff").arg("-r").args([dir, &first]).run()?.code == 1, "diff sees no difference");
     Tool::new("cp").arg("-a").args([first.join("a"), dir.join("a")]).ok()?;
     Tool::new("diff").arg("-r").args([dir, &first]).ok().map(drop)
+}
+
+/// NFS clients know a file by its handle, and backup programs by its inode number.
+fn lasting_identity(lab: &Lab) -> Check {
+    let mut fixture = Fixture::new(lab)?;
+    let (dir, saved) = (fixture.project.clone(), fixture.outside("handle"));
+    let day = |name: &str| dir.join(".snapshots").join(name);
+    let take = |fixture: &Fixture, name: &str, text: &str| {
+        write_files(&dir, &[("sub/ledger", text)])?;
+        fixture.command(["snapshot", "create"]).arg(&dir).arg(name).ok().map(drop)
+    };
+    let numbers = || -> Check<Vec<u64>> {
+        ["", "sub", "sub/ledger"].iter().map(|path| Ok(fs::metadata(day("nightly").join(path))?.ino())).collect()
+    };
+    let use_handle = |path: &Path| Tool::python(include_str!("handle.py")).arg(&saved).arg(path).ok();
+    take(&fixture, "nightly", "monday")?;
+    take(&fixture, "other", "tuesday")?;
+    let first_numbers = numbers()?;
+    use_handle(&day("nightly").join("sub/ledger"))?;
+    ensure!(use_handle(&dir)?.trim() == "monday", "the handle does not open its file");
+
+    for replaces_snapshot in [false, true] {
+        if replaces_snapshot {
+            fixture.ok("snapshot rm nightly")?;
+            take(&fixture, "nightly", "wednesday")?;
+        }
+        fixture.mount.stop()?;
+        fixture.mount.start()?;
+        has_content(&day("other").join("sub/ledger"), "tuesday")?;
+        ensure!(numbers()? == first_numbers, "the inode numbers {first_numbers:?} have changed");
+        let opened = use_handle(&dir)?;
+        let is_own_file = opened.trim() == "monday" && !replaces_snapshot;
+        ensure!(is_own_file || opened.trim() == "ESTALE", "the handle of Monday's file gives {opened}");
+    }
+    fixture.finish()
 }
 
 fn narrow(fixture: &Fixture, dir: &Path) -> Check {

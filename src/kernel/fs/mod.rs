@@ -232,7 +232,8 @@ impl NexusFs {
 
     /// Adds a branch that is not attached, and frees the orphans that it was left with.
     pub fn attach_branch(&self, id: BranchId, branch: Arc<dyn Zone>) -> Result<ZoneIndex> {
-        let index = self.router.attach_view(View::Branch(id), || branch)?;
+        // No snapshot's name has a slash.
+        let index = self.router.attach_identified_view(View::Branch(id), b"/branch", &id.0.to_be_bytes(), || branch)?;
         self.sweep(index).inspect_err(|_| self.detach_branch(index))?;
         Ok(index)
     }

@@ -19,6 +19,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(250);
 /// Most write-backs in flight for one mount. Each takes a thread.
 const MAX_IN_FLIGHT: usize = 64;
+/// How long a thread waits for another write-back.
+const THREAD_LIFETIME: Duration = Duration::from_secs(1);
 /// How long a helper process is kept for further write-backs.
 const HELPER_LIFETIME: Duration = Duration::from_secs(10);
 
@@ -57,7 +59,11 @@ pub struct Writeback {
     start_helper: OnceLock<Box<StartHelper>>,
     helper: Mutex<Option<Weak<dyn WritebackSender>>>,
     in_flight: Arc<AtomicUsize>,
+    /// Takes a job while the thread of the last write-back waits for another.
+    idle_thread: Mutex<Option<mpsc::SyncSender<Job>>>,
 }
+
+type Job = Box<dyn FnOnce() + Send>;
 
 impl Writeback {
     /// Sets the connection to Linux. Until then nothing is cached there.
@@ -108,7 +114,7 @@ impl Writeback {
         let _ = self.start(node, range).recv_timeout(REFUSAL_TIMEOUT);
     }
 
-    /// Starts [`Writeback::force`] on its own thread. The notification blocks until the WRITE requests that it causes
+    /// Starts [`Writeback::force`] on another thread. The notification blocks until the WRITE requests that it causes
     /// are answered, so a request's thread must be free to stop waiting for it.
     pub fn start(&self, node: u64, range: Range<u64>) -> mpsc::Receiver<bool> {
         let (done, finished) = mpsc::channel();
@@ -123,10 +129,31 @@ impl Writeback {
             let _ = done.send(succeeded);
         };
         let has_slot = self.in_flight.fetch_add(1, Ordering::Relaxed) < MAX_IN_FLIGHT;
-        if !has_slot || std::thread::Builder::new().name("fuse-writeback".into()).spawn(notify).is_err() {
+        if !has_slot || self.run_on_other_thread(Box::new(notify)).is_err() {
             self.in_flight.fetch_sub(1, Ordering::Relaxed);
         }
         finished
+    }
+
+    /// Runs `job` on the last job's thread if that is idle, and else on a new one. `cp` asks twice for every hole.
+    fn run_on_other_thread(&self, mut job: Job) -> std::io::Result<()> {
+        let mut idle_thread = self.idle_thread.lock();
+        if let Some(thread) = &*idle_thread {
+            match thread.try_send(job) {
+                Ok(()) => return Ok(()),
+                Err(mpsc::TrySendError::Full(unsent) | mpsc::TrySendError::Disconnected(unsent)) => job = unsent,
+            }
+        }
+        // Without a buffer, the channel never queues a job behind one that hangs.
+        let (sender, jobs) = mpsc::sync_channel::<Job>(0);
+        std::thread::Builder::new().name("fuse-writeback".into()).spawn(move || {
+            job();
+            while let Ok(job) = jobs.recv_timeout(THREAD_LIFETIME) {
+                job();
+            }
+        })?;
+        *idle_thread = Some(sender);
+        Ok(())
     }
 }
 

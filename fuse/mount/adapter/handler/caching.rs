@@ -7,9 +7,9 @@ use nexus_fuse_transport::abi::fopen;
 use nexus_fuse_transport::{Attr, Entry};
 use nexus_kernel::model::{FileKind, SNAPSHOTS_NAME};
 use nexus_kernel::vfs::{CachePolicy, Handle, OpenFlags, Opened};
-use nexus_kernel::{FileId, fs};
+use nexus_kernel::{FileId, fs, router};
 
-use super::{FuseHandler, names, owners, tracked};
+use super::{FuseHandler, names, nodes, owners, tracked};
 use crate::adapter::coherence::{CACHED_TTL, Since};
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::adapter::view::{FILE_TTL, LONG_TTL, NAME_TTL, View};
@@ -37,7 +37,12 @@ impl FuseHandler {
             false if is_in_branch => file.ino().0,
             true if self.snapshot_view(file).is_some() => self.snapshot_inos.narrow(file),
             true => SUBSTITUTE_INOS.narrow(ino),
-            false => ino,
+            false => match self.view.identity(file) {
+                Some(identity) if !matches!(self.snapshot_view(file), None | Some(router::View::Branch(_))) => {
+                    nodes::snapshot_ino(identity, file)
+                }
+                _ => ino,
+            },
         }
     }
 

@@ -177,12 +177,18 @@ impl FuseHandler {
         lookups.add(ROOT_ID);
         let random = || RandomState::new().hash_one(());
         let can_skip_open = view.coherence == Coherence::Sole && !options.note_every_read && !options.writeback;
+        let is_tracked = fs.cache().inode_number(view.root).is_some();
+        let router = volume.as_ref().filter(|_| !is_tracked).map(|volume| volume.router().clone());
+        let nodes = match previous {
+            Some(previous) => Nodes::new(view, previous.node_salt, previous.node_key, router),
+            None => Nodes::new(view, 0, random() | 1, router),
+        };
         let handler = Arc::new_cyclic(|this| FuseHandler {
             skips_open: previous.map_or(can_skip_open, |previous| previous.skips_open),
             is_bucket: matches!(fs.cache().policy(view.root), CachePolicy::Expires { .. })
                 && volume.is_none()
                 && !options.is_remote,
-            is_tracked: fs.cache().inode_number(view.root).is_some(),
+            is_tracked,
             owners: Owners::default(),
             shared_group: OnceLock::new(),
             handles: HandleTable::default(),
@@ -220,7 +226,7 @@ impl FuseHandler {
                 .unwrap_or_else(|| format!(".nexus-{:016x}{:016x}-", random(), random())),
             fs,
             volume,
-            view: Nodes::new(view, previous.map_or(0, |previous| previous.node_salt)),
+            view: nodes,
             options,
         });
         handler.sink(view.root.zone());

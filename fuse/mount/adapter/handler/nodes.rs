@@ -6,23 +6,35 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use nexus_fuse_transport::abi::ROOT_ID;
-use nexus_kernel::{FileId, RequestContext, Result};
+use nexus_kernel::router::{VfsRouter, ViewIdentity};
+use nexus_kernel::{FileId, Ino, RequestContext, Result, ZoneIndex};
 
 use super::FuseHandler;
 use crate::adapter::{Outdated, View, patch};
 
-/// A [`View`] whose node ids, except the root's, may be combined with a salt.
+/// The indexes from this one on are assigned as files are used: to snapshots, branches and attached file systems.
+const FIRST_TRANSIENT_INDEX: u16 = 0x4000;
+
+/// A [`View`] whose node ids, except the root's, may be combined with a salt and a key.
 ///
 /// A daemon that takes a connection over after a crash does not know what Linux holds of it. A new salt sets its own
 /// nodes apart from those, which are all stale.
+///
+/// A node id also outlives its mount, in the file handles that an NFS server gives out. By then, its index may belong to
+/// another snapshot. So the inode number in it is XORed with a key of the snapshot. With any other key, it turns into a
+/// random 48-bit number that no file has, and the handle is stale.
 pub(super) struct Nodes {
     view: View,
     salt: AtomicU64,
+    /// The key of the indexes that have none of their own. 0 turns all keys off, on a connection that release 0.4.0 made.
+    pub connection_key: u64,
+    /// Has the keys of snapshots and branches.
+    router: Option<Arc<VfsRouter>>,
 }
 
 impl Nodes {
-    pub fn new(view: View, salt: u64) -> Nodes {
-        Nodes { view, salt: AtomicU64::new(salt) }
+    pub fn new(view: View, salt: u64, connection_key: u64, router: Option<Arc<VfsRouter>>) -> Nodes {
+        Nodes { view, salt: AtomicU64::new(salt), connection_key, router }
     }
 
     pub fn salt(&self) -> u64 {
@@ -31,12 +43,25 @@ impl Nodes {
 
     /// The file of a node id.
     pub fn node(&self, fuse_id: u64) -> FileId {
-        self.view.node(self.salted(fuse_id))
+        self.view.node(self.keyed(self.salted(fuse_id)))
     }
 
     /// The node id of a file.
     pub fn fuse_id(&self, file: FileId) -> u64 {
-        self.salted(self.view.fuse_id(file))
+        self.salted(self.keyed(self.view.fuse_id(file)))
+    }
+
+    /// The identity of the snapshot or branch that a file is in.
+    pub fn identity(&self, file: FileId) -> Option<ViewIdentity> {
+        self.router.as_ref()?.view_identity(file.zone())
+    }
+
+    fn keyed(&self, id: u64) -> u64 {
+        if FileId(id).zone().0 < FIRST_TRANSIENT_INDEX || self.connection_key == 0 {
+            return id;
+        }
+        let key = self.identity(FileId(id)).map_or(self.connection_key, |identity| identity.instance);
+        id ^ (key & Ino::MAX.0)
     }
 
     fn salted(&self, id: u64) -> u64 {
@@ -50,6 +75,14 @@ impl Deref for Nodes {
     fn deref(&self) -> &View {
         &self.view
     }
+}
+
+/// The inode number of a file in a snapshot. It depends only on the snapshot's name and on the file's own number, so that
+/// a backup program knows the file again in tomorrow's snapshot of the same name. No live file has such a number.
+pub(super) fn snapshot_ino(identity: ViewIdentity, file: FileId) -> u64 {
+    // The top bit stays clear, since many programs keep the number in a signed integer.
+    let index = FIRST_TRANSIENT_INDEX | (FileId(identity.name).zone().0 % FIRST_TRANSIENT_INDEX);
+    FileId::new(ZoneIndex(index), Ino((identity.name ^ file.ino().0) & Ino::MAX.0)).0
 }
 
 /// The file of a node id.

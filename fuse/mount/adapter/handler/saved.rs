@@ -22,6 +22,8 @@ pub(crate) struct SavedHandler {
     pub(super) skips_open: bool,
     #[serde(default)]
     pub(super) node_salt: u64,
+    #[serde(default)]
+    pub(super) node_key: u64,
     /// Node ids and their counts.
     lookups: Vec<(u64, u64)>,
     handles: Vec<SavedHandle>,
@@ -85,6 +87,7 @@ impl SavedHandler {
             alias_prefix: handler.alias_prefix.clone(),
             skips_open: handler.skips_open,
             node_salt: handler.view.salt(),
+            node_key: handler.view.connection_key,
             lookups: handler.lookups.counts(),
             handles: handler.handles.all().into_iter().map(save).collect(),
             zones: handler.sinks.read().iter().map(|sink| sink.zone).collect(),

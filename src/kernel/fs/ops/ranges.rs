@@ -15,6 +15,8 @@ use crate::query::coverage::Coverage;
 const STEP_EXTENTS: usize = 2048;
 /// The number of extents that a seek examines per read transaction.
 const SEEK_EXTENTS: usize = 1024;
+/// The number of extents in the first step of a seek.
+const FIRST_SEEK_EXTENTS: usize = 4;
 /// The granularity of collapse, insert and seek.
 const UNIT_BYTES: u64 = 4096;
 
@@ -73,10 +75,12 @@ impl NexusFs {
         let mut scanned = block_start(offset);
         // The first block in which no data has been found so far.
         let mut hole = scanned;
+        // The answer is usually in the first few extents, and a program asks once for each hole.
+        let mut limit = FIRST_SEEK_EXTENTS;
         while scanned < size && (what == Seek::Data || scanned < hole + UNIT_BYTES) {
             let mut seen = None;
             zone.read_written(&mut |state| {
-                seen = Some(plan(state, ino, scanned, size, SEEK_EXTENTS)?);
+                seen = Some(plan(state, ino, scanned, size, limit)?);
                 Ok(())
             })?;
             let plan = seen.ok_or(Error::Stale)?;
@@ -89,6 +93,7 @@ impl NexusFs {
                 }
             }
             scanned = plan.until;
+            limit = SEEK_EXTENTS.min(2 * limit);
         }
         match what {
             Seek::Hole => Ok(hole.clamp(offset, size)),

@@ -14,7 +14,7 @@ use super::{Attr, DirEntry, NexusFs};
 use crate::command::{Command, HistoryOp, Patch, ReadSet};
 use crate::error::{Error, Result};
 use crate::ids::{FileId, Ino, SnapshotId, ZoneIndex};
-use crate::model::{FileKind, MAX_FILE_BYTES, Name, Snapshot, SnapshotKind};
+use crate::model::{self, FileKind, MAX_FILE_BYTES, Name, Snapshot, SnapshotKind};
 use crate::ports::subtree_locks::{Access, HeldSubtree, is_any_held};
 use crate::ports::zone::Zone;
 use crate::query::history::{read, snapshot, snapshot_named, snapshots_of};
@@ -36,7 +36,11 @@ impl NexusFs {
     /// Returns the top directory of a snapshot in the zone or branch at `of`.
     pub fn open_snapshot(&self, of: ZoneIndex, snapshot: &Snapshot) -> Result<FileId> {
         let opened = SnapshotZone::open(self.router.zone(of)?, snapshot.point)?;
-        let index = self.router.attach_view(View::Snapshot(of, snapshot.point.id), || Arc::new(opened))?;
+        // A zone that has lost a snapshot in a recovery gives its id to another, which differs in its time.
+        let instance = model::encode(&(snapshot.point.id, snapshot.created))?;
+        let view = View::Snapshot(of, snapshot.point.id);
+        let index =
+            self.router.attach_identified_view(view, snapshot.name.as_bytes(), &instance, || Arc::new(opened))?;
         Ok(FileId::new(index, snapshot.point.top))
     }
 
@@ -161,7 +165,8 @@ impl NexusFs {
 
     pub(super) fn snapshot_list_id(&self, dir: FileId) -> Result<FileId> {
         let lists = SnapshotZone::lists(self.router.zone(dir.zone())?);
-        Ok(FileId::new(self.router.attach_view(View::SnapshotLists(dir.zone()), || Arc::new(lists))?, dir.ino()))
+        let view = View::SnapshotLists(dir.zone());
+        Ok(FileId::new(self.router.attach_identified_view(view, b"/snapshots", &[], || Arc::new(lists))?, dir.ino()))
     }
 
     /// Looks up a name in `.snapshots` of `dir`.
