@@ -157,6 +157,57 @@ automounted_tools() {
     grep 'not mounted yet at /srv/broken:' /tmp/said
 }
 
+# usage: mount_and_hang_up USER     The user logs in on a terminal and mounts a volume. Then the terminal is closed.
+mount_and_hang_up() {
+    python3 - "$1" <<'END'
+import os, pty, sys
+pid, terminal = pty.fork()
+if pid == 0:
+    os.execvp("runuser", ["runuser", "--login", sys.argv[1]])
+os.write(terminal, b"mkdir files store; nexus-fuse mount files --data data --store file://$PWD/store --store-backup 1h; echo status=$?.\n")
+said = b""
+while b"status=0." not in said:
+    assert b"status=1." not in said and b"status=2." not in said, said
+    said += os.read(terminal, 1000)
+os.close(terminal)
+os.waitpid(pid, 0)
+END
+}
+
+# A daemon that was mounted by hand outlives its terminal, and makes its last backup at shutdown.
+logout_and_shutdown() {
+    useradd --create-home --shell /bin/bash visitor
+    for user in root visitor; do mount_and_hang_up $user; done
+    timeout 100 sh -c 'while loginctl show-user visitor -p State | grep -x "State=\(active\|online\)"; do sleep 1; done'
+    echo last words >/root/files/file
+    runuser -u visitor -- sh -c 'echo last words >/home/visitor/files/file'
+
+    # This unit runs after all sessions have been stopped, and gives the verdict.
+    cat >/run/verify <<'END'
+for home in /root /home/visitor; do
+    [ -z "$(findmnt $home/files)" ]
+    cp -r $home/store $home/copy
+    nexus-fuse restore file://$home/copy --data $home/restored
+    nexus-fuse mount $home/files --data $home/restored
+    grep -x 'last words' $home/files/file
+    nexus-fuse umount $home/files
+done
+END
+    cat >/run/systemd/system/verify.service <<'END'
+[Unit]
+DefaultDependencies=no
+After=shutdown.target umount.target
+Before=final.target
+
+[Service]
+Type=oneshot
+ExecStart=bash -c 'bash -e /run/verify >/dev/ttyS1 2>&1; echo "exit status $$?" >/dev/ttyS1'
+END
+    systemctl add-wants --runtime final.target verify.service
+    systemctl poweroff
+    sleep infinity
+}
+
 tour() {
     mkdir -p /srv/tour /usr/share/doc/data
     echo text >/usr/share/doc/data/file

@@ -31,6 +31,7 @@ pub fn cases() -> Vec<Case> {
         case("the tour works on Debian 12", "bookworm", "tour"),
         case("resource limits hold under cgroup v2", "bookworm", "limits"),
         case("runs outlive other units and use automounts", "bookworm", "other_units automounted_tools"),
+        case("a mount outlives its terminal, and backs up at shutdown", "bookworm", "logout_and_shutdown"),
         case("mounts work on the kernel of Debian 11", "bullseye", "kernel"),
     ];
     cases.extend(arm64::cases());

@@ -4,6 +4,8 @@
 mod directory;
 mod disk_full;
 mod files;
+mod metadata_full;
+mod objects;
 mod space;
 
 use nexus_harness::case::Case;
@@ -13,7 +15,7 @@ use nexus_harness::tool::needs_feature;
 
 /// The cases of this suite.
 pub fn cases() -> Vec<Case> {
-    vec![
+    let mut cases = vec![
         Case::new("many-files", directory::many_files),
         Case::new("listing-while-changing", directory::listing_while_changing),
         Case::new("names", directory::names),
@@ -21,6 +23,7 @@ pub fn cases() -> Vec<Case> {
             .requires(|_| needs_feature("a limit of 10200 open files", "ulimit -n 10200")),
         Case::new("large-write", files::large_write).long(),
         Case::new("written-at-random", files::written_at_random),
+        Case::new("many-objects", objects::many_objects),
         Case::new("sparse-8-tib", files::sparse),
         Case::new("disk-full", disk_full::run),
         Case::new("disk-full-beside-a-store", disk_full::beside_a_store).long(),
@@ -28,7 +31,10 @@ pub fn cases() -> Vec<Case> {
         Case::new("overwrite-on-a-small-disk", space::overwrite),
         Case::new("fallocate-holds-space", space::fallocate),
         Case::new("full-xfs-after-a-reflink-copy", space::reflink_copy),
-    ]
+        Case::new("memory-with-many-arenas", directory::memory_with_many_arenas).long(),
+    ];
+    cases.extend(metadata_full::cases());
+    cases
 }
 
 /// The daemon's memory limit, in MiB.

@@ -9,7 +9,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from . import age, agent, page, volumes, zones
+from . import age, agent, page, scale, volumes, zones
 from .lab import Failure, Lab, isolate
 
 SECTIONS = {
@@ -21,6 +21,7 @@ SECTIONS = {
     "history": volumes.history,
     "remote": volumes.remote,
     "age": age.measure,
+    "scale": scale.measure,
 }
 
 
@@ -32,15 +33,16 @@ def parse() -> argparse.Namespace:
     purpose.add_argument("--page", action="store_true", help="rewrite docs/performance.md and the README after each section")
     purpose.add_argument("--quick", action="store_true", help="a smoke test: one run at a twentieth of the sizes, with warm caches")
     parser.add_argument("--runs", type=int, default=3, help="of the repeated workloads (default: %(default)s)")
-    parser.add_argument("--timeout", type=int, default=600, metavar="SECONDS", help="for each section (default: %(default)s)")
+    parser.add_argument("--files", type=int, default=Lab.files, help="in `scale`; with more, only Nexus runs (default: %(default)s)")
+    parser.add_argument("--timeout", type=int, default=1800, metavar="SECONDS", help="for each section (default: %(default)s)")
     parser.add_argument("--bin", type=Path, default=built, help="measure this nexus-fuse, and build none")
     parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="for 6 GiB of temporary files (default: %(default)s)")
     parser.add_argument("--inside", nargs=2, help=argparse.SUPPRESS)
     flags = parser.parse_intermixed_args()
     for name in set(flags.sections) - set(SECTIONS):
         parser.error(f"there is no section {name}")
-    if flags.runs < 1 or flags.timeout < 1:
-        parser.error("--runs and --timeout must be at least 1")
+    if min(flags.runs, flags.files, flags.timeout) < 1:
+        parser.error("--runs, --files and --timeout must be at least 1")
     if not flags.bin.is_file():
         parser.error(f"{flags.bin} does not exist")
     if os.geteuid() != 0:
@@ -53,7 +55,7 @@ def main() -> None:
     flags = parse()
     if flags.inside:
         section, scratch = flags.inside
-        lab = Lab(flags.bin, Path(scratch), 1 if flags.quick else flags.runs, flags.quick)
+        lab = Lab(flags.bin, Path(scratch), 1 if flags.quick else flags.runs, flags.quick, flags.files)
         print("\n\n".join(table.markdown() for table in SECTIONS[section](lab)))
         return
 

@@ -35,6 +35,8 @@ class Lab:
     scratch: Path
     runs: int
     is_quick: bool
+    # The size of the volume in the section `scale`.
+    files: int = 1_000_000
 
     def size(self, full: int) -> int:
         return max(2, full // QUICK_DIVISOR) if self.is_quick else full

@@ -8,6 +8,9 @@ use super::*;
 use crate::error::Error;
 use crate::testing::{config, open, write};
 
+#[cfg(feature = "cloud")]
+mod scaling;
+
 fn read(volume: &Volume, name: &[u8]) -> Vec<u8> {
     let attr = volume.fs().lookup(FileId::ROOT, name).unwrap();
     let handle = volume.fs().open(attr.node, OpenOptions::default()).unwrap();
