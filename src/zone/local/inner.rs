@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use nexus_kernel::machine::{self, Applied};
 use nexus_kernel::ports::clock::SteadyTime;
-use nexus_kernel::ports::metastore::SpaceClaim;
+use nexus_kernel::ports::metastore::{PendingWrites, SpaceClaim};
 use nexus_kernel::ports::subtree_locks::SubtreeLocks;
 use nexus_kernel::util::work;
 use nexus_kernel::{Clock, Command, Error, Lsn, Outcome, Result, Timestamp, ZoneIndex};
@@ -142,7 +142,7 @@ impl Inner {
         // The lock keeps a command that has just made its claim from being left out.
         let _writer = self.writer.lock();
         // The next command reports a lack of space.
-        let _ = self.state.reserve(None, SpaceClaim::Essential);
+        let _ = self.state.reserve(PendingWrites::default(), SpaceClaim::Essential);
     }
 
     fn propose_once(&self, command: &Command, without_room: WithoutRoom) -> std::result::Result<Outcome, Refusal> {
@@ -212,7 +212,10 @@ impl Inner {
             return Ok(applied.outcome);
         }
         let claim = applied.space_claim(command);
-        if let Err(error) = self.state.reserve(Some(&applied), claim) {
+        let sizes =
+            applied.writes.iter().map(|(_, key, value)| key.len() + value.as_ref().map_or(0, |value| value.len()));
+        let writes = PendingWrites { records: applied.writes.len() as u64, bytes: sizes.sum::<usize>() as u64 };
+        if let Err(error) = self.state.reserve(writes, claim) {
             match without_room {
                 WithoutRoom::ProceedIfEssential if claim == SpaceClaim::Essential => {}
                 WithoutRoom::Proceed => {}

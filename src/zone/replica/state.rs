@@ -3,9 +3,9 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use nexus_kernel::machine::{self, Applied};
+use nexus_kernel::machine;
 use nexus_kernel::model::{self, Dentry, Inode, InodeFlags, ZoneInfo, keys, name_hash};
-use nexus_kernel::ports::metastore::SpaceClaim;
+use nexus_kernel::ports::metastore::{PendingWrites, SpaceClaim};
 use nexus_kernel::util::work;
 use nexus_kernel::{Ino, MetaRead, Metastore, Name, Result, Table};
 use parking_lot::RwLock;
@@ -60,14 +60,10 @@ impl State {
         read(&Reader { view: &view, caches: &Caches::new(FIXED_CACHE_BYTES) })
     }
 
-    /// Sets disk space aside for flushing the memtables, and the writes of `next` with them.
-    pub(crate) fn reserve(&self, next: Option<&Applied>, claim: SpaceClaim) -> Result<()> {
-        let mut pending = self.view.read_recursive().pending_writes();
-        for (_, key, value) in next.iter().flat_map(|next| &next.writes) {
-            pending.records += 1;
-            pending.bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
-        }
-        self.metastore.reserve(pending, claim)
+    /// Sets disk space aside for flushing the memtables, and the writes that are to come `next` with them.
+    pub(crate) fn reserve(&self, next: PendingWrites, claim: SpaceClaim) -> Result<()> {
+        let PendingWrites { records, bytes } = self.view.read_recursive().pending_writes();
+        self.metastore.reserve(PendingWrites { records: records + next.records, bytes: bytes + next.bytes }, claim)
     }
 
     /// Has the metastore give the space of deleted records back. No flush may run meanwhile.

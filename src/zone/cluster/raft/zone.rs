@@ -346,6 +346,21 @@ impl RaftZone {
 }
 
 impl RaftZone {
+    /// Calls `propose` if this member's disk has room for `command`.
+    pub(super) fn propose_with_room(
+        &self,
+        command: &Command,
+        propose: &dyn Fn() -> Result<Outcome>,
+    ) -> Result<Outcome> {
+        if self.replica().has_speculated_too_far(command) {
+            self.delegate.flush()?;
+        }
+        match self.replica().admit(command) {
+            Err(Error::NoSpace) => crate::replica::delete_without_history(self, command, propose),
+            admitted => admitted.and_then(|()| propose()),
+        }
+    }
+
     /// Proposes a command through `next`, in order with the buffered writes.
     pub(super) fn propose_after_writes(
         &self,
@@ -392,10 +407,7 @@ impl Zone for RaftZone {
         let next = || self.delegate.propose(command);
         // Offline, the buffered writes belong to the local branch.
         let propose = || if self.route.is_offline() { next() } else { self.propose_after_writes(command, next) };
-        match self.replica().admit(command) {
-            Err(Error::NoSpace) => crate::replica::delete_without_history(self, command, &propose),
-            admitted => admitted.and_then(|()| propose()),
-        }
+        self.propose_with_room(command, &propose)
     }
 
     fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {

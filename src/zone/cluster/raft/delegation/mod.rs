@@ -47,12 +47,12 @@ use parking_lot::{Condvar, Mutex};
 use super::proposal::queue::{ProposalQueue, outcome_unknown};
 use super::state::replica::Replica;
 use journal::{Journal, JournalRound};
-use speculative::SpeculativeState;
 use state::{Mode, Shared};
 use writers::Writers;
 
 pub(crate) use close::CommitOnClose;
 pub(crate) use revocation::{RevocationWatch, changes_content};
+pub(crate) use speculative::SpeculativeState;
 pub use table::{
     AccessSet, DELEGATION_VERSION, DelegationRecord, DelegationTable, can_speculate, holder_key, is_delegation_guard,
     recall_key, respects_delegations,
@@ -88,11 +88,11 @@ impl Delegate {
         let shared = Shared {
             proposals,
             signal: replica.held.changed.clone(),
+            speculative: replica.speculative.clone(),
             replica,
             allowed,
             commits_on_close,
             writers: Writers::default(),
-            speculative: SpeculativeState::default(),
             state: Mutex::default(),
             changed: Condvar::new(),
             journal_dir,

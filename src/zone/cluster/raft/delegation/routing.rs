@@ -98,6 +98,10 @@ impl Delegate {
                     let speculated = commands.iter().map(|command| shared.speculate(&mut state, command));
                     // A command that touches more inodes than it names is always passed on its own; see `propose_all`.
                     match speculated.collect::<Option<Vec<_>>>() {
+                        // The intent journal has no room, but the WAL keeps some for deletions.
+                        Some(results) if matches!(results.as_slice(), [Err(Error::NoSpace)]) => {
+                            return shared.commit_exclusive(state, until, commit).unwrap_or_else(fail);
+                        }
                         Some(results) if must_wait => return shared.await_commit(state, until, commands, results),
                         Some(results) => return results,
                         // The delegated range of inode numbers is used up.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use nexus_kernel::machine::Applied;
 use nexus_kernel::model::{self, Inode, Usage, ZoneInfo, keys};
-use nexus_kernel::ports::metastore::Visitor;
+use nexus_kernel::ports::metastore::{PendingWrites, Visitor};
 use nexus_kernel::query::overlay::{self, Direction};
 use nexus_kernel::{Ino, MetaRead, Result, Table};
 use parking_lot::RwLock;
@@ -41,6 +41,19 @@ impl SpeculativeState {
     /// Whether there are no speculative changes.
     pub fn is_clean(&self) -> bool {
         !self.is_some.load(Ordering::SeqCst)
+    }
+
+    /// The changes in both layers.
+    pub(crate) fn pending_writes(&self) -> PendingWrites {
+        let mut pending = PendingWrites::default();
+        if !self.is_clean() {
+            let layers = self.layers.read_recursive();
+            for layer in std::iter::once(&layers.open).chain(layers.in_flight.as_deref()) {
+                pending.records += layer.len() as u64;
+                pending.bytes += layer.bytes();
+            }
+        }
+        pending
     }
 
     /// Runs `read` on the state overlaid with the speculative changes. `on` runs its argument in a read transaction.

@@ -57,7 +57,7 @@ pub(super) struct Shared {
     /// Whether this node is mounted with `zone_commit=close`.
     pub commits_on_close: Arc<AtomicBool>,
     pub writers: Writers,
-    pub speculative: SpeculativeState,
+    pub speculative: Arc<SpeculativeState>,
     pub state: Mutex<State>,
     /// Signalled when `state` changes.
     pub changed: Condvar,

@@ -56,13 +56,16 @@ impl ServedZone {
         if is_local || matches!(command, Command::SetLock { .. }) {
             self.0.gate.check()?;
         }
-        self.0.propose_after_writes(command, || {
+        let change = || {
             route.change(|branch| match branch {
                 None => route.delegate.propose_if(command, condition),
                 Some(branch) if is_local => branch.propose(command.unfenced()),
                 Some(_) => without_zone(),
             })
-        })
+        };
+        let propose = || self.0.propose_after_writes(command, change);
+        // The branch reserves its own room.
+        if self.is_offline() { propose() } else { self.0.propose_with_room(command, &propose) }
     }
 
     /// Makes the changes below the write-behind buffer durable, wherever they have ended up.

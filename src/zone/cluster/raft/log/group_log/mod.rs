@@ -243,7 +243,12 @@ impl GroupLog {
 
     /// Appends an entry, which is readable on return. Returns the LSN to pass to [`GroupLog::flush`].
     pub fn add(&self, entry: &Entry) -> Result<Lsn> {
-        self.record(&mut self.content.lock(), Record::Entry(entry.clone()), SpaceClass::Normal)
+        let add = || self.record(&mut self.content.lock(), Record::Entry(entry.clone()), SpaceClass::Normal);
+        match add() {
+            // After a restart on a full disk, the only segment that can become a spare is the one with this log.
+            Err(Error::NoSpace) if self.pins_wal() => self.release_wal().and_then(|()| add()),
+            added => added,
+        }
     }
 
     /// Calls `flushed` once the WAL is durable up to `upto`. Calls must be made in entry order.

@@ -126,7 +126,7 @@ impl Replica {
         self.applying.lock().flushed = mark;
         drop((old, frozen));
         // The reserve can shrink now. A lack of space shows at the next entry.
-        let _ = state.reserve(None, SpaceClaim::Essential);
+        let _ = self.reserve(SpaceClaim::Essential);
         self.notify_waiters();
         Ok(())
     }

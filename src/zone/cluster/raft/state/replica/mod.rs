@@ -27,7 +27,7 @@ use super::listener::{Listener, RejectedChanges};
 use super::settings::{ZoneMode, ZoneSettings};
 use super::versions::agreed_version;
 use crate::backup::Changes;
-use crate::cluster::raft::delegation::{DelegationRecord, DelegationTable, RevocationWatch};
+use crate::cluster::raft::delegation::{DelegationRecord, DelegationTable, RevocationWatch, SpeculativeState};
 use crate::cluster::raft::inline::InlineSink;
 use crate::cluster::raft::log::disk_full::DiskFullGate;
 use crate::cluster::raft::log::entry::MemberId;
@@ -105,6 +105,8 @@ pub struct Replica {
     closed: AtomicBool,
     /// Whether the last flush has failed for lack of disk space.
     is_flush_stuck: AtomicBool,
+    /// What this member has acknowledged under a delegation, and will need room for.
+    pub(crate) speculative: Arc<SpeculativeState>,
     /// Whether the state has a pause marker at [`machine::PAUSED_KEY`].
     paused: AtomicBool,
     /// Counts the commands that changed `sys` records, such as members and settings.
@@ -202,6 +204,7 @@ impl Replica {
             waiting: Mutex::new(()),
             closed: AtomicBool::new(false),
             is_flush_stuck: AtomicBool::new(false),
+            speculative: Arc::default(),
             paused,
             records: AtomicU64::new(0),
             memberships: AtomicU64::new(0),

@@ -19,7 +19,7 @@ impl Replica {
             SpaceClaim::Growth => SpaceClaim::Growth,
             // Buffered writes have been acknowledged, and the content store has admitted their bytes.
             SpaceClaim::Limited => return Ok(()),
-            SpaceClaim::Essential if state.reserve(None, SpaceClaim::Limited).is_ok() => return Ok(()),
+            SpaceClaim::Essential if self.reserve(SpaceClaim::Limited).is_ok() => return Ok(()),
             // Only its effect shows whether a deletion adds history.
             SpaceClaim::Essential => {
                 let effect =
@@ -27,18 +27,28 @@ impl Replica {
                 effect.map_or(SpaceClaim::Essential, |effect| effect.space_claim(command))
             }
         };
-        if claim == SpaceClaim::Essential || state.reserve(None, claim).is_ok() {
+        if claim == SpaceClaim::Essential || self.reserve(claim).is_ok() {
             return Ok(());
         }
         if !self.is_flush_stuck.load(Ordering::Relaxed) {
             self.make_room()?;
         }
-        self.state().reserve(None, claim)
+        self.reserve(claim)
+    }
+
+    /// Whether the acknowledged commands must commit before `command`. Their round is one entry, which no flush can split.
+    pub(crate) fn has_speculated_too_far(&self, command: &Command) -> bool {
+        !self.speculative.is_clean() && self.reserve(command.space_claim()).is_err()
+    }
+
+    /// Sets disk space aside for all that this member has applied or acknowledged.
+    pub(super) fn reserve(&self, claim: SpaceClaim) -> Result<()> {
+        self.state().reserve(self.speculative.pending_writes(), claim)
     }
 
     /// Whether the memtables have outgrown the disk space that could be set aside for them. Once a flush has failed, only
     /// the checkpointer retries it.
     pub(super) fn needs_early_flush(&self) -> bool {
-        self.state().reserve(None, SpaceClaim::Essential).is_err() && !self.is_flush_stuck.load(Ordering::Relaxed)
+        self.reserve(SpaceClaim::Essential).is_err() && !self.is_flush_stuck.load(Ordering::Relaxed)
     }
 }
