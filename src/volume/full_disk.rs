@@ -2,15 +2,13 @@
 
 use std::path::Path;
 
-use nexus_drivers::disk::RealDisk;
-use nexus_drivers::metastore::ReserveLoan;
 use nexus_kernel::model::SnapshotKind;
 use nexus_kernel::query::history::{all_snapshots, read};
 use nexus_kernel::util::text::Printable;
 use nexus_kernel::{ContentStore, Error as KernelError};
 use nexus_zone::LocalZone;
 
-use super::data_dir::{DataDir, Layout, has_zones};
+use super::data_dir::{DataDir, has_zones};
 use super::engine::Engine;
 use super::health::{Condition, ConditionKind};
 use super::recovery::{Purpose, Storage, recover};
@@ -22,11 +20,6 @@ use crate::error::{Error, Result};
 const WORKING_BYTES: u64 = 80 << 20;
 /// The most snapshots that a message names.
 const MAX_NAMED_SNAPSHOTS: usize = 5;
-
-/// On a full disk, frees a little of the volume's reserve for the small files that opening it writes.
-pub(super) fn borrow_space(data: &Path) -> Option<ReserveLoan> {
-    ReserveLoan::take(&RealDisk::new(), &Layout::of(data).root_meta)
-}
 
 /// Opens the storage for `purpose`. If the disk has no room to serve it, opens it for reading. Returns what it is open for.
 pub(super) fn recover_or_read(
@@ -94,16 +87,21 @@ fn describe_snapshots(engine: &Engine) -> Option<String> {
     for (_, zone) in engine.fs.router().zones() {
         snapshots.extend(read(&*zone, all_snapshots).ok()?);
     }
-    snapshots.sort_by_key(|snapshot| (snapshot.kind == SnapshotKind::Internal, snapshot.created));
+    // These belong to branches and to offline work, and go with those.
+    let has_bases = snapshots.extract_if(.., |snapshot| snapshot.kind == SnapshotKind::Internal).count() > 0;
+    snapshots.sort_by_key(|snapshot| snapshot.created);
     let named = snapshots.iter().take(MAX_NAMED_SNAPSHOTS);
     let mut names = Vec::from_iter(named.map(|snapshot| format!("\"{}\"", Printable(snapshot.name.as_bytes()))));
     if snapshots.len() > MAX_NAMED_SNAPSHOTS {
         names.push(format!("{} more", snapshots.len() - MAX_NAMED_SNAPSHOTS));
     }
-    (!names.is_empty()).then(|| {
-        format!(
-            ". Deleting a file that a snapshot holds frees nothing, and may fail: first use `nexus-fuse snapshot rm` on {}",
-            names.join(", ")
-        )
-    })
+    let mut advice = String::new();
+    if !names.is_empty() {
+        advice += ". Deleting a file that a snapshot holds frees nothing, and may fail: first use `nexus-fuse snapshot rm` on ";
+        advice += &names.join(", ");
+    }
+    if has_bases {
+        advice += ". A branch holds deleted files until `nexus-fuse branch rm`, and an eventual zone for some minutes";
+    }
+    Some(advice)
 }

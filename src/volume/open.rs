@@ -100,7 +100,7 @@ fn open(
     let is_view = Layout::of(dir.path()).view().exists();
     let purpose = if is_view { Purpose::Check } else { purpose };
     let path = &dir.path().to_owned();
-    let _loan = if purpose == Purpose::Serve { full_disk::borrow_space(path) } else { None };
+    let _loan = if purpose == Purpose::Serve { dir.borrow_space() } else { None };
     #[cfg(feature = "services")]
     let resumes_services = service_stores.is_some();
     let service_stores = ServiceStores::new(&dir, service_stores.unwrap_or(&ServiceStoreConfig::default()))

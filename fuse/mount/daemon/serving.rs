@@ -59,7 +59,9 @@ pub(super) fn serve_opened(
         None => start_tasks(),
     }
     // The mount works and can be unmounted without a socket, but commands cannot reach the daemon.
-    let socket = ControlSocket::start(&Layout::of(volume.path()).socket, running.server.clone())
+    let layout = Layout::of(volume.path());
+    let socket = layout
+        .with_room(|| ControlSocket::start(&layout.socket, running.server.clone()))
         .inspect_err(|error| tracing::error!("cannot create the control socket: {error}"));
     let shared = shared.map(|listener| ControlSocket::on(listener, running.server.clone()));
     if let Some(Err(error)) = &shared {

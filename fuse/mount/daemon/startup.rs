@@ -67,7 +67,9 @@ fn listen_shared(path: &Path, target: Option<&Path>) -> Result<Listener, Failure
 /// Starts to log and to watch for panics. Returns the channel of the main thread's events.
 pub(super) fn begin(plan: &Plan, folder: &DataDir) -> Result<(Sender<Event>, Receiver<Event>), Failure> {
     if plan.log_to_file {
-        logger::to_file(&Layout::of(folder.path()).daemon_log)
+        let layout = Layout::of(folder.path());
+        layout
+            .with_room(|| logger::to_file(&layout.daemon_log))
             .map_err(|error| Failure::System("open the log", error))?;
     }
     tracing::info!("nexus-fuse {} is opening {}", env!("CARGO_PKG_VERSION"), folder.path().display());

@@ -24,6 +24,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("metadata-fills-the-disk-beside-a-snapshot", |lab| floods(lab, Place::BesideSnapshot)),
         Case::new("metadata-fills-the-disk-in-a-zone", |lab| floods(lab, Place::Zone)),
         Case::new("disk-full-without-a-reserve", opens_read_only),
+        Case::new("disk-full-of-xfs", commands_reach_the_daemon),
     ]
 }
 
@@ -44,9 +45,13 @@ struct SmallDisk {
 
 impl SmallDisk {
     fn new(lab: &Lab) -> Check<SmallDisk> {
+        SmallDisk::of(lab, ImageKind::Ext4, IMAGE_MIB)
+    }
+
+    fn of(lab: &Lab, kind: ImageKind, mebibytes: u64) -> Check<SmallDisk> {
         lab.needs_mount()?;
         let scratch = Scratch::new(&lab.scratch, "metadata-full")?;
-        let image = Image::new(&scratch, ImageKind::Ext4, IMAGE_MIB)?;
+        let image = Image::new(&scratch, kind, mebibytes)?;
         let mut mount = lab.mount_on(&image.path().join("data"), &scratch)?;
         mount.add_arguments(&["--listen", &ports::address()?]);
         mount.start()?;
@@ -121,10 +126,14 @@ fn floods(lab: &Lab, place: Place) -> Check {
         Place::Zone => drop(disk.mount.share(&top).args(["--mode", "fast"]).ok()?),
     }
     fs::create_dir(&dir)?;
-    disk.take(disk.free_bytes()?.saturating_sub(ROOM_BYTES))?;
+    // The daemon may still be allocating WAL segments.
+    while disk.free_bytes()? > ROOM_BYTES {
+        disk.take(1 << 20)?;
+    }
     let files = flood(&dir)?;
     ensure!(files > 2000, "only {files} files fit");
 
+    let ballast_bytes = fs::metadata(disk.ballast())?.len();
     disk.take_the_rest()?;
     wait_until("status reports the full disk", Duration::from_secs(30), || Ok(disk.status()?.contains("is full")))?;
     let status = disk.status()?;
@@ -144,13 +153,39 @@ fn floods(lab: &Lab, place: Place) -> Check {
     for entry in fs::read_dir(&dir)? {
         fs::remove_dir_all(entry?.path()).during("deleting on a full disk")?;
     }
-    // The other program keeps what it has, so the volume must live on what the files have taken.
+    // The other program keeps what it had when the disk became full, so only what the files have taken can come back.
+    File::options().write(true).open(disk.ballast())?.set_len(ballast_bytes)?;
     disk.mount.program().arg("gc").arg(disk.mount.point()).ok()?;
     wait_until("the space comes back", Duration::from_secs(60), || Ok(fs::create_dir(top.join("new")).is_ok()))?;
     ensure!(fs::read(kept.join("text"))? == b"text", "the other file has changed");
     fs::remove_file(disk.ballast())?;
     disk.unmount()?;
     disk.mount.fsck()
+}
+
+/// XFS needs free blocks to create even a socket.
+fn commands_reach_the_daemon(lab: &Lab) -> Check {
+    let mut disk = SmallDisk::of(lab, ImageKind::Xfs, 300)?;
+    let point = disk.mount.point().to_owned();
+    fs::write(point.join("big"), vec![1; 20 << 20])?;
+    disk.mount.program().args(["snapshot", "create", ".", "old"]).within(&point).ok()?;
+    fs::remove_file(point.join("big"))?;
+    for is_crash in [true, false, false] {
+        disk.take_the_rest()?;
+        if is_crash {
+            disk.mount.kill()?
+        } else {
+            disk.unmount()?
+        }
+        disk.take_the_rest()?;
+        disk.mount.start().during("on a full disk")?;
+    }
+    disk.mount.program().args(["snapshot", "rm", "old"]).within(&point).ok()?;
+    wait_until("the space comes back", Duration::from_secs(60), || {
+        disk.mount.program().arg("gc").arg(&point).ok()?;
+        Ok(disk.free_bytes()? > 8 << 20)
+    })?;
+    disk.unmount()
 }
 
 /// An earlier release could use up its reserve and its spare WAL segments, and leave changes in the WAL alone.

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use nexus_drivers::disk::RealDisk;
+use nexus_drivers::metastore::ReserveLoan;
 use nexus_kernel::StoreId;
 
 use super::format::FORMAT;
@@ -42,7 +44,23 @@ pub struct Layout {
     pub daemon_log: PathBuf,
 }
 
+pub(super) fn is_full(error: &std::io::Error) -> bool {
+    matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
+}
+
 impl Layout {
+    /// Runs `create`, which makes a small file here. On a full disk, it runs again with a little of the volume's reserve.
+    #[doc(hidden)]
+    pub fn with_room<T>(&self, create: impl Fn() -> std::io::Result<T>) -> std::io::Result<T> {
+        create().or_else(|error| {
+            if !is_full(&error) {
+                return Err(error);
+            }
+            let _loan = ReserveLoan::take(&RealDisk::new(), &self.root_meta);
+            create()
+        })
+    }
+
     /// The paths of the volume at `path`.
     pub fn of(path: &Path) -> Layout {
         let meta = path.join("meta");

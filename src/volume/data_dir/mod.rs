@@ -1,7 +1,7 @@
 //! [`DataDir`]: creates, identifies and locks a volume's data directory.
 //!
 //! ```text
-//! FORMAT        "nexus volume format 1" (2 with snapshots, 3 with kept backups, 4 with many blobs), the ids, the
+//! FORMAT        "nexus volume format 1" (2 with snapshots, 3 with kept backups, 4 with many blobs or tiers), the ids, the
 //!               drivers and the default store
 //! LOCK          locked with flock(2) by the process that has the volume open; holds its pid and mount points
 //! log/          the WAL
@@ -44,6 +44,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nexus_drivers::disk::RealDisk;
+use nexus_drivers::metastore::ReserveLoan;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 
 pub(crate) use format::{FORMAT, FormatGate, keeps_earlier_backups, nests_checksums, parse_format};
@@ -208,10 +210,17 @@ impl DataDir {
             text.extend(mount.as_os_str().as_bytes().iter().flat_map(|byte| byte.escape_ascii()));
             text.push(b'\n');
         }
-        self.lock
-            .write_all_at(&text, 0)
-            .and_then(|()| self.lock.set_len(text.len() as u64))
-            .map_err(|error| Error::io(format!("write {}", self.path.join(LOCK).display()), error))
+        let write = || self.lock.write_all_at(&text, 0).and_then(|()| self.lock.set_len(text.len() as u64));
+        match Layout::of(&self.path).with_room(write) {
+            // The text is only advisory, and a volume must open on a full disk.
+            Err(error) if layout::is_full(&error) => Ok(()),
+            written => written.map_err(|error| Error::io(format!("write {}", self.path.join(LOCK).display()), error)),
+        }
+    }
+
+    /// On a full disk, frees a little of the volume's reserve for the small files that opening it writes.
+    pub(super) fn borrow_space(&self) -> Option<ReserveLoan> {
+        ReserveLoan::take(&RealDisk::new(), &Layout::of(&self.path).root_meta)
     }
 
     /// The process that has the volume at `path` open, if there is one.

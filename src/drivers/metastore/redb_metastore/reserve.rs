@@ -28,6 +28,8 @@ const DRAW_BYTES: u64 = 64 << 10;
 const BLOCK_BYTES: u64 = 4096;
 /// The free space that opening a volume needs for its small files.
 const OPENING_BYTES: u64 = 256 << 10;
+/// XFS creates no file unless there is room for a whole chunk of inodes, and for splitting its trees.
+const LOAN_BYTES: u64 = 1 << 20;
 
 /// A reserve that several metastores on one disk can use.
 #[doc(hidden)]
@@ -51,7 +53,7 @@ pub struct ReserveLoan {
 impl ReserveLoan {
     /// Frees a little of the reserve at `stem`, if its disk is full.
     pub fn take(disk: &dyn Disk, stem: &Path) -> Option<ReserveLoan> {
-        let lacking = OPENING_BYTES.checked_sub(disk.space(directory_of(stem)).ok()?.available)?;
+        let lacking = LOAN_BYTES.checked_sub(disk.space(directory_of(stem)).ok()?.available)?;
         let file = disk.open(&placeholder_path(stem)).ok()?;
         let original_bytes = file.len().ok()?;
         file.set_len(original_bytes.saturating_sub(lacking)).ok()?;
