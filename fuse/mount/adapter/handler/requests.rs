@@ -135,9 +135,9 @@ impl FuseHandler {
             Operation::Lseek { handle, offset, whence } => {
                 let (what, size) = (translate::seek(whence)?, self.current_size(ctx, file, Handle(handle))?);
                 let seek = |from, what| fs.seek(ctx, file, Handle(handle), from, what);
-                // A writable mapping keeps its file open, so other files have no dirty pages.
-                let write_back =
-                    |range| !self.handles.is_open_for_writing(file) || self.writeback.force(header.node, range);
+                // A writable mapping keeps its file open, which shows only if Linux reports opens.
+                let may_be_mapped = self.skips_open || self.handles.is_open_for_writing(file);
+                let write_back = |range| !may_be_mapped || self.writeback.force(header.node, range);
                 seek_past_dirty_pages((offset, what), size, seek, write_back).map(Reply::Offset)
             }
             Operation::CopyFileRange(copy) => self.copy(&dropping(!ctx.is_root()), file, &copy),
