@@ -178,6 +178,9 @@ fn follow(lab: &Lab) -> Check {
     let printed = follower.await_text("team/live")?;
     ensure!(printed.matches("  create  ").count() == 2, "it has printed {printed:?}");
     drop(follower);
+    let recent = volume.ok("log --op create --since 1h")?;
+    ensure!(recent.contains("team/handled") && recent.contains("team/live"), "the last hour has {recent:?}");
+    wait_until("the events are older than a second", TIMEOUT, || Ok(!volume.ok("log --since 1s")?.contains("team/")))?;
 
     let end = volume.cursor()?;
     wait_until("retention removes the events", TIMEOUT, || {

@@ -203,7 +203,7 @@ pub fn verify(db: &Db) -> Result<Verification> {
 /// need not be in the order of their numbers.
 pub fn first_since(sql: &mut Sql<'_>, since_ns: i64) -> Result<Option<u64>> {
     // For the plain column, databases walk the primary key from its start until an event matches.
-    let first = sea_query::Func::min(column("seq").add(0));
+    let first = sea_query::Func::min(column("seq").add(0_i64));
     let query = select("events", &[]).expr(first).and_where(column("time_ns").gte(since_ns)).take();
     Ok(sql.row(&query, |row| row.optional(Fields::count))?.flatten())
 }

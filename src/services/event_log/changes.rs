@@ -172,7 +172,9 @@ impl ChangeHistory for AuditLog {
             query.clear_order_by().order_by("seq", Order::Desc).and_where(column("seq").lt(before));
             query.and_where(column("zone").eq(hex(zone))).and_where(column("branch").eq(""));
             query.and_where(column("entry").gt(0u64)).and_where(column("op").is_not_in(["gap", "close"]));
-            query.and_where(column("time_ns").add(0).lte(until_ns)).and_where(is_below("path").or(is_below("target")));
+            query
+                .and_where(column("time_ns").add(0_i64).lte(until_ns))
+                .and_where(is_below("path").or(is_below("target")));
             let page = self.db.read()?.rows(&query, Stored::parse)?;
             let Some(last) = page.last() else { return Ok(()) };
             before = last.seq;

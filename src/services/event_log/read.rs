@@ -114,7 +114,7 @@ impl AuditLog {
             query.and_where_option((!values.is_empty()).then_some(wanted));
         }
         // The sum keeps the database from using the index of times, and sorting all its matches for each page.
-        query.and_where_option(since_ns.map(|since_ns| column("time_ns").add(0).gte(since_ns)));
+        query.and_where_option(since_ns.map(|since_ns| column("time_ns").add(0_i64).gte(since_ns)));
         let rows = sql.rows(&query, Stored::parse)?;
         let missed =
             after.map_or(Ok(0), |after| chain::removed(&mut sql).map(|removed| removed.saturating_sub(after)))?;
