@@ -105,9 +105,16 @@ def large_juicefs(lab: Lab, times: Table, waits: Table) -> None:
         run("redis-cli", "-u", juicefs.metadata, "config", "set", "appendfsync", policy)
 
     def fill() -> None:
-        make_files(tree / "0", files)
-        for part in range(1, lab.size(lab.files) // files):
-            run("juicefs", "clone", tree / "0", tree / str(part))
+        """Each round multiplies the tree, since a clone has a fixed cost of about a second."""
+        make_files(tree, files)
+        made = files
+        while (copies := min(10, lab.size(lab.files) // made)) > 1:
+            part = tree.rename(juicefs.root / "part")
+            tree.mkdir()
+            for number in range(1, copies):
+                run("juicefs", "clone", part, tree / str(number))
+            part.rename(tree / "0")
+            made *= copies
 
     set_sync("everysec")
     observer.watch("Fill the volume", fill)

@@ -105,7 +105,8 @@ impl Subject {
         let dir = fs.mknod(&Caller::ROOT, FileId::ROOT, b"dir", NewKind::Directory, 0o755).unwrap().node;
         let fragmented = fs.mknod(&Caller::ROOT, dir, b"fragmented", NewKind::Regular, 0o644).unwrap().node;
         // Merging the small objects would leave fewer of them.
-        let reclaimer = volume.engine.reclaimer(ReclaimConfig { pass_bytes: 0, ..ReclaimConfig::default() });
+        let config = ReclaimConfig { pass_bytes: 0, merge_below_bytes: 0, ..ReclaimConfig::default() };
+        let reclaimer = volume.engine.reclaimer(config);
         let mut subject =
             Subject { volume, reclaimer, pruner: Pruner::default(), dir, fragmented, files: 0, snapshots: 0 };
         subject.fill(files);
@@ -127,6 +128,9 @@ impl Subject {
         }
         self.take_snapshot();
         self.flush();
+        // Sizes are known once the name index is built, which the stopped background work would have done.
+        let snapshots = self.volume.snapshots();
+        while snapshots.list_with_recent_space(None).unwrap().iter().any(|info| info.exclusive_bytes.is_none()) {}
     }
 
     fn write(&self, file: FileId, offset: u64, data: &[u8]) {
