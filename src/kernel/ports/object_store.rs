@@ -109,6 +109,24 @@ pub struct Observed {
     pub refused_deletion: Option<String>,
     /// A warning with its remedy, if the store keeps deleted objects as old versions for ever.
     pub kept_versions: Option<String>,
+    /// Whether the latest upload was refused for lack of space.
+    pub is_full: bool,
+    /// The number of objects whose latest read was refused because they are archived.
+    pub archived_objects: usize,
+}
+
+/// The public id of an encryption key. It reveals nothing about the key.
+#[doc(hidden)]
+pub type KeyId = [u8; 8];
+
+/// How the error about an object in an archive tier ends.
+#[doc(hidden)]
+pub const ARCHIVED: &str = "the object is archived: restore it with the provider's tools first";
+
+/// Whether a read has failed only because of that one object, although the error is that of an outage.
+#[doc(hidden)]
+pub fn is_archived(error: &Error) -> bool {
+    matches!(error, Error::Unavailable(text) if text.ends_with(ARCHIVED))
 }
 
 /// A store of immutable blobs.
@@ -231,6 +249,17 @@ pub trait ObjectStore: Send + Sync {
     #[doc(hidden)]
     fn observed(&self) -> Observed {
         Observed::default()
+    }
+    /// Returns the keys that the store can decrypt with. The first one encrypts new blobs.
+    #[doc(hidden)]
+    fn key_ids(&self) -> Vec<KeyId> {
+        Vec::new()
+    }
+    /// Returns the key that a blob is encrypted with, even if the store lacks it.
+    #[doc(hidden)]
+    fn key_of<'a>(&'a self, id: BlobId) -> BoxFuture<'a, Result<Option<KeyId>>> {
+        let _ = id;
+        Box::pin(std::future::ready(Ok(None)))
     }
     /// Block size: returns the size to which reads should be rounded, because a smaller read costs the same. A power of
     /// two from 4 KiB to 64 KiB.

@@ -8,7 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use nexus_kernel::error::Result;
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, Observed, StoreStats};
+use nexus_kernel::ports::object_store::{
+    BlobInfo, BlobSource, BoxFuture, KeyId, Listed, ObjectStore, Observed, StoreStats,
+};
 
 use super::CachedStore;
 
@@ -133,6 +135,14 @@ impl ObjectStore for CachedStore {
 
     fn is_local(&self) -> bool {
         false
+    }
+
+    fn key_ids(&self) -> Vec<KeyId> {
+        self.0.store.key_ids()
+    }
+
+    fn key_of<'a>(&'a self, id: BlobId) -> BoxFuture<'a, Result<Option<KeyId>>> {
+        self.0.store.key_of(id)
     }
 
     fn observed(&self) -> Observed {

@@ -1,7 +1,7 @@
 //! Builds the clients for a bucket. Credentials come from the provider's usual sources and are sent nowhere else.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use nexus_errors::CodedError;
@@ -15,11 +15,11 @@ use object_store::{ClientOptions, ObjectStore};
 
 use super::adapter::Adapter;
 use super::bucket::{Amending, Signer};
-use super::credentials::{self, Environment, HttpSettings};
+use super::credentials::{self, Environment, HttpSettings, SleepAware};
 use super::credentials_file::CredentialsFile;
 use super::directory::DirectoryStore;
 use super::failure::explain;
-use super::transport::{Attempts, Connector, PayloadSigning};
+use super::transport::{Attempts, Connector, PayloadSigning, WithMd5};
 use super::url::{Provider, StoreUrl};
 
 /// The timeouts for connecting, and for keeping an idle connection.
@@ -140,7 +140,9 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, attempts: &Arc<Atte
         Provider::S3 => {
             let (builder, http) = credentials::s3(&url.bucket, options, &environment).map_err(unavailable)?;
             let client = http_options(options, &http);
-            let builder = builder.with_http_connector(Amending(connector.with_settings(http)));
+            let md5_signer = Arc::new(OnceLock::new());
+            let connector = WithMd5 { inner: connector.with_settings(http), signer: md5_signer.clone() };
+            let builder = builder.with_http_connector(Amending(connector));
             let region = builder.get_config_value(&AmazonS3ConfigKey::Region).unwrap_or_else(|| "us-east-1".to_owned());
             let builder = builder.with_client_options(client).with_retry(retry);
             let unsigned_client =
@@ -149,6 +151,7 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, attempts: &Arc<Atte
             let store = builder.build().map_err(unusable(url))?;
             let (objects, pages) = (Adapter::wrap(store.clone(), url.provider), Arc::new(store.clone()));
             let signer = Signer::S3(store.credentials().clone(), region.clone());
+            md5_signer.get_or_init(|| signer.clone());
             Ok(Parts { objects, pages, s3: Some((store, region)), unsigned_client, signer })
         }
         Provider::Gcs => {
@@ -156,7 +159,11 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, attempts: &Arc<Atte
             let client = http_options(options, &http);
             let builder =
                 builder.with_bucket_name(&url.bucket).with_http_connector(Amending(connector.with_settings(http)));
-            let store = Arc::new(builder.with_client_options(client).with_retry(retry).build().map_err(unusable(url))?);
+            let builder = builder.with_client_options(client).with_retry(retry);
+            let template = builder.clone();
+            let tokens = SleepAware::new(move || Ok(template.clone().build()?.credentials().clone()));
+            let store =
+                Arc::new(builder.with_credentials(tokens.map_err(unusable(url))?).build().map_err(unusable(url))?);
             Ok(Parts { objects: store.clone(), pages: store, s3: None, unsigned_client: None, signer: Signer::None })
         }
         Provider::Folder | Provider::Memory => Err(Error::Unavailable(format!(
@@ -167,7 +174,11 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, attempts: &Arc<Atte
             let client = http_options(options, &http);
             let builder =
                 builder.with_container_name(&url.bucket).with_http_connector(Amending(connector.with_settings(http)));
-            let store = Arc::new(builder.with_client_options(client).with_retry(retry).build().map_err(unusable(url))?);
+            let builder = builder.with_client_options(client).with_retry(retry);
+            let template = builder.clone();
+            let tokens = SleepAware::new(move || Ok(template.clone().build()?.credentials().clone()));
+            let store =
+                Arc::new(builder.with_credentials(tokens.map_err(unusable(url))?).build().map_err(unusable(url))?);
             let signer = Signer::Azure(store.credentials().clone());
             Ok(Parts {
                 objects: Adapter::wrap(store.clone(), url.provider),

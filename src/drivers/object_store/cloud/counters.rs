@@ -1,8 +1,10 @@
 //! Request counters and other state shared by the clients of one store.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use nexus_kernel::ids::BlobId;
 use nexus_kernel::ports::object_store::StoreStats;
 use parking_lot::Mutex;
 
@@ -24,6 +26,12 @@ pub(super) struct Counters {
     pub(super) bytes_up: AtomicU64,
     pub(super) bytes_down: AtomicU64,
     pub(super) is_taken_over: AtomicBool,
+    /// Whether the latest upload was refused for lack of space.
+    pub(super) is_full: AtomicBool,
+    /// Set while the ballast's space is meant for a backup, which content must not take.
+    pub(super) is_ballast_in_use: AtomicBool,
+    /// The blobs whose latest read was refused because they are archived.
+    pub(super) archived: Mutex<BTreeSet<BlobId>>,
     /// Set by the user, or else from the claim when that is read.
     pub(super) fencing: OnceLock<Fencing>,
     /// Why the latest deletion was refused, if it was.

@@ -5,6 +5,7 @@ use std::io;
 
 use http::StatusCode;
 use nexus_kernel::error::Error;
+use nexus_kernel::ports::object_store::ARCHIVED;
 use nexus_kernel::util::text::printable;
 
 use super::transport::{Cause, Fault};
@@ -118,7 +119,7 @@ pub fn explain_http(what: &str, error: &(dyn StdError + 'static)) -> Error {
             "the bucket is in another region: name it with --region{}",
             fault.region.as_ref().map(|region| format!(" {region}")).unwrap_or_default()
         ),
-        Cause::Archived => "the object is archived: restore it with the provider's tools first",
+        Cause::Archived => ARCHIVED,
         Cause::Locked => &format!("the object is locked ({fault}): release its lease, hold or retention policy"),
         Cause::ConditionFailed | Cause::Other => &format!(
             "the service refuses the request ({fault}): check --endpoint and the bucket's settings; `nexus-fuse store \
@@ -133,6 +134,14 @@ pub fn explain_http(what: &str, error: &(dyn StdError + 'static)) -> Error {
 pub fn is_denied(error: &object_store::Error) -> bool {
     matches!(error, object_store::Error::PermissionDenied { .. })
         || Fault::behind(error).is_some_and(|fault| matches!(fault.cause, Cause::Denied))
+}
+
+/// Whether an upload was refused for lack of space.
+pub fn is_full(error: &object_store::Error) -> bool {
+    let is_full_disk =
+        |error: &io::Error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+    Fault::behind(error).is_some_and(|fault| fault.cause == Cause::Quota)
+        || causes(error).filter_map(|error| error.downcast_ref()).any(is_full_disk)
 }
 
 /// Whether a service may have refused a request for its form, and not for what it asks.

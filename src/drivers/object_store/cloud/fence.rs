@@ -28,6 +28,7 @@ use parking_lot::Mutex;
 
 use self::takeover::Takeover;
 use super::adapter::Fencing;
+use super::failure::is_full;
 use super::versioning::Age;
 use super::{CloudStore, Provider, Remote, StoreUrl};
 use crate::object_store::Predecessor;
@@ -428,8 +429,12 @@ async fn put(remote: &Remote, mark: &Mark, takeover: Option<Takeover>, mode: Put
     if remote.fencing() == Fencing::Off {
         text += &format!("{UNFENCED}\n");
     }
-    let put = remote.objects.put_opts(&key, text.into(), remote.conditional(mode)).await;
-    let stored = put.map_err(|error| remote.failed(&error))?;
+    let put = || remote.objects.put_opts(&key, text.clone().into(), remote.conditional(mode.clone()));
+    let stored = match put().await {
+        Err(error) if is_full(&error) && remote.delete_ballast().await.is_ok() => put().await,
+        stored => stored,
+    };
+    let stored = stored.map_err(|error| remote.upload_failed(&error))?;
     remote.note_version(stored.version.as_deref(), Age::New).await;
     Ok(())
 }

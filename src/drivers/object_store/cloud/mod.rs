@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! <prefix>/NEXUS                  the claim: which volume and daemon own the prefix (see `fence`)
+//! <prefix>/BALLAST                space that is set aside for freeing a full store (see `upload::ballast`)
 //! <prefix>/blobs/<16 hex digits>  a blob, byte for byte
 //! ```
 
@@ -30,7 +31,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, Observed, StoreStats};
+use nexus_kernel::ports::object_store::{
+    BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, Observed, StoreStats, is_archived,
+};
 use object_store::path::Path as Key;
 use object_store::{GetOptions, GetResult, ObjectStoreExt};
 use parking_lot::Mutex;
@@ -313,7 +316,15 @@ impl CloudStore {
 
     fn fetch(&self, id: BlobId, range: Range<u64>, urgency: Urgency) -> BoxFuture<'static, Result<Bytes>> {
         let (remote, len) = (self.remote.clone(), range.end.saturating_sub(range.start));
-        let get = async move { remote.get(id, range, urgency).await };
+        let get = async move {
+            let got = remote.get(id, range, urgency).await;
+            match &got {
+                Err(error) if is_archived(error) => drop(remote.counters.archived.lock().insert(id)),
+                Ok(_) | Err(Error::NotFound) => drop(remote.counters.archived.lock().remove(&id)),
+                Err(_) => {}
+            }
+            got
+        };
         if len > BULK_BYTES { self.spawn_bulk(get) } else { self.spawn(get) }
     }
 
@@ -377,10 +388,16 @@ impl Remote {
     /// Translates an error, and counts it unless it is an expected outcome.
     fn failed(&self, error: &object_store::Error) -> Error {
         let error = explain(&self.name, error);
-        if !matches!(error, Error::NotFound | Error::Exists | Error::Conflict) {
+        if !matches!(error, Error::NotFound | Error::Exists | Error::Conflict) && !is_archived(&error) {
             self.counters.failures.fetch_add(1, Ordering::Relaxed);
         }
         error
+    }
+
+    /// Does as [`Remote::failed`], and notes a lack of space. A cap on downloads has the same error codes.
+    fn upload_failed(&self, error: &object_store::Error) -> Error {
+        self.counters.is_full.fetch_or(failure::is_full(error), Ordering::Relaxed);
+        self.failed(error)
     }
 
     /// Trusts "not found" only if the claim is present. Otherwise the bucket may have been emptied or replaced.
@@ -460,6 +477,7 @@ impl Remote {
         use futures_util::StreamExt;
         let requests = ids.len().div_ceil(self.deletes_at_once);
         self.counters.deletes.fetch_add(requests as u64, Ordering::Relaxed);
+        self.counters.archived.lock().retain(|id| !ids.contains(id));
         let keys: Vec<_> = ids.into_iter().map(|id| Ok(self.blob(id))).collect();
         let mut gone = self.objects.delete_stream(futures_util::stream::iter(keys).boxed());
         let mut outcome = Ok(());
@@ -573,6 +591,7 @@ impl ObjectStore for CloudStore {
             if !remote.list(BlobId::NONE, 1).await?.is_empty() {
                 return Err(Error::Conflict);
             }
+            remote.delete_ballast().await?;
             fence::remove(&remote).await
         })
     }
@@ -607,6 +626,8 @@ impl ObjectStore for CloudStore {
             sent_bytes: counters.attempts.sent_bytes.load(Ordering::Relaxed),
             refused_deletion: counters.refused_deletion.lock().clone(),
             kept_versions: counters.versioning.get().and_then(Versioning::warning),
+            is_full: counters.is_full.load(Ordering::Relaxed),
+            archived_objects: counters.archived.lock().len(),
         }
     }
 

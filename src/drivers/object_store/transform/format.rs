@@ -14,8 +14,9 @@
 //! table entry, so frames and objects cannot be swapped or truncated.
 
 use nexus_kernel::ids::BlobId;
+use nexus_kernel::ports::object_store::KeyId;
 
-use super::keys::{Cipher, KeyId};
+use super::keys::Cipher;
 
 /// The frame size, which is the same as for checksums and the cache.
 pub const FRAME: u64 = 64 << 10;

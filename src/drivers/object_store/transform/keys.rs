@@ -9,6 +9,7 @@ use std::fmt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use nexus_kernel::ids::BlobId;
+use nexus_kernel::ports::object_store::KeyId;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, KeyType, Salt};
 use ring::hmac;
@@ -19,9 +20,6 @@ const KEY_BYTES: usize = 32;
 const MAX_KEYS: usize = 64;
 /// Rounds of the permutation that encrypts names.
 const ROUNDS: u8 = 8;
-
-/// A key's public id. It is derived from the key and reveals nothing about it.
-pub type KeyId = [u8; 8];
 
 /// A secret of 32 bytes.
 #[derive(Clone)]
@@ -115,6 +113,11 @@ impl KeyRing {
     /// The id of the key that encrypts names. It stays the same for the life of a store.
     pub fn names_id(&self) -> Option<KeyId> {
         self.keys.last().map(Key::id)
+    }
+
+    /// The ids of the keys, in the order of their lines.
+    pub(super) fn ids(&self) -> Vec<KeyId> {
+        self.keys.iter().map(Key::id).collect()
     }
 
     /// The key with this id.

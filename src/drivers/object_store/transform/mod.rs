@@ -17,7 +17,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, Observed, StoreStats};
+use nexus_kernel::ports::object_store::{
+    BlobInfo, BlobSource, BoxFuture, KeyId, Listed, ObjectStore, Observed, StoreStats,
+};
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom, SystemRandom};
 
@@ -176,8 +178,7 @@ impl TransformStore {
         let inner = self.inner_id(id);
         let stored = self.inner.head(inner).await?.len;
         let mut tail = self.inner.get(inner, stored.saturating_sub(TAIL)..stored).await?;
-        let footer = tail.last_chunk::<FOOTER>().ok_or_else(|| damaged(id, "it is truncated"))?;
-        let footer = Footer::parse(footer).map_err(|why| damaged(id, why))?;
+        let footer = footer_in(id, &tail)?;
         let wanted = footer.tail_len();
         if wanted > stored {
             return Err(damaged(id, "it is truncated"));
@@ -299,6 +300,12 @@ impl TransformStore {
         all.sort_unstable();
         Ok(all)
     }
+}
+
+/// Parses the end of an object. The result is not authenticated.
+fn footer_in(id: BlobId, tail: &[u8]) -> Result<Footer> {
+    let footer = tail.last_chunk::<FOOTER>().ok_or_else(|| damaged(id, "it is truncated"))?;
+    Footer::parse(footer).map_err(|why| damaged(id, why))
 }
 
 fn damaged(id: BlobId, why: &str) -> Error {
@@ -427,6 +434,10 @@ impl ObjectStore for TransformStore {
 
     fn list<'a>(&'a self, after: BlobId, limit: usize) -> BoxFuture<'a, Result<Vec<Listed>>> {
         Box::pin(async move {
+            if self.names.is_none() {
+                let page = self.inner.list(after, limit).await?;
+                return Ok(page.into_iter().map(|listed| Listed { len: None, ..listed }).collect());
+            }
             let mut all = self.listing.lock().clone();
             if after <= BlobId::BEFORE_CONTENT || all.is_empty() {
                 all = Arc::new(self.list_all().await?);
@@ -466,6 +477,21 @@ impl ObjectStore for TransformStore {
 
     fn observed(&self) -> Observed {
         self.inner.observed()
+    }
+
+    fn key_ids(&self) -> Vec<KeyId> {
+        self.keys.as_ref().map(KeyRing::ids).unwrap_or_default()
+    }
+
+    fn key_of<'a>(&'a self, id: BlobId) -> BoxFuture<'a, Result<Option<KeyId>>> {
+        Box::pin(async move {
+            if let Some(object) = self.tables.lock().get(id) {
+                return Ok(object.footer.key);
+            }
+            let inner = self.inner_id(id);
+            let stored = self.inner.head(inner).await?.len;
+            Ok(footer_in(id, &self.inner.get(inner, stored.saturating_sub(FOOTER as u64)..stored).await?)?.key)
+        })
     }
 
     fn traffic(&self) -> Option<StoreStats> {

@@ -221,7 +221,8 @@ impl Call {
 }
 
 impl Signer {
-    async fn sign(&self, request: &mut HttpRequest) -> std::result::Result<(), Failure> {
+    /// Replaces the signature of a request, if it has one.
+    pub async fn sign(&self, request: &mut HttpRequest) -> std::result::Result<(), Failure> {
         let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let Some(authorization) = header("authorization") else { return Ok(()) };
         match self {

@@ -8,6 +8,7 @@ mod environment;
 mod google;
 mod http;
 pub(super) mod refresh;
+mod sleep;
 mod text;
 
 pub use aws::{s3, s3_http};
@@ -15,6 +16,7 @@ pub use azure::azure;
 pub use environment::Environment;
 pub use google::google;
 pub use http::HttpSettings;
+pub use sleep::SleepAware;
 
 #[cfg(test)]
 mod tests;

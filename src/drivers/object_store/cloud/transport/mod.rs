@@ -4,6 +4,7 @@
 //! The client library sees successful replies, and the few statuses that answer a question (the object is missing, a
 //! condition does not hold). Everything else reaches it as an error that it does not retry and that wraps a [`Fault`].
 
+mod content_md5;
 mod fault;
 mod listing;
 mod listing_filter;
@@ -28,6 +29,7 @@ use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, RetryConfig};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+pub use content_md5::WithMd5;
 pub use fault::{Cause, Fault};
 pub use listing_filter::ListingFilter;
 pub use payload_signing::PayloadSigning;

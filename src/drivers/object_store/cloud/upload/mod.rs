@@ -1,5 +1,6 @@
 //! Uploads a blob atomically: a small one in one request, a large one in concurrent parts.
 
+mod ballast;
 pub(super) mod multipart_cleanup;
 
 use bytes::{Bytes, BytesMut};
@@ -32,11 +33,18 @@ type Sending = FuturesUnordered<BoxFuture<'static, Result<()>>>;
 
 /// Uploads a blob, if this daemon holds the claim.
 pub(super) async fn put(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource) -> Result<()> {
-    if source.len() <= MAX_SINGLE_PUT_BYTES as u64 {
-        return put_whole(store, id, source).await;
+    let counters = &store.remote.counters;
+    if source.is_content() && counters.is_ballast_in_use.load(Ordering::Relaxed) {
+        return Err(Error::Unavailable(format!("{} is full, and space is being freed there", store.remote.name)));
     }
-    check_claim(store).await?;
-    put_parts(store, id, source).await
+    if source.len() <= MAX_SINGLE_PUT_BYTES as u64 {
+        put_whole(store, id, source).await?;
+    } else {
+        check_claim(store).await?;
+        put_parts(store, id, source).await?;
+    }
+    counters.is_full.store(false, Ordering::Relaxed);
+    Ok(())
 }
 
 /// Starts checking the claim right away, not only when the future is polled.
@@ -55,7 +63,7 @@ async fn put_whole(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource) 
     let put = async move {
         let put = remote.put_new(&remote.blob(id), bytes.into()).await;
         drop(reserved);
-        put.map_err(|error| remote.failed(&error))?;
+        put.map_err(|error| remote.upload_failed(&error))?;
         remote.counters.bytes_up.fetch_add(len, Ordering::Relaxed);
         Ok(())
     };
@@ -114,7 +122,7 @@ async fn put_begun(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource, 
         let done = match sent {
             Ok(()) => {
                 remote.counters.puts.fetch_add(1, Ordering::Relaxed);
-                upload.complete().await.map(drop).map_err(|error| remote.failed(&error))
+                upload.complete().await.map(drop).map_err(|error| remote.upload_failed(&error))
             }
             Err(error) => Err(error),
         };
@@ -139,7 +147,7 @@ async fn begin(remote: Arc<Remote>, id: BlobId) -> Result<Upload> {
     remote.counters.puts.fetch_add(1, Ordering::Relaxed);
     let (existing, begun) = join(remote.len(id), remote.objects.put_multipart(&key)).await;
     let refused = match existing {
-        Err(Error::NotFound) => return begun.map_err(|error| remote.failed(&error)),
+        Err(Error::NotFound) => return begun.map_err(|error| remote.upload_failed(&error)),
         Ok(_) => Error::Exists,
         Err(error) => error,
     };
@@ -192,7 +200,7 @@ fn send_part(
     store.spawn(async move {
         let sent = sending.await;
         drop(reserved);
-        sent.map_err(|error| remote.failed(&error))?;
+        sent.map_err(|error| remote.upload_failed(&error))?;
         remote.counters.bytes_up.fetch_add(len, Ordering::Relaxed);
         Ok(())
     })
