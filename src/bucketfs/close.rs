@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
+use nexus_kernel::Result;
 use nexus_kernel::util::text::printable;
 use serde::{Deserialize, Serialize};
 
@@ -126,6 +127,14 @@ impl State {
                 tracing::warn!("cannot keep an open file of an attached bucket: {error}");
             }
         }
+    }
+
+    /// Uploads all changes, as an fsync of each file would. Returns the first error.
+    pub(crate) fn upload_all(&self) -> Result<()> {
+        let mut files = self.inodes.lock().being_written();
+        files.extend(self.kept.lock().iter());
+        let upload = |id| self.commit(id).or_else(|error| self.keep(id, &error).and(Err(error)));
+        files.into_iter().map(upload).fold(Ok(()), Result::and)
     }
 
     /// Waits up to `timeout` until every closed file is uploaded or has failed once.

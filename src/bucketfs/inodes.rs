@@ -1,6 +1,6 @@
 //! [`InodeTable`]: the files and directories that are in use, by inode number and by key.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -163,6 +163,11 @@ impl BucketInode {
 }
 
 impl InodeTable {
+    /// The files that are open for writing, or are being closed.
+    pub fn being_written(&self) -> BTreeSet<u64> {
+        self.by_number.iter().filter(|(_, inode)| inode.writers + inode.closing > 0).map(|(id, _)| *id).collect()
+    }
+
     /// Creates a table that holds only the root.
     pub fn new() -> InodeTable {
         let root = BucketInode::new("", Target::Dir, None);

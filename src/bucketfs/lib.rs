@@ -132,6 +132,18 @@ impl BucketFs {
         self.state.await_uploads(timeout);
     }
 
+    /// Uploads all changes so far, also those of open files. One whose upload fails is kept on this disk.
+    #[doc(hidden)]
+    pub fn upload_all(&self) -> nexus_kernel::Result<()> {
+        self.state.upload_all()
+    }
+
+    /// Gives all directories these permission bits, and all files the same without the right to execute.
+    #[doc(hidden)]
+    pub fn set_mode(&self, mode: u32) {
+        self.state.mode.store(mode, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// Abandons all files that wait for their upload. The caller deletes the staging directory.
     pub fn discard(&self) {
         self.state.discard();

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -79,6 +79,8 @@ pub struct State {
     prefetcher: Arc<ObjectPrefetcher>,
     sequential: Mutex<SequentialReads>,
     pub(crate) config: BucketConfig,
+    /// The permission bits of all directories.
+    pub(crate) mode: AtomicU32,
     pub(crate) inodes: Mutex<InodeTable>,
     pub(crate) opens: Mutex<HashMap<u64, Arc<OpenFile>>>,
     pub(crate) listings: Mutex<HashMap<u64, Arc<Mutex<Listing>>>>,
@@ -107,6 +109,7 @@ impl State {
             prefetcher,
             sequential: Mutex::default(),
             config,
+            mode: AtomicU32::new(0o755),
             inodes: Mutex::new(InodeTable::new()),
             opens: Mutex::default(),
             listings: Mutex::default(),
@@ -307,18 +310,19 @@ impl State {
     pub(crate) fn attr(&self, id: u64) -> Result<Attr> {
         let inode = self.inode(id)?;
         let staged = inode.staged.as_ref().map(|staged| staged.lock());
-        let (kind, mode, size, time) = match (&inode.found, staged) {
-            (Target::Dir, _) => (FileKind::Directory, 0o755, 0, time_of(self.began)),
-            (Target::File(_), Some(staged)) => (FileKind::Regular, 0o644, staged.len, time_of(staged.modified)),
+        let (kind, size, time) = match (&inode.found, staged) {
+            (Target::Dir, _) => (FileKind::Directory, 0, time_of(self.began)),
+            (Target::File(_), Some(staged)) => (FileKind::Regular, staged.len, time_of(staged.modified)),
             (Target::File(info), _) => {
-                (FileKind::Regular, 0o644, info.size, Timestamp { sec: info.modified.0, nsec: info.modified.1 })
+                (FileKind::Regular, info.size, Timestamp { sec: info.modified.0, nsec: info.modified.1 })
             }
         };
         let time = inode.mtime.filter(|_| inode.staged.is_none()).unwrap_or(time);
         let parent = if kind == FileKind::Directory { self.inodes.lock().number_of(parent_key(&inode.key)) } else { 0 };
+        let mode = self.mode.load(Ordering::Relaxed);
         let inode = Inode {
             kind,
-            mode,
+            mode: if kind == FileKind::Directory { mode } else { mode & 0o666 },
             uid: self.config.uid,
             gid: self.config.gid,
             // For a directory, 2 would tell find(1) that it has no subdirectories.

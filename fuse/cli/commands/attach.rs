@@ -30,7 +30,8 @@ Examples:
 Each object is a file and each common prefix a directory, for reading and writing. Files are
 uploaded whole at close and fsync, and close reports whether that succeeded. While the bucket is
 unreachable they wait on the local disk. There are no links, and files have no owners or
-permissions of their own. The manual lists the other differences.
+permissions of their own. If the directory is private, they all get its owner and its permissions.
+The manual lists the other differences.
 
 The bucket is attached again at every mount, until you `detach` it. The daemon uses the credentials
 that it was started with (see `mount --help`), or those in --credentials-file. `store set` changes

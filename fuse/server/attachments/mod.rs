@@ -16,7 +16,7 @@ use nexus::config::{CredentialsFile, LimitsChange, StoreLocation, StoreUrl};
 use nexus::state::{Condition, ConditionKind};
 use nexus_control::{Spec, SpecLimits};
 use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
-use nexus_kernel::model::InodeFlags;
+use nexus_kernel::model::{Inode, InodeFlags};
 use nexus_kernel::ports::object_store::StoreStats;
 use nexus_kernel::protocol::FileMetadataProtocol;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
@@ -408,19 +408,38 @@ impl Attachments {
         let bucket = nexus::cloud::bucket(&place, spec.limits.into(), self.memory.share(), probe)?;
         let staging_dir = self.staging_dir(spec);
         fs::create_dir_all(&staging_dir).with_context(|| format!("cannot create {}", printable(&staging_dir)))?;
+        let private = self.private_directory(spec);
+        let owner = self.mounts.bucket_owner();
         let config = BucketConfig {
             refresh: Duration::from_secs(spec.refresh_sec),
             read_only: spec.read_only,
             volume: Arc::downgrade(&self.fs),
-            uid: self.mounts.bucket_owner().uid.unwrap_or_else(|| rustix::process::geteuid().as_raw()),
-            gid: self.mounts.bucket_owner().gid.unwrap_or_else(|| rustix::process::getegid().as_raw()),
+            uid: owner
+                .uid
+                .or(private.as_ref().map(|dir| dir.uid))
+                .unwrap_or_else(|| rustix::process::geteuid().as_raw()),
+            gid: owner
+                .gid
+                .or(private.as_ref().map(|dir| dir.gid))
+                .unwrap_or_else(|| rustix::process::getegid().as_raw()),
             keep_mtime: *keep_mtime,
             staging_dir,
         };
-        Ok(Arc::new(match saved {
+        let fs = match saved {
             Some(saved) => BucketFs::resume(bucket, config, prefetcher, saved)?,
             None => BucketFs::start(bucket, config, prefetcher)?,
-        }))
+        };
+        if let Some(dir) = private {
+            // With an ACL, the group's bits are only its mask.
+            fs.set_mode(dir.mode & if dir.flags.has(InodeFlags::ACL_ACCESS) { 0o700 } else { 0o777 });
+        }
+        Ok(Arc::new(fs))
+    }
+
+    /// The directory that an attachment covers, if it keeps any user from reading. The bucket then takes its owner and mode.
+    fn private_directory(&self, spec: &Spec) -> Option<Inode> {
+        let dir = self.fs.getattr(find_root(&*self.fs, &spec.path).ok()?).ok()?.inode;
+        (dir.mode & 0o055 != 0o055 || dir.flags.has(InodeFlags::ACL_ACCESS)).then_some(dir)
     }
 
     fn prefetcher(&self) -> nexus_kernel::Result<Arc<ObjectPrefetcher>> {
@@ -503,6 +522,19 @@ impl Attachments {
                 tracing::warn!("{} is not attached: {why}", printable(&active.spec.url));
             }
         }
+    }
+
+    /// Uploads what the buckets lack, also of open files. Returns the first error, after trying all.
+    pub(crate) fn upload_all(&self) -> CodedResult<()> {
+        let buckets = Vec::from_iter(
+            self.active.lock().iter().filter_map(|active| Some((active.spec.url.clone(), active.attached.clone()?))),
+        );
+        let upload = |(url, bucket): &(String, Arc<BucketFs>)| {
+            bucket
+                .upload_all()
+                .with_context(|| format!("files of the attached bucket {} are only on this disk", printable(url)))
+        };
+        Vec::from_iter(buckets.iter().map(upload)).into_iter().collect()
     }
 
     /// Changes the limits of the bucket attached at `target`, and returns the resulting limits.

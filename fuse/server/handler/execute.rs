@@ -138,7 +138,11 @@ impl VolumeServer {
                 Ok(Reply::Scrubbed { after, blobs: done.blobs, bytes: done.bytes, left_bytes: done.left_bytes, damage })
             }
             Request::Flush { mark } => {
+                // A bucket that is down must not keep the volume's own content from its store.
                 let flushed = self.volume().flush(mark)?;
+                if flushed.left_bytes == 0 {
+                    self.served.attachments.upload_all()?;
+                }
                 Ok(Reply::Flushed { left_bytes: flushed.left_bytes, mark: flushed.mark })
             }
             Request::FlushFiles { inodes, mark, send } => {

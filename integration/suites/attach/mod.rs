@@ -42,6 +42,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("attachments survive SIGKILL", killed),
         Case::new("attachments follow their directories", moved),
         Case::new("more than a thousand objects are listed", many),
+        Case::new("a private directory stays private", private),
     ]);
     cases
 }
@@ -524,5 +525,21 @@ fn many(lab: &Lab) -> Check {
     fs::create_dir(bench.in_bucket("log"))?;
     fs::write(bench.in_bucket("log/a"), "a")?;
     expect(&bench.mounted("log/a"), b"a")?;
+    bench.finish()
+}
+
+fn private(lab: &Lab) -> Check {
+    let mut bench = Fixture::new(lab)?;
+    fs::write(bench.in_bucket("salaries"), "secret")?;
+    Tool::shell("chown 1234:1234 data; chmod 750 data").within(bench.mount.point()).ok()?;
+    bench.attach("bucket/shared", &[]).ok()?;
+    for _ in 0..2 {
+        wait_until("it is attached", TIMEOUT, || is_mount_point(&bench.mounted("")))?;
+        let modes = Tool::shell("stat -c '%a %u %g' data data/salaries").within(bench.mount.point()).ok()?;
+        ensure!(modes == "750 1234 1234\n640 1234 1234\n", "the directory and its file have {modes}");
+        bench.mount.kill()?;
+        bench.mount.start()?;
+    }
+    bench.listens()?;
     bench.finish()
 }

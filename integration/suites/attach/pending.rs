@@ -1,7 +1,7 @@
 //! Changes to an attached bucket that are slow, or that the bucket rejects.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
@@ -21,6 +21,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a process that waits for an unresponsive bucket can be killed", killed),
         Case::new("a long upload blocks no other file", beside),
         Case::new("a denied change gives EACCES and stays pending", denied),
+        Case::new("flush uploads a file that is still open", open_log),
     ]
 }
 
@@ -50,6 +51,29 @@ fn kept(lab: &Lab) -> Check {
     bench.server.resume()?;
     wait_until("it is stored", TIMEOUT, || Ok(!waits(&bench)?))?;
     expect(&bench.in_bucket("first"), b"late")?;
+    bench.finish()
+}
+
+fn open_log(lab: &Lab) -> Check {
+    let bench = Fixture::attached(lab)?;
+    // A child of this process would close an inherited file, and so upload it.
+    let program = "import os; f = os.open('log', os.O_CREAT | os.O_WRONLY)\n\
+                   while line := os.read(0, 99): os.write(f, line); print(flush=True)";
+    let mut python = Command::new("python3");
+    python.args(["-c", program]).current_dir(bench.mounted(""));
+    let mut child = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    let (Some(mut input), Some(output)) = (child.stdin.take(), child.stdout.take()) else { fail!("no pipes") };
+    let mut answers = BufReader::new(output).lines();
+    let mut log = String::new();
+    for _ in 0..2 {
+        input.write_all(b"order\n")?;
+        answers.next();
+        log += "order\n";
+        bench.mount.program().arg("flush").arg(bench.mount.point()).ok()?;
+        expect(&bench.in_bucket("log"), log.as_bytes())?;
+    }
+    drop(input);
+    child.wait()?;
     bench.finish()
 }
 
