@@ -6,6 +6,7 @@
 
 mod allocator;
 mod commands;
+mod dropped;
 mod events;
 mod failure;
 mod handover;

@@ -21,7 +21,7 @@ use super::mounts::{Mounts, recover};
 pub use super::plan::Plan;
 use super::serving::{close, serve_opened};
 use super::startup::{Opened, Started, begin, listen};
-use super::{allocator, writeback};
+use super::{allocator, dropped, writeback};
 use crate::mounting::{self, MountError, MountOptions, MountSet, MountSpec, link};
 use crate::nested;
 
@@ -163,6 +163,13 @@ pub(super) fn run_on(
             return Err(failure);
         }
     };
+    // A look at the files is no new way of running the volume.
+    if !options.is_read_only()
+        && let Some(warning) = dropped::compare(&plan.config, &options, extras)
+    {
+        tracing::warn!("{warning}");
+        notes.push(warning);
+    }
     let mounts = &started.mounts;
     if let Err(problem) = mounts.zones.begin(nested::zone_address(&options)) {
         tracing::error!("{problem}");
