@@ -76,13 +76,19 @@ pub mod backup {
     pub use crate::volume::backup::remote::Backups;
     #[cfg(feature = "cloud")]
     #[doc(hidden)]
-    pub use crate::volume::restore::{PreparedView, list_backups, prepare_view, remove_view};
+    pub use crate::volume::restore::{
+        FileVersion, FileVersions, KeyRole, KeyUsage, PreparedView, key_usage, list_backups, list_versions,
+        prepare_view, remove_view,
+    };
     #[cfg(feature = "cloud")]
     pub use crate::volume::restore::{RestoreOptions, Restored, restore, restore_with};
     #[doc(hidden)]
     pub use crate::volume::{
-        backup::listing::{BackupChoice, ListedBackup},
+        backup::flaw::Flaw,
+        backup::listing::{BackupChoice, JudgedBackup, ListedBackup},
+        backup::policy::{KeepPolicy, KeepTier},
         backup::remote::keeping::KeptSummary,
+        backup::verdict::Verdict,
         backup_view::ShownBackup,
     };
 }

@@ -1,11 +1,12 @@
 //! The values of the flags that select a backup, and that say how long backups are kept.
 
 use jiff::tz::TimeZone;
-use nexus::backup::BackupChoice;
+use nexus::backup::{BackupChoice, KeepTier};
 use nexus::config::input;
-use nexus_client::values::seconds;
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
+
+use crate::output::duration;
 
 /// The help of `--at`.
 pub const AT_HELP: &str = "Take the newest backup up to this time: a local one such as 14:00 or '2026-01-31 14:00', \
@@ -55,9 +56,20 @@ fn time_ms(text: &str, now: jiff::Timestamp, zone: TimeZone) -> Option<i64> {
     times.find(|time_ms| *time_ms <= now.as_millisecond()).map(|time_ms| time_ms + rest_of_second)
 }
 
-/// Parses the time for which backups are kept, into seconds. Only 0 needs no unit.
-pub fn parse_keep_time(text: &str) -> CodedResult<u64> {
-    if input::clean(text) == "0" { Ok(0) } else { seconds(text) }
+/// The help of `--keep-backups`.
+pub const KEEP_HELP: &str = "How long the store keeps earlier backups and their content, such as 12h or 30d; 0 keeps \
+    only the newest. Tiers thin them, as in 2d,daily:90d,monthly:730d";
+
+/// Says for how long backups are kept, given the longest time and any tiers.
+pub fn describe_keep(keep_sec: u64, tiers: &[KeepTier]) -> String {
+    let describe = |tier: &KeepTier| match tier.every_seconds {
+        0 => format!("all for {}", duration(tier.keep_seconds)),
+        every => format!("one every {} for {}", duration(every), duration(tier.keep_seconds)),
+    };
+    match tiers {
+        [] => format!("for {}", duration(keep_sec)),
+        tiers => format!("in tiers: {}", Vec::from_iter(tiers.iter().map(describe)).join(", ")),
+    }
 }
 
 #[cfg(test)]

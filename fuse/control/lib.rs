@@ -68,9 +68,9 @@ pub use status::{
     StoreStatus, ZoneStatus,
 };
 pub use token::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, Token};
+#[doc(hidden)]
+pub use zones::{BackupFlaw, NewShare, StoreAccess, StoreBackupList, ZoneStoreMap, ZoneStoreSetup};
 pub use zones::{
     FailedZoneStatus, LostFileStatus, LostFiles, NestedMembership, OfflineWork, RepairReport, SharedZoneStatus,
     UnjoinedZone, ZoneChange, ZoneConflictStatus, ZoneMember, ZoneRequest,
 };
-#[doc(hidden)]
-pub use zones::{NewShare, StoreAccess, ZoneStoreMap, ZoneStoreSetup};

@@ -21,6 +21,7 @@ const DESCRIBED_ARGUMENTS: &[&str] = &[
     "keep",
     "keep_backups_sec",
     "keep_sec",
+    "keep_tiers",
     "limit_bytes",
     "limit_inodes",
     "member",

@@ -78,6 +78,9 @@ pub enum Reply {
     StoreBackups {
         /// When each was taken, in Unix seconds.
         times: Vec<i64>,
+        /// Those that are not complete.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        flaws: Vec<super::BackupFlaw>,
     },
     /// Reply to [`super::ZoneRequest::RestoreBackup`] and [`super::ZoneRequest::RestoreFromStore`].
     #[doc(hidden)]

@@ -361,7 +361,12 @@ pub enum BackupRequest {
     /// List the kept backups.
     List,
     /// Set how long earlier backups are kept.
-    Keep { name: String, keep_sec: u64 },
+    Keep {
+        name: String,
+        keep_sec: u64,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        keep_tiers: Vec<nexus::backup::KeepTier>,
+    },
     /// Begin backups in an added store, and move some of the local content there.
     UseStore { name: String },
     /// Take a store from another copy of the volume.

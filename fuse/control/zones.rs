@@ -370,6 +370,9 @@ pub enum ZoneRequest {
         name: String,
         /// The time in seconds.
         keep_sec: u64,
+        /// If there are any, they apply instead.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        keep_tiers: Vec<nexus::backup::KeepTier>,
     },
     /// Let this member use the zone's store directly.
     #[doc(hidden)]
@@ -441,6 +444,27 @@ pub struct ZoneStoreSetup {
     pub place: StorePlace,
     /// How long it keeps earlier backups. `None` leaves that unchanged.
     pub keep_backups_sec: Option<u64>,
+    /// If there are any, they apply instead.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keep_tiers: Vec<nexus::backup::KeepTier>,
+}
+
+/// The backups in a zone's store.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct StoreBackupList {
+    /// When each was taken, in Unix seconds.
+    pub times: Vec<i64>,
+    pub flaws: Vec<BackupFlaw>,
+}
+
+/// What is wrong with one of them.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BackupFlaw {
+    pub time: i64,
+    /// As `restore --list` prints it.
+    pub state: String,
 }
 
 /// What a member's operator approves of a zone's store. Keys and credentials are referred to, never sent.

@@ -1,8 +1,7 @@
 //! Executes the requests about a volume's backups, and keeps a mounted backup from being changed.
 
-use std::time::Duration;
-
 use nexus::Volume;
+use nexus::backup::KeepPolicy;
 use nexus_control::{BackupRequest, Reply, Request};
 use nexus_errors::{CodedResult, error};
 
@@ -12,9 +11,9 @@ pub fn answer(volume: &Volume, request: BackupRequest) -> CodedResult<Reply> {
         BackupRequest::List => {
             Ok(Reply::Backups { backups: volume.backups().map(|backups| backups.list()).unwrap_or_default() })
         }
-        BackupRequest::Keep { name, keep_sec } => match volume.backups().zip(stores.backup_store()) {
+        BackupRequest::Keep { name, keep_sec, keep_tiers } => match volume.backups().zip(stores.backup_store()) {
             Some((backups, store)) if store == name => {
-                backups.set_keep_time(Duration::from_secs(keep_sec))?;
+                backups.set_keep_policy(KeepPolicy::new(keep_sec, keep_tiers)?)?;
                 Ok(Reply::Done)
             }
             Some((_, store)) => Err(error!(InvalidInput, "the volume has its backups in store {store}")),

@@ -92,8 +92,8 @@ impl StoreMonitor {
         }
         let condition = |name: &String| {
             let message = format!(
-                "requests to store {name} fail: check the service, the network and the credentials; the daemon's log \
-                 has the reason"
+                "requests to store {name} fail: check the service, the network and the credentials, and whether \
+                 it is full; the daemon's log has the reason"
             );
             Condition::new(ConditionKind::StoreUnreachable, message).of_store(name)
         };

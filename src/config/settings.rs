@@ -434,10 +434,9 @@ impl Config {
         if name.is_empty() { "node".to_owned() } else { name }
     }
 
-    /// How long earlier backups are to be kept from now on, if the options say so.
-    pub(crate) fn keep_backups(&self) -> Option<std::time::Duration> {
-        let seconds = self.options.rsplit(',').find_map(|option| option.trim().strip_prefix(KEEP_BACKUPS))?;
-        seconds.parse().ok().map(std::time::Duration::from_secs)
+    /// Which earlier backups are to be kept from now on, if the options say so, in its encoded form.
+    pub(crate) fn keep_backups(&self) -> Option<&str> {
+        self.options.rsplit(',').find_map(|option| option.trim().strip_prefix(KEEP_BACKUPS))
     }
 
     /// Reads and resolves all settings; see [`Settings::layered`].

@@ -1,6 +1,6 @@
 //! [`SegmentStore`]: assembles the parts of the content store and exposes their public operations.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -310,6 +310,19 @@ impl SegmentStore {
     #[doc(hidden)]
     pub fn observed(&self, id: StoreId) -> Option<Observed> {
         Some(self.stores.get(id).ok()?.objects.observed())
+    }
+
+    /// The remote stores, with their caches.
+    #[doc(hidden)]
+    pub fn remote_stores(&self) -> BTreeMap<StoreId, Arc<dyn ObjectStore>> {
+        let remote = self.stores.all().into_iter().filter(|store| self.stores.is_remote_store(store.id));
+        remote.map(|store| (store.id, store.objects.clone())).collect()
+    }
+
+    /// Downloads a sealed blob, and verifies all of it. Its damage is an error, and is not recorded.
+    #[doc(hidden)]
+    pub fn verify_object(&self, blob: BlobId) -> Result<u64> {
+        self.reader.verify_upload(blob)
     }
 
     /// The size limit of a store's cache on this disk.

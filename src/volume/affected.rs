@@ -15,7 +15,7 @@ use rustix::fs::{SeekFrom, seek};
 use crate::volume::data_dir::Layout;
 
 /// The inode number of content that only snapshots and branches have.
-const HISTORY: Ino = Ino(0);
+pub const HISTORY: Ino = Ino(0);
 
 /// The files with content in the known damage of some blobs.
 #[derive(Default)]

@@ -3,7 +3,7 @@
 //! Its data directory is temporary, and has the backup's metadata and a cache. It claims no store, starts no background
 //! work and contacts no member. The store's owner does not know of it, so the backup can expire while it is mounted.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,16 +13,18 @@ use std::time::{Duration, Instant};
 use nexus_content::{OthersContent, SegmentStore};
 use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
-use nexus_kernel::model::{BlobSlice, Extent, decode, keys};
+use nexus_kernel::model::{Blob, BlobSlice, Extent, decode, keys};
 use nexus_kernel::ports::content::{ContentSync, Staged, WriteHint};
 use nexus_kernel::ports::direct_zone::DirectZone;
 use nexus_kernel::ports::disk::DiskSpace;
-use nexus_kernel::query::scan::pages;
+use nexus_kernel::query::scan::{BlobExtent, blob_extents, pages};
 use nexus_kernel::util::state_file;
-use nexus_kernel::{BlobId, ContentStore, Error, Ino, NexusFs, Result, SystemClock, Table};
+use nexus_kernel::{BlobId, ContentStore, Error, Ino, NexusFs, Result, SystemClock, Table, Zone};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::affected::HISTORY;
+use super::backup::flaw::Flaw;
 use super::backup::listing::{ListedBackup, Listing};
 use super::backup::lost_files::{mount_points, paths_of};
 use super::backup::repository::{BackupRepository, is_damage};
@@ -31,7 +33,7 @@ use super::data_dir::Layout;
 use super::engine::Engine;
 use super::health::{Condition, ConditionKind};
 #[cfg(feature = "cluster")]
-use super::zones::backup::copy_reader::LazyCopyReader;
+use super::zones::backup::{copy_reader::LazyCopyReader, kept::damaged_kept_backups};
 
 /// The least time between two listings that look for the cause of failed reads.
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(10);
@@ -113,7 +115,9 @@ impl BackupView {
         let places = mount_points(engine)?;
         let mut findings = Vec::new();
         let mut inodes = 0;
+        let mut verified = BTreeMap::new();
         for (_, zone) in engine.fs.router().zones() {
+            let blobs = self.check_blobs(&*zone, &stored, deep.then_some(&mut verified))?;
             let mut damaged = BTreeSet::new();
             pages(&*zone, Table::Extent, 0, u64::MAX, &mut |key, value| {
                 let extent: Extent = decode("extent", value)?;
@@ -122,7 +126,8 @@ impl BackupView {
                     BlobId::NONE => true,
                     BlobId::LOST => false,
                     blob if self.is_copied(blob) => self.is_readable(extent)?,
-                    _ => is_listed() && (!deep || self.is_readable(extent)?),
+                    // A zone's backup has no record of the objects that were uploaded for it.
+                    blob => blobs.get(&blob) == Some(&true) || is_listed() && (!deep || self.is_readable(extent)?),
                 };
                 if !is_intact {
                     damaged.insert(Ino(keys::parse_pair(key)?.0));
@@ -134,6 +139,15 @@ impl BackupView {
             for (_, path) in paths_of(&*zone, &damaged)? {
                 findings.push(format!("damage: {place}{path} has content that is missing or damaged in the store"));
             }
+            if self.lacks_history(&*zone, &blobs, &stored)? {
+                findings.push(format!(
+                    "damage: snapshots or branches in {place}/ have content that is missing or damaged in the store"
+                ));
+            }
+        }
+        #[cfg(feature = "cluster")]
+        for name in damaged_kept_backups(engine.path(), &self.repository, &|id| self.is_intact(id, &stored, deep))? {
+            findings.push(format!("damage: the kept backup of zone {name} is damaged, or lacks content"));
         }
         if !findings.is_empty() {
             self.diagnose();
@@ -144,6 +158,57 @@ impl BackupView {
         }
         let how = if deep { "read" } else { "listed" };
         Ok(CheckReport { findings, checked: format!("{inodes} files and directories, with their content {how}") })
+    }
+
+    /// Says of each of the zone's blobs whether the stores have it. With `verified`, the results so far, it is also read.
+    fn check_blobs(
+        &self,
+        zone: &dyn Zone,
+        stored: &BTreeMap<BlobId, u64>,
+        mut verified: Option<&mut BTreeMap<BlobId, bool>>,
+    ) -> Result<BTreeMap<BlobId, bool>> {
+        let mut blobs = BTreeMap::new();
+        pages(zone, Table::Blob, 0, u64::MAX, &mut |key, value| {
+            blobs.insert(BlobId(keys::parse_one(key)?), decode::<Blob>("blob", value)?);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        blobs.retain(|id, blob| blob.live > 0 && !self.is_copied(*id));
+        let mut checked = BTreeMap::new();
+        for (id, blob) in blobs {
+            let mut is_intact = stored.get(&id).is_some_and(|len| *len >= blob.len);
+            if let Some(verified) = verified.as_deref_mut().filter(|_| is_intact) {
+                is_intact = verified.get(&id).map_or_else(|| self.is_intact(id, stored, true), |known| Ok(*known))?;
+                verified.insert(id, is_intact);
+            }
+            checked.insert(id, is_intact);
+        }
+        Ok(checked)
+    }
+
+    /// A `deep` check reads the object from its store, whatever the cache has.
+    fn is_intact(&self, id: BlobId, stored: &BTreeMap<BlobId, u64>, deep: bool) -> Result<bool> {
+        if !stored.contains_key(&id) || !deep {
+            return Ok(stored.contains_key(&id));
+        }
+        self.content.verify_object(id).map(|_| true).or_else(|error| Flaw::of(error).map(|_| false))
+    }
+
+    /// Whether snapshots or branches need unreadable bytes of the `blobs` that are not intact.
+    fn lacks_history(
+        &self,
+        zone: &dyn Zone,
+        blobs: &BTreeMap<BlobId, bool>,
+        stored: &BTreeMap<BlobId, u64>,
+    ) -> Result<bool> {
+        for (&blob, _) in blobs.iter().filter(|(_, is_intact)| !**is_intact) {
+            for BlobExtent { ino, blob_offset, len, .. } in blob_extents(zone, blob, usize::MAX)?.0 {
+                let is_listed = stored.get(&blob).is_some_and(|stored| *stored >= blob_offset + len);
+                if ino == HISTORY && !(is_listed && self.is_readable(Extent { len, blob, blob_offset })?) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     fn is_readable(&self, extent: Extent) -> Result<bool> {

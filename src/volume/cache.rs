@@ -8,6 +8,7 @@ use nexus_kernel::{FileId, Ino, Zone, ZoneIndex};
 use parking_lot::Mutex;
 
 use super::backup::BackupManager;
+use super::backup::remote::full_store::Expiry;
 use super::backup_view::UncachedCopies;
 use super::engine::Engine;
 use super::store_manager::StoreManager;
@@ -64,7 +65,7 @@ impl CacheManager {
             ReclaimConfig { idle_seal_ms: 0, idle_seal_bytes: 1, pass_bytes: FLUSH_STEP_BYTES, ..Default::default() };
         let reclaimer = engine.reclaimer(config).continuing(self.last_sealer.lock().take());
         let failed = |error| engine.error("flush", error);
-        let progress = reclaimer.seal_once().map_err(failed)?;
+        let progress = self.backups.with_room(Expiry::Oldest, || reclaimer.seal_once()).map_err(failed)?;
         let Unsealed { bytes: left_bytes, obstacle } = Unsealed::of(&reclaimer, mark).map_err(failed)?;
         *self.last_sealer.lock() = Some(reclaimer);
         if let Some(obstacle) = obstacle {
@@ -76,7 +77,7 @@ impl CacheManager {
         if left_bytes == 0 {
             // Syncing last avoids writing uploaded content to this disk first.
             engine.sync()?;
-            self.backups.back_up()?;
+            self.backups.check_and_back_up()?;
             self.zones.flush_stores().map_err(failed)?;
         }
         Ok(Flushed { left_bytes, mark })
@@ -86,7 +87,9 @@ impl CacheManager {
     /// with no `mark` first, then with the returned one until no bytes are left.
     pub fn flush_files(&self, files: &[FileId], mark: Option<u64>, upload: bool) -> Result<Flushed> {
         let mark = mark.unwrap_or_else(|| self.engine.content.newest_segment());
-        let left = self.engine.content.flush_files(&*self.zone_of(files)?, &inos(files), mark, upload);
+        let zone = self.zone_of(files)?;
+        let flush = || self.engine.content.flush_files(&*zone, &inos(files), mark, upload);
+        let left = self.backups.with_room(Expiry::Oldest, flush);
         let failed = |error| self.engine.error("flush content of", error);
         let mut left_bytes = left.map_err(failed)?;
         if left_bytes == 0 {

@@ -3,6 +3,8 @@
 use nexus_content::{CheckSummary, Finding, NO_FILE, Severity};
 
 use super::affected::{self, AffectedFiles};
+use super::backup::chains::Depth;
+use super::backup::remote::Backups;
 use super::data_dir::{Layout, has_zones};
 use super::engine::Engine;
 use crate::config::ByteSize;
@@ -50,6 +52,19 @@ impl Checker {
             Err(nexus_kernel::Error::Corrupt(_)) => Ok(()),
             named => named,
         }
+    }
+
+    /// Checks what the remote backups depend on. Only a `deep` check reads the chains of the earlier ones.
+    pub fn check_backups(&mut self, backups: &Backups, deep: bool) -> nexus_kernel::Result<()> {
+        backups.check(if deep { Depth::AllChains } else { Depth::NewestChain })?;
+        if let Some(loss) = backups.newest_loss() {
+            self.add_damage(&loss);
+        }
+        backups.check_retired_content()?;
+        if let Some(loss) = backups.earlier_loss() {
+            self.add_note(&loss);
+        }
+        Ok(())
     }
 
     fn name_affected_files(&mut self, engine: &Engine) -> nexus_kernel::Result<()> {

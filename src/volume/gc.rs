@@ -9,6 +9,7 @@ use nexus_kernel::BlobId;
 use parking_lot::Mutex;
 
 use super::backup::BackupManager;
+use super::backup::remote::full_store::Expiry;
 use super::engine::Engine;
 use super::scrub::{Scrubber, VerifyPolicy};
 use super::tuning;
@@ -62,7 +63,7 @@ impl GarbageCollector {
     /// keep them is set. Returns the size of the blobs that were deleted.
     pub fn reclaim(&self) -> Result<u64> {
         // This disk comes first, since a zone's store may be down.
-        let own = self.reclaim_own_with(BackupManager::back_up_and_drop_default)?;
+        let own = self.reclaim_own_with(Expiry::All)?;
         let in_zone_stores =
             self.zones.collect_stores().map_err(|error| self.engine.error("collect garbage of", error))?;
         Ok(own.saturating_add(in_zone_stores))
@@ -70,10 +71,10 @@ impl GarbageCollector {
 
     /// Frees what is on this disk and in the volume's own stores, unless a kept backup needs it.
     pub(super) fn reclaim_own(&self) -> Result<u64> {
-        self.reclaim_own_with(BackupManager::back_up)
+        self.reclaim_own_with(Expiry::Oldest)
     }
 
-    fn reclaim_own_with(&self, back_up: fn(&BackupManager) -> Result<()>) -> Result<u64> {
+    fn reclaim_own_with(&self, expiry: Expiry) -> Result<u64> {
         let engine = &self.engine;
         // These steps wake the background collector, which may then be the one that deletes.
         let freed_before = engine.content.gc_totals().freed_bytes;
@@ -82,12 +83,15 @@ impl GarbageCollector {
         engine.checkpoint()?;
         let reclaimer = engine.reclaimer(ReclaimConfig { drop_grace_ms: 0, idle_seal_ms: 0, ..self.config() });
         let replicas = self.zones.free_dead_replicas().map_err(|error| engine.error("free the replicas of", error))?;
-        self.run_passes(&reclaimer)?;
+        self.run_passes(&reclaimer, expiry)?;
         let has_retired = self.backups.remote().is_some_and(|backups| backups.summary().retained_bytes > 0);
         if has_retired || !engine.content.retained().is_empty() {
             // A new backup releases the content that only the previous one refers to.
-            back_up(&self.backups)?;
-            self.run_passes(&reclaimer)?;
+            match expiry {
+                Expiry::All => self.backups.back_up_and_drop_default()?,
+                Expiry::Oldest => self.backups.back_up()?,
+            }
+            self.run_passes(&reclaimer, expiry)?;
         }
         Ok(replicas.saturating_add(engine.content.gc_totals().freed_bytes.saturating_sub(freed_before)))
     }
@@ -125,7 +129,7 @@ impl GarbageCollector {
     }
 
     fn scrub_content(&self, after: BlobId) -> Result<Scrubbed> {
-        self.scrubber.step(after).map_err(|error| self.engine.error("scrub", error))
+        self.scrubber.step(after, self.backups.shared_remote()).map_err(|error| self.engine.error("scrub", error))
     }
 
     /// How content is verified, on reads and in the background.
@@ -138,9 +142,10 @@ impl GarbageCollector {
         self.scrubber.set_policy(policy);
     }
 
-    fn run_passes(&self, reclaimer: &Reclaimer) -> Result<()> {
+    fn run_passes(&self, reclaimer: &Reclaimer, expiry: Expiry) -> Result<()> {
         for _ in 0..MAX_PASSES {
-            let progress = reclaimer.collect_all().map_err(|error| self.engine.error("collect garbage in", error))?;
+            let progress = self.backups.with_room(expiry, || reclaimer.collect_all());
+            let progress = progress.map_err(|error| self.engine.error("collect garbage in", error))?;
             if !progress.more {
                 break;
             }

@@ -52,7 +52,7 @@ kinds! {
     StoreUnclaimed = "store_unclaimed",
     /// The backups' clocks disagree, or the time to keep them cannot be read.
     BackupSetting = "backup_setting",
-    /// Content that only earlier backups need is missing from the store.
+    /// Something that only earlier backups need is missing or damaged.
     BackupContentLost = "backup_content_lost",
     /// Metadata backups fail.
     BackupFailing = "backup_failing",
@@ -148,6 +148,10 @@ kinds! {
     MemberClockOff = "member_clock_off",
     /// A zone's quorum depends on one member, which forwards for those behind NAT.
     ZoneQuorumForwarded = "zone_quorum_forwarded",
+    /// Backups were dropped before their time, because their store was full.
+    BackupsDropped = "backups_dropped",
+    /// A store has objects that cannot be read, because they are archived.
+    StoreHasArchived = "store_has_archived",
 }
 
 /// Whether a condition makes the volume unhealthy.
@@ -235,6 +239,14 @@ pub(super) fn garbage_warnings(observed: Observed) -> Vec<Condition> {
     }
     if let Some(message) = observed.kept_versions {
         warnings.push(Condition::new(ConditionKind::StoreKeepsVersions, message).warning());
+    }
+    if observed.archived_objects > 0 {
+        let message = format!(
+            "{} of the store's objects are archived, so their files cannot be read, verified or compacted: restore them \
+             with the provider's tools, and exclude the store from its lifecycle rule",
+            observed.archived_objects
+        );
+        warnings.push(Condition::new(ConditionKind::StoreHasArchived, message).warning());
     }
     warnings
 }

@@ -236,10 +236,8 @@ impl Volume {
         if deep && let Some(problem) = self.backups.verify_local() {
             checker.add_damage(&problem);
         }
-        if let Some(backups) = self.backups.remote()
-            && let Some(loss) = backups.find_lost_objects().map_err(|error| self.engine.error("check", error))?
-        {
-            checker.add_note(&loss);
+        if let Some(backups) = self.backups.remote() {
+            checker.check_backups(backups, deep).map_err(|error| self.engine.error("check the backups of", error))?;
         }
         Ok(checker.into_report())
     }

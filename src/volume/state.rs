@@ -133,9 +133,7 @@ fn store_conditions(stores: &StoreManager, backups: Option<&Backups>) -> Vec<Con
     for warning in backups.map(Backups::warnings).unwrap_or_default() {
         conditions.push(Condition::new(ConditionKind::BackupSetting, warning).of_store(&of_backups).warning());
     }
-    if let Some(loss) = backups.and_then(Backups::lost_content) {
-        conditions.push(Condition::new(ConditionKind::BackupContentLost, loss).of_store(&of_backups).warning());
-    }
+    conditions.extend(backups.into_iter().flat_map(Backups::conditions).map(|found| found.of_store(&of_backups)));
     if let Some(store) = stores.lagging_for(UPLOAD_OVERDUE) {
         let meanwhile = match store == of_backups {
             true => "the metadata is not backed up, and deleted content takes up space in every store",

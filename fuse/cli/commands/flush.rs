@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Args;
+use nexus::state::ConditionKind;
 use nexus_client::{find, lookup};
 use nexus_control::calls::{self, Flushed};
 use nexus_errors::{CodedResult, Context};
@@ -26,8 +27,10 @@ Examples:
   nexus-fuse flush /mnt/nexus/project    # only this directory
 
 The daemon uploads content by itself soon after it is written. Flushing a whole volume also backs
-up its metadata. Writes made during the flush are not waited for. Ctrl-C only stops the waiting:
-the daemon keeps uploading. On a volume without a store, the command makes everything durable.";
+up its metadata, after checking the backups that it builds on. Files that are open in an attached
+bucket are uploaded as they are. Writes made during the flush are not waited for. Ctrl-C only stops
+the waiting: the daemon keeps uploading. On a volume without a store, the command makes everything
+durable.";
 
 /// Upload pending content now, and wait for it
 #[derive(Args, Debug, Clone)]
@@ -44,10 +47,22 @@ pub struct FlushArgs {
 pub fn run(args: &FlushArgs) -> CommandResult {
     let target = args.volume.name();
     if let Some((volume, path)) = target.and_then(subtree) {
-        flush_subtree(&volume, &path)?;
+        // The files of an attached bucket are not the volume's, and only a flush of everything reaches them.
+        let attachments = volume.call(calls::status())?.attachments;
+        if attachments.iter().any(|bucket| bucket.target.starts_with(&path) || path.starts_with(&bucket.target)) {
+            flush_all(&volume)?;
+        } else {
+            flush_subtree(&volume, &path)?;
+        }
         return print_line(&format!("no uploads pending for {}", printable(&path)));
     }
-    flush_all(&find::by_name(target, None)?)?;
+    let volume = find::by_name(target, None)?;
+    flush_all(&volume)?;
+    // The flush has succeeded even if there is no status.
+    let conditions = volume.call(calls::status()).map(|status| status.health.conditions).unwrap_or_default();
+    for lost in conditions.iter().filter(|condition| condition.kind == ConditionKind::ContentMissing) {
+        warn(&format!("a backup cannot have what is lost: {}", lost.message));
+    }
     print_line("no uploads pending")
 }
 

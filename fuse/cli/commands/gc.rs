@@ -58,7 +58,7 @@ pub fn run(args: &GcArgs) -> CommandResult {
         let copied_before = copied_bytes(&volume);
         let bytes = Progress::during("collecting garbage", || volume.call(calls::gc()))?;
         let copied = copied_bytes(&volume).zip(copied_before).map_or(0, |(after, before)| after.saturating_sub(before));
-        warn_of_kept_versions(&volume);
+        warn_of_garbage(&volume);
         let kept = backups();
         dropped.retain(|backup| kept.iter().all(|kept| kept.number != backup.number));
         let times: Vec<String> = dropped.iter().map(|backup| rfc3339(backup.time())).collect();
@@ -132,20 +132,23 @@ fn still_kept(volume: &find::Volume, args: &GcArgs) -> Vec<String> {
     if kept.is_default && args.dry_run && (kept.count > 1 || kept.old_bytes() > 0) {
         lines.push(format!("to free space in a store, gc drops the earlier backups, with about {old} of old content"));
     } else if !kept.is_default && kept.keep_seconds > 0 && kept.old_bytes() > 0 {
-        lines.push(format!("about {old} of old content stays, since {}", kept_backups(kept.keep_seconds)));
+        lines.push(format!(
+            "about {old} of old content stays, since {}",
+            kept_backups(kept.keep_seconds, &kept.keep_tiers)
+        ));
     }
     for store in zone_stores.values().filter(|store| store.retained_bytes > 0 || store.dead_bytes > 0) {
-        let rule = kept_backups(store.keep_backups_seconds);
+        let rule = kept_backups(store.keep_backups_seconds, &store.keep_tiers);
         lines.push(format!("the zone store {} has {}; {rule}", printable(&store.url), old_content(store)));
     }
     lines
 }
 
-/// Says so if the freed space does not come back. The collection has succeeded even if there is no status.
-fn warn_of_kept_versions(volume: &find::Volume) {
+/// Says so if space does not come back. The collection has succeeded even if there is no status.
+fn warn_of_garbage(volume: &find::Volume) {
     let Ok(status) = volume.call(calls::status()) else { return };
     for condition in &status.health.conditions {
-        if condition.kind == ConditionKind::StoreKeepsVersions {
+        if matches!(condition.kind, ConditionKind::StoreKeepsVersions | ConditionKind::StoreHasArchived) {
             notice::warn(&condition.message);
         }
     }

@@ -1,11 +1,16 @@
 //! `nexus-fuse restore`: restores a lost volume from the backup in its store.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus::Config;
-use nexus::backup::{BackupChoice, RestoreOptions, list_backups, lost_files_path, restore_with};
+use nexus::backup::{
+    BackupChoice, JudgedBackup, ListedBackup, RestoreOptions, Verdict, list_backups, list_versions, lost_files_path,
+    restore_with,
+};
 use nexus::config::{KeySource, StoreUrl, input};
+use nexus_errors::error;
+use nexus_kernel::model::FileKind;
 use nexus_kernel::util::text::printable;
 use nexus_mount::daemon::logger::rfc3339;
 use serde_json::json;
@@ -13,13 +18,14 @@ use serde_json::json;
 use crate::args::{NO_FENCING_HELP, hidden_mount_flag};
 use crate::backup_args::{AT_HELP, parse_choice};
 use crate::exit::CommandResult;
-use crate::output::{Format, count, table};
+use crate::output::{Format, count, size, table, warn};
 use crate::progress::Progress;
 use crate::volume_args::VolumeArgs;
 
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse restore s3://bucket/prefix --list
+  nexus-fuse restore s3://bucket/prefix --list --path docs/report.odt
   nexus-fuse restore s3://bucket/prefix --region eu-west-1 --volume far
   nexus-fuse mount /mnt/far --volume far
   nexus-fuse restore s3://bucket/prefix --store-key file:/root/key --data /srv/far --at 2h
@@ -32,7 +38,8 @@ of the newest backup. A restore brings back all files as they were then, includi
 Credentials come from the same places as for `mount`.
 
 Anything written after the newest backup is lost with the machine, even if it was synced. With
---store-backup fsync, fsync also waits for a backup, so nothing that was synced is lost.
+--store-backup fsync, fsync also waits for a backup, so nothing that was synced is lost. SQLite
+syncs each commit only in WAL mode, or with PRAGMA synchronous=EXTRA.
 
 Files whose content is missing or damaged in the store are listed, and reading those parts fails.
 
@@ -67,7 +74,7 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "SOURCE")]
     store_key: Option<KeySource>,
     /// If the newest backup of the metadata is damaged, restore the newest intact one, or else leave out the damaged
-    /// zones. What is left out is deleted from the store after 7 days
+    /// zones. What is left out stays in the store for at least 7 days
     #[arg(long)]
     salvage: bool,
     #[arg(long, help = AT_HELP, value_name = "TIME|NUMBER", value_parser = parse_choice)]
@@ -75,6 +82,9 @@ pub struct RestoreArgs {
     /// List the backups in the store of a volume or a zone, and change nothing
     #[arg(long, conflicts_with_all = ["at", "salvage"])]
     list: bool,
+    /// List the versions of this file instead. The path begins at the root of the volume or zone
+    #[arg(long, value_name = "PATH", requires = "list")]
+    path: Option<PathBuf>,
     #[command(flatten)]
     format: Format,
 }
@@ -90,13 +100,57 @@ pub(super) fn takeover_notice(kind: &str, url: &StoreUrl, claim: &str) -> String
 fn list(config: &Config, format: Format) -> CommandResult {
     let mut rows = Vec::new();
     let mut backups = Vec::new();
-    for backup in Progress::during("listing the backups", || list_backups(config))? {
+    for JudgedBackup { backup, verdict } in Progress::during("listing the backups", || list_backups(config))? {
         let time = rfc3339(backup.time());
-        backups.push(json!({ "number": backup.number, "time": time, "complete": backup.is_complete }));
-        let state = if backup.is_complete { "complete" } else { "lacks content" };
-        rows.push([time, backup.number.to_string(), state.to_owned()]);
+        backups.push(json!({
+            "number": backup.number,
+            "time": time,
+            "complete": verdict == Verdict::Complete,
+            "state": verdict.state().replace(' ', "_"),
+            "cause": verdict.cause(),
+        }));
+        rows.push([time, backup.number.to_string(), verdict.to_string()]);
     }
     format.print(&table(["TIME", "NUMBER", "STATE"], rows), &json!({ "backups": backups }))
+}
+
+fn list_path(config: &Config, path: &Path, format: Format) -> CommandResult {
+    let found = Progress::during("searching the backups", || list_versions(config, path))?;
+    if found.unreadable > 0 {
+        warn(&format!(
+            "{} could not be searched: `nexus-fuse scrub` on the mounted volume names the damage",
+            count(found.unreadable, "damaged backup")
+        ));
+    }
+    if found.versions.is_empty() && found.unreadable > 0 {
+        return Err(error!(Damaged, "none of the readable backups has {}", printable(path)));
+    }
+    if found.versions.is_empty() {
+        return Err(error!(NotFound, "no backup has {}", printable(path))
+            .hint("give the path from the root of the volume or zone, without the mount point or symbolic links"));
+    }
+    let describe = |backup: ListedBackup| json!({ "number": backup.number, "time": rfc3339(backup.time()) });
+    let mut rows = Vec::new();
+    let mut versions = Vec::new();
+    for version in found.versions {
+        let (kind, size_text) = match version.kind {
+            FileKind::Regular => ("file", size(version.size)),
+            FileKind::Directory => ("directory", "directory".to_owned()),
+            FileKind::Symlink => ("symlink", "symlink".to_owned()),
+            _ => ("special", "special".to_owned()),
+        };
+        let modified = rfc3339(version.modified);
+        versions.push(json!({
+            "kind": kind,
+            "size": version.size,
+            "modified": modified,
+            "first_backup": describe(version.first),
+            "last_backup": describe(version.last),
+        }));
+        rows.push([modified, size_text, rfc3339(version.last.time()), version.last.number.to_string()]);
+    }
+    let lines = table(["MODIFIED", "SIZE", "LAST BACKUP", "NUMBER"], rows);
+    format.print(&lines, &json!({ "versions": versions, "unreadable_backups": found.unreadable }))
 }
 
 /// Runs the command.
@@ -114,6 +168,9 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
         ..VolumeArgs::default()
     };
     let config = flags.settings().and_then(|settings| Config::load(None, settings))?;
+    if let Some(path) = &args.path {
+        return list_path(&config, path, args.format);
+    }
     if args.list {
         return list(&config, args.format);
     }

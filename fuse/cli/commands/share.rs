@@ -164,7 +164,7 @@ pub fn run(args: &ShareArgs) -> CommandResult {
             eprintln!("The ids are {}.", printable(&describe_ids(ids)));
         }
         if let Some(store) = store {
-            let kept = show::kept_backups(store.keep_backups_seconds);
+            let kept = show::kept_backups(store.keep_backups_seconds, &store.keep_tiers);
             eprintln!("Its content and backups go to {}; {kept}.", printable(&show::address(store)));
         }
         let at = expires.map(|sec| format!(", at {}", rfc3339(Timestamp { sec, nsec: 0 }))).unwrap_or_default();

@@ -361,9 +361,11 @@ fn kept_line(kept: &KeptSummary) -> Option<String> {
     let rule = match (kept.takeover_seconds, kept.keep_seconds) {
         (Some(sec), _) => format!("all from before the takeover for another {}", duration(sec)),
         (None, 0) => "only the newest (see --keep-backups)".to_owned(),
-        (None, sec) => format!("for {}{}", if kept.is_default { "up to " } else { "" }, duration(sec)),
+        (None, sec) if kept.is_default => format!("for up to {}", duration(sec)),
+        (None, sec) => crate::backup_args::describe_keep(sec, &kept.keep_tiers),
     };
-    let backups = count(kept.count, "backup");
+    let damaged = if kept.damaged > 0 { format!(" ({} damaged)", kept.damaged) } else { String::new() };
+    let backups = count(kept.count, "backup") + &damaged;
     Some(field(
         "Kept",
         format!("{backups} since {since}, with about {} of old content; {rule}", size(kept.old_bytes())),

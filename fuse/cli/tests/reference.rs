@@ -268,11 +268,13 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
             "This machine's clock and the store's disagree, or the time to keep backups cannot be read."
         }
         ConditionKind::BackupContentLost => {
-            "Content that only earlier backups need is missing from the store. A warning."
+            "An object that only earlier backups need is missing, damaged or unreadable. A warning."
         }
+        ConditionKind::BackupsDropped => "A full store has cost earlier backups in the last day. A warning.",
+        ConditionKind::StoreHasArchived => "The provider has archived objects, so they cannot be read. A warning.",
         ConditionKind::StoreFenced => "Another copy of the volume or zone has claimed the store.",
         ConditionKind::StoreBehind => "Content has awaited upload for a minute (warning) or a day (error).",
-        ConditionKind::BackupFailing => "Metadata backups fail.",
+        ConditionKind::BackupFailing => "Metadata backups fail, or the newest one cannot be restored.",
         ConditionKind::AttachmentNotMounted => "An attached bucket is not mounted.",
         ConditionKind::AttachmentUploadsPending => {
             "Files of an attached bucket could not be uploaded, and are only on the local disk."

@@ -69,7 +69,10 @@ calls! { ZoneRequest -> Reply:
     #[doc(hidden)]
     zone_stores = Stores -> ZoneStoreMap, Reply::ZoneStores { stores } => stores;
     #[doc(hidden)]
-    store_backups = StoreBackups { place: StorePlace } -> Vec<i64>, Reply::StoreBackups { times } => times;
+    store_backups = StoreBackups { place: StorePlace } -> Vec<i64>, Reply::StoreBackups { times, .. } => times;
+    #[doc(hidden)]
+    judge_store_backups = StoreBackups { place: StorePlace } -> crate::StoreBackupList,
+        Reply::StoreBackups { times, flaws } => crate::StoreBackupList { times, flaws };
     #[doc(hidden)]
     restore_from_store = RestoreFromStore { place: StorePlace, at: Option<i64>, inode: u64 } -> RestoredZone;
     #[doc(hidden)]

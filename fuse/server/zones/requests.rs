@@ -217,9 +217,10 @@ impl Zones {
             ZoneRequest::SetStore { name, setup } => {
                 store::set(&self.volume, &self.writable_zone(&name)?, &setup).map(|()| Reply::Done)
             }
-            ZoneRequest::KeepBackups { name, keep_sec } => {
+            ZoneRequest::KeepBackups { name, keep_sec, keep_tiers } => {
+                let policy = nexus::backup::KeepPolicy::new(keep_sec, keep_tiers)?;
                 let joined = self.writable_zone(&name)?;
-                done(self.volume.zone_manager().stores().set_keep_time(&joined, Duration::from_secs(keep_sec)))
+                done(self.volume.zone_manager().stores().set_keep_policy(&joined, &policy))
             }
             ZoneRequest::ApproveStore { name, access } => {
                 store::approve(&self.volume, &self.writable_zone(&name)?, access).map(|()| Reply::Done)

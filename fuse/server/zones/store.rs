@@ -1,12 +1,12 @@
 //! Executes the requests about the stores of zones.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use nexus::Volume;
+use nexus::backup::{KeepPolicy, Verdict};
 use nexus::config::{CredentialsFile, StoreUrl};
 use nexus::zones::{Invite, JoinedZone, NewZoneStore, StoreApproval};
-use nexus_control::{NewShare, Reply, StoreAccess, StorePlace, ZoneRequest, ZoneStoreMap, ZoneStoreSetup};
+use nexus_control::{BackupFlaw, NewShare, Reply, StoreAccess, StorePlace, ZoneRequest, ZoneStoreMap, ZoneStoreSetup};
 use nexus_errors::{CodedResult, ErrorCode, OrCode};
 use nexus_kernel::FileId;
 
@@ -72,7 +72,7 @@ pub(super) fn set(volume: &Volume, joined: &Arc<JoinedZone>, setup: &ZoneStoreSe
         approve(volume, joined, StoreAccess { url: Some(url), endpoint, region, key, credentials, profile })?;
     }
     if let Some(sec) = setup.keep_backups_sec {
-        stores.set_keep_time(joined, Duration::from_secs(sec))?;
+        stores.set_keep_policy(joined, &KeepPolicy::new(sec, setup.keep_tiers.clone())?)?;
     }
     Ok(())
 }
@@ -95,7 +95,11 @@ pub(super) fn approve(volume: &Volume, joined: &Arc<JoinedZone>, access: StoreAc
 
 /// Lists the backups in a zone's store.
 pub(super) fn backups(volume: &Volume, place: StorePlace) -> CodedResult<Reply> {
-    Ok(Reply::StoreBackups { times: volume.zone_manager().stores().backups(&location(place)?)? })
+    let backups = volume.zone_manager().stores().judge_backups(&location(place)?)?;
+    let times = backups.iter().map(|judged| judged.backup.time().sec).collect();
+    let flawed = backups.iter().filter(|judged| judged.verdict != Verdict::Complete);
+    let flaws = flawed.map(|judged| BackupFlaw { time: judged.backup.time().sec, state: judged.verdict.to_string() });
+    Ok(Reply::StoreBackups { times, flaws: flaws.collect() })
 }
 
 /// Makes a zone at the empty directory `dir` from the newest backup in a store that is no later than `until`.

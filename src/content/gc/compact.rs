@@ -9,6 +9,7 @@ use std::sync::Arc;
 use nexus_kernel::command::Relocation;
 use nexus_kernel::model::{BlobSlice, BlobState};
 use nexus_kernel::ports::content::SecurityDomain;
+use nexus_kernel::ports::object_store::is_archived;
 use nexus_kernel::query::scan::{ExtentsByBlob, extents_by_blob};
 use nexus_kernel::{BlobId, Error, Result, Zone};
 
@@ -261,6 +262,11 @@ impl Reclaimer {
             let mut data = vec![0; usize::try_from(chunk.end - chunk.start).map_err(|_| Error::Invalid)?];
             if let Err(error) = self.source.read_to_copy(blob, chunk.start, &mut data) {
                 self.commit_if_large(batch, true, progress)?;
+                if is_archived(&error) {
+                    // The store's own warning reports it, and the other blobs can be read.
+                    state.excluded.insert(blob);
+                    return Ok(());
+                }
                 if matches!(error, Error::Unavailable(_)) {
                     return Err(error);
                 }

@@ -190,6 +190,16 @@ impl Reclaimer {
         state.end_pass().map_or(Ok(progress), Err)
     }
 
+    /// Deletes the blobs that are queued for it, and uploads nothing.
+    #[doc(hidden)]
+    pub fn delete_released(&self) -> Result<()> {
+        let _pass = self.store.gc_lock.lock();
+        let mut state = self.state.lock();
+        state.end_pass();
+        self.delete_condemned(Urgency::Full, &mut state, &mut Progress::default())?;
+        state.end_pass().map_or(Ok(()), Err)
+    }
+
     fn pass(&self, urgency: Urgency) -> Result<Progress> {
         let mut progress = Progress::default();
         self.pass_into(urgency, &mut progress).map(|()| progress)

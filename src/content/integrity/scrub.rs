@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use nexus_kernel::ports::object_store::is_archived;
 use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::{BlobId, Error, Result};
 
@@ -18,6 +19,17 @@ pub trait Scrubbable {
 
     /// Verifies a range of a blob. Damage is a result and no error.
     fn scrub(&self, blob: BlobId, range: Range<u64>) -> Result<Verification>;
+
+    /// Does as [`Scrubbable::scrub`], but an archived object is a result too, so that it stops no pass.
+    #[doc(hidden)]
+    fn scrub_unless_archived(&self, blob: BlobId, range: Range<u64>) -> Result<Verification> {
+        match self.scrub(blob, range) {
+            Err(error) if is_archived(&error) => {
+                Ok(Verification { bytes: 0, damage: Some(format!("blob {:016x} cannot be verified: {error}", blob.0)) })
+            }
+            verified => verified,
+        }
+    }
 }
 
 /// A blob to scrub.
@@ -67,7 +79,7 @@ pub fn scrub_step(holders: &[&dyn Scrubbable], after: BlobId, budget: u64) -> Re
         }
         for target in copies {
             let holder = holders.get(target.holder).ok_or(Error::Invalid)?;
-            let verification = holder.scrub(target.blob.id, WHOLE_BLOB)?;
+            let verification = holder.scrub_unless_archived(target.blob.id, WHOLE_BLOB)?;
             done.after = Some(target.blob.id);
             done.blobs += 1;
             done.bytes += verification.bytes;

@@ -18,6 +18,8 @@ pub trait StoreClient: Send + Sync {
     fn takeover_id(&self) -> Result<u64>;
     fn was_taken_from(&self, claim_file: &Path) -> Result<bool>;
     fn take_over(&self, first_id: u64) -> Result<()>;
+    fn keep_ballast(&self) -> Result<()>;
+    fn use_ballast(&self, free: &mut dyn FnMut() -> Result<()>) -> Result<()>;
     #[cfg(feature = "cluster")]
     fn take_over_shared(&self, owner: Option<&str>, first_id: u64) -> Result<bool>;
 }
@@ -42,6 +44,14 @@ impl StoreClient for nexus_drivers::object_store::CloudStore {
 
     fn take_over(&self, first_id: u64) -> Result<()> {
         self.take_over(first_id)
+    }
+
+    fn keep_ballast(&self) -> Result<()> {
+        self.keep_ballast()
+    }
+
+    fn use_ballast(&self, free: &mut dyn FnMut() -> Result<()>) -> Result<()> {
+        self.use_ballast(free)
     }
 
     #[cfg(feature = "cluster")]

@@ -1,13 +1,18 @@
 //! [`Listing`]: the backups that a store offers, of a volume or a zone. It only reads.
 
+use std::collections::BTreeMap;
+
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::{Error, Result, Timestamp};
-use nexus_zone::backup::{Header, read_header};
+use nexus_zone::backup::Header;
 use serde::{Deserialize, Serialize};
 
+use super::chains::{Dependencies, Links};
 use super::clock::{from_ms, to_ms};
+use super::flaw::Flaw;
 use super::index::Index;
 use super::repository::{BackupRepository, is_damage};
+use super::verdict::{Findings, Verdict, is_backup};
 
 /// A backup that can be mounted or restored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -18,6 +23,15 @@ pub struct ListedBackup {
     pub time_ms: i64,
     /// Whether the stores had all of its content when it was made.
     pub is_complete: bool,
+}
+
+/// A backup, and what a restore of it would give.
+#[derive(Clone, Copy, Debug)]
+pub struct JudgedBackup {
+    /// Its number and time.
+    pub backup: ListedBackup,
+    /// Of its content, only what the store's owner has found out is known.
+    pub verdict: Verdict,
 }
 
 impl ListedBackup {
@@ -57,7 +71,7 @@ impl Listing {
         let mut index = None;
         let mut damage = None;
         for number in numbers.iter().rev().copied() {
-            let read = repository.read(number, read_header).and_then(|header| {
+            let read = repository.header(number).and_then(|header| {
                 newest_header.get_or_insert_with(|| header.clone());
                 #[cfg(feature = "cluster")]
                 if super::manifest::is_of_zone(&header) {
@@ -78,9 +92,48 @@ impl Listing {
             }
         }
         let Some(header) = newest_header else { return damage.map_or(Ok(None), Err) };
-        backups.retain(|backup| numbers.binary_search(&backup.number).is_ok());
+        // A list that is not the newest may name backups that have expired since.
+        if damage.is_some() {
+            backups.retain(|backup| numbers.binary_search(&backup.number).is_ok());
+        }
         put_times_in_order(&mut backups);
         Ok(Some(Listing { backups, numbers, header, index }))
+    }
+
+    /// The ascending numbers of the listed backups, and of the newest one.
+    fn kept(&self) -> Vec<u64> {
+        let mut kept = Vec::from_iter(self.backups.iter().map(|backup| backup.number));
+        kept.extend(Some(self.newest()).filter(|newest| kept.last() < Some(newest)));
+        kept
+    }
+
+    /// Follows the chains of all backups.
+    pub fn links(&self, repository: &BackupRepository) -> Result<Links> {
+        Links::trace(repository, &self.numbers, &Dependencies::of(&self.header)?.spans, &self.kept())
+    }
+
+    /// What the store's owner had found out about their content, and what is wrong with their chains now. A `deep` check
+    /// reads those whole.
+    pub fn findings(&self, repository: &BackupRepository, links: &Links, deep: bool) -> Result<Findings> {
+        let kept = self.kept();
+        let mut losses = Dependencies::of(&self.header)?.losses;
+        let unreadable = losses.iter().filter(|(id, loss)| is_backup(**id) && loss.flaw != Flaw::Missing);
+        let reread =
+            if deep { kept.clone() } else { unreadable.map(|(id, _)| id.0).filter(|id| links.has(*id)).collect() };
+        let of_chains = links.losses(repository, &kept, &BTreeMap::new(), &reread)?;
+        losses.retain(|id, _| !is_backup(*id));
+        losses.extend(of_chains);
+        Ok(Findings { losses, ..Findings::default() })
+    }
+
+    /// The backups with their verdicts, oldest first.
+    pub fn judge(&self, repository: &BackupRepository) -> Result<Vec<JudgedBackup>> {
+        let findings = self.findings(repository, &self.links(repository)?, false)?;
+        let judge = |backup: &ListedBackup| JudgedBackup {
+            backup: *backup,
+            verdict: findings.verdict(backup.number, backup.is_complete),
+        };
+        Ok(self.backups.iter().map(judge).collect())
     }
 
     /// The highest number in the store. That backup may be damaged.

@@ -11,8 +11,9 @@ use nexus_zone::backup::Header;
 use nexus_zone::cluster::store::records::{Forwards, OBJECTS, Object, Setting};
 use serde::{Deserialize, Serialize};
 
-use super::listing::ListedBackup;
-use super::repository::{BackupRepository, chain_of};
+use super::chains::{LoadedChain, chain_of};
+use super::listing::{ListedBackup, Listing};
+use super::repository::BackupRepository;
 
 const MANIFEST_ENTRY: &str = "zone-store-1";
 /// Backups of release 0.3.0 lack it.
@@ -109,9 +110,9 @@ pub fn listed(header: &Header, numbers: &[u64]) -> Result<Vec<ListedBackup>> {
 }
 
 /// Writes the state of a backup into an empty metastore, with all extents in the store's objects.
-pub fn load(repository: &BackupRepository, number: u64, image: &dyn Metastore) -> Result<Manifest> {
-    let (chain, header) = chain_of(repository, number)?;
-    for link in chain {
+pub fn load(repository: &BackupRepository, listing: &Listing, number: u64, image: &dyn Metastore) -> Result<Manifest> {
+    let LoadedChain { numbers, header, repository } = chain_of(repository, &listing.numbers, number)?;
+    for link in numbers {
         repository.read(link, |bytes| nexus_zone::backup::apply(&mut BufReader::new(bytes), image))?;
     }
     let manifest = Manifest::of(&header)?;

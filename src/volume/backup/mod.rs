@@ -3,7 +3,8 @@
 //! ```text
 //! volume | zone -> take a state -> upload its content -> store it -> expire earlier ones -> delete objects
 //!                     (clock)                          (repository)         (retention)
-//!                                                            '-> listing -> mount --from, restore
+//!                                                            |-> listing -> mount --from, restore
+//!                                                            '-> chains  -> verdict -> status, expiry, --list
 //! ```
 //!
 //! A volume's [`remote`] backups go to a store and survive the loss of this machine. Its [`local`] backups stay in the
@@ -15,18 +16,22 @@
 )]
 
 pub(super) mod chain_state;
+pub(super) mod chains;
 pub(crate) mod client;
 pub(crate) mod clock;
+pub(crate) mod flaw;
 pub(crate) mod index;
 pub(crate) mod listing;
 pub(super) mod local;
 pub(crate) mod lost_files;
-pub(super) mod lost_objects;
 #[cfg(feature = "cluster")]
 pub(super) mod manifest;
+pub(crate) mod policy;
+pub(crate) mod preload;
 pub(crate) mod remote;
 pub(super) mod repository;
 pub(crate) mod retention;
+pub(crate) mod verdict;
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -37,9 +42,11 @@ use nexus_kernel::util::worker::{Stop, Worker};
 use nexus_zone::backup::Recorder;
 use parking_lot::Mutex;
 
+use self::chains::Depth;
 use self::client::Connection;
 use self::local::LocalBackups;
 use self::remote::Backups;
+use self::remote::full_store::Expiry;
 use self::remote::history::{KEEP_FILE, Keep};
 use self::remote::zones::SharedZones;
 use super::atomic_file::write_atomically;
@@ -104,7 +111,7 @@ impl BackupManager {
             }));
         }
         if let Some(interval) = self.schedule.every() {
-            self.workers.lock().push(remote.start(interval).map_err(failed)?);
+            self.workers.lock().push(remote::schedule::start(remote.clone(), interval).map_err(failed)?);
         }
         Ok(())
     }
@@ -140,13 +147,34 @@ impl BackupManager {
     /// Makes a remote backup of the current metadata, if the volume makes any.
     pub fn back_up(&self) -> Result<()> {
         let Some(remote) = self.remote.get() else { return Ok(()) };
-        remote.make(&Stop::after(REQUEST_TIMEOUT)).map_err(|error| self.engine.error("back up the metadata of", error))
+        let made = remote.hurry(|| remote.make(&Stop::after(REQUEST_TIMEOUT)));
+        made.map_err(|error| self.engine.error("back up the metadata of", error))
+    }
+
+    /// Does as [`BackupManager::back_up`], after checking what that backup will depend on.
+    pub fn check_and_back_up(&self) -> Result<()> {
+        let Some(remote) = self.remote.get() else { return Ok(()) };
+        remote.check(Depth::Unread).map_err(|error| self.engine.error("check the backups of", error))?;
+        self.back_up()?;
+        let Some(loss) = remote.newest_loss() else { return Ok(()) };
+        Err(self.engine.error("back up the metadata of", nexus_kernel::Error::Unavailable(loss)))
+    }
+
+    /// Runs `upload`, and again whenever it has failed on a full store that expiring backups could free.
+    pub fn with_room<T>(
+        &self,
+        expiry: Expiry,
+        upload: impl Fn() -> nexus_kernel::Result<T>,
+    ) -> nexus_kernel::Result<T> {
+        self.remote.get().map_or_else(&upload, |remote| remote.with_room(expiry, &upload))
     }
 
     /// Makes a remote backup, and drops the earlier ones unless the user has set a time to keep them.
     pub fn back_up_and_drop_default(&self) -> Result<()> {
         let Some(remote) = self.remote.get() else { return Ok(()) };
-        remote.make_and_drop_default().map_err(|error| self.engine.error("back up the metadata of", error))
+        remote
+            .hurry(|| remote.make_and_drop_default())
+            .map_err(|error| self.engine.error("back up the metadata of", error))
     }
 
     /// Uploads all pending content and backs it up, if the volume makes remote backups.

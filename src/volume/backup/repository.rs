@@ -8,13 +8,19 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nexus_drivers::object_store::{Compression, TransformStore};
+use nexus_drivers::disk::RealDisk;
+use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
+use nexus_drivers::object_store::Compression;
 use nexus_errors::{CodedResult, ErrorCode, OrCode};
-use nexus_kernel::ports::object_store::BlobSource;
+use nexus_kernel::ports::object_store::{BlobSource, KeyId};
 use nexus_kernel::util::block_on::block_on;
 use nexus_kernel::{BlobId, Error, MetaRead, ObjectStore, Result};
 use nexus_zone::backup::{Changes, Header, read_header};
 
+use super::chain_state::forget;
+use super::flaw::Flaw;
+pub use super::flaw::is_damage;
+use super::preload::{ObjectStart, Preloader, START_BYTES, in_parallel};
 use crate::config::Codec;
 
 /// Backups per list or delete request.
@@ -34,6 +40,17 @@ pub struct BackupRepository {
     /// The store without the compression that is added here, so that backups can be listed without reading all objects.
     list: Arc<dyn ObjectStore>,
     objects: Arc<dyn ObjectStore>,
+    /// Whether the store's listing shows the lengths of objects.
+    is_plain: bool,
+    preloader: Option<Arc<Preloader>>,
+}
+
+/// An object that the store has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct StoredObject {
+    number: u64,
+    /// Only for noticing a change: it may be before or after compression.
+    len: Option<u64>,
 }
 
 /// What can be read of an object.
@@ -46,19 +63,51 @@ pub struct Salvaged {
     pub is_whole: bool,
 }
 
-/// Returns whether reading an object has failed because it is damaged or missing, and not because the store is
-/// unreachable or a key was not given.
-pub fn is_damage(error: &Error) -> bool {
-    matches!(error, Error::NotFound | Error::Corrupt(_) | Error::UnknownVersion(_) | Error::Io(_))
-        && !TransformStore::is_missing_key(error)
-}
-
 impl BackupRepository {
     /// A repository in `store`. If the store `is_plain`, backups are compressed here; otherwise its own codec applies.
     pub fn new(store: Arc<dyn ObjectStore>, is_plain: bool, scratch: &Path) -> CodedResult<BackupRepository> {
         let objects =
             if is_plain { CODEC.wrap(store.clone(), None, scratch).or_code(ErrorCode::Io)? } else { store.clone() };
-        Ok(BackupRepository { list: store, objects })
+        Ok(BackupRepository { list: store, objects, is_plain, preloader: None })
+    }
+
+    /// The same repository for one pass over the objects with these ascending numbers.
+    pub fn preloading(&self, numbers: Vec<u64>) -> BackupRepository {
+        BackupRepository { preloader: Some(Arc::new(Preloader::new(numbers))), ..self.clone() }
+    }
+
+    /// Looks for the objects with these ascending numbers, without listing the whole store.
+    pub fn find(&self, numbers: &[u64]) -> Result<Vec<StoredObject>> {
+        let (Some(first), Some(last)) = (numbers.first(), numbers.last()) else { return Ok(Vec::new()) };
+        if self.is_plain {
+            let mut listed = list(&*self.list, BlobId(first.saturating_sub(1)), BlobId(*last))?;
+            listed.retain(|object| numbers.binary_search(&object.number).is_ok());
+            return Ok(listed);
+        }
+        let mut found = Vec::new();
+        for (&number, len) in numbers.iter().zip(in_parallel(numbers, |number| self.size(*number))) {
+            match len {
+                Ok(len) => found.push(StoredObject { number, len: Some(len) }),
+                Err(error) => drop(Flaw::of(error)?),
+            }
+        }
+        Ok(found)
+    }
+
+    /// The key that encrypts new backups, if there is one.
+    pub fn current_key(&self) -> Option<KeyId> {
+        self.objects.key_ids().first().copied()
+    }
+
+    /// The key that an object is encrypted with.
+    pub fn key_of(&self, number: u64) -> Result<Option<KeyId>> {
+        block_on(self.objects.key_of(BlobId(number)))
+    }
+
+    /// Reads only the header of a backup.
+    pub fn header(&self, number: u64) -> Result<Header> {
+        let reader = BackupReader { step_bytes: START_BYTES, ..self.reader(number)? };
+        reader.read_with(read_header)
     }
 
     /// The numbers of the backups, in ascending order.
@@ -68,7 +117,8 @@ impl BackupRepository {
 
     /// The numbers of the copies, in ascending order.
     pub fn copies(&self) -> Result<Vec<u64>> {
-        list(&*self.list, BlobId(FIRST_COPY - 1), BlobId::BEFORE_CONTENT)
+        let listed = list(&*self.list, BlobId(FIRST_COPY - 1), BlobId::BEFORE_CONTENT)?;
+        Ok(listed.iter().map(|object| object.number).collect())
     }
 
     /// A number above those of all copies.
@@ -100,23 +150,26 @@ impl BackupRepository {
 
     fn reader(&self, number: u64) -> Result<BackupReader> {
         let id = BlobId(number);
-        let len = self.size(number)?;
+        let ObjectStart { len, bytes } =
+            match self.preloader.as_ref().and_then(|ahead| ahead.get(&*self.objects, number)) {
+                Some(start) => start,
+                None => ObjectStart { len: self.size(number)?, bytes: Bytes::new() },
+            };
+        let objects = self.objects.clone();
         Ok(BackupReader {
-            objects: self.objects.clone(),
+            objects,
             id,
             len,
-            at: 0,
+            at: bytes.len() as u64,
             step_bytes: READ_BYTES,
-            piece: Bytes::new(),
+            piece: bytes,
             failure: None,
         })
     }
 
     /// Calls `read` with the bytes of an object. If the store fails meanwhile, the result is the store's own error.
     pub fn read<T>(&self, number: u64, read: impl FnOnce(&mut dyn Read) -> Result<T>) -> Result<T> {
-        let mut reader = self.reader(number)?;
-        let result = read(&mut reader);
-        result.map_err(|error| reader.failure.unwrap_or(error))
+        self.reader(number)?.read_with(read)
     }
 
     /// Reads as much as possible of an object that may be damaged or missing.
@@ -166,17 +219,19 @@ pub fn salvage(store: &dyn ObjectStore, id: BlobId) -> Result<Salvaged> {
 
 /// The numbers of the backups in `store`, in ascending order.
 pub fn numbers(store: &dyn ObjectStore) -> Result<Vec<u64>> {
-    list(store, BlobId::NONE, BlobId(FIRST_COPY - 1))
+    Ok(list(store, BlobId::NONE, BlobId(FIRST_COPY - 1))?.iter().map(|object| object.number).collect())
 }
 
-/// The ids above `after`, up to and including `last`.
-fn list(store: &dyn ObjectStore, mut after: BlobId, last: BlobId) -> Result<Vec<u64>> {
+/// The objects with ids above `after`, up to and including `last`.
+fn list(store: &dyn ObjectStore, mut after: BlobId, last: BlobId) -> Result<Vec<StoredObject>> {
     let mut found = Vec::new();
     loop {
         let page = block_on(store.list(after, BATCH_SIZE))?;
-        found.extend(page.iter().filter(|line| line.id <= last).map(|line| line.id.0));
+        found.extend(
+            page.iter().filter(|line| line.id <= last).map(|line| StoredObject { number: line.id.0, len: line.len }),
+        );
         match page.last() {
-            Some(line) if line.id <= last => after = line.id,
+            Some(line) if line.id < last => after = line.id,
             _ => return Ok(found),
         }
     }
@@ -215,6 +270,13 @@ struct BackupReader {
     failure: Option<Error>,
 }
 
+impl BackupReader {
+    fn read_with<T>(mut self, read: impl FnOnce(&mut dyn Read) -> Result<T>) -> Result<T> {
+        let result = read(&mut self);
+        result.map_err(|error| self.failure.unwrap_or(error))
+    }
+}
+
 impl Read for BackupReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.piece.is_empty() && self.at < self.len {
@@ -239,16 +301,13 @@ impl Read for BackupReader {
     }
 }
 
-/// Returns the numbers of the chain that ends with `newest`, oldest first, and the header of `newest`.
-pub(crate) fn chain_of(repository: &BackupRepository, newest: u64) -> Result<(Vec<u64>, Header)> {
-    let header = repository.read(newest, read_header)?;
-    let (mut chain, mut base) = (vec![newest], header.base);
-    while let Some(number) = base.filter(|number| chain.last().is_some_and(|after| number < after)) {
-        chain.push(number);
-        base = repository.read(number, read_header)?.base;
-    }
-    chain.reverse();
-    Ok((chain, header))
+/// Creates a metastore in an unlinked file, which is briefly named `path`.
+pub(crate) fn temporary_metastore(path: &Path) -> Result<RedbMetastore> {
+    forget(path)?;
+    let options = RedbOptions { cache_bytes: 8 << 20, ..RedbOptions::default() };
+    let metastore = RedbMetastore::open_or_create(Arc::new(RealDisk::new()), path, options)?;
+    forget(path)?;
+    Ok(metastore)
 }
 
 /// Creates an unlinked temporary file, which is briefly named `path`.

@@ -17,6 +17,8 @@ use std::time::Duration;
 use nexus_kernel::BlobId;
 use serde::{Deserialize, Serialize};
 
+use super::policy::KeepPolicy;
+
 /// How long a new owner deletes nothing that was in the store at its takeover.
 pub const TAKEOVER_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
 /// An upper bound on the ids that a fenced owner may take, beyond those that are known.
@@ -70,6 +72,10 @@ impl Kept {
             stored_bytes: 0,
         }
     }
+
+    fn is_younger(&self, age: Duration, elapsed_ms: u64) -> bool {
+        self.replaced_ms.is_none_or(|replaced_ms| Duration::from_millis(elapsed_ms.saturating_sub(replaced_ms)) < age)
+    }
 }
 
 /// The latest change of the store's owner.
@@ -114,21 +120,71 @@ impl Retention {
         self.backups.push(backup);
     }
 
-    /// Expires the backups that were replaced at least `keep` ago.
-    pub fn expire(&mut self, keep: Duration, elapsed_ms: u64) {
+    /// Returns the backups that no limit may expire: the newest, the newest one that restores, those of a fenced owner, and
+    /// those that a tier wants. Ends a takeover whose time is up.
+    ///
+    /// `is_whole` gives the verdict. Where it differs from what was known when a backup was made, both choices stay, since
+    /// damage never deletes.
+    pub fn protect(&mut self, policy: &KeepPolicy, is_whole: &dyn Fn(&Kept) -> bool, elapsed_ms: u64) -> BTreeSet<u64> {
         if let Some(takeover) = &mut self.takeover {
             takeover.is_reversible = takeover.time_left(elapsed_ms).is_some();
         }
-        let essential = self.essential();
-        let is_young = |replaced_ms| Duration::from_millis(elapsed_ms.saturating_sub(replaced_ms)) < keep;
-        self.backups.retain(|backup| essential.contains(&backup.number) || backup.replaced_ms.is_none_or(is_young));
+        let newest_or_inherited = |backup: &&Kept| backup.replaced_ms.is_none() || self.is_inherited(backup.number);
+        let essential = self.backups.iter().filter(newest_or_inherited).chain(self.backups.last());
+        let mut protected = BTreeSet::from_iter(essential.map(|backup| backup.number));
+        let complete = Vec::from_iter(self.backups.iter().filter(|backup| backup.is_complete));
+        let whole = Vec::from_iter(complete.iter().copied().filter(|backup| is_whole(backup)));
+        for candidates in [complete, whole] {
+            protected.extend(candidates.last().map(|backup| backup.number));
+            for tier in policy.sparse_tiers() {
+                let interval = |backup: &Kept| backup.time_ms.unsigned_abs() / 1000 / tier.every_seconds;
+                let keep = Duration::from_secs(tier.keep_seconds);
+                // A backup without a date may be the only one of its interval.
+                let is_same = |one: &&Kept, next: &&Kept| one.time_ms != 0 && interval(one) == interval(next);
+                let last_of_each = candidates.chunk_by(is_same).filter_map(<[_]>::last);
+                protected.extend(last_of_each.filter(|last| last.is_younger(keep, elapsed_ms)).map(|last| last.number));
+            }
+        }
+        protected
+    }
+
+    /// Expires the backups that were replaced at least `keep` ago.
+    pub fn expire(&mut self, keep: Duration, protected: &BTreeSet<u64>, elapsed_ms: u64) {
+        self.backups.retain(|backup| protected.contains(&backup.number) || backup.is_younger(keep, elapsed_ms));
+    }
+
+    /// Expires as few of the oldest backups as free `wanted_bytes` of `retired` and of their own objects, or else as much as
+    /// can be freed. The largest state stays.
+    pub fn make_room(&mut self, wanted_bytes: u64, protected: &BTreeSet<u64>, retired: &BTreeMap<BlobId, Retired>) {
+        let largest = self.largest().map(|backup| backup.number);
+        let without_up_to = |last: u64| {
+            let mut rest = self.clone();
+            let stays = |number| number > last || protected.contains(&number) || Some(number) == largest;
+            rest.backups.retain(|backup| stays(backup.number));
+            rest
+        };
+        let freed_bytes = |rest: &Retention| {
+            let content = retired.iter().filter(|(id, object)| !rest.needs_object(**id, object.last_backup));
+            let backups = self.backups.iter().filter(|backup| !rest.needs_backup(backup.number));
+            content.map(|(_, object)| object.len).chain(backups.map(|backup| backup.stored_bytes)).sum::<u64>()
+        };
+        let goal = wanted_bytes.min(freed_bytes(&without_up_to(u64::MAX)));
+        if freed_bytes(self) >= goal {
+            return;
+        }
+        let too_few = self.backups.partition_point(|backup| freed_bytes(&without_up_to(backup.number)) < goal);
+        // An incomplete backup may be only a note of an expiry, which has the state of the one before it.
+        let notes = self.backups.iter().skip(too_few + 1).take_while(|backup| !backup.is_complete);
+        if let Some(last) = notes.last().or(self.backups.get(too_few)) {
+            *self = without_up_to(last.number);
+        }
     }
 
     /// Expires the oldest backups until the rest take no more than the largest state does, or `min_cap_bytes`. That
     /// state stays and is not counted, since it is the one from before an `rm -rf`.
-    pub fn cap_bytes(&mut self, min_cap_bytes: u64, retired: &BTreeMap<BlobId, Retired>) {
+    pub fn cap_bytes(&mut self, min_cap_bytes: u64, protected: &BTreeSet<u64>, retired: &BTreeMap<BlobId, Retired>) {
         let Some(largest) = self.largest() else { return };
-        let mut essential = self.essential();
+        let mut essential = protected.clone();
         essential.insert(largest.number);
         let mut staying = self.clone();
         staying.backups.retain(|backup| essential.contains(&backup.number));
@@ -153,8 +209,8 @@ impl Retention {
     }
 
     /// Beyond `most` backups, expires the one that leaves the smallest gap for its age.
-    pub fn thin(&mut self, most: usize, elapsed_ms: u64) {
-        let mut essential = self.essential();
+    pub fn thin(&mut self, most: usize, protected: &BTreeSet<u64>, elapsed_ms: u64) {
+        let mut essential = protected.clone();
         essential.extend(self.largest().map(|backup| backup.number));
         if self.backups.len() <= most + essential.len() {
             return;
@@ -201,13 +257,6 @@ impl Retention {
     fn largest(&self) -> Option<Kept> {
         self.backups.iter().max_by_key(|backup| (backup.is_complete, backup.live_bytes)).copied()
     }
-
-    /// The backups that stay under any policy: the newest, the newest complete one, and those of a fenced owner.
-    fn essential(&self) -> BTreeSet<u64> {
-        let inherited = self.backups.iter().filter(|backup| self.is_inherited(backup.number));
-        let last_complete = self.backups.iter().rfind(|backup| backup.is_complete);
-        inherited.chain(last_complete).chain(self.backups.last()).map(|backup| backup.number).collect()
-    }
 }
 
 #[cfg(test)]
@@ -227,6 +276,11 @@ mod tests {
         retention
     }
 
+    fn expire(retention: &mut Retention, keep: Duration, elapsed_ms: u64) {
+        let protected = retention.protect(&KeepPolicy::all_for(keep.as_secs()), &|_| true, elapsed_ms);
+        retention.expire(keep, &protected, elapsed_ms);
+    }
+
     fn numbers(retention: &Retention) -> Vec<u64> {
         retention.backups.iter().map(|backup| backup.number).collect()
     }
@@ -239,7 +293,7 @@ mod tests {
     fn a_backup_ages_from_the_time_of_the_next_one() {
         let mut retention = backups(&[0, 0]);
         retention.push(Kept::unknown(3), 5000 * MINUTE);
-        retention.expire(Duration::from_secs(3600), 5001 * MINUTE);
+        expire(&mut retention, Duration::from_secs(3600), 5001 * MINUTE);
         assert_eq!(numbers(&retention), [2, 3]);
     }
 
@@ -248,7 +302,7 @@ mod tests {
         let mut retention = backups(&[0; 4]);
         retention.backups[2].is_complete = false;
         retention.backups[3].is_complete = false;
-        retention.expire(Duration::ZERO, 4 * MINUTE);
+        expire(&mut retention, Duration::ZERO, 4 * MINUTE);
         assert_eq!(numbers(&retention), [2, 4]);
         assert_eq!([1, 2, 3].map(|number| retention.needs_object(object(number), number)), [false, true, false]);
         assert_eq!([1, 2, 3, 4, 5].map(|number| retention.needs_backup(number)), [false, true, false, true, true]);
@@ -259,10 +313,31 @@ mod tests {
         let mut retention = backups(&[10, 25, 10, 10, 10, 0]);
         let retired = |backup: &Kept| Retired { last_backup: backup.number, len: backup.live_bytes };
         let retired = retention.backups.iter().map(|backup| (object(backup.number), retired(backup))).collect();
-        retention.cap_bytes(5, &retired);
+        retention.cap_bytes(5, &BTreeSet::from([6]), &retired);
         assert_eq!(numbers(&retention), [2, 4, 5, 6]);
-        retention.expire(Duration::from_secs(180), 6 * MINUTE);
+        expire(&mut retention, Duration::from_secs(180), 6 * MINUTE);
         assert_eq!(numbers(&retention), [4, 5, 6]);
+    }
+
+    #[test]
+    fn damage_holds_back_the_last_backup_that_restores() {
+        let mut retention = backups(&[0; 4]);
+        let protected = retention.protect(&KeepPolicy::NEWEST, &|backup| backup.number <= 2, 4 * MINUTE);
+        assert_eq!(protected, BTreeSet::from([2, 4]));
+    }
+
+    #[test]
+    fn a_full_store_loses_only_the_oldest_backups_that_free_something() {
+        let after = |wanted_bytes, len| {
+            let mut retention = backups(&[10, 25, 10, 10, 10, 10]);
+            let retired = (1..6).map(|last_backup| (object(last_backup), Retired { last_backup, len })).collect();
+            retention.make_room(wanted_bytes, &BTreeSet::from([6]), &retired);
+            numbers(&retention)
+        };
+        assert_eq!(after(1, 10), [2, 3, 4, 5, 6]);
+        assert_eq!(after(11, 10), [2, 4, 5, 6]);
+        assert_eq!(after(1000, 10), [2, 6]);
+        assert_eq!(after(1000, 0), [1, 2, 3, 4, 5, 6]);
     }
 
     #[test]
@@ -270,10 +345,10 @@ mod tests {
         let mut retention = backups(&[0; 4]);
         let next_ids = NextIds { blob: 3, copy: 0 };
         retention.takeover = Some(Takeover { elapsed_ms: 0, last_backup: 2, next_ids, is_reversible: true });
-        retention.expire(Duration::ZERO, 6 * 1440 * MINUTE);
+        expire(&mut retention, Duration::ZERO, 6 * 1440 * MINUTE);
         assert_eq!(numbers(&retention), [1, 2, 4]);
         assert!(retention.needs_object(object(2), 0) && !retention.needs_object(object(3), 3));
-        retention.expire(Duration::ZERO, 8 * 1440 * MINUTE);
+        expire(&mut retention, Duration::ZERO, 8 * 1440 * MINUTE);
         assert_eq!(numbers(&retention), [4]);
         assert!(!retention.needs_object(object(2), 0));
     }
@@ -283,7 +358,7 @@ mod tests {
         let mut retention = Retention::default();
         for number in 1..=1000 {
             retention.push(Kept::unknown(number), number * MINUTE);
-            retention.thin(100, number * MINUTE);
+            retention.thin(100, &BTreeSet::from([number]), number * MINUTE);
         }
         let kept = numbers(&retention);
         assert!(kept.len() <= 101 && kept[0] == 1 && kept.ends_with(&[995, 996, 997, 998, 999, 1000]), "{kept:?}");

@@ -20,7 +20,8 @@ pub const FORMAT_VERSION: u32 = 1;
 const HISTORY_FORMAT_VERSION: u32 = 2;
 /// The format of a volume that may keep more than its newest backup. An earlier build would delete the others' content.
 const BACKUPS_FORMAT_VERSION: u32 = 3;
-/// The format of a volume with checksum files in subdirectories. An earlier build would report them as missing.
+/// The format of a volume with checksum files in subdirectories, or with tiers of backups. An earlier build would report those
+/// files as missing, and thin those backups.
 const NESTED_FORMAT_VERSION: u32 = 4;
 
 pub(crate) const FORMAT: &str = "FORMAT";
@@ -100,6 +101,22 @@ impl FormatGate {
         self.raise(NESTED_FORMAT_VERSION)
     }
 
+    /// Durably sets `FORMAT` and its copy to the format with tiers of backups, unless that has been done.
+    pub fn allow_tiers(&self) -> nexus_kernel::Result<()> {
+        self.raise(NESTED_FORMAT_VERSION)
+    }
+
+    /// Durably records where the default store's service is, in `FORMAT` and its copy.
+    pub fn set_service(&self, endpoint: Option<String>, region: Option<String>) -> nexus_kernel::Result<()> {
+        let _version = self.version.lock();
+        self.rewrite(|old| {
+            let mut identity = parse_format(&self.dir, old.as_bytes())
+                .map_err(|error| nexus_kernel::Error::Corrupt(error.to_string()))?;
+            identity.cloud = identity.cloud.map(|location| StoreLocation { endpoint, region, ..location });
+            Ok(with_version(&format_text(&identity), version_of(old.as_bytes()).unwrap_or(FORMAT_VERSION)))
+        })
+    }
+
     /// Whether the volume may have the format with earlier backups.
     pub fn allows_earlier_backups(&self) -> bool {
         *self.version.lock() >= BACKUPS_FORMAT_VERSION
@@ -111,13 +128,19 @@ impl FormatGate {
         if *version >= wanted {
             return Ok(());
         }
+        self.rewrite(|old| Ok(with_version(old, wanted.max(version_of(old.as_bytes()).unwrap_or(wanted)))))?;
+        *version = wanted;
+        Ok(())
+    }
+
+    /// The caller holds the lock on the version.
+    fn rewrite(&self, change: impl FnOnce(&str) -> nexus_kernel::Result<String>) -> nexus_kernel::Result<()> {
         // A volume that is being restored has only the unfinished file.
         let is_unfinished = !self.dir.join(FORMAT).exists() && self.dir.join(FORMAT_NEW).exists();
         let format = self.dir.join(if is_unfinished { FORMAT_NEW } else { FORMAT });
         let copy = Layout::of(&self.dir).format_copy();
         let old = fs::read_to_string(&format).map_err(|error| nexus_kernel::Error::from_io("read FORMAT", &error))?;
-        let wanted = wanted.max(version_of(old.as_bytes()).unwrap_or(wanted));
-        let new = format!("{FORMAT_TITLE}{wanted}\n{}", old.split_once('\n').unwrap_or_default().1);
+        let new = change(&old)?;
         // The copy is first, so that a repair never brings the old format back.
         if fs::read(&copy).is_ok_and(|text| text != new.as_bytes()) {
             write_atomically(&copy, new.as_bytes())?;
@@ -125,9 +148,13 @@ impl FormatGate {
         if old != new {
             write_atomically(&format, new.as_bytes())?;
         }
-        *version = wanted;
         Ok(())
     }
+}
+
+/// The text of a `FORMAT` file with another first line.
+fn with_version(text: &str, version: u32) -> String {
+    format!("{FORMAT_TITLE}{version}\n{}", text.split_once('\n').unwrap_or_default().1)
 }
 
 /// Whether the text of a `FORMAT` file is that of a volume that may keep earlier backups.

@@ -20,11 +20,12 @@ use super::source::Source;
 use crate::config::{ByteSize, StoreLocation};
 use crate::error::{Error, Result};
 use crate::volume::atomic_file::{create_private_dir, write_atomically};
+use crate::volume::backup::chains::{LoadedChain, chain_of};
 use crate::volume::backup::index::Index;
 use crate::volume::backup::listing::Listing;
 use crate::volume::backup::remote::sections::{Section, next_section};
 use crate::volume::backup::remote::{FILES, LOADED_SERVICES, backup_store, checksums, database};
-use crate::volume::backup::repository::{BackupRepository, chain_of, is_damage};
+use crate::volume::backup::repository::{BackupRepository, is_damage};
 use crate::volume::data_dir::{DataDir, FORMAT, Layout, id_text, nests_checksums, parse_format};
 use crate::volume::stores::{StoreList, cloud};
 
@@ -64,7 +65,8 @@ pub(super) fn volume(
 ) -> Result<Loaded> {
     let layout = Layout::of(work);
     let unreadable = |error| source.unreadable(error, advice);
-    let (chain, header) = chain_of(&source.repository, number).map_err(unreadable)?;
+    let LoadedChain { numbers: chain, header, repository } =
+        chain_of(&source.repository, &listing.numbers, number).map_err(unreadable)?;
     let file = |wanted: &str| {
         let from = if options.at.is_none() || FILES_OF_STATE.contains(&wanted) { &header } else { &listing.header };
         from.files.iter().find(|(name, _)| name == wanted).map(|(_, bytes)| bytes)
@@ -106,7 +108,7 @@ pub(super) fn volume(
     }
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let AppliedChain { zones, unchecked_bytes, highest_id } =
-        apply_chain(&disk, &layout, &source.repository, &chain, dir.identity().writer, options).map_err(unreadable)?;
+        apply_chain(&disk, &layout, &repository, &chain, dir.identity().writer, options).map_err(unreadable)?;
     let mut notes = Vec::new();
     if unchecked_bytes > 0 {
         notes.push(format!(
@@ -144,7 +146,7 @@ fn as_read(mut recorded: StoreLocation, source: &Source) -> Result<StoreLocation
 
 /// Loads the backup `number` of a zone with a store into `work`, as the root of a volume that is only read.
 #[cfg(feature = "cluster")]
-pub(super) fn zone(source: &Source, number: u64, work: &Path, advice: &str) -> Result<Loaded> {
+pub(super) fn zone(source: &Source, listing: &Listing, number: u64, work: &Path, advice: &str) -> Result<Loaded> {
     use nexus_zone::cluster::store::records::{OBJECTS, Object};
 
     use crate::config::{Drivers, MetastoreKind, ObjectStoreKind, parse_compression};
@@ -153,7 +155,7 @@ pub(super) fn zone(source: &Source, number: u64, work: &Path, advice: &str) -> R
 
     let layout = Layout::of(work);
     let unreadable = |error| source.unreadable(error, advice);
-    let header = source.repository.read(number, nexus_zone::backup::read_header).map_err(unreadable)?;
+    let header = source.repository.header(number).map_err(unreadable)?;
     let setting = Manifest::of(&header).map_err(unreadable)?.setting;
     let mut location = source.location.clone();
     location.coding.compression =
@@ -167,7 +169,7 @@ pub(super) fn zone(source: &Source, number: u64, work: &Path, advice: &str) -> R
         let disk = Arc::new(RealDisk::new());
         disk.create_dir_all(&layout.meta)?;
         let image = RedbMetastore::open_or_create(disk, &layout.root_meta, RedbOptions::default())?;
-        manifest::load(&source.repository, number, &image)?;
+        manifest::load(&source.repository, listing, number, &image)?;
         let keys = OBJECTS.key(0)..OBJECTS.key(u64::MAX);
         image.snapshot()?.try_scan(Table::Sys, keys.start.as_bytes(), keys.end.as_bytes(), &mut |key, value| {
             let id = BlobId(OBJECTS.number(key).unwrap_or_default());

@@ -3,8 +3,10 @@
 //! The volume is assembled in `restoring/` inside the data directory, where no mount takes it for a volume. Its files
 //! then move up one level, `FORMAT` last.
 
+mod keys;
 mod load;
 mod source;
+mod versions;
 mod view;
 
 use std::fs;
@@ -19,7 +21,9 @@ use nexus_kernel::fs::FsOptions;
 use nexus_kernel::util::text::{Printable, printable};
 use nexus_kernel::{BlobId, Clock, ObjectStore, StoreId, SystemClock, Timestamp, ZoneIndex, block_on};
 
+pub use self::keys::{KeyRole, KeyUsage, key_usage};
 pub use self::source::list_backups;
+pub use self::versions::{FileVersion, FileVersions, list_versions};
 pub use self::view::{PreparedView, prepare_view, remove_view};
 
 use self::load::{BackedUpZone, Loaded};
@@ -31,8 +35,8 @@ use super::backup::clock::BackupClock;
 use super::backup::listing::{BackupChoice, Listing};
 use super::backup::lost_files;
 use super::backup::remote::backup_store;
+use super::backup::remote::checks::save_findings;
 use super::backup::remote::history::{History, KEEP_FILE, Keep};
-use super::backup::remote::sections::intact;
 use super::backup::repository::BackupRepository;
 use super::backup::retention::{NextIds, UNKNOWN_IDS};
 use super::data_dir::{DataDir, Found, Layout, id_text};
@@ -64,7 +68,7 @@ pub struct Restored {
 #[non_exhaustive]
 pub struct RestoreOptions {
     /// If the newest backup of the metadata is damaged, takes the newest intact one. If there is none, leaves out the
-    /// zones that the damage affects. The restored volume deletes what was left out after a week.
+    /// zones that the damage affects. What was left out stays in the store for at least a week.
     pub salvage: bool,
     /// Takes an earlier backup. The later ones stay.
     #[doc(hidden)]
@@ -115,14 +119,15 @@ fn restore_into(
     let repository = source.repository.clone();
     let failed = |error| source.failed(error);
     let advice = if options.salvage { "" } else { "--salvage restores what is still intact" };
-    let mut listing = source.listing(advice)?;
+    let listing = source.listing(advice)?;
     let wanted = listing.choose(options.at).map_err(|why| source.refused(why))?;
     let mut chosen = wanted;
     if options.salvage {
         progress("verifying the backups");
-        let intact = intact(&repository, &listing.numbers).map_err(failed)?;
-        chosen = intact.iter().copied().rfind(|number| *number <= wanted).unwrap_or(wanted);
-        listing.backups.retain(|backup| intact.contains(&backup.number));
+        let findings = listing.links(&repository).and_then(|links| listing.findings(&repository, &links, true));
+        let findings = findings.map_err(failed)?;
+        let mut candidates = listing.backups.iter().map(|backup| backup.number).chain([wanted]);
+        chosen = candidates.rfind(|number| *number <= wanted && !findings.is_broken(*number)).unwrap_or(wanted);
     }
     let loaded = load::volume(&source, &listing, chosen, options, work, advice)?;
     prepare_takeover(&source, &listing, &loaded, progress)?;
@@ -282,6 +287,7 @@ fn prepare_takeover(source: &Source, listing: &Listing, loaded: &Loaded, progres
         let next_ids = NextIds { blob: first_id, copy: source.repository.next_copy()? };
         let history = History::after_takeover(Some(listing), next_ids, now);
         history.save(work)?;
+        save_findings(work, &history.findings)?;
         record_last_number(&layout.last_backup, history.head)?;
         if !work.join(KEEP_FILE).exists() {
             Keep::NEWEST.write(work)?;

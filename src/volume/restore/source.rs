@@ -10,14 +10,15 @@ use nexus_kernel::util::text::printable;
 
 use crate::config::{Config, StoreLocation};
 use crate::error::{Error, Result};
-use crate::volume::backup::listing::{ListedBackup, Listing};
+use crate::volume::backup::listing::{JudgedBackup, Listing};
 use crate::volume::backup::repository::{BackupRepository, is_damage};
 use crate::volume::data_dir::{FORMAT, id_text};
 use crate::volume::stores::cloud;
 
 /// Lists the backups in the store `config.cloud`, oldest first.
-pub fn list_backups(config: &Config) -> Result<Vec<ListedBackup>> {
-    Ok(Source::open(config, &std::env::temp_dir())?.listing("")?.backups)
+pub fn list_backups(config: &Config) -> Result<Vec<JudgedBackup>> {
+    let source = Source::open(config, &std::env::temp_dir())?;
+    source.listing("")?.judge(&source.repository).map_err(|error| source.failed(error))
 }
 
 pub(super) struct Source {

@@ -13,9 +13,11 @@ use super::source::Source;
 use crate::config::{Config, KeySource, StoreLocation};
 use crate::error::{Error, Result};
 use crate::volume::atomic_file::{create_private_dir, write_atomically};
+use crate::volume::backup::chains::Dependencies;
 use crate::volume::backup::clock::to_ms;
 use crate::volume::backup::listing::{BackupChoice, ListedBackup, Listing};
 use crate::volume::backup::remote::backup_store;
+use crate::volume::backup::verdict::{Findings, is_backup};
 use crate::volume::backup_view::{ShownBackup, ViewRecord};
 use crate::volume::data_dir::{DataDir, Layout, random_u64};
 use crate::volume::stores::{StoreList, cloud};
@@ -77,6 +79,12 @@ fn fill(config: &Config, at: Option<BackupChoice>, data: &Path) -> Result<Prepar
     }
     let backup =
         listing.entry(number).unwrap_or(ListedBackup { number, time_ms: to_ms(header.taken), is_complete: true });
+    // Its chain has just been read.
+    let mut losses = Dependencies::of(&listing.header).map_err(|error| source.failed(error))?.losses;
+    losses.retain(|id, _| !is_backup(*id));
+    if let Some(cause) = (Findings { losses, ..Findings::default() }).verdict(backup.number, true).cause() {
+        notes.push(format!("it may lack content, because {cause}: `nexus-fuse fsck --deep` lists the files"));
+    }
     let zones = zones.into_iter().filter(|zone| zone.header.inodes > 0).map(|zone| zone.path).collect();
     let record = ViewRecord { shown: ShownBackup { url: source.location.url.to_string(), backup }, zones };
     let written = encode(&record).and_then(|bytes| write_atomically(&Layout::of(data).view(), &bytes));
@@ -88,7 +96,7 @@ fn fill(config: &Config, at: Option<BackupChoice>, data: &Path) -> Result<Prepar
 fn load_any(source: &Source, listing: &Listing, number: u64, at: Option<BackupChoice>, data: &Path) -> Result<Loaded> {
     #[cfg(feature = "cluster")]
     if crate::volume::backup::manifest::is_of_zone(&listing.header) {
-        return load::zone(source, number, data, ADVICE);
+        return load::zone(source, listing, number, data, ADVICE);
     }
     let options = RestoreOptions { at, ..RestoreOptions::default() };
     let loaded = load::volume(source, listing, number, options, data, ADVICE)?;

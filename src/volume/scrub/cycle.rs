@@ -174,7 +174,7 @@ impl Cycle {
         };
         let start = if blob.id == from { offset } else { 0 };
         let end = start.saturating_add(step_bytes);
-        let verification = match holders.get(holder).ok_or(Error::Invalid)?.scrub(blob.id, start..end) {
+        let verification = match holders.get(holder).ok_or(Error::Invalid)?.scrub_unless_archived(blob.id, start..end) {
             Ok(verification) => verification,
             Err(error) => {
                 // A blob that always fails must not keep the others from being verified.

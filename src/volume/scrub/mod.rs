@@ -5,7 +5,7 @@ mod cycle;
 mod health;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use nexus_content::Scrubbed;
@@ -18,6 +18,7 @@ use self::backups::BackupCycle;
 use self::cycle::{Cycle, Place};
 pub(super) use self::health::conditions;
 use super::backup::remote::Backups;
+use super::backup::remote::scrub::RetiredContent;
 use super::engine::Engine;
 use super::zones::ZoneManager;
 
@@ -82,6 +83,7 @@ struct Shared {
     engine: Arc<Engine>,
     zones: Arc<ZoneManager>,
     policy: Arc<Mutex<VerifyPolicy>>,
+    backups: OnceLock<Arc<Backups>>,
 }
 
 /// When the next round of repairs is due.
@@ -98,7 +100,7 @@ struct RepairSchedule {
 
 impl Scrubber {
     pub fn new(engine: Arc<Engine>, zones: Arc<ZoneManager>) -> Scrubber {
-        let shared = Arc::new(Shared { engine, zones, policy: Arc::default() });
+        let shared = Arc::new(Shared { engine, zones, policy: Arc::default(), backups: OnceLock::new() });
         Scrubber { thread: Mutex::new(None), backups_thread: Mutex::new(None), shared }
     }
 
@@ -112,6 +114,7 @@ impl Scrubber {
     /// Starts the thread that verifies the backups.
     pub fn start_on_backups(&self, backups: Option<Arc<Backups>>) -> Result<()> {
         if let Some(backups) = backups {
+            self.shared.backups.get_or_init(|| backups.clone());
             let Shared { engine, policy, .. } = &*self.shared;
             let path = engine.path().join("scrub.backups");
             let cycle = BackupCycle { backups, policy: policy.clone(), clock: engine.clock.clone(), path };
@@ -137,18 +140,22 @@ impl Scrubber {
     }
 
     /// Verifies the next batch of blobs with ids above `after`, as fast as possible.
-    pub fn step(&self, after: BlobId) -> Result<Scrubbed> {
+    pub fn step(&self, after: BlobId, backups: Option<Arc<Backups>>) -> Result<Scrubbed> {
         let mut scrubbed = scrub_step(
             &[
                 &self.shared.engine.integrity(),
                 &self.shared.zones.replica_integrity(),
                 self.shared.zones.stored_objects(),
+                &RetiredContent(backups.clone()),
             ],
             after,
             STEP_BYTES,
         )?;
         if scrubbed.after.is_none() {
-            scrubbed.damage.extend(self.shared.zones.find_lost_objects()?);
+            scrubbed.damage.extend(self.shared.zones.scrub_backups()?);
+            if let Some(backups) = backups {
+                scrubbed.damage.extend(backups.loss_after_scrub()?);
+            }
         }
         Ok(scrubbed)
     }
@@ -159,8 +166,6 @@ impl Shared {
         let own = self.engine.integrity();
         let replicas = self.zones.replica_integrity();
         let objects = self.zones.objects_to_scrub();
-        // Listing the objects takes the job of scrubbing them, which the local cycle must not do.
-        let holders: [&[&dyn Scrubbable]; 2] = [&[&own, &replicas], &[&own, &replicas, &objects]];
         let mut cycles =
             [Place::Local, Place::Remote].map(|place| Cycle::load(place, self.engine.path(), self.now_s()));
         let mut repairs =
@@ -170,6 +175,9 @@ impl Shared {
             self.repair_if_due(&mut repairs, stop);
             let policy = *self.policy.lock();
             pause = TICK;
+            let retired = RetiredContent(self.backups.get().cloned());
+            // Listing the objects takes the job of scrubbing them, which the local cycle must not do.
+            let holders: [&[&dyn Scrubbable]; 2] = [&[&own, &replicas], &[&own, &replicas, &objects, &retired]];
             for (cycle, holders) in cycles.iter_mut().zip(holders) {
                 if let Some(wait) = cycle.advance(holders, &policy, self.now_s()) {
                     pause = pause.min(wait);

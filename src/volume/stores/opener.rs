@@ -12,6 +12,7 @@ use super::cloud::Connector;
 use super::list::StoreList;
 use super::opened::{Access, check_local};
 use super::unclaimed;
+use crate::config::compression_name;
 use crate::config::last_mount::{LastMount, StoreFlag};
 use crate::config::{ByteSize, Config, DEFAULT_STORE_CACHE, ObjectStoreKind, fsync_name};
 use crate::error::{Error, Result};
@@ -60,6 +61,9 @@ impl StoreOpener {
                     self.list.set_limits(StoreId(0), limits)?;
                 }
                 let opened = self.connector.open_default(dir, limits, self.access(!dir.is_finished()))?;
+                if self.is_writable && dir.is_finished() {
+                    self.warnings.extend(record_service(dir, config, opened.away.is_none()));
+                }
                 self.warnings.extend(opened.away);
                 Ok(opened.objects)
             }
@@ -101,10 +105,28 @@ impl StoreOpener {
     }
 }
 
+/// Saves a new endpoint or region of the default store if it `is_claimed` there, and says what the next mount will use.
+fn record_service(dir: &DataDir, config: &Config, is_claimed: bool) -> Option<String> {
+    let recorded = dir.identity().cloud.as_ref()?;
+    let endpoint = config.endpoint.clone().or_else(|| recorded.endpoint.clone());
+    let region = config.region.clone().or_else(|| recorded.region.clone());
+    let what = match (endpoint != recorded.endpoint, region != recorded.region) {
+        (true, _) => "--endpoint",
+        (false, true) => "--region",
+        (false, false) => return None,
+    };
+    let why = match is_claimed.then(|| dir.format().set_service(endpoint, region)) {
+        Some(Ok(())) => return Some(format!("the new {what} is saved, and later mounts use it too")),
+        Some(Err(error)) => error.to_string(),
+        None => "the store could not be claimed there".to_owned(),
+    };
+    Some(format!("the new {what} is not saved, so give it to the next mount too: {why}"))
+}
+
 /// Records the default store's settings for the next mount, and returns a warning for each that this one has dropped.
 fn record_settings(dir: &DataDir, config: &Config) -> Result<Vec<String>> {
     let fsync = if config.store_fsync == FsyncLevel::Local { FsyncLevel::Local } else { FsyncLevel::Remote };
-    let flags = [
+    let mut flags = vec![
         StoreFlag::backup(config.store_backup),
         StoreFlag {
             name: "--store-fsync",
@@ -117,6 +139,14 @@ fn record_settings(dir: &DataDir, config: &Config) -> Result<Vec<String>> {
             default: ByteSize(DEFAULT_STORE_CACHE).to_string(),
         },
     ];
+    if let Some(coding) = dir.identity().cloud.as_ref().map(|location| &location.coding) {
+        let value = compression_name(config.store_compression.unwrap_or(coding.compression));
+        flags.push(StoreFlag { name: "--store-compression", value, default: compression_name(coding.compression) });
+        if let Some(key) = &coding.key {
+            let value = config.store_key.as_ref().unwrap_or(&key.source).to_string();
+            flags.push(StoreFlag { name: "--store-key", value, default: key.source.to_string() });
+        }
+    }
     let last = LastMount::read(dir.path()).map_err(|error| Error::io("load the store's settings", error))?;
     // A volume on a full disk must still mount.
     let unsaved =

@@ -93,7 +93,7 @@ impl ZoneManager {
         Ok(())
     }
 
-    pub fn find_lost_objects(&self) -> Result<Vec<String>> {
+    pub fn scrub_backups(&self) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
 

@@ -287,8 +287,8 @@ impl ZoneManager {
     }
 
     /// Describes the content that the zones' earlier backups have lost.
-    pub(super) fn find_lost_objects(&self) -> KernelResult<Vec<String>> {
-        self.deps.stores.find_lost_objects()
+    pub(super) fn scrub_backups(&self) -> KernelResult<Vec<String>> {
+        self.deps.stores.scrub_backups()
     }
 
     /// The bytes of a zone's files that its store lacks. With `upload`, waits until there are none.

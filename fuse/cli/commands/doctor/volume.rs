@@ -141,7 +141,8 @@ fn running(status: &Status) -> Vec<Finding> {
 }
 
 const FREE_SPACE: &str = "free space on the disk of the data directory: remove files or snapshots and run \
-    `nexus-fuse gc`, or drop cached content with `nexus-fuse evict`";
+    `nexus-fuse gc`, or drop cached content with `nexus-fuse evict`. Unless --keep-backups is set, `gc` also drops all \
+    backups but the newest";
 
 fn space(&SpaceStatus { total_bytes, available_bytes }: &SpaceStatus) -> Finding {
     let message = format!("{} available of {}", size(available_bytes), size(total_bytes));
@@ -174,8 +175,10 @@ fn backup(backup: Option<&BackupStatus>) -> Finding {
 fn explain(condition: &Condition) -> Finding {
     let (check, mut fix) = remedy(condition.kind);
     // A bucket's own settings are corrected in the same way, whoever uses it.
-    let is_bucket_setting =
-        matches!(condition.kind, ConditionKind::StoreRefusesDeletions | ConditionKind::StoreKeepsVersions);
+    let is_bucket_setting = matches!(
+        condition.kind,
+        ConditionKind::StoreRefusesDeletions | ConditionKind::StoreKeepsVersions | ConditionKind::StoreHasArchived
+    );
     if condition.zone.is_some() && check == "stores" && !is_bucket_setting {
         fix = "see `nexus-fuse zone store ZONE`, and the daemon's log on a member with access";
     }
@@ -199,6 +202,10 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
         StoreFenced => ("stores", "take the store back as the message says, or use the copy that has claimed it"),
         StoreUnclaimed => ("stores", "claim the store once the original volume is gone, or migrate its content away"),
         BackupContentLost => ("stores", "put the missing objects back, or wait until those backups expire"),
+        BackupsDropped => ("backup", "enlarge the store, or set --keep-backups so that none is dropped early"),
+        StoreHasArchived => {
+            ("stores", "restore the objects with the provider's tools, and remove the rule that archives")
+        }
         BackupSetting => ("stores", "correct the clock or the setting that the message names"),
         StoreBehind => ("stores", "check the store and its --upload-limit; `nexus-fuse flush` waits for the uploads"),
         AttachmentNotMounted => {

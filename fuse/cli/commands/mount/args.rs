@@ -6,6 +6,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches};
 use nexus::Settings;
 use nexus::backup::BackupChoice;
+use nexus::backup::KeepPolicy;
 use nexus::config::input::{self, HostPort};
 use nexus::config::{KEEP_BACKUPS, StoreUrl};
 use nexus_client::values::typed_path;
@@ -13,7 +14,7 @@ use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_fuse_transport::Choice;
 
 use crate::args::hidden_mount_flag;
-use crate::backup_args::{AT_HELP, parse_choice, parse_keep_time};
+use crate::backup_args::{AT_HELP, KEEP_HELP, parse_choice};
 use crate::output::PROGRAM;
 use crate::server_args::{SERVER_OPTIONS, ServerArgs, listen_address};
 use crate::volume_args::VolumeArgs;
@@ -32,10 +33,11 @@ pub(super) struct BackupFlags {
     pub from: Option<StoreUrl>,
     #[arg(long, help = AT_HELP, value_name = "TIME|NUMBER", value_parser = parse_choice, requires = "from", help_heading = BACKUP_OPTIONS)]
     pub at: Option<BackupChoice>,
-    /// How long the store keeps earlier backups and their content, such as 12h or 30d; 0 keeps only the newest. Saved
-    /// with the volume [default: for a new volume a day, within a size limit and until `gc`]
-    #[arg(long, value_name = "TIME", value_parser = parse_keep_time, help_heading = BACKUP_OPTIONS)]
-    pub keep_backups: Option<u64>,
+    #[arg(help = format!(
+        "{KEEP_HELP}. Saved with the volume [default: for a new volume a day, within a size limit and until `gc`]"
+    ))]
+    #[arg(long, value_name = "TIME", value_parser = KeepPolicy::parse, help_heading = BACKUP_OPTIONS)]
+    pub keep_backups: Option<KeepPolicy>,
 }
 
 /// Which arguments of `mount` were given, so that a remote mount can refuse those that it would ignore.
@@ -291,7 +293,7 @@ impl MountArgs {
         options.extend(self.transport.map(|choice| format!("transport={choice}")));
         options.extend(self.listen.map(|address| format!("listen={address}")));
         options.extend(self.advertise.iter().map(|address| format!("advertise={address}")));
-        options.extend(self.remote.backup.keep_backups.map(|seconds| format!("{KEEP_BACKUPS}{seconds}")));
+        options.extend(self.remote.backup.keep_backups.iter().map(|keep| format!("{KEEP_BACKUPS}{}", keep.encode())));
         options.extend(self.http.map(|address| format!("http={address}")));
         options.extend(self.principal.iter().map(|principal| format!("as={principal}")));
         options.join(",")

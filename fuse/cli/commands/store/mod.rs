@@ -3,6 +3,7 @@
 mod add;
 mod claim;
 mod common;
+mod keys;
 mod ls;
 mod rm;
 mod set;
@@ -39,6 +40,7 @@ pub fn run(args: &StoreArgs) -> CommandResult {
         StoreCommand::Add(args) => add::run(args),
         StoreCommand::Set(args) => set::run(args),
         StoreCommand::Claim(args) => claim::run(args),
+        StoreCommand::Keys(args) => keys::run(args),
         StoreCommand::Ls(args) => ls::run(args),
         StoreCommand::Rm(args) => rm::run(args),
     }
@@ -50,6 +52,7 @@ enum StoreCommand {
     Add(add::AddArgs),
     Set(set::SetArgs),
     Claim(claim::ClaimArgs),
+    Keys(keys::KeysArgs),
     Ls(ls::LsArgs),
     Rm(rm::RmArgs),
 }

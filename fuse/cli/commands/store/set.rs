@@ -3,13 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus::backup::KeepPolicy;
 use nexus_client::find;
 use nexus_control::{BackupRequest, Request, calls};
 use nexus_errors::{CodedResult, Context, error};
 
 use super::common::{TIMEOUT, describe_limits, limits_of};
 use crate::args::LimitArgs;
-use crate::backup_args::parse_keep_time;
+use crate::backup_args::KEEP_HELP;
 use crate::commands::attach;
 use crate::commands::flush::flush_all;
 use crate::commands::zone::store::show::kept_backups;
@@ -27,6 +28,7 @@ Examples:
   nexus-fuse store set default --max-requests 4
   nexus-fuse store set archive --upload-limit none
   nexus-fuse store set default --keep-backups 30d
+  nexus-fuse store set default --keep-backups 2d,daily:90d,monthly:730d
   nexus-fuse store set archive --backups    # for a volume that was created without --store
 
 Takes effect at once, even for queued requests, and is saved for later mounts. Limits that you do
@@ -43,9 +45,8 @@ pub struct SetArgs {
     limits: LimitArgs,
     #[arg(long, help = BACKUPS_HELP)]
     backups: bool,
-    /// How long the store keeps earlier backups and their content, such as 12h or 30d; 0 keeps only the newest
-    #[arg(long, value_name = "TIME", value_parser = parse_keep_time)]
-    keep_backups: Option<u64>,
+    #[arg(long, help = KEEP_HELP, value_name = "TIME", value_parser = KeepPolicy::parse)]
+    keep_backups: Option<KeepPolicy>,
     /// A mount point, data directory or volume name [default: the default volume, else the nearest mount]
     #[arg(long, value_name = "VOLUME")]
     mount: Option<PathBuf>,
@@ -57,9 +58,11 @@ pub fn run(args: &SetArgs) -> CommandResult {
     if args.backups {
         lines.push(begin_backups(&find::by_name(args.mount.as_deref(), None)?, &args.name)?);
     }
-    if let Some(keep_sec) = args.keep_backups {
-        find::by_name(args.mount.as_deref(), None)?.send(BackupRequest::Keep { name: args.name.clone(), keep_sec })?;
-        lines.push(format!("store {}: {}", args.name, kept_backups(keep_sec)));
+    if let Some(keep) = &args.keep_backups {
+        let request =
+            BackupRequest::Keep { name: args.name.clone(), keep_sec: keep.keep_seconds(), keep_tiers: keep.tiers() };
+        find::by_name(args.mount.as_deref(), None)?.send(request)?;
+        lines.push(format!("store {}: {}", args.name, kept_backups(keep.keep_seconds(), &keep.tiers())));
     }
     if !args.limits.change().is_empty() {
         lines.push(set_limits(args)?);

@@ -31,7 +31,8 @@ use nexus_zone::{LocalZone, Wal};
 use parking_lot::Mutex;
 
 use super::chain_state::{Chain, load_state, save_state};
-use super::repository::{BackupRepository, chain_of, write_file};
+use super::chains::chain_of;
+use super::repository::{BackupRepository, write_file};
 use crate::volume::atomic_file::write_atomically;
 use crate::volume::data_dir::{FORMAT, Layout};
 
@@ -261,7 +262,7 @@ pub(crate) fn verify(layout: &Layout) -> Result<()> {
 
 fn verify_all(repository: &BackupRepository) -> Result<()> {
     let Some(newest) = repository.numbers()?.last().copied() else { return Ok(()) };
-    let (copies, _) = chain_of(repository, newest)?;
+    let copies = chain_of(repository, &[], newest)?.numbers;
     copies
         .into_iter()
         .try_for_each(|number| nexus_zone::backup::verify(&mut BufReader::new(repository.open(number)?)).map(drop))

@@ -16,7 +16,7 @@ use nexus_zone::Wal;
 use nexus_zone::backup::apply;
 
 use super::{applied_of, open_repository};
-use crate::volume::backup::repository::chain_of;
+use crate::volume::backup::chains::{LoadedChain, chain_of};
 use crate::volume::data_dir::Layout;
 
 /// A damaged metastore that can be rebuilt.
@@ -51,7 +51,7 @@ pub(crate) fn damage(layout: &Layout) -> Result<Option<Damage>> {
     }
     let repository = open_repository(layout)?;
     let Some(newest) = repository.numbers()?.last().copied() else { return Err(error) };
-    let (copies, header) = chain_of(&repository, newest)?;
+    let LoadedChain { numbers: copies, header, .. } = chain_of(&repository, &[], newest)?;
     let Some(applied) = applied_of(&header) else { return Err(error) };
     let first = Wal::first_of(&RealDisk::new(), &layout.log)?;
     let is_whole = first.is_some_and(|first| first.0 <= applied.0 + 1);

@@ -151,6 +151,22 @@ impl ChunkHashes {
     }
 }
 
+/// Reads a section to its end.
+pub(crate) fn skip_section(section: &mut dyn Read) -> Result<()> {
+    let mut skip = || {
+        number(section)?;
+        loop {
+            let bytes = number(section)?;
+            number(section)?;
+            if bytes == 0 {
+                return number(section).map(drop);
+            }
+            io::copy(&mut section.take(bytes), &mut io::sink())?;
+        }
+    };
+    skip().map_err(|_: io::Error| damaged())
+}
+
 fn number(from: &mut dyn Read) -> io::Result<u64> {
     let mut bytes = [0; 8];
     from.read_exact(&mut bytes)?;

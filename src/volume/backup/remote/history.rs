@@ -5,60 +5,59 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::time::Duration;
 
 use nexus_kernel::util::state_file;
 use nexus_kernel::{BlobId, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::volume::atomic_file::write_atomically;
+use crate::volume::backup::chains::{Dependencies, Expected, Span};
 use crate::volume::backup::clock::Moment;
 use crate::volume::backup::index::{decode_hashed, encode_hashed};
 use crate::volume::backup::listing::Listing;
+use crate::volume::backup::policy::{DAY_S, KeepPolicy, MAX_BACKUPS};
 use crate::volume::backup::retention::{Kept, NextIds, Retention, Retired, Takeover};
+use crate::volume::backup::verdict::{Findings, Verdict};
 
 /// The file with the record.
 pub const FILE: &str = "backup.history";
-/// The file with the setting: `default`, or a number of seconds.
+/// The file with the setting: `default`, or an encoded [`KeepPolicy`].
 pub const KEEP_FILE: &str = "backup.keep";
-const DEFAULT_TIME: Duration = Duration::from_secs(24 * 3600);
 /// The default keeps at least this many bytes of earlier backups.
 const MIN_CAP_BYTES: u64 = 10 << 30;
-/// Every backup lists the kept ones, so they are thinned beyond this number.
-const MAX_BACKUPS: usize = 2000;
 
 /// How long earlier backups stay.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Keep {
-    /// A day, within a cap in bytes, and until an explicit `gc`.
+    /// A day, within a cap in bytes, and until an explicit `gc` or a full store.
     Default,
-    /// The time that the user has set.
-    For(Duration),
+    /// What the user has set.
+    Chosen(KeepPolicy),
 }
 
 impl Keep {
     /// Only the newest backup, as in a volume of an earlier release.
-    pub const NEWEST: Keep = Keep::For(Duration::ZERO);
+    pub const NEWEST: Keep = Keep::Chosen(KeepPolicy::NEWEST);
 
     pub fn read(data: &Path) -> std::io::Result<Option<Keep>> {
-        state_file::read(&data.join(KEEP_FILE), |bytes| match String::from_utf8_lossy(bytes).strip_suffix('\n') {
-            Some("default") => Ok(Keep::Default),
-            line => line.unwrap_or_default().parse().map(|seconds| Keep::For(Duration::from_secs(seconds))),
+        state_file::read_text(&data.join(KEEP_FILE), |text| match text.strip_suffix('\n')? {
+            "default" => Some(Keep::Default),
+            line => KeepPolicy::decode(line).map(Keep::Chosen),
         })
     }
 
-    pub fn write(self, data: &Path) -> Result<()> {
+    pub fn write(&self, data: &Path) -> Result<()> {
         let text = match self {
-            Keep::Default => "default\n".to_owned(),
-            Keep::For(time) => format!("{}\n", time.as_secs()),
+            Keep::Default => "default".to_owned(),
+            Keep::Chosen(policy) => policy.encode(),
         };
-        write_atomically(&data.join(KEEP_FILE), text.as_bytes())
+        write_atomically(&data.join(KEEP_FILE), format!("{text}\n").as_bytes())
     }
 
-    pub fn time(self) -> Duration {
+    pub fn policy(&self) -> KeepPolicy {
         match self {
-            Keep::Default => DEFAULT_TIME,
-            Keep::For(time) => time,
+            Keep::Default => KeepPolicy::all_for(DAY_S),
+            Keep::Chosen(policy) => policy.clone(),
         }
     }
 }
@@ -72,6 +71,9 @@ pub struct History {
     pub head: u64,
     /// When it was saved.
     pub moment: Option<Moment>,
+    /// What checks have found. It has a file of its own, since earlier releases read this one.
+    #[serde(skip)]
+    pub findings: Findings,
     /// Whether it has been compared with the store.
     #[serde(skip)]
     pub is_current: bool,
@@ -106,6 +108,10 @@ impl History {
         let mut history = History { moment: Some(now), ..History::default() };
         history.catch_up(listing, next_ids, now);
         history.begin_takeover(next_ids, now);
+        if let Some(listing) = listing {
+            history.findings =
+                Findings::inherited(Dependencies::of(&listing.header).unwrap_or_default().losses, history.head);
+        }
         history
     }
 
@@ -117,8 +123,12 @@ impl History {
     /// Adds the backups that the store lists and the record lacks.
     pub fn catch_up(&mut self, listing: Option<&Listing>, next_ids: NextIds, now: Moment) {
         if let Some(listing) = listing {
-            let chain_start = self.chain_start();
+            let mut chain_start = self.chain_start();
+            let spans = Dependencies::of(&listing.header).unwrap_or_default().spans;
             for listed in listing.backups.iter().filter(|listed| listed.number > self.head) {
+                if let Some(span) = spans.iter().rfind(|span| span.first <= listed.number) {
+                    chain_start = chain_start.max(span.first);
+                }
                 let known = Kept { chain_start, next_ids, ..Kept::unknown(listed.number) };
                 let backup = Kept { time_ms: listed.time_ms, is_complete: listed.is_complete, ..known };
                 self.retention.push(backup, now.elapsed_ms);
@@ -138,8 +148,32 @@ impl History {
         self.retention.backups.last().map_or(0, |last| last.chain_start)
     }
 
+    /// The chains, as far as kept backups or the newest one need them.
+    pub fn spans(&self) -> Vec<Span> {
+        let mut ends = BTreeMap::from_iter(self.retention.backups.iter().map(|kept| (kept.chain_start, kept.number)));
+        ends.insert(self.chain_start(), self.head);
+        let known = ends.into_iter().filter(|(first, last)| (1..=*last).contains(first));
+        known.map(|(first, last)| Span { first, last, count: last - first + 1 }).collect()
+    }
+
+    /// What the store must have.
+    pub fn expected(&self) -> Expected {
+        let mut kept = Vec::from_iter(self.retention.backups.iter().map(|backup| backup.number));
+        kept.extend(Some(self.head).filter(|head| kept.last().is_some_and(|last| last < head)));
+        let spans = self.spans();
+        let newest = spans.last().filter(|span| span.last == self.head);
+        Expected { kept, newest_chain: newest.into_iter().flat_map(|span| span.first..=span.last).collect(), spans }
+    }
+
+    /// The backups of `retention` that no limit may expire.
+    pub fn protect(&self, retention: &mut Retention, keep: &Keep, elapsed_ms: u64) -> BTreeSet<u64> {
+        // The default's limits in bytes come before any tier.
+        let policy = if *keep == Keep::Default { KeepPolicy::NEWEST } else { keep.policy() };
+        retention.protect(&policy, &|kept| self.findings.verdict(kept.number, true) == Verdict::Complete, elapsed_ms)
+    }
+
     /// What stays once the next backup is stored. That has no entry if its state is unchanged.
-    pub fn plan(&self, next: Option<Kept>, keep: Keep, elapsed_ms: u64) -> Retention {
+    pub fn plan(&self, next: Option<Kept>, keep: &Keep, elapsed_ms: u64) -> Retention {
         let mut retention = self.retention.clone();
         if let Some(mut next) = next {
             if self.is_last_transient
@@ -151,11 +185,12 @@ impl History {
             }
             retention.push(next, elapsed_ms);
         }
-        retention.expire(keep.time(), elapsed_ms);
-        if keep == Keep::Default {
-            retention.cap_bytes(MIN_CAP_BYTES, &self.retired);
+        let protected = self.protect(&mut retention, keep, elapsed_ms);
+        retention.expire(keep.policy().time_for_all(), &protected, elapsed_ms);
+        if *keep == Keep::Default {
+            retention.cap_bytes(MIN_CAP_BYTES, &protected, &self.retired);
         }
-        retention.thin(MAX_BACKUPS, elapsed_ms);
+        retention.thin(MAX_BACKUPS as usize, &protected, elapsed_ms);
         retention
     }
 
@@ -173,6 +208,7 @@ impl History {
         self.last_seen.extend(died.iter().map(|blob| (*blob, self.head)));
         self.retention = retention;
         self.head = number;
+        self.findings.tidy(&self.retention);
         if blobs.is_none() {
             self.last_unknown = number;
         }
@@ -196,5 +232,46 @@ impl History {
         }
         self.retired.retain(|id, object| self.retention.needs_object(*id, object.last_backup));
         unused.iter().filter(|id| !self.retired.contains_key(id)).copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_MS: u64 = 3_600_000;
+    const DAY_MS: u64 = 24 * HOUR_MS;
+
+    /// Makes a backup at each interval, and returns the ages of those that are left.
+    fn ages_after(policy: &str, days: u64, interval_ms: u64) -> Vec<u64> {
+        let keep = Keep::Chosen(KeepPolicy::parse(policy).unwrap());
+        let mut history = History::default();
+        let count = days * DAY_MS / interval_ms;
+        for number in 1..=count {
+            let now_ms = number * interval_ms;
+            let backup = Kept { time_ms: 1_800_000_000_000 + now_ms.cast_signed(), ..Kept::unknown(number) };
+            history.retention = history.plan(Some(backup), &keep, now_ms);
+        }
+        history.retention.backups.iter().rev().map(|backup| (count - backup.number) * interval_ms).collect()
+    }
+
+    /// The longest time without a backup, up to an age.
+    fn widest_gap(ages: &[u64], days: u64) -> u64 {
+        ages.windows(2).filter(|pair| pair[1] <= days * DAY_MS).map(|pair| pair[1] - pair[0]).max().unwrap()
+    }
+
+    #[test]
+    fn tiers_keep_years_of_backups_without_a_gap() {
+        let ages = ages_after("2d,daily:90d,monthly:730d", 1000, HOUR_MS);
+        assert_eq!([2, 90, 730].map(|days| widest_gap(&ages, days)), [HOUR_MS, DAY_MS, 30 * DAY_MS]);
+        assert!((700..=730).contains(&(ages.last().unwrap() / DAY_MS)), "{ages:?}");
+        assert!((156..=162).contains(&ages.len()), "{} backups", ages.len());
+    }
+
+    #[test]
+    fn thinning_leaves_a_backup_of_each_day() {
+        let ages = ages_after("365d", 400, 3 * HOUR_MS);
+        assert!(ages.len() < 365 * 8 - 400, "{} backups are not thinned", ages.len());
+        assert!(widest_gap(&ages, 365) <= DAY_MS && *ages.last().unwrap() >= 364 * DAY_MS);
     }
 }

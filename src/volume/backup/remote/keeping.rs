@@ -15,20 +15,27 @@ use crate::volume::backup::REQUEST_TIMEOUT;
 use crate::volume::backup::chain_state::{last_number, record_last_number};
 use crate::volume::backup::clock::Moment;
 use crate::volume::backup::listing::{ListedBackup, Listing, put_times_in_order};
+use crate::volume::backup::policy::{KeepPolicy, KeepTier};
 use crate::volume::backup::repository::is_damage;
 use crate::volume::backup::retention::NextIds;
 use crate::volume::data_dir::Layout;
 
 /// What a volume keeps beside its newest backup.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeptSummary {
     /// The number of backups that can be mounted or restored.
     pub count: u64,
     /// The Unix time of the oldest, rounded up so that `--at` finds it.
     pub oldest: Option<i64>,
-    /// How long a backup stays after the next one was made.
+    /// How many of them are known to have lost something.
+    pub damaged: u64,
+    /// The Unix time at which their chains were last checked.
+    pub checked: Option<i64>,
+    /// How long a backup stays after the next one was made, in the longest tier.
     pub keep_seconds: u64,
+    /// Empty for a plain time.
+    pub keep_tiers: Vec<KeepTier>,
     /// Whether that time is the default, which has a cap in bytes and gives way to `gc`.
     pub is_default: bool,
     /// The size of the objects that only backups still need, before compression.
@@ -67,7 +74,10 @@ impl Backups {
         KeptSummary {
             count: listed.len() as u64,
             oldest: listed.first().map(|oldest| oldest.time_ms.saturating_add(999) / 1000),
-            keep_seconds: keep.time().as_secs(),
+            damaged: history.findings.count_damaged(&history.retention),
+            checked: self.checked.lock().map(|time| time.sec),
+            keep_seconds: keep.policy().keep_seconds(),
+            keep_tiers: keep.policy().tiers(),
             is_default: keep == Keep::Default,
             retained_bytes: history.retired.values().map(|object| object.len).sum(),
             dead_bytes: None,
@@ -82,7 +92,15 @@ impl Backups {
 
     /// Sets how long a backup is kept after the next one was made.
     pub fn set_keep_time(&self, time: Duration) -> Result<()> {
-        Keep::For(time).write(&self.parts.dir)?;
+        self.set_keep_policy(KeepPolicy::all_for(time.as_secs()))
+    }
+
+    /// Sets which earlier backups are kept.
+    pub fn set_keep_policy(&self, policy: KeepPolicy) -> Result<()> {
+        if !policy.tiers().is_empty() {
+            self.format.allow_tiers()?;
+        }
+        Keep::Chosen(policy).write(&self.parts.dir)?;
         self.format.allow_earlier_backups()
     }
 
@@ -124,10 +142,7 @@ impl Backups {
     /// Calls `claim`, and from then on keeps all that the other side had stored. New blobs begin at `first_id`.
     pub(crate) fn take_over(&self, first_id: u64, claim: &dyn Fn() -> Result<()>) -> Result<()> {
         // The backup in progress waits for uploads that only the claim can allow.
-        self.is_claim_wanted.store(true, Ordering::SeqCst);
-        let chain = self.lock_chain(&Stop::after(REQUEST_TIMEOUT));
-        self.is_claim_wanted.store(false, Ordering::SeqCst);
-        let mut chain = chain?;
+        let mut chain = self.take_chain()?;
         *chain = Chain::default();
         self.keep_earlier_backups()?;
         let inherit = || {
@@ -135,6 +150,7 @@ impl Backups {
             let next_ids = NextIds { blob: first_id, copy: self.parts.repository.next_copy()? };
             let history = History::after_takeover(listing.as_ref(), next_ids, self.read_clock());
             history.save(&self.parts.dir)?;
+            self.save_findings(&history.findings);
             let path = Layout::of(&self.parts.dir).last_backup;
             record_last_number(&path, history.head.max(last_number(&path)?))?;
             *self.history.lock() = history;
@@ -148,20 +164,16 @@ impl Backups {
         if let Some(zones) = self.shared() {
             zones.forget_listing();
         }
+        *self.checked.lock() = None;
         claimed.and(inherit())
     }
 
-    /// Says why no backup expires, that a clock is wrong, or that earlier backups have lost content.
+    /// Says why no backup expires, or that a clock is wrong.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let unreadable = self.setting().err().map(|error| {
             format!("no backup expires, because {error}: use `nexus-fuse store set STORE --keep-backups TIME`")
         });
         unreadable.into_iter().chain(self.clock.warning()).collect()
-    }
-
-    /// Describes the missing content that only earlier backups need.
-    pub(crate) fn lost_content(&self) -> Option<String> {
-        self.lost_objects.describe(&self.history.lock().retention)
     }
 
     fn setting(&self) -> std::io::Result<Keep> {
@@ -178,7 +190,7 @@ impl Backups {
         match self.setting() {
             Ok(Keep::Default) if occasion == Occasion::Collect => Keep::NEWEST,
             Ok(keep) => keep,
-            Err(_) => Keep::For(Duration::from_secs(u32::MAX.into())),
+            Err(_) => Keep::Chosen(KeepPolicy::all_for(u32::MAX.into())),
         }
     }
 
@@ -194,7 +206,7 @@ impl Backups {
         self.clock.read(self.root.now(), &*self.parts.store.client)
     }
 
-    fn elapsed_ms(&self) -> u64 {
+    pub(super) fn elapsed_ms(&self) -> u64 {
         self.clock.estimate().unwrap_or_default().elapsed_ms
     }
 
@@ -227,7 +239,7 @@ impl Backups {
         let keep = self.keep(occasion);
         let history = self.history.lock();
         self.is_index_outdated.load(Ordering::Relaxed)
-            || history.plan(None, keep, self.elapsed_ms()) != history.retention
+            || history.plan(None, &keep, self.elapsed_ms()) != history.retention
     }
 
     /// The size of the objects that have lost their records, but that no backup has retired yet.
@@ -245,15 +257,26 @@ impl Backups {
     /// Saves the record, and deletes what no kept backup needs. The newest one has none of the `dead` blobs; they are
     /// unknown if it has left a zone as an earlier one has it.
     pub(super) fn release(&self, dead: Option<BTreeSet<BlobId>>) -> Result<()> {
+        let Some(dead) = dead else { return self.delete_unneeded(BTreeSet::new()) };
+        let mut unused = self.not_kept(dead);
+        unused.extend(self.shared().iter().flat_map(|zones| zones.unused_copies()).map(BlobId));
+        let lengths = self.lengths_of_new(&unused);
+        let unneeded = self.history.lock().retire(&unused, &lengths);
+        self.delete_unneeded(unneeded)
+    }
+
+    /// Does as [`Backups::release`] after a backup that has no new state, and so retires nothing.
+    pub(super) fn release_expired(&self) -> Result<()> {
+        let retired = self.history.lock().retired.keys().copied().collect();
+        let mut unused = self.not_kept(retired);
+        let unused_copies = self.shared().map(|zones| zones.unused_copies()).unwrap_or_default();
+        unused.retain(|id| *id > BlobId::BEFORE_CONTENT || unused_copies.contains(&id.0));
+        let unneeded = self.history.lock().retire(&unused, &BTreeMap::new());
+        self.delete_unneeded(unneeded)
+    }
+
+    fn delete_unneeded(&self, mut unneeded: BTreeSet<BlobId>) -> Result<()> {
         let repository = &self.parts.repository;
-        let zones = self.shared();
-        let mut unneeded = BTreeSet::new();
-        if let Some(dead) = dead {
-            let mut unused = self.not_kept(dead);
-            unused.extend(zones.iter().flat_map(|zones| zones.unused_copies()).map(BlobId));
-            let lengths = self.lengths_of_new(&unused);
-            unneeded = self.history.lock().retire(&unused, &lengths);
-        }
         let mut history = self.history.lock();
         history.is_last_transient = false;
         history.moment = self.clock.estimate();
@@ -263,7 +286,7 @@ impl Backups {
         let retention = history.retention.clone();
         drop(history);
         self.content.release_retained(unneeded.split_off(&BlobId::BEFORE_CONTENT));
-        if let Some(zones) = zones {
+        if let Some(zones) = self.shared() {
             zones.delete_copies(repository, &Vec::from_iter(unneeded.iter().map(|id| id.0)));
         }
         // A listing can be expensive, so it waits until a whole chain has expired.

@@ -13,13 +13,16 @@
 //!   numbers of newer ones would go to other files.
 //! - The replicated zones in a backup are no older than the metadata, so each of its mount points has its zone.
 
+pub(crate) mod checks;
 pub(crate) mod checksums;
 pub(crate) mod database;
+pub(crate) mod full_store;
 pub(crate) mod history;
 pub(crate) mod keeping;
 mod live_blobs;
 mod parts;
-mod scrub;
+pub(super) mod schedule;
+pub(crate) mod scrub;
 pub(crate) mod sections;
 mod uploads;
 pub(crate) mod zones;
@@ -36,7 +39,7 @@ use std::time::Duration;
 use nexus_content::{Reclaimer, SegmentStore, ZoneSet};
 use nexus_kernel::model::BlobState;
 use nexus_kernel::ports::metastore::MetaSnapshot;
-use nexus_kernel::util::worker::{Stop, Worker};
+use nexus_kernel::util::worker::Stop;
 use nexus_kernel::{BlobId, ContentStore, Error, Result, StoreId, Timestamp, Zone};
 use nexus_zone::LocalZone;
 use nexus_zone::backup::{Changes, Header};
@@ -47,14 +50,14 @@ pub(crate) use parts::{Parts, STORE_FILE, UNCLAIMED_FILE, backup_store};
 
 use self::checksums::ChecksumBackup;
 use self::database::{DatabaseBackup, Delta};
-use self::history::{History, KEEP_FILE};
+use self::history::{History, KEEP_FILE, Keep};
 use self::live_blobs::{BlobChanges, LiveBlobs};
 use self::uploads::Lag;
 use self::zones::{CopyTimes, SharedZones, ZoneSections};
 use super::chain_state::{Chain, last_number, record_last_number, record_time, recorded_time, save_state};
+use super::chains::{ChainChecker, Dependencies, Depth};
 use super::clock::{BackupClock, Moment, from_ms};
 use super::index::Index;
-use super::lost_objects::LostObjects;
 use super::repository::{BackupRepository, append_section, write_file};
 use super::retention::{Kept, NextIds, Retention};
 use crate::config::{ByteSize, last_mount};
@@ -123,14 +126,25 @@ pub struct Backups {
     history: Mutex<History>,
     /// Changed only while the chain is locked.
     live_blobs: Mutex<LiveBlobs>,
-    lost_objects: LostObjects,
+    checker: ChainChecker,
+    /// When the chains were last checked.
+    checked: Mutex<Option<Timestamp>>,
+    /// Whether the objects have been searched for removed keys. Locked during that search.
+    are_keys_checked: Mutex<bool>,
+    /// The findings have changed since the newest backup, which tells them to other machines.
+    has_news: AtomicBool,
+    has_ballast: AtomicBool,
+    /// Locked while a full store is being freed.
+    freeing: Mutex<()>,
+    times_freed: AtomicU64,
     /// The blob counter when the volume was opened.
     first_blob: u64,
     /// The starts of the kept chains when the others were last deleted.
     swept_chains: Mutex<Option<BTreeSet<u64>>>,
     /// Backups were dropped from the history, and the store still lists them.
     is_index_outdated: AtomicBool,
-    is_claim_wanted: AtomicBool,
+    /// The number of commands to which a backup that waits for uploads must give way.
+    chain_waiters: AtomicUsize,
     /// Locked while a backup is being made.
     chain: Mutex<Chain>,
     newest: Mutex<Option<Timestamp>>,
@@ -140,12 +154,14 @@ pub struct Backups {
     is_outdated: AtomicBool,
     /// The chain in the store is known to be damaged, so a full backup is due although nothing has changed.
     is_damaged: AtomicBool,
+    /// The chain depends on a key that no longer encrypts, so a full backup is due too.
+    has_old_key: AtomicBool,
     /// The number of states taken so far, and the number of the last one that was stored.
     taken: AtomicU64,
     stored: AtomicU64,
     /// The number in the store of the newest backup that this process knows of, or 0.
     last_stored: AtomicU64,
-    /// The number of fsync calls that wait for a backup. While there are any, content is uploaded at once.
+    /// The number of callers that wait for a backup. While there are any, content is uploaded at once.
     urgent: AtomicUsize,
     /// The stores that content is waiting for.
     late: Mutex<BTreeMap<StoreId, Lag>>,
@@ -210,8 +226,12 @@ impl Backups {
         if parts.dir.join(KEEP_FILE).exists() {
             engine.dir.format().allow_earlier_backups()?;
         }
+        if Keep::read(&parts.dir).is_ok_and(|keep| keep.is_some_and(|keep| !keep.policy().tiers().is_empty())) {
+            engine.dir.format().allow_tiers()?;
+        }
         engine.content.retain();
-        let history = History::load(&parts.dir);
+        let mut history = History::load(&parts.dir);
+        history.findings = checks::load_findings(&parts.dir);
         let clock = Arc::<BackupClock>::default();
         if let Some(moment) = history.moment {
             clock.resume(moment);
@@ -235,11 +255,17 @@ impl Backups {
             clock,
             history: Mutex::new(history),
             live_blobs: Mutex::default(),
-            lost_objects: LostObjects::default(),
+            checker: ChainChecker::default(),
+            checked: Mutex::default(),
+            are_keys_checked: Mutex::default(),
+            has_news: AtomicBool::new(false),
+            has_ballast: AtomicBool::new(false),
+            freeing: Mutex::default(),
+            times_freed: AtomicU64::new(0),
             first_blob: engine.content.blobs_made(),
             swept_chains: Mutex::default(),
             is_index_outdated: AtomicBool::new(false),
-            is_claim_wanted: AtomicBool::new(false),
+            chain_waiters: AtomicUsize::new(0),
             root: engine.root.clone(),
             content: engine.content.clone(),
             database,
@@ -251,6 +277,7 @@ impl Backups {
             is_newest,
             is_outdated,
             is_damaged: AtomicBool::new(false),
+            has_old_key: AtomicBool::new(false),
             taken,
             stored,
             last_stored,
@@ -295,6 +322,14 @@ impl Backups {
         self.make_next(&mut chain, stop, Occasion::Regular)
     }
 
+    /// Makes a backup that somebody waits for. Otherwise the last content of a busy volume waits for its segment to fill.
+    pub(super) fn hurry(&self, make: impl FnOnce() -> Result<()>) -> Result<()> {
+        self.urgent.fetch_add(1, Ordering::SeqCst);
+        let made = make();
+        self.urgent.fetch_sub(1, Ordering::SeqCst);
+        made
+    }
+
     /// Ensures that the store has a backup of the current state or a later one. Callers that arrive during a backup
     /// share the next one.
     pub fn ensure(&self) -> Result<()> {
@@ -310,55 +345,43 @@ impl Backups {
 
     fn ensure_within(&self, timeout: Duration) -> Result<()> {
         let before = self.taken.load(Ordering::SeqCst);
-        self.urgent.fetch_add(1, Ordering::SeqCst);
         let stop = Stop::after(timeout);
-        let made = self.lock_chain(&stop).and_then(|mut chain| {
+        let made = self.hurry(|| {
+            let mut chain = self.lock_chain(&stop)?;
             if self.stored.load(Ordering::SeqCst) > before {
-                Ok(())
-            } else {
-                self.make_next(&mut chain, &stop, Occasion::Fsync)
+                return Ok(());
             }
+            self.make_next(&mut chain, &stop, Occasion::Fsync)
         });
-        self.urgent.fetch_sub(1, Ordering::SeqCst);
         made.map_err(|error| match error {
             Error::Interrupted => Error::Unavailable("timed out backing up the metadata to the store".to_owned()),
             error => error,
         })
     }
 
-    /// Starts the thread that makes a backup at this interval, if anything has changed.
-    pub(super) fn start(self: &Arc<Self>, interval: Duration) -> Result<Worker> {
-        let this = self.clone();
-        Worker::spawn_detachable("nexus-backup", move |stop| this.run(interval, stop))
-    }
-
-    fn run(&self, interval: Duration, stop: &Stop) {
-        let mut seen = (None, None, None);
-        while stop.sleep(interval) {
-            let zones = self.shared().map(|zones| zones.position());
-            let now = (self.root.stats().map(|stats| stats.last).ok(), self.files().ok(), zones);
-            if now == seen
-                && !self.is_damaged.load(Ordering::Relaxed)
-                && !self.has_new_garbage()
-                && !self.has_expired(Occasion::Regular)
-                && !self.database.may_have_changed()
-            {
-                continue;
-            }
-            match self.make(stop) {
-                Ok(()) => seen = now,
-                Err(Error::Interrupted) => return,
-                Err(error) => {
-                    // Log only the first failure, since an outage may be long.
-                    if self.failure.lock().replace(error.to_string()).is_none() {
-                        tracing::warn!("the metadata could not be backed up (retrying): {error}");
-                    }
-                }
+    fn make_next(&self, chain: &mut Chain, stop: &Stop, occasion: Occasion) -> Result<()> {
+        loop {
+            match self.make_once(chain, stop, occasion) {
+                Err(_) if !stop.is_due() && self.free_full_store(chain, occasion)? => {}
+                made => return made,
             }
         }
     }
 
-    fn make_next(&self, chain: &mut Chain, stop: &Stop, occasion: Occasion) -> Result<()> {
+    /// Makes sure that the next backup builds on nothing that is missing, or that has an old key.
+    fn prepare(&self, chain: &mut Chain) -> Result<()> {
+        self.compare_with_store()?;
+        if self.checked.lock().is_none() {
+            self.check_chains(Depth::Listing)?;
+        }
+        if self.has_old_key.swap(false, Ordering::Relaxed) {
+            *chain = Chain::default();
+        }
+        Ok(())
+    }
+
+    fn make_once(&self, chain: &mut Chain, stop: &Stop, occasion: Occasion) -> Result<()> {
+        self.prepare(chain)?;
         if self.move_local_content(stop)? > 0 {
             return Err(Error::Interrupted);
         }
@@ -380,14 +403,18 @@ impl Backups {
                         *self.failure.lock() = Some(error.to_string());
                         return Err(error);
                     }
-                    self.drop_damaged()?;
+                    // A zone's backup may have met the damage, which no check has recorded then.
+                    if self.newest_loss().is_none() {
+                        self.check_chains(Depth::NewestChain)?;
+                    }
                     *chain = Chain::default();
-                    return self.make_next(chain, stop, occasion);
+                    return self.make_once(chain, stop, occasion);
                 }
                 self.stored.store(number, Ordering::SeqCst);
                 // An fsync leaves this to the timer.
                 if occasion != Occasion::Fsync {
                     self.release(held_back.is_none().then_some(free))?;
+                    self.keep_ballast();
                 }
                 if let Some(error) = left_out.or(held_back).or(incomplete) {
                     if self.failure.lock().replace(error.to_string()).is_none() {
@@ -458,6 +485,8 @@ impl Backups {
         let mut chain = self.chain.lock();
         if chain.newest.is_none() && self.root.usage()?.inodes > QUICK_BACKUP_INODES {
             self.warn_of_old_backup("a full one would take too long");
+        } else if let Err(error) = self.prepare(&mut chain) {
+            self.warn_of_old_backup(&error.to_string());
         } else {
             let (delta, left_out) = self.capture_database(&chain, Occasion::Regular);
             // The collector has stopped, so waiting for an upload is of no use.
@@ -499,19 +528,8 @@ impl Backups {
         stop: &Stop,
         occasion: Occasion,
     ) -> Result<Attempt> {
-        if !self.is_newest.load(Ordering::Relaxed) {
-            // The store was unreachable or taken over when the volume was opened.
-            if self.parts.store.client.was_taken_from(&Layout::of(&self.parts.dir).claim_of(self.store_id()))? {
-                return Err(Error::Unavailable(format!("its store {TAKEN_OVER}")));
-            }
-            if is_outdated(&self.parts.dir, &self.parts.repository.numbers()?)? {
-                self.is_outdated.store(true, Ordering::Relaxed);
-                return Err(Error::Unavailable(OUTDATED_COPY.to_owned()));
-            }
-            self.is_newest.store(true, Ordering::Relaxed);
-        }
-        self.catch_up(self.read_clock())?;
         let (changes, state) = self.parts.recorder.take()?;
+        let has_news = self.has_news.swap(false, Ordering::Relaxed);
         let now = self.read_clock();
         let make = || {
             let mut zones = self.capture_zones(chain, occasion)?;
@@ -529,6 +547,7 @@ impl Backups {
             // Read last, so that the list of stores names every store that the states refer to.
             let files = self.files()?;
             let is_changed = zones.is_changed
+                || has_news
                 || !changes.is_empty()
                 || database.as_ref().is_some_and(|delta| delta.is_changed)
                 || chain.newest.is_none()
@@ -547,6 +566,7 @@ impl Backups {
         let made = make();
         if !matches!(made, Ok(Attempt::Stored { .. })) {
             self.parts.recorder.put_back(changes);
+            self.has_news.fetch_or(has_news, Ordering::Relaxed);
         }
         made
     }
@@ -578,13 +598,13 @@ impl Backups {
             true => self.parts.repository.numbers()?.last().copied(),
             false => chain.base(),
         };
-        // An earlier process may have given that chain up as damaged.
-        if is_full && base.is_some() && self.drop_damaged()? {
-            self.is_damaged.store(true, Ordering::Relaxed);
-        }
         let usage = state.usage()?;
-        let header =
+        let files_hash = hash_files(&files);
+        let mut header =
             Header { volume: self.parts.volume, taken: from_ms(now.time_ms), base, inodes: usage.inodes, files };
+        if Index::follows(&header) {
+            self.dependencies().add_to(&mut header)?;
+        }
         let next_ids = NextIds { blob: self.content.blobs_made(), copy: zones.next_copy };
         let everything = Changes::all();
         let path = Layout::of(&self.parts.dir).backup.with_extension("new");
@@ -611,7 +631,7 @@ impl Backups {
             return self.keep_earlier_backups().map(|()| false);
         }
         let has_entry = is_changed || is_full;
-        let keep = if Index::follows(&header) { self.keep(occasion) } else { history::Keep::NEWEST };
+        let keep = if Index::follows(&header) { self.keep(occasion) } else { Keep::NEWEST };
         let plan = |number, stored_bytes| {
             let history = self.history.lock();
             let entry = Kept {
@@ -624,22 +644,31 @@ impl Backups {
                 live_bytes: usage.allocated + zones.live_bytes,
                 stored_bytes,
             };
-            history.plan(has_entry.then_some(entry), keep, now.elapsed_ms)
+            history.plan(has_entry.then_some(entry), &keep, now.elapsed_ms)
         };
         let StoredBackup { number, bytes, retention } = self.put(chain, &header, file, &plan)?;
         let mut history = self.history.lock();
         history.record(number, retention, &own_blobs.died, zones.held_back.is_none().then_some(&seen));
+        if base.is_none() && !history.findings.losses.is_empty() {
+            self.save_findings(&history.findings);
+        }
         history.is_last_transient = has_entry && occasion == Occasion::Fsync;
         drop(history);
         self.is_index_outdated.store(false, Ordering::Relaxed);
         self.checksums.record(covered);
-        *chain = chain.with((number, header.taken), bytes, hash_files(&header.files), !is_full);
+        *chain = chain.with((number, header.taken), bytes, files_hash, !is_full);
         self.is_damaged.fetch_and(base.is_some(), Ordering::Relaxed);
         self.last_stored.store(number, Ordering::SeqCst);
         self.database.record(database, is_full);
         *self.newest.lock() = Some(header.taken);
         record_time(&Layout::of(&self.parts.dir), Some(header.taken));
         Ok(true)
+    }
+
+    /// What the next backup tells other machines about the earlier ones.
+    fn dependencies(&self) -> Dependencies {
+        let history = self.history.lock();
+        Dependencies { spans: history.spans(), losses: history.findings.losses.clone() }
     }
 
     /// Stores a backup under the next free number. `plan` gives the backups that stay, from its number and size.

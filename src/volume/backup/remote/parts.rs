@@ -13,6 +13,7 @@ use crate::config::{BackupTimes, Config};
 use crate::error::{Error, Result};
 use crate::volume::backup::chain_state::{Chain, forget, record_time, take_state};
 use crate::volume::backup::client::Connection;
+use crate::volume::backup::policy::KeepPolicy;
 use crate::volume::backup::repository::BackupRepository;
 use crate::volume::data_dir::{DataDir, Layout};
 
@@ -68,8 +69,10 @@ impl Parts {
     ) -> Result<Option<Parts>> {
         let (path, layout) = (dir.path(), Layout::of(dir.path()));
         let failed = |error| Error::kernel(path, format!("load the state of the backups in {}", path.display()), error);
-        match config.keep_backups().map(Keep::For) {
-            Some(keep) if Keep::read(path).ok() != Some(Some(keep)) => keep.write(path).map_err(failed)?,
+        match config.keep_backups().and_then(KeepPolicy::decode).map(Keep::Chosen) {
+            Some(keep) if Keep::read(path).ok().flatten().as_ref() != Some(&keep) => {
+                keep.write(path).map_err(failed)?
+            }
             None if !dir.is_finished() && !path.join(KEEP_FILE).exists() => {
                 Keep::Default.write(path).map_err(failed)?
             }
@@ -82,6 +85,7 @@ impl Parts {
         let parts = Parts::new(dir, store, Arc::new(Recorder::new(metastore.clone(), changes)))?;
         if config.store_backup == BackupTimes::Never {
             forget(&path.join(history::FILE)).map_err(failed)?;
+            forget(&path.join(super::checks::FILE)).map_err(failed)?;
             record_time(&layout, None);
             delete_in_background(parts.repository);
             return Ok(None);
@@ -96,7 +100,7 @@ fn check_deletion(data: &std::path::Path) -> Result<Vec<String>> {
     let retention = History::load(data).retention;
     let mut warnings = Vec::new();
     if !retention.backups.is_empty() {
-        if !matches!(Keep::read(data), Ok(None | Some(Keep::Default | Keep::NEWEST))) {
+        if !Keep::read(data).is_ok_and(|keep| keep.is_none_or(|keep| keep == Keep::Default || keep == Keep::NEWEST)) {
             let why =
                 "`none` would delete the backups that are kept for a set time: add `--keep-backups 0s` to allow that";
             return Err(Error::refused("store_backup", nexus_errors::error!(Conflict, "{why}")));

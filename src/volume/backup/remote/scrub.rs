@@ -1,14 +1,19 @@
-//! Verifies the backups in the store, and the copies that they need. What is damaged is made again.
+//! Reads all that a volume's backups need beside the live files' content. What the newest one has lost is made again.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::ops::Range;
+use std::sync::Arc;
 
+use nexus_content::integrity::{Scrubbable, StoredBlob, Verification};
 use nexus_kernel::util::worker::Stop;
-use nexus_kernel::{BlobId, Result};
+use nexus_kernel::{BlobId, Error, Result};
 
-use super::sections::intact;
-use super::{Backups, Chain};
+use super::Backups;
+use super::history::History;
+use super::zones::SharedZones;
 use crate::volume::backup::REQUEST_TIMEOUT;
+use crate::volume::backup::chains::Depth;
+use crate::volume::backup::flaw::Flaw;
+use crate::volume::backup::verdict::Loss;
 
 /// The number of copies that one step reads. Each has 8 MiB at most.
 const COPIES_PER_STEP: usize = 16;
@@ -19,41 +24,30 @@ pub(crate) struct ScrubStep {
     pub after: Option<u64>,
     /// The size of the copies that were read.
     pub copy_bytes: u64,
-    /// One message for each problem.
+    /// One message for each problem of the newest backup.
     pub damage: Vec<String>,
 }
 
 impl Backups {
-    /// Verifies some of the objects with numbers above `after`, which is 0 at first.
-    ///
-    /// Backups go on meanwhile, and delete objects. So what seems damaged is read again while they wait.
+    /// Verifies some of the backups' own objects with numbers above `after`, which is 0 at first.
     pub(crate) fn scrub(&self, after: u64) -> Result<ScrubStep> {
-        let repository = &self.parts.repository;
         let mut step = ScrubStep { after: None, copy_bytes: 0, damage: Vec::new() };
-        if after == 0 && !self.damaged_backups()?.is_empty() {
-            let mut chain = self.lock_chain(&Stop::after(REQUEST_TIMEOUT))?;
-            if self.drop_damaged()? {
-                step.damage.push("a backup of the metadata in the store is damaged or missing".to_owned());
-                *chain = Chain::default();
-                self.is_damaged.store(true, Ordering::Relaxed);
-            }
+        if after == 0 {
+            self.check(Depth::AllChains)?;
+            self.check_retired_content()?;
+            let history = self.history.lock();
+            step.damage.extend(
+                history.findings.describe_newest(history.head).filter(|_| history.findings.is_broken(history.head)),
+            );
         }
         if let Some(zones) = self.shared() {
-            let objects = zones.objects()?;
-            let mut left = objects.range(after + 1..);
+            let mut copies = zones.objects()?;
+            copies.extend(self.history.lock().retired.range(..=BlobId::BEFORE_CONTENT).map(|(id, _)| id.0));
+            let mut left = copies.range(after + 1..);
             for number in left.by_ref().take(COPIES_PER_STEP) {
                 step.after = Some(*number);
-                step.copy_bytes += repository.size(*number).unwrap_or(0);
-                if zones.verify(repository, *number)?.is_none() {
-                    continue;
-                }
-                let _chain = self.lock_chain(&Stop::after(REQUEST_TIMEOUT))?;
-                if zones.objects()?.contains(number)
-                    && let Some(problem) = zones.verify(repository, *number)?
-                {
-                    step.damage.push(problem);
-                    zones.mark_damaged(*number)?;
-                }
+                step.copy_bytes += self.parts.repository.size(*number).unwrap_or(0);
+                step.damage.extend(self.scrub_copy(&*zones, *number)?);
             }
             if left.next().is_none() {
                 step.after = None;
@@ -68,45 +62,75 @@ impl Backups {
                 problem.push_str(&format!("; {outcome}"));
             }
         }
-        if after == 0 {
-            step.damage.extend(self.find_lost_objects()?);
-        }
         Ok(step)
     }
 
-    /// Looks for the content that only earlier backups need. Describes what the stores have lost of it.
-    pub(crate) fn find_lost_objects(&self) -> Result<Option<String>> {
-        let retired = self.history.lock().retired.clone();
-        let content = retired.range(BlobId::BEFORE_CONTENT..).filter(|(_, object)| object.len > 0);
-        let mut lost: BTreeMap<BlobId, u64> = content.map(|(id, object)| (*id, object.last_backup)).collect();
-        if !lost.is_empty() {
-            let stored = self.content.stored_blobs()?;
-            lost.retain(|id, _| !stored.contains_key(id));
-        }
-        *self.lost_objects.0.lock() = lost;
-        Ok(self.lost_objects.describe(&self.history.lock().retention))
+    /// Describes what earlier backups have lost, once a scrub has read all content.
+    pub(crate) fn loss_after_scrub(&self) -> Result<Option<String>> {
+        self.note_live_damage()?;
+        Ok(self.earlier_loss())
     }
 
-    /// Stops listing the backups that cannot be restored, and returns whether there are any. The chain must be locked.
-    pub(super) fn drop_damaged(&self) -> Result<bool> {
-        self.catch_up(self.read_clock())?;
-        let damaged = self.damaged_backups()?;
-        if !damaged.is_empty() {
-            let mut history = self.history.lock();
-            history.retention.backups.retain(|backup| !damaged.contains(&backup.number));
-            history.is_last_transient = false;
-            self.is_index_outdated.store(true, Ordering::Relaxed);
+    /// Verifies a copy of other members' content. Describes its damage if the next backup would need it.
+    fn scrub_copy(&self, zones: &dyn SharedZones, number: u64) -> Result<Option<String>> {
+        let repository = &self.parts.repository;
+        let flaw = match zones.verify(repository, number) {
+            Ok(None) => None,
+            Ok(Some(_)) => Some(repository.size(number).err().map_or(Ok(Flaw::Damaged), Flaw::of)?),
+            Err(error) => Some(Flaw::of(error)?),
+        };
+        let Some(flaw) = flaw else {
+            self.note_read(BlobId(number), None);
+            return Ok(None);
+        };
+        // A backup may have deleted it during the read.
+        let _chain = self.lock_chain(&Stop::after(REQUEST_TIMEOUT))?;
+        if !zones.objects()?.contains(&number) {
+            self.note_read(BlobId(number), Some(flaw));
+            return Ok(None);
         }
-        Ok(!damaged.is_empty())
+        self.update_findings(|History { findings, retention, head, .. }| {
+            findings.set(BlobId(number), Loss::of_content(retention, BlobId(number), *head, flaw));
+        });
+        let problem = zones.verify(repository, number).unwrap_or_else(|error| Some(error.to_string()));
+        // The others can be undone, and the members may no longer have the content.
+        if matches!(flaw, Flaw::Missing | Flaw::Damaged) {
+            zones.mark_damaged(number)?;
+        }
+        Ok(problem)
     }
 
-    fn damaged_backups(&self) -> Result<Vec<u64>> {
-        let mut wanted = Vec::from_iter(self.list().iter().map(|backup| backup.number));
-        wanted.push(self.last_stored.load(Ordering::SeqCst));
-        let numbers = self.parts.repository.numbers()?;
-        wanted.extend(numbers.last());
-        let intact = intact(&self.parts.repository, &numbers)?;
-        wanted.retain(|number| *number != 0 && intact.binary_search(number).is_err());
-        Ok(wanted)
+    /// Records the result of reading an object that only earlier backups may need.
+    fn note_read(&self, id: BlobId, flaw: Option<Flaw>) {
+        self.update_findings(|History { findings, retention, retired, .. }| {
+            let loss = |(flaw, last_backup)| Loss::of_content(retention, id, last_backup, flaw);
+            findings.set(id, flaw.zip(retired.get(&id).map(|object| object.last_backup)).and_then(loss));
+        });
+    }
+}
+
+/// The content that only a volume's earlier backups need. No read of a file would notice its damage.
+pub(crate) struct RetiredContent(pub Option<Arc<Backups>>);
+
+impl Scrubbable for RetiredContent {
+    fn blobs(&self) -> Result<Vec<StoredBlob>> {
+        let Some(backups) = &self.0 else { return Ok(Vec::new()) };
+        let history = backups.history.lock();
+        // An object without a length has no checksums here.
+        let content = history.retired.range(BlobId::BEFORE_CONTENT..).filter(|(_, object)| object.len > 0);
+        Ok(content.map(|(id, object)| StoredBlob { id: *id, len: object.len, is_remote: true }).collect())
+    }
+
+    /// Verifies all of the object with its first range. The findings describe any damage, once for all objects.
+    fn scrub(&self, blob: BlobId, range: Range<u64>) -> Result<Verification> {
+        let Some(backups) = &self.0 else { return Ok(Verification::default()) };
+        let len = backups.history.lock().retired.get(&blob).map_or(0, |object| object.len);
+        if range.start == 0 && len > 0 {
+            match backups.content.verify_object(blob) {
+                Ok(_) | Err(Error::NoStore) => backups.note_read(blob, None),
+                Err(error) => backups.note_read(blob, Some(Flaw::of(error)?)),
+            }
+        }
+        Ok(Verification { bytes: range.end.min(len).saturating_sub(range.start), damage: None })
     }
 }

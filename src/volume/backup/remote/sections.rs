@@ -1,16 +1,14 @@
-//! Reads the sections that follow the volume's metadata in a backup, and verifies whole chains.
+//! Reads the sections that follow the volume's metadata in a backup.
 
-use std::collections::BTreeMap;
-use std::io::{BufReader, Cursor, Read};
+use std::io::{Cursor, Read};
 
 use nexus_kernel::{Error, Result};
 use nexus_zone::backup::{read_header, verify};
 
 use super::checksums;
-use super::database::ChunkHashes;
+use super::database::{ChunkHashes, skip_section};
 use super::zones::MAGIC as ZONE_MAGIC;
 use crate::volume::backup::index::{self, Index};
-use crate::volume::backup::repository::{BackupRepository, is_damage};
 
 /// The bytes of a section. They must be read to the section's end, and no further.
 pub(crate) type SectionBytes<'a> = std::io::Chain<Cursor<Vec<u8>>, &'a mut dyn Read>;
@@ -42,6 +40,14 @@ impl Section<'_> {
             Section::Zone { mut bytes, .. } => verify(&mut bytes).map(drop),
             Section::Checksums(bytes) => checksums::read_section(bytes, &mut |_, _| Ok(())),
             Section::Index(bytes) => Index::read_section(bytes).map(drop),
+        }
+    }
+
+    /// Reads to the section's end, without the earlier backups that verifying a database takes.
+    pub fn skip(self) -> Result<()> {
+        match self {
+            Section::Database(mut bytes) => skip_section(&mut bytes),
+            other => other.verify(&mut ChunkHashes::default()),
         }
     }
 }
@@ -77,28 +83,4 @@ impl Read for Recording<'_> {
     fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
         self.from.read(out).inspect(|len| self.copy.extend(out.iter().take(*len)))
     }
-}
-
-/// Reads the backups with these ascending numbers. Returns those that are intact, and build only on such.
-pub(crate) fn intact(repository: &BackupRepository, numbers: &[u64]) -> Result<Vec<u64>> {
-    let mut intact = BTreeMap::<u64, ChunkHashes>::new();
-    for number in numbers {
-        let verified = repository.read(*number, |object| {
-            let mut object = BufReader::new(object);
-            let mut database = match verify(&mut object)?.base {
-                Some(base) => intact.get(&base).cloned().ok_or(Error::NotFound)?,
-                None => ChunkHashes::default(),
-            };
-            while let Some(section) = next_section(&mut object)? {
-                section.verify(&mut database)?;
-            }
-            Ok(database)
-        });
-        match verified {
-            Ok(database) => drop(intact.insert(*number, database)),
-            Err(error) if is_damage(&error) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(intact.into_keys().collect())
 }

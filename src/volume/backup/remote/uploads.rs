@@ -11,7 +11,7 @@ use nexus_kernel::query::scan::{find_blob, pages};
 use nexus_kernel::util::worker::Stop;
 use nexus_kernel::{BlobId, ContentStore, Error, Result, StoreId, Table, Zone};
 
-use super::{ADDED_STORE_TIMEOUT, Backups, POLL_INTERVAL};
+use super::{ADDED_STORE_TIMEOUT, Backups, Occasion, POLL_INTERVAL};
 
 /// A store that content is waiting for.
 #[derive(Clone, Copy)]
@@ -96,9 +96,10 @@ impl Backups {
                     Sent::Waits if was_wanted? => {
                         if self.should_skip(store, is_unreachable) {
                             skipped.insert(store);
-                        } else if self.is_claim_wanted.load(Ordering::SeqCst) {
-                            return Err(Error::Unavailable("the store is being taken back".to_owned()));
-                        } else if !stop.sleep(POLL_INTERVAL) {
+                        } else if self.chain_waiters.load(Ordering::SeqCst) > 0
+                            || self.can_free_store(Occasion::Regular)
+                            || !stop.sleep(POLL_INTERVAL)
+                        {
                             return Err(Error::Interrupted);
                         }
                     }

@@ -206,7 +206,9 @@ fn connect(
         // nothing is deleted from the store until that backup is made.
         let read_only = store_to_read(dir.path(), location)?;
         if matches!(read_only.owner(), Ok(Some(_))) && read_only.was_taken_from(&claimant.file) != Ok(true) {
-            check_newest(dir.path(), &*coded(Arc::new(read_only))?).map_err(|error| match error {
+            let has_moved =
+                identity.cloud.as_ref().is_some_and(|saved| id == StoreId(0) && saved.endpoint != location.endpoint);
+            check_newest(dir.path(), &*coded(Arc::new(read_only))?, has_moved).map_err(|error| match error {
                 nexus_kernel::Error::Corrupt(problem) => refused(CodedError::new(ErrorCode::Conflict, problem)),
                 other => failed(other),
             })?;
@@ -251,11 +253,19 @@ pub(crate) fn origin(location: &StoreLocation) -> Result<String> {
 
 /// Fails if the store has a newer backup than the data directory knows. Using such an outdated directory would delete
 /// everything that was stored since as garbage.
-fn check_newest(dir: &Path, store: &dyn ObjectStore) -> nexus_kernel::Result<()> {
-    match remote::is_outdated(dir, &repository::numbers(store)?)? {
-        true => Err(nexus_kernel::Error::Corrupt(remote::OUTDATED_COPY.to_owned())),
-        false => Ok(()),
+///
+/// A store that `has_moved` to another endpoint may be an outdated copy too, and claiming that would fence the original.
+fn check_newest(dir: &Path, store: &dyn ObjectStore, has_moved: bool) -> nexus_kernel::Result<()> {
+    let numbers = repository::numbers(store)?;
+    if remote::is_outdated(dir, &numbers)? {
+        return Err(nexus_kernel::Error::Corrupt(remote::OUTDATED_COPY.to_owned()));
     }
+    if has_moved && numbers.last().copied().unwrap_or(0) < remote::history::History::load(dir).head {
+        let problem = "at this --endpoint it lacks the volume's newest backup: copy the bucket again while the volume is \
+                       unmounted, or mount without --endpoint";
+        return Err(nexus_kernel::Error::Corrupt(problem.to_owned()));
+    }
+    Ok(())
 }
 
 /// A precondition for claiming a store: it holds no content newer than the data directory, which GC would delete.

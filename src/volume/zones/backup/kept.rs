@@ -8,13 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufReader, BufWriter, Read, Write};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use nexus_drivers::disk::RealDisk;
-use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
+use nexus_drivers::metastore::RedbMetastore;
 use nexus_kernel::model::{self, Blob};
+use nexus_kernel::util::text::printable;
 use nexus_kernel::{BlobId, Error, MetaRead, Metastore, Result, Table, Timestamp};
 use nexus_zone::backup::{self, Changes, Header};
 use nexus_zone::cluster::pki::ZoneId;
@@ -23,11 +22,13 @@ use serde::{Deserialize, Serialize};
 
 use super::INCOMPLETE_ENTRY;
 use super::copies::Copies;
+use super::copy_format;
 use crate::volume::atomic_file::write_atomically;
-use crate::volume::backup::chain_state::forget;
+use crate::volume::backup::chains::{LoadedChain, chain_of};
+use crate::volume::backup::flaw::Flaw;
 use crate::volume::backup::remote::database::ChunkHashes;
 use crate::volume::backup::remote::sections::{Section, next_section};
-use crate::volume::backup::repository::{BackupRepository, chain_of, is_damage, temporary_file};
+use crate::volume::backup::repository::{BackupRepository, is_damage, temporary_file, temporary_metastore};
 use crate::volume::data_dir::Layout;
 
 /// How long the last backup of a destroyed zone is kept.
@@ -226,11 +227,13 @@ impl KeptBackups {
     }
 
     fn load_from_chain(&self, repository: &BackupRepository, zone: ZoneId) -> Result<Option<LoadedZone>> {
-        let Some(newest) = repository.numbers()?.pop() else { return Ok(None) };
+        let numbers = repository.numbers()?;
+        let Some(newest) = numbers.last() else { return Ok(None) };
+        let LoadedChain { numbers, repository, .. } = chain_of(repository, &numbers, *newest)?;
         let metastore = self.temporary_metastore()?;
         let mut found = None;
         let mut hashes = ChunkHashes::default();
-        for number in chain_of(repository, newest)?.0 {
+        for number in numbers {
             repository.read(number, |object| {
                 let mut object = BufReader::new(object);
                 backup::verify(&mut object)?;
@@ -327,13 +330,30 @@ impl KeptBackups {
     }
 }
 
-/// Creates a metastore in an unlinked file, which is briefly named `path`.
-pub fn temporary_metastore(path: &Path) -> Result<RedbMetastore> {
-    forget(path)?;
-    let options = RedbOptions { cache_bytes: 8 << 20, ..RedbOptions::default() };
-    let metastore = RedbMetastore::open_or_create(Arc::new(RealDisk::new()), path, options)?;
-    forget(path)?;
-    Ok(metastore)
+/// Names the zones whose kept backups a restore of the volume in `data` could not bring back whole.
+pub(in crate::volume) fn damaged_kept_backups(
+    data: &Path,
+    repository: &BackupRepository,
+    is_intact: &dyn Fn(BlobId) -> Result<bool>,
+) -> Result<Vec<String>> {
+    let mut damaged = Vec::new();
+    for record in KeptBackups::new(&Layout::of(data), 0).records()? {
+        let Some(number) = record.object else { continue };
+        let check = || {
+            let content = verify(repository, number)?;
+            for copy in content.copies {
+                let object = repository.salvage(copy)?;
+                if !object.is_whole || !copy_format::examine(&object.bytes).is_some_and(|contents| contents.is_whole) {
+                    return Ok(false);
+                }
+            }
+            content.blobs.into_iter().try_fold(true, |all, blob| Ok(all && is_intact(blob)?))
+        };
+        if !check().or_else(|error| Flaw::of(error).map(|_| false))? {
+            damaged.push(printable(&record.about.name).to_string());
+        }
+    }
+    Ok(damaged)
 }
 
 /// Reads the object of a kept backup, and returns its content.

@@ -11,7 +11,7 @@ mod copy_format;
 pub(in crate::volume) mod copy_reader;
 mod coverage;
 pub(super) mod image;
-pub(super) mod kept;
+pub(crate) mod kept;
 pub(in crate::volume) mod restore;
 #[cfg(test)]
 mod tests;

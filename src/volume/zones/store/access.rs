@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use nexus_drivers::object_store::{Predecessor, TransformStore};
 use nexus_errors::CodedResult;
-use nexus_kernel::ports::object_store::Observed;
+use nexus_kernel::ports::object_store::{Observed, is_archived};
 use nexus_kernel::{ContentStore, Error, Result};
 use nexus_zone::cluster::store::records::{
     BACKUPS, Generation, MEMBERS, MemberAccess, RECOVERY_TOKEN, SETTING, Setting,
@@ -75,7 +75,7 @@ impl Access {
 
     /// Takes note of a request's error. A store that is down is then avoided until a check passes.
     pub fn note(&self, generation: Generation, error: &Error) {
-        if matches!(error, Error::Unavailable(_)) {
+        if matches!(error, Error::Unavailable(_)) && !is_archived(error) {
             let mut problems = self.problems.lock();
             if matches!(problems.get(&generation), None | Some(Problem::Slow(_))) {
                 problems.insert(generation, Problem::Failed(error.clone()));

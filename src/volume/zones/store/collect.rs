@@ -37,6 +37,8 @@ impl Collector {
     pub fn pass(&mut self, store: &ZoneStore, urgency: Urgency) -> Result<bool> {
         let mut damaged = BTreeSet::new();
         DAMAGED.for_each(store.zone(), |id, _| damaged.extend([BlobId(id)]))?;
+        // An archived object would be tried again in each pass, and keep `gc` from ending.
+        damaged.extend(store.uploads.unreadable_blobs());
         let mut dead = Vec::new();
         let mut sparse = Vec::new();
         let mut small: BTreeMap<u32, Vec<BlobId>> = BTreeMap::new();
@@ -67,6 +69,21 @@ impl Collector {
         upload::compact(store, sparse)?;
         Ok(!self.candidates.is_empty())
     }
+}
+
+/// Retires the objects of the newest backup that no file uses any more, so that the next one does not count as needing them.
+/// Returns whether that would let any object go.
+pub fn retire_dead(store: &ZoneStore) -> Result<bool> {
+    let newest = backup::newest(store)?.unwrap_or(0);
+    let next_id = store.read(|state| DETAILS.get(state, newest))?.map_or(0, |details| details.next_id);
+    let _no_uploads = store.uploads.exclusive.lock();
+    let mut dead = Vec::new();
+    // A later object may only be waiting for its extents.
+    store.for_each_object(|id, blob| dead.extend((blob.live == 0 && id.origin().1 < next_id).then_some(id)))?;
+    for blob in dead.into_iter().take(BATCH_OBJECTS) {
+        store.try_commit(&Command::DropBlob { blob })?;
+    }
+    Ok(store.read(|state| RETIRED.last(state, u64::MAX, |retired| retired.last_backup >= newest))?.is_some())
 }
 
 /// Lists the objects that were retired before the backup `newest`, and that no kept backup or offline branch needs.

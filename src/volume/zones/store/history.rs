@@ -2,23 +2,40 @@
 //!
 //! Earlier releases know only the horizon, which is never above a kept backup. So they keep all that these rules do.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use nexus_kernel::{Result, Zone};
-use nexus_zone::cluster::store::records::{self, BACKUPS, Backup, HORIZON, Numbered, Single};
+use nexus_kernel::{Error, Result, Zone};
+use nexus_zone::backup::Header;
+use nexus_zone::cluster::store::records::{
+    self, BACKUPS, Backup, Generation, HORIZON, Numbered, SETTING, Setting, Single,
+};
 use serde::{Deserialize, Serialize};
 
 use super::access;
 use super::zone_store::ZoneStore;
+use crate::volume::backup::chains::{Dependencies, Expected, Span};
 use crate::volume::backup::client::StoreClient;
 use crate::volume::backup::clock::Moment;
 use crate::volume::backup::listing::Listing;
-use crate::volume::backup::manifest::Exceptions;
+use crate::volume::backup::manifest::{Exceptions, Manifest};
+use crate::volume::backup::policy::KeepPolicy;
 use crate::volume::backup::retention::{Kept, NextIds, Retention, Takeover};
+use crate::volume::backup::verdict::{Findings, Verdict};
+use crate::volume::zones::backup::kept::KEEP_TIME;
 
 /// By the backup's number. Those of earlier releases have none.
 pub const DETAILS: Numbered<Details> = Numbered::at("store/backup-details/");
+/// What checks have found, for all members.
+const FINDINGS: Single<Findings> = Single::at("store/findings");
+/// [`DEFAULT_KEEP`], or an encoded [`KeepPolicy`].
+///
+/// The zone's setting has the time of the longest tier, so a member of an earlier release keeps all that any tier does. If
+/// such a member sets another time, this record no longer applies.
+const KEEP: Single<String> = Single::at("store/keep");
+const DEFAULT_KEEP: &str = "default";
+/// The entry of a backup's header with that record.
+const KEEP_ENTRY: &str = "keep-1";
 const STATE: Single<State> = Single::at("store/history");
 
 /// A backup whose number is within this of its time counts as made at the time of its number.
@@ -41,7 +58,13 @@ impl Details {
 
     fn kept(&self, number: u64, chain_start: u64) -> Kept {
         let next_ids = NextIds { blob: self.next_id, copy: 0 };
-        Kept { chain_start, next_ids, is_complete: self.is_complete, ..Kept::unknown(number) }
+        Kept {
+            chain_start,
+            next_ids,
+            time_ms: self.moment.time_ms,
+            is_complete: self.is_complete,
+            ..Kept::unknown(number)
+        }
     }
 }
 
@@ -56,6 +79,9 @@ struct State {
 pub struct History {
     pub retention: Retention,
     pub exceptions: Exceptions,
+    pub findings: Findings,
+    /// The records of the backups, also of those that have expired.
+    records: BTreeMap<u64, Backup>,
 }
 
 impl History {
@@ -77,7 +103,12 @@ impl History {
             }
             match details.get(&number).filter(|_| *backup != Backup::Begun || number == first) {
                 Some(details) => {
-                    retention.push(details.kept(number, chain_start), details.moment.elapsed_ms);
+                    let mut kept = details.kept(number, chain_start);
+                    if number == first {
+                        // Without a date, it stays for the longest tier.
+                        kept.time_ms = 0;
+                    }
+                    retention.push(kept, details.moment.elapsed_ms);
                     exceptions.note(number, details.time_s(number), details.is_complete);
                 }
                 None => {
@@ -87,16 +118,52 @@ impl History {
             }
         }
         retention.backups.retain(|backup| !exceptions.has_expired(backup.number));
-        Ok(History { retention, exceptions })
+        backups.retain(|number, _| (first..end).contains(number));
+        Ok(History { retention, exceptions, findings: findings(store)?, records: backups })
     }
 
-    /// Adds the next backup, and expires the others by the zone's setting.
-    pub fn add(&mut self, number: u64, details: Details, keep_s: u64) {
+    /// What the store of a generation must have.
+    pub fn expected(&self, current: Generation) -> Expected {
+        let mut expected = Expected { kept: Vec::new(), spans: Vec::new(), newest_chain: Vec::new() };
+        for (&number, record) in &self.records {
+            let Backup::Stored { generation, is_full, .. } = *record else { continue };
+            if generation != current || !self.retention.needs_backup(number) {
+                continue;
+            }
+            if is_full {
+                expected.newest_chain.clear();
+                expected.spans.push(Span { first: number, last: number, count: 1 });
+            } else if let Some(span) = expected.spans.last_mut() {
+                *span = Span { last: number, count: span.count + 1, ..*span };
+            }
+            expected.newest_chain.push(number);
+            expected.kept.extend((!self.exceptions.has_expired(number)).then_some(number));
+        }
+        expected
+    }
+
+    /// Adds the next backup, and expires the others.
+    pub fn add(&mut self, number: u64, details: Details, policy: &KeepPolicy) {
         self.retention.push(details.kept(number, number), details.moment.elapsed_ms);
         self.exceptions.note(number, details.time_s(number), details.is_complete);
+        self.expire(policy, details.moment.elapsed_ms, |_, _| {});
+    }
+
+    /// Expires what `policy` does not keep. `further` may expire more, except the protected backups that it is given.
+    pub fn expire(
+        &mut self,
+        policy: &KeepPolicy,
+        elapsed_ms: u64,
+        further: impl FnOnce(&mut Retention, &BTreeSet<u64>),
+    ) {
         let oldest = self.retention.backups.first().map(|backup| backup.number);
         let before = self.retention.backups.clone();
-        self.retention.expire(Duration::from_secs(keep_s), details.moment.elapsed_ms);
+        let is_whole = |kept: &Kept| self.findings.verdict(kept.number, true) == Verdict::Complete;
+        // A zone's backups are not thinned, so a plain time needs no daily tier.
+        let tiers = if policy.tiers().is_empty() { &KeepPolicy::NEWEST } else { policy };
+        let protected = self.retention.protect(tiers, &is_whole, elapsed_ms);
+        self.retention.expire(policy.time_for_all(), &protected, elapsed_ms);
+        further(&mut self.retention, &protected);
         for pair in before.windows(2) {
             if let [backup, next] = pair
                 && self.retention.backups.binary_search_by_key(&backup.number, |kept| kept.number).is_err()
@@ -106,13 +173,22 @@ impl History {
         }
     }
 
+    /// Puts what other machines need to know of the kept backups into the header of the next one.
+    pub fn describe_in(&self, store: &ZoneStore, header: &mut Header) -> Result<()> {
+        header
+            .files
+            .extend(store.read(|state| KEEP.get(state))?.map(|keep| (KEEP_ENTRY.to_owned(), keep.into_bytes())));
+        let spans = self.expected(store.setting()?.current.generation).spans;
+        Dependencies { spans, losses: self.findings.losses.clone() }.add_to(header)
+    }
+
     /// Makes the expiries final. A backup that names them must be in the store.
     pub fn commit(&self, store: &ZoneStore) -> Result<()> {
         let planned = self.retention.takeover;
         store.update(&STATE, |old| {
             let mut state = old.unwrap_or_default();
             if state.takeover.map(|takeover| takeover.last_backup) != planned.map(|takeover| takeover.last_backup) {
-                return Err(nexus_kernel::Error::Conflict);
+                return Err(Error::Conflict);
             }
             for range in &self.exceptions.expired {
                 state.exceptions.expire(range.clone());
@@ -124,12 +200,65 @@ impl History {
     }
 }
 
-/// Describes the content that earlier backups had lost at the last listing.
-pub fn describe_lost_objects(store: &ZoneStore) -> Result<Option<String>> {
-    if store.lost_objects.0.lock().is_empty() {
-        return Ok(None);
+pub fn findings(store: &ZoneStore) -> Result<Findings> {
+    Ok(store.read(|state| FINDINGS.get(state))?.unwrap_or_default())
+}
+
+/// Changes the findings for all members. Returns whether they differ from before.
+pub fn update_findings(store: &ZoneStore, change: impl Fn(&mut Findings, &Retention)) -> Result<bool> {
+    let History { retention, findings: before, .. } = History::read(store, u64::MAX)?;
+    // One record stands for all backups of the previous owner.
+    let inherited = retention.takeover.map(|takeover| takeover.last_backup);
+    let oldest = retention.backups.first().map(|oldest| oldest.number).filter(|number| Some(*number) != inherited);
+    let oldest = oldest.unwrap_or(0);
+    let changed = |mut findings: Findings| {
+        change(&mut findings, &retention);
+        findings.tidy(&retention);
+        findings.losses.retain(|_, loss| loss.last >= oldest);
+        findings
+    };
+    if changed(before.clone()) == before {
+        return Ok(false);
     }
-    Ok(store.lost_objects.describe(&History::read(store, u64::MAX)?.retention))
+    store.update(&FINDINGS, |old| Ok(changed(old.unwrap_or_default()))).map(|_| true)
+}
+
+/// Which backups the zone keeps.
+pub struct Keep {
+    pub policy: KeepPolicy,
+    /// Whether no user has chosen that. It is not known of a zone that an earlier release has given its store.
+    pub is_default: bool,
+}
+
+pub fn keep(store: &ZoneStore) -> Result<Keep> {
+    let keep_s = store.setting()?.keep_s;
+    let record = store.read(|state| KEEP.get(state))?.unwrap_or_default();
+    let policy = KeepPolicy::decode(&record).filter(|policy| policy.keep_seconds() == keep_s);
+    let is_default = record == DEFAULT_KEEP && keep_s == KEEP_TIME.as_secs();
+    Ok(Keep { policy: policy.unwrap_or_else(|| KeepPolicy::all_for(keep_s)), is_default })
+}
+
+/// Records the user's choice, or with `None` that a new store has the default.
+pub fn set_keep(store: &ZoneStore, policy: Option<&KeepPolicy>) -> Result<()> {
+    store.update(&KEEP, |_| Ok(policy.map_or(DEFAULT_KEEP.to_owned(), KeepPolicy::encode)))?;
+    let Some(policy) = policy else { return Ok(()) };
+    let set = store.update(&SETTING, |old| Ok(Setting { keep_s: policy.keep_seconds(), ..old.ok_or(Error::NoStore)? }));
+    set.map(drop)
+}
+
+/// Gives a restored zone the setting of the newest backup, so that an earlier one brings no shorter time back.
+pub fn restore_keep(store: &ZoneStore, header: &Header) -> Result<()> {
+    let entry = header.files.iter().find(|(name, _)| name == KEEP_ENTRY);
+    let record = entry.map(|(_, bytes)| String::from_utf8_lossy(bytes).into_owned()).unwrap_or_default();
+    let keep_s = Manifest::of(header)?.setting.keep_s;
+    store.update(&KEEP, |_| Ok(record.clone()))?;
+    store.update(&SETTING, |old| Ok(Setting { keep_s, ..old.ok_or(Error::NoStore)? })).map(drop)
+}
+
+/// The time by which backups age, without a request.
+pub fn elapsed_ms(store: &ZoneStore) -> Result<u64> {
+    resume_clock(store)?;
+    Ok(store.clock.estimate().unwrap_or_default().elapsed_ms)
 }
 
 /// Reads the clock of the zone's backups.
@@ -164,15 +293,17 @@ pub fn inherit(store: &ZoneStore, client: &dyn StoreClient, listing: &Listing, f
     let next_ids = NextIds { blob: first_id, copy: 0 };
     let takeover = Takeover { elapsed_ms: moment.elapsed_ms, last_backup, next_ids, is_reversible: true };
     let exceptions = Exceptions::of(&listing.header)?;
+    let findings = Findings::inherited(Dependencies::of(&listing.header)?.losses, listing.newest());
+    store.update(&FINDINGS, |_| Ok(findings.clone()))?;
     store.update(&HORIZON, |horizon| Ok(exceptions.horizon().max(horizon.unwrap_or(0))))?;
     store.update(&STATE, |_| Ok(State { exceptions: exceptions.clone(), takeover: Some(takeover) })).map(drop)
 }
 
 /// How much longer the previous owner can take the store back.
 pub fn takeover_time_left(store: &ZoneStore) -> Result<Option<Duration>> {
-    resume_clock(store)?;
+    let elapsed_ms = elapsed_ms(store)?;
     let takeover = store.read(|state| STATE.get(state))?.and_then(|state| state.takeover);
-    Ok(takeover.and_then(|takeover| takeover.time_left(store.clock.estimate().unwrap_or_default().elapsed_ms)))
+    Ok(takeover.and_then(|takeover| takeover.time_left(elapsed_ms)))
 }
 
 /// Gives up what was kept for the store's previous owner.

@@ -95,7 +95,7 @@ fn copy(store: &ZoneStore, id: BlobId) -> Result<()> {
 /// Returns `None` if the object's store is down and no member has all of it. That store may never return, so the others
 /// must not wait for it.
 fn read(store: &ZoneStore, id: BlobId, object: &Object) -> Result<Option<verify::Stored>> {
-    let intact = |bytes| verify::Stored { bytes, damaged: Vec::new() };
+    let intact = |bytes| verify::Stored { bytes, damaged: Vec::new(), is_missing: false };
     if store.access.problem(object.generation).is_some() {
         return Ok(reader::from_caches(store, id, object).map(intact));
     }

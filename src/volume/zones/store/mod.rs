@@ -45,6 +45,8 @@ use self::bucket::{Bucket, Claim};
 use self::zone_store::ZoneStore;
 use crate::config::{StoreLocation, StoreUrl};
 use crate::error::{Error, Result};
+use crate::volume::backup::listing::JudgedBackup;
+use crate::volume::backup::policy::KeepPolicy;
 use crate::volume::stores::StoreList;
 use crate::volume::zones::{KEEP_TIME, RestoredZone, ZoneManager, refused};
 
@@ -88,12 +90,12 @@ impl ZoneStores<'_> {
 
     /// Sets how long a backup is kept after the next one was made.
     pub fn set_keep_time(&self, joined: &Arc<JoinedZone>, time: Duration) -> Result<()> {
-        self.with_store(joined, |store| {
-            store.update(&SETTING, |old| {
-                Ok(Setting { keep_s: time.as_secs(), ..old.ok_or(nexus_kernel::Error::NoStore)? })
-            })?;
-            Ok(())
-        })
+        self.set_keep_policy(joined, &KeepPolicy::all_for(time.as_secs()))
+    }
+
+    /// Sets which earlier backups are kept.
+    pub fn set_keep_policy(&self, joined: &Arc<JoinedZone>, policy: &KeepPolicy) -> Result<()> {
+        self.with_store(joined, |store| Ok(history::set_keep(store, Some(policy))?))
     }
 
     /// Lets this node use a zone's store with its own credentials.
@@ -139,6 +141,12 @@ impl ZoneStores<'_> {
     pub fn backups(&self, location: &StoreLocation) -> Result<Vec<i64>> {
         let listing = self.archive(location).and_then(|archive| archive.listing()).map_err(in_store(location))?;
         Ok(listing.backups.iter().map(|backup| backup.time().sec).collect())
+    }
+
+    /// Lists the same backups with their verdicts.
+    #[doc(hidden)]
+    pub fn judge_backups(&self, location: &StoreLocation) -> Result<Vec<JudgedBackup>> {
+        self.archive(location).and_then(|archive| archive.judge()).map_err(in_store(location))
     }
 
     /// Creates a new zone from the newest backup, or the newest up to the Unix time `at`, and mounts it at the empty
@@ -297,6 +305,9 @@ impl ZoneStores<'_> {
             error => error.into(),
         })?;
         let store = self.registry().of_zone(joined)?;
+        if old.is_none() {
+            history::set_keep(&store, None)?;
+        }
         access::check(&store)?;
         // New writes go through the volume's own store until the first backup, so a small zone makes that at once.
         if old.is_none() && store.pending()?.values().sum::<u64>() <= upload::object_bytes() {

@@ -19,9 +19,11 @@ use nexus_zone::cluster::store::ObjectAccess;
 use nexus_zone::or_tiny;
 use parking_lot::{Mutex, RwLock};
 
+use super::backup::checks;
 use super::resources::{Resources, VolumeParts};
 use super::zone_store::ZoneStore;
-use super::{access, backlog, history, reader, status, tasks, verify};
+use super::{access, backlog, reader, status, tasks, verify};
+use crate::volume::backup::chains::Depth;
 use crate::volume::check::Checker;
 use crate::volume::health::{Condition, ConditionKind};
 use crate::volume::zones::backup::ZoneBackups;
@@ -200,13 +202,18 @@ impl Registry {
         self.for_each(tasks::finish_backups)
     }
 
-    pub fn find_lost_objects(&self) -> Result<Vec<String>> {
+    /// Reads the chains of the zones' backups, and describes what any backup has lost. Their content has been scrubbed.
+    pub fn scrub_backups(&self) -> Result<Vec<String>> {
         let mut found = Vec::new();
         self.for_each(|store| {
             if access::connection(store, store.setting()?.current.generation)?.is_some() {
                 verify::list(store)?;
+                let newest = checks::check_chains(store, Depth::AllChains)?
+                    .map(|problem| format!("{problem}; it is being made again"));
                 let name = printable(store.joined.name());
-                found.extend(history::describe_lost_objects(store)?.map(|loss| format!("zone {name}: {loss}")));
+                found.extend(
+                    newest.into_iter().chain(checks::earlier_loss(store)?).map(|loss| format!("zone {name}: {loss}")),
+                );
             }
             Ok(())
         })?;

@@ -16,11 +16,10 @@ use super::zone_store::ZoneStore;
 use super::{access, approval, history, verify};
 use crate::config::{StoreLocation, parse_compression};
 use crate::volume::backup::client::{check_nothing_missing, first_id_after};
-use crate::volume::backup::listing::{BackupChoice, Listing};
+use crate::volume::backup::listing::{BackupChoice, JudgedBackup, Listing};
 use crate::volume::backup::manifest::{self, Manifest};
-use crate::volume::backup::repository::{BackupRepository, is_damage};
+use crate::volume::backup::repository::{BackupRepository, is_damage, temporary_metastore};
 use crate::volume::backup::retention::UNKNOWN_IDS;
-use crate::volume::zones::backup::kept::temporary_metastore;
 use crate::volume::zones::backup::restore;
 use crate::volume::zones::{RestoredZone, ZoneManager, share};
 
@@ -71,13 +70,18 @@ impl Archive {
         }
     }
 
+    /// The same, with their verdicts.
+    pub fn judge(&self) -> CodedResult<Vec<JudgedBackup>> {
+        Ok(self.listing()?.judge(&self.bucket.backups)?)
+    }
+
     /// Creates a zone from the newest backup, or the newest up to the time `at`, and mounts it at `dir`.
     pub fn restore(&self, zones: &ZoneManager, at: Option<i64>, dir: FileId) -> CodedResult<RestoredZone> {
         let listing = self.listing()?;
         let number = listing.choose(at.map(|sec| BackupChoice::Until(sec.saturating_mul(1000).saturating_add(999))))?;
         let resources = &zones.deps.stores.resources;
         let image = temporary_metastore(&resources.scratch_file()?)?;
-        let manifest = manifest::load(&self.bucket.backups, number, &image).map_err(|error| match error {
+        let manifest = manifest::load(&self.bucket.backups, &listing, number, &image).map_err(|error| match error {
             error if is_damage(&error) => {
                 error!(Damaged, "the backup cannot be read: {error}").hint("--at chooses an earlier one")
             }
@@ -170,7 +174,9 @@ impl Archive {
         let bucket = Bucket::connect(resources, &location, Claim::of(joined, &setting.token), None)?;
         approval::Approvals::load(resources, joined)?.add(setting.current.generation, location)?;
         joined.zone().propose(&SETTING.swap(None, &setting)?)?;
-        self.take_over(&*zones.deps.stores.of_zone(joined)?, &bucket)
+        let store = zones.deps.stores.of_zone(joined)?;
+        history::restore_keep(&store, &self.listing()?.header)?;
+        self.take_over(&store, &bucket)
     }
 
     /// Fences the store's owner with the claim of `bucket`. The zone then numbers its objects and backups above that

@@ -9,6 +9,7 @@ use nexus_content::integrity::{Scrubbable, StoredBlob, Verification};
 use nexus_kernel::{BlobId, Error, Result};
 use nexus_zone::cluster::store::records::{SCRUBBER, Scrubber};
 
+use super::backup::checks;
 use super::registry::Registry;
 use super::zone_store::ZoneStore;
 use super::{access, verify};
@@ -25,7 +26,7 @@ impl Scrubbable for OwnTurn<'_> {
         let mut blobs = Vec::new();
         for store in self.0.all() {
             match take_turn(&store) {
-                Ok(true) => blobs.extend(verify::live_objects(&store)?),
+                Ok(true) => blobs.extend([verify::live_objects(&store)?, checks::retired_blobs(&store)?].concat()),
                 Ok(false) => {}
                 Err(error) => tracing::warn!("this pass of the scrub leaves out zone {}: {error}", store.joined.name()),
             }

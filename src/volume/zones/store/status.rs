@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::zone_store::ZoneStore;
 use super::{access, backlog, backup, history, migration, verify};
 use crate::config::ByteSize;
+use crate::volume::backup::policy::KeepTier;
 use crate::volume::health::{Condition, ConditionKind, garbage_warnings};
 
 /// How long content may wait without any upload, and changes without a backup, before `status` says so.
@@ -47,7 +48,10 @@ pub struct ZoneStoreStatus {
     pub moving_bytes: u64,
     /// The Unix time of the newest backup in this store.
     pub last_backup: Option<i64>,
+    /// The time of the longest tier.
     pub keep_backups_seconds: u64,
+    /// Empty for a plain time.
+    pub keep_tiers: Vec<KeepTier>,
     /// How much longer the previous owner can take the store back.
     pub takeover_seconds: Option<u64>,
     pub problem: Option<String>,
@@ -72,6 +76,7 @@ pub fn status(store: &ZoneStore) -> Result<ZoneStoreStatus> {
             .map(u64::cast_signed),
         takeover_seconds: history::takeover_time_left(store)?.map(|time| time.as_secs()),
         keep_backups_seconds: keep_s,
+        keep_tiers: history::keep(store)?.policy.tiers(),
         gc_copied_bytes: store.uploads.copied_bytes.load(Ordering::Relaxed),
         problem: conditions(store)?.into_iter().find(Condition::is_error).map(|condition| condition.message),
         ..ZoneStoreStatus::default()
@@ -165,8 +170,11 @@ pub fn conditions(store: &ZoneStore) -> Result<Vec<Condition>> {
     if let Some(warning) = store.clock.warning() {
         found.push(current(ConditionKind::BackupSetting, format!("shows another time: {warning}")).warning());
     }
-    if let Some(loss) = history::describe_lost_objects(store)? {
-        found.push(current(ConditionKind::BackupContentLost, format!("has lost old content: {loss}")).warning());
+    for condition in backup::checks::conditions(store)? {
+        found.push(Condition {
+            severity: condition.severity,
+            ..current(condition.kind, format!("has a problem: {}", condition.message))
+        });
     }
     let failures = store.failures.lock().clone();
     let mut observed = access::observed(store)?;

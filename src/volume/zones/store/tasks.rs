@@ -4,16 +4,21 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use nexus_kernel::{BlobId, Error, ReadSet, Result, Zone};
-use nexus_zone::cluster::store::records::{DAMAGED, RETIRED};
+use nexus_zone::cluster::store::records::{DAMAGED, Generation, RETIRED};
 use nexus_zone::or_tiny;
 
+use super::backup::{checks, full_store};
 use super::own_content::OwnContent;
 use super::zone_store::ZoneStore;
 use super::{access, backup, collect, migration, status, upload, verify};
+use crate::volume::backup::chains::Depth;
+use crate::volume::backup::remote::full_store::Expiry;
 
 /// The time between two passes of the collector, and between two attempts to repair known damage.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(10);
 const REPAIR_INTERVAL: Duration = Duration::from_secs(60);
+/// The least time between two attempts to free a full store.
+const FREE_INTERVAL: Duration = Duration::from_secs(2);
 /// The time until the maintainer first compares the zone with a listing of its store, and between two such sweeps.
 const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -82,6 +87,9 @@ pub struct Maintenance {
     repairs: Pace,
     next_sweep: Option<Instant>,
     own_content: OwnContent,
+    freeing: Pace,
+    has_checked_chains: bool,
+    ballast_in: Option<Generation>,
 }
 
 /// Checks the store if that is due, and uploads what is.
@@ -153,6 +161,10 @@ impl Maintenance {
         if store.members.obstacle().is_some() {
             return Ok(Outlook::Busy);
         }
+        // Any member that has met the full store frees it, since it cannot be the maintainer without being able to write.
+        if access::observed(store)?.is_full {
+            self.freeing.run(FREE_INTERVAL, || full_store::free(store, Expiry::Oldest))?;
+        }
         if !access::is_usable(store)? {
             store.suspects.lock().clear();
             return Ok(Outlook::Idle);
@@ -164,14 +176,20 @@ impl Maintenance {
         // Objects in a store that is gone can still be retired, which lets the move end.
         let is_moved = migration::advance(store, Instant::now() + MIGRATION_TIME);
         if is_moved == Ok(true) {
+            if !self.has_checked_chains {
+                checks::check_chains(store, Depth::Listing)?;
+                self.has_checked_chains = true;
+            }
             self.back_up(store)?;
+            self.keep_ballast(store)?;
             migration::finish(store)?;
         }
         self.collect(store)?;
         is_moved?;
         self.repairs.run(REPAIR_INTERVAL, || {
             DAMAGED.for_each(store.zone(), |id, _| store.suspects.lock().extend([BlobId(id)]))?;
-            verify::repair_suspects(store)
+            verify::repair_suspects(store)?;
+            checks::note_live_damage(store)
         })?;
         if Instant::now() >= *self.next_sweep.get_or_insert_with(|| Instant::now() + FIRST_SWEEP_DELAY) {
             self.next_sweep = None;
@@ -179,7 +197,8 @@ impl Maintenance {
                 Err(error) if is_refused_deletion(store, &error) => {}
                 swept => swept?,
             }
-            backup::verify_newest(store)?;
+            checks::check_chains(store, Depth::NewestChain)?;
+            self.ballast_in = None;
             self.next_sweep = Some(Instant::now() + SWEEP_INTERVAL);
         }
         let is_done = self.collected_at == Some(store.zone().replica().applied()) && backup::is_current(store)?;
@@ -198,6 +217,22 @@ impl Maintenance {
             .run(COLLECT_INTERVAL, || upload::with_heartbeat(store, || backup::make(store, &mut self.chain)));
         if made != Ok(None) {
             note(store, "back up to", &made, |failures| &mut failures.backup);
+        }
+        Ok(())
+    }
+
+    /// Gives a store with backups its ballast, unless it is known to have it.
+    fn keep_ballast(&mut self, store: &ZoneStore) -> Result<()> {
+        let generation = store.setting()?.current.generation;
+        if self.ballast_in != Some(generation)
+            && backup::newest(store)?.is_some()
+            && let Some(bucket) = access::connection(store, generation)?
+        {
+            // After a failure, the daily sweep tries again.
+            self.ballast_in = Some(generation);
+            if let Err(error) = bucket.client.keep_ballast() {
+                tracing::debug!("zone {}: {error}", store.joined.name());
+            }
         }
         Ok(())
     }
@@ -252,6 +287,22 @@ pub fn collect_now(store: &ZoneStore) -> Result<u64> {
         return Ok(0);
     }
     store.zone().be_current(ReadSet::Anything)?;
+    let mut freed = 0;
+    loop {
+        let error = match collect_with_room(store, generation) {
+            Ok(bytes) => return Ok(freed + bytes),
+            Err(error) => error,
+        };
+        let _no_maintenance = store.maintenance.lock();
+        match full_store::free(store, Expiry::All)? {
+            0 => return Err(error),
+            bytes => freed += bytes,
+        }
+    }
+}
+
+/// The collection itself, which uploads before it deletes.
+fn collect_with_room(store: &ZoneStore, generation: Generation) -> Result<u64> {
     access::check(store)?;
     if let Some(problem) = store.access.problem(generation) {
         return Err(problem.to_error());
@@ -280,7 +331,8 @@ pub fn collect_now(store: &ZoneStore) -> Result<u64> {
 
 /// Waits until the store has a backup with all that the zone has now.
 pub fn flush(store: &ZoneStore) -> Result<()> {
-    await_backup(store)?;
+    await_backup(store, Depth::Unread)?;
+    checks::require_restorable(store)?;
     if verify::has_lost_content(store)? {
         return Err(Error::Unavailable(
             "it has all new content, but has lost some earlier: see `nexus-fuse zone lost`".into(),
@@ -295,24 +347,41 @@ pub fn finish_backups(store: &ZoneStore) -> Result<()> {
         return Ok(());
     }
     let name = store.joined.name();
-    await_backup(store).inspect_err(|error| tracing::warn!("zone {name}: its store lacks the latest changes: {error}"))
+    await_backup(store, Depth::Listing)
+        .inspect_err(|error| tracing::warn!("zone {name}: its store lacks the latest changes: {error}"))
 }
 
-fn await_backup(store: &ZoneStore) -> Result<()> {
+fn await_backup(store: &ZoneStore, depth: Depth) -> Result<()> {
     if let Some(obstacle) = store.members.obstacle() {
         return Err(Error::Unavailable(obstacle.into()));
     }
     store.zone().sync()?;
     store.zone().be_current(ReadSet::Anything)?;
     access::check(store)?;
+    if access::is_usable(store)? && migration::remaining(store)?.is_empty() {
+        checks::check_chains(store, depth)?;
+        checks::note_live_damage(store)?;
+    }
     let at_start = store.pending()?;
-    if at_start.is_empty() && backup::is_current(store)? {
+    if at_start.is_empty() && backup::is_current(store)? && !backup::is_wanted(store)? {
         return status::check_reachable(store);
     }
     let mut requested = None;
+    let mut may_retry = true;
     let mut progress = upload::Progress::start();
     loop {
-        status::check_reachable(store)?;
+        if let Err(error) = status::check_reachable(store) {
+            let freed_bytes = {
+                let _no_maintenance = store.maintenance.lock();
+                full_store::free(store, Expiry::Oldest)?
+            };
+            // The maintenance may have freed it first.
+            access::check(store)?;
+            if freed_bytes == 0 && (status::check_reachable(store).is_err() || !may_retry) {
+                return Err(error);
+            }
+            may_retry = freed_bytes > 0;
+        }
         let left = store.pending()?.into_iter().filter(|(id, _)| at_start.contains_key(id));
         let bytes = left.map(|(_, bytes)| bytes).sum::<u64>();
         let all_bytes = bytes + migration::remaining(store)?.values().sum::<u64>();

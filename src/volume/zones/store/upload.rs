@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use nexus_kernel::command::Relocation;
 use nexus_kernel::model::{BlobSlice, Extent};
+use nexus_kernel::ports::object_store::is_archived;
 use nexus_kernel::query::scan::{BlobExtent, blob_extents, extents_by_blob};
 use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Command, ContentStore, Error, Result, Zone, block_on};
@@ -77,6 +78,12 @@ pub struct Uploads {
 }
 
 impl Uploads {
+    /// The blobs and objects of which an upload could not read all a moment ago.
+    pub fn unreadable_blobs(&self) -> Vec<BlobId> {
+        let unreadable = self.unreadable.lock();
+        unreadable.iter().filter(|(_, since)| since.elapsed() < UNREADABLE_DELAY).map(|(id, _)| *id).collect()
+    }
+
     /// Makes the next round upload everything, even if that fills no object.
     pub fn hurry(&self) {
         self.is_hurried.store(true, Ordering::Relaxed);
@@ -304,6 +311,7 @@ fn read_object(store: &ZoneStore, id: BlobId, ranges: &Ranges, visit: &mut dyn F
                 Ok(()) => visit(start, &bytes),
                 Err(Error::Corrupt(_)) => {}
                 Err(Error::NotFound) => return Ok(()),
+                Err(error) if is_archived(&error) => return Ok(()),
                 Err(error) => return Err(error),
             }
             start += bytes.len() as u64;

@@ -4,14 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use nexus_content::integrity::{Scrubbable, StoredBlob, Verification, extents_within};
+use nexus_kernel::ports::object_store::is_archived;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{BlobId, Error, ReadSet, Result, block_on};
-use nexus_zone::cluster::store::records::{DAMAGED, Generation, Object, RETIRED};
+use nexus_zone::cluster::store::records::{DAMAGED, Generation, Object};
 
+use super::backup::checks;
 use super::bucket::{Bucket, ObjectSource};
 use super::registry::Registry;
 use super::zone_store::ZoneStore;
-use super::{access, backup, history, reader, upload};
+use super::{access, reader, upload};
+use crate::volume::backup::chains::Depth;
 use crate::volume::backup::repository::salvage;
 use crate::volume::check::Checker;
 
@@ -20,6 +23,8 @@ pub struct Stored {
     /// Padded with zeros, which the object's checksums tell from the real bytes.
     pub bytes: Vec<u8>,
     pub damaged: Vec<Range<u64>>,
+    /// Whether nothing at all could be read.
+    pub is_missing: bool,
 }
 
 /// Downloads an object from the store of a generation.
@@ -31,8 +36,9 @@ pub fn download(store: &ZoneStore, generation: Generation, id: BlobId, object: &
         // The unreadable frames held zeros, so they look right.
         damaged.push(0..object.len);
     }
+    let is_missing = bytes.is_empty();
     bytes.resize(object.len as usize, 0);
-    Ok(Stored { bytes, damaged })
+    Ok(Stored { bytes, damaged, is_missing })
 }
 
 /// Verifies an object in the store, and tells all members the result. Returns whether live bytes are damaged.
@@ -58,7 +64,7 @@ pub fn check(store: &ZoneStore, id: BlobId) -> Result<bool> {
     is_any_live(store, id, &damaged)
 }
 
-fn is_any_live(store: &ZoneStore, id: BlobId, ranges: &[Range<u64>]) -> Result<bool> {
+pub fn is_any_live(store: &ZoneStore, id: BlobId, ranges: &[Range<u64>]) -> Result<bool> {
     Ok(!extents_within(store.zone(), id, &ranges.iter().cloned().collect())?.is_empty())
 }
 
@@ -81,7 +87,11 @@ pub fn repair_suspects(store: &ZoneStore) -> Result<()> {
         let repaired = repair(store, id);
         // The repair's own reads add it again.
         store.suspects.lock().remove(&id);
-        repaired?;
+        match repaired {
+            // The store's own warning reports it.
+            Err(error) if is_archived(&error) => {}
+            repaired => repaired?,
+        }
     }
     Ok(())
 }
@@ -113,12 +123,11 @@ pub fn list(store: &ZoneStore) -> Result<Listing> {
     let generation = store.setting()?.current.generation;
     // Before the listing, which may lack later uploads.
     let live = live_objects(store)?;
-    let mut retired = BTreeMap::new();
-    RETIRED.for_each(store.zone(), |id, object| retired.extend([(BlobId(id), object.last_backup)]))?;
+    let retired = checks::retired_objects(store)?;
     let objects = access::with_bucket(store, generation, Bucket::list)?;
-    retired
-        .retain(|id, _| !objects.contains_key(id) && store.object(*id).is_ok_and(|old| old.generation == generation));
-    *store.lost_objects.0.lock() = retired;
+    if store.members.obstacle().is_none() {
+        checks::note_listing(store, &retired, |id| objects.contains_key(&id))?;
+    }
     let mut missing = Vec::new();
     for blob in live {
         let is_listed = objects.get(&blob.id).is_some_and(|len| len.is_none_or(|len| len == blob.len));
@@ -172,17 +181,21 @@ pub(super) fn fsck(store: &ZoneStore, checker: &mut Checker) -> Result<()> {
     let live = live_objects(store)?;
     if checker.deep {
         wanted.extend(live.iter().map(|blob| blob.id));
-        if !backup::verify_newest(store)? {
-            checker
-                .add_damage(&format!("zone {name}: its newest backup is missing or damaged, and is being made again"));
-        }
+    }
+    if let Some(problem) =
+        checks::check_chains(store, if checker.deep { Depth::AllChains } else { Depth::NewestChain })?
+    {
+        checker.add_damage(&format!("zone {name}: {problem}; it is being made again"));
     }
     for id in wanted {
-        if let Some(damage) = examine(store, id)? {
-            checker.add_damage(&damage);
+        match examine(store, id) {
+            Err(error) if is_archived(&error) => {
+                checker.add_note(&format!("zone {name}: object {:016x}: {error}", id.0))
+            }
+            examined => examined?.iter().for_each(|damage| checker.add_damage(damage)),
         }
     }
-    if let Some(loss) = history::describe_lost_objects(store)? {
+    if let Some(loss) = checks::earlier_loss(store)? {
         checker.add_note(&format!("zone {name}: {loss}"));
     }
     let how = if checker.deep { "read" } else { "listed" };
@@ -196,6 +209,7 @@ impl Scrubbable for Registry {
         for store in self.all() {
             if access::connection(&store, store.setting()?.current.generation)?.is_some() {
                 blobs.extend(live_objects(&store)?);
+                blobs.extend(checks::retired_blobs(&store)?);
             }
         }
         Ok(blobs)
@@ -206,7 +220,8 @@ impl Scrubbable for Registry {
         let verify = || {
             let store = self.of_object(blob)?;
             let bytes = range.end.min(store.object(blob)?.len).saturating_sub(range.start);
-            Ok(Verification { bytes, damage: if range.start == 0 { examine(&store, blob)? } else { None } })
+            let is_live = range.start == 0 && !checks::scrub_retired(&store, blob)?;
+            Ok(Verification { bytes, damage: if is_live { examine(&store, blob)? } else { None } })
         };
         match verify() {
             Err(Error::NotFound) => Ok(Verification::default()),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use nexus_kernel::model::{self, Blob, keys};
+use nexus_kernel::ports::object_store::KeyId;
 use nexus_kernel::query::history;
 use nexus_kernel::query::scan::{find_blob, member_blobs, pages};
 use nexus_kernel::{BlobId, Command, Error, MetaRead, Result, Table, Zone};
@@ -18,8 +19,8 @@ use serde::Serialize;
 
 use super::resources::Resources;
 use super::{access, backlog, tasks, upload};
+use crate::volume::backup::chains::ChainChecker;
 use crate::volume::backup::clock::BackupClock;
-use crate::volume::backup::lost_objects::LostObjects;
 
 /// One zone with a store, on this node.
 pub struct ZoneStore {
@@ -34,7 +35,9 @@ pub struct ZoneStore {
     pub uploads: upload::Uploads,
     /// Objects that a read has found missing or damaged.
     pub suspects: Mutex<BTreeSet<BlobId>>,
-    pub lost_objects: LostObjects,
+    pub checker: ChainChecker,
+    /// The keys that this member had when it last looked for objects that need others.
+    pub checked_keys: Mutex<BTreeSet<KeyId>>,
     /// Locked for as long as maintenance runs.
     pub maintenance: Mutex<tasks::Maintenance>,
     pub failures: Mutex<tasks::Failures>,
@@ -65,7 +68,8 @@ impl ZoneStore {
             clock: Default::default(),
             backlog: Default::default(),
             uploads: Default::default(),
-            lost_objects: LostObjects::default(),
+            checker: ChainChecker::default(),
+            checked_keys: Mutex::default(),
             suspects: Mutex::default(),
             maintenance: Mutex::default(),
             failures: Mutex::default(),

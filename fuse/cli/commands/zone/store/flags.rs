@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus::backup::KeepPolicy;
 use nexus::config::{Compression, KeySource, StoreUrl, compression_name, input, parse_compression};
 use nexus_control::{StoreAccess, StorePlace, ZoneStoreSetup};
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 
-use crate::backup_args::parse_keep_time;
+use crate::backup_args::KEEP_HELP;
 use crate::output::warn;
 
 /// The heading of these flags in the help.
@@ -81,6 +82,15 @@ impl StoreFlags {
         })
     }
 
+    /// The same with the backups that it keeps, if those are given.
+    pub fn to_setup(&self, url: &StoreUrl, keep: Option<&KeepPolicy>) -> CodedResult<ZoneStoreSetup> {
+        Ok(ZoneStoreSetup {
+            place: self.to_place(url)?,
+            keep_backups_sec: keep.map(KeepPolicy::keep_seconds),
+            keep_tiers: keep.map(KeepPolicy::tiers).unwrap_or_default(),
+        })
+    }
+
     /// Fails with `hint` if any flag is given, for a command line that names no store.
     pub fn check_unused(&self, hint: &str) -> CodedResult<()> {
         if *self != StoreFlags::default() {
@@ -99,10 +109,9 @@ pub struct NewStoreFlags {
     store: Option<StoreUrl>,
     #[command(flatten)]
     flags: StoreFlags,
-    /// How long the store keeps earlier backups and their content, such as 12h or 30d; 0 keeps only the newest
-    /// [default: 7d]
-    #[arg(long, value_name = "TIME", value_parser = parse_keep_time, requires = "store", help_heading = HEADING)]
-    keep_backups: Option<u64>,
+    #[arg(help = format!("{KEEP_HELP} [default: 7d]"))]
+    #[arg(long, value_name = "TIME", value_parser = KeepPolicy::parse, requires = "store", help_heading = HEADING)]
+    keep_backups: Option<KeepPolicy>,
 }
 
 impl NewStoreFlags {
@@ -112,7 +121,7 @@ impl NewStoreFlags {
             self.flags.check_unused("add --store URL")?;
             return Ok(None);
         };
-        Ok(Some(Box::new(ZoneStoreSetup { place: self.flags.to_place(url)?, keep_backups_sec: self.keep_backups })))
+        Ok(Some(Box::new(self.flags.to_setup(url, self.keep_backups.as_ref())?)))
     }
 }
 

@@ -8,13 +8,15 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use nexus::backup::KeepPolicy;
 use nexus::config::{StoreUrl, input};
 use nexus::zones::ZoneStoreStatus;
-use nexus_control::{ZoneRequest, ZoneStoreSetup, calls};
+use nexus_control::{ZoneRequest, calls};
 use nexus_errors::{CodedResult, Context, error};
 use serde_json::json;
 
 use super::common::{CommonArgs, Outcome, Target};
+use crate::backup_args::KEEP_HELP;
 use crate::commands::flush::flush_all;
 use crate::commands::store::OTHER_SIDE;
 use crate::exit::CommandResult;
@@ -57,10 +59,9 @@ pub struct StoreArgs {
     /// The new store: s3://BUCKET/PREFIX, gs://..., az://... or file:///PATH. With --approve, the store to approve
     #[arg(value_parser = input::store_url)]
     url: Option<StoreUrl>,
-    /// How long the store keeps earlier backups and their content, such as 12h or 30d; 0 keeps only the newest
-    /// [default: unchanged, at first 7d]
-    #[arg(long, value_name = "TIME", value_parser = crate::backup_args::parse_keep_time)]
-    keep_backups: Option<u64>,
+    #[arg(long, value_name = "TIME", value_parser = KeepPolicy::parse)]
+    #[arg(help = format!("{KEEP_HELP} [default: unchanged, at first 7d]"))]
+    keep_backups: Option<KeepPolicy>,
     /// Allow a move from an encrypted store to one without --store-key
     #[arg(long, conflicts_with_all = ["store_key", "approve", "revoke"])]
     no_encryption: bool,
@@ -129,7 +130,7 @@ pub fn run(args: &StoreArgs) -> CommandResult {
     } else if url.is_some() {
         describe_new_store(name, before.as_ref(), &store, args.wait)
     } else {
-        format!("zone {name}: {}", show::kept_backups(store.keep_backups_seconds))
+        format!("zone {name}: {}", show::kept_backups(store.keep_backups_seconds, &store.keep_tiers))
     };
     let outcome = Outcome::message(name, message).with("id", target.zone.id.as_str());
     outcome.with("store", json!(store)).print(args.common.format)
@@ -145,7 +146,7 @@ impl StoreArgs {
             if self.revoke || self.claim {
                 return Err(error!(InvalidInput, "--revoke and --claim take no URL"));
             }
-            let setup = ZoneStoreSetup { place: self.flags.to_place(url)?, keep_backups_sec: self.keep_backups };
+            let setup = self.flags.to_setup(url, self.keep_backups.as_ref())?;
             return Ok(Some(ZoneRequest::SetStore { name, setup: Box::new(setup) }));
         }
         self.flags.check_unused("give the URL of a new store, or --approve for the present one")?;
@@ -155,7 +156,8 @@ impl StoreArgs {
         if self.claim {
             return Ok(Some(ZoneRequest::ClaimStore { name, force: self.force }));
         }
-        Ok(self.keep_backups.map(|keep_sec| ZoneRequest::KeepBackups { name, keep_sec }))
+        let keep = self.keep_backups.as_ref();
+        Ok(keep.map(|keep| ZoneRequest::KeepBackups { name, keep_sec: keep.keep_seconds(), keep_tiers: keep.tiers() }))
     }
 }
 

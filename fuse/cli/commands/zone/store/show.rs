@@ -9,7 +9,9 @@ use nexus_errors::CodedResult;
 use nexus_kernel::Timestamp;
 use nexus_mount::daemon::logger::rfc3339;
 
-use crate::output::{count, duration, field, size};
+use crate::backup_args::describe_keep;
+use crate::output::{count, field, size};
+use nexus::backup::KeepTier;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -63,7 +65,7 @@ pub fn fields(store: &ZoneStoreStatus) -> Vec<String> {
         lines.push(field("Moving", format!("{} left in {from}; no backups until then", size(store.moving_bytes))));
     }
     let newest = store.last_backup.map_or_else(|| "none yet".to_owned(), |sec| rfc3339(Timestamp { sec, nsec: 0 }));
-    lines.push(field("Backup", format!("{newest}; {}", kept_backups(store.keep_backups_seconds))));
+    lines.push(field("Backup", format!("{newest}; {}", kept_backups(store.keep_backups_seconds, &store.keep_tiers))));
     lines
 }
 
@@ -73,9 +75,9 @@ pub fn old_content(store: &ZoneStoreStatus) -> String {
 }
 
 /// Says which backups are kept.
-pub fn kept_backups(keep_sec: u64) -> String {
+pub fn kept_backups(keep_sec: u64, tiers: &[KeepTier]) -> String {
     match keep_sec {
         0 => "only the newest backup is kept".to_owned(),
-        sec => format!("earlier backups are kept for {}", duration(sec)),
+        sec => format!("earlier backups are kept {}", describe_keep(sec, tiers)),
     }
 }

@@ -39,8 +39,10 @@ fn scrub_finds_a_damaged_or_missing_backup_and_makes_it_again() {
             flip(&backups[which]);
         }
         let found = damage();
-        assert!(found.len() == 1 && found[0].contains("made again, and is complete"), "{found:?}");
-        assert_eq!(damage(), [""; 0]);
+        assert!(found.iter().any(|damage| damage.contains("made again, and is complete")), "{found:?}");
+        let found = damage();
+        assert!(matches!(&found[..], [earlier] if earlier.contains("Nothing is deleted")), "{found:?}");
+        assert!(backups[1 - which].exists(), "the intact object is deleted");
         lose(volume);
         fixture.restore("second").unwrap();
         assert_eq!(read(&fixture.open("second"), "new").unwrap(), b"new");
@@ -71,7 +73,7 @@ fn the_background_scrub_makes_a_damaged_backup_again() {
     policy.scrub_interval = Duration::ZERO;
     volume.gc().set_verify_policy(policy);
     let until = Instant::now() + Duration::from_secs(60);
-    while backups[0].exists() {
+    while fixture.backups() == backups.len() {
         assert!(Instant::now() < until, "the damaged backup was not replaced");
         std::thread::sleep(Duration::from_millis(20));
     }

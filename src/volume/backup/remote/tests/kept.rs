@@ -5,7 +5,7 @@ use crate::backup::{BackupChoice, RestoreOptions, list_backups, prepare_view, re
 
 impl Fixture {
     fn listed(&self) -> Vec<u64> {
-        list_backups(&self.config("none")).unwrap().iter().map(|backup| backup.number).collect()
+        list_backups(&self.config("none")).unwrap().iter().map(|listed| listed.backup.number).collect()
     }
 
     /// Reads a file in a backup.

@@ -6,19 +6,22 @@
 //! A backup is recorded as begun *before* its state is taken. Every object that it needs is therefore retired with at
 //! least its number, and stays until that has expired.
 
+pub mod checks;
+pub mod full_store;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufReader;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
 use nexus_kernel::model::{Extent, keys};
+use nexus_kernel::ports::object_store::KeyId;
 use nexus_kernel::query::scan::BlobExtent;
 use nexus_kernel::util::failpoint::reach;
-use nexus_kernel::{BlobId, Error, Ino, MetaRead, ReadSet, Result, Table, Zone, machine};
+use nexus_kernel::{BlobId, Error, Ino, MetaRead, Result, Table, machine};
 use nexus_zone::backup::{Changes, Header};
 use nexus_zone::cluster::store::records::{
-    self, BACKUP_WANTED, BACKUPS, Backup, CHANGED, Forward, Forwards, Generation, HORIZON, OBJECT_IDS, OBJECTS,
-    RETIRED, SETTING,
+    self, BACKUP_WANTED, BACKUPS, Backup, CHANGED, Forward, Forwards, Generation, HORIZON, OBJECTS, RETIRED, SETTING,
 };
 use nexus_zone::or_tiny;
 
@@ -27,7 +30,7 @@ use super::zone_store::ZoneStore;
 use super::{access, collect, migration, upload, verify};
 use crate::volume::backup::clock::{Moment, from_ms};
 use crate::volume::backup::manifest::Manifest;
-use crate::volume::backup::repository::{chain_of, is_damage, write_file};
+use crate::volume::backup::repository::write_file;
 use crate::volume::zones::backup::image::Image;
 
 /// The most backups that build on one full backup.
@@ -46,6 +49,7 @@ pub fn interval() -> Duration {
 pub struct Chain {
     last: u64,
     generation: Generation,
+    key: Option<KeyId>,
     length: u32,
     /// How much larger the full backup is than all the others. After that, a new full one is cheaper to restore.
     spare_bytes: u64,
@@ -101,11 +105,8 @@ pub fn is_due(store: &ZoneStore) -> Result<bool> {
         // Only a backup can say that earlier ones have expired.
         let mut history = History::read(store, u64::MAX)?;
         let unneeded = collect::unneeded(store, &history.retention, last)?.len();
-        history.add(
-            last + 1,
-            details(store, history::now(store)?, missing_bytes(store, last)?)?,
-            store.setting()?.keep_s,
-        );
+        let next = details(store, history::now(store)?, missing_bytes(store, last)?)?;
+        history.add(last + 1, next, &history::keep(store)?.policy);
         return Ok(collect::unneeded(store, &history.retention, last)?.len() > unneeded);
     }
     let pending_bytes: u64 = store.pending()?.values().sum();
@@ -120,7 +121,9 @@ pub fn is_due(store: &ZoneStore) -> Result<bool> {
 
 /// Describes a backup whose objects have all been recorded.
 fn details(store: &ZoneStore, moment: Moment, missing_bytes: u64) -> Result<Details> {
-    let next = store.read(|state| OBJECT_IDS.get(state))?.map_or(store.ids.start, |ids| ids.next);
+    // Members take ids in blocks, so the next free one would tie many later objects to this backup.
+    let highest = store.read(|state| OBJECTS.last(state, store.ids.end.0, |_| true))?;
+    let next = highest.map_or(store.ids.start, |id| BlobId(id + 1).max(store.ids.start));
     Ok(Details {
         moment,
         next_id: next.origin().1,
@@ -130,6 +133,7 @@ fn details(store: &ZoneStore, moment: Moment, missing_bytes: u64) -> Result<Deta
 
 /// Makes a backup. Returns `false` if it has to be tried again, because of what other members did meanwhile.
 pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
+    collect::retire_dead(store)?;
     let moment = history::now(store)?;
     let taken = from_ms(moment.time_ms);
     let number = u64::try_from(taken.sec).unwrap_or(0).max(store.read(records::last_backup)?.saturating_add(1));
@@ -142,9 +146,11 @@ pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
         return Ok(false);
     }
     let previous = store.read(|state| BACKUPS.last(state, number, |_| true))?;
+    let key = access::with_bucket(store, generation, |bucket| Ok(bucket.backups.current_key()))?;
     let base = chain.take().filter(|chain| {
         Some(chain.last) == previous
             && chain.generation == generation
+            && chain.key == key
             && chain.length < MAX_CHAIN
             && chain.spare_bytes > 0
     });
@@ -166,15 +172,16 @@ pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
     let Some(missing_bytes) = add_pending(store, number, &*state, &mut manifest)? else { return Ok(false) };
     let details = details(store, moment, missing_bytes)?;
     let mut history = History::read(store, number)?;
-    history.add(number, details, manifest.setting.keep_s);
+    history.add(number, details, &history::keep(store)?.policy);
     manifest.horizon = history.exceptions.horizon();
-    let header = Header {
+    let mut header = Header {
         volume: store.joined.id().0,
         taken,
         base: base.as_ref().map(|chain| chain.last),
         inodes: state.usage()?.inodes,
         files: manifest.entries(&history.exceptions)?,
     };
+    history.describe_in(store, &mut header)?;
     let image = Image { state, zone: store.joined.zone().clone(), checks_grants: false };
     let mut file = write_file(&store.resources.scratch_file()?, &header, &changes, &image)?;
     drop(image);
@@ -194,15 +201,20 @@ pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
     if missing_bytes == 0 || old_horizon.is_some() {
         history.commit(store)?;
     }
+    if !history.findings.losses.is_empty() {
+        // This ends the losses of the previous chain.
+        history::update_findings(store, |_, _| {})?;
+    }
     *chain = match base {
         _ if old_horizon.is_none() => None,
         Some(base) => Some(Chain {
             last: number,
             generation,
+            key,
             length: base.length + 1,
             spare_bytes: base.spare_bytes.saturating_sub(bytes),
         }),
-        None => Some(Chain { last: number, generation, length: 0, spare_bytes: bytes }),
+        None => Some(Chain { last: number, generation, key, length: 0, spare_bytes: bytes }),
     };
     Ok(true)
 }
@@ -285,27 +297,4 @@ fn without_forward(extents: &[BlobExtent], forwards: &Forwards) -> Vec<BlobExten
         }
     }
     missing
-}
-
-/// Reads the newest backup and those that it builds on. Returns whether they are intact, and else has a full one made.
-pub fn verify_newest(store: &ZoneStore) -> Result<bool> {
-    let Some(number) = newest(store)? else { return Ok(true) };
-    let verified = access::with_bucket(store, store.setting()?.current.generation, |bucket| {
-        for number in chain_of(&bucket.backups, number)?.0 {
-            bucket.backups.read(number, nexus_zone::backup::verify)?;
-        }
-        Ok(())
-    });
-    match verified {
-        Err(error) if is_damage(&error) => {}
-        verified => return verified.map(|()| true),
-    }
-    store.zone().be_current(ReadSet::Anything)?;
-    if store.read(|state| HORIZON.get(state))? > Some(number) {
-        return Ok(true);
-    }
-    tracing::error!("zone {}: its newest backup is missing or damaged; making a full one", store.joined.name());
-    // No backup builds on one that was abandoned.
-    while !store.try_commit(&BACKUPS.swap(store.read(records::last_backup)? + 1, None, Some(&Backup::Begun))?)? {}
-    request(store).map(|_| false)
 }
