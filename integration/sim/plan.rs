@@ -28,10 +28,6 @@ pub enum Trigger {
     EarlyDeparture,
     /// A member of a zone copies large files over a slow uplink.
     BusyUplink,
-    /// The store loses a backup of the metadata.
-    LostBackup,
-    /// `gc` runs while the store is full.
-    GcOnFullStore,
 }
 
 /// What the programs of a member can do.
@@ -195,12 +191,6 @@ impl Plan {
             && self.has_fault(|fault| matches!(fault, Fault::SlowUplink { .. }))
         {
             self.leave_out_work(Work::CopyLargeFile);
-        }
-        if !self.has(Trigger::LostBackup) {
-            self.leave_out_faults(|fault| matches!(fault, Fault::ObjectLost { kind: ObjectKind::Backup, .. }));
-        }
-        if !self.has(Trigger::GcOnFullStore) && self.has_fault(|fault| matches!(fault, Fault::StoreFull { .. })) {
-            self.leave_out_work(Work::Gc);
         }
     }
 }

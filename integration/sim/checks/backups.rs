@@ -67,7 +67,8 @@ pub fn spare_host(name: &str) -> Host {
 
 /// Restores the newest backup in a bucket on the calling thread's host. Returns `None` if the bucket has none.
 pub fn restore(cluster: &Cluster, bucket: &str) -> CodedResult<Option<Daemon>> {
-    if !cluster.store().has_backup(bucket) {
+    // Encrypted names do not show what an object is.
+    if !cluster.setup.is_encrypted && !cluster.store().has_backup(bucket) {
         return Ok(None);
     }
     let host = Host::current().expect("the caller is simulated");

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use nexus::Settings;
-use nexus::config::{BackupTimes, ByteSize, Compression, Environment};
+use nexus::config::{BackupTimes, ByteSize, Compression, Environment, KeySource};
 use nexus::zones::ZoneMode;
 use nexus_control::{NewShare, StoreAccess, StorePlace, ZoneRequest, ZoneStoreSetup, calls};
 use nexus_kernel::model::FsyncLevel;
@@ -26,6 +26,7 @@ use crate::run::{Required, violation};
 pub const ZONE: &str = "app";
 /// The directory that has all files. It is the zone, if there is one.
 pub const TOP: &str = "/app";
+pub const KEYS_VARIABLE: &str = "STORE_KEYS";
 const NAMES: [&str; 3] = ["alice", "bob", "carol"];
 const INVITATION_SECONDS: u64 = 3600;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -85,6 +86,8 @@ pub struct Setup {
     pub backups: Option<BackupTimes>,
     pub fsync: Option<FsyncLevel>,
     pub compression: Option<Compression>,
+    /// Whether that store is encrypted with the keys in the environment variable [`KEYS_VARIABLE`].
+    pub is_encrypted: bool,
 }
 
 impl Setup {
@@ -101,6 +104,7 @@ impl Setup {
             backups: None,
             fsync: None,
             compression: None,
+            is_encrypted: false,
         }
     }
 
@@ -168,6 +172,7 @@ impl Cluster {
             settings.store_backup = self.setup.backups;
             settings.store_fsync = self.setup.fsync;
             settings.store_compression = self.setup.compression;
+            settings.store_key = self.setup.is_encrypted.then(|| KeySource::Environment(KEYS_VARIABLE.to_owned()));
         }
         settings.resolve(&Environment::default()).required("resolve the settings")
     }
@@ -214,7 +219,10 @@ impl Cluster {
             };
             let share =
                 NewShare { inode, name, ttl_sec: INVITATION_SECONDS, replicas: None, open: false, mode, ids: None };
-            daemon.call(calls::share_with_store(share, Box::new(ZoneStoreSetup { place, keep_backups_sec: None })))
+            daemon.call(calls::share_with_store(
+                share,
+                Box::new(ZoneStoreSetup { place, keep_backups_sec: None, keep_tiers: Vec::new() }),
+            ))
         });
         shared.required("share");
     }

@@ -50,6 +50,8 @@ struct State {
     versions: u64,
     /// The faults, which concern only [`BUCKET`].
     quota_bytes: Option<u64>,
+    /// After this many more uploads, somebody else takes all the room that is left.
+    uploads_until_full: Option<u32>,
     is_refusing: bool,
     response_delay: Duration,
     lost: Bucket,
@@ -122,6 +124,15 @@ impl Store {
         self.state.lock().quota_bytes = quota_bytes;
     }
 
+    pub fn fill_after(&self, uploads: Option<u32>) {
+        self.state.lock().uploads_until_full = uploads;
+    }
+
+    /// The keys of all objects in the members' bucket.
+    pub fn keys(&self) -> Vec<String> {
+        self.state.lock().buckets[BUCKET].keys().cloned().collect()
+    }
+
     pub fn set_refusing(&self, is_refusing: bool) {
         self.state.lock().is_refusing = is_refusing;
     }
@@ -133,14 +144,17 @@ impl Store {
 
     /// Loses an object of a kind, if there is one. `choice` counts from the oldest, and wraps around.
     pub fn lose(&self, kind: ObjectKind, choice: usize) {
-        let state = &mut *self.state.lock();
-        let bucket = state.buckets.get_mut(BUCKET).expect("the bucket exists");
-        let keys: Vec<String> = bucket.keys().filter(|key| kind_of(key) == Some(kind)).cloned().collect();
+        let mut keys = self.keys();
+        keys.retain(|key| kind_of(key) == Some(kind));
         if !keys.is_empty() {
-            let key = &keys[choice % keys.len()];
-            tracing::info!("the store loses {key}");
-            state.lost.extend(bucket.remove_entry(key));
+            self.lose_key(&keys[choice % keys.len()]);
         }
+    }
+
+    pub fn lose_key(&self, key: &str) {
+        tracing::info!("the store loses {key}");
+        let state = &mut *self.state.lock();
+        state.lost.extend(state.buckets.get_mut(BUCKET).expect("the bucket exists").remove_entry(key));
     }
 
     /// Puts the lost objects back, except those that were deleted or replaced meanwhile.
@@ -180,6 +194,12 @@ impl State {
         }
         if !input.if_match.as_ref().is_none_or(matches) || input.if_none_match.as_ref().is_some_and(matches) {
             return Err(s3_error!(PreconditionFailed));
+        }
+        if let Some(uploads) = self.uploads_until_full.filter(|_| input.bucket == BUCKET) {
+            self.uploads_until_full = uploads.checked_sub(1);
+            if uploads == 0 {
+                self.quota_bytes = Some(self.used_bytes());
+            }
         }
         if input.bucket == BUCKET
             && self.quota_bytes.is_some_and(|quota| self.used_bytes() + bytes.len() as u64 > quota)

@@ -2,15 +2,12 @@
 
 use std::time::Duration;
 
-use nexus_control::calls;
 use nexus_sim_os as os;
 
 use super::{Scenario, is_kept, read, save, sleep, start, try_read, try_save};
-use crate::checks::backups::{restore, spare_host};
 use crate::cluster::daemon::{Daemon, Synced};
 use crate::cluster::faults::Fault;
 use crate::cluster::files::{self, Save, random_bytes};
-use crate::cluster::store::ObjectKind;
 use crate::cluster::{Cluster, Setup, Topology};
 use crate::run::{Check, Required, require, violation};
 use crate::workload::absolute;
@@ -26,8 +23,6 @@ pub fn all() -> Vec<Scenario> {
         Scenario::new("full-colleague-fails-no-save", full_colleague).expected_to_fail(Check::Available),
         Scenario::new("in-sync-has-the-content", in_sync).expected_to_fail(Check::InSync),
         Scenario::new("busy-uplink-splits-no-database", busy_uplink).expected_to_fail(Check::Acknowledged),
-        Scenario::new("lost-backup-is-noticed", lost_backup).expected_to_fail(Check::BackedUp),
-        Scenario::new("full-store-can-be-freed", full_store).expected_to_fail(Check::Available),
     ]
 }
 
@@ -143,45 +138,4 @@ fn busy_uplink(_: u64) {
         "the link never failed, but the database lacks {missing} of {} rows",
         rows.len()
     );
-}
-
-/// The store loses its oldest backup. Afterwards either a check fails, or the newest backup restores.
-fn lost_backup(_: u64) {
-    let cluster = start(Setup::of(Topology::Lone));
-    let alice = &cluster.members[0];
-    for day in 1..=3 {
-        save(alice, &format!("page{day}"), "text");
-        alice.run(Daemon::flush).required("flush");
-    }
-    cluster.begin(Fault::ObjectLost { kind: ObjectKind::Backup, choice: 0 });
-    cluster.during(Fault::Unmounted { host: 0 }, || {});
-    save(alice, "page4", "text");
-    if alice.run(|daemon| daemon.flush().is_err() || !daemon.errors().is_empty()) {
-        return;
-    }
-    let bucket = cluster.store().copy();
-    spare_host("spare")
-        .spawn(move || match restore(cluster, &bucket) {
-            Ok(Some(daemon)) => {
-                require!(BackedUp, daemon.fs.read(absolute("page4")).is_ok(), "the last page is missing")
-            }
-            Ok(None) => violation!(BackedUp, "flush has succeeded, but there is no backup"),
-            Err(error) => violation!(BackedUp, "flush has succeeded and status is healthy, but: {error}"),
-        })
-        .join();
-}
-
-/// Earlier backups of one file fill the store, and `gc` is to drop them.
-fn full_store(_: u64) {
-    let cluster = start(Setup::of(Topology::Lone));
-    let alice = &cluster.members[0];
-    for version in 0..5 {
-        save(alice, "accounts", random_bytes(version, 200 << 10));
-        alice.run(Daemon::flush).required("flush");
-    }
-    cluster.begin(Fault::StoreFull { free_bytes: 0 });
-    try_save(alice, Save::PLAIN, "accounts", random_bytes(5, 200 << 10)).required("save");
-    if let Err(error) = alice.run(|daemon| daemon.call(calls::gc()).and_then(|_| daemon.flush())) {
-        violation!(Available, "gc cannot free a full store: {error}");
-    }
 }

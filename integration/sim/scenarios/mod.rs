@@ -1,6 +1,7 @@
 //! Scripted runs. Any change of the product reshuffles a seed, so a fault that a seed has found is pinned as a scenario,
 //! which must give the same result under every seed.
 
+mod backups;
 mod full_disk;
 mod known_faults;
 mod locks;
@@ -35,7 +36,7 @@ impl Scenario {
 }
 
 pub fn all() -> Vec<Scenario> {
-    [machine::all(), full_disk::all(), known_faults::all(), locks::all(), saves::all(), timeouts::all()]
+    [machine::all(), backups::all(), full_disk::all(), known_faults::all(), locks::all(), saves::all(), timeouts::all()]
         .into_iter()
         .flatten()
         .collect()

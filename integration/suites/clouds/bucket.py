@@ -1,6 +1,6 @@
 """Makes a bucket, makes or deletes an object or tells the objects' names, in a server that speaks S3.
 
-usage: bucket.py make|list|put|delete ENDPOINT KEY SECRET BUCKET [NAME]
+usage: bucket.py make|lock|list|put|delete ENDPOINT KEY SECRET BUCKET [NAME]
        bucket.py download|upload ENDPOINT KEY SECRET BUCKET NAME FILE
        bucket.py configure ENDPOINT KEY SECRET BUCKET SETTING XML
 """
@@ -19,7 +19,7 @@ HOST = urllib.parse.urlsplit(endpoint).netloc
 SPACE = "{http://s3.amazonaws.com/doc/2006-03-01/}"
 
 
-def request(method: str, path: str, query: dict[str, str], body: bytes = b"") -> bytes:
+def request(method: str, path: str, query: dict[str, str], body: bytes = b"", lock: bool = False) -> bytes:
     """One request, signed as version 4 has it."""
     now = datetime.now(timezone.utc)
     day, moment = now.strftime("%Y%m%d"), now.strftime("%Y%m%dT%H%M%SZ")
@@ -38,6 +38,7 @@ def request(method: str, path: str, query: dict[str, str], body: bytes = b"") ->
         "x-amz-date": moment, "x-amz-content-sha256": digest,
         "Content-MD5": base64.b64encode(hashlib.md5(body).digest()).decode(),
         "Content-Type": "application/octet-stream",
+        **({"x-amz-bucket-object-lock-enabled": "true"} if lock else {}),
         "Authorization": f"AWS4-HMAC-SHA256 Credential={key}/{scope}, SignedHeaders={names}, Signature={mark.hex()}"})
     with urllib.request.urlopen(sent, timeout=30) as answer:
         return answer.read()
@@ -45,6 +46,10 @@ def request(method: str, path: str, query: dict[str, str], body: bytes = b"") ->
 
 if what == "make":
     request("PUT", bucket, {})
+elif what == "lock":
+    # Object Lock is enabled when a bucket is made.
+    request("DELETE", bucket, {})
+    request("PUT", bucket, {}, lock=True)
 elif what in ("put", "delete"):
     request(what.upper(), f"{bucket}/{sys.argv[6]}", {})
 elif what == "download":

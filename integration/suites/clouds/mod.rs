@@ -3,6 +3,7 @@
 
 mod attached;
 pub mod emulator;
+mod object_lock;
 
 use std::fs;
 use std::time::Duration;
@@ -45,6 +46,10 @@ pub fn cases() -> Vec<Case> {
     cases.push(
         Case::new("a mounted volume gains a GCS store and an Azure store", both)
             .requires(|lab| Cloud::Azure.needs_server(lab)),
+    );
+    cases.push(
+        Case::new("s3: a bucket with Object Lock survives ransomware", object_lock::survives_ransomware)
+            .requires(|lab| Cloud::Minio.needs_server(lab).and_then(|()| lab.needs_tool(object_lock::RCLONE))),
     );
     cases
 }

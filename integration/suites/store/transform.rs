@@ -24,7 +24,7 @@ pub fn cases() -> Vec<Case> {
 
 const SENTENCE: &str = "nobody but us may read this. ";
 
-fn write_key(path: &Path, lines: &[(&str, u8)]) -> Check {
+pub(super) fn write_key(path: &Path, lines: &[(&str, u8)]) -> Check {
     let text: String =
         lines.iter().map(|(name, byte)| format!("{name}:{}\n", format!("{byte:02x}").repeat(32))).collect();
     fs::write(path, text).during("writing the key")

@@ -110,9 +110,21 @@ impl BackedUp {
 
     /// The listed times, oldest first.
     pub fn times(&self) -> Check<Vec<String>> {
+        Ok(self.list()?.iter().filter_map(|backup| backup.get("time")?.as_str()).map(str::to_owned).collect())
+    }
+
+    /// The entries of `restore --list --json`.
+    pub fn list(&self) -> Check<Vec<Value>> {
         let listed: Value = status::parse(&self.owner()?.ok(&format!("restore {} --list --json", self.location))?)?;
-        let backups = listed.get("backups").and_then(Value::as_array).into_iter().flatten();
-        Ok(backups.filter_map(|backup| backup.get("time")?.as_str()).map(str::to_owned).collect())
+        Ok(listed.get("backups").and_then(Value::as_array).cloned().unwrap_or_default())
+    }
+
+    /// A key of the entry for a backup.
+    pub fn listed(&self, state: &State, key: &str) -> Check<Value> {
+        let backups = self.list()?;
+        let entry = backups.iter().find(|backup| backup.get("time").is_some_and(|time| *time == *state.time));
+        let Some(value) = entry.and_then(|entry| entry.get(key)) else { fail!("{} is not in {backups:?}", state.time) };
+        Ok(value.clone())
     }
 
     pub fn view(&self, flags: &str) -> Check<View> {

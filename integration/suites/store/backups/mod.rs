@@ -1,6 +1,9 @@
 //! What every kind of backup promises. With `--full`, each case runs on all of them.
 
+mod damage;
 mod fixture;
+mod history;
+mod remount;
 
 use std::fs;
 
@@ -34,14 +37,20 @@ pub fn cases() -> Vec<Case> {
             on_every_kind("earlier ones survive a crash, and mounting them changes nothing", earlier),
             case("one that expires while it is mounted says so", expiry),
             case("a takeover is taken back, and both sides keep their files", takeover),
+            case("an idle owner notices a takeover", damage::idle_takeover),
             case("restoring a copy leaves the original alone", copy),
             case("a wrong clock neither misdates nor expires them", wrong_clock),
             case("SIGTERM makes a last one", sigterm),
             case("content that only earlier ones need is missed", lost_object),
+            case("a lost one costs no other, and works again when it is back", damage::lost_backup),
+            case("damage in content that only earlier ones need is found", damage::rotten_content),
+            case("tiers are saved, and the versions of a file are listed", history::versions),
         ]);
     }
     cases.push(Case::new("backups: turning them off respects a set time", turned_off));
     cases.push(Case::new("backups: a person in another volume cannot drop them by mistake", gc_elsewhere));
+    cases.extend(remount::cases());
+    cases.extend(history::commit_cases());
     for (kind, of) in [(Kind::Volume, "a volume"), (Kind::ZoneWithStore, "a zone with a store")] {
         let name = format!("backups: the dead part of an object is accounted for, of {of}");
         cases.push(Case::new(name, move |lab| partly_dead(lab, kind)));
