@@ -288,16 +288,21 @@ pub fn collect_now(store: &ZoneStore) -> Result<u64> {
     }
     store.zone().be_current(ReadSet::Anything)?;
     let mut freed = 0;
+    let mut may_retry = true;
     loop {
         let error = match collect_with_room(store, generation) {
             Ok(bytes) => return Ok(freed + bytes),
             Err(error) => error,
         };
         let _no_maintenance = store.maintenance.lock();
-        match full_store::free(store, Expiry::All)? {
-            0 => return Err(error),
-            bytes => freed += bytes,
+        let bytes = full_store::free(store, Expiry::All)?;
+        // The maintenance may have freed it first.
+        let has_room = || access::check(store).and_then(|()| status::check_reachable(store)).is_ok();
+        if bytes == 0 && !(may_retry && has_room()) {
+            return Err(error);
         }
+        may_retry = bytes > 0;
+        freed += bytes;
     }
 }
 
