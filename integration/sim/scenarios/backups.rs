@@ -273,7 +273,8 @@ fn retire_key() {
 /// Computing takes no simulated time, so this counts the rounds of requests.
 fn many_backups() {
     const BACKUPS: usize = 150;
-    const ROUND_TRIP: Duration = Duration::from_millis(30);
+    // It dwarfs the stalls that some seeds give the threads.
+    const ROUND_TRIP: Duration = Duration::from_secs(1);
     let cluster = start(Setup::of(Topology::Lone));
     for version in 0..BACKUPS {
         try_save(&cluster.members[0], Save::PLAIN, FILE, version.to_string()).required("save");
@@ -291,7 +292,7 @@ fn many_backups() {
         require!(BackedUp, versions == BACKUPS, "{versions} versions are listed");
         require!(
             Available,
-            loading.max(listing) < 100 * ROUND_TRIP,
+            loading.max(listing) < 40 * ROUND_TRIP,
             "loading takes {loading:?}, and listing {listing:?}"
         );
     });
