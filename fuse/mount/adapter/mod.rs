@@ -21,7 +21,8 @@ pub(crate) use coherence::WritebackSender;
 pub(crate) use handler::{
     ANNOUNCE_BEGIN, ANNOUNCE_END, ANNOUNCE_REPLY, AppendGate, SavedHandler, WAKE_TIME, WriteBackError, cache_names,
     disown_old_nodes, drop_old_names, edit_listener_for_tracked, has_unseen_opens, listener_for_overlay,
-    listener_for_tracked, map_owners, offer_replay, share_with_group, wake_watchers, write_back_pages, written_files,
+    listener_for_tracked, map_owners, offer_replay, share_with_group, snapshot_file, wake_watchers, write_back_pages,
+    written_files,
 };
 pub use handler::{BlockingInvalidator, FuseHandler, HandlerOptions};
 pub use lock_waits::MAX_LOCK_WAITS;

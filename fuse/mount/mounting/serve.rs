@@ -125,6 +125,9 @@ impl Mounted {
 
     /// The file for which `stat` reports this inode number.
     pub fn node(&self, st_ino: u64) -> FileId {
+        if let Some(file) = self.handler().and_then(|handler| crate::adapter::snapshot_file(&handler, st_ino)) {
+            return file;
+        }
         match FileId(if self.readdir32 { SUBSTITUTE_INOS.widen(st_ino) } else { st_ino }) {
             file if self.is_branch && file.zone() == ZoneIndex(0) => FileId::new(self.view.root.zone(), file.ino()),
             file => self.view.node(file.0),

@@ -47,7 +47,7 @@ use names::Caching;
 pub(crate) use names::cache_names;
 pub(super) use nodes::file_of;
 use nodes::{Nodes, is_disowned};
-pub(crate) use nodes::{disown_old_nodes, drop_old_names};
+pub(crate) use nodes::{disown_old_nodes, drop_old_names, snapshot_file};
 use owners::Owners;
 pub(crate) use owners::map_owners;
 use replay::Replay;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use nexus_fuse_transport::abi::ROOT_ID;
-use nexus_kernel::router::{VfsRouter, ViewIdentity};
+use nexus_kernel::router::{self, VfsRouter, ViewIdentity};
 use nexus_kernel::{FileId, Ino, RequestContext, Result, ZoneIndex};
 
 use super::FuseHandler;
@@ -83,6 +83,18 @@ pub(super) fn snapshot_ino(identity: ViewIdentity, file: FileId) -> u64 {
     // The top bit stays clear, since many programs keep the number in a signed integer.
     let index = FIRST_TRANSIENT_INDEX | (FileId(identity.name).zone().0 % FIRST_TRANSIENT_INDEX);
     FileId::new(ZoneIndex(index), Ino((identity.name ^ file.ino().0) & Ino::MAX.0)).0
+}
+
+/// A file in a snapshot that shows this inode number. Snapshots of several directories can have the same name, so there
+/// may be more than one.
+pub(crate) fn snapshot_file(handler: &FuseHandler, st_ino: u64) -> Option<FileId> {
+    let router = handler.view.router.as_ref()?;
+    router.views().into_iter().find_map(|(index, view)| {
+        let identity = router.view_identity(index).filter(|_| !matches!(view, router::View::Branch(_)))?;
+        let file = FileId::new(index, Ino((identity.name ^ st_ino) & Ino::MAX.0));
+        let exists = || handler.fs.getattr(&RequestContext::ROOT, file, None).is_ok();
+        (snapshot_ino(identity, file) == st_ino && exists()).then_some(file)
+    })
 }
 
 /// The file of a node id.
