@@ -188,7 +188,7 @@ pub mod stores {
 #[cfg(feature = "cluster")]
 pub mod zones {
     #[doc(hidden)]
-    pub use nexus_zone::cluster::integrity::{LastCopies, census::Cause, digests::Verdict};
+    pub use nexus_zone::cluster::integrity::{LastCopies, census::Cause, digests::Verdict, own_share};
     pub use nexus_zone::cluster::membership::{RecoveryError, RecoveryPlan, plan_recovery};
     pub use nexus_zone::cluster::node::{
         Delegation, FailedZone, JoinedZone, MemberStatus, NamedChange, PathChange, Probe, WatchEvent, ZoneReport,

@@ -1,6 +1,7 @@
 //! What belongs to a *unit*: a repository, or a database with its journals. Its files make sense only together.
 
-use nexus_kernel::model::FileKind;
+use nexus_kernel::query::history::read;
+use nexus_kernel::query::names;
 use nexus_kernel::{Ino, Name, Result, Zone};
 
 #[doc(inline)]
@@ -19,10 +20,7 @@ pub fn database_siblings(zone: &dyn Zone, dir: Ino, name: &[u8]) -> Result<Vec<I
 
 /// Returns whether a directory passes git's own test for a repository: it has `HEAD`, `objects` and `refs`.
 pub fn has_git_layout(zone: &dyn Zone, dir: Ino) -> Result<bool> {
-    let kind_of = |name: &[u8]| -> Result<_> { Ok(zone.lookup(dir, Name::new(name)?)?.map(|(_, entry)| entry.kind)) };
-    Ok(kind_of(b"HEAD")?.is_some_and(|kind| kind != FileKind::Directory)
-        && kind_of(b"objects")? == Some(FileKind::Directory)
-        && kind_of(b"refs")? == Some(FileKind::Directory))
+    read(zone, |state| names::has_git_layout(state, dir))
 }
 
 /// Returns whether the directory `dir`, which has this name, is a repository.

@@ -124,6 +124,8 @@ kinds! {
     ZoneDiverged = "zone_diverged",
     /// A zone has rejected changes that this node had acknowledged. They are kept in the data directory.
     ZoneChangesRejected = "zone_changes_rejected",
+    /// A save has displaced text that had arrived late from another member. A copy is kept for a while. A warning.
+    ZoneLateTextKept = "zone_late_text_kept",
     /// A member responds, but cannot connect to this node.
     MemberOneWay = "member_one_way",
     /// This node's data directory is a copy or an older state of a member that has run since.

@@ -31,7 +31,7 @@ pub use diff::Diff;
 pub use memory::release_free_memory;
 pub use operations::MergeRights;
 #[cfg(feature = "cluster")]
-pub use reconcile::{ContentSource, Reconciliation, WHOLE_ZONE, is_program};
+pub use reconcile::{ContentSource, Reconciliation, WHOLE_ZONE, ZoneChanges, is_program};
 pub use text::merge as merge_text;
 pub use types::{
     ChangeStatus, Conflict, ConflictKind, ConflictLines, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin,

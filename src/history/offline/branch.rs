@@ -27,6 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use super::seed::{Record, Seed, records_of};
 use super::{COPY_BYTES, Member, load, store};
+use crate::changes::ZoneChanges;
 use crate::units;
 
 /// The number of overlay records in one command.
@@ -201,6 +202,31 @@ impl OfflineBranch {
     /// Returns the inodes that have changed since the base.
     pub fn changed_inodes(&self) -> Result<BTreeSet<Ino>> {
         changed_inodes(&*self.zone, self.absence.lock().base, None)
+    }
+
+    /// Returns the inodes that have changed between an earlier base and the present one.
+    #[doc(hidden)]
+    pub fn changed_inodes_since(&self, earlier_base: SnapshotId) -> Result<BTreeSet<Ino>> {
+        changed_inodes(&*self.zone, earlier_base, Some(self.absence().base))
+    }
+
+    /// Returns what has changed in the zone since this member went offline. Without the base, that is all its inodes.
+    #[doc(hidden)]
+    pub fn zone_changes(&self) -> Result<ZoneChanges> {
+        let zone = &*self.member.shared;
+        let base = self.record.base;
+        let mut changes = ZoneChanges { since: self.record.created, inodes: BTreeSet::new() };
+        let mut first_unrecorded = Ino::ROOT;
+        if let Some(snapshot) = read(zone, |state| history::snapshot(state, base.id))? {
+            changes = ZoneChanges { since: snapshot.created, inodes: changed_inodes(zone, base.id, None)? };
+            // A snapshot keeps no history of the inodes that are numbered after it.
+            first_unrecorded = base.usage.next_ino;
+        }
+        scan::pages(zone, Table::Inode, first_unrecorded.0, u64::MAX, &mut |key, _| {
+            changes.inodes.insert(Ino(keys::parse_one(key)?));
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(changes)
     }
 
     /// Takes a snapshot of the branch.

@@ -56,7 +56,7 @@ pub fn merge(upload: &mut Upload, is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bo
             let now = shared.now();
             let sides: [Arc<dyn Zone>; 3] =
                 [Arc::new(branch.open_snapshot(mark.base)?), branch.zone.clone(), shared.clone()];
-            let plan = Reconciliation::plan(&upload.fs, sides, &changed, member.id, &label(&member.name, now))?;
+            let mut plan = Reconciliation::plan(&upload.fs, sides, &changed, member.id, &label(&member.name, now))?;
             if let Some((ino, path)) =
                 plan.displaced().find(|(ino, ctime, _)| is_busy(*ino, *ctime)).map(|f| (f.0, f.2))
             {
@@ -76,7 +76,9 @@ pub fn merge(upload: &mut Upload, is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bo
             if plan.is_empty() {
                 return Ok(Merged::Done(conflicts));
             }
+            plan.stamp(&changed, &branch.zone_changes()?, now)?;
             let patch = plan.patch(upload, now)?;
+            let own_files = plan.own_files();
             let mut records = plan.unchanged_locks();
             drop(plan);
             let patch = Patch { staging: upload.finish()?, reason: "offline merge".into(), ..patch };
@@ -92,6 +94,7 @@ pub fn merge(upload: &mut Upload, is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bo
                 records.push(RecordChange { key, expect: None, value: Some(encode(conflict)?) });
             }
             shared.propose_large(&HistoryOp::PatchWithRecords { patch, records }.into())?;
+            upload.own_files.extend(own_files);
             shared.sync().map(|()| Merged::Done(conflicts))
         };
         match attempt() {

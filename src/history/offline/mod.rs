@@ -10,6 +10,7 @@ pub mod merge;
 pub mod seed;
 #[cfg(test)]
 mod simulation;
+mod staging;
 pub mod upload;
 
 use std::sync::Arc;

@@ -1,119 +1,266 @@
-//! [`Upload`]: copies the content that a branch has written into the zone, where a patch can take it over.
+//! [`Upload`]: brings the content that a branch has written into the zone, where a patch can take it over.
+//!
+//! The branch has a whole copy of each file that it has written to, but only the differences are sent. The zone's version
+//! is first cloned into the [`Staging`] file, where nobody else can change it, and then compared block by block:
+//!
+//! ```text
+//! branch     a b X d e Y
+//! staging    a b c d e     X Y      the clone, and then what was sent
+//! patch      [a b] [X] [d e] [Y]
+//! ```
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
 use std::sync::Arc;
 
 use nexus_kernel::command::Piece;
-use nexus_kernel::fs::KeptOpen;
-use nexus_kernel::model::Extent;
+use nexus_kernel::model::{Extent, FileKind};
 use nexus_kernel::query::history::{follow_pins, read};
+use nexus_kernel::query::names::first_name;
 use nexus_kernel::query::scan::find_blob;
-use nexus_kernel::{BlobId, Command, Error, FileId, Ino, NexusFs, Result, ZoneIndex};
+use nexus_kernel::{BlobId, Error, Ino, Name, NexusFs, Result, Zone, ZoneIndex};
 use nexus_zone::cluster::store::records::Forwards;
 
 use super::branch::OfflineBranch;
+use super::staging::Staging;
 use super::{COPY_BYTES, Member};
 use crate::changes::ContentSource;
 
-/// An unnamed file of the zone, which is freed when this is dropped. After an error it is of no further use.
+/// Smaller files are sent whole, which costs less than the commit of a clone.
+const MIN_COMPARED_BYTES: u64 = 128 << 10;
+/// The unit of a comparison.
+const BLOCK_BYTES: usize = 512;
+/// A shorter run of equal blocks is sent with its neighbours, so that the file does not fall into tiny extents.
+const MIN_REUSED_BYTES: usize = 2048;
+/// A file is no longer compared once this much more of it has differed than was equal. Its old version may have to be
+/// downloaded.
+const MAX_WASTED_BYTES: u64 = 64 << 20;
+/// The upload is repeated this often at most while programs keep writing. The rest is sent while their changes wait.
+const MAX_PASSES: usize = 4;
+
+/// The content of a merge on its way to the zone. After a lost connection, it goes on where it was.
 pub struct Upload {
     pub(super) member: Member,
     pub(super) branch: Arc<OfflineBranch>,
     pub(super) fs: Arc<NexusFs>,
     /// The index at which `fs` serves the zone.
     pub(super) index: ZoneIndex,
-    file: Option<(Ino, KeptOpen)>,
-    /// The file's size, and the bytes that are to follow.
-    written: u64,
-    buffer: Vec<u8>,
-    /// For the address of each uploaded range: its offset in the file, and its length.
-    uploaded: HashMap<(BlobId, u64), (u64, u64)>,
+    staging: Staging,
+    /// Where the staging file has each range of the branch's blobs, by the address at which that begins.
+    uploaded: BTreeMap<(BlobId, u64), Range<u64>>,
+    /// The clones of the zone's files.
+    references: HashMap<Ino, Reference>,
+    sent_bytes: u64,
+    pub(super) own_files: BTreeSet<Ino>,
+}
+
+/// The zone's version of a file, in the staging file.
+struct Reference {
+    range: Range<u64>,
+    /// How many more bytes may differ.
+    credit_bytes: u64,
+}
+
+/// A part of a file that is being sent.
+#[derive(PartialEq, Eq, Debug)]
+struct Run {
+    range: Range<usize>,
+    is_equal: bool,
+}
+
+/// Splits `new` into the runs that `old` has at the same offsets, and those between them.
+fn compare(old: &[u8], new: &[u8]) -> Vec<Run> {
+    let mut blocks: Vec<Run> = Vec::new();
+    for start in (0..new.len()).step_by(BLOCK_BYTES) {
+        let range = start..new.len().min(start + BLOCK_BYTES);
+        let is_equal = old.get(range.clone()) == new.get(range.clone());
+        extend(&mut blocks, Run { range, is_equal });
+    }
+    let mut runs = Vec::new();
+    for Run { range, is_equal } in blocks {
+        let is_equal = is_equal && (range.len() >= MIN_REUSED_BYTES || range.len() == new.len());
+        extend(&mut runs, Run { range, is_equal });
+    }
+    runs
+}
+
+fn extend(runs: &mut Vec<Run>, next: Run) {
+    match runs.last_mut() {
+        Some(last) if last.is_equal == next.is_equal => last.range.end = next.range.end,
+        _ => runs.push(next),
+    }
+}
+
+/// Where some bytes will lie in a file that takes the place of one of the zone's.
+#[derive(Clone, Copy)]
+struct Position {
+    replaced: Ino,
+    offset: u64,
 }
 
 impl Upload {
     pub fn new(member: &Member, branch: Arc<OfflineBranch>, fs: Arc<NexusFs>, index: ZoneIndex) -> Upload {
-        let member = member.clone();
-        let buffer = Vec::new();
-        let uploaded = HashMap::new();
-        Upload { member, branch, fs, index, file: None, written: 0, buffer, uploaded }
+        Upload {
+            member: member.clone(),
+            branch,
+            staging: Staging::new(member.clone(), fs.clone(), index),
+            fs,
+            index,
+            uploaded: BTreeMap::new(),
+            references: HashMap::new(),
+            sent_bytes: 0,
+            own_files: BTreeSet::new(),
+        }
     }
 
     /// Uploads what the branch has written so far. Programs may go on changing it.
     pub fn send_ahead(&mut self) -> Result<()> {
-        for ino in self.branch.changed_inodes()? {
-            if nexus_kernel::Zone::inode(&*self.branch, ino)?.is_none_or(|inode| inode.nlink == 0) {
-                continue;
+        self.send_in_steps(&|| COPY_BYTES)
+    }
+
+    /// Does the work of [`Upload::send_ahead`] in writes of at most `step_bytes`, which follows the link's bandwidth.
+    #[doc(hidden)]
+    pub fn send_in_steps(&mut self, step_bytes: &dyn Fn() -> u64) -> Result<()> {
+        if !self.staging.is_intact()? {
+            tracing::info!("the zone has freed the upload of a merge, which starts again");
+            let own_files = std::mem::take(&mut self.own_files);
+            *self = Upload { own_files, ..Upload::new(&self.member, self.branch.clone(), self.fs.clone(), self.index) };
+        }
+        for _ in 0..MAX_PASSES {
+            let sent_before = self.sent_bytes;
+            for ino in self.branch.changed_inodes()? {
+                self.send_file(ino, step_bytes)?;
             }
-            for (_, extent) in self.branch.extents(ino)? {
-                match self.own(extent) {
+            self.finish()?;
+            if self.sent_bytes - sent_before < self.staging.step_bytes {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether this is the upload of `branch`.
+    #[doc(hidden)]
+    pub fn is_of(&self, branch: &Arc<OfflineBranch>) -> bool {
+        Arc::ptr_eq(&self.branch, branch)
+    }
+
+    /// The zone's inodes to which the merge has given this member's own content.
+    #[doc(hidden)]
+    pub fn own_files(&self) -> &BTreeSet<Ino> {
+        &self.own_files
+    }
+
+    /// Makes the upload durable in the zone, and returns the inode number of its file.
+    pub(super) fn finish(&mut self) -> Result<Option<Ino>> {
+        self.staging.finish()
+    }
+
+    fn send_file(&mut self, ino: Ino, step_bytes: &dyn Fn() -> u64) -> Result<()> {
+        let Some(inode) = self.branch.inode(ino)?.filter(|inode| inode.nlink > 0) else { return Ok(()) };
+        let replaced = if inode.size >= MIN_COMPARED_BYTES { self.counterpart(ino)? } else { None };
+        for (offset, extent) in self.branch.extents(ino)? {
+            for skip in (0..extent.len).step_by(COPY_BYTES as usize) {
+                self.staging.step_bytes = step_bytes().min(COPY_BYTES);
+                let position = replaced.map(|replaced| Position { replaced, offset: offset + skip });
+                match self.own(extent.part(skip, COPY_BYTES.min(extent.len - skip)), position) {
                     // It has been overwritten since, or the merge will report the error.
                     Ok(_) | Err(Failure::Read(_)) => {}
                     Err(Failure::Write(error)) => return Err(error),
                 }
             }
         }
-        self.finish().map(drop)
+        Ok(())
     }
 
-    /// Makes the file durable in the zone, and returns its inode number.
-    pub(super) fn finish(&mut self) -> Result<Option<Ino>> {
-        self.flush()?;
-        self.member.shared.sync()?;
-        Ok(self.file.as_ref().map(|(ino, _)| *ino))
+    /// Returns the zone's version of a file of the branch: the same inode, or else the file with its name.
+    fn counterpart(&self, ino: Ino) -> Result<Option<Ino>> {
+        let zone = &*self.member.shared;
+        if zone.inode(ino)?.is_some_and(|inode| inode.nlink > 0) {
+            return Ok(Some(ino));
+        }
+        let Some(name) = read(&*self.branch, |state| first_name(state, ino))? else { return Ok(None) };
+        let entry = zone.lookup(name.parent, Name::new(&name.name)?)?;
+        Ok(entry.filter(|(_, entry)| entry.kind == FileKind::Regular).map(|(_, entry)| entry.ino))
     }
 
     /// Returns the pieces of an extent that the branch has written, and none for other extents.
-    fn own(&mut self, extent: Extent) -> std::result::Result<Vec<Piece>, Failure> {
+    fn own(&mut self, extent: Extent, position: Option<Position>) -> std::result::Result<Vec<Piece>, Failure> {
         let mut pieces = Vec::new();
         let mut skip = 0;
         while skip < extent.len && extent.blob.is_some() && !extent.is_inherited() {
             let rest = extent.len - skip;
             let address = (extent.blob, extent.blob_offset + skip);
-            let (offset, len) = match self.uploaded.get(&address) {
-                Some(range) => *range,
-                None => {
-                    let part = extent.part(skip, rest.min(COPY_BYTES));
-                    let bytes = self.branch.read_extent(part).map_err(Failure::Read)?;
-                    let range = (self.append(&bytes).map_err(Failure::Write)?, part.len);
-                    *self.uploaded.entry(address).or_insert(range)
-                }
-            };
-            pieces.push(Piece::Staged { offset, len: len.min(rest) });
-            skip += len;
+            if let Some(range) = self.find_uploaded(address) {
+                let len = rest.min(range.end - range.start);
+                pieces.push(Piece::Staged { offset: range.start, len });
+                skip += len;
+                continue;
+            }
+            let next = self.uploaded.range(address..).next().filter(|((blob, _), _)| *blob == extent.blob);
+            let gap = next.map_or(rest, |((_, start), _)| rest.min(start - address.1));
+            let part = extent.part(skip, gap.min(self.staging.step_bytes));
+            let bytes = self.branch.read_extent(part).map_err(Failure::Read)?;
+            let position = position.map(|position| Position { offset: position.offset + skip, ..position });
+            let mut start = address.1;
+            for range in self.stage(&bytes, position).map_err(Failure::Write)? {
+                let len = range.end - range.start;
+                self.uploaded.insert((extent.blob, start), range);
+                start += len;
+            }
         }
         Ok(pieces)
     }
 
-    /// Returns the offset of the bytes in the file.
-    fn append(&mut self, bytes: &[u8]) -> Result<u64> {
-        if (self.buffer.len() + bytes.len()) as u64 > COPY_BYTES {
-            self.flush()?;
-        }
-        self.buffer.extend_from_slice(bytes);
-        Ok(self.written + (self.buffer.len() - bytes.len()) as u64)
+    /// Returns where the staging file has the bytes from an address on.
+    fn find_uploaded(&self, (blob, offset): (BlobId, u64)) -> Option<Range<u64>> {
+        let ((_, start), range) = self.uploaded.range((blob, 0)..=(blob, offset)).next_back()?;
+        Some(range.start + (offset - start)..range.end).filter(|rest| !rest.is_empty())
     }
 
-    fn flush(&mut self) -> Result<()> {
-        let zone = &*self.member.shared;
-        if self.buffer.is_empty() {
-            return Ok(());
+    /// Returns the consecutive ranges of the staging file that have `bytes`, after sending those that it lacks.
+    fn stage(&mut self, bytes: &[u8], position: Option<Position>) -> Result<Vec<Range<u64>>> {
+        let (old_start, old) = position.map_or(Ok((0, Vec::new())), |at| self.old_bytes(at, bytes.len() as u64))?;
+        let mut ranges = Vec::new();
+        let mut sent_bytes = 0;
+        for Run { range, is_equal } in compare(&old, bytes) {
+            let len = range.len() as u64;
+            let start = if is_equal {
+                old_start + range.start as u64
+            } else {
+                sent_bytes += len;
+                self.staging.append(bytes.get(range).unwrap_or_default())?
+            };
+            ranges.push(start..start + len);
         }
-        let ino = match &self.file {
-            Some((ino, _)) => *ino,
-            None => {
-                let ino = zone.allocate_ino()?;
-                let open = self.fs.keep_open(FileId::new(self.index, ino));
-                let parent = Ino::ROOT;
-                let now = zone.now();
-                zone.propose(&Command::CreateUnnamed { parent, ino, mode: 0o600, umask: 0, uid: 0, gid: 0, now })?;
-                crate::zone_quotas::exempt(zone, ino)?;
-                self.file.insert((ino, open)).0
+        self.sent_bytes += sent_bytes;
+        if let Some(reference) = position.and_then(|position| self.references.get_mut(&position.replaced)) {
+            let reused_bytes = bytes.len() as u64 - sent_bytes;
+            reference.credit_bytes = (reference.credit_bytes + reused_bytes).saturating_sub(sent_bytes);
+        }
+        Ok(ranges)
+    }
+
+    /// Returns up to `len` bytes that the zone's version has at a position, and their offset in the staging file.
+    fn old_bytes(&mut self, Position { replaced, offset }: Position, len: u64) -> Result<(u64, Vec<u8>)> {
+        if !self.references.contains_key(&replaced) {
+            let size = self.member.shared.inode(replaced)?.map_or(0, |inode| inode.size);
+            let range = if size > 0 { self.staging.append_clone(replaced, size)? } else { 0..0 };
+            self.references.insert(replaced, Reference { range, credit_bytes: MAX_WASTED_BYTES });
+        }
+        let reference = self.references.get_mut(&replaced).ok_or(Error::Stale)?;
+        let start = reference.range.start + offset;
+        if reference.credit_bytes == 0 || start >= reference.range.end {
+            return Ok((start, Vec::new()));
+        }
+        match self.staging.read(start..reference.range.end.min(start + len)) {
+            Ok(bytes) => Ok((start, bytes)),
+            Err(error) => {
+                tracing::debug!("inode {replaced} cannot be read in the zone, so the rest of it is sent: {error}");
+                reference.credit_bytes = 0;
+                Ok((start, Vec::new()))
             }
-        };
-        self.member.write(zone, ino, self.written, &self.buffer, zone.now())?;
-        self.written += self.buffer.len() as u64;
-        self.buffer.clear();
-        Ok(())
+        }
     }
 
     /// Returns whether the zone still has the content of an inherited extent.
@@ -138,13 +285,16 @@ enum Failure {
 }
 
 impl ContentSource for Upload {
-    fn bytes(&mut self, bytes: &[u8]) -> Result<Piece> {
-        Ok(Piece::Staged { offset: self.append(bytes)?, len: bytes.len() as u64 })
+    fn text(&mut self, text: &[u8], replaced: Ino) -> Result<Vec<Piece>> {
+        // The clone may be of an earlier version, but only equal bytes are taken from it.
+        let position = (text.len() as u64 >= MIN_COMPARED_BYTES).then_some(Position { replaced, offset: 0 });
+        let staged = |range: Range<u64>| Piece::Staged { offset: range.start, len: range.end - range.start };
+        Ok(self.stage(text, position)?.into_iter().map(staged).collect())
     }
 
     fn extent(&mut self, extent: Extent) -> Result<Vec<Piece>> {
         if extent.blob.is_some() && !extent.is_inherited() {
-            return self.own(extent).map_err(|(Failure::Read(error) | Failure::Write(error))| error);
+            return self.own(extent, None).map_err(|(Failure::Read(error) | Failure::Write(error))| error);
         }
         if self.is_kept(extent)? {
             return Ok(vec![Piece::Extent(extent)]);
@@ -154,7 +304,7 @@ impl ContentSource for Upload {
         for skip in (0..extent.len).step_by(COPY_BYTES as usize) {
             let part = extent.part(skip, COPY_BYTES.min(extent.len - skip));
             pieces.push(match self.branch.read_extent(part) {
-                Ok(bytes) => self.bytes(&bytes)?,
+                Ok(bytes) => Piece::Staged { offset: self.staging.append(&bytes)?, len: part.len },
                 // The zone's store may have it, so the merge waits.
                 Err(error @ Error::Unavailable(_)) => return Err(error),
                 Err(error) => {
@@ -164,5 +314,41 @@ impl ContentSource for Upload {
             });
         }
         Ok(pieces)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn only_equal_bytes_are_reused_and_little_else_is_sent(
+            old_len in 0..40_000usize,
+            new_len in 1..40_000usize,
+            changes in vec(0..40_000usize, 0..4),
+        ) {
+            let old = vec![1; old_len];
+            let mut new = vec![1; new_len];
+            for at in &changes {
+                new[at % new_len] = 2;
+            }
+            let mut end = 0;
+            let mut sent = 0;
+            for Run { range, is_equal } in compare(&old, &new) {
+                prop_assert_eq!(range.start, end);
+                prop_assert!(!is_equal || old.get(range.clone()) == new.get(range.clone()));
+                end = range.end;
+                sent += if is_equal { 0 } else { range.len() };
+            }
+            prop_assert_eq!(end, new_len);
+            let slack = (changes.len() + 1) * (BLOCK_BYTES + MIN_REUSED_BYTES);
+            prop_assert!(sent <= new_len.saturating_sub(old_len) + slack);
+        }
     }
 }

@@ -14,6 +14,9 @@ use super::units::GIT;
 
 /// How programs, objects and libraries begin: ELF, ar, WebAssembly, Java classes and LLVM bitcode.
 const COMPILED: [&[u8]; 5] = [b"\x7fELF", b"!<ar", b"\0asm", b"\xca\xfe\xba\xbe", b"BC\xc0\xde"];
+/// How the names of object files and libraries end.
+#[cfg(feature = "cluster")]
+const OBJECTS: [&[u8]; 7] = [b".o", b".obj", b".a", b".so", b".rlib", b".class", b".wasm"];
 /// Local settings such as `config.h` are often ignored, and read by rules that no makefile spells out.
 const SETTINGS: [&[u8]; 4] = [b".h", b".mk", b".config", b".env"];
 
@@ -32,6 +35,20 @@ impl BuildOutputs {
     /// Whether a build has made the file at a path. One that cannot be examined counts as a source.
     pub fn contains(&mut self, file: &[u8]) -> bool {
         path::names(file).all(|name| name != GIT) && self.examine(file) == Ok(true)
+    }
+
+    /// Whether git ignores a file, or it is a program or an object file. Unlike [`BuildOutputs::contains`], this reads a
+    /// file only if its mode or name suggests that.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn is_ignored_or_compiled(&self, file: &[u8], mode: u32) -> bool {
+        let examine = || -> Result<bool> {
+            if OBJECTS.iter().any(|end| file.ends_with(end)) || mode & 0o111 != 0 && self.is_compiled(file)? {
+                return Ok(true);
+            }
+            Ok((self.is_in_ignored_directory(file)? || self.ignore.ignores(file, false)?)
+                && !self.ignore.tracks(file)?)
+        };
+        path::names(file).all(|name| name != GIT) && examine() == Ok(true)
     }
 
     fn examine(&mut self, file: &[u8]) -> Result<bool> {

@@ -295,9 +295,7 @@ impl FileSystem for NexusFs {
             Err(Error::Stale) if flags.just_resolved => self.open_handle(file, options, flags.write),
             opened => opened,
         };
-        let open = || if flags.write { self.writable().and_then(|()| self.open_to_write(file, open)) } else { open() };
-        let number =
-            if flags.read && !flags.truncate { self.in_save(file, SaveStep::OpenToRead, open)? } else { open()? };
+        let number = if flags.write { self.writable().and_then(|()| self.open_to_write(file, open))? } else { open()? };
         // Checked afterwards, because opening waits for the changes of other members.
         let Protection { immutable, append_only } = self.peek(file).map(|inode| inode.protection()).unwrap_or_default();
         if flags.write && (immutable || append_only && !flags.append) {

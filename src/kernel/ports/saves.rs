@@ -11,8 +11,6 @@ use crate::ids::Ino;
 pub enum SaveStep<'a> {
     /// Its creation with `O_EXCL`.
     CreateExclusive { parent: Ino, name: &'a [u8] },
-    /// An open that allows reading and does not truncate.
-    OpenToRead,
     /// A read, or an open for reading only, after which Linux may use its cache.
     Read,
     /// A change of its size.

@@ -6,7 +6,7 @@ use super::history::collect;
 use crate::error::Result;
 use crate::ids::Ino;
 use crate::model::history_keys::{self, NAME};
-use crate::model::{Dentry, keys};
+use crate::model::{Dentry, FileKind, keys};
 use crate::ports::metastore::{MetaRead, Table};
 
 /// One name of an inode.
@@ -40,4 +40,16 @@ pub fn first_name(state: &dyn MetaRead, ino: Ino) -> Result<Option<InodeName>> {
         Ok(InodeName { parent: Ino(parent), name: Bytes::copy_from_slice(name) })
     })?;
     Ok(found.pop())
+}
+
+/// Returns whether a directory passes git's own test for a repository: it has `HEAD`, `objects` and `refs`.
+#[doc(hidden)]
+pub fn has_git_layout(state: &dyn MetaRead, dir: Ino) -> Result<bool> {
+    let Some(info) = state.zone_info()? else { return Ok(false) };
+    let kind_of = |name: &[u8]| -> Result<_> {
+        Ok(crate::machine::find_dentry(state, info.hash_seed, dir, name)?.map(|(_, entry)| entry.kind))
+    };
+    Ok(kind_of(b"HEAD")?.is_some_and(|kind| kind != FileKind::Directory)
+        && kind_of(b"objects")? == Some(FileKind::Directory)
+        && kind_of(b"refs")? == Some(FileKind::Directory))
 }

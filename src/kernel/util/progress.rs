@@ -44,6 +44,12 @@ pub enum Progress {
         /// The number of log entries that have been applied.
         applied: u64,
     },
+    /// A member of a zone receives content.
+    #[doc(hidden)]
+    Fetching {
+        /// What it still lacks.
+        missing_bytes: u64,
+    },
 }
 
 impl fmt::Display for Progress {
@@ -62,6 +68,9 @@ impl fmt::Display for Progress {
                     write!(out, "received {} KiB, ", snapshot_bytes >> 10)?;
                 }
                 write!(out, "applied {applied} of {} log entries so far", logged.max(applied))
+            }
+            Progress::Fetching { missing_bytes } => {
+                write!(out, "{} KiB of content have yet to arrive", missing_bytes.div_ceil(1 << 10))
             }
             Progress::Finishing => out.write_str("applied; finishing"),
         }

@@ -208,8 +208,21 @@ pub fn under_replicated_bytes(report: &ZoneReport) -> u64 {
 /// The conditions of the changes that zones have rejected, also those of zones that this node has left.
 fn rejection_conditions(rejections: &Rejections, reports: &[ZoneReport]) -> Vec<Condition> {
     let mut conditions = Vec::new();
+    let name_of = |id: &String| {
+        reports.iter().find(|report| report.id.to_string() == *id).map_or(id, |report| &report.name).clone()
+    };
+    for (id, count) in &rejections.late_counts {
+        let name = &name_of(id);
+        let message = format!(
+            "zone {name}: saves on this node have displaced text that had arrived late from another member. If that was \
+             not meant, copy it back from {} ({count} directories that end with -late). Each is deleted after {} days",
+            rejections.path.display(),
+            Rejections::LATE_TEXT_DAYS
+        );
+        conditions.push(Condition::new(ConditionKind::ZoneLateTextKept, message).of_zone(name, Some(id)).warning());
+    }
     for (id, count) in &rejections.counts {
-        let name = reports.iter().find(|report| report.id.to_string() == *id).map_or(id, |report| &report.name);
+        let name = &name_of(id);
         let message = format!(
             "zone {name} has rejected changes that programs on this node had made, or their saves have displaced text. \
              They are kept in {} ({count} directories): read changes.txt in each, copy back what you need, then \

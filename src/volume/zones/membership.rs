@@ -101,7 +101,11 @@ impl Membership<'_> {
             return Err(Error::refused("join", problem));
         };
         let invite = node.invitation_within(&outer, ZoneId(target.zone), &target.addresses);
-        self.join(&invite.map_err(|error| self.join_failed(error))?, dir)
+        let joined = self.join(&invite.map_err(|error| self.join_failed(error))?, dir)?;
+        let inherited = joined.zone().settings().inherit_local_owner(&outer.zone().settings());
+        inherited.map_err(|error| self.join_failed(error))?;
+        self.engine.fs.invalidate_zone(joined.index());
+        Ok(joined)
     }
 
     /// Removes another member from a zone.

@@ -386,7 +386,8 @@ impl ZoneManager {
     }
 
     /// The open zones.
-    fn joined(&self) -> Vec<Arc<JoinedZone>> {
+    #[doc(hidden)]
+    pub fn joined(&self) -> Vec<Arc<JoinedZone>> {
         self.running_node().map(|node| node.zones()).unwrap_or_default()
     }
 

@@ -171,6 +171,7 @@ impl Sharing<'_> {
         let shared = conversion.configure(&*enclosing, mode, ids).and_then(|()| match &outer {
             Some(outer) => {
                 let _exclusive = exclusive;
+                joined.zone().settings().inherit_local_owner(&outer.zone().settings())?;
                 conversion.convert_in_replicated_zone(outer, &enclosing, &checks)
             }
             None => {

@@ -9,7 +9,7 @@ use nexus_kernel::model::{FileKind, Inode, keys};
 use nexus_kernel::query::history::read;
 use nexus_kernel::{Ino, NexusFs, Result, Table, Zone};
 
-use super::{Content, PlannedInode, Planner};
+use super::{Content, MergedText, PlannedInode, Planner};
 use crate::changes::compare::{Attributes, Version, has_same_content, if_readable};
 use crate::changes::plan::replace::must_replace;
 use crate::changes::text;
@@ -43,7 +43,7 @@ impl Planner<'_> {
         } else {
             let texts = || Ok(old.text()?.zip(theirs.text()?).zip(mine.text()?));
             match if_readable(texts(), None)?.and_then(|((old, theirs), mine)| text::merge(&old, &theirs, &mine)) {
-                Some(text) => Content::Text(text),
+                Some(bytes) => Content::Text(MergedText { bytes, replaced: shared.ino }),
                 None => return Ok(false),
             }
         };

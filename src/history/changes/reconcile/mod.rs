@@ -8,7 +8,7 @@
 //! the files that were renamed while an editor gave them a new inode. `names` goes
 //! through the other inodes that the branch has changed, lets `files` combine the versions of each, and removes the names
 //! that are gone. `arrivals` then places the names that the branch has added, under another name where one is taken. If
-//! the moves of both sides would put a directory inside itself, planning starts over without the local move.
+//! the moves of both sides would put a directory inside itself, planning starts over without the local move. `times` comes last.
 //!
 //! # Example
 //!
@@ -28,6 +28,7 @@ mod arrivals;
 mod files;
 mod names;
 mod saves;
+mod times;
 mod units;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -41,6 +42,7 @@ use nexus_kernel::model::{Extent, FileKind, Inode};
 use nexus_kernel::{Ino, NexusFs, Result, Timestamp, Zone};
 
 pub use self::files::is_program;
+pub use self::times::ZoneChanges;
 use super::path;
 use super::tree::{Entry, Slot, Tree};
 use super::types::ConflictKind;
@@ -51,7 +53,8 @@ pub const WHOLE_ZONE: &[u8] = b".";
 
 /// Makes content available to a patch of the zone.
 pub trait ContentSource {
-    fn bytes(&mut self, bytes: &[u8]) -> Result<Piece>;
+    /// Returns the consecutive pieces of a text that will take the place of the zone's file `replaced`.
+    fn text(&mut self, text: &[u8], replaced: Ino) -> Result<Vec<Piece>>;
 
     /// Returns the consecutive pieces of an extent of the local branch.
     fn extent(&mut self, extent: Extent) -> Result<Vec<Piece>>;
@@ -67,7 +70,14 @@ struct Sides {
 enum Content {
     Unchanged,
     Local(Entry),
-    Text(Vec<u8>),
+    Text(MergedText),
+}
+
+/// The lines of both sides.
+struct MergedText {
+    bytes: Vec<u8>,
+    /// The zone's version.
+    replaced: Ino,
 }
 
 /// An inode of the zone to create or update.
@@ -188,12 +198,7 @@ impl Reconciliation {
     /// Returns the patch for the zone, without its staging file.
     pub fn patch(&self, source: &mut dyn ContentSource, now: Timestamp) -> Result<Patch> {
         let name = |(slot, ino): (&Slot, &Ino)| PatchName { parent: slot.parent, name: slot.name.clone(), ino: *ino };
-        let times = self.modification_times(now)?;
-        let inodes = self.draft.inodes.iter().map(|(ino, planned)| {
-            let mut inode = self.patch_inode(*ino, planned, source)?;
-            inode.attributes.mtime = times.get(ino).copied().unwrap_or(inode.attributes.mtime);
-            Ok(inode)
-        });
+        let inodes = self.draft.inodes.iter().map(|(ino, planned)| self.patch_inode(*ino, planned, source));
         Ok(Patch {
             expect: self.draft.expect.iter().map(|(ino, ctime)| (*ino, *ctime)).collect(),
             unlink: self.draft.removed.iter().map(name).collect(),
@@ -204,32 +209,15 @@ impl Reconciliation {
         })
     }
 
-    /// Returns the times of the files that get new content, so that builds on other members notice them. They are
-    /// nanoseconds apart from `now` on, in the order of their local times, so that what was out of date stays so.
-    fn modification_times(&self, now: Timestamp) -> Result<HashMap<Ino, Timestamp>> {
-        let mut by_time = BTreeMap::<Timestamp, Vec<Ino>>::new();
-        let mut merged = Vec::new();
-        for (ino, planned) in &self.draft.inodes {
-            match &planned.content {
-                Content::Local(file) if file.inode.kind == FileKind::Regular => {
-                    let base = self.sides.base.view.inode(file.ino)?;
-                    let comes_back = planned.is_new && base.is_some_and(|base| base.mtime == file.inode.mtime);
-                    by_time.entry(file.inode.mtime).or_default().extend((!comes_back).then_some(*ino));
-                }
-                Content::Text(_) => merged.push(*ino),
-                Content::Local(_) | Content::Unchanged => {}
-            }
-        }
-        let mut times = HashMap::new();
-        let mut time = now;
-        for inos in by_time.into_values().chain([merged]) {
-            times.extend(inos.into_iter().map(|ino| (ino, time)));
-            time = match time.nsec + 1 {
-                1_000_000_000 => Timestamp { sec: time.sec + 1, nsec: 0 },
-                nsec => Timestamp { nsec, ..time },
-            };
-        }
-        Ok(times)
+    /// Gives the time `now` to the files that builds on either side must notice. `changed` is as for planning.
+    pub fn stamp(&mut self, changed: &BTreeSet<Ino>, theirs: &ZoneChanges, now: Timestamp) -> Result<()> {
+        times::stamp(&self.sides, &mut self.draft, changed, theirs, now)
+    }
+
+    /// Returns the zone's inodes that get the member's own content, unmixed.
+    pub fn own_files(&self) -> BTreeSet<Ino> {
+        let planned = self.draft.inodes.iter();
+        planned.filter(|(_, planned)| matches!(planned.content, Content::Local(_))).map(|(ino, _)| *ino).collect()
     }
 
     fn patch_inode(&self, ino: Ino, planned: &PlannedInode, source: &mut dyn ContentSource) -> Result<PatchInode> {
@@ -253,8 +241,14 @@ impl Reconciliation {
                 None
             }
             Content::Text(text) => {
-                attributes.size = text.len() as u64;
-                Some(if text.is_empty() { Vec::new() } else { vec![(0, source.bytes(text)?)] })
+                attributes.size = text.bytes.len() as u64;
+                let mut pieces = Vec::new();
+                let mut offset = 0;
+                for piece in source.text(&text.bytes, text.replaced)? {
+                    pieces.push((offset, piece));
+                    offset += piece.allocated_bytes();
+                }
+                Some(pieces)
             }
             Content::Local(_) | Content::Unchanged => None,
         };

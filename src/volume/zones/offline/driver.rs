@@ -3,6 +3,7 @@
 //! One thread watches the quorum. Another does what may wait for it: renewing the base, merging, and following pins.
 //! Both exit while the zone is quiescent and has nothing due, and [`Drivers`](super::Drivers) starts them again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ use nexus_kernel::util::text::printable;
 use nexus_kernel::util::worker::Stop;
 use nexus_kernel::{FileId, Ino, Result, Timestamp, Zone};
 use nexus_zone::cluster::node::JoinedZone;
-use nexus_zone::cluster::raft::{LocalBranch, ZoneMode, check_no_nested_zones};
+use nexus_zone::cluster::raft::{LocalBranch, MergePause, ZoneMode, check_no_nested_zones};
 use nexus_zone::cluster::replication::SharedContent;
 use parking_lot::Mutex;
 
@@ -55,6 +56,8 @@ pub struct Driver {
     switching: Mutex<()>,
     /// Held by whatever relies on the member staying online or offline, and may wait for a quorum.
     working: Mutex<()>,
+    /// The inodes whose changes were in flight when the member went offline, and have reached the zone since.
+    late_commits: Mutex<BTreeSet<Ino>>,
     /// Why the member cannot go offline, or cannot merge.
     problem: Mutex<Option<String>>,
     pub pins: Mutex<PinProgress>,
@@ -83,6 +86,27 @@ struct Return {
     reap_after: Option<Instant>,
 }
 
+/// Notices that proposals cannot commit because other members have no room for them.
+#[derive(Default)]
+struct CommitWatch {
+    /// The number of applied entries, and since when proposals have waited at that.
+    waiting: Option<(u64, Instant)>,
+}
+
+impl CommitWatch {
+    fn is_stuck(&mut self, joined: &JoinedZone) -> bool {
+        let applied = joined.zone().replica().applied();
+        let has_proposals = joined.zone().switch().has_proposals();
+        self.waiting.take_if(|(seen, _)| !has_proposals || *seen != applied);
+        if !has_proposals || self.waiting.get_or_insert((applied, Instant::now())).1.elapsed() < PROBE_TIMEOUT {
+            return false;
+        }
+        self.waiting = None;
+        // Without contact, asking the members would only delay going offline.
+        joined.zone().switch().is_in_contact() && joined.is_quorum_stalled()
+    }
+}
+
 impl Driver {
     /// Creates the driver, and takes the member offline if an earlier process left it so.
     pub fn new(
@@ -104,11 +128,13 @@ impl Driver {
             working,
             problem,
             is_idle,
+            late_commits: Mutex::default(),
             pins: Mutex::default(),
             progress: Mutex::default(),
             work_due: Mutex::new(Instant::now()),
         };
         driver.hold_recent_blobs();
+        driver.joined.zone().review_late_text();
         if driver.branch().is_some() {
             driver.request_pin_check();
         }
@@ -193,7 +219,7 @@ impl Driver {
         let _working = self.working.lock();
         let (Some(branch), switch) = (self.branch(), self.joined.zone().switch()) else { return Ok(()) };
         self.joined.served().sync()?;
-        self.go_online(&branch, switch.pause())
+        self.go_online(&branch, switch.pause(), &BTreeSet::new())
     }
 
     fn go_offline(&self, by_hand: bool) -> Result<()> {
@@ -231,13 +257,21 @@ impl Driver {
         }
     }
 
-    fn go_online(&self, branch: &OfflineBranch, pause: nexus_zone::cluster::raft::MergePause<'_>) -> Result<()> {
+    /// Leaves the branch. `own_files` are the zone's inodes that have got this member's content.
+    fn go_online(&self, branch: &OfflineBranch, pause: MergePause<'_>, own_files: &BTreeSet<Ino>) -> Result<()> {
         let _switching = self.switching.lock();
+        let zone = self.joined.zone();
         self.engine.fs.offline_locks().make_local(self.joined.index())?;
+        let changed_by_others = || Ok(&branch.zone_changes()?.inodes - own_files);
+        let late_commits = std::mem::take(&mut *self.late_commits.lock());
+        if let Err(error) = zone.mark_late_text(branch, changed_by_others, &late_commits) {
+            tracing::warn!("zone {}: cannot protect the merged text from stale saves: {error}", self.joined.name());
+        }
         // Once programs change the zone again, no restart may bring the branch back.
         branch.remove()?;
-        self.joined.zone().switch().reconnect();
+        zone.switch().reconnect();
         pause.go_online();
+        zone.review_late_text();
         self.engine.fs.invalidate_zone(self.joined.index());
         *self.branch.lock() = None;
         self.hold_recent_blobs();
@@ -251,6 +285,7 @@ impl Driver {
         let (mut started, mut outage, mut probed) = (0, None::<Instant>, None::<Instant>);
         // A call may have waited for a tick before this thread was started.
         let mut pause = Duration::ZERO;
+        let mut commits = CommitWatch::default();
         while stop.sleep(pause) && self.needs_watching() {
             pause = TICK;
             if self.joined.is_outdated() {
@@ -268,7 +303,7 @@ impl Driver {
             let is_stalled = returned < std::mem::replace(&mut started, now_started);
             let can_merge = !self.engine.fs.is_read_only() && !self.joined.is_removed() && !self.joined.is_ended();
             let may_switch = switch.is_offline() || self.is_eventual() && can_merge;
-            if may_switch && switch.needs_merge() && !stop.is_due() {
+            if may_switch && (switch.needs_merge() || commits.is_stuck(&self.joined)) && !stop.is_due() {
                 self.go_offline_or_report();
                 continue;
             }
@@ -288,7 +323,7 @@ impl Driver {
     fn reconnect(&self) -> Result<()> {
         let zone = self.joined.zone();
         let is_current = |entries| entries == 0 || zone.replica().wait_applied(entries - 1, PROBE_TIMEOUT);
-        if !zone.switch().probe(PROBE_TIMEOUT).is_some_and(is_current) {
+        if !zone.switch().probe(PROBE_TIMEOUT).is_some_and(is_current) || self.joined.is_quorum_stalled() {
             return Ok(());
         }
         // A change that committed after it was counted as lost would look like another member's, and conflict.
@@ -300,7 +335,9 @@ impl Driver {
         }
         let _switching = self.switching.lock();
         if let Some(branch) = self.branch() {
+            let earlier_base = branch.absence().base;
             branch.resolve_in_flight(|session, id| zone.switch().has_committed(session, id))?;
+            self.late_commits.lock().extend(branch.changed_inodes_since(earlier_base)?);
         }
         zone.switch().reconnect();
         Ok(())
@@ -329,10 +366,8 @@ impl Driver {
             let result = match self.branch() {
                 Some(branch) => {
                     *renewal = Renewal::new();
-                    self.offline_tick(&branch, state).map_err(|error| {
-                        state.upload = None;
-                        format!("cannot merge its offline changes: {error}")
-                    })
+                    self.offline_tick(&branch, state)
+                        .map_err(|error| format!("cannot merge its offline changes: {error}"))
                 }
                 None => {
                     state.upload = None;
@@ -417,7 +452,7 @@ impl Driver {
             return Ok(());
         }
         if switch.is_disconnected() || !switch.is_offline() || branch.absence().by_hand {
-            (state.upload, state.blocker) = (None, None);
+            state.blocker = None;
             self.report(None);
             return Ok(());
         }
@@ -428,8 +463,12 @@ impl Driver {
         if state.blocker.is_some_and(is_used) {
             return Ok(());
         }
+        let late_commits = self.late_commits.lock().clone();
+        self.joined.zone().announce_late_commits(&late_commits)?;
+        // The branch may have been discarded, and another one begun, since the last tick.
+        state.upload.take_if(|upload| !upload.is_of(branch));
         let upload = state.upload.get_or_insert_with(|| Upload::new(&self.member, branch.clone(), fs.clone(), index));
-        upload.send_ahead()?;
+        upload.send_in_steps(&|| self.joined.zone().batch_bytes())?;
         self.joined.served().sync()?;
         // Before the pause, or a change that waits for its end would reach the zone without the lock.
         let mut locked = fs.offline_locks().begin_merge(index);
@@ -449,7 +488,7 @@ impl Driver {
                         self.joined.name()
                     );
                 }
-                self.go_online(branch, pause)?;
+                self.go_online(branch, pause, upload.own_files())?;
                 locked.merged(&*self.member.shared);
                 tracing::info!("zone {}: online; the offline changes are merged", self.joined.name());
                 conflicts::announce(&**self.joined.zone(), &found);

@@ -11,8 +11,11 @@ use std::time::{Duration, Instant};
 
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_history::offline::base;
+use nexus_kernel::util::progress::{self, Progress};
 use nexus_kernel::{ReadSet, Result as KernelResult, Timestamp, Zone};
+use nexus_zone::cluster::integrity::{self, own_share};
 use nexus_zone::cluster::node::JoinedZone;
+use nexus_zone::cluster::replication::room;
 
 pub use self::conflicts::*;
 use self::driver::Driver;
@@ -24,6 +27,9 @@ use crate::volume::engine::Engine;
 
 /// How often [`Offline::sync`] checks for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The pause between two counts of the missing content: at least this long, and this many times as long as one took.
+const MIN_COUNT_PAUSE: Duration = Duration::from_millis(100);
+const COUNT_PAUSE_FACTOR: u32 = 10;
 /// How long it waits for one response of the quorum, which takes a follower up to three round trips.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1300);
 
@@ -94,6 +100,8 @@ impl Offline<'_> {
 
     /// Waits until the zone has all of this node's changes, this node has the others', and in an eventual zone it can go
     /// offline. With a `timeout` of zero it only checks that this can happen.
+    ///
+    /// It also waits for the content that this node is meant to have, but succeeds if only that is missing in the end.
     pub fn sync(&self, joined: &JoinedZone, timeout: Duration) -> Result<()> {
         let (driver, began) = (self.driver(joined)?, Instant::now());
         loop {
@@ -114,10 +122,11 @@ impl Offline<'_> {
                 return Ok(());
             }
             let Err(obstacle) = Offline::check_synced(&driver) else {
-                Offline::await_pins(&driver, timeout.saturating_sub(began.elapsed()).min(pins::MAX_WAIT));
-                return Ok(());
+                Offline::await_pins(&driver, timeout.saturating_sub(began.elapsed()));
+                return self.await_content(&driver, timeout.saturating_sub(began.elapsed()));
             };
             if began.elapsed() >= timeout
+                || progress::check().is_err()
                 || joined.is_removed()
                 || self.engine.fs.is_read_only() && driver.branch().is_some()
             {
@@ -127,6 +136,29 @@ impl Offline<'_> {
                 ));
             }
             std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Returns the bytes of content that this node lacks, in a zone whose members all keep everything.
+    #[doc(hidden)]
+    pub fn missing_bytes(&self, joined: &JoinedZone) -> Result<u64> {
+        own_share::missing_bytes(joined).map_err(|error| self.engine.error("count a zone's content in", error))
+    }
+
+    fn await_content(&self, driver: &Driver, limit: Duration) -> Result<()> {
+        let joined = &driver.joined;
+        let began = Instant::now();
+        loop {
+            let counted_at = Instant::now();
+            let missing_bytes = self.missing_bytes(joined)?;
+            let is_hopeless = room::shortage(joined).is_some() || missing_bytes <= integrity::damage(joined).lost_bytes;
+            if is_hopeless || began.elapsed() >= limit || progress::check().is_err() {
+                return Ok(());
+            }
+            progress::report(Progress::Fetching { missing_bytes });
+            // Counting takes longer in a large zone, and must leave the transfer room.
+            let pause = (COUNT_PAUSE_FACTOR * counted_at.elapsed()).max(MIN_COUNT_PAUSE);
+            std::thread::sleep(pause.min(limit.saturating_sub(began.elapsed())));
         }
     }
 

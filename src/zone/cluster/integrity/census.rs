@@ -215,7 +215,7 @@ pub(crate) fn live_ranges(zone: &dyn Zone, blob: BlobId) -> Result<Ranges> {
 }
 
 /// Lists the blobs with live bytes. Changes that are not committed yet do not count: their content has no copies.
-fn live_blobs(joined: &JoinedZone) -> Result<Vec<(BlobId, Blob)>> {
+pub(super) fn live_blobs(joined: &JoinedZone) -> Result<Vec<(BlobId, Blob)>> {
     let mut found = Vec::new();
     joined.zone().read_committed(&mut |state| {
         state.try_scan(Table::Blob, &[], &[0xff; 9], &mut |key, value| {

@@ -3,6 +3,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | [`census`] | Counts the good copies of each live range. Health, repair, leaving and `zone lost` all use it |
+//! | `own_share` | Counts what this member lacks, and what only it has |
 //! | `presence` | Notices members that are gone, or whose content has changed |
 //! | `verification` | Reads the remaining copies before a member deletes its own |
 //! | [`surplus`] | Frees the replicas that exceed the replica count |
@@ -12,6 +13,8 @@
 
 pub mod census;
 pub mod digests;
+#[doc(hidden)]
+pub mod own_share;
 pub(crate) mod presence;
 pub mod released_grants;
 pub mod released_replicas;

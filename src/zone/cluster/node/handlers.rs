@@ -138,7 +138,9 @@ impl Peer for ZoneNode {
             let joined = self.zone_for_raft(&caller).await?;
             let last = Arc::new(parking_lot::Mutex::new(std::collections::VecDeque::new()));
             let queue = last.clone();
+            let replica = joined.zone().replica().clone();
             let appends = appends.inspect(move |append| {
+                replica.lateness.received(append);
                 queue.lock().push_back(append.entries.last().map(|entry| entry.position).or(append.previous));
             });
             let replies = joined.zone().group().on_replicate(appends.boxed());

@@ -259,6 +259,11 @@ impl JoinedZone {
         let _ = lock_manager.gate.set(zone.gate.clone());
         let _ = zone.unfinished.host.set(rejections);
         zone.unfinished.load(parts.listeners.is_resuming())?;
+        if let Some(path) = zone.unfinished.marks_path()
+            && let Err(error) = zone.replica().marks.load(&path)
+        {
+            tracing::warn!("the marks of late text in {} start afresh: {error}", path.display());
+        }
         zone.set_lock_sessions(lock_manager.clone());
         Ok(JoinedZone {
             index,

@@ -57,6 +57,8 @@ pub use crate::cluster::rpc::{NamedChange, WatchEvent};
 pub use change_paths::PathChange;
 pub use failed::FailedZone;
 pub use joined::{Delegation, JoinedZone, MemberStatus, ZoneReport};
+#[doc(hidden)]
+pub use orphans::upload_key;
 pub use probe::Probe;
 pub use rejected::Rejections;
 pub use stored::{StoredZone, stored_zones};

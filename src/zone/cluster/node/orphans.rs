@@ -2,20 +2,21 @@
 //!
 //! The leader polls all members. An unlinked file gains no new references, so once every member has reported it unused,
 //! any leader can free it at any later time. A member that does not respond is assumed to use all orphans until it has
-//! been silent for [`SESSION_TIMEOUT`].
+//! been silent for [`SESSION_TIMEOUT`]. After that it keeps only the upload of its merge, which it can then resume.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use nexus_kernel::model::{self, keys};
 use nexus_kernel::query::scan;
-use nexus_kernel::{Command, Error, Ino, Result, Zone};
+use nexus_kernel::{Command, Error, Ino, Result, Table, Zone};
 
 use super::heartbeat;
 use super::joined::JoinedZone;
 use crate::cluster::locks::SESSION_TIMEOUT;
-use crate::cluster::raft::{MemberId, Role};
+use crate::cluster::raft::{MemberId, RaftZone, Role};
 
 /// Interval of the check for new orphans.
 const TICK: Duration = Duration::from_millis(100);
@@ -33,6 +34,8 @@ const MAX_POLLED: usize = 65_536;
 const BATCH: usize = 64;
 /// Maximum number of extents that one command frees.
 const EXTENT_BUDGET: u32 = 4096;
+/// How long after its last write the upload of a silent member is kept.
+const UPLOAD_KEEP_SECS: i64 = 24 * 3600;
 
 /// Returns those of `inodes` that programs on this node use, after waiting for `applied` entries to be applied. Must
 /// not be called from an async task.
@@ -60,6 +63,8 @@ struct Tracker {
     next: Option<(Instant, Duration)>,
     /// Members that have failed every poll since the given time.
     silent: HashMap<MemberId, Instant>,
+    /// The file that each member is uploading its merge into.
+    uploads: HashMap<MemberId, Ino>,
 }
 
 impl Tracker {
@@ -93,7 +98,10 @@ impl Tracker {
                     self.silent.remove(&member);
                     used.extend(found);
                 }
-                None if now >= *self.silent.entry(member).or_insert(sent) + SESSION_TIMEOUT => by_timeout = true,
+                None if now >= *self.silent.entry(member).or_insert(sent) + SESSION_TIMEOUT => {
+                    by_timeout = true;
+                    used.extend(self.uploads.get(&member));
+                }
                 None => used.extend(polled),
             }
         }
@@ -156,6 +164,8 @@ async fn free(joined: &Arc<JoinedZone>, tracker: &mut Tracker, applied: u64) -> 
     if polled.is_empty() {
         return Ok(());
     }
+    let zone = joined.zone().clone();
+    tracker.uploads = blocking(move || uploads(&zone)).await?;
     let replies = poll_members(joined, &polled, applied).await;
     let (free, by_timeout) = tracker.record_replies(&polled, replies, sent, Instant::now());
     if free.is_empty() {
@@ -179,6 +189,27 @@ async fn free(joined: &Arc<JoinedZone>, tracker: &mut Tracker, applied: u64) -> 
         Ok(())
     })
     .await
+}
+
+/// The `sys` key under which a member names the unnamed file that it uploads its merge into.
+#[doc(hidden)]
+pub fn upload_key(member: u64) -> String {
+    format!("offline/upload/{member}")
+}
+
+/// Returns the members' uploads that are worth keeping while they are away.
+fn uploads(zone: &RaftZone) -> Result<HashMap<MemberId, Ino>> {
+    let mut found = HashMap::new();
+    for member in zone.group().status().membership.members.into_keys() {
+        let Some(record) = zone.replica().state().fetch(Table::Sys, &keys::sys(&upload_key(member.0)))? else {
+            continue;
+        };
+        let ino = model::decode("upload", &record)?;
+        if zone.inode(ino)?.is_some_and(|inode| zone.now().sec - inode.ctime.sec < UPLOAD_KEEP_SECS) {
+            found.insert(member, ino);
+        }
+    }
+    Ok(found)
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {

@@ -16,6 +16,7 @@ use super::ZoneNode;
 use super::joined::JoinedZone;
 use crate::cluster::raft::{Member, MemberId, Role, is_in_contact};
 use crate::cluster::replication::room::{self, Urgency};
+use crate::cluster::rpc::links::ClientLinks;
 use crate::cluster::rpc::{CallError, PeerHealth};
 
 /// How long a member has to respond. Covers a new connection (three round trips) at the longest supported latency.
@@ -92,6 +93,7 @@ impl ZoneNode {
                 || shortage == Some(Urgency::NewWrite),
             refuses_copies: shortage.is_some(),
             is_merging: joined.zone().switch().is_offline() && !joined.zone().switch().is_disconnected(),
+            is_stalled: replica.room.is_stalled(),
             stopped: status.role == Role::Stopped,
             cannot_reach_caller: false,
             leader: status.leader.filter(|_| is_in_contact(&status)),
@@ -102,6 +104,22 @@ impl ZoneNode {
             digest_index: digest.index,
             digest: digest.hash,
         })
+    }
+}
+
+impl JoinedZone {
+    /// Whether so many members have no room for log entries that nothing can commit, although a quorum may respond. It asks
+    /// the members, so it must not be called from a task.
+    #[doc(hidden)]
+    pub fn is_quorum_stalled(&self) -> bool {
+        let probes = self.block_on(probe_others(self));
+        let is_stalled = |probe: &Probe| matches!(probe, Probe::Reachable(Some(health)) if health.is_stalled);
+        let takes_entries = |id: &&MemberId| {
+            probes.get(id).is_none_or(|probe| matches!(probe, Probe::Reachable(_)) && !is_stalled(probe))
+        };
+        let voters = self.zone().group().status().membership.voters;
+        let has_majority = voters.iter().all(|voters| 2 * voters.iter().filter(takes_entries).count() > voters.len());
+        !has_majority && probes.values().any(is_stalled)
     }
 }
 
@@ -160,17 +178,18 @@ async fn probe_zone(joined: &JoinedZone) -> Round {
 pub(crate) async fn probe_others(joined: &JoinedZone) -> BTreeMap<MemberId, Probe> {
     let members = joined.zone().group().status().membership.members;
     let others = members.iter().filter(|(id, _)| **id != joined.member());
-    let results = join_all(others.map(async |(id, about)| (*id, probe(joined, *id, about).await))).await;
+    let results = join_all(others.map(async |(id, about)| (*id, probe(joined.links(), *id, about).await))).await;
     let results: BTreeMap<MemberId, Probe> = results.into_iter().collect();
     let is_short =
         |probe: &Probe| matches!(probe, Probe::Reachable(Some(health)) if health.refuses_copies || health.disk_full);
     joined.copies().inline_policy().set_space_short(room::shortage(joined).is_some() || results.values().any(is_short));
+    joined.copies().observe(&results);
     joined.integrity.observe(joined, &results);
     results
 }
 
-async fn probe(joined: &JoinedZone, id: MemberId, about: &Member) -> Probe {
-    let client = match joined.links().client(id, about) {
+pub(crate) async fn probe(links: &ClientLinks, id: MemberId, about: &Member) -> Probe {
+    let client = match links.client(id, about) {
         Ok(client) => client,
         Err(error) => return Probe::Unreachable(error.to_string()),
     };

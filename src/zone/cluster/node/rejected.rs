@@ -3,6 +3,9 @@
 //! Each rejection gets a directory `zones/rejected/<time>-<zone id>-<n>`. It has a list of the changes, and a file with
 //! the written bytes for each file that they wrote to. Nothing but the user deletes it, so it outlasts the membership.
 //! The text that a failed or outdated save has displaced is kept in the same way.
+//!
+//! A copy of late text is different, because its save may have been meant. Its directory's name ends with `-late`, and it is
+//! deleted when there are too many or it is too old.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Write as _;
@@ -16,6 +19,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use nexus_kernel::model::BlobSlice;
+use nexus_kernel::query::names::InodeName;
 use nexus_kernel::util::state_file;
 use nexus_kernel::util::text::Printable;
 use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Result, Zone};
@@ -32,6 +36,12 @@ use crate::ranges::Ranges;
 const LIST: &str = "changes.txt";
 /// How the name of a directory begins while a text is copied into it.
 const INCOMPLETE: &str = ".incomplete.";
+/// How the name of a directory with a copy of late text ends.
+const LATE: &str = "-late";
+/// The bounds on those copies.
+const MAX_LATE_COPIES: usize = 1000;
+const MAX_LATE_BYTES: u64 = MAX_KEPT_BYTES / 4;
+const LATE_TEXT_DAYS: u32 = 30;
 /// The most bytes of a file's name that its copy takes over.
 const MAX_NAME_BYTES: usize = 200;
 
@@ -52,10 +62,17 @@ pub struct Rejections {
     pub path: PathBuf,
     /// The number of those subdirectories for each zone, by the zone's id in hexadecimal.
     pub counts: BTreeMap<String, usize>,
+    /// The number of copies of late text for each zone. They are not among `counts`.
+    pub late_counts: BTreeMap<String, usize>,
     /// Whether this process has failed to keep one.
     pub has_failed: bool,
     /// Why the directory cannot be listed.
     pub read_error: Option<io::Error>,
+}
+
+impl Rejections {
+    /// For how many days a copy of late text stays.
+    pub const LATE_TEXT_DAYS: u32 = LATE_TEXT_DAYS;
 }
 
 /// Receives the rejected changes of one zone.
@@ -121,9 +138,26 @@ impl SaveHost for ZoneRejections {
         let paths = self.paths(&ServedZone::new(zone), &[], &BTreeSet::from([text.ino]));
         let name = format!("{}.old", paths.copy_name(1, text.ino));
         let list = format!("In zone {}, {cause}.\n\nThe earlier text of {}", self.name, paths.of(text.ino));
-        let path = self.dir.write_text(self.id, list, &name, text, &*self.content())?;
+        let path = self.dir.write_text(self.id, "", list, &name, text, &*self.content())?;
         tracing::warn!("zone {}: {cause}; see {}", self.name, path.display());
         Ok(())
+    }
+
+    fn keep_late_text(&self, name: &InodeName, text: &OldText) -> Result<()> {
+        const CAUSE: &str = "a program saved a file without text that had arrived late from another member";
+        let zone = self.zone.get().and_then(Weak::upgrade).ok_or(Error::Stale)?;
+        let paths = self.paths(&ServedZone::new(zone), &[], &BTreeSet::from([name.parent]));
+        let file = paths.of_entry(name.parent, &name.name);
+        let list = format!("In zone {}, {CAUSE}.\n\nThe earlier text of {file}", self.name);
+        let copy = format!("{}.old", harmless_name(1, &name.name));
+        let path = self.dir.write_text(self.id, LATE, list, &copy, text, &*self.content())?;
+        tracing::info!("zone {}: {CAUSE}; see {}", self.name, path.display());
+        self.dir.expire_late_texts();
+        Ok(())
+    }
+
+    fn expire_late_texts(&self) {
+        self.dir.expire_late_texts();
     }
 }
 
@@ -179,18 +213,22 @@ impl Paths {
         }
     }
 
-    /// The name of a file's copy. Another member chooses the file's name, so only harmless characters are taken over.
+    /// The name of a file's copy.
     fn copy_name(&self, number: usize, ino: Ino) -> String {
         let path = self.0.get(&ino).map_or(&[][..], Vec::as_slice);
-        let last = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-        let mut name = format!("{number}-");
-        for character in String::from_utf8_lossy(last).chars() {
-            if name.len() < MAX_NAME_BYTES {
-                name.push(if character.is_alphanumeric() || ".-".contains(character) { character } else { '_' });
-            }
-        }
-        name
+        harmless_name(number, path.rsplit(|byte| *byte == b'/').next().unwrap_or_default())
     }
+}
+
+/// Another member chooses a file's name, so its copy takes over only harmless characters.
+fn harmless_name(number: usize, original: &[u8]) -> String {
+    let mut name = format!("{number}-");
+    for character in String::from_utf8_lossy(original).chars() {
+        if name.len() < MAX_NAME_BYTES {
+            name.push(if character.is_alphanumeric() || ".-".contains(character) { character } else { '_' });
+        }
+    }
+    name
 }
 
 /// A line of the list. `None` for a command that changes nothing that a user would miss.
@@ -259,6 +297,19 @@ fn sync_directories(dir: &Path) -> io::Result<()> {
     dir.ancestors().take(3).try_for_each(|synced| File::open(synced)?.sync_all())
 }
 
+/// The time with which the name of a rejection begins. Such names sort by it.
+fn time_in_name(sec: i64) -> String {
+    let time = time::OffsetDateTime::from_unix_timestamp(sec).unwrap_or(time::OffsetDateTime::UNIX_EPOCH);
+    let date = format!("{:04}{:02}{:02}", time.year(), u8::from(time.month()), time.day());
+    format!("{date}T{:02}{:02}{:02}Z", time.hour(), time.minute(), time.second())
+}
+
+/// The space that the files of one rejection take.
+fn bytes_in(dir: &Path) -> u64 {
+    let files = fs::read_dir(dir).into_iter().flatten().flatten();
+    files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.blocks() * 512).sum()
+}
+
 impl RejectedDir {
     pub fn new(path: PathBuf, content: Arc<dyn ContentStore>, clock: Arc<dyn Clock>) -> RejectedDir {
         // Their texts are copied again.
@@ -273,14 +324,37 @@ impl RejectedDir {
     /// Counts the rejections that the user has not deleted.
     pub fn rejections(&self) -> Rejections {
         let mut counts = BTreeMap::new();
+        let mut late_counts = BTreeMap::new();
         let names = state_file::list(&self.path);
         for name in names.iter().flatten() {
+            let counts = if name.ends_with(LATE) { &mut late_counts } else { &mut counts };
             if let Some(zone) = name.split('-').nth(1) {
                 *counts.entry(zone.to_owned()).or_default() += 1;
             }
         }
         let has_failed = self.has_failed.load(Ordering::Relaxed);
-        Rejections { path: self.path.clone(), counts, has_failed, read_error: names.err() }
+        Rejections { path: self.path.clone(), counts, late_counts, has_failed, read_error: names.err() }
+    }
+
+    /// Deletes the oldest copies of late text, until the rest are within their bounds. The newest may exceed the size.
+    fn expire_late_texts(&self) {
+        let _writing = self.writing.lock();
+        // `status` reports a directory that cannot be listed.
+        let Ok(mut names) = state_file::list(&self.path) else { return };
+        names.retain(|name| name.ends_with(LATE));
+        names.sort();
+        let oldest = time_in_name(self.clock.now().sec - i64::from(LATE_TEXT_DAYS) * 24 * 3600);
+        let mut bytes = 0;
+        for (newer, name) in names.iter().rev().enumerate() {
+            let dir = self.path.join(name);
+            bytes += bytes_in(&dir);
+            if newer >= MAX_LATE_COPIES || newer > 0 && bytes > MAX_LATE_BYTES || *name < oldest {
+                match fs::remove_dir_all(&dir) {
+                    Ok(()) => tracing::info!("the copy of late text in {} has expired", dir.display()),
+                    Err(error) => tracing::warn!("cannot delete {}: {error}", dir.display()),
+                }
+            }
+        }
     }
 
     /// Durably writes one rejection, and returns its directory.
@@ -293,7 +367,7 @@ impl RejectedDir {
     ) -> Result<PathBuf> {
         let _writing = self.writing.lock();
         let failed = |error| Error::from_io(format_args!("write to {}", self.path.display()), &error);
-        let dir = self.create_dir(zone).map_err(failed)?;
+        let dir = self.create_dir(zone, "").map_err(failed)?;
         let is_full = self.used_bytes() >= MAX_KEPT_BYTES;
         let written = edits.iter().filter(|(_, edits)| edits.iter().any(|edit| matches!(edit, Edit::Write { .. })));
         for (index, (ino, edits)) in written.enumerate() {
@@ -313,6 +387,7 @@ impl RejectedDir {
     fn write_text(
         &self,
         zone: ZoneId,
+        suffix: &str,
         list: String,
         name: &str,
         text: &OldText,
@@ -341,22 +416,19 @@ impl RejectedDir {
                 let _ = writeln!(list, " is in {name}.");
             }
             write_list(&staged, &list).map_err(failed)?;
-            let dir = self.create_dir(zone).map_err(failed)?;
+            let dir = self.create_dir(zone, suffix).map_err(failed)?;
             fs::rename(&staged, &dir).and_then(|()| sync_directories(&dir)).map_err(failed)?;
             Ok(dir)
         };
         write().inspect_err(|_| _ = fs::remove_dir_all(&staged))
     }
 
-    fn create_dir(&self, zone: ZoneId) -> io::Result<PathBuf> {
+    fn create_dir(&self, zone: ZoneId, suffix: &str) -> io::Result<PathBuf> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
-        let now = time::OffsetDateTime::from_unix_timestamp(self.clock.now().sec);
-        let now = now.unwrap_or(time::OffsetDateTime::UNIX_EPOCH);
-        let date = format!("{:04}{:02}{:02}", now.year(), u8::from(now.month()), now.day());
-        let stem = format!("{date}T{:02}{:02}{:02}Z-{zone}", now.hour(), now.minute(), now.second());
+        let stem = format!("{}-{zone}", time_in_name(self.clock.now().sec));
         let mut number = 1;
         loop {
-            let dir = self.path.join(format!("{stem}-{number}"));
+            let dir = self.path.join(format!("{stem}-{number}{suffix}"));
             match fs::create_dir(&dir) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
                 created => return created.map(|()| dir),
@@ -365,9 +437,7 @@ impl RejectedDir {
     }
 
     fn used_bytes(&self) -> u64 {
-        let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
-        let files = entries(&self.path).flat_map(|rejection| entries(&rejection.path()));
-        files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.blocks() * 512).sum()
+        fs::read_dir(&self.path).into_iter().flatten().flatten().map(|rejection| bytes_in(&rejection.path())).sum()
     }
 
     /// Writes the bytes of one file at their offsets. Returns the copy's name, and what it lacks.

@@ -34,6 +34,20 @@ pub trait Copies: Send + Sync {
     #[doc(hidden)]
     fn send_ahead(&self, _spans: Vec<Span>) {}
 
+    /// Fails with [`nexus_kernel::Error::NoSpace`] if new content needs a replica, and all members that could take one are
+    /// full. It asks them only if that was so when they were last heard of.
+    #[doc(hidden)]
+    fn check_room(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// About how much content can be replicated in a second. Whoever has to wait for earlier writes, as a lock does, waits
+    /// for a few times this much, so no stage collects more for one commit.
+    #[doc(hidden)]
+    fn batch_bytes(&self) -> u64 {
+        u64::MAX
+    }
+
     /// Whether the zone has been granted access to `span`. Backs
     /// [`Zone::is_entitled`](nexus_kernel::Zone::is_entitled).
     fn is_disclosed(&self, span: &Span) -> bool {

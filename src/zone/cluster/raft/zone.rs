@@ -139,6 +139,7 @@ impl RaftZone {
         let proposals =
             Arc::new(ProposalQueue::new(shared.replica.clone(), proposer, content, copies, config.patience.clone()));
         let unfinished = Unfinished::new(folder.as_ref().map(|folder| folder.join("saves")));
+        shared.replica.marks.wake.get_or_init(|| unfinished.wake.clone());
         let inos = Arc::new(Mutex::new(0..0));
         let (replica, allowed) = (shared.replica.clone(), config.may_be_alone.clone());
         let delegate = Arc::new(Delegate::start(
@@ -267,6 +268,12 @@ impl RaftZone {
         self.behind.bytes()
     }
 
+    /// About how much content this member can replicate in a second.
+    #[doc(hidden)]
+    pub fn batch_bytes(&self) -> u64 {
+        self.proposals.copies().batch_bytes()
+    }
+
     /// Whether [`RaftZone::stop_waiting`] or [`RaftZone::close`] has been called.
     pub(crate) fn is_closing(&self) -> bool {
         self.proposals.is_closed()
@@ -287,6 +294,9 @@ impl RaftZone {
         self.proposals.proposer().runtime().block_on(self.shared.group.shut_down());
         self.replica().close();
         self.checkpointer.stop();
+        if let Err(error) = self.store_late_marks() {
+            tracing::warn!("after the next mount, saves over the latest late text keep no copy: {error}");
+        }
         self.replica().pending.fail_all(&Error::Unavailable("the zone is closed".into()));
         self.replica().checkpoint()
     }

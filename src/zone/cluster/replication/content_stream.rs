@@ -25,7 +25,9 @@ const WINDOW_BYTES: RangeInclusive<u64> = 64 << 10..=8 << 20;
 const MIN_MESSAGES: u64 = 4;
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 /// A link with this window carries a full layer of the write buffer within two seconds.
-const FAST_WINDOW_BYTES: u64 = 4 << 20;
+const FAST_WINDOW_BYTES: u64 = 2 << 20;
+/// A window takes about a quarter of a second.
+const WINDOWS_PER_SECOND: u64 = 4;
 /// The most buffers that are kept for later messages.
 const MAX_BUFFERS: usize = 8;
 
@@ -92,6 +94,11 @@ impl ContentStream {
     /// Whether the link has shown enough bandwidth for content that nobody waits for yet.
     pub fn is_fast(&self) -> bool {
         self.window.get() >= FAST_WINDOW_BYTES
+    }
+
+    /// About how much the link carries in a second.
+    pub fn batch_bytes(&self) -> u64 {
+        WINDOWS_PER_SECOND * self.window.get()
     }
 
     /// Sends `spans` in messages, each of which `keep` stores durably on the member. A wait for room in the window

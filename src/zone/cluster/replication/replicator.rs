@@ -3,9 +3,9 @@
 //! The zone's replica count says how many nodes must hold each byte. Concurrent writers are batched into shared
 //! messages, and large writes are sent ahead of their proposals.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
@@ -25,10 +25,11 @@ use super::sent_ahead::{Claim, SentAhead};
 use super::shortfall::{Shortfall, Target};
 use crate::cluster::latency::REPLY_TIMEOUT;
 use crate::cluster::membership::records::{DEFAULT_REPLICAS, REPLICAS_KEY, read};
+use crate::cluster::node::{Probe, probe};
 use crate::cluster::raft::inline::{InlineContent, InlinePart};
-use crate::cluster::raft::{Consensus, Copies, Copying, Member, MemberId, QuorumTimeout, Replica, Span};
-use crate::cluster::rpc::PeerClient;
+use crate::cluster::raft::{Consensus, Copies, Copying, Member, MemberId, QuorumTimeout, Replica, Span, ZoneMode};
 use crate::cluster::rpc::links::ClientLinks;
+use crate::cluster::rpc::{Lane, PeerClient};
 
 /// Maximum size of a batch of concurrent writes.
 const MAX_BATCH_BYTES: u64 = 4 << 20;
@@ -48,8 +49,21 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const FAILURE_PENALTY: Duration = Duration::from_secs(10);
 /// Timeout of the first round if this node and the witnesses form a quorum by themselves.
 const FIRST_TIMEOUT_WITH_WITNESS: Duration = Duration::from_millis(1500);
-/// Interval of liveness checks while all other data members are presumed down.
+/// Interval of the checks while no other data member can take a replica.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
+/// [`Copies::batch_bytes`] until a transfer has shown the bandwidth, and its least value.
+const FIRST_BATCH_BYTES: u64 = 1 << 20;
+const MIN_BATCH_BYTES: u64 = 256 << 10;
+/// A write below this size is sent with the log's messages, where it does not wait for other content.
+const URGENT_WRITE: u64 = 16 << 10;
+
+/// Whether other data members can take a replica. Of several members, the best answer counts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Readiness {
+    Silent,
+    Full,
+    Ready,
+}
 
 struct Request {
     spans: Vec<Span>,
@@ -88,8 +102,11 @@ struct Shared {
     sent_ahead: SentAhead,
     distances: Arc<Distances>,
     failed_at: Mutex<HashMap<MemberId, Instant>>,
-    /// No other data member is reachable, so new writes exist on this node only.
+    /// No other data member can take a replica, so new writes exist on this node only.
     unreplicated: AtomicBool,
+    /// All other data members were full when they were last asked.
+    are_all_full: AtomicBool,
+    batch_bytes: AtomicU64,
     /// A write got too few copies since this flag was last cleared.
     repair_needed: AtomicBool,
     shortfall: Arc<Shortfall>,
@@ -107,6 +124,8 @@ impl Replicator {
             distances: Arc::default(),
             failed_at: Mutex::default(),
             unreplicated: AtomicBool::new(false),
+            are_all_full: AtomicBool::new(false),
+            batch_bytes: AtomicU64::new(FIRST_BATCH_BYTES),
             repair_needed: AtomicBool::new(true),
             shortfall: Arc::default(),
         });
@@ -155,6 +174,14 @@ impl Replicator {
         }
     }
 
+    /// Takes note of a round of probes.
+    pub(crate) fn observe(&self, probes: &BTreeMap<MemberId, Probe>) {
+        let is_full = |id| matches!(probes.get(id), Some(Probe::Reachable(Some(health))) if health.disk_full);
+        let members = self.data_members();
+        let are_all_full = !members.is_empty() && members.iter().all(|(id, _)| is_full(id));
+        self.shared.are_all_full.store(are_all_full, Ordering::Release);
+    }
+
     /// The limits on content in the log.
     pub fn inline_policy(&self) -> &InlinePolicy {
         &self.shared.parts.inline_policy
@@ -181,6 +208,7 @@ impl Copies for Replicator {
         }
         let Claim { unsent, transfers } = self.shared.sent_ahead.claim(spans);
         if self.shared.replica_count() < 2 || self.shared.data_members().is_empty() {
+            self.shared.batch_bytes.store(u64::MAX, Ordering::Relaxed);
             return Box::new(|| Ok(()));
         }
         self.measure_distances();
@@ -211,6 +239,19 @@ impl Copies for Replicator {
                 let _ = done.send(target);
             }
         });
+    }
+
+    fn check_room(&self) -> Result<()> {
+        let shared = &self.shared;
+        if !shared.are_all_full.load(Ordering::Acquire) || shared.replica_count() < 2 {
+            return Ok(());
+        }
+        let readiness = self.runtime.block_on(shared.readiness(&shared.data_members()));
+        if readiness == Readiness::Full && !shared.may_go_on_alone(readiness) { Err(Error::NoSpace) } else { Ok(()) }
+    }
+
+    fn batch_bytes(&self) -> u64 {
+        self.shared.batch_bytes.load(Ordering::Relaxed)
     }
 
     fn is_disclosed(&self, span: &Span) -> bool {
@@ -327,11 +368,23 @@ impl Shared {
     async fn send(&self, client: &PeerClient, spans: &[Span], timeout: Duration) -> std::result::Result<(), Failure> {
         let _busy = (bytes(spans) >= SMALL_WRITE).then(|| self.distances.large_transfer());
         let read = |span: &Span, buf: &mut [u8]| self.parts.content.read_to_copy(span.blob, span.offset, buf);
+        let lane = if bytes(spans) < URGENT_WRITE { Lane::Control } else { Lane::Content };
         let keep = |parts: Vec<Part>| async move {
             let blobs: BTreeSet<BlobId> = parts.iter().map(|part| part.blob).collect();
-            client.keep_content(parts, &Vec::from_iter(blobs), timeout).await.map_err(|error| error.to_string())
+            client
+                .keep_content_in(lane, parts, &Vec::from_iter(blobs), timeout)
+                .await
+                .map_err(|error| error.to_string())
         };
-        self.stream(client.member()).send(spans, timeout, &read, keep).await
+        let stream = self.stream(client.member());
+        stream.send(spans, timeout, &read, keep).await?;
+        if bytes(spans) >= SMALL_WRITE {
+            self.batch_bytes.store(stream.batch_bytes().max(MIN_BATCH_BYTES), Ordering::Relaxed);
+        } else if self.batch_bytes.load(Ordering::Relaxed) == u64::MAX && !stream.is_fast() {
+            // The zone has got its first member that takes replicas.
+            self.batch_bytes.store(FIRST_BATCH_BYTES, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Makes one attempt to copy `spans` before they are proposed. Returns the target that it has met in full.
@@ -351,12 +404,12 @@ impl Shared {
 
     /// Copies `spans` to as many members as the zone requires.
     ///
-    /// If too few respond, one copy is enough and the repair task makes the rest later. No copy is required if this
-    /// node and the witnesses form a quorum and no other data member is alive.
+    /// If too few respond, one copy is enough and the repair task makes the rest later. For no copy at all, see
+    /// [`Shared::may_go_on_alone`].
     async fn copy(self: &Arc<Self>, spans: &[Span]) -> Result<()> {
         let until = Instant::now() + self.parts.quorum_timeout.get();
         let has_quorum_without_data_peers = self.has_quorum_without_data_peers();
-        if has_quorum_without_data_peers && self.unreplicated.load(Ordering::Acquire) {
+        if self.unreplicated.load(Ordering::Acquire) && self.may_go_on_alone(Readiness::Full) {
             self.record_shortfall(spans);
             return Ok(());
         }
@@ -376,7 +429,7 @@ impl Shared {
                 }
                 return Ok(());
             }
-            if has_quorum_without_data_peers && !self.any_alive(&data_members).await {
+            if self.may_go_on_alone(Readiness::Full) && self.may_go_on_alone(self.readiness(&data_members).await) {
                 self.record_shortfall(spans);
                 self.continue_unreplicated();
                 return Ok(());
@@ -406,27 +459,55 @@ impl Shared {
         membership.has_witness() && membership.voters.iter().all(is_majority)
     }
 
-    /// Returns whether any of these members responds.
-    async fn any_alive(&self, data_members: &[(MemberId, Member)]) -> bool {
-        let until = Instant::now() + REPLY_TIMEOUT;
-        let checks: FuturesUnordered<_> =
-            data_members.iter().map(|(id, member)| self.parts.links.is_alive(*id, member, until)).collect();
-        checks.any(|is_alive| async move { is_alive }).await
+    /// Whether a write may commit without a replica. A full member counts as one that is off, and without that one, a
+    /// witness keeps the quorum or an eventual zone goes on offline. Staying online instead keeps the locks shared.
+    fn may_go_on_alone(&self, others: Readiness) -> bool {
+        match others {
+            Readiness::Ready => false,
+            Readiness::Full if self.parts.replica.settings().mode == ZoneMode::Eventual => true,
+            Readiness::Full | Readiness::Silent => self.has_quorum_without_data_peers(),
+        }
     }
 
-    /// Stops waiting for copies until another data member is reachable again.
+    /// Asks these members whether any can take a replica.
+    async fn readiness(&self, data_members: &[(MemberId, Member)]) -> Readiness {
+        let mut replies: FuturesUnordered<_> =
+            data_members.iter().map(|(id, member)| self.readiness_of(*id, member)).collect();
+        let mut best = Readiness::Silent;
+        while best != Readiness::Ready
+            && let Some(readiness) = replies.next().await
+        {
+            best = best.max(readiness);
+        }
+        self.are_all_full.store(best == Readiness::Full, Ordering::Release);
+        best
+    }
+
+    async fn readiness_of(&self, id: MemberId, member: &Member) -> Readiness {
+        if !self.parts.links.is_alive(id, member, Instant::now() + REPLY_TIMEOUT).await {
+            return Readiness::Silent;
+        }
+        match probe::probe(&self.parts.links, id, member).await {
+            Probe::Reachable(Some(health)) if health.disk_full => Readiness::Full,
+            Probe::Reachable(_) | Probe::Unreachable(_) => Readiness::Ready,
+        }
+    }
+
+    /// Stops waiting for copies until another data member can take them again.
     fn continue_unreplicated(self: &Arc<Self>) {
         if self.unreplicated.swap(true, Ordering::AcqRel) {
             return;
         }
-        tracing::warn!("no other data member is reachable: new writes are not replicated until one returns");
+        tracing::warn!(
+            "all other data members are away or full: new writes are not replicated until one can take them"
+        );
         let shared = Arc::downgrade(self);
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(LIVENESS_INTERVAL).await;
                 let Some(shared) = shared.upgrade() else { return };
                 let data_members = shared.data_members();
-                if shared.any_alive(&data_members).await || !shared.has_quorum_without_data_peers() {
+                if !shared.may_go_on_alone(shared.readiness(&data_members).await) {
                     shared.failed_at.lock().clear();
                     shared.unreplicated.store(false, Ordering::Release);
                     // Have the repair task copy what was written in the meantime.

@@ -1,7 +1,7 @@
 //! The RPC client for one member of a zone. It connects on first use and reconnects after a failure.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ use super::peer::{
     RpcError, SnapshotHead, TransferLeader, VoteReply, VoteRequest, WatchEvent,
 };
 use super::service::{
-    CHECK_COMPLETE, CHECK_RUNNING, CLOCK, CONTENT_CHECK, MAX_LARGE, MAX_SMALL, MERGING, REFUSES_COPIES, split, unix_ms,
+    CHECK_COMPLETE, CHECK_RUNNING, CLOCK, CONTENT_CHECK, MAX_LARGE, MAX_SMALL, MERGING, REFUSES_COPIES, STALLED, split,
+    unix_ms,
 };
 use super::{convert, convert_watch};
 use crate::cluster::pki::identity::ZoneId;
@@ -86,19 +87,47 @@ impl From<Status> for CallError {
     }
 }
 
-/// A connection to one member of one zone, shared by all clones.
+/// Which of a client's two connections a call takes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Lane {
+    /// Votes, log entries, heartbeats, leases and locks.
+    Control,
+    /// File content and whole states. On one connection, all else would wait behind what of these is buffered.
+    Content,
+}
+
+/// A connection that is made on first use.
+#[derive(Clone)]
+struct Connection {
+    target: Arc<Target>,
+    channel: Channel,
+}
+
+impl Connection {
+    fn transport(&self) -> ZoneTransportServiceClient<Channel> {
+        let service = ZoneTransportServiceClient::new(self.channel.clone());
+        service.max_decoding_message_size(MAX_SMALL).max_encoding_message_size(MAX_LARGE)
+    }
+
+    fn api(&self) -> ZoneApiServiceClient<Channel> {
+        let service = ZoneApiServiceClient::new(self.channel.clone());
+        service.max_decoding_message_size(MAX_SMALL).max_encoding_message_size(MAX_LARGE)
+    }
+}
+
+/// The connections to one member of one zone, shared by all clones.
 ///
-/// Up to 256 calls run concurrently. Each has its own timeout, after which both sides cancel it.
+/// Up to 256 calls run concurrently on each. Each call has its own timeout, after which both sides cancel it.
 #[derive(Clone)]
 pub struct PeerClient {
     zone: ZoneId,
     member: MemberId,
-    target: Arc<Target>,
     clock: Arc<dyn Clock>,
-    transport: ZoneTransportServiceClient<Channel>,
-    api: ZoneApiServiceClient<Channel>,
-    repair: ZoneRepairServiceClient<Channel>,
-    channel: Channel,
+    control: Connection,
+    /// Most zones of a node never need it.
+    content: Arc<OnceLock<Connection>>,
+    runtime: Handle,
+    timing: Timing,
     clock_offset_ms: Arc<parking_lot::Mutex<Option<i64>>>,
 }
 
@@ -116,20 +145,31 @@ impl PeerClient {
         let config = tls::client(identity, &clock).map_err(|error| PkiError::Certificate(error.to_string()))?;
         let target = Arc::new(Target::new(zone.member_dns_name(member), addresses, config));
         let channel = Connector::new(Arc::clone(&target), timing).channel(handle);
-        let transport = ZoneTransportServiceClient::new(channel.clone()).max_decoding_message_size(MAX_SMALL);
-        let repair = ZoneRepairServiceClient::new(channel.clone()).max_decoding_message_size(MAX_SMALL);
-        let api = ZoneApiServiceClient::new(channel.clone()).max_decoding_message_size(MAX_SMALL);
-        let transport = transport.max_encoding_message_size(MAX_LARGE);
-        let api = api.max_encoding_message_size(MAX_LARGE);
-        Ok(PeerClient { zone, member, target, clock, transport, repair, api, channel, clock_offset_ms: Arc::default() })
+        Ok(PeerClient {
+            zone,
+            member,
+            clock,
+            control: Connection { target, channel },
+            content: Arc::default(),
+            runtime: handle.clone(),
+            timing,
+            clock_offset_ms: Arc::default(),
+        })
+    }
+
+    fn content(&self) -> &Connection {
+        self.content.get_or_init(|| {
+            let target = Arc::new(self.control.target.twin());
+            Connection { channel: Connector::new(target.clone(), self.timing).channel(&self.runtime), target }
+        })
     }
 
     pub(super) fn target(&self) -> &Target {
-        &self.target
+        &self.control.target
     }
 
     pub(super) fn tunnel_service(&self) -> ZoneTunnelServiceClient<Channel> {
-        ZoneTunnelServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_SMALL)
+        ZoneTunnelServiceClient::new(self.control.channel.clone()).max_decoding_message_size(MAX_SMALL)
     }
 
     /// How far the member's clock was ahead of this node's in its last health report. Unknown before release 0.4.0.
@@ -144,22 +184,25 @@ impl PeerClient {
 
     /// Returns whether all the member's addresses refuse connections, which shows that its process is gone.
     pub async fn is_gone(&self) -> bool {
-        self.target.is_gone().await
+        self.target().is_gone().await
     }
 
     /// Returns whether the member accepts a new connection at once, at one of its addresses or through a tunnel.
     pub(crate) async fn is_listening(&self) -> bool {
-        self.target.is_listening().await
+        self.target().is_listening().await
     }
 
     /// Lets the next call connect immediately, despite recent failures. For callers that have no other peer to try.
     pub fn reset_backoff(&self) {
-        self.target.reset_backoff();
+        self.target().reset_backoff();
+        if let Some(content) = self.content.get() {
+            content.target.reset_backoff();
+        }
     }
 
     /// Sets the addresses for future connections.
     pub fn set_addresses(&self, addresses: Vec<String>) {
-        self.target.set_addresses(addresses);
+        self.target().set_addresses(addresses);
     }
 
     /// Sets the identity for future connections. Fails if it belongs to another zone or cannot be used for TLS.
@@ -168,7 +211,7 @@ impl PeerClient {
             return Err(PkiError::Certificate("it belongs to another zone".into()));
         }
         let config = tls::client(identity, &self.clock).map_err(|error| PkiError::Certificate(error.to_string()))?;
-        self.target.set_tls(config);
+        self.target().set_tls(config);
         Ok(())
     }
 
@@ -183,7 +226,7 @@ impl PeerClient {
     }
 
     async fn step(&self, step: Step, timeout: Duration) -> Result<proto::StepReply, CallError> {
-        with_timeout(timeout, self.transport.clone().step_message(convert::to_step(self.zone, step))).await
+        with_timeout(timeout, self.control.transport().step_message(convert::to_step(self.zone, step))).await
     }
 
     /// Opens a pipelined AppendEntries stream, with one reply per append, in order. `timeout` applies only to opening
@@ -199,7 +242,7 @@ impl PeerClient {
         let zone = self.zone;
         let failure = Arc::new(parking_lot::Mutex::new(None));
         let requests = EncodedAppends { zone, appends: Box::pin(appends), failure: Arc::clone(&failure) };
-        let replies = with_timeout(timeout, self.transport.clone().replicate_entries(requests)).await?;
+        let replies = with_timeout(timeout, self.control.transport().replicate_entries(requests)).await?;
         let replies = replies_of(replies, |reply| Ok(convert::append_reply(reply)?));
         let end = stream::once(async move { failure.lock().take() });
         let end = end.filter_map(|failure| std::future::ready(failure.map(|error| Err(error.into()))));
@@ -220,7 +263,7 @@ impl PeerClient {
         let chunks = bytes.flat_map(|piece| stream::iter(split(piece)));
         let chunks = chunks.map(move |bytes| part(Part::Chunk(convert::to_chunk(bytes))));
         let parts = stream::once(std::future::ready(head)).chain(chunks);
-        let reply = with_timeout(timeout, self.transport.clone().install_snapshot(parts)).await?;
+        let reply = with_timeout(timeout, self.content().transport().install_snapshot(parts)).await?;
         Ok(convert::vote(reply.vote)?)
     }
 
@@ -229,14 +272,26 @@ impl PeerClient {
     pub async fn held(&self, inodes: &[Ino], as_of: Option<u64>, timeout: Duration) -> Result<Vec<Ino>, CallError> {
         let (header, inodes) = (convert::to_header(self.zone), convert::to_inodes(inodes));
         let request = proto::HeldRequest { header, inodes, as_of };
-        Ok(convert::inodes(with_timeout(timeout, self.transport.clone().held(request)).await?.inodes)?)
+        Ok(convert::inodes(with_timeout(timeout, self.control.transport().held(request)).await?.inodes)?)
     }
 
     /// Stores up to 15 MiB of this node's blobs on the member, and makes everything sent so far for the blobs in
     /// `durable` durable.
     pub async fn keep_content(&self, parts: Vec<Part>, durable: &[BlobId], timeout: Duration) -> Result<(), CallError> {
+        self.keep_content_in(Lane::Content, parts, durable, timeout).await
+    }
+
+    /// Does the work of [`PeerClient::keep_content`] on a connection of the caller's choice.
+    pub(crate) async fn keep_content_in(
+        &self,
+        lane: Lane,
+        parts: Vec<Part>,
+        durable: &[BlobId],
+        timeout: Duration,
+    ) -> Result<(), CallError> {
         let request = convert::to_content(self.zone, parts, durable)?;
-        with_timeout(timeout, self.transport.clone().keep_content(request)).await.map(drop)
+        let connection = if lane == Lane::Content { self.content() } else { &self.control };
+        with_timeout(timeout, connection.transport().keep_content(request)).await.map(drop)
     }
 
     /// Returns the ranges that the member durably holds of each of `blobs` (at most 4,096).
@@ -246,7 +301,7 @@ impl PeerClient {
             blobs: blobs.iter().map(|blob| blob.0).collect(),
             want_health: false,
         };
-        let reply = with_timeout(timeout, self.transport.clone().kept_content(request)).await?;
+        let reply = with_timeout(timeout, self.control.transport().kept_content(request)).await?;
         let kept = convert::kept(reply.blobs)?;
         match kept.len() == blobs.len() {
             true => Ok(kept),
@@ -259,7 +314,7 @@ impl PeerClient {
         let header = convert::to_header(self.zone);
         let request = proto::KeptContentRequest { header, blobs: Vec::new(), want_health: true };
         let sent_ms = unix_ms(&*self.clock);
-        let reply = tokio::time::timeout(timeout, self.transport.clone().kept_content(request)).await;
+        let reply = tokio::time::timeout(timeout, self.control.transport().kept_content(request)).await;
         let reply = reply.map_err(|_| CallError::TimedOut)??;
         let received_ms = unix_ms(&*self.clock);
         let read_ms = reply.metadata().get(CLOCK).and_then(|text| text.to_str().ok()?.parse::<i64>().ok());
@@ -267,7 +322,13 @@ impl PeerClient {
         *self.clock_offset_ms.lock() = read_ms.map(|ms| ms.saturating_sub(ms.max(sent_ms).min(received_ms)));
         let refuses_copies = reply.metadata().contains_key(REFUSES_COPIES);
         let is_merging = reply.metadata().contains_key(MERGING);
-        Ok(reply.into_inner().health.map(|health| PeerHealth { refuses_copies, is_merging, ..convert::health(health) }))
+        let is_stalled = reply.metadata().contains_key(STALLED);
+        Ok(reply.into_inner().health.map(|health| PeerHealth {
+            refuses_copies,
+            is_merging,
+            is_stalled,
+            ..convert::health(health)
+        }))
     }
 
     /// Asks a member that has revoked this node whether the zone has all its content without it.
@@ -275,7 +336,7 @@ impl PeerClient {
         let header = convert::to_header(self.zone);
         let mut request = tonic::Request::new(proto::KeptContentRequest { header, ..Default::default() });
         request.metadata_mut().insert(CONTENT_CHECK, MetadataValue::from_static("1"));
-        let reply = tokio::time::timeout(timeout, self.transport.clone().kept_content(request)).await;
+        let reply = tokio::time::timeout(timeout, self.control.transport().kept_content(request)).await;
         let Ok(Err(refusal)) = reply else { return ContentCheck::Unconfirmed };
         match refusal.metadata().get(CONTENT_CHECK).and_then(|answer| answer.to_str().ok()) {
             Some(CHECK_RUNNING) => ContentCheck::Running,
@@ -287,7 +348,7 @@ impl PeerClient {
     /// Asks the member to quiesce the zone. Returns its process id if it agrees.
     pub async fn rest(&self, offer: &QuiesceOffer, timeout: Duration) -> Result<Option<ProcessId>, CallError> {
         let request = convert::to_rest(self.zone, offer);
-        Ok(convert::rest_reply(&with_timeout(timeout, self.transport.clone().rest(request)).await?)?)
+        Ok(convert::rest_reply(&with_timeout(timeout, self.control.transport().rest(request)).await?)?)
     }
 
     /// Sends this node's incarnation history and current addresses. Returns `false` if the member recognises the data
@@ -295,20 +356,20 @@ impl PeerClient {
     pub async fn greet(&self, openings: &[u64], addresses: &[String], timeout: Duration) -> Result<bool, CallError> {
         let header = convert::to_header(self.zone);
         let request = proto::GreetRequest { header, openings: openings.to_vec(), addresses: addresses.to_vec() };
-        Ok(with_timeout(timeout, self.transport.clone().greet(request)).await?.goes_on)
+        Ok(with_timeout(timeout, self.control.transport().greet(request)).await?.goes_on)
     }
 
     /// Sends a coalesced heartbeat. Returns the zones in it that are not quiescent on the member.
     pub async fn alive(&self, alive: &Alive, timeout: Duration) -> Result<Vec<ZoneId>, CallError> {
         let request = convert::to_alive(self.zone, alive);
-        Ok(convert::zones(&with_timeout(timeout, self.transport.clone().alive(request)).await?.awake)?)
+        Ok(convert::zones(&with_timeout(timeout, self.control.transport().alive(request)).await?.awake)?)
     }
 
     /// Appends a batch of up to 15 MiB to the Raft log atomically, and returns the position of its entry.
     pub async fn propose(&self, proposals: Vec<Proposal>, timeout: Duration) -> Result<Position, CallError> {
         use proto::propose_reply::Outcome;
         let request = convert::to_proposals(self.zone, proposals)?;
-        match with_timeout(timeout, self.api.clone().propose(request)).await?.outcome {
+        match with_timeout(timeout, self.control.api().propose(request)).await?.outcome {
             Some(Outcome::Position(at)) => Ok(Position { term: at.term, index: at.index }),
             Some(Outcome::Refusal(refusal)) => Err(convert::refusal(refusal)?.into()),
             None => Err(empty_reply()),
@@ -328,7 +389,7 @@ impl PeerClient {
     async fn index(&self, pledge: bool, timeout: Duration) -> Result<(u64, bool), CallError> {
         use proto::read_index_reply::Outcome;
         let request = proto::ReadIndexRequest { header: convert::to_header(self.zone), pledge };
-        let reply = with_timeout(timeout, self.api.clone().read_index(request)).await?;
+        let reply = with_timeout(timeout, self.control.api().read_index(request)).await?;
         match reply.outcome {
             Some(Outcome::Index(index)) => Ok((index, reply.pledged)),
             Some(Outcome::Refusal(refusal)) => Err(convert::refusal(refusal)?.into()),
@@ -340,7 +401,7 @@ impl PeerClient {
     pub async fn renew_locks(&self, session: u64, timeout: Duration) -> Result<(), CallError> {
         use proto::renew_locks_reply::Outcome;
         let request = proto::RenewLocksRequest { header: convert::to_header(self.zone), session };
-        match with_timeout(timeout, self.api.clone().renew_locks(request)).await?.outcome {
+        match with_timeout(timeout, self.control.api().renew_locks(request)).await?.outcome {
             Some(Outcome::Done(proto::Done {})) => Ok(()),
             Some(Outcome::Refusal(refusal)) => Err(convert::refusal(refusal)?.into()),
             None => Err(empty_reply()),
@@ -355,7 +416,7 @@ impl PeerClient {
         timeout: Duration,
     ) -> Result<BoxStream<Result<Bytes, CallError>>, CallError> {
         let request = convert::to_blob_range(self.zone, range);
-        let chunks = with_timeout(timeout, self.api.clone().fetch_blob(request)).await?;
+        let chunks = with_timeout(timeout, self.content().api().fetch_blob(request)).await?;
         Ok(Box::pin(pieces_of(chunks, range.len, timeout).map(|piece| match piece? {
             Padded { bytes, gaps } if gaps.is_empty() => Ok(bytes),
             _ => Err(CallError::Protocol("received padding that was not asked for".into())),
@@ -370,7 +431,7 @@ impl PeerClient {
         timeout: Duration,
     ) -> Result<Padded, CallError> {
         let request = proto::FetchBlobRequest { accepts_gaps, ..convert::to_blob_range(self.zone, range) };
-        let chunks = with_timeout(timeout, self.api.clone().fetch_blob(request)).await?;
+        let chunks = with_timeout(timeout, self.content().api().fetch_blob(request)).await?;
         let mut pieces = pieces_of(chunks, range.len, timeout);
         let mut bytes = BytesMut::with_capacity(range.len as usize);
         let mut gaps = Ranges::default();
@@ -390,14 +451,16 @@ impl PeerClient {
         timeout: Duration,
     ) -> Result<BoxStream<Result<Bytes, CallError>>, CallError> {
         let request = proto::FetchStateRequest { header: convert::to_header(self.zone) };
-        let chunks = with_timeout(timeout, self.repair.clone().fetch_state(request)).await?;
+        let mut service =
+            ZoneRepairServiceClient::new(self.content().channel.clone()).max_decoding_message_size(MAX_SMALL);
+        let chunks = with_timeout(timeout, service.fetch_state(request)).await?;
         Ok(Box::pin(pieces_of(chunks, u64::MAX, timeout).map_ok(|piece| piece.bytes)))
     }
 
     /// Runs a linearizable metadata query that also sees all entries before the index `at_least`.
     pub async fn query(&self, at_least: u64, query: Query, timeout: Duration) -> Result<QueryAnswer, CallError> {
         let request = convert_watch::to_query(self.zone, at_least, query);
-        Ok(convert_watch::answer(with_timeout(timeout, self.api.clone().query(request)).await?)?)
+        Ok(convert_watch::answer(with_timeout(timeout, self.control.api().query(request)).await?)?)
     }
 
     /// Streams the changes from the index `from`, or from now. `timeout` applies only to opening the stream.
@@ -409,7 +472,7 @@ impl PeerClient {
         timeout: Duration,
     ) -> Result<BoxStream<Result<WatchEvent, CallError>>, CallError> {
         let request = proto::WatchRequest { header: convert::to_header(self.zone), from };
-        let events = with_timeout(timeout, self.api.clone().watch(request)).await?;
+        let events = with_timeout(timeout, self.control.api().watch(request)).await?;
         Ok(Box::pin(replies_of(events, |event| Ok(convert_watch::event(event)?))))
     }
 
@@ -420,7 +483,7 @@ impl PeerClient {
         let ttl_s = u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX);
         let request =
             proto::InviteRequest { header: convert::to_header(self.zone), ttl_s, child: convert::to_child(child) };
-        match with_timeout(timeout, self.api.clone().invite_zone(request)).await?.outcome {
+        match with_timeout(timeout, self.control.api().invite_zone(request)).await?.outcome {
             Some(Outcome::Invite(text)) => Ok(convert::invite(&text)?),
             Some(Outcome::Refusal(refusal)) => Err(convert::refusal(refusal)?.into()),
             None => Err(empty_reply()),

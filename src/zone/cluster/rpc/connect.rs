@@ -100,18 +100,29 @@ struct Detour {
     member: MemberId,
 }
 
-/// A client's destination, TLS configuration and backoff state.
+/// A member's addresses, and the TLS configuration for it.
+struct Destination {
+    addresses: Vec<String>,
+    tls: Arc<ClientConfig>,
+    /// Counts the changes of the addresses.
+    version: u64,
+}
+
+/// A connection's destination and backoff state.
 pub(super) struct Target {
     name: String,
-    detour: OnceLock<Detour>,
+    /// Shared with the other connection of the client.
+    destination: Arc<Mutex<Destination>>,
+    detour: Arc<OnceLock<Detour>>,
     state: Mutex<State>,
 }
 
+#[derive(Default)]
 struct State {
-    addresses: Vec<String>,
-    tls: Arc<ClientConfig>,
     failures: u32,
     not_before: Option<Instant>,
+    /// The version of the addresses that those failures concern.
+    version: u64,
     connected: Option<Instant>,
     /// The route of the last connection.
     route: Option<Route>,
@@ -123,18 +134,14 @@ struct State {
 
 impl Target {
     pub(super) fn new(name: String, addresses: Vec<String>, tls: ClientConfig) -> Target {
-        let tls = Arc::new(tls);
-        let state = State {
-            addresses,
-            tls,
-            failures: 0,
-            not_before: None,
-            connected: None,
-            route: None,
-            is_route_stale: false,
-            round_trip: Duration::ZERO,
-        };
-        Target { name, detour: OnceLock::new(), state: Mutex::new(state) }
+        let destination = Arc::new(Mutex::new(Destination { addresses, tls: Arc::new(tls), version: 0 }));
+        Target { name, destination, detour: Arc::default(), state: Mutex::default() }
+    }
+
+    /// The target of a second connection to the same member. It follows this one's addresses and identity.
+    pub(super) fn twin(&self) -> Target {
+        let state = Mutex::new(State { route: self.state.lock().route, ..State::default() });
+        Target { name: self.name.clone(), destination: self.destination.clone(), detour: self.detour.clone(), state }
     }
 
     /// Lets connections go through a tunnel to `member`.
@@ -158,10 +165,10 @@ impl Target {
     }
 
     pub(super) fn set_addresses(&self, addresses: Vec<String>) {
-        let mut state = self.state.lock();
-        if state.addresses != addresses {
-            state.addresses = addresses;
-            (state.failures, state.not_before) = (0, None);
+        let mut destination = self.destination.lock();
+        if destination.addresses != addresses {
+            destination.addresses = addresses;
+            destination.version += 1;
         }
     }
 
@@ -179,7 +186,7 @@ impl Target {
         if self.was_tunnelled() {
             return false;
         }
-        let addresses = self.state.lock().addresses.clone();
+        let addresses = self.destination.lock().addresses.clone();
         let refused = addresses.iter().map(|address| async move {
             let tried = tokio::time::timeout(self.refusal_timeout(), TcpStream::connect(address)).await;
             matches!(tried, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
@@ -188,7 +195,7 @@ impl Target {
     }
 
     pub(super) async fn is_listening(&self) -> bool {
-        let addresses = self.state.lock().addresses.clone();
+        let addresses = self.destination.lock().addresses.clone();
         let probes = FuturesUnordered::new();
         if self.was_tunnelled() {
             probes.push(succeeds(self.refusal_timeout(), self.find_address()).boxed());
@@ -202,7 +209,7 @@ impl Target {
     }
 
     pub(super) fn set_tls(&self, tls: ClientConfig) {
-        self.state.lock().tls = Arc::new(tls);
+        self.destination.lock().tls = Arc::new(tls);
     }
 
     /// Returns an address at which the member completes a handshake now.
@@ -218,7 +225,7 @@ impl Target {
     }
 
     fn direct_attempts(&self, timing: Timing) -> Vec<Attempt<'_>> {
-        let addresses = self.state.lock().addresses.clone();
+        let addresses = self.destination.lock().addresses.clone();
         addresses.into_iter().map(|address| self.directly(address, timing).boxed()).collect()
     }
 
@@ -260,7 +267,7 @@ impl Target {
 
     async fn handshake(&self, tcp: TcpStream, route: Route, timing: Timing) -> io::Result<Established> {
         let name = tls::server_name(&self.name).map_err(io::Error::other)?;
-        let connector = TlsConnector::from(Arc::clone(&self.state.lock().tls));
+        let connector = TlsConnector::from(Arc::clone(&self.destination.lock().tls));
         let stream = connector.connect(name, IdleTimeoutStream::new(tcp, timing)?).await?;
         Ok(Established { stream, route })
     }
@@ -336,7 +343,11 @@ impl Connector {
 
     async fn connect(self) -> io::Result<TokioIo<Corked<TlsStream<IdleTimeoutStream>>>> {
         {
+            let version = self.target.destination.lock().version;
             let mut state = self.target.state.lock();
+            if state.version != version {
+                (state.version, state.failures, state.not_before) = (version, 0, None);
+            }
             state.is_route_stale = true;
             let now = Instant::now();
             // A connection that broke immediately, most likely because the peer rejected it, counts as a failure.

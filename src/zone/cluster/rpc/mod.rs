@@ -18,6 +18,7 @@ mod service;
 mod tests;
 pub(crate) mod tunnel;
 
+pub(crate) use client::Lane;
 pub use client::{CallError, PeerClient};
 pub use connect::Timing;
 pub use convert::{

@@ -267,6 +267,9 @@ pub struct PeerHealth {
     /// Whether it is back from offline work, but has not merged that yet.
     #[doc(hidden)]
     pub is_merging: bool,
+    /// Whether it has no room for a log entry that it has received. Unknown before release 0.5.0.
+    #[doc(hidden)]
+    pub is_stalled: bool,
     /// The number of log entries in the last state that it has hashed for a comparison, or 0.
     #[doc(hidden)]
     pub digest_index: u64,

@@ -39,6 +39,7 @@ pub(super) const CLOCK: &str = "nexus-clock-ms";
 /// The metadata keys of further facts in a health report. A new field would break literals of the released message.
 pub(super) const REFUSES_COPIES: &str = "nexus-refuses-copies";
 pub(super) const MERGING: &str = "nexus-merging";
+pub(super) const STALLED: &str = "nexus-stalled";
 /// The metadata key of an invitation's token in `Resolve`, and that of the reply: the size of a new member's replicas.
 pub(super) const INVITE_TOKEN: &str = "nexus-invite-token-bin";
 pub(super) const REPLICA_BYTES: &str = "nexus-replica-bytes";
@@ -328,7 +329,9 @@ impl ZoneTransportService for Service {
             health: health.map(convert::to_health),
         });
         let health = health.unwrap_or_default();
-        for (key, is_set) in [(REFUSES_COPIES, health.refuses_copies), (MERGING, health.is_merging)] {
+        for (key, is_set) in
+            [(REFUSES_COPIES, health.refuses_copies), (MERGING, health.is_merging), (STALLED, health.is_stalled)]
+        {
             if is_set {
                 reply.metadata_mut().insert(key, MetadataValue::from_static("1"));
             }

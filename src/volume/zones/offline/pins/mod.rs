@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use nexus_errors::{CodedError, error};
 use nexus_kernel::model::{self, keys};
 use nexus_kernel::query::history::read;
+use nexus_kernel::util::progress;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{BlobId, Command, Error, ReadSet, Result as KernelResult, Table, Zone};
 use nexus_zone::cluster::node::JoinedZone;
@@ -29,7 +30,7 @@ use crate::volume::engine::Engine;
 
 /// The most bytes that the pinned paths of a zone take together.
 const MAX_RECORD_BYTES: usize = 64 << 10;
-/// The longest that a command waits for the follower. Only `zone pin` waits for a long download.
+/// The longest that `zone offline` waits for the follower.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(5);
 /// The least that `zone offline` waits for the check of its branch.
 pub(super) const MIN_CHECK_WAIT: Duration = Duration::from_secs(1);
@@ -56,7 +57,7 @@ impl Offline<'_> {
         }
         let began = Instant::now();
         driver.request_pin_check();
-        while driver.pins.lock().is_behind() && began.elapsed() < limit {
+        while driver.pins.lock().is_behind() && began.elapsed() < limit && progress::check().is_ok() {
             std::thread::sleep(POLL_INTERVAL);
         }
     }

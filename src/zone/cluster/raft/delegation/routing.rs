@@ -172,6 +172,10 @@ impl Sink for Delegate {
         self.shared.proposals.copies().send_ahead(spans);
     }
 
+    fn batch_bytes(&self) -> u64 {
+        self.shared.proposals.copies().batch_bytes()
+    }
+
     fn version(&self) -> u8 {
         self.shared.proposals.version()
     }
@@ -273,7 +277,7 @@ impl Shared {
         }
         match &state.stuck {
             Some(error) => Step::Fail(error.clone()),
-            None if state.is_full() => Step::Wait,
+            None if self.is_full(state) => Step::Wait,
             None if self.is_confirmed(state) => Step::Speculate,
             None => Step::Renew,
         }
@@ -300,10 +304,10 @@ impl Shared {
 
     /// Counts changes that could not be speculated. Returns whether requesting a delegation is now worthwhile.
     fn count(&self, state: &mut State, commands: &[&Command]) -> bool {
-        let policy = self.policy();
-        if policy == Policy::Sync {
+        if !self.is_allowed() {
             return false;
         }
+        let policy = self.policy();
         if state.recent.len() >= MAX_COUNTED {
             state.recent.clear();
         }

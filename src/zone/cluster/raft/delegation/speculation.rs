@@ -44,7 +44,7 @@ impl Shared {
         state.speculated += 1;
         state.times.used(is_first);
         // A deferred round is due long after the worker's next poll.
-        if is_first && self.policy() != Policy::Close || state.is_full() {
+        if is_first && self.policy() != Policy::Close || self.is_full(state) {
             self.signal.notify();
         }
         Ok(outcome)

@@ -116,15 +116,17 @@ pub(super) struct State {
     pub is_request_in_doubt: bool,
 }
 
-impl State {
-    pub(super) fn is_full(&self) -> bool {
-        self.queue.len() >= MAX_COMMANDS || self.bytes >= MAX_BYTES || self.content >= MAX_CONTENT_BYTES
-    }
-}
-
 impl Shared {
+    /// Whether no more commands may wait to be proposed.
+    pub(super) fn is_full(&self, state: &State) -> bool {
+        let max_content_bytes = MAX_CONTENT_BYTES.min(self.proposals.copies().batch_bytes());
+        state.queue.len() >= MAX_COMMANDS || state.bytes >= MAX_BYTES || state.content >= max_content_bytes
+    }
+
+    /// Whether commands may be acknowledged early. Those of an offline member are its merge, which must know what has
+    /// committed if it is interrupted.
     pub(super) fn is_allowed(&self) -> bool {
-        self.policy() != Policy::Sync
+        self.policy() != Policy::Sync && !self.replica.lateness.is_offline()
     }
 
     pub(super) fn policy(&self) -> Policy {

@@ -159,12 +159,12 @@ impl DelegationTable {
         }
     }
 
-    /// Whether a command of the member `by` removes another member's delegation.
-    pub(crate) fn is_revoked_by(&self, command: &Command, by: MemberId) -> bool {
+    /// The other member whose delegation a command of the member `by` removes, if any.
+    pub(crate) fn revoked_by(&self, command: &Command, by: MemberId) -> Option<MemberId> {
         let (Command::CompareSys { key, value: None, .. } | Command::SetSys { key, value: None }) = command else {
-            return false;
+            return None;
         };
-        member_of(key.as_bytes()).is_some_and(|holder| holder != by && self.by(holder).is_some())
+        member_of(key.as_bytes()).filter(|holder| *holder != by && self.by(*holder).is_some())
     }
 
     /// Whether any member other than `me` has a delegation.

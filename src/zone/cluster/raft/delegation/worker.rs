@@ -203,7 +203,7 @@ impl Shared {
         let since = |at: Option<Instant>| at.map_or(IDLE_SLEEP, |at| now.duration_since(at));
         let is_deferring = policy == Policy::Close && !state.queue.is_empty();
         let delay = if is_deferring { CLOSE_DELAY } else { BATCH_DELAY };
-        let is_due = state.waiting > 0 || state.stopping || state.is_full() || since(times.first) >= delay;
+        let is_due = state.waiting > 0 || state.stopping || self.is_full(&state) || since(times.first) >= delay;
         if state.mode == Mode::Delegated {
             let recalled = !is_ours || recall != times.recall;
             let is_idle = !is_deferring && since(times.used) >= IDLE_TIMEOUT;
@@ -472,7 +472,7 @@ impl Shared {
         let mut state = self.state.lock();
         state.settled += commands.len() as u64;
         // A round can take longer than the idle timeout, and callers that wait for it are not idle.
-        if state.waiting > 0 || state.is_full() {
+        if state.waiting > 0 || self.is_full(&state) {
             state.times.used = Some(Instant::now());
         }
         drop(state);

@@ -92,6 +92,12 @@ impl<'a> Switch<'a> {
         self.route.activity()
     }
 
+    /// Whether any of this member's proposals awaits its result.
+    #[doc(hidden)]
+    pub fn has_proposals(&self) -> bool {
+        self.replica.pending.floor() < self.replica.pending.next_seq()
+    }
+
     /// Whether a quorum responds within `timeout`. If so, returns how many entries it has committed.
     pub fn probe(&self, timeout: Duration) -> Option<u64> {
         self.proposals.proposer().probe(Instant::now() + timeout).ok()
@@ -119,9 +125,8 @@ impl<'a> Switch<'a> {
         let mut diversion = self.proposals.diversion.write();
         let built =
             self.capture(&mut capture).and_then(|(state, in_flight, seqs)| Ok((build(state, &in_flight)?, seqs)));
-        let ((branch, results), seqs) = built.inspect_err(|_| {
-            self.replica.unseen_merges.went_online(&self.replica.state(), || self.route.set(Phase::Online));
-        })?;
+        let ((branch, results), seqs) = built.inspect_err(|_| self.route.set(Phase::Online))?;
+        self.replica.lateness.set_offline(true);
         self.route.set(Phase::Draining(branch.clone()));
         *diversion = Some(branch.clone());
         self.replica.disconnection.set(true);
@@ -146,7 +151,6 @@ impl<'a> Switch<'a> {
     fn capture<T>(&self, capture: &mut impl FnMut(&dyn MetaRead) -> Result<T>) -> Result<(T, Vec<InFlight>, Vec<u64>)> {
         let mut captured = None;
         let groups = self.replica.between_entries(|| {
-            self.replica.unseen_merges.went_offline();
             if let Some(view) = &*self.proposals.branch_point.lock() {
                 captured = Some(capture(&Reader { view, caches: &Caches::new(0) })?);
                 return Ok(self.replica.pending.groups());
@@ -181,7 +185,7 @@ impl<'a> Switch<'a> {
 
     /// Continues in the branch of an earlier process. Must be called before programs use the zone.
     pub fn resume(&self, branch: Arc<dyn LocalBranch>) {
-        self.replica.unseen_merges.went_offline();
+        self.replica.lateness.set_offline(true);
         self.route.set(Phase::Offline(branch));
         self.disconnect();
     }
@@ -240,7 +244,8 @@ impl<'a> Switch<'a> {
 impl MergePause<'_> {
     /// Leaves the local branch. The waiting changes go to the zone.
     pub fn go_online(self) {
-        self.replica.unseen_merges.went_online(&self.replica.state(), || self.route.set(Phase::Online));
+        self.replica.lateness.set_offline(false);
+        self.route.set(Phase::Online);
     }
 }
 

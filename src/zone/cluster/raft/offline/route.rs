@@ -179,6 +179,10 @@ impl Sink for Route {
         }
     }
 
+    fn batch_bytes(&self) -> u64 {
+        if self.is_offline() { u64::MAX } else { self.delegate.batch_bytes() }
+    }
+
     fn version(&self) -> u8 {
         self.delegate.version()
     }

@@ -143,7 +143,8 @@ impl Zone for ServedZone {
             stale_reads.caught_up(skipped, Instant::now());
         }
         if passage == Passage::Skipped && self.may_go_offline() {
-            self.0.replica().unseen_merges.skipped_barrier();
+            self.0.replica().lateness.doubt();
+            self.0.unfinished.wake.notify_one();
         } else if passage == Passage::Skipped {
             match read_set {
                 ReadSet::Inode(ino) if self.inode(ino)?.is_some_and(|inode| !inode.is_dir()) => {

@@ -6,6 +6,7 @@
 //! fails, it is kept with the rejected changes.
 
 mod condition;
+mod late;
 mod old_text;
 mod pins;
 mod recovery;
@@ -13,13 +14,14 @@ mod stale_reads;
 mod steps;
 mod undecided;
 mod unfinished;
-mod unseen_merges;
 
 use std::sync::Arc;
 
+use nexus_kernel::query::names::InodeName;
 use nexus_kernel::{ContentStore, Result};
 
 pub(crate) use condition::Condition;
+pub(crate) use late::{Lateness, Marks};
 pub(crate) use old_text::{MAX_KEPT_BYTES, OldText};
 pub(super) use pins::is_pinned;
 pub(crate) use recovery::{Recovery, Users};
@@ -27,7 +29,6 @@ pub(crate) use stale_reads::StaleReads;
 pub(super) use steps::SaveGuard;
 pub(crate) use undecided::UndecidedContent;
 pub(crate) use unfinished::Unfinished;
-pub(crate) use unseen_merges::UnseenMerges;
 
 /// What the protection of saves needs from the node.
 pub(crate) trait SaveHost: Send + Sync {
@@ -36,6 +37,12 @@ pub(crate) trait SaveHost: Send + Sync {
 
     /// Durably keeps a text with the rejected changes. After an error, nothing of it is there.
     fn keep_text(&self, text: &OldText, cause: &str) -> Result<()>;
+
+    /// Durably keeps late text that a save has displaced from a name. Such copies are notes, and have bounds of their own.
+    fn keep_late_text(&self, name: &InodeName, text: &OldText) -> Result<()>;
+
+    /// Deletes the copies of late text that exceed those bounds.
+    fn expire_late_texts(&self);
 }
 
 /// Whether a name is that of a lock file, by the convention of git and many other programs.

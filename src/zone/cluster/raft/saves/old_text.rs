@@ -1,5 +1,7 @@
 //! [`OldText`]: the content that a file had before a save.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use nexus_kernel::model::{Extent, Inode};
 use nexus_kernel::query::history::read;
@@ -39,10 +41,15 @@ impl OldText {
 
     /// Notes where a file's content is in one state of its zone.
     pub fn in_state(state: &dyn MetaRead, ino: Ino) -> Result<OldText> {
+        OldText::with_extents(state, ino, MAX_EXTENTS)
+    }
+
+    /// Notes where a file's content is, unless that takes `max_extents` or more.
+    pub fn with_extents(state: &dyn MetaRead, ino: Ino, max_extents: usize) -> Result<OldText> {
         let Inode { size, mtime, allocated, .. } = state.inode(ino)?.ok_or(Error::Stale)?;
-        let stored = machine::extents(state, ino, 0, size, MAX_EXTENTS)?;
+        let stored = machine::extents(state, ino, 0, size, max_extents)?;
         let mut source = Source::Unavailable("it is too large".into());
-        if allocated <= MAX_KEPT_BYTES && stored.len() < MAX_EXTENTS {
+        if allocated <= MAX_KEPT_BYTES && stored.len() < max_extents {
             let mut extents = Vec::new();
             for (mut offset, extent) in stored {
                 for part in state.locate(extent.part(0, extent.len.min(size - offset)))? {
@@ -90,6 +97,20 @@ impl OldText {
         inode.size == self.size && inode.mtime == self.mtime
     }
 
+    /// Whether two versions are known to be equal without reading them: both are absent, or have the same extents.
+    pub fn is_same_version(one: Option<&OldText>, other: Option<&OldText>) -> bool {
+        let (Some(one), Some(other)) = (one, other) else { return one.is_none() && other.is_none() };
+        match (&one.source, &other.source) {
+            (Source::Extents(these), Source::Extents(those)) => one.size == other.size && these == those,
+            _ => false,
+        }
+    }
+
+    /// The memory that its copy takes, if it has one.
+    pub fn copied_bytes(&self) -> u64 {
+        if let Source::Copy(bytes) = &self.source { bytes.len() as u64 } else { 0 }
+    }
+
     /// Why the text cannot be kept, if that is known.
     pub fn unavailable_reason(&self) -> Option<&str> {
         if let Source::Unavailable(reason) = &self.source { Some(reason) } else { None }
@@ -99,6 +120,41 @@ impl OldText {
     pub fn lost_to(&self, error: &Error) -> OldText {
         let reason = if *error == Error::NotFound { "its space was freed".to_owned() } else { error.to_string() };
         OldText { source: Source::Unavailable(reason), ..*self }
+    }
+
+    /// Returns a part of the text, with zeros for its holes.
+    pub fn read_range(&self, content: &dyn ContentStore, range: Range<u64>) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        self.within(&range).read(content, &mut |offset, piece| {
+            bytes.resize(offset as usize, 0);
+            bytes.extend_from_slice(piece);
+            Ok(())
+        })?;
+        bytes.resize((range.end - range.start) as usize, 0);
+        Ok(bytes)
+    }
+
+    /// A part of the text, as a text of its own.
+    fn within(&self, range: &Range<u64>) -> OldText {
+        let source = match &self.source {
+            Source::Copy(bytes) => {
+                let clamp = |offset: u64| bytes.len().min(offset as usize);
+                Source::Copy(bytes.slice(clamp(range.start)..clamp(range.end)))
+            }
+            Source::Extents(extents) => {
+                let mut parts = Vec::new();
+                for (offset, extent) in extents {
+                    let start = range.start.max(*offset);
+                    let end = range.end.min(offset + extent.len);
+                    if start < end {
+                        parts.push((start - range.start, extent.part(start - offset, end - start)));
+                    }
+                }
+                Source::Extents(parts)
+            }
+            Source::Unavailable(_) => self.source.clone(),
+        };
+        OldText { size: range.end - range.start, source, ..*self }
     }
 
     /// Passes the text to `write` in order, with the offset of each piece. Holes are left out.

@@ -10,7 +10,7 @@ use nexus_kernel::query::history::read;
 use nexus_kernel::{Command, Error, Ino, Name, ReadSet, Result, Zone};
 
 use super::unfinished::{Cleanup, Failed, Leftover};
-use super::{Condition, OldText, pins};
+use super::{Condition, OldText, late, pins};
 use crate::cluster::locks::SESSION_TIMEOUT;
 use crate::cluster::raft::{Change, Listener, RaftZone, ServedZone};
 
@@ -72,6 +72,10 @@ impl Recovery<'_> {
         }
         match self.release_undecided_content() {
             Ok(is_done) => has_work |= !is_done,
+            Err(error) => result = Err(error),
+        }
+        match late::review(self.zone) {
+            Ok(has_more) => has_work |= has_more,
             Err(error) => result = Err(error),
         }
         pins::publish(self.zone).and(result).map(|()| has_work)

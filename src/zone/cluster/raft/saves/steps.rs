@@ -8,9 +8,13 @@ use bytes::Bytes;
 use nexus_kernel::command::RenameMode;
 use nexus_kernel::model::FileKind;
 use nexus_kernel::ports::saves::SaveStep;
+use nexus_kernel::query::history::read;
+use nexus_kernel::query::names::{InodeName, names_of};
 use nexus_kernel::util::interrupt;
 use nexus_kernel::{Command, Error, Ino, Name, Outcome, ReadSet, Result, Zone};
 
+use super::late::Displacement;
+use super::old_text::COPY_BYTES;
 use super::stale_reads::Verdict;
 use super::unfinished::{Cleanup, Leftover, Save};
 use super::{Condition, OldText, is_lock_name, pins};
@@ -23,8 +27,6 @@ const MAX_LOCK_FILES: usize = 64;
 /// Why the text of another member is kept.
 const DISPLACED: &str =
     "a program replaced or removed a file that another member had changed while this node was cut off";
-
-const DISPLACED_MERGE: &str = "a program saved a file that it had read before another member's changes were merged";
 
 type Call<'a> = &'a mut dyn FnMut() -> Result<()>;
 
@@ -51,16 +53,6 @@ impl SaveGuard<'_> {
             SaveStep::CreateExclusive { parent, name } => {
                 self.create(Leftover { parent, name: Bytes::copy_from_slice(name), ino, ctime: None }, call)
             }
-            SaveStep::OpenToRead if self.served.may_go_offline() => {
-                let began = Instant::now();
-                call()?;
-                let replica = self.zone.replica();
-                if let Err(error) = replica.unseen_merges.opened(ino, began, self.served, &replica.state()) {
-                    tracing::warn!("cannot record which version of inode {ino} a program has read: {error}");
-                }
-                Ok(())
-            }
-            SaveStep::OpenToRead => call(),
             SaveStep::Read => {
                 stale_reads.read(ino);
                 call()
@@ -72,10 +64,11 @@ impl SaveGuard<'_> {
                 stale_reads.forget(ino);
                 call()
             }),
-            SaveStep::Overwrite | SaveStep::Write => {
-                self.zone.replica().unseen_merges.written(ino);
+            SaveStep::Overwrite => {
+                let _displacements = self.begin_overwrite(ino)?;
                 self.continue_save(ino, call)
             }
+            SaveStep::Write => self.continue_save(ino, call),
             SaveStep::Commit => {
                 self.continue_save(ino, call)?;
                 // A shell closes one descriptor before its command writes.
@@ -89,6 +82,7 @@ impl SaveGuard<'_> {
                 if let Some(save) = self.save_of(ino).filter(|save| save.handle == handle) {
                     self.release(&save);
                 }
+                self.review_file(ino);
                 released
             }
         }
@@ -150,9 +144,17 @@ impl SaveGuard<'_> {
         if interrupt::is_terminating() {
             return Err(Error::Interrupted);
         }
+        // Only emptying a file that is open for writing begins a save.
+        if size > 0 {
+            return call();
+        }
         let unfinished = &self.zone.unfinished;
-        let (0, Some(handle), Some(host)) = (size, writer, unfinished.host.get()) else { return call() };
+        let (Some(handle), Some(host)) = (writer, unfinished.host.get()) else { return call() };
         let mut text = OldText::of(self.served, ino)?;
+        // The new text would find no room. A larger file is emptied all the same, because that frees some.
+        if text.size <= COPY_BYTES {
+            self.zone.proposals.copies().check_room()?;
+        }
         if unfinished.saves().len() < MAX_COPIES {
             text.copy_if_cheap(&*host.content());
         }
@@ -223,6 +225,9 @@ impl SaveGuard<'_> {
 
     /// Proposes a command, unless it would destroy a change that its program cannot have seen.
     pub fn propose(&self, command: &Command) -> Result<Outcome> {
+        if self.served.may_go_offline() {
+            return self.propose_in_eventual_zone(command);
+        }
         let stale_reads = &self.zone.replica().stale_reads;
         match command.unfenced() {
             Command::SetAttr { ino, change, .. } if change.size.is_some() && self.is_suspect(*ino) => {
@@ -246,23 +251,81 @@ impl SaveGuard<'_> {
             Command::Unlink { parent, name, .. } => {
                 self.unlink(*parent, name, command).inspect_err(|error| self.unlock_later(*parent, name, error))
             }
-            _ => self.served.propose_if(command, None).inspect(|outcome| self.keep_unseen(command, outcome)),
+            _ => self.served.propose_if(command, None),
         }
     }
 
-    /// Keeps the merged text that a command has displaced. This comes afterwards, because the merge may end while it waits.
-    fn keep_unseen(&self, command: &Command, outcome: &Outcome) {
-        let Some(mut text) = self.zone.replica().unseen_merges.displaced_by(command) else { return };
-        let is_save = match command.unfenced() {
-            Command::SetAttr { .. } => true,
-            // Git's index is rewritten by any command, and its refs are compared under the lock.
-            Command::Rename { name, .. } => outcome.removed.is_some() && !is_lock_name(name),
-            _ => false,
-        };
-        if is_save {
-            // It is listed under the name of the file that has taken its place.
-            text.ino = outcome.inode.map_or(text.ino, |(successor, _)| successor);
-            self.keep(text, DISPLACED_MERGE);
+    /// Proposes a command, and holds the late text that it displaces.
+    fn propose_in_eventual_zone(&self, command: &Command) -> Result<Outcome> {
+        let named = |parent: &Ino, name: &[u8]| InodeName { parent: *parent, name: Bytes::copy_from_slice(name) };
+        let mut vacated = None;
+        let mut replaced = Vec::new();
+        match command.unfenced() {
+            Command::SetAttr { ino, change, .. } if change.size.is_some() => replaced = self.names_of(*ino)?,
+            Command::Unlink { parent, name, .. } => vacated = Some(named(parent, name)),
+            Command::Rename { parent, name, new_parent, new_name, mode, .. } => {
+                replaced.push(named(new_parent, new_name));
+                if *mode == RenameMode::Exchange {
+                    replaced.push(named(parent, name));
+                } else {
+                    vacated = Some(named(parent, name));
+                }
+            }
+            Command::Link { parent, name, .. } => replaced.push(named(parent, name)),
+            _ => return self.served.propose_if(command, None),
+        }
+        let mut displacements = self.displace(replaced.clone())?;
+        // Removing a tree must not cost a sync for each file.
+        displacements.extend(vacated.map(|name| Displacement::begin(self.zone, self.served, name)).transpose()?);
+        let result = self.served.propose_if(command, None);
+        drop(displacements);
+        self.review(&replaced);
+        if let (Command::Unlink { parent, name, .. }, Err(error)) = (command.unfenced(), &result) {
+            self.unlock_later(*parent, name, error);
+        }
+        result
+    }
+
+    fn names_of(&self, ino: Ino) -> Result<Vec<InodeName>> {
+        read(self.served, |state| names_of(state, ino))
+    }
+
+    fn displace(&self, names: Vec<InodeName>) -> Result<Vec<Displacement<'_>>> {
+        let mut displacements = Vec::new();
+        for name in names {
+            let displacement = Displacement::begin(self.zone, self.served, name)?;
+            displacement.sync();
+            displacements.push(displacement);
+        }
+        Ok(displacements)
+    }
+
+    /// Some editors write over the old text before they cut off the rest. Larger files are changed in place on purpose.
+    fn begin_overwrite(&self, ino: Ino) -> Result<Vec<Displacement<'_>>> {
+        if !self.zone.replica().marks.is_active()
+            || !self.served.inode(ino)?.is_some_and(|inode| (1..=COPY_BYTES).contains(&inode.size))
+        {
+            return Ok(Vec::new());
+        }
+        self.displace(self.names_of(ino)?)
+    }
+
+    /// Has the texts that were held for these names compared with their present contents.
+    fn review(&self, names: &[InodeName]) {
+        for name in names {
+            if self.zone.unfinished.holds.make_due(name) {
+                self.zone.unfinished.wake.notify_one();
+            }
+        }
+    }
+
+    fn review_file(&self, ino: Ino) {
+        if self.zone.unfinished.holds.is_empty() {
+            return;
+        }
+        match self.names_of(ino) {
+            Ok(names) => self.review(&names),
+            Err(_) => self.zone.review_late_text(),
         }
     }
 
@@ -277,7 +340,7 @@ impl SaveGuard<'_> {
 
     fn is_suspect_name(&self, parent: Ino, name: &[u8]) -> Result<bool> {
         let stale_reads = &self.zone.replica().stale_reads;
-        if !stale_reads.is_active() || self.served.may_go_offline() {
+        if !stale_reads.is_active() {
             return Ok(false);
         }
         Ok(stale_reads.has_name(parent, name) || self.file_at(parent, name)?.is_some_and(|ino| self.is_suspect(ino)))

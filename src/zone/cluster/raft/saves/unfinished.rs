@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use super::late::{HeldRecord, Holds};
 use super::old_text::COPY_BYTES;
 use super::{OldText, SaveHost, UndecidedContent};
 
@@ -39,6 +40,7 @@ pub(super) struct Leftover {
 enum Record {
     Save(OldText),
     Leftover(Leftover),
+    Held(HeldRecord),
 }
 
 /// The file of a [`Record`], if it could be written.
@@ -116,6 +118,8 @@ pub(crate) struct Unfinished {
     pub(super) failed: Mutex<Vec<Arc<Failed>>>,
     /// The lock files that this node has created last.
     pub(super) lock_files: Mutex<VecDeque<Ino>>,
+    /// The late texts that saves have displaced.
+    pub(super) holds: Holds,
     /// Held while this member's pins change.
     pub(super) publishing: Mutex<()>,
 }
@@ -163,10 +167,19 @@ impl Unfinished {
                     is_certain: false,
                 },
                 (Record::Leftover(leftover), _) => Cleanup::Remove(leftover),
+                (Record::Held(record), _) => {
+                    self.holds.restore(record, file);
+                    continue;
+                }
             };
             self.failed.lock().push(Arc::new(Failed { cleanup, next_seq: 0, stuck_since: OnceLock::new(), file }));
         }
         Ok(())
+    }
+
+    /// The file of the zone's [`Marks`](super::Marks).
+    pub fn marks_path(&self) -> Option<PathBuf> {
+        Some(self.dir.as_ref()?.with_file_name("late-text"))
     }
 
     fn reserve_path(&self) -> Option<PathBuf> {
@@ -211,6 +224,10 @@ impl Unfinished {
             file.remove();
         }
         file
+    }
+
+    pub(super) fn write_held(&self, record: HeldRecord) -> RecordFile {
+        self.write(&Record::Held(record), "held")
     }
 
     /// Starts a save through `handle`, which ends any earlier one of the file.

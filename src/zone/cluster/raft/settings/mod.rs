@@ -72,6 +72,15 @@ impl Settings<'_> {
         self.local_owner.set(local.map(|local| Choice { stored, local }))
     }
 
+    /// Makes the choice of the enclosing zone on this member, unless this zone has one. Both have the same stored ids.
+    #[doc(hidden)]
+    pub fn inherit_local_owner(&self, outer: &Settings<'_>) -> Result<()> {
+        match outer.local_owner.get() {
+            Some(choice) if self.local_owner.get().is_none() => self.local_owner.set(Some(choice)),
+            _ => Ok(()),
+        }
+    }
+
     /// In a zone that maps names, records those of the owners of the files that were just imported from `source`.
     pub fn name_imported(&self, source: &dyn MetaRead) -> Result<()> {
         if self.get().ids == ZoneIds::Names { self.names.name_imported(source) } else { Ok(()) }

@@ -57,6 +57,11 @@ pub trait Sink: Send + Sync {
     /// May start to replicate content that will be proposed soon. Called with the buffer's lock, so it must not block.
     fn send_ahead(&self, _spans: Vec<Span>) {}
 
+    /// The most content that one layer should have; see [`Copies::batch_bytes`](super::Copies::batch_bytes).
+    fn batch_bytes(&self) -> u64 {
+        u64::MAX
+    }
+
     /// The newest command version that all members support.
     fn version(&self) -> u8;
 
@@ -401,7 +406,9 @@ impl Shared {
                     drop(state);
                     let _ = self.settle(ino);
                 }
-                Some(open) if open.is_full() => self.wait_for_open_layer(ino, state),
+                Some(open) if open.is_full() || open.bytes() >= self.sink.batch_bytes() => {
+                    self.wait_for_open_layer(ino, state)
+                }
                 _ => return Ok(self.note(&mut state, write, below)),
             }
         }
@@ -454,7 +461,8 @@ impl Shared {
             // Under the lock, or the layer could be proposed first, and its content be sent twice.
             self.sink.send_ahead(spans);
         }
-        let (added, enough) = (open.len() - before, open.bytes() >= FLUSH_BYTES || open.len() >= FLUSH_WRITES);
+        let added = open.len() - before;
+        let enough = open.bytes() >= FLUSH_BYTES.min(self.sink.batch_bytes()) || open.len() >= FLUSH_WRITES;
         file.pins.push(write.pin);
         let inode = file.layers().iter().fold(below, |inode, layer| layer.over(inode));
         let waits = file.due > now;

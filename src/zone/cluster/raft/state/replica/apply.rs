@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use nexus_kernel::command::SAVES_VERSION;
 use nexus_kernel::machine::{self, Applied};
 use nexus_kernel::model::keys;
-use nexus_kernel::{Command, Error, Ino, Lsn, Outcome, Result, Table};
+use nexus_kernel::{Command, Error, Ino, Lsn, MetaRead, Outcome, Result, Table};
 use smallvec::SmallVec;
 
 use super::{Applying, Replica, pause_mark, read_settings};
@@ -13,10 +13,10 @@ use crate::cluster::raft::delegation::{self, is_delegation_guard, respects_deleg
 use crate::cluster::raft::inline;
 use crate::cluster::raft::log::entry::{Entry, MemberId, Membership, Payload, Position};
 use crate::cluster::raft::proposal::batch::{Batch, DedupResult, Session, is_deterministic};
-use crate::cluster::raft::saves::Condition;
+use crate::cluster::raft::saves::{Condition, Marks};
 use crate::cluster::raft::state::check::{CHECK_KEY, CheckedState};
 use crate::cluster::raft::state::listener::Change;
-use crate::cluster::raft::state::settings::{IDS_KEY, MODE_KEY};
+use crate::cluster::raft::state::settings::{IDS_KEY, MODE_KEY, ZoneMode};
 use crate::cluster::raft::state::versions::{VERSION_PREFIX, agreed_version};
 use crate::cluster::raft::state::{proposers, witness};
 use crate::cluster::store::records::SETTING;
@@ -192,6 +192,13 @@ impl Replica {
         proposers::note(&mut applied, by, membership);
         let outcome = applied.outcome.clone();
         let inodes: SmallVec<[Ino; 4]> = applied.inodes.iter().map(|(ino, _)| *ino).collect();
+        let tracks_late_text = by != self.me && self.tracks_late_text(membership);
+        let mut replaced = None;
+        if tracks_late_text && self.lateness.is_late(command, &applied, by, at.index) {
+            note_late_text(state, |state| {
+                Marks::before_command(state, command, &applied).map(|all| replaced = Some(all))
+            });
+        }
         if !ours {
             self.listener.publishes(Some(command));
         }
@@ -208,13 +215,21 @@ impl Replica {
             Some(record) => self.begin_revocation(record, state),
             None => self.revocation.applied(command, &inodes),
         }
-        if self.held.is_revoked_by(command, by) {
-            self.unseen_merges.revoked();
+        if let Some(holder) = self.held.revoked_by(command, by) {
+            self.lateness.revoked(holder);
         }
         self.held.applied(command)?;
         if by != self.me {
             self.stale_reads.applied(command, &outcome, &inodes);
-            self.unseen_merges.applied(command, &inodes, state);
+        }
+        if let Some(replaced) = replaced {
+            note_late_text(state, |state| self.marks.after_command(state, replaced));
+        }
+        if let Command::SetSys { key, value: Some(list) } = command
+            && tracks_late_text
+            && Marks::lists_late_commits(key)
+        {
+            note_late_text(state, |state| self.marks.after_late_commits(state, list));
         }
         if let Command::SetSys { key, .. } | Command::CompareSys { key, .. } = command
             && [MODE_KEY, IDS_KEY, SETTING.key].contains(&key.as_str())
@@ -246,6 +261,20 @@ impl Replica {
         }
         self.listener.applied(&Change { command, outcome: &outcome, inodes: &inodes, ours });
         Ok(outcome)
+    }
+
+    /// Whether text can be late here. What a member gets while it joins is not, since it has had no earlier version.
+    pub(super) fn tracks_late_text(&self, membership: &Membership) -> bool {
+        !self.is_witness
+            && self.settings().mode == ZoneMode::Eventual
+            && membership.voters.iter().any(|voters| voters.contains(&self.me))
+    }
+}
+
+/// Runs a step of marking late text. It is local to this member, so its failure must not stop the replica.
+pub(super) fn note_late_text(state: &State, step: impl FnOnce(&dyn MetaRead) -> Result<()>) {
+    if let Err(error) = step(&Reader { view: &state.view.read_recursive(), caches: &state.caches }) {
+        tracing::warn!("cannot protect another member's late text from saves: {error}");
     }
 }
 

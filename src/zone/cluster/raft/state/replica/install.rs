@@ -8,6 +8,7 @@ use nexus_kernel::model::keys;
 use nexus_kernel::{Error, Metastore, Outcome, Result, Table};
 
 use super::applied_state::{AppliedState, read_applied_state};
+use super::apply::note_late_text;
 use super::{Applying, Replica, pause_mark, read_settings};
 use crate::cluster::raft::log::entry::Position;
 use crate::cluster::raft::proposal::batch::Session;
@@ -71,6 +72,9 @@ impl Replica {
         let expect = mark.applied;
         let old = self.state();
         self.stale_reads.replaced(&old, &*staged.snapshot()?)?;
+        if self.tracks_late_text(&applying.mark.membership) && !self.lateness.is_offline() {
+            note_late_text(&old, |old| self.marks.after_snapshot(old, &*staged.snapshot()?));
+        }
         self.metastores.promote(staged)?;
         let state = Arc::new(State::over(staged.clone(), self.memory.caches())?);
         self.listener.publishes(None);
@@ -96,7 +100,6 @@ impl Replica {
             self.begin_revocation(record, &old);
         }
         self.revocation.replaced();
-        self.unseen_merges.replaced(&state);
         self.commands.store(agreed_version(&state, &applying.mark.membership)?, Ordering::Release);
         self.complete_from_snapshot(&state)?;
         self.listener.reached(self.applied());

@@ -34,7 +34,7 @@ use crate::cluster::raft::log::entry::MemberId;
 use crate::cluster::raft::offline::Disconnection;
 use crate::cluster::raft::proposal::batch::Session;
 use crate::cluster::raft::proposal::pending::Pending;
-use crate::cluster::raft::saves::{StaleReads, UnseenMerges};
+use crate::cluster::raft::saves::{Lateness, Marks, StaleReads};
 use crate::replica::State;
 
 pub use applied_state::{AppliedState, read_applied_state};
@@ -80,8 +80,9 @@ pub struct Replica {
     pub(crate) revocation: RevocationWatch,
     /// What programs have read without a quorum.
     pub(crate) stale_reads: StaleReads,
-    /// What merges have changed just after programs had read it.
-    pub(crate) unseen_merges: UnseenMerges,
+    /// In an eventual zone: which entries arrive late, and the names that they have changed.
+    pub(crate) lateness: Lateness,
+    pub(crate) marks: Marks,
     /// Keeps what [`Replica::reject`] is given.
     pub(crate) rejected: OnceLock<Arc<dyn RejectedChanges>>,
     /// Takes the content of entries. A replica that is only inspected has none.
@@ -189,7 +190,8 @@ impl Replica {
             held,
             revocation: RevocationWatch::default(),
             stale_reads: StaleReads::default(),
-            unseen_merges: UnseenMerges::default(),
+            lateness: Lateness::default(),
+            marks: Marks::default(),
             rejected: OnceLock::new(),
             inline: OnceLock::new(),
             room: Arc::default(),

@@ -1,0 +1,256 @@
+//! [`Holds`]: the texts that calls have displaced from marked names, until the names' next contents are known.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use nexus_kernel::query::names::InodeName;
+use nexus_kernel::{Ino, Result};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::MAX_AGE;
+use crate::cluster::raft::saves::unfinished::{RecordFile, Unfinished};
+use crate::cluster::raft::{OldText, RaftZone, ServedZone};
+
+/// The most texts that are held, and the most bytes of copies among them. Further texts are known by their extents.
+const MAX_HOLDS: usize = 4096;
+const MAX_COPIED_BYTES: u64 = 16 << 20;
+
+/// A held text as it outlasts the process.
+#[derive(Clone, Serialize, Deserialize)]
+pub(in crate::cluster::raft::saves) struct HeldRecord {
+    parent: Ino,
+    name: Bytes,
+    since: SystemTime,
+    pub(super) text: OldText,
+    /// Whether all of its lines must be retained, whatever the mark says.
+    pub(super) is_whole: bool,
+}
+
+pub(super) struct Held {
+    pub record: HeldRecord,
+    /// The serial of the mark at the time, unless that is unknown.
+    pub serial: Option<u64>,
+    file: RecordFile,
+    /// How many calls that displace the name's text have begun and ended since.
+    begun: AtomicU64,
+    ended: AtomicU64,
+}
+
+impl Held {
+    pub fn name(&self) -> InodeName {
+        InodeName { parent: self.record.parent, name: self.record.name.clone() }
+    }
+
+    /// Counts the displacing calls so far. Returns `None` while one is in progress.
+    pub fn finished_calls(&self) -> Option<u64> {
+        let ended = self.ended.load(Ordering::SeqCst);
+        (self.begun.load(Ordering::SeqCst) == ended).then_some(ended)
+    }
+}
+
+#[derive(Default)]
+struct State {
+    by_name: BTreeMap<InodeName, Vec<Arc<Held>>>,
+    count: usize,
+    copied_bytes: u64,
+    /// The names that may have a new content.
+    due: BTreeSet<InodeName>,
+    expired_at: Option<Instant>,
+}
+
+impl State {
+    fn insert(&mut self, held: Arc<Held>) {
+        if self.count >= MAX_HOLDS {
+            self.make_room();
+        }
+        self.count += 1;
+        self.copied_bytes += held.record.text.copied_bytes();
+        self.by_name.entry(held.name()).or_default().push(held);
+    }
+
+    /// Drops a quarter of the texts: first those of removed files without a successor, and the oldest first.
+    fn make_room(&mut self) {
+        let mut all: Vec<Arc<Held>> = self.by_name.values().flatten().cloned().collect();
+        all.sort_by_cached_key(|held| (self.due.contains(&held.name()), held.record.since));
+        for held in all.iter().take(MAX_HOLDS / 4) {
+            if self.due.contains(&held.name()) {
+                tracing::warn!("too many saves have displaced late text, so one of them keeps no copy");
+            }
+            self.remove(held);
+        }
+    }
+
+    fn remove(&mut self, held: &Arc<Held>) {
+        let name = held.name();
+        let Some(holds) = self.by_name.get_mut(&name) else { return };
+        let Some(place) = holds.iter().position(|other| Arc::ptr_eq(held, other)) else { return };
+        holds.remove(place);
+        if holds.is_empty() {
+            self.by_name.remove(&name);
+        }
+        self.count -= 1;
+        self.copied_bytes -= held.record.text.copied_bytes();
+        held.file.remove();
+    }
+}
+
+#[derive(Default)]
+pub(in crate::cluster::raft::saves) struct Holds(Mutex<State>);
+
+impl Holds {
+    pub(in crate::cluster::raft::saves) fn is_empty(&self) -> bool {
+        self.0.lock().count == 0
+    }
+
+    pub(in crate::cluster::raft::saves) fn restore(&self, record: HeldRecord, file: RecordFile) {
+        let held = Held { record, serial: None, file, begun: AtomicU64::new(0), ended: AtomicU64::new(0) };
+        self.0.lock().insert(Arc::new(held));
+    }
+
+    /// Records that a name may have a new content. Returns whether any text waits for that.
+    pub(in crate::cluster::raft::saves) fn make_due(&self, name: &InodeName) -> bool {
+        let mut state = self.0.lock();
+        let is_held = state.by_name.contains_key(name);
+        if is_held {
+            state.due.insert(name.clone());
+        }
+        is_held
+    }
+
+    pub(super) fn has(&self, name: &InodeName) -> bool {
+        self.0.lock().by_name.contains_key(name)
+    }
+
+    pub(super) fn make_all_due(&self) {
+        let mut state = self.0.lock();
+        state.due = state.by_name.keys().cloned().collect();
+    }
+
+    /// Takes up to `limit` of the names that are due, and returns their texts.
+    pub(super) fn take_due(&self, limit: usize) -> Vec<Arc<Held>> {
+        let mut state = self.0.lock();
+        let mut holds = Vec::new();
+        while holds.len() < limit
+            && let Some(name) = state.due.pop_first()
+        {
+            holds.extend(state.by_name.get(&name).into_iter().flatten().cloned());
+        }
+        holds
+    }
+
+    /// Drops a text, unless a call has begun to rely on it since it had `finished_calls`.
+    pub(super) fn release(&self, held: &Arc<Held>, finished_calls: u64) {
+        let mut state = self.0.lock();
+        if held.finished_calls() == Some(finished_calls) {
+            state.remove(held);
+        }
+    }
+
+    pub(super) fn remove(&self, held: &Arc<Held>) {
+        self.0.lock().remove(held);
+    }
+
+    /// Drops the texts that no new file has followed, unless that was tried within `interval`. Returns whether it was due.
+    pub(super) fn expire(&self, interval: Duration) -> bool {
+        let mut state = self.0.lock();
+        if state.expired_at.is_some_and(|at| at.elapsed() < interval) {
+            return false;
+        }
+        state.expired_at = Some(Instant::now());
+        let is_old = |held: &&Arc<Held>| held.record.since.elapsed().is_ok_and(|age| age > MAX_AGE);
+        let old: Vec<Arc<Held>> = state.by_name.values().flatten().filter(is_old).cloned().collect();
+        for held in old {
+            if !state.due.contains(&held.name()) {
+                state.remove(&held);
+            }
+        }
+        true
+    }
+
+    /// Begins a call on the text that is held for this arrival already, if there is one.
+    fn join(&self, name: &InodeName, serial: u64) -> Option<Arc<Held>> {
+        let state = self.0.lock();
+        let held = state.by_name.get(name)?.iter().find(|held| held.serial == Some(serial))?;
+        held.begun.fetch_add(1, Ordering::SeqCst);
+        Some(held.clone())
+    }
+}
+
+impl Unfinished {
+    /// Holds a text, with one call in progress.
+    fn hold(&self, name: &InodeName, mut text: OldText, serial: Option<u64>) -> Arc<Held> {
+        let has_room = self.holds.0.lock().copied_bytes < MAX_COPIED_BYTES;
+        if let Some(host) = self.host.get().filter(|_| has_room) {
+            text.copy_if_cheap(&*host.content());
+        }
+        let InodeName { parent, name } = name.clone();
+        let record = HeldRecord { parent, name, since: SystemTime::now(), text, is_whole: serial.is_none() };
+        let file = self.write_held(record.clone());
+        let held = Arc::new(Held { record, serial, file, begun: AtomicU64::new(1), ended: AtomicU64::new(0) });
+        self.holds.0.lock().insert(held.clone());
+        held
+    }
+
+    /// Holds a text of which every line must be in the name's next content.
+    pub(super) fn hold_whole(&self, name: InodeName, text: OldText) {
+        let held = self.hold(&name, text, None);
+        held.file.sync();
+        held.ended.fetch_add(1, Ordering::SeqCst);
+    }
+}
+
+/// A call in progress that displaces the text under a name.
+pub(in crate::cluster::raft::saves) struct Displacement<'a> {
+    zone: &'a RaftZone,
+    name: InodeName,
+    /// The serial of the name's mark when the call began.
+    serial: Option<u64>,
+    held: Option<Arc<Held>>,
+    is_new_hold: bool,
+}
+
+impl<'a> Displacement<'a> {
+    /// Holds the text under a name, if that is marked.
+    pub fn begin(zone: &'a RaftZone, served: &ServedZone, name: InodeName) -> Result<Displacement<'a>> {
+        let marks = &zone.replica().marks;
+        let serial = if marks.is_active() { marks.serial(&name) } else { None };
+        let mut displacement = Displacement { zone, name, serial, held: None, is_new_hold: false };
+        let Some(serial) = serial else { return Ok(displacement) };
+        displacement.held = zone.unfinished.holds.join(&displacement.name, serial);
+        if displacement.held.is_none()
+            && let Some(text) = served.text_at(&displacement.name)?.filter(|text| text.size > 0)
+        {
+            displacement.held = Some(zone.unfinished.hold(&displacement.name, text, Some(serial)));
+            displacement.is_new_hold = true;
+        }
+        Ok(displacement)
+    }
+
+    /// Makes the held text survive a power failure, as the text that replaces it may.
+    pub fn sync(&self) {
+        if let Some(held) = self.held.as_ref().filter(|_| self.is_new_hold) {
+            held.file.sync();
+        }
+    }
+}
+
+impl Drop for Displacement<'_> {
+    fn drop(&mut self) {
+        let marks = &self.zone.replica().marks;
+        // The call may have waited for a merge, and then displaced what that has brought.
+        if marks.is_active()
+            && let Some((serial, text)) = marks.arrived_since(&self.name, self.serial)
+        {
+            let held = self.zone.unfinished.hold(&self.name, text, Some(serial));
+            held.file.sync();
+            held.ended.fetch_add(1, Ordering::SeqCst);
+        }
+        if let Some(held) = &self.held {
+            held.ended.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+}
