@@ -11,6 +11,8 @@ mod health;
 mod long_answers;
 mod monitor;
 pub mod own_snapshots;
+#[doc(hidden)]
+pub mod owner_socket;
 mod privileges;
 mod progress;
 mod quotas;

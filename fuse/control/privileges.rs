@@ -113,6 +113,14 @@ impl Request {
         }
     }
 
+    /// Whether it only shows or waits for the state of zones, so that the owner of a zone's top directory may send it.
+    #[doc(hidden)]
+    pub fn is_for_zone_owners(&self) -> bool {
+        use ZoneRequest::*;
+        let Request::Zone { ask } = self else { return false };
+        matches!(ask, List | Probe | Stores | Sync { .. } | Conflicts { .. } | MissingContent { .. })
+    }
+
     /// Whether the daemon records it in the audit log when it is allowed. The services record their own requests.
     pub fn is_recorded(&self) -> bool {
         use Request::*;
@@ -141,6 +149,7 @@ impl Request {
                     | ZoneRequest::Sync { .. }
                     | ZoneRequest::Conflicts { .. }
                     | ZoneRequest::Pins { .. }
+                    | ZoneRequest::MissingContent { .. }
                     | ZoneRequest::Owner { .. }
                     | ZoneRequest::JoinSpace { .. }
                     | ZoneRequest::Lost { .. }
@@ -213,7 +222,7 @@ fn zone_level(request: &ZoneRequest) -> Level {
         ShareWithStore { .. } | CreateWithStore { .. } | SetStore { .. } | KeepBackups { .. } => Level::Admin,
         ClaimStore { .. } => Level::Admin,
         ApproveStore { .. } | RevokeStore { .. } | StoreBackups { .. } | RestoreFromStore { .. } => Level::Admin,
-        Stores | Sync { .. } | Conflicts { .. } | Pins { .. } => Level::Operator,
+        Stores | Sync { .. } | Conflicts { .. } | Pins { .. } | MissingContent { .. } => Level::Operator,
         Owner { .. } | SetOwner { .. } | Trim { .. } | JoinSpace { .. } => Level::Admin,
         Offline { .. } | Online { .. } | Resolve { .. } | Pin { .. } | Unpin { .. } => Level::Admin,
     }

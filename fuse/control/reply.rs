@@ -29,6 +29,12 @@ pub enum Reply {
         /// `None` unless this node has chosen one.
         owner: Option<nexus::zones::Account>,
     },
+    /// The content of a zone that this node lacks.
+    #[doc(hidden)]
+    MissingContent {
+        /// Its size.
+        bytes: u64,
+    },
     /// The disk space for joining a zone.
     #[doc(hidden)]
     JoinSpace {

@@ -32,7 +32,13 @@ fn may_take_long(request: &Request) -> bool {
         Request::Services { .. } => request.name().starts_with("services undo"),
         Request::Runs { ask } => matches!(ask, RunRequest::Timeline { .. }),
         Request::Zone { ask } => {
-            matches!(ask, ZoneRequest::Join { .. } | ZoneRequest::JoinByPath { .. } | ZoneRequest::Witness { .. })
+            matches!(
+                ask,
+                ZoneRequest::Join { .. }
+                    | ZoneRequest::JoinByPath { .. }
+                    | ZoneRequest::Witness { .. }
+                    | ZoneRequest::Sync { .. }
+            )
         }
         _ => false,
     }

@@ -282,6 +282,12 @@ pub enum ZoneRequest {
         /// The zone.
         name: String,
     },
+    /// Count the content that this node is meant to have, and lacks.
+    #[doc(hidden)]
+    MissingContent {
+        /// The zone.
+        name: String,
+    },
     /// Get the local user who stands for the zone's owner on this node.
     #[doc(hidden)]
     Owner {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use nexus::data_dir::{DataDir, Layout};
 use nexus_client::find;
-use nexus_control::{ControlError, Request, calls};
+use nexus_control::{ControlError, Request, SharedZoneStatus, calls};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::mounting::{self as mount, Unmount};
@@ -242,9 +242,16 @@ fn unmount_volume(
 
 /// Describes what the volume's zones cannot send before it closes.
 fn unsent_zone_work(volume: &find::Volume) -> Vec<String> {
-    let Ok(status) = volume.status(REQUEST_TIMEOUT) else { return Vec::new() };
+    let Ok(mut status) = volume.status(REQUEST_TIMEOUT) else { return Vec::new() };
     if status.shared_zones.is_empty() {
         return Vec::new();
+    }
+    // A write that is still on its way counts as replicated until it has committed without its replica.
+    let has_absent_member = |zone: &SharedZoneStatus| {
+        zone.has_quorum && zone.offline.is_none() && zone.members.iter().any(|member| member.reachable == Some(false))
+    };
+    if status.shared_zones.iter().any(has_absent_member) && volume.ask(&Request::Sync, REQUEST_TIMEOUT).is_ok() {
+        status = volume.status(REQUEST_TIMEOUT).unwrap_or(status);
     }
     let stores = volume.call_within(calls::zone_stores(), REQUEST_TIMEOUT).unwrap_or_default();
     let mut warnings = Vec::new();
@@ -262,6 +269,16 @@ fn unsent_zone_work(volume: &find::Volume) -> Vec<String> {
             warnings.push(format!(
                 "zone {name} has {} pending upload: it stays on the members' disks until they can reach its store",
                 size(store.pending_bytes)
+            ));
+        }
+        let has_other_keeper = zone.members.iter().any(|member| !member.here && !member.witness);
+        let is_uploaded = stores.get(&zone.id).is_some_and(|store| store.pending_bytes == 0);
+        if zone.lacking_bytes > 0 && has_other_keeper && !is_uploaded && !zone.removed {
+            let remedy = if stores.contains_key(&zone.id) { " (`umount --wait` uploads it first)" } else { "" };
+            warnings.push(format!(
+                "zone {name} has {} with too few copies: if this node has the only one, the other members can't read it \
+                 until this volume is mounted again{remedy}",
+                size(zone.lacking_bytes)
             ));
         }
     }

@@ -318,6 +318,10 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
         ConditionKind::ZoneChangesRejected => {
             "A zone has rejected changes that this node had acknowledged. Lasts until you delete the kept files."
         }
+        ConditionKind::ZoneLateTextKept => {
+            "A save has displaced [late text](zones.md#late-text), which may have been meant. A warning, until the copy is \
+             deleted or expires."
+        }
         ConditionKind::ZoneSaveFailed => "A save has failed, and its file's earlier text is not kept yet.",
         ConditionKind::MemberMerging => {
             "Another member is back from offline work, but has not merged that yet. A warning."

@@ -9,7 +9,7 @@ use std::time::Duration;
 use nexus::config::Environment;
 use nexus::data_dir::{DataDir, Found, Layout};
 use nexus_control::calls::{self, Call};
-use nexus_control::{Client, ControlError, Parts, PrivateFolder, Reply, Request, Status, Token};
+use nexus_control::{Client, ControlError, Parts, PrivateFolder, Reply, Request, Status, Token, owner_socket};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::mounting::table::{self, Entry};
@@ -94,7 +94,22 @@ impl Volume {
 
     /// Sends a request to its daemon.
     pub fn ask(&self, request: &Request, timeout: Duration) -> Result<Reply, ControlError> {
-        self.client()?.ask(request, timeout)
+        self.client_for(request)?.ask(request, timeout)
+    }
+
+    /// A client for one request. Without other credentials, a user of root's mount asks as the owner of a zone.
+    fn client_for(&self, request: &Request) -> Result<Client, ControlError> {
+        let is_roots = |entry: &&Entry| own_uid() != 0 && !entry.is_remote() && is_mounted_by(entry, 0);
+        if request.is_for_zone_owners()
+            && shared_socket().is_none()
+            && matches!(Token::find(), Ok(None))
+            && let Some(entry) = self.mount.as_ref().filter(is_roots)
+            && let socket = owner_socket::path(&entry.source)
+            && socket.exists()
+        {
+            return Ok(Client::new(&socket));
+        }
+        self.client()
     }
 
     /// A client for its daemon.
@@ -170,7 +185,7 @@ impl Volume {
 
     /// Sends a typed request, for a caller that handles the kinds of failure.
     pub fn try_call<T>(&self, call: Call<T>, timeout: Duration) -> Result<T, ControlError> {
-        self.client()?.call(call, timeout)
+        self.client_for(&call.request)?.call(call, timeout)
     }
 
     /// Turns a failed request into a message for the user.
@@ -252,7 +267,11 @@ pub fn with_bind_mounts() -> CodedResult<Vec<Volume>> {
 }
 
 fn is_mine(entry: &Entry) -> bool {
-    let user = own_uid().to_string();
+    is_mounted_by(entry, own_uid())
+}
+
+fn is_mounted_by(entry: &Entry, uid: u32) -> bool {
+    let user = uid.to_string();
     entry.super_options.split(',').filter_map(|word| word.strip_prefix("user_id=")).any(|id| id == user)
 }
 

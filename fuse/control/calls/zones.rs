@@ -78,6 +78,8 @@ calls! { ZoneRequest -> Reply:
     #[doc(hidden)]
     zone_owner = Owner { name: String } -> Option<Account>, Reply::ZoneOwner { owner } => owner;
     #[doc(hidden)]
+    missing_content = MissingContent { name: String } -> u64, Reply::MissingContent { bytes } => bytes;
+    #[doc(hidden)]
     trim_zone = Trim { name: String } -> u64, Reply::Reclaimed { bytes } => bytes;
     #[doc(hidden)]
     join_space = JoinSpace { invite: String } -> JoinSpace;

@@ -22,6 +22,8 @@ use super::runner::TaskRunner;
 use super::running::Running;
 use super::startup::{Listeners, Opened, Started};
 use crate::mounting::{Mounted, link};
+use nexus_control::owner_socket;
+use nexus_server::{Served, ZoneOwners};
 
 /// How long programs get to close their files after a signal has detached the mounts.
 pub(crate) const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,6 +36,16 @@ enum End {
     Unmounted,
     /// The machine may be shutting down for good.
     Signalled,
+}
+
+/// Lets the users of root's mount see the zones that they own. Any other mount is its own user's.
+fn serve_zone_owners(plan: &Plan, served: &Arc<Served>) -> Option<ControlSocket> {
+    if !rustix::process::geteuid().is_root() {
+        return None;
+    }
+    let responder = Arc::new(ZoneOwners(served.clone()));
+    let socket = owner_socket::listen(&plan.source).and_then(|listener| ControlSocket::on(listener, responder));
+    socket.inspect_err(|error| tracing::info!("the owners of zones need sudo to see their state: {error}")).ok()
 }
 
 /// Serves commands and clients until the daemon ends, and closes the volume. With `takeover`, the mounts are still paused.
@@ -67,6 +79,7 @@ pub(super) fn serve_opened(
     if let Some(Err(error)) = &shared {
         notes.push(format!("cannot serve the shared socket: {error}"));
     }
+    let owners = mounted.as_ref().and_then(|_| serve_zone_owners(plan, &mounts.served));
     notes.extend(volume.store_manager().startup_warnings().iter().cloned());
     for name in volume.store_manager().volatile_in_use() {
         let note = format!("store {name} was in memory: its content is lost, and reading it gives EIO");
@@ -143,7 +156,7 @@ pub(super) fn serve_opened(
     }
     mounts.zones.stop();
     // Once the socket is gone, a daemon that waits for the data directory knows that this one is closing.
-    drop((shared, socket, running));
+    drop((owners, shared, socket, running));
     signals.end();
     // While the data directory is locked, no successor can have taken the mount point.
     if let Some(aborted) = mounted.as_ref().filter(|first| first.is_dead()) {

@@ -150,7 +150,11 @@ impl<'a> Access<'a> {
                 allowed.ok_or_else(|| denial(format!("there is no zone {name:?} that you may share")))
             }
             Request::Zone {
-                ask: ZoneRequest::Sync { name, .. } | ZoneRequest::Conflicts { name } | ZoneRequest::Pins { name },
+                ask:
+                    ZoneRequest::Sync { name, .. }
+                    | ZoneRequest::Conflicts { name }
+                    | ZoneRequest::Pins { name }
+                    | ZoneRequest::MissingContent { name },
             } => {
                 let root = self.volume.zone_manager().find(name).ok().map(|zone| FileId::new(zone.index(), Ino::ROOT));
                 let allowed = root.and_then(|root| self.require(root, Action::Read).ok());
@@ -256,8 +260,13 @@ impl<'a> Access<'a> {
 
     fn filter_zones(&self, zones: &mut Vec<SharedZoneStatus>) {
         zones.retain(|zone| self.may_read_zone(&zone.id));
-        zones.iter_mut().flat_map(|zone| &mut zone.conditions).filter(|found| names_paths(found)).for_each(redact);
+        hide_foreign_paths(zones);
     }
+}
+
+/// Redacts the conditions of zones that may name a path outside them.
+pub(super) fn hide_foreign_paths(zones: &mut [SharedZoneStatus]) {
+    zones.iter_mut().flat_map(|zone| &mut zone.conditions).filter(|found| names_paths(found)).for_each(redact);
 }
 
 /// Whether a condition of a zone may name a path outside that zone.

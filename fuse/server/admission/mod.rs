@@ -2,3 +2,4 @@
 
 pub(crate) mod access;
 pub(crate) mod naming;
+pub(crate) mod zone_owners;

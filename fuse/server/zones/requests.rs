@@ -4,9 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nexus::config::ByteSize;
 use nexus::zones::{
-    Invite, JoinedZone, LastCopies, RecoveryError, Role, Unmounted, ZoneIds, ZoneMode, plan_recovery, quorum_advice,
-    recovery_obstacle,
+    Invite, JoinedZone, LastCopies, RecoveryError, Role, Unmounted, ZoneIds, ZoneMode, own_share, plan_recovery,
+    quorum_advice, recovery_obstacle,
 };
 use nexus_control::{RawPath, Reply, ZoneRequest};
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
@@ -249,6 +250,9 @@ impl Zones {
             ZoneRequest::Sync { name, wait_ms } => {
                 done(offline.sync(&*self.named(&name)?, Duration::from_millis(wait_ms)))
             }
+            ZoneRequest::MissingContent { name } => {
+                Ok(Reply::MissingContent { bytes: offline.missing_bytes(&*self.named(&name)?)? })
+            }
             ZoneRequest::Conflicts { name } => Ok(conflict_reply(offline.conflicts(&*self.named(&name)?)?)),
             ZoneRequest::Resolve { name, path, keep } => {
                 let resolved = offline.resolve(&*self.writable_zone(&name)?, &path.0, keep)?;
@@ -438,6 +442,7 @@ impl Zones {
         if !here {
             self.volume.zone_manager().check_no_branches(&joined)?;
         }
+        let lost = if here && !others.is_empty() { describe_last_copies(&joined) } else { String::new() };
         // Keeps `end_zones` from deleting the zone concurrently.
         let _guard = self.ended.lock();
         self.take_down(joined.index())?;
@@ -452,7 +457,7 @@ impl Zones {
         let left = done?;
         Ok(Reply::Text {
             text: if here {
-                "deleted on this node only".to_owned()
+                format!("deleted on this node only{lost}")
             } else if left.is_empty() {
                 "deleted on all members".to_owned()
             } else {
@@ -608,6 +613,21 @@ impl Zones {
             });
         }
         Ok(())
+    }
+}
+
+/// The end of a sentence about what deleting this node's copy of a zone may cost the other members.
+fn describe_last_copies(joined: &JoinedZone) -> String {
+    const ADVICE: &str = "`nexus-fuse zone lost` on another member lists the files that are lost";
+    match own_share::last_copy_bytes(joined) {
+        Ok(0) => String::new(),
+        Ok(bytes) => {
+            format!(
+                ". That may have been the last copy of {}, which no member that responds has: {ADVICE}",
+                ByteSize(bytes)
+            )
+        }
+        Err(error) => format!(". It is not known whether it had the last copy of any file ({error}): {ADVICE}"),
     }
 }
 

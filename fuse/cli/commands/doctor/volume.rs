@@ -226,6 +226,9 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
         ZoneRemoved => ("peers", "run `nexus-fuse zone leave ZONE`, and join again with a new invitation"),
         ZoneNoQuorum => ("peers", "start the members, and check the network and the firewalls between them"),
         ZoneSaveFailed => ("peers", "bring the other members back, and free space on this node's disk"),
+        ZoneLateTextKept => {
+            ("peers", "copy back what the saves were not meant to replace, then delete the directories")
+        }
         ZoneChangesRejected => ("peers", "read each changes.txt, copy back what you need, then delete the directories"),
         MemberOneWay => {
             ("peers", "let the members connect to this node's address: check its firewall, and --advertise")

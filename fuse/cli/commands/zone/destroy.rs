@@ -22,7 +22,8 @@ This deletes all files in the zone. Only a backup can bring them back: each memb
 up keeps its last backup for 7 days (see `zone backup`). A zone's own store remains, with its backups.
 
 --here also works for a zone that cannot be opened or has lost its quorum. The other members then keep
-their copies, and see this node as unreachable. `zone audit` shows who destroyed what, and when.";
+their copies, and see this node as unreachable. It says if it may have deleted the last copy of any
+content. `zone audit` shows who destroyed what, and when.";
 
 /// Delete a zone permanently, on all members or only on this node
 #[derive(Args, Debug, Clone)]
@@ -56,8 +57,7 @@ pub fn run(args: &DestroyArgs) -> CommandResult {
             } else {
                 format!("give the zone's name: `nexus-fuse zone destroy {}{flag} --yes`", target.key)
             };
-            let last_copies =
-                if here { " Unlike `zone leave`, it does not check for the last copy of a file." } else { "" };
+            let last_copies = if here { " Unlike `zone leave`, it also deletes the last copy of a file." } else { "" };
             return Err(error!(
                 InvalidInput,
                 "this would permanently delete all files of zone {zone} on {scope}, also those in its snapshots and \

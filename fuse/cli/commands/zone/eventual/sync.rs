@@ -5,13 +5,14 @@ use std::time::Duration;
 use clap::Args;
 use nexus::config::input;
 use nexus::state::ConditionKind;
-use nexus_client::find::STEP_TIMEOUT;
+use nexus_client::find::{STEP_TIMEOUT, is_unknown_request};
 use nexus_control::{Request, ZoneRequest, calls};
+use nexus_errors::CodedResult;
 
-use crate::commands::zone::common::{Outcome, ZoneSelector};
+use crate::commands::zone::common::{Outcome, Target, ZoneSelector};
 use crate::commands::zone::status::describe_offline;
 use crate::exit::CommandResult;
-use crate::output::warn;
+use crate::output::{size, warn};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -19,9 +20,11 @@ Examples:
   nexus-fuse zone sync project --wait --timeout 10m
 
 With --wait, succeeds once this node is online, a quorum has its changes, it has the others', and
-in an eventual zone it is ready to go offline. Otherwise the error says what is missing. It waits
-up to five seconds for pinned content; `zone pin PATH` waits for all of it. It warns if some may be
-missing, or if another member is still merging.
+in an eventual zone it is ready to go offline. Otherwise the error says what is missing.
+
+It also waits for the content that this node is meant to have: what is pinned, and everything if
+each member keeps a replica, as in a zone of two. If only content is missing in the end, it warns
+and exits with 0, without saying \"in sync\". It also warns if another member is still merging.
 
 Merging needs no command, so without --wait this only says what is left to send. Both forms fail
 after `zone offline`.";
@@ -52,13 +55,27 @@ pub fn run(args: &SyncArgs) -> CommandResult {
         let zones =
             target.volume.call(if timeout.is_some() { calls::probe_zones() } else { calls::list_zones() })?.zones;
         let status = zones.into_iter().find(|found| found.id == target.zone.id);
+        let mut lacks_content = false;
         for condition in status.iter().flat_map(|status| &status.conditions) {
             if matches!(condition.kind, ConditionKind::MemberMerging | ConditionKind::ZonePinIncomplete) {
                 warn(&condition.message);
             }
+            lacks_content |= condition.kind == ConditionKind::ZonePinIncomplete;
+        }
+        let missing_bytes = if timeout.is_some() { missing_bytes(target)? } else { 0 };
+        if missing_bytes > 0 {
+            warn(&format!(
+                "zone {zone}: {} of content is not on this node yet, and can't be read offline. Wait longer, or see \
+                 `nexus-fuse zone status`",
+                size(missing_bytes)
+            ));
+            lacks_content = true;
         }
         let (offline, conflicts) = status.map(|status| (status.offline, status.conflicts)).unwrap_or_default();
         let mut message = match offline {
+            _ if timeout.is_some() && lacks_content => {
+                format!("zone {zone} has all changes, but some content is missing here")
+            }
             _ if timeout.is_some() => format!("zone {zone} is in sync"),
             Some(offline) => format!("zone {zone} is {}", describe_offline(&offline)),
             None => format!("zone {zone} has no offline changes on this node"),
@@ -66,6 +83,14 @@ pub fn run(args: &SyncArgs) -> CommandResult {
         if conflicts > 0 {
             message += &format!("; it has unresolved conflicts ({conflicts}): see `nexus-fuse zone conflicts`");
         }
-        Ok(Outcome::message(zone, message).with("conflicts", conflicts))
+        Ok(Outcome::message(zone, message).with("conflicts", conflicts).with("lacks_content", lacks_content))
     })
+}
+
+fn missing_bytes(target: &Target) -> CodedResult<u64> {
+    match target.call(calls::missing_content) {
+        // A daemon before 0.5.0 does not count it.
+        Err(error) if is_unknown_request(&error) => Ok(0),
+        counted => counted,
+    }
 }
