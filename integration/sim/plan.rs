@@ -5,30 +5,14 @@
 
 use std::time::Duration;
 
-use clap::ValueEnum;
 use fastrand::Rng;
 use nexus::config::{BackupTimes, Compression};
 use nexus_kernel::model::FsyncLevel;
-use serde::{Deserialize, Serialize};
 
 use crate::cluster::faults::Fault;
 use crate::cluster::store::ObjectKind;
 use crate::cluster::{Setup, Topology};
 use crate::run::Job;
-
-/// What sets off a known fault of the product. Plans leave each out unless it is asked for, and a scenario that is
-/// expected to fail pins it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, Serialize, Deserialize)]
-pub enum Trigger {
-    /// In an eventual zone, a second program reads a file that an editor has open.
-    OtherReader,
-    /// A member of an eventual zone has a full disk.
-    FullColleague,
-    /// A member leaves as soon as `zone sync --wait` succeeds, without waiting for its replicas.
-    EarlyDeparture,
-    /// A member of a zone copies large files over a slow uplink.
-    BusyUplink,
-}
 
 /// What the programs of a member can do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -94,7 +78,6 @@ pub struct Event {
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seed: u64,
-    pub triggers: Vec<Trigger>,
     pub setup: Setup,
     pub habits: Habits,
     /// How long the programs work.
@@ -142,7 +125,6 @@ impl Plan {
         let setup = draw_setup(random);
         let mut plan = Plan {
             seed: job.seed,
-            triggers: job.triggers.clone(),
             habits: draw_habits(random),
             duration: seconds(pick(random, &[40, 80, 160])),
             events: draw_events(random, &setup),
@@ -151,7 +133,6 @@ impl Plan {
         for event in &mut plan.events {
             event.start = up_to(random, plan.duration);
         }
-        plan.leave_out_triggers();
         plan.events.sort_by_key(|event| event.start);
         for (event, number) in plan.events.iter_mut().zip(1..) {
             event.number = number;
@@ -160,38 +141,6 @@ impl Plan {
             plan.events.retain(|event| numbers.contains(&event.number));
         }
         plan
-    }
-
-    pub fn has(&self, trigger: Trigger) -> bool {
-        self.triggers.contains(&trigger)
-    }
-
-    fn has_fault(&self, is_wanted: impl Fn(Fault) -> bool) -> bool {
-        self.events.iter().any(|event| matches!(event.mishap, Mishap::Fault(fault) if is_wanted(fault)))
-    }
-
-    fn leave_out_work(&mut self, work: Work) {
-        self.habits.weights.retain(|(other, _)| *other != work);
-    }
-
-    fn leave_out_faults(&mut self, is_unwanted: impl Fn(Fault) -> bool) {
-        self.events.retain(|event| !matches!(event.mishap, Mishap::Fault(fault) if is_unwanted(fault)));
-    }
-
-    fn leave_out_triggers(&mut self) {
-        let topology = self.setup.topology;
-        if !self.has(Trigger::OtherReader) && topology.is_eventual() {
-            self.leave_out_work(Work::Search);
-        }
-        if !self.has(Trigger::FullColleague) && topology.is_eventual() {
-            self.leave_out_faults(|fault| matches!(fault, Fault::FullDisk { .. }));
-        }
-        if !self.has(Trigger::BusyUplink)
-            && topology != Topology::Lone
-            && self.has_fault(|fault| matches!(fault, Fault::SlowUplink { .. }))
-        {
-            self.leave_out_work(Work::CopyLargeFile);
-        }
     }
 }
 

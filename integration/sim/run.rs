@@ -10,7 +10,7 @@ use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-use crate::plan::{self, Plan, Trigger};
+use crate::plan::{self, Plan};
 use crate::{scenarios, workload};
 
 /// Far more than any run needs, even on a slow and busy machine.
@@ -25,8 +25,6 @@ pub struct Job {
     pub seed: u64,
     /// The scripted scenario to play instead of the seed's plan.
     pub scenario: Option<String>,
-    /// The triggers of known faults that the plan may use.
-    pub triggers: Vec<Trigger>,
     /// The numbers of the plan's faults that happen. `None` means all.
     pub only_faults: Option<Vec<usize>>,
 }

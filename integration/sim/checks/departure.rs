@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use nexus_sim_os as os;
 
-use crate::cluster::daemon::Synced;
+use crate::cluster::daemon::{Daemon, Synced};
 use crate::cluster::{Topology, files};
 use crate::oracle::versions::Mismatch;
-use crate::plan::Trigger;
 use crate::run::{require, violation};
 use crate::workload::owner::LARGE;
 use crate::workload::{World, absolute};
@@ -27,11 +26,8 @@ pub fn get_in_sync(world: &World, member: usize) -> Option<Promise> {
     if world.plan.setup.topology == Topology::Witnessed && !world.plan.habits.pins {
         return None;
     }
-    let waits_for_replicas = !world.plan.has(Trigger::EarlyDeparture);
-    let is_in_sync = world.cluster.members[member].try_run(move |daemon| {
-        let is_in_sync = daemon.sync(SYNC_TIMEOUT).is_ok_and(|synced| synced == Synced::InSync);
-        is_in_sync && (!waits_for_replicas || daemon.status().health.conditions.is_empty())
-    })?;
+    let sync = |daemon: &Daemon| daemon.sync(SYNC_TIMEOUT).is_ok_and(|synced| synced == Synced::InSync);
+    let is_in_sync = world.cluster.members[member].try_run(sync)?;
     tracing::info!("{} is in sync: {is_in_sync}", world.cluster.members[member].name);
     is_in_sync.then_some(Promise { member, since })
 }

@@ -135,7 +135,8 @@ impl Daemon {
         let zones = self.call(calls::probe_zones())?.zones;
         let mut kinds = zones.iter().flat_map(|zone| &zone.conditions).map(|condition| condition.kind);
         let warns = kinds.any(|kind| matches!(kind, ConditionKind::MemberMerging | ConditionKind::ZonePinIncomplete));
-        Ok(if warns { Synced::WithWarning } else { Synced::InSync })
+        let missing_bytes = self.call(calls::missing_content(ZONE.to_owned()))?;
+        Ok(if warns || missing_bytes > 0 { Synced::WithWarning } else { Synced::InSync })
     }
 
     /// `nexus-fuse zone offline`.

@@ -105,7 +105,8 @@ impl Member {
 
     /// The rejected changes, if `status` points to them.
     pub fn rejections(&self) -> Vec<Rejection> {
-        if !self.run(|daemon| daemon.reports(ConditionKind::ZoneChangesRejected)) {
+        let kinds = [ConditionKind::ZoneChangesRejected, ConditionKind::ZoneLateTextKept];
+        if !self.run(move |daemon| kinds.into_iter().any(|kind| daemon.reports(kind))) {
             return Vec::new();
         }
         let read = || -> std::io::Result<Vec<Rejection>> {

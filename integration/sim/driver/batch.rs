@@ -46,7 +46,7 @@ pub fn of_seeds(first: Job, count: u64) -> impl Iterator<Item = Job> + Send {
 }
 
 impl Batch {
-    /// Returns whether all jobs went as expected.
+    /// Returns whether all jobs passed.
     pub fn run(&self, jobs: impl Iterator<Item = Job> + Send) -> io::Result<bool> {
         let began = Instant::now();
         let jobs = Mutex::new(jobs.take_while(|_| self.time_limit.is_none_or(|limit| began.elapsed() < limit)));
@@ -78,22 +78,12 @@ impl Batch {
         Ok(failed == 0)
     }
 
-    /// Describes how a run differs from what was expected of it.
+    /// Describes how a run has failed, if it has.
     fn problem_of(&self, finished: &Finished) -> io::Result<Option<String>> {
         let job = &finished.job;
-        let expected = job.scenario.as_deref().and_then(scenarios::find).and_then(|scenario| scenario.known_fault);
-        match (finished.verdict.violation.as_ref().map(|violation| violation.check), expected) {
-            (found, _) if found == expected => {}
-            (None, Some(check)) => {
-                return Ok(Some(format!(
-                    "FAILED: {} no longer fails {check:?}, so remove that mark\n",
-                    command_of(job)
-                )));
-            }
-            _ => {
-                let log = last_lines(&finished.log, LOG_LINES);
-                return Ok(Some(format!("{log}\n{}", describe_failure(finished, self.shrinks)?)));
-            }
+        if finished.verdict.violation.is_some() {
+            let log = last_lines(&finished.log, LOG_LINES);
+            return Ok(Some(format!("{log}\n{}", describe_failure(finished, self.shrinks)?)));
         }
         if job.seed.is_multiple_of(REPLAY_INTERVAL) {
             let again = process::run(job, false)?;

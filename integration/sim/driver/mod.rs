@@ -11,7 +11,7 @@ use clap::Parser;
 
 use self::batch::Batch;
 use self::process::Finished;
-use crate::plan::{Plan, Trigger};
+use crate::plan::Plan;
 use crate::run::{self, Job};
 use crate::scenarios;
 
@@ -23,14 +23,11 @@ struct Arguments {
     #[arg(required_unless_present_any = ["ci", "list"])]
     seed: Option<u64>,
     /// Play this scripted scenario instead of the seed's plan.
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["faults", "with"])]
+    #[arg(long, value_name = "NAME", conflicts_with = "faults")]
     scenario: Option<String>,
     /// Keep only the faults with these numbers; 0 keeps none.
     #[arg(long, value_name = "N,...", value_delimiter = ',')]
     faults: Option<Vec<usize>>,
-    /// Allow the triggers of known faults.
-    #[arg(long, value_name = "TRIGGER,...", value_delimiter = ',')]
-    with: Vec<Trigger>,
     /// Print the members' logs even if the run passes.
     #[arg(long)]
     log: bool,
@@ -70,8 +67,7 @@ pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if arguments.list {
         for scenario in scenarios::all() {
-            let known = scenario.known_fault.map(|check| format!(" (expected to fail the check {check:?})"));
-            println!("{}{}", scenario.name, known.unwrap_or_default());
+            println!("{}", scenario.name);
         }
         return ExitCode::SUCCESS;
     }
@@ -89,15 +85,11 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Returns whether all runs went as expected.
+/// Returns whether all runs passed.
 fn execute(arguments: Arguments) -> std::io::Result<bool> {
     nexus_sim_os::disable_address_randomization()?;
-    let job = Job {
-        seed: arguments.seed.unwrap_or_default(),
-        scenario: arguments.scenario,
-        triggers: arguments.with,
-        only_faults: arguments.faults,
-    };
+    let job =
+        Job { seed: arguments.seed.unwrap_or_default(), scenario: arguments.scenario, only_faults: arguments.faults };
     let count = Plan::of(&Job { only_faults: None, ..job.clone() }).events.len();
     if let Some(number) = job.only_faults.iter().flatten().find(|number| **number > count) {
         return Err(std::io::Error::other(format!("there is no fault {number}: seed {} has {count}", job.seed)));
@@ -122,9 +114,6 @@ fn execute(arguments: Arguments) -> std::io::Result<bool> {
     if finished.verdict.violation.is_some() {
         print!("{}", describe_failure(&finished, batch.shrinks)?);
     }
-    if let Some(check) = job.scenario.as_deref().and_then(scenarios::find).and_then(|scenario| scenario.known_fault) {
-        println!("this scenario pins a known fault, and is expected to fail {check:?}");
-    }
     println!("{}", finished.summary());
     Ok(finished.verdict.violation.is_none())
 }
@@ -134,9 +123,6 @@ fn command_of(job: &Job) -> String {
     let mut command = format!("scripts/sim {}", job.seed);
     if let Some(name) = &job.scenario {
         command += &format!(" --scenario {name}");
-    }
-    for trigger in job.triggers.iter().filter_map(clap::ValueEnum::to_possible_value) {
-        command += &format!(" --with {}", trigger.get_name());
     }
     if let Some(numbers) = &job.only_faults {
         command += &format!(" --faults {}", numbers.iter().map(usize::to_string).collect::<Vec<_>>().join(","));

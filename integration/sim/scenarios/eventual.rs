@@ -1,76 +1,34 @@
-//! The faults that the product is known to have. Each [`Trigger`](crate::plan::Trigger) has one.
+//! Members that are full or slow, and what `zone sync --wait` promises.
 
 use std::time::Duration;
 
 use nexus_sim_os as os;
 
-use super::{Scenario, is_kept, read, save, sleep, start, try_read, try_save};
+use super::{Scenario, read, save, sleep, start, try_read, try_save};
 use crate::cluster::daemon::{Daemon, Synced};
 use crate::cluster::faults::Fault;
 use crate::cluster::files::{self, Save, random_bytes};
 use crate::cluster::{Cluster, Setup, Topology};
-use crate::run::{Check, Required, require, violation};
+use crate::run::{Required, require, violation};
 use crate::workload::absolute;
 
 /// An uplink of 8 Mbit/s on the first member.
-const HOME_UPLINK: Fault =
+pub(super) const HOME_UPLINK: Fault =
     Fault::SlowUplink { host: 0, bytes_per_second: 1_000_000, queue: Duration::from_millis(300) };
 
 pub fn all() -> Vec<Scenario> {
     vec![
-        Scenario::new("late-text-outlasts-another-read", late_text).expected_to_fail(Check::Acknowledged),
-        Scenario::new("late-text-outlasts-a-late-commit", late_commit).expected_to_fail(Check::Acknowledged),
-        Scenario::new("full-colleague-fails-no-save", full_colleague).expected_to_fail(Check::Available),
-        Scenario::new("in-sync-has-the-content", in_sync).expected_to_fail(Check::InSync),
-        Scenario::new("busy-uplink-splits-no-database", busy_uplink).expected_to_fail(Check::Acknowledged),
+        Scenario::new("full-colleague-fails-no-save", |_| full_colleague(Topology::Pair)),
+        Scenario::new("full-colleague-fails-no-save-with-a-witness", |_| full_colleague(Topology::Witnessed)),
+        Scenario::new("in-sync-has-the-content", in_sync),
+        Scenario::new("busy-uplink-splits-no-database", busy_uplink),
+        Scenario::new("busy-uplink-lets-small-commits-pass", small_commits),
     ]
 }
 
-/// An editor reads offline, a colleague's line is merged, another program reads the file, and the editor saves.
-fn late_text(_: u64) {
-    let cluster = start(Setup::of(Topology::Pair));
-    let (alice, bob) = (&cluster.members[0], &cluster.members[1]);
-    save(alice, "config", "port = 80\n");
-    cluster.sync_all();
-    let edited = cluster.during(Fault::OfflineByHand { host: 1 }, || {
-        save(alice, "config", "port = 80\nthe colleague's line\n");
-        read(bob, "config").replace("80", "90")
-    });
-    cluster.sync_all();
-    read(bob, "config");
-    save(bob, "config", edited);
-    sleep(3.0);
-    require!(Acknowledged, is_kept(cluster, "the colleague's line"), "the colleague's line is nowhere");
-}
-
-/// A rename is in flight when its member goes offline, and is acknowledged there. It reaches the zone's log long after a
-/// colleague's editor has read the file, and that editor saves before the merge.
-fn late_commit(_: u64) {
-    let cluster = start(Setup::of(Topology::Witnessed));
-    let (alice, bob) = (&cluster.members[0], &cluster.members[1]);
-    save(alice, "config", "port = 80\n");
-    save(bob, "config.new", "port = 80\nthe colleague's line\n");
-    cluster.sync_all();
-    // With the read lease that these give, the rename is sent at once.
-    for _ in 0..20 {
-        read(bob, "config.new");
-        sleep(0.05);
-    }
-    let edited = cluster.during(Fault::Delay { host: 1, delay: Duration::from_secs(8) }, || {
-        bob.run(|daemon| daemon.fs.rename(absolute("config.new"), absolute("config"))).required("rename");
-        cluster.begin(Fault::OfflineByHand { host: 1 });
-        read(alice, "config").replace("80", "90")
-    });
-    sleep(20.0);
-    save(alice, "config", edited);
-    cluster.end(Fault::OfflineByHand { host: 1 });
-    cluster.sync_all();
-    require!(Acknowledged, is_kept(cluster, "the colleague's line"), "the colleague's line is nowhere");
-}
-
 /// With the colleague's machine off, the same save succeeds.
-fn full_colleague(_: u64) {
-    let cluster = start(Setup::of(Topology::Pair));
+fn full_colleague(topology: Topology) {
+    let cluster = start(Setup::of(topology));
     let alice = &cluster.members[0];
     save(alice, "notes", "Ship on Monday\n");
     cluster.sync_all();
@@ -138,4 +96,24 @@ fn busy_uplink(_: u64) {
         "the link never failed, but the database lacks {missing} of {} rows",
         rows.len()
     );
+}
+
+/// In a strong zone, the member that copies a video also saves small files, as do the others.
+fn small_commits(_: u64) {
+    let cluster = start(Setup::of(Topology::Strong));
+    cluster.begin(HOME_UPLINK);
+    let video = random_bytes(1, 24 << 20);
+    let copy = cluster.members[0].spawn(move |daemon| Save::SYNCED.write(&daemon.fs, &absolute("video"), &video));
+    let mut longest = Duration::ZERO;
+    for round in 0..4 {
+        for member in &cluster.members {
+            sleep(1.0);
+            let began = os::now();
+            save(member, &format!("{}{round}", member.name), "a line\n");
+            longest = longest.max(os::now() - began);
+        }
+    }
+    tracing::info!("the slowest small save took {longest:?}");
+    require!(Available, longest < Duration::from_secs(10), "a small save waits {longest:?} beside a large copy");
+    copy.and_then(os::Task::join).expect("the daemon runs").required("copy the video");
 }

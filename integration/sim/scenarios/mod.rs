@@ -2,10 +2,12 @@
 //! which must give the same result under every seed.
 
 mod backups;
+mod eventual;
 mod full_disk;
-mod known_faults;
+mod late_text;
 mod locks;
 mod machine;
+mod merges;
 mod saves;
 mod timeouts;
 
@@ -14,32 +16,36 @@ use std::time::Duration;
 use crate::cluster::files::{Save, read_tree};
 use crate::cluster::member::Member;
 use crate::cluster::{Cluster, TOP};
-use crate::run::{Check, Required};
+use crate::run::Required;
 use crate::workload::absolute;
 
 pub struct Scenario {
     pub name: &'static str,
     /// Takes the seed, which also decides the schedule.
     pub play: fn(u64),
-    /// The check that it fails until the product is fixed.
-    pub known_fault: Option<Check>,
 }
 
 impl Scenario {
     fn new(name: &'static str, play: fn(u64)) -> Scenario {
-        Scenario { name, play, known_fault: None }
-    }
-
-    fn expected_to_fail(self, check: Check) -> Scenario {
-        Scenario { known_fault: Some(check), ..self }
+        Scenario { name, play }
     }
 }
 
 pub fn all() -> Vec<Scenario> {
-    [machine::all(), backups::all(), full_disk::all(), known_faults::all(), locks::all(), saves::all(), timeouts::all()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        machine::all(),
+        backups::all(),
+        full_disk::all(),
+        eventual::all(),
+        late_text::all(),
+        merges::all(),
+        locks::all(),
+        saves::all(),
+        timeouts::all(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 pub fn find(name: &str) -> Option<Scenario> {

@@ -1,0 +1,139 @@
+//! Saves over text that has arrived late, and the ordinary saves that must keep no copy.
+
+use std::time::Duration;
+
+use nexus::state::ConditionKind;
+
+use super::{Scenario, is_kept, read, save, sleep, start, try_save};
+use crate::cluster::faults::Fault;
+use crate::cluster::files::{self, Method, Save};
+use crate::cluster::{Cluster, Setup, Topology};
+use crate::plan::{pick, stream};
+use crate::run::{Required, require};
+use crate::workload::absolute;
+
+const LINE: &str = "the colleague's line\n";
+const ABSENCES: [Fault; 4] = [
+    Fault::OfflineByHand { host: 1 },
+    Fault::Isolated { host: 1 },
+    Fault::Asleep { host: 1 },
+    Fault::Unmounted { host: 1 },
+];
+
+pub fn all() -> Vec<Scenario> {
+    vec![
+        Scenario::new("late-text-outlasts-what-precedes-a-stale-save", stale_saves),
+        Scenario::new("late-text-outlasts-a-late-commit", late_commit),
+        Scenario::new("own-and-retained-text-keeps-no-copy", ordinary_saves),
+    ]
+}
+
+/// What happens to a file between the arrival of late text and the save of a stale editor.
+#[derive(Clone, Copy, Debug)]
+enum Meanwhile {
+    Read,
+    Append,
+    Format,
+    ColleagueEdits,
+    Restart,
+    Minutes,
+}
+
+impl Meanwhile {
+    fn happen(self, cluster: &Cluster, path: &str) {
+        let (alice, bob) = (&cluster.members[0], &cluster.members[1]);
+        let target = absolute(path);
+        match self {
+            Meanwhile::Read => drop(read(bob, path)),
+            Meanwhile::Append => {
+                bob.run(move |daemon| files::append(&daemon.fs, &target, "more\n", true)).required("append");
+            }
+            Meanwhile::Format => save(bob, path, read(bob, path).replace("port = ", "port=")),
+            Meanwhile::ColleagueEdits => save(alice, path, read(alice, path) + "another line\n"),
+            Meanwhile::Restart => cluster.during(Fault::Unmounted { host: 1 }, || sleep(1.0)),
+            Meanwhile::Minutes => sleep(200.0),
+        }
+        cluster.sync_all();
+    }
+}
+
+/// Bob's editor reads a file, and he is away while Alice adds a line. After his return, the editor saves.
+fn stale_saves(seed: u64) {
+    use Meanwhile::*;
+    let random = &mut stream(seed, 2);
+    let cluster = start(Setup::of(pick(random, &[Topology::Pair, Topology::Witnessed])));
+    let (alice, bob) = (&cluster.members[0], &cluster.members[1]);
+    for meanwhile in [Read, Append, Format, ColleagueEdits, Restart, Minutes] {
+        let (path, line) = (format!("config-{meanwhile:?}"), format!("{meanwhile:?}: {LINE}"));
+        save(alice, &path, "port = 80\n");
+        cluster.sync_all();
+        let edited = read(bob, &path).replace("80", "90");
+        let absence = pick(random, &ABSENCES);
+        cluster.during(absence, || {
+            save(alice, &path, format!("port = 80\n{line}"));
+            sleep(6.0);
+        });
+        cluster.sync_all();
+        meanwhile.happen(cluster, &path);
+        let how = Save { method: pick(random, &[Method::Truncate, Method::Rename]), ..Save::SYNCED };
+        try_save(bob, how, &path, edited).required("save");
+        sleep(3.0);
+        require!(Acknowledged, is_kept(cluster, &line), "after {absence:?} and {how:?}, {line:?} is nowhere");
+        let is_error = bob.run(|daemon| daemon.reports(ConditionKind::ZoneChangesRejected));
+        require!(Unhealthy, !is_error, "a save that may have been meant is an error");
+    }
+}
+
+/// Bob rewrites his own merged file twice, saves Alice's late text with an edit, and deletes another file of hers.
+fn ordinary_saves(seed: u64) {
+    let random = &mut stream(seed, 2);
+    let cluster = start(Setup::of(pick(random, &[Topology::Pair, Topology::Witnessed])));
+    let (alice, bob) = (&cluster.members[0], &cluster.members[1]);
+    for path in ["own", "retained", "deleted"] {
+        save(alice, path, "first\n");
+    }
+    cluster.sync_all();
+    cluster.during(pick(random, &ABSENCES[..2]), || {
+        save(bob, "own", "written offline\n");
+        save(alice, "retained", format!("first\n{LINE}"));
+        save(alice, "deleted", LINE);
+    });
+    cluster.sync_all();
+    for method in [Method::Rename, Method::Truncate] {
+        let how = Save { method, ..Save::SYNCED };
+        try_save(bob, how, "own", format!("saved by {method:?}\n")).required("save");
+        try_save(bob, how, "retained", format!("saved by {method:?}\n{LINE}")).required("save");
+    }
+    bob.run(|daemon| daemon.fs.remove_file(absolute("deleted"))).required("delete");
+    sleep(10.0);
+    for member in cluster.full_members() {
+        let lists: Vec<String> = member.rejections().into_iter().map(|rejection| rejection.list).collect();
+        require!(Unhealthy, lists.is_empty(), "{} keeps copies without a reason: {lists:?}", member.name);
+    }
+}
+
+/// A rename is in flight when its member goes offline, and is acknowledged there. It reaches the zone's log long after a
+/// colleague's editor has read the file, and that editor saves before the merge.
+fn late_commit(_: u64) {
+    let cluster = start(Setup::of(Topology::Witnessed));
+    let (alice, bob) = (&cluster.members[0], &cluster.members[1]);
+    save(alice, "config", "port = 80\n");
+    save(bob, "config.new", "port = 80\nthe colleague's line\n");
+    cluster.sync_all();
+    // With the read lease that these give, the rename is sent at once.
+    for _ in 0..20 {
+        read(bob, "config.new");
+        sleep(0.05);
+    }
+    let edited = cluster.during(Fault::Delay { host: 1, delay: Duration::from_secs(8) }, || {
+        bob.run(|daemon| daemon.fs.rename(absolute("config.new"), absolute("config"))).required("rename");
+        cluster.begin(Fault::OfflineByHand { host: 1 });
+        read(alice, "config").replace("80", "90")
+    });
+    sleep(20.0);
+    save(alice, "config", edited);
+    cluster.end(Fault::OfflineByHand { host: 1 });
+    cluster.sync_all();
+    sleep(3.0);
+    require!(Acknowledged, is_kept(cluster, "the colleague's line"), "the colleague's line is nowhere");
+}
