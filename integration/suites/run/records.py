@@ -17,7 +17,7 @@ GARBAGE = b"\xffnot a record\n" * 9
 # These only save work or report progress, so the daemon may start them afresh.
 DERIVED = re.compile(
     r"scrub\..*|backup(\.(time|sums|blobs|history|findings|keys))?|mount\.settings|rescue/.*|cache.*"
-    r"|.*reserve|reserved.*|log/.*spare.*|zones/N/disclosed"
+    r"|.*reserve|reserved.*|log/.*spare.*|zones/N/(disclosed|late-text)"
 )
 # These are not read at a start: content, logs, locks, and empty markers. They must only stay as they are.
 UNREAD = re.compile(

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::conditions::bandwidth::needs_tbf;
 use super::{Node, TIMEOUT};
 use nexus_harness::case::Case;
-use nexus_harness::failure::{Check, During, fail};
+use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::status;
 use nexus_harness::tool::wait_until;
 
@@ -68,7 +68,22 @@ fn await_error(node: &Node, kind: &str) -> Check<String> {
 
 /// Waits for `status` to name the directory of rejected changes. Returns the file in it whose name ends with `name`.
 pub(super) fn await_rejected(node: &Node, name: &str) -> Check<PathBuf> {
-    let message = await_error(node, "zone_changes_rejected")?;
+    await_kept(&await_error(node, "zone_changes_rejected")?, name)
+}
+
+/// The same for a copy of late text, which is no error.
+fn await_late_text(node: &Node, name: &str) -> Check<PathBuf> {
+    let mut warning = None;
+    wait_until("status warns of late text", TIMEOUT, || {
+        warning = conditions(node)?.into_iter().find(|found| found["kind"] == "zone_late_text_kept");
+        Ok(warning.is_some())
+    })?;
+    let warning = warning.unwrap_or_default();
+    ensure!(warning.get("severity").is_some_and(|severity| severity == "warning"), "{warning}");
+    await_kept(warning.get("message").and_then(Value::as_str).unwrap_or_default(), name)
+}
+
+fn await_kept(message: &str, name: &str) -> Check<PathBuf> {
     let Some(dir) = message.split(' ').find(|word| word.ends_with("/zones/rejected")) else { fail!("{message}") };
     let mut found = PathBuf::new();
     wait_until(&format!("{name} is kept"), TIMEOUT, || {

@@ -1,13 +1,13 @@
 //! Saves that meet an outage, a full disk, a crash or Ctrl-C. None may destroy text.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::Write;
 use std::os::unix::fs::FileExt;
 
 use rustix::io::Errno;
 use rustix::process::Signal;
 
-use super::{await_error, await_rejected, error};
+use super::{await_error, await_late_text, await_rejected, error};
 use crate::zones::consistency::delegation::warm_up;
 use crate::zones::{Cluster, Node, TIMEOUT, errno, expect};
 use nexus_harness::case::Case;
@@ -189,19 +189,21 @@ fn across_merge(lab: &Lab) -> Check {
     bob.ok("zone sync zone --wait")?;
     run(alice, "echo mine >b-appended; echo mine >draft; mv draft b-replaced")?;
     run(bob, "cat reread; echo mine | tee reread unread a-replaced 1 2; mv 1 a-appended; mv 2 both")?;
-    for (node, names) in [(alice, &["b-appended", "b-replaced"][..]), (bob, &["a-appended", "a-replaced", "both"])] {
+    let of_bob = ["a-appended", "a-replaced", "both", "reread", "unread"];
+    for (node, names) in [(alice, &["b-appended", "b-replaced"][..]), (bob, &of_bob)] {
         for name in names {
-            expect(&await_rejected(node, &format!("-{name}.old"))?, b"old\ntheirs\n")?;
+            expect(&await_late_text(node, &format!("-{name}.old"))?, b"old\ntheirs\n")?;
         }
+        check_nothing_rejected(node)?;
         let count = fs::read_dir(node.mount.data().join("zones/rejected"))?.count();
         ensure!(count == names.len(), "{count} texts are kept in place of {names:?}");
     }
     cluster.finish()
 }
 
-/// Alice reads each file before Bob's text arrives, and saves it afterwards.
+/// Alice saves each file after Bob's text has arrived late. Only the saves that lack it keep a copy.
 fn late_text(lab: &Lab) -> Check {
-    const NAMES: [&str; 4] = ["read-to-end", "merged-twice", "not-merged", "saved-offline"];
+    const NAMES: [&str; 6] = ["truncated", "merged-twice", "moved-in", "backed-up", "formatted", "saved-offline"];
     let cluster = super::sleep::start(lab, "eventual")?;
     let alice = cluster.at(0)?;
     let bob = cluster.at(1)?;
@@ -212,24 +214,25 @@ fn late_text(lab: &Lab) -> Check {
         node.ok("zone sync zone --wait")?;
         cluster.sync()
     };
-    run(bob, &format!("echo old | tee own {}", NAMES.join(" ")))?;
+    let names = format!("retained deleted {}", NAMES.join(" "));
+    run(bob, &format!("echo old | tee own {names}; git init -q app; git -C app commit -qm 1 --allow-empty"))?;
     cluster.sync()?;
-    run(alice, "cat *; echo more >>own")?;
-    let reader = File::open(alice.path("read-to-end"))?;
-    io::read_to_string(&reader)?;
-    while_offline(bob, "echo theirs | tee -a read-to-end saved-offline; sed -i '$a first' merged-twice")?;
-    while_offline(bob, "sed -i s/first/theirs/ merged-twice")?;
-    run(bob, "sed -i '$a theirs' not-merged")?;
-    cluster.sync()?;
-    io::read_to_string(&reader)?;
-    drop(reader);
-    run(alice, "echo mine | tee read-to-end not-merged own draft; mv draft merged-twice")?;
+    run(alice, "echo more >>own")?;
+    while_offline(bob, &format!("echo first | tee -a {names}; git -C app commit -qm 2 --allow-empty"))?;
+    while_offline(bob, &format!("sed -i s/first/theirs/ {names}"))?;
+    run(
+        alice,
+        "grep -rq theirs .; rm deleted; sed -i s/old/new/ retained; git -C app commit -qm 3 --allow-empty
+         sed -i s/old/old/ formatted; echo mine | tee truncated formatted own draft ../draft; mv draft merged-twice
+         mv ../draft moved-in; mv backed-up backup; echo mine >backed-up; rm backup",
+    )?;
     while_offline(alice, "echo mine >draft; mv draft saved-offline")?;
     for name in NAMES {
-        expect(&await_rejected(alice, &format!("-{name}.old"))?, b"old\ntheirs\n")?;
+        expect(&await_late_text(alice, &format!("-{name}.old"))?, b"old\ntheirs\n")?;
     }
     let count = fs::read_dir(alice.mount.data().join("zones/rejected"))?.count();
     ensure!(count == NAMES.len(), "{count} texts are kept in place of {NAMES:?}");
+    check_nothing_rejected(alice)?;
     cluster.finish()
 }
 

@@ -13,6 +13,7 @@ pub fn cases() -> Vec<Case> {
         ("owners: mapped files carry no privileges", "privileges"),
         ("owners: names are mapped between members", "names"),
         ("owners: a member chooses its own user in a zone of any kind", "chosen"),
+        ("owners: a zone's owner needs no sudo to see it, and keeps a nested zone", "without_sudo"),
     ];
     tests.map(|(name, test)| Case::new(name, move |lab| run(lab, test))).into()
 }

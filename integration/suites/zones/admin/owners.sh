@@ -218,4 +218,32 @@ chosen() {
     stop b
 }
 
+without_sudo() {
+    local guest=61009
+    start a 0 "$ADDRESS_A"
+    start b 0 "$ADDRESS_B"
+    install -d -o "$ANN" -g "$ANN" a/zone
+    mkdir a/secret
+    share zone --mode eventual
+    share secret
+    on b nexus-fuse zone owner b/zone --set "$guest"
+    prints "in sync" as "$guest" nexus-fuse zone sync b/zone --wait
+    prints "eventual" as "$guest" nexus-fuse zone status b/zone
+    prints "[]" as "$guest" nexus-fuse zone conflicts b/zone --json
+    lacks secret as "$guest" nexus-fuse zone ls --mount b
+    for refused in "$guest status b/secret" "$THIRD status b/zone" "$guest offline b/zone" "$guest invite b/zone"; do
+        read -r user command zone <<<"$refused"
+        if as "$user" nexus-fuse zone "$command" "$zone" 2>/dev/null; then return 1; fi
+    done
+
+    install -d -o "$ANN" -g "$ANN" a/outer a/outer/plans
+    share outer
+    on b nexus-fuse zone owner b/outer --set "$guest"
+    on b nexus-fuse share b/outer/plans --open
+    as "$guest" touch b/outer/plans/new
+    has b outer/plans/new "$guest $guest 644"
+    stop b
+    stop a
+}
+
 "$1"

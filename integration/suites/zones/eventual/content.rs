@@ -121,6 +121,45 @@ pub fn pins_on_slow_link(lab: &Lab) -> Check {
     cluster.finish()
 }
 
+/// A zone of two needs no pin. The missing replica takes eight seconds.
+pub fn in_sync(lab: &Lab) -> Check {
+    let cluster = Cluster::on_hosts(lab, (2, 0), "")?;
+    let [alice, bob] = members_of(lab, &cluster)?;
+    alice.zone(&["replicas", "zone", "1"]).ok()?;
+    let content = Random::new(lab.seed).bytes(4 * FILE_BYTES);
+    write_synced(&alice.path("large"), &content)?;
+    cluster.network(|hosts| hosts.slow_down("4mbit"))?;
+    alice.zone(&["replicas", "zone", "2"]).ok()?;
+    let early = bob.zone(&["sync", "--timeout", "3s"]).run()?;
+    ensure!(early.code == 0 && early.err.contains("not on this node") && !early.out.contains("in sync"), "{early:?}");
+    let synced = bob.zone(&["sync", "--wait", "--timeout", "120s"]).run()?;
+    ensure!(synced.out.contains("in sync") && synced.err.is_empty(), "{synced:?}");
+    cluster.isolate(1)?;
+    bob.zone(&["offline"]).ok()?;
+    ensure!(fs::read(bob.path("large"))? == content, "the file has other bytes");
+    cluster.heal()?;
+    bob.reconnect()?;
+    cluster.finish()
+}
+
+/// The witness keeps the quorum while Alice is off, so Bob has the only copy of what he writes.
+pub fn last_copies(lab: &Lab) -> Check {
+    let mut cluster = Cluster::on_hosts(lab, (2, 1), "")?;
+    let [_, bob] = members_of(lab, &cluster)?;
+    cluster.at_mut(0)?.stop()?;
+    bob.sync()?;
+    bob.run("echo two >log")?;
+    let unmounted = bob.on_mount(&["umount"]).run()?;
+    ensure!(unmounted.code == 0 && unmounted.err.contains("too few copies"), "{unmounted:?}");
+    cluster.at_mut(1)?.mount.ended()?;
+    cluster.at_mut(1)?.start_again()?;
+    bob.sync()?;
+    let destroyed = bob.zone(&["destroy", "zone", "--here", "--yes"]).ok()?;
+    ensure!(destroyed.contains("last copy of 4 B"), "{destroyed}");
+    cluster.at_mut(1)?.finish()?;
+    cluster.at_mut(2)?.finish()
+}
+
 /// Nobody asks this member to go offline, and it is restarted before the content can arrive.
 pub fn pins_after_link_loss(lab: &Lab) -> Check {
     const MISSING: &str = "could not be fetched while this node was offline";

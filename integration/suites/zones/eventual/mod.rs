@@ -27,6 +27,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("eventual: a merge waits for a file that is open for writing", merges::postponed),
         Case::new("eventual: a file that was deleted offline does not overwrite an edit", merges::deleted_while_open),
         Case::new("eventual: repositories stay whole, and git status is no change", units::repositories),
+        Case::new("eventual: the guide's steps merge commits on both sides", units::commits_on_both_sides),
         Case::new(
             "eventual: a merge spares running programs and open databases, and builds notice it",
             units::programs,
@@ -44,6 +45,9 @@ pub fn cases() -> Vec<Case> {
             .requires(|_| needs_tbf()),
         Case::new("eventual: a lost link leaves a warning of missing pinned content", content::pins_after_link_loss)
             .requires(|_| needs_tbf()),
+        Case::new("eventual: a member is in sync only once it has the content", content::in_sync)
+            .requires(|_| needs_tbf()),
+        Case::new("eventual: umount and destroy name the last copies", content::last_copies),
         Case::new("eventual: a pin says that the cache is too small for it", content::pins_beyond_cache),
         Case::new("eventual: flush does not wait for garbage while offline", content::flush_beside_garbage),
         Case::new("eventual: a full disk loses no offline change", content::disk_full).long(),
