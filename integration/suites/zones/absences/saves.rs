@@ -28,6 +28,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("saves: a read without a quorum never costs a colleague's edit", stale),
         Case::new("saves: a merge between a read and its save loses no text", across_merge),
         Case::new("saves: late text is kept, however it arrives and wherever the save goes", late_text),
+        Case::new("saves: late text is kept when its directory is replaced", replaced_directory),
         Case::new("saves: a lock file has one holder", lock_file),
         Case::new("saves: a commit before sleep merges in an eventual zone", |lab| commit(lab, "true", ".git")),
         Case::new("saves: a commit before sleep conflicts in an eventual zone", |lab| {
@@ -233,6 +234,28 @@ fn late_text(lab: &Lab) -> Check {
     let count = fs::read_dir(alice.mount.data().join("zones/rejected"))?.count();
     ensure!(count == NAMES.len(), "{count} texts are kept in place of {NAMES:?}");
     check_nothing_rejected(alice)?;
+    cluster.finish()
+}
+
+fn replaced_directory(lab: &Lab) -> Check {
+    let cluster = super::sleep::start(lab, "eventual")?;
+    let alice = cluster.at(0)?;
+    let bob = cluster.at(1)?;
+    run(bob, "for name in removed backed-up swapped; do mkdir -p $name/in; echo old >$name/in/$name; done")?;
+    run(bob, "mkdir ../stale; cp -r * ../stale")?;
+    cluster.sync()?;
+    bob.ok("zone offline zone")?;
+    run(alice, "echo theirs | tee -a */in/*; sync */in/*")?;
+    bob.ok("zone online zone")?;
+    cluster.sync()?;
+    run(
+        bob,
+        "rm -r removed; cp -r ../stale/removed .; mv backed-up backup; cp -r ../stale/backed-up .; rm -r backup
+         cp -r ../stale/swapped next; rm -r swapped; sleep 1; mv next swapped",
+    )?;
+    for name in ["removed", "backed-up", "swapped"] {
+        expect(&await_late_text(bob, &format!("-{name}.old"))?, b"old\ntheirs\n")?;
+    }
     cluster.finish()
 }
 

@@ -276,14 +276,31 @@ impl SaveGuard<'_> {
         }
         let mut displacements = self.displace(replaced.clone())?;
         // Removing a tree must not cost a sync for each file.
-        displacements.extend(vacated.map(|name| Displacement::begin(self.zone, self.served, name)).transpose()?);
+        displacements
+            .extend(vacated.clone().map(|name| Displacement::begin(self.zone, self.served, name)).transpose()?);
         let result = self.served.propose_if(command, None);
         drop(displacements);
         self.review(&replaced);
+        // Its directory may have been renamed away, and replaced already.
+        self.review(vacated.as_slice());
+        if let Command::Rename { .. } = command.unfenced()
+            && self.may_bring_successors(&replaced)
+        {
+            self.zone.review_late_text();
+        }
         if let (Command::Unlink { parent, name, .. }, Err(error)) = (command.unfenced(), &result) {
             self.unlock_later(*parent, name, error);
         }
         result
+    }
+
+    /// Whether texts are held, and a directory may have brought their successors under one of these names.
+    fn may_bring_successors(&self, names: &[InodeName]) -> bool {
+        let kind_of = |name: &InodeName| -> Result<_> {
+            Ok(self.served.lookup(name.parent, Name::new(&name.name)?)?.map(|(_, entry)| entry.kind))
+        };
+        !self.zone.unfinished.holds.is_empty()
+            && names.iter().any(|name| kind_of(name).is_ok_and(|kind| kind == Some(FileKind::Directory)))
     }
 
     fn names_of(&self, ino: Ino) -> Result<Vec<InodeName>> {

@@ -8,18 +8,20 @@
 //! | After a revoked write delegation | It is in the first entry in which the former holder changes files |
 //! | In a change that was in flight when its member went offline | That member says so when it returns |
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nexus_kernel::machine::{self, Applied};
 use nexus_kernel::model::{self, Dentry, FileKind, keys};
 use nexus_kernel::query::history::read;
-use nexus_kernel::query::names::{InodeName, first_name, has_git_layout, names_of};
+use nexus_kernel::query::names::{InodeName, names_of};
 use nexus_kernel::{Command, Ino, MetaRead, Result, Table, Zone};
 use parking_lot::Mutex;
 
+use super::holds::hold_displaced;
 use super::marks::{Arrival, Marks};
+use super::place::{Place, Places};
 use crate::cluster::raft::delegation::{can_speculate, changes_content};
 use crate::cluster::raft::{Append, MemberId, OldText, RaftZone, ServedZone};
 
@@ -124,52 +126,26 @@ fn version_at(state: &dyn MetaRead, name: &InodeName) -> Result<Option<OldText>>
     file_at(state, name)?.map(|ino| OldText::with_extents(state, ino, MAX_EXTENTS)).transpose()
 }
 
-/// Marks the names of one event, except those in a git directory: the merge and git's own locks protect these.
+/// Marks the names of one event, except those in a git directory.
 struct Marker<'a> {
     marks: &'a Marks,
-    /// Whether each directory is in a git directory.
-    in_git: HashMap<Ino, bool>,
+    places: Places,
 }
 
 impl Marker<'_> {
     fn new(marks: &Marks) -> Marker<'_> {
-        Marker { marks, in_git: HashMap::new() }
+        Marker { marks, places: Places::default() }
     }
 
     /// Marks a name if its version in `state` is not the one `before`. Returns whether it has.
     fn mark(&mut self, state: &dyn MetaRead, name: InodeName, before: Option<OldText>) -> Result<bool> {
-        if self.is_in_git(state, name.parent)? {
-            return Ok(false);
-        }
+        let Some(place) = self.places.outside_git(state, name.parent)? else { return Ok(false) };
         let after = version_at(state, &name)?;
         if OldText::is_same_version(before.as_ref(), after.as_ref()) {
             return Ok(false);
         }
-        self.marks.add(name, Arrival { before, after });
+        self.marks.add(name, place, Arrival { before, after });
         Ok(true)
-    }
-
-    fn is_in_git(&mut self, state: &dyn MetaRead, mut dir: Ino) -> Result<bool> {
-        let mut passed = BTreeSet::new();
-        let is_in_git = loop {
-            if let Some(known) = self.in_git.get(&dir) {
-                break *known;
-            }
-            // Only damage can make a cycle.
-            if !passed.insert(dir) {
-                break false;
-            }
-            if has_git_layout(state, dir)? {
-                break true;
-            }
-            match first_name(state, dir)? {
-                Some(own) if *own.name == *b".git" => break true,
-                Some(own) => dir = own.parent,
-                None => break false,
-            }
-        };
-        self.in_git.extend(passed.into_iter().map(|dir| (dir, is_in_git)));
-        Ok(is_in_git)
     }
 }
 
@@ -265,7 +241,7 @@ impl RaftZone {
                 }
                 let is_marked = read(self, |state| marker.mark(state, name.clone(), before.clone()))?;
                 if let Some(old_ino) = old_ino.filter(|ino| is_marked && late_commits.contains(ino)) {
-                    self.unfinished.hold_whole(name, OldText::of(branch, old_ino)?);
+                    hold_displaced(self, &name, OldText::of(branch, old_ino)?, None);
                 }
             }
         }
@@ -300,5 +276,17 @@ impl ServedZone {
             Ok(())
         })?;
         Ok(text)
+    }
+
+    /// Returns the file that has taken over a name: in its directory, or else in one that has that directory's path.
+    pub(super) fn successor(&self, name: &InodeName, place: Option<&Place>) -> Result<Option<OldText>> {
+        if let Some(text) = self.text_at(name)? {
+            return Ok(Some(text));
+        }
+        let Some(place) = place else { return Ok(None) };
+        match read(self, |state| place.resolve(state))? {
+            Some(parent) => self.text_at(&InodeName { parent, name: name.name.clone() }),
+            None => Ok(None),
+        }
     }
 }

@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::MAX_AGE;
-use crate::cluster::raft::saves::unfinished::{RecordFile, Unfinished};
+use super::place::Place;
+use crate::cluster::raft::saves::unfinished::RecordFile;
 use crate::cluster::raft::{OldText, RaftZone, ServedZone};
 
 /// The most texts that are held, and the most bytes of copies among them. Further texts are known by their extents.
@@ -24,6 +25,7 @@ const MAX_COPIED_BYTES: u64 = 16 << 20;
 pub(in crate::cluster::raft::saves) struct HeldRecord {
     parent: Ino,
     name: Bytes,
+    pub(super) place: Option<Place>,
     since: SystemTime,
     pub(super) text: OldText,
     /// Whether all of its lines must be retained, whatever the mark says.
@@ -111,13 +113,13 @@ impl Holds {
         self.0.lock().insert(Arc::new(held));
     }
 
-    /// Records that a name may have a new content. Returns whether any text waits for that.
+    /// Records that a name may have a new content. Returns whether any text may wait for that. Its directory may have
+    /// replaced another, so this applies to the same name in all directories.
     pub(in crate::cluster::raft::saves) fn make_due(&self, name: &InodeName) -> bool {
-        let mut state = self.0.lock();
-        let is_held = state.by_name.contains_key(name);
-        if is_held {
-            state.due.insert(name.clone());
-        }
+        let State { by_name, due, .. } = &mut *self.0.lock();
+        let mut namesakes = by_name.keys().filter(|held| held.name == name.name).peekable();
+        let is_held = namesakes.peek().is_some();
+        due.extend(namesakes.cloned());
         is_held
     }
 
@@ -180,27 +182,27 @@ impl Holds {
     }
 }
 
-impl Unfinished {
-    /// Holds a text, with one call in progress.
-    fn hold(&self, name: &InodeName, mut text: OldText, serial: Option<u64>) -> Arc<Held> {
-        let has_room = self.holds.0.lock().copied_bytes < MAX_COPIED_BYTES;
-        if let Some(host) = self.host.get().filter(|_| has_room) {
-            text.copy_if_cheap(&*host.content());
-        }
-        let InodeName { parent, name } = name.clone();
-        let record = HeldRecord { parent, name, since: SystemTime::now(), text, is_whole: serial.is_none() };
-        let file = self.write_held(record.clone());
-        let held = Arc::new(Held { record, serial, file, begun: AtomicU64::new(1), ended: AtomicU64::new(0) });
-        self.holds.0.lock().insert(held.clone());
-        held
+/// Holds a text, with one call in progress.
+fn hold(zone: &RaftZone, name: &InodeName, mut text: OldText, serial: Option<u64>) -> Arc<Held> {
+    let unfinished = &zone.unfinished;
+    let has_room = unfinished.holds.0.lock().copied_bytes < MAX_COPIED_BYTES;
+    if let Some(host) = unfinished.host.get().filter(|_| has_room) {
+        text.copy_if_cheap(&*host.content());
     }
+    let place = zone.replica().marks.place(name);
+    let InodeName { parent, name } = name.clone();
+    let record = HeldRecord { parent, name, place, since: SystemTime::now(), text, is_whole: serial.is_none() };
+    let file = unfinished.write_held(record.clone());
+    let held = Arc::new(Held { record, serial, file, begun: AtomicU64::new(1), ended: AtomicU64::new(0) });
+    unfinished.holds.0.lock().insert(held.clone());
+    held
+}
 
-    /// Holds a text of which every line must be in the name's next content.
-    pub(super) fn hold_whole(&self, name: InodeName, text: OldText) {
-        let held = self.hold(&name, text, None);
-        held.file.sync();
-        held.ended.fetch_add(1, Ordering::SeqCst);
-    }
+/// Durably holds a text that is displaced already. Without a `serial`, every line must be in the name's next content.
+pub(super) fn hold_displaced(zone: &RaftZone, name: &InodeName, text: OldText, serial: Option<u64>) {
+    let held = hold(zone, name, text, serial);
+    held.file.sync();
+    held.ended.fetch_add(1, Ordering::SeqCst);
 }
 
 /// A call in progress that displaces the text under a name.
@@ -224,7 +226,7 @@ impl<'a> Displacement<'a> {
         if displacement.held.is_none()
             && let Some(text) = served.text_at(&displacement.name)?.filter(|text| text.size > 0)
         {
-            displacement.held = Some(zone.unfinished.hold(&displacement.name, text, Some(serial)));
+            displacement.held = Some(hold(zone, &displacement.name, text, Some(serial)));
             displacement.is_new_hold = true;
         }
         Ok(displacement)
@@ -245,9 +247,7 @@ impl Drop for Displacement<'_> {
         if marks.is_active()
             && let Some((serial, text)) = marks.arrived_since(&self.name, self.serial)
         {
-            let held = self.zone.unfinished.hold(&self.name, text, Some(serial));
-            held.file.sync();
-            held.ended.fetch_add(1, Ordering::SeqCst);
+            hold_displaced(self.zone, &self.name, text, Some(serial));
         }
         if let Some(held) = &self.held {
             held.ended.fetch_add(1, Ordering::SeqCst);

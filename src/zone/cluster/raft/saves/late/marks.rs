@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 
 use super::MAX_AGE;
 use super::lines::LateLines;
+use super::place::Place;
 use crate::cluster::raft::OldText;
 
 const MAX_MARKS: usize = if cfg!(test) { 16 } else { 1 << 14 };
@@ -31,6 +32,8 @@ pub(super) struct Arrival {
 }
 
 struct Mark {
+    /// Where its directory was when the last text arrived.
+    place: Place,
     /// When the last text arrived.
     since: SystemTime,
     /// Changes with each arrival.
@@ -49,6 +52,7 @@ struct Mark {
 struct StoredMark {
     parent: Ino,
     name: Bytes,
+    place: Place,
     since: SystemTime,
     lines: LateLines,
     is_new: bool,
@@ -71,7 +75,15 @@ impl State {
         self.is_dirty = true;
         self.last_serial += 1;
         let since = SystemTime::now();
-        let unmarked = Mark { since, serial: 0, lines: LateLines::NONE, arrivals: Vec::new(), latest: None, is_new };
+        let unmarked = Mark {
+            place: Place::default(),
+            since,
+            serial: 0,
+            lines: LateLines::NONE,
+            arrivals: Vec::new(),
+            latest: None,
+            is_new,
+        };
         let mark = self.marks.entry(name).or_insert(unmarked);
         mark.since = since;
         mark.serial = self.last_serial;
@@ -111,9 +123,10 @@ impl Marks {
     }
 
     /// Marks a name. The arrival's versions are compared later.
-    pub(super) fn add(&self, name: InodeName, arrival: Arrival) {
+    pub(super) fn add(&self, name: InodeName, place: Place, arrival: Arrival) {
         let mut state = self.state.lock();
         let mark = state.entry(name.clone(), arrival.before.is_none());
+        mark.place = place;
         mark.latest.clone_from(&arrival.after);
         let count = mark.arrivals.len();
         match mark.arrivals.last_mut() {
@@ -127,6 +140,10 @@ impl Marks {
         state.uncompared.insert(name);
         self.is_active.store(true, Ordering::Release);
         self.wake();
+    }
+
+    pub(super) fn place(&self, name: &InodeName) -> Option<Place> {
+        self.state.lock().marks.get(name).map(|mark| mark.place.clone())
     }
 
     /// Identifies the last arrival under a name, if that is marked.
@@ -194,6 +211,7 @@ impl Marks {
             stored.push(StoredMark {
                 parent: *parent,
                 name: name.clone(),
+                place: mark.place.clone(),
                 since: mark.since,
                 lines,
                 is_new: mark.is_new,
@@ -215,8 +233,9 @@ impl Marks {
         };
         let mut state = self.state.lock();
         let was_dirty = state.is_dirty;
-        for StoredMark { parent, name, since, lines, is_new } in stored {
+        for StoredMark { parent, name, place, since, lines, is_new } in stored {
             let mark = state.entry(InodeName { parent, name }, is_new);
+            mark.place = place;
             mark.since = since;
             mark.lines.add(lines);
         }

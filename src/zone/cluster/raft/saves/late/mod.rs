@@ -18,6 +18,7 @@ mod arrivals;
 mod holds;
 mod lines;
 mod marks;
+mod place;
 mod review;
 
 use std::time::Duration;

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nexus_kernel::query::history::read;
+use nexus_kernel::query::names::first_name;
 use nexus_kernel::{ContentStore, Error, ReadSet, Result, Zone};
 
 use super::holds::Held;
@@ -93,7 +95,7 @@ impl Review<'_> {
             // A restarted node shows its last metadata checkpoint until it has caught up.
             self.served.be_current(ReadSet::Anything)?;
         }
-        let Some(new) = self.served.text_at(&name)? else { return Ok(()) };
+        let Some(new) = self.served.successor(&name, held.record.place.as_ref())? else { return Ok(()) };
         let is_being_written = || !self.zone.on_close.writers_of(new.ino).is_empty();
         if is_being_written() {
             return Ok(());
@@ -109,9 +111,12 @@ impl Review<'_> {
         if is_being_written() || held.finished_calls() != Some(finished_calls) {
             return Ok(());
         }
-        match self.host.keep_late_text(&name, old) {
+        // The held name's directory may be gone.
+        let present = read(&self.served, |state| first_name(state, new.ino))?.filter(|own| own.name == name.name);
+        let present = present.as_ref().unwrap_or(&name);
+        match self.host.keep_late_text(present, old) {
             Err(error @ (Error::NotFound | Error::Corrupt(_))) => {
-                self.host.keep_late_text(&name, &old.lost_to(&error))?;
+                self.host.keep_late_text(present, &old.lost_to(&error))?;
             }
             kept => kept?,
         }
