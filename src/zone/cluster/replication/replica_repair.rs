@@ -110,7 +110,9 @@ pub async fn run(zone: Weak<JoinedZone>) {
             retry = REPAIR_DELAY;
             seen = triggers;
         }
-        if joined.copies().take_repair_needed() {
+        // A pass that has not finished is retried in its own time.
+        let has_missed_count = due > began + 10 * RETRY && shortfall.has_count_risen(&seen.target);
+        if joined.copies().take_repair_needed() || has_missed_count {
             due = due.min(began + REPAIR_DELAY);
         }
         if began < due {

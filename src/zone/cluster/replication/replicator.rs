@@ -207,7 +207,12 @@ impl Copies for Replicator {
             return Box::new(|| Err(error));
         }
         let Claim { unsent, transfers } = self.shared.sent_ahead.claim(spans);
-        if self.shared.replica_count() < 2 || self.shared.data_members().is_empty() {
+        let wants_no_copy = self.shared.replica_count() < 2;
+        if wants_no_copy {
+            // The count may rise again before a repair pass has seen it.
+            self.shared.shortfall.assume(self.shared.target());
+        }
+        if wants_no_copy || self.shared.data_members().is_empty() {
             self.shared.batch_bytes.store(u64::MAX, Ordering::Relaxed);
             return Box::new(|| Ok(()));
         }

@@ -71,9 +71,14 @@ impl Shortfall {
         self.state.lock().written += bytes;
     }
 
-    /// Sets the target that existing content is assumed to meet until the first pass.
+    /// Sets the target that existing content is assumed to meet until the next pass.
     pub fn assume(&self, target: Target) {
         self.state.lock().checked = Some(target);
+    }
+
+    /// Whether content was written or last checked under a lower replica count.
+    pub(super) fn has_count_risen(&self, now: &Target) -> bool {
+        self.state.lock().checked.as_ref().is_some_and(|checked| checked.copies < now.copies)
     }
 
     /// Starts a repair pass. The result goes to [`Shortfall::finish_pass`].
