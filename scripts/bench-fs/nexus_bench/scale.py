@@ -116,11 +116,19 @@ def large_juicefs(lab: Lab, times: Table, waits: Table) -> None:
             part.rename(tree / "0")
             made *= copies
 
+    def check() -> None:
+        try:
+            run("juicefs", "fsck", juicefs.metadata)
+        except Failure as failure:
+            # It lists the objects first, and so takes the observer's later writes for lost.
+            if "1 broken files" not in str(failure) or "/outside" not in str(failure):
+                raise
+
     set_sync("everysec")
     observer.watch("Fill the volume", fill)
     observer.watch("A backup", lambda: run("juicefs", "dump", juicefs.metadata, lab.directory() / "dump.json"))
     observer.use_files(lab.size(2000))
-    observer.watch("`fsck`", lambda: run("juicefs", "fsck", juicefs.metadata))
+    observer.watch("`fsck`", check)
     observer.watch("`gc`", lambda: run("juicefs", "gc", "--delete", juicefs.metadata))
 
 
