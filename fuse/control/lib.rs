@@ -11,8 +11,6 @@ mod health;
 mod long_answers;
 mod monitor;
 pub mod own_snapshots;
-#[doc(hidden)]
-pub mod owner_socket;
 mod privileges;
 mod progress;
 mod quotas;

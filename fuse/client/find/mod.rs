@@ -9,7 +9,7 @@ use std::time::Duration;
 use nexus::config::Environment;
 use nexus::data_dir::{DataDir, Found, Layout};
 use nexus_control::calls::{self, Call};
-use nexus_control::{Client, ControlError, Parts, PrivateFolder, Reply, Request, Status, Token, owner_socket};
+use nexus_control::{Client, ControlError, Parts, PrivateFolder, Reply, Request, Status, Token};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::mounting::table::{self, Entry};
@@ -104,7 +104,7 @@ impl Volume {
             && shared_socket().is_none()
             && matches!(Token::find(), Ok(None))
             && let Some(entry) = self.mount.as_ref().filter(is_roots)
-            && let socket = owner_socket::path(&entry.source)
+            && let socket = nexus_control::socket::owners::path(&entry.source)
             && socket.exists()
         {
             return Ok(Client::new(&socket));

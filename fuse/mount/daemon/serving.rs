@@ -22,7 +22,7 @@ use super::runner::TaskRunner;
 use super::running::Running;
 use super::startup::{Listeners, Opened, Started};
 use crate::mounting::{Mounted, link};
-use nexus_control::owner_socket;
+use nexus_control::socket::owners;
 use nexus_server::{Served, ZoneOwners};
 
 /// How long programs get to close their files after a signal has detached the mounts.
@@ -44,7 +44,7 @@ fn serve_zone_owners(plan: &Plan, served: &Arc<Served>) -> Option<ControlSocket>
         return None;
     }
     let responder = Arc::new(ZoneOwners(served.clone()));
-    let socket = owner_socket::listen(&plan.source).and_then(|listener| ControlSocket::on(listener, responder));
+    let socket = owners::listen(&plan.source).and_then(|listener| ControlSocket::on(listener, responder));
     socket.inspect_err(|error| tracing::info!("the owners of zones need sudo to see their state: {error}")).ok()
 }
 

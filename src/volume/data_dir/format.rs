@@ -163,6 +163,7 @@ pub(crate) fn keeps_earlier_backups(text: &[u8]) -> bool {
 }
 
 /// Whether the text of a `FORMAT` file is that of a volume that may have nested checksum files.
+#[cfg(feature = "cloud")]
 pub(crate) fn nests_checksums(text: &[u8]) -> bool {
     version_of(text).is_some_and(|version| version >= NESTED_FORMAT_VERSION)
 }

@@ -48,7 +48,9 @@ use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::ReserveLoan;
 use nexus_kernel::util::atomic_file::{AtomicFile, SyncScope};
 
-pub(crate) use format::{FORMAT, FormatGate, keeps_earlier_backups, nests_checksums, parse_format};
+#[cfg(feature = "cloud")]
+pub(crate) use format::nests_checksums;
+pub(crate) use format::{FORMAT, FormatGate, keeps_earlier_backups, parse_format};
 use format::{FORMAT_NEW, format_text};
 pub use format::{FORMAT_VERSION, Identity, id_text};
 pub use layout::Layout;

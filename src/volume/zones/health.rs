@@ -128,6 +128,7 @@ impl Eventual {
             let remedy = match (self.status.by_hand, &self.status.problem) {
                 (true, _) => format!("after `nexus-fuse zone online {name}`"),
                 (false, Some(_)) => "once that is possible".to_owned(),
+                (false, None) if report.has_quorum => "once their content is sent".to_owned(),
                 (false, None) => "when a quorum is back".to_owned(),
             };
             let message = format!("zone {name} is offline: changes stay on this node, and merge {remedy}");

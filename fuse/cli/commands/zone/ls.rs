@@ -6,6 +6,7 @@ use clap::Args;
 use nexus_client::{connect, find, lookup};
 use nexus_control::calls::Zones;
 use nexus_control::{FailedZoneStatus, SharedZoneStatus, UnjoinedZone};
+use nexus_errors::ErrorCode;
 use nexus_kernel::Timestamp;
 use nexus_mount::daemon::logger::rfc3339;
 
@@ -44,8 +45,13 @@ pub fn run(args: &LsArgs) -> CommandResult {
         (None, mount) => vec![volume_of(mount.as_deref())?],
     };
     let mut all = Zones::default();
-    for volume in &volumes {
-        let listed = probe(volume)?;
+    let mut answers: Vec<_> = volumes.iter().map(probe).collect();
+    // A user may own zones in only some of the mounts.
+    if answers.iter().any(Result::is_ok) {
+        answers.retain(|answer| !answer.as_ref().is_err_and(|error| error.code() == ErrorCode::PermissionDenied));
+    }
+    for listed in answers {
+        let listed = listed?;
         all.zones.extend(listed.zones.into_iter().filter(|zone| zone.trashed_since.is_some() == args.trash));
         if !args.trash {
             all.closed.extend(listed.closed);

@@ -20,7 +20,7 @@ use nexus_kernel::query::scan;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::util::worker::Stop;
 use nexus_kernel::{FileId, Ino, Result, Timestamp, Zone};
-use nexus_zone::cluster::node::JoinedZone;
+use nexus_zone::cluster::node::{JoinedZone, is_quorum_stalled};
 use nexus_zone::cluster::raft::{LocalBranch, MergePause, ZoneMode, check_no_nested_zones};
 use nexus_zone::cluster::replication::SharedContent;
 use parking_lot::Mutex;
@@ -103,7 +103,7 @@ impl CommitWatch {
         }
         self.waiting = None;
         // Without contact, asking the members would only delay going offline.
-        joined.zone().switch().is_in_contact() && joined.is_quorum_stalled()
+        joined.zone().switch().is_in_contact() && is_quorum_stalled(joined)
     }
 }
 
@@ -323,7 +323,7 @@ impl Driver {
     fn reconnect(&self) -> Result<()> {
         let zone = self.joined.zone();
         let is_current = |entries| entries == 0 || zone.replica().wait_applied(entries - 1, PROBE_TIMEOUT);
-        if !zone.switch().probe(PROBE_TIMEOUT).is_some_and(is_current) || self.joined.is_quorum_stalled() {
+        if !zone.switch().probe(PROBE_TIMEOUT).is_some_and(is_current) || is_quorum_stalled(&self.joined) {
             return Ok(());
         }
         // A change that committed after it was counted as lost would look like another member's, and conflict.

@@ -60,6 +60,8 @@ pub use joined::{Delegation, JoinedZone, MemberStatus, ZoneReport};
 #[doc(hidden)]
 pub use orphans::upload_key;
 pub use probe::Probe;
+#[doc(hidden)]
+pub use probe::is_quorum_stalled;
 pub use rejected::Rejections;
 pub use stored::{StoredZone, stored_zones};
 pub use zone_dirs::ZoneFiles;

@@ -107,20 +107,17 @@ impl ZoneNode {
     }
 }
 
-impl JoinedZone {
-    /// Whether so many members have no room for log entries that nothing can commit, although a quorum may respond. It asks
-    /// the members, so it must not be called from a task.
-    #[doc(hidden)]
-    pub fn is_quorum_stalled(&self) -> bool {
-        let probes = self.block_on(probe_others(self));
-        let is_stalled = |probe: &Probe| matches!(probe, Probe::Reachable(Some(health)) if health.is_stalled);
-        let takes_entries = |id: &&MemberId| {
-            probes.get(id).is_none_or(|probe| matches!(probe, Probe::Reachable(_)) && !is_stalled(probe))
-        };
-        let voters = self.zone().group().status().membership.voters;
-        let has_majority = voters.iter().all(|voters| 2 * voters.iter().filter(takes_entries).count() > voters.len());
-        !has_majority && probes.values().any(is_stalled)
-    }
+/// Whether so many members have no room for log entries that nothing can commit, although a quorum may respond. It asks
+/// the members, so it must not be called from a task.
+#[doc(hidden)]
+pub fn is_quorum_stalled(joined: &JoinedZone) -> bool {
+    let probes = joined.block_on(probe_others(joined));
+    let is_stalled = |probe: &Probe| matches!(probe, Probe::Reachable(Some(health)) if health.is_stalled);
+    let takes_entries =
+        |id: &&MemberId| probes.get(id).is_none_or(|probe| matches!(probe, Probe::Reachable(_)) && !is_stalled(probe));
+    let voters = joined.zone().group().status().membership.voters;
+    let has_majority = voters.iter().all(|voters| 2 * voters.iter().filter(takes_entries).count() > voters.len());
+    !has_majority && probes.values().any(is_stalled)
 }
 
 /// Returns whether this node can reach the member that probes it. If that is the leader and it cannot, starts to replace
