@@ -77,6 +77,11 @@ fn from_cache(lab: &Lab, flags: &[&str]) -> Check {
     run(&far, "scrub", far.mount.point())?;
     await_health(&far)?;
     ensure!(files.first().is_some_and(|file| file.object.exists()), "earlier backups still lack the deleted object");
+    // The other two are repaired in new objects, which those backups do not know.
+    let scrubbed = run(&far, "scrub", far.mount.point())?;
+    ensure!(scrubbed.code == 1 && scrubbed.out.contains("may lack content"), "{scrubbed:?}");
+    run(&far, "store set default --keep-backups 0 --mount", far.mount.point())?.check()?;
+    run(&far, "gc", far.mount.point())?.check()?;
     run(&far, "scrub", far.mount.point())?.check()?;
     far.remount_empty()?;
     files.iter().try_for_each(|file| far.expect(file.name, &file.content))?;

@@ -306,7 +306,11 @@ fn scrubbed(lab: &Lab) -> Check {
     fs::remove_file(second)?;
     let found = command(&far.mount, "scrub .").run()?;
     ensure!(found.code == 1 && found.out.matches("made again, and is complete").count() == 2, "{found:?}");
-    command(&far.mount, "scrub .").ok()?;
+    let earlier = command(&far.mount, "scrub .").run()?;
+    ensure!(earlier.code == 1 && earlier.out.contains("may lack content"), "{earlier:?}");
+    for line in ["store set default --keep-backups 0 --mount .", "gc .", "scrub ."] {
+        command(&far.mount, line).ok()?;
+    }
     other.mount.kill()?;
     restore(&mut far)?;
     far.expect("project/flipped", &flipped)?;

@@ -231,6 +231,7 @@ without_sudo() {
     prints "eventual" as "$guest" nexus-fuse zone status b/zone
     prints "[]" as "$guest" nexus-fuse zone conflicts b/zone --json
     lacks secret as "$guest" nexus-fuse zone ls --mount b
+    prints "$PWD/b/zone" as "$guest" nexus-fuse zone ls
     for refused in "$guest status b/secret" "$THIRD status b/zone" "$guest offline b/zone" "$guest invite b/zone"; do
         read -r user command zone <<<"$refused"
         if as "$user" nexus-fuse zone "$command" "$zone" 2>/dev/null; then return 1; fi

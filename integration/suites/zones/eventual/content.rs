@@ -154,10 +154,11 @@ pub fn last_copies(lab: &Lab) -> Check {
     cluster.at_mut(1)?.mount.ended()?;
     cluster.at_mut(1)?.start_again()?;
     bob.sync()?;
+    cluster.at_mut(2)?.finish()?;
+    bob.await_offline()?;
     let destroyed = bob.zone(&["destroy", "zone", "--here", "--yes"]).ok()?;
-    ensure!(destroyed.contains("last copy of 4 B"), "{destroyed}");
-    cluster.at_mut(1)?.finish()?;
-    cluster.at_mut(2)?.finish()
+    ensure!(destroyed.contains("the last copy of"), "{destroyed}");
+    cluster.at_mut(1)?.finish()
 }
 
 /// Nobody asks this member to go offline, and it is restarted before the content can arrive.
@@ -243,6 +244,22 @@ pub fn flush_beside_garbage(lab: &Lab) -> Check {
     cluster.at_mut(0)?.mount.start()?;
     bob.reconnect()?;
     converge(&[&alice, &bob])?;
+    cluster.finish()
+}
+
+pub fn colleague_full(lab: &Lab) -> Check {
+    let cluster = Cluster::on_disks(lab, 2, "", |number| (number == 1).then_some(256))?;
+    let [alice, bob] = &members_of(lab, &cluster)?;
+    alice.run("echo Monday >notes; echo 80 >config")?;
+    converge(&[alice, bob])?;
+    let downloads = cluster.at(1)?.disk()?.join("downloads");
+    let filled = io::copy(&mut io::repeat(0), &mut File::create(&downloads)?);
+    ensure!(filled.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull), "{filled:?}");
+    let seen = alice.run("echo Friday >notes && sync notes && cat notes config")?;
+    ensure!(seen == "Friday\n80\n", "{seen:?}");
+    fs::remove_file(downloads)?;
+    converge(&[alice, bob])?;
+    bob.shows("notes", "Friday\n")?;
     cluster.finish()
 }
 

@@ -50,6 +50,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("eventual: umount and destroy name the last copies", content::last_copies),
         Case::new("eventual: a pin says that the cache is too small for it", content::pins_beyond_cache),
         Case::new("eventual: flush does not wait for garbage while offline", content::flush_beside_garbage),
+        Case::new("eventual: a colleague's full disk fails no save", content::colleague_full),
         Case::new("eventual: a full disk loses no offline change", content::disk_full).long(),
         Case::new("eventual: a return after the retention time loses nothing", content::expired).long(),
         Case::new("eventual: a removed member keeps its changes", membership::removed),

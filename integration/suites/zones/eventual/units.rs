@@ -72,7 +72,7 @@ pub fn programs(lab: &Lab) -> Check {
     converge(&[&alice, &bob])?;
     bob.disconnect()?;
     bob.run("for name in program app.db-wal output source; do echo new >$name; done; touch -d 2001-01-01 output")?;
-    alice.run("echo code >built; chmod +x built")?;
+    alice.run("echo code >built.o")?;
     let mut running = File::open(alice.path("program"))?;
     let database = File::open(alice.path("app.db"))?;
     fcntl_lock(&database, FlockOperation::LockShared)?;
@@ -91,7 +91,7 @@ pub fn programs(lab: &Lab) -> Check {
     alice.shows(&alice.copy("app", ".db-wal")?, "new\n")?;
     alice.shows("source", "new\n")?;
     let time = |name| fs::metadata(alice.path(name))?.modified();
-    ensure!(time("built")? < time("source")?, "a build would miss a change");
+    ensure!(time("built.o")? < time("source")?, "a build would miss a change");
     ensure!(alice.run("date -r output +%F")?.trim() == "2001-01-01", "a time that a program has set has changed");
     drop((running, database));
     cluster.finish()

@@ -22,7 +22,7 @@ const PRIVATE_DAEMON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/run/re
 /// The command version that `chattr` needs.
 const CHATTR_VERSION: u8 = 11;
 /// The command version that a zone reaches once all members run the current build.
-const CURRENT_VERSION: u8 = 18;
+const CURRENT_VERSION: u8 = 19;
 
 /// A released commit.
 #[derive(Clone, Copy)]

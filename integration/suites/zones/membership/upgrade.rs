@@ -14,7 +14,7 @@ use nexus_harness::tool::{Tool, wait_until};
 /// Caps a daemon at the last command version without locks.
 const HELD: (&str, &str) = ("NEXUS_COMMAND_VERSION", "5");
 /// The newest command version.
-const NEWEST: u8 = 18;
+const NEWEST: u8 = 19;
 
 fn lock(node: &Node) -> Result<(), rustix::io::Errno> {
     let file = File::open(node.path("before")).map_err(|_| rustix::io::Errno::NOENT)?;

@@ -126,7 +126,8 @@ pub fn rotated_key(lab: &Lab) -> Check {
     // Bob's first backup is a full one, and needs only the old key.
     alice.ok("zone store zone --revoke")?;
     write(bob, "newest")?;
-    flush(bob)?;
+    // No member that uses the store can read Alice's file any more.
+    bob.refuses("flush --mount .", "needs a key that the key source lacks")?;
     drop(cluster);
 
     let cluster = Cluster::from(vec![bucket.node("restored")?]);
