@@ -326,6 +326,7 @@ pub fn take_displaced(member: &Node) -> Check<Vec<Vec<u8>>> {
 }
 
 fn take_kept(member: &Node, is_wanted: impl Fn(&str) -> bool) -> Check<Vec<Vec<u8>>> {
+    const KEPT: [&str; 2] = ["zone_changes_rejected", "zone_late_text_kept"];
     let directory = member.mount.data().join("zones/rejected");
     let mut files = Vec::new();
     if !directory.exists() {
@@ -337,7 +338,7 @@ fn take_kept(member: &Node, is_wanted: impl Fn(&str) -> bool) -> Check<Vec<Vec<u
             continue;
         }
         let conditions = conditions(member)?;
-        let is_reported = conditions.iter().any(|condition| condition.kind == "zone_changes_rejected");
+        let is_reported = conditions.iter().any(|condition| KEPT.contains(&condition.kind.as_str()));
         ensure!(is_reported, "status is silent about {}: {conditions:?}", rejection.display());
         for file in fs::read_dir(&rejection)? {
             files.push(fs::read(file?.path())?);

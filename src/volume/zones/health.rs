@@ -215,8 +215,8 @@ fn rejection_conditions(rejections: &Rejections, reports: &[ZoneReport]) -> Vec<
     for (id, count) in &rejections.late_counts {
         let name = &name_of(id);
         let message = format!(
-            "zone {name}: saves on this node have displaced text that had arrived late from another member. If that was \
-             not meant, copy it back from {} ({count} directories that end with -late). Each is deleted after {} days",
+            "zone {name}: saves on this node have displaced text that had arrived late from another member. It is \
+             kept in {} ({count} directories that end with -late) for {} days: copy back what was not meant to go",
             rejections.path.display(),
             Rejections::LATE_TEXT_DAYS
         );
