@@ -123,7 +123,9 @@ impl Staging {
 
     /// Asks the leader to keep the file while this member is away.
     fn announce(&mut self) -> Result<()> {
-        if let Some((ino, _)) = self.file.as_ref().filter(|_| !self.is_announced) {
+        if !self.is_announced
+            && let Some((ino, _)) = &self.file
+        {
             store(&*self.member.shared, &upload_key(self.member.id), Some(ino))?;
             self.is_announced = true;
         }

@@ -191,7 +191,7 @@ impl Upload {
         while skip < extent.len && extent.blob.is_some() && !extent.is_inherited() {
             let rest = extent.len - skip;
             let address = (extent.blob, extent.blob_offset + skip);
-            if let Some(range) = self.find_uploaded(address) {
+            if let Some(range) = self.find_uploaded(extent.blob, extent.blob_offset + skip) {
                 let len = rest.min(range.end - range.start);
                 pieces.push(Piece::Staged { offset: range.start, len });
                 skip += len;
@@ -212,8 +212,8 @@ impl Upload {
         Ok(pieces)
     }
 
-    /// Returns where the staging file has the bytes from an address on.
-    fn find_uploaded(&self, (blob, offset): (BlobId, u64)) -> Option<Range<u64>> {
+    /// Returns where the staging file has a blob's bytes from an offset on.
+    fn find_uploaded(&self, blob: BlobId, offset: u64) -> Option<Range<u64>> {
         let ((_, start), range) = self.uploaded.range((blob, 0)..=(blob, offset)).next_back()?;
         Some(range.start + (offset - start)..range.end).filter(|rest| !rest.is_empty())
     }

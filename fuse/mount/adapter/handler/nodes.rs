@@ -90,7 +90,10 @@ pub(super) fn snapshot_ino(identity: ViewIdentity, file: FileId) -> u64 {
 pub(crate) fn snapshot_file(handler: &FuseHandler, st_ino: u64) -> Option<FileId> {
     let router = handler.view.router.as_ref()?;
     router.views().into_iter().find_map(|(index, view)| {
-        let identity = router.view_identity(index).filter(|_| !matches!(view, router::View::Branch(_)))?;
+        if matches!(view, router::View::Branch(_)) {
+            return None;
+        }
+        let identity = router.view_identity(index)?;
         let file = FileId::new(index, Ino((identity.name ^ st_ino) & Ino::MAX.0));
         let exists = || handler.fs.getattr(&RequestContext::ROOT, file, None).is_ok();
         (snapshot_ino(identity, file) == st_ino && exists()).then_some(file)

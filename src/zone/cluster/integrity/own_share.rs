@@ -31,7 +31,9 @@ pub fn missing_bytes(joined: &JoinedZone) -> Result<u64> {
 pub fn last_copy_bytes(joined: &JoinedZone) -> Result<u64> {
     let mut bytes = 0;
     census::take(joined, 2, &mut |_, copies| {
-        if let Some(here) = copies.held.get(&joined.member()).filter(|_| !copies.is_in_bucket) {
+        if !copies.is_in_bucket
+            && let Some(here) = copies.held.get(&joined.member())
+        {
             bytes += copies.on_fewer_than(2).within(here).bytes();
         }
         Ok(())

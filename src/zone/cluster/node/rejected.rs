@@ -304,7 +304,7 @@ fn time_in_name(sec: i64) -> String {
     format!("{date}T{:02}{:02}{:02}Z", time.hour(), time.minute(), time.second())
 }
 
-/// The space that the files of one rejection take.
+/// The space that the files of one rejection take. What cannot be read counts as nothing, so no copy expires because of it.
 fn bytes_in(dir: &Path) -> u64 {
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.blocks() * 512).sum()

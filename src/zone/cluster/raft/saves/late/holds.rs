@@ -186,7 +186,7 @@ impl Holds {
 fn hold(zone: &RaftZone, name: &InodeName, mut text: OldText, serial: Option<u64>) -> Arc<Held> {
     let unfinished = &zone.unfinished;
     let has_room = unfinished.holds.0.lock().copied_bytes < MAX_COPIED_BYTES;
-    if let Some(host) = unfinished.host.get().filter(|_| has_room) {
+    if has_room && let Some(host) = unfinished.host.get() {
         text.copy_if_cheap(&*host.content());
     }
     let place = zone.replica().marks.place(name);
@@ -234,7 +234,9 @@ impl<'a> Displacement<'a> {
 
     /// Makes the held text survive a power failure, as the text that replaces it may.
     pub fn sync(&self) {
-        if let Some(held) = self.held.as_ref().filter(|_| self.is_new_hold) {
+        if self.is_new_hold
+            && let Some(held) = &self.held
+        {
             held.file.sync();
         }
     }
