@@ -16,6 +16,9 @@ use nexus_harness::tool::Tool;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of 60 KB changes that overflow the full node's log.
 const LARGE_CHANGES: usize = 1200;
+/// The size of the disk that is filled. Catching up on the large changes takes about 330 MiB of log, metadata and
+/// reserves, and 75 MiB more if a snapshot is sent. That must fit once the ballast is gone.
+const SMALL_DISK_MIB: u64 = 700;
 /// How long an operation may take while one node's disk is full.
 const PROMPT: Duration = Duration::from_secs(10);
 
@@ -120,7 +123,7 @@ fn build(lab: &Lab) -> Check {
 /// The other members continue, and the full node recovers once it has disk space.
 fn full_disk(lab: &Lab) -> Check {
     let small = 2;
-    let zone = Cluster::on_disks(lab, 3, "", |number| (number == small).then_some(400))?;
+    let zone = Cluster::on_disks(lab, 3, "", |number| (number == small).then_some(SMALL_DISK_MIB))?;
     fs::write(zone.zone(small).join("before"), "from before")?;
     zone.agree(TIMEOUT)?;
     let ballast = zone.disk(small).join("ballast");
@@ -147,7 +150,8 @@ fn full_disk(lab: &Lab) -> Check {
     let value = vec![7u8; 60_000];
     for number in 0..LARGE_CHANGES {
         let path = zone.zone(0).join(format!("file {}", number % 400));
-        rustix::fs::setxattr(&path, format!("user.{}", number / 400), &value, XattrFlags::empty())?;
+        rustix::fs::setxattr(&path, format!("user.{}", number / 400), &value, XattrFlags::empty())
+            .during(format!("large change {number} beside a full disk"))?;
     }
     zone.await_status_text(small, "DISK FULL")?;
     let refused = fs::write(zone.zone(small).join("too much"), "there is no space");
@@ -157,10 +161,10 @@ fn full_disk(lab: &Lab) -> Check {
     );
     fs::remove_file(&ballast)?;
     zone.agree(TIMEOUT)?;
-    fs::write(zone.zone(small).join("after"), "there is space")?;
+    fs::write(zone.zone(small).join("after"), "there is space").during("a write after space was freed")?;
     zone.agree(TIMEOUT)?;
     for number in [0, 199, 399] {
-        let read = fs::read(zone.zone(small).join(format!("file {number}")))?;
+        let read = fs::read(zone.zone(small).join(format!("file {number}"))).during("a read after space was freed")?;
         ensure!(read == content, "file {number} has wrong content");
     }
     zone.finish()
