@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use nexus::File;
 use nexus_control::calls;
+use nexus_sim_os::Task;
 
 use super::{Scenario, is_kept, read, save, sleep, start, try_save};
 use crate::cluster::daemon::Daemon;
@@ -23,6 +24,7 @@ pub fn all() -> Vec<Scenario> {
     vec![
         Scenario::new("shutdown-during-a-save-loses-no-line", shutdown),
         Scenario::new("editor-that-ends-before-writing-empties-its-file", editor_ends),
+        Scenario::new("failed-save-keeps-a-colleagues-simultaneous-one", simultaneous),
         Scenario::new("only-text-that-a-partition-hid-is-kept", hidden_by_partition),
         Scenario::new("flush-ends-after-a-write-has-timed-out", timed_out_write),
         Scenario::new("write-that-commits-after-a-restart-keeps-its-content", late_commit),
@@ -149,5 +151,30 @@ fn late_commit(seed: u64) {
         cluster.sync_all();
         let findings = bob.run(|daemon| daemon.call(calls::check(true))).required("run fsck").findings;
         require!(Acknowledged, findings.is_empty(), "fsck finds {findings:?}");
+    }
+}
+
+/// Bob empties a file at each stage of Alice's save in place, and his machine stops before he writes.
+fn simultaneous(seed: u64) {
+    let cluster = start(Setup::of(pick(&mut stream(seed, 2), &[Topology::Pair, Topology::Strong])));
+    let (alice, bob) = (&cluster.members[0], &cluster.members[1]);
+    cluster.begin(Fault::Delay { host: 1, delay: Duration::from_millis(40) });
+    for round in 0..12 {
+        let path = format!("notes{round}");
+        let text = format!("line {round} of alice\n");
+        save(alice, &path, "old line\n");
+        cluster.sync_all();
+        let quick = Save { pause: Duration::from_millis(250), ..Save::SYNCED };
+        let (target, bytes) = (absolute(&path), text.clone());
+        let saved = alice.spawn(move |daemon| quick.write(&daemon.fs, &target, bytes.as_bytes()));
+        sleep(f64::from(round) * 0.03);
+        let slow = Save { pause: Duration::from_secs(60), ..Save::PLAIN };
+        bob.spawn(move |daemon| slow.write(&daemon.fs, &absolute(&path), b"never written").is_ok());
+        sleep(3.0);
+        require!(Scenario, matches!(saved.and_then(Task::join), Some(Ok(()))), "alice cannot save {text:?}");
+        cluster.during(Fault::Killed { host: 1 }, || sleep(1.0));
+        cluster.sync_all();
+        sleep(3.0);
+        require!(Acknowledged, is_kept(cluster, &text), "{text:?} is nowhere");
     }
 }

@@ -40,9 +40,13 @@ impl NexusFs {
             let fence = self.fence(file);
             // The first step gets the author's entry, so that no data is cut without one.
             let mut is_first = true;
-            let mut propose = |step| match std::mem::take(&mut is_first) {
-                true => self.authorship.propose(&*zone, fence.guard(step)),
-                false => zone.propose(&self.authorship.covered(fence.guard(step))),
+            let mut propose = |step| {
+                if !is_first {
+                    return zone.propose(&self.authorship.covered(fence.guard(step)));
+                }
+                let outcome = self.authorship.propose(&*zone, fence.guard(step))?;
+                is_first = false;
+                Ok(outcome)
             };
             let cut = self.in_save(file, SaveStep::Resize(size), || {
                 shrink_in_steps(&*zone, &mut propose, (ino, &inode), size, change.kill_privileges)?;

@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use nexus_kernel::command::RenameMode;
+use nexus_kernel::command::{AttrChange, RenameMode};
 use nexus_kernel::model::FileKind;
 use nexus_kernel::ports::saves::SaveStep;
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::names::{InodeName, names_of};
 use nexus_kernel::util::interrupt;
-use nexus_kernel::{Command, Error, Ino, Name, Outcome, ReadSet, Result, Zone};
+use nexus_kernel::{Command, Error, Ino, Name, Outcome, ReadSet, Result, Timestamp, Zone};
 
 use super::late::Displacement;
 use super::old_text::COPY_BYTES;
@@ -24,6 +24,8 @@ use crate::cluster::raft::{RaftZone, ServedZone};
 const MAX_COPIES: usize = 64;
 /// The most lock files that are remembered as this node's.
 const MAX_LOCK_FILES: usize = 64;
+/// How often emptying a file starts again because another member has changed it.
+const CONDITIONAL_ATTEMPTS: usize = 4;
 /// Why the text of another member is kept.
 const DISPLACED: &str =
     "a program replaced or removed a file that another member had changed while this node was cut off";
@@ -131,9 +133,33 @@ impl SaveGuard<'_> {
         result
     }
 
+    /// Another member can write between this node's look at a file and its truncation, which would then destroy a text
+    /// that nobody has recorded. So emptying a file depends on the version that was seen, and starts again if that has
+    /// changed. The last attempt has no condition, or a busy log could never be emptied.
     fn resize(&self, ino: Ino, size: u64, call: Call<'_>) -> Result<()> {
-        if self.served.inode(ino)?.is_none_or(|inode| inode.size <= size) {
-            return self.continue_save(ino, call);
+        let expected = &self.zone.unfinished.expected_ctimes;
+        let attempts = if size == 0 { CONDITIONAL_ATTEMPTS } else { 0 };
+        for _ in 0..attempts {
+            let mut was_outdated = false;
+            let result = self.record_and_resize(ino, size, &mut |ctime| {
+                expected.lock().insert(ino, ctime);
+                let result = call();
+                let was_conditional = expected.lock().remove(&ino).is_none();
+                was_outdated = was_conditional && result == Err(Error::Stale);
+                result
+            });
+            if !was_outdated {
+                return result;
+            }
+        }
+        self.record_and_resize(ino, size, &mut |_| call())
+    }
+
+    /// `call` gets the ctime of the version that was seen.
+    fn record_and_resize(&self, ino: Ino, size: u64, call: &mut dyn FnMut(Timestamp) -> Result<()>) -> Result<()> {
+        let seen = self.served.inode(ino)?.ok_or(Error::Stale)?;
+        if seen.size <= size {
+            return self.continue_save(ino, &mut || call(seen.ctime));
         }
         let writer = self.zone.on_close.writers_of(ino).into_iter().max();
         // Some editors write first, and then cut off the rest. Without their writes, that would cut the old text.
@@ -144,12 +170,14 @@ impl SaveGuard<'_> {
         if interrupt::is_terminating() {
             return Err(Error::Interrupted);
         }
+        // Read before the text, so that the condition catches every change that the record has missed.
+        let ctime = self.served.inode(ino)?.ok_or(Error::Stale)?.ctime;
         // Only emptying a file that is open for writing begins a save.
         if size > 0 {
-            return call();
+            return call(ctime);
         }
         let unfinished = &self.zone.unfinished;
-        let (Some(handle), Some(host)) = (writer, unfinished.host.get()) else { return call() };
+        let (Some(handle), Some(host)) = (writer, unfinished.host.get()) else { return call(ctime) };
         let mut text = OldText::of(self.served, ino)?;
         // The new text would find no room. A larger file is emptied all the same, because that frees some.
         if text.size <= COPY_BYTES {
@@ -169,7 +197,7 @@ impl SaveGuard<'_> {
             return Err(error);
         }
         save.is_truncating.store(true, Ordering::SeqCst);
-        let result = call();
+        let result = call(ctime);
         save.is_signalled.store(interrupt::is_terminating(), Ordering::SeqCst);
         save.is_truncating.store(false, Ordering::SeqCst);
         match &result {
@@ -251,8 +279,17 @@ impl SaveGuard<'_> {
             Command::Unlink { parent, name, .. } => {
                 self.unlink(*parent, name, command).inspect_err(|error| self.unlock_later(*parent, name, error))
             }
-            _ => self.served.propose_if(command, None),
+            _ => self.served.propose_if(command, self.take_condition(command).as_ref()),
         }
+    }
+
+    /// The condition of a truncation. Only its first command has one, since that changes the ctime.
+    fn take_condition(&self, command: &Command) -> Option<Condition> {
+        let Command::SetAttr { ino, change: AttrChange { size: Some(_), .. }, .. } = command.unfenced() else {
+            return None;
+        };
+        let ctime = self.zone.unfinished.expected_ctimes.lock().remove(ino)?;
+        Some(Condition::Unchanged { ino: *ino, ctime })
     }
 
     /// Proposes a command, and holds the late text that it displaces.
@@ -278,7 +315,7 @@ impl SaveGuard<'_> {
         // Removing a tree must not cost a sync for each file.
         displacements
             .extend(vacated.clone().map(|name| Displacement::begin(self.zone, self.served, name)).transpose()?);
-        let result = self.served.propose_if(command, None);
+        let result = self.served.propose_if(command, self.take_condition(command).as_ref());
         drop(displacements);
         self.review(&replaced);
         // Its directory may have been renamed away, and replaced already.

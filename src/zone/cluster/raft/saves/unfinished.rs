@@ -115,6 +115,8 @@ pub(crate) struct Unfinished {
     pub wake: Arc<Notify>,
     pub undecided: Arc<UndecidedContent>,
     pub(super) active: Mutex<HashMap<Ino, Arc<Save>>>,
+    /// The files that are about to be emptied, with the ctime of the version that was recorded.
+    pub(super) expected_ctimes: Mutex<HashMap<Ino, Timestamp>>,
     pub(super) failed: Mutex<Vec<Arc<Failed>>>,
     /// The lock files that this node has created last.
     pub(super) lock_files: Mutex<VecDeque<Ino>>,
