@@ -121,7 +121,12 @@ impl Timeline {
                     return false;
                 }
             }
-            Need::NoSpace => faults.retain(|fault| !matches!(fault, Fault::StoreFull { .. })),
+            Need::NoSpace => {
+                // The ballast pays for one full store. A second cut of the quota can come before it is back.
+                if let Some(first) = faults.iter().position(|fault| matches!(fault, Fault::StoreFull { .. })) {
+                    faults.remove(first);
+                }
+            }
             _ => {}
         }
         !faults.is_empty()

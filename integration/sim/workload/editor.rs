@@ -36,6 +36,7 @@ impl Program<'_> {
         let mut lines: Vec<String> = lines_of(&text).collect();
         lines.insert(self.random.usize(..=lines.len()), line.clone());
         let text = lines.join("\n") + "\n";
+        self.world.oracle.lock().written_bytes += text.len() as u64;
         let save = self.draw_save();
         let what = format!("save {path} with \"{line}\" among {} ({save:?})", lines.len());
         let offline_at_save = self.daemon.offline_since();

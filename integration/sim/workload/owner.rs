@@ -154,6 +154,8 @@ impl Program<'_> {
             }
         }
         let manner = Manner { need: Need::Everything, is_atomic: true, syncs: true };
+        let restored_bytes: usize = changes.iter().filter_map(|change| change.content.as_ref()).map(Bytes::len).sum();
+        self.world.oracle.lock().written_bytes += restored_bytes as u64;
         self.change(&format!("restore {name}"), &changes, manner, || {
             let snapshot = NameRef { name: name.clone(), dir: None };
             self.daemon.call(calls::restore_snapshot(snapshot, None)).map_err(io::Error::other)?;
