@@ -7,6 +7,7 @@ use bytes::Bytes;
 use nexus_sim_os as os;
 
 use crate::cluster::daemon::Daemon;
+use crate::cluster::faults::Fault;
 use crate::cluster::files::{TEMPORARY_SUFFIX, Tree};
 use crate::cluster::member::Rejection;
 use crate::oracle::Oracle;
@@ -48,8 +49,9 @@ fn is_conflict_copy(path: &str) -> bool {
     path.contains(".conflict-") && !path.ends_with(TEMPORARY_SUFFIX)
 }
 
-/// A rejection is real if a call of that member has failed or was cut short, or if it concerns a file that others change
-/// too and the members were apart. So is one that has a colleague's line which a save of that member has overwritten.
+/// A rejection is real if a call of that member has failed or was cut short, if its disk had no room for changes that
+/// were not synced yet, or if it concerns a file that others change too and the members were apart. So is one
+/// that has a colleague's line which a save of that member has overwritten.
 fn has_reason(oracle: &Oracle, member: usize, rejection: &Rejection) -> bool {
     let paths = oracle.versions.paths("");
     let own_attempts = paths.iter().flat_map(|path| oracle.versions.of(path)).map(|version| &version.attempt);
@@ -61,7 +63,9 @@ fn has_reason(oracle: &Oracle, member: usize, rejection: &Rejection) -> bool {
     let mut of_colleagues = oracle.lines.0.iter().filter(|added| added.attempt.member != member);
     let has_overwritten = of_colleagues
         .any(|added| kept.contains(&added.line) && oracle.lines.is_overwritten_by(member, added, &oracle.timeline));
-    has_failed || has_overwritten || is_contested && !oracle.timeline.is_undisturbed()
+    let had_no_room = rejection.list.contains("no space left")
+        && oracle.timeline.has_had(|fault| matches!(fault, Fault::FullDisk { host, .. } if host == member));
+    has_failed || had_no_room || has_overwritten || is_contested && !oracle.timeline.is_undisturbed()
 }
 
 fn check_versions(oracle: &Oracle, tree: &Tree, elsewhere: &[Bytes]) {

@@ -22,7 +22,14 @@ impl Program<'_> {
     }
 
     pub(super) fn gc(&self) {
-        self.attempt("run gc", Need::NoSpace, || self.daemon.call(calls::gc()));
+        let began = os::now();
+        self.attempt("run gc", Need::NoSpace, || {
+            let Err(error) = self.daemon.call(calls::gc()) else { return Ok(()) };
+            // It rightly says so if the store still has no room for content that waits.
+            let is_waiting = self.daemon.status().store.is_some_and(|store| store.waiting_bytes > 0);
+            let has_fault = self.world.oracle.lock().timeline.explains_failure(self.member, Need::Everything, began);
+            if is_waiting && has_fault { Ok(()) } else { Err(error) }
+        });
     }
 
     pub(super) fn flush(&self) {

@@ -13,6 +13,8 @@ use crate::space::gc_signal::{FutilePass, GcSignal, WakeReason};
 const FUTILE_MS: u64 = 1_000;
 /// A pass looks at every zone, so routine passes are one more interval apart for every this many zones.
 const ZONES_PER_INTERVAL: u64 = 64;
+/// The pause after a full store has refused an upload. It refuses only once it has received the whole object.
+const FULL_STORE_RETRY_MS: u64 = 10_000;
 /// Maximum sleep between two busy passes.
 const MAX_REST_MS: u64 = 1_000;
 
@@ -36,7 +38,10 @@ impl Reclaimer {
         let mut last_error = None;
         loop {
             let intervals = 1 + self.zones.all().len() as u64 / ZONES_PER_INTERVAL;
-            let timeout = self.until_due(self.config.interval_ms.saturating_mul(intervals));
+            let mut timeout = self.until_due(self.config.interval_ms.saturating_mul(intervals));
+            if last_error.is_some() && self.store.remote_stores().values().any(|store| store.observed().is_full) {
+                timeout = timeout.max(FULL_STORE_RETRY_MS);
+            }
             let urgency = match signal.next(Duration::from_millis(timeout)) {
                 WakeReason::Stop => break,
                 WakeReason::LowSpace => Urgency::LowSpace,
