@@ -46,13 +46,16 @@ impl NexusFs {
     fn open_file(&self, file: FileId, options: OpenOptions, is_writer: bool) -> Result<u64> {
         let (zone, ino) = self.router.resolve(file)?;
         let before = zone.inode(ino)?;
-        if self.revalidate(&*zone, ReadSet::Inode(ino))? && before.is_some_and(|inode| inode.nlink > 0) {
-            // Another node has unlinked or replaced the file since the client looked it up. ESTALE makes the client
-            // repeat the lookup.
-            let after = zone.inode(ino)?;
-            if after.is_none_or(|inode| inode.nlink == 0) {
-                return Err(Error::Stale);
-            }
+        let had_name = before.is_some_and(|inode| inode.nlink > 0);
+        let is_nameless = || Ok::<_, Error>(zone.inode(ino)?.is_none_or(|inode| inode.nlink == 0));
+        // Another node has unlinked or replaced the file since the client looked it up. ESTALE makes the client
+        // repeat the lookup.
+        if self.revalidate(&*zone, ReadSet::Inode(ino))? && had_name && is_nameless()? {
+            return Err(Error::Stale);
+        }
+        // Nothing has held this file since the lookup, so the members may have agreed to free it.
+        if !had_name && !self.caching_client && zone.is_replicated() && !self.handles.is_open(file) {
+            return Err(Error::Stale);
         }
         // Count the handle first, so that the inode cannot be freed from here on.
         self.handles.open(file);
@@ -61,6 +64,10 @@ impl NexusFs {
             with_writer(&*zone, ino, is_writer.then_some(handle), || self.truncate_on_open(file, options))
         });
         match opened {
+            // A merge has replaced the file while the truncation waited. Nobody would see what is written to it.
+            Ok(()) if options.truncate && had_name && zone.may_go_offline() && is_nameless() == Ok(true) => {
+                self.release(file, handle).and(Err(Error::Stale))
+            }
             Ok(()) => Ok(handle),
             Err(error) => {
                 self.close(file);

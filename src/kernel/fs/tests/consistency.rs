@@ -63,6 +63,10 @@ impl Zone for Shared {
         true
     }
 
+    fn may_go_offline(&self) -> bool {
+        true
+    }
+
     fn checkpoint(&self) -> crate::Result<()> {
         self.here.checkpoint()
     }
@@ -89,6 +93,10 @@ impl Zone for Shared {
 }
 
 fn shared() -> (Arc<Shared>, NexusFs) {
+    shared_with(FsOptions { caching_client: true, ..FsOptions::default() })
+}
+
+fn shared_with(options: FsOptions) -> (Arc<Shared>, NexusFs) {
     let content = TestContent::new();
     let store = Arc::new(TestMetastore::default());
     let here = DirectZone::open_or_format_as(store, content.clone(), TestClock::new(), &FORMAT).unwrap();
@@ -98,7 +106,6 @@ fn shared() -> (Arc<Shared>, NexusFs) {
         barriers: Default::default(),
         is_partitioned: Default::default(),
     });
-    let options = FsOptions { caching_client: true, ..FsOptions::default() };
     let fs = NexusFs::with_zone(zone.clone(), content, options).unwrap();
     (zone, fs)
 }
@@ -165,4 +172,29 @@ fn a_partitioned_node_reads_locally_unless_strict() {
     ] {
         assert!(matches!(failed, Err(Error::Unavailable(_))), "{failed:?}");
     }
+}
+
+fn unlink_and_keep(name: &str) -> Command {
+    Command::Unlink { parent: Ino::ROOT, name: name.as_bytes().into(), keep: true, now: Timestamp { sec: 1, nsec: 0 } }
+}
+
+#[test]
+fn a_save_does_not_go_to_a_file_that_was_replaced_while_its_truncation_waited() {
+    let (zone, fs) = shared();
+    let file = fs.mknod(&USER, ROOT, b"a", NewKind::Regular, 0o644).unwrap().node;
+    // An offline member runs no barrier either.
+    fs.set_consistency(Consistency::Relaxed);
+    zone.change_remotely(unlink_and_keep("a"));
+    assert_eq!(fs.open(file, OpenOptions { truncate: true, ..OpenOptions::default() }), Err(Error::Stale));
+}
+
+#[test]
+fn a_nameless_file_is_opened_only_while_something_holds_it() {
+    let (zone, fs) = shared_with(FsOptions::default());
+    let file = fs.mknod(&USER, ROOT, b"a", NewKind::Regular, 0o644).unwrap().node;
+    let first = fs.open(file, OpenOptions::default()).unwrap();
+    zone.propose(&unlink_and_keep("a")).unwrap();
+    let second = fs.open(file, OpenOptions::default()).unwrap();
+    [first, second].into_iter().for_each(|handle| fs.release(file, handle).unwrap());
+    assert_eq!(fs.open(file, OpenOptions::default()), Err(Error::Stale));
 }
