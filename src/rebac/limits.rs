@@ -36,6 +36,10 @@ pub const MAX_LIST_STEPS: u64 = 100_000_000;
 pub const MAX_FILE_BYTES: u64 = 64 << 20;
 /// Nested brackets and braces in a YAML file.
 pub const MAX_YAML_NESTING: usize = 128;
+/// How many times its own size a YAML file may be with its aliases expanded. 4 MiB are always allowed.
+pub const MAX_YAML_EXPANSION: usize = 8;
+/// The tuples of a store file or of one of its tests, with those of the files that it names.
+pub const MAX_STORE_TUPLES: usize = 1_000_000;
 
 /// Counts steps up to a limit.
 pub(crate) struct Budget {

@@ -5,10 +5,10 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use super::csv;
 use super::format::{Store, TupleEntry};
+use super::{csv, expansion};
 use crate::error::{Error, Result, invalid, printable};
-use crate::limits::{MAX_FILE_BYTES, MAX_YAML_NESTING};
+use crate::limits::{MAX_FILE_BYTES, MAX_STORE_TUPLES, MAX_YAML_EXPANSION, MAX_YAML_NESTING};
 use crate::model::{Model, NO_MODULES};
 use crate::tuple::Tuple;
 
@@ -72,6 +72,9 @@ impl TextFile {
             if conditions.insert(identity, tuple.condition.clone()).is_some_and(|earlier| earlier != tuple.condition) {
                 return Err(file.error(format!("{place}: tuple {tuple} was already given with another condition")));
             }
+            if tuples.len() >= MAX_STORE_TUPLES {
+                return Err(file.error(format!("{place}: there are more than {MAX_STORE_TUPLES} tuples")));
+            }
             tuples.push(tuple);
             Ok(())
         };
@@ -115,6 +118,9 @@ impl TextFile {
             return Err(
                 self.error(format!("line {}: brackets are nested more than {MAX_YAML_NESTING} deep", index + 1))
             );
+        }
+        if expansion::is_excessive(&self.text) {
+            return Err(self.error(format!("its aliases make it more than {MAX_YAML_EXPANSION} times as large")));
         }
         serde_norway::from_str(&self.text).map_err(|error| {
             let line = error.location().and_then(|location| self.text.lines().nth(location.line().checked_sub(1)?));

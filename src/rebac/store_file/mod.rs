@@ -1,6 +1,7 @@
 //! Runs the tests in a store file (`.fga.yaml`), the format of OpenFGA's CLI.
 
 mod csv;
+mod expansion;
 pub(crate) mod format;
 mod load;
 
