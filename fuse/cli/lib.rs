@@ -13,6 +13,7 @@ mod help;
 mod mount_helper;
 mod output;
 mod progress;
+mod review;
 mod server_args;
 mod services;
 mod snapshots;
@@ -88,6 +89,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     if let Some(result) = run_restart_step(&args) {
         return exit(result, 1);
     }
+    nexus_remote::set_warning_listener(output::warn);
     match name.as_deref() {
         Some("mount.fuse.nexus" | "mount.nexus") => match MountCall::parse(rest) {
             Ok(call) => exit(mount::run_helper(&call).map(|()| ExitCode::SUCCESS), MOUNT_FAILED),

@@ -7,7 +7,7 @@ use nexus_client::find::{self, Volume, private};
 use nexus_client::lookup::{self, absolute};
 use nexus_client::rooted;
 use nexus_control::calls::{self, Call};
-use nexus_errors::{CodedResult, Context, ErrorCode, OrCode};
+use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode};
 use nexus_kernel::ports::clock::Timestamp;
 use nexus_mount::daemon::logger::rfc3339;
 pub use nexus_services::api::Occasion;
@@ -70,23 +70,29 @@ impl ConditionArgs {
     }
 }
 
-/// Sends a request that returns nothing, and prints `done` once it has succeeded.
+/// Sends a request that returns nothing. Once it has succeeded, prints `done` and what else it has ended or brought back.
 pub fn change(volume: &Volume, request: Request, done: &str) -> CommandResult {
-    volume.send(request)?;
-    print_line(done)
+    // These change no rights.
+    if matches!(request, Request::AddUser { .. } | Request::AddProvider { .. } | Request::Heartbeat { .. }) {
+        volume.send(request)?;
+        return print_line(done);
+    }
+    crate::review::send(volume, request, || print_line(done))?
+}
+
+/// Whether a daemon has refused a query because its release does not know it. The code depends on the release and on the
+/// caller's level.
+pub fn is_unknown_query(error: &CodedError) -> bool {
+    use ErrorCode::*;
+    matches!(error.code(), InvalidState | PermissionDenied | UnknownRequest | Unknown)
 }
 
 /// Asks about the members of zones. Returns `None` if the daemon is of a release that cannot tell.
 pub fn ask_about_members<T: DeserializeOwned>(volume: &Volume, query: &MemberQuery) -> CodedResult<Option<T>> {
     match volume.call(calls::zone_members(Box::new(query.clone()))) {
         Ok(json) => serde_json::from_str(&json).or_code(ErrorCode::Protocol),
-        Err(error) => match error.code() {
-            // How those releases refuse it depends on their age and on the caller's level.
-            ErrorCode::InvalidState | ErrorCode::PermissionDenied | ErrorCode::UnknownRequest | ErrorCode::Unknown => {
-                Ok(None)
-            }
-            _ => Err(error),
-        },
+        Err(error) if is_unknown_query(&error) => Ok(None),
+        Err(error) => Err(error),
     }
 }
 

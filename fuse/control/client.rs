@@ -163,10 +163,13 @@ impl Client {
         let mut receiver = Receiver { parts, progress: listener.as_deref() };
         let convert = |error| self.convert(error);
         let (path, token) = match &self.route {
-            Route::Endpoint(endpoint) => return receiver.call(endpoint, request, timeout).map_err(convert),
+            Route::Endpoint(endpoint) => {
+                let call = |endpoint: &Endpoint| receiver.call(endpoint, request, timeout);
+                return crate::token::with_newest_token(endpoint, call).map_err(convert);
+            }
             Route::Socket(path, Some(token)) => (path, Some(token.clone())),
             Route::Socket(path, None) if self.is_own_user => (path, None),
-            Route::Socket(path, None) => (path, Token::find()?),
+            Route::Socket(path, None) => (path, Token::newest()?),
         };
         let mut line = receiver.encode(request, token.as_ref().map(Token::expose)).map_err(convert)?;
         line.push(b'\n');

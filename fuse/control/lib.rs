@@ -67,6 +67,8 @@ pub use status::{
     AttachmentStatus, BackupStatus, ClientStatus, ContentStatus, MountStatus, ServerStatus, SpaceStatus, Status,
     StoreStatus, ZoneStatus,
 };
+#[doc(hidden)]
+pub use token::with_newest_token;
 pub use token::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, Token};
 #[doc(hidden)]
 pub use zones::{BackupFlaw, NewShare, StoreAccess, StoreBackupList, ZoneStoreMap, ZoneStoreSetup};

@@ -22,6 +22,9 @@ pub trait Control: Send + Sync {
     /// The next events of the principal and its sub-agents after a cursor. An empty `operations` selects all.
     fn log(&self, after: Option<u64>, operations: &[String]) -> Result<LogPage, String>;
 
+    /// Passes on what the server wants the user to know, such as that the token is about to expire.
+    fn report_warning(&self, _text: &str) {}
+
     /// The names and descriptions of the principal's approved skills, by name.
     fn skills(&self) -> Result<Vec<(String, String)>, String> {
         Ok(Vec::new())

@@ -145,7 +145,17 @@ impl Session {
         let narrowed = self.scope(client).await?;
         let call = move |workspace: &Workspace| {
             let scope = narrowed.as_ref().unwrap_or(&workspace.scope);
-            tools::call(workspace, scope, &request.name, request.arguments.unwrap_or_default().into())
+            let answer = tools::call(workspace, scope, &request.name, request.arguments.unwrap_or_default().into());
+            if let Some(warning) = scope.fs.connection().and_then(|connection| connection.warning()) {
+                workspace.control.report_warning(&warning);
+            }
+            // A file's error cannot say that the token has ended.
+            if answer.as_ref().is_err_and(|error| error.code() == ErrorCode::PermissionDenied)
+                && let Err(Refusal::Denied(reason)) = workspace.control.check()
+            {
+                return Err(CodedError::new(ErrorCode::PermissionDenied, reason));
+            }
+            answer
         };
         self.shared.run(call).await?
     }

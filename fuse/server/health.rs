@@ -1,4 +1,4 @@
-//! The health conditions of services, of attached buckets, and of stores whose requests fail.
+//! The health conditions of services, of the certificate, of attached buckets, and of stores whose requests fail.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,8 @@ use nexus::Volume;
 use nexus::state::{Condition, ConditionKind};
 use nexus::stores::DEFAULT_STORE;
 use nexus_kernel::ports::object_store::StoreStats;
-use nexus_services::{Trouble, TroubleKind};
+use nexus_remote::tls::CertificateStatus;
+use nexus_services::{Trouble, TroubleKind, time_text};
 use parking_lot::Mutex;
 
 use crate::attachments::{Attachments, Listed};
@@ -19,6 +20,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_FAILED_TRIES: u64 = 3;
 /// How long a store counts as unreachable after its last failure, unless a transfer succeeds first.
 const FAILURE_AGE: Duration = Duration::from_secs(60);
+
+const MAX_CERTIFICATE_MARGIN_SEC: i64 = 30 * 24 * 3600;
 
 /// Finds failing stores from their request counters, so that health reports cost no requests.
 #[derive(Default)]
@@ -109,11 +112,41 @@ pub(super) fn service_condition(trouble: Trouble) -> Condition {
         TroubleKind::AuditLogStuck => ConditionKind::AuditLogStuck,
         TroubleKind::JobsDead => ConditionKind::JobsDead,
         TroubleKind::TriggersWaiting => ConditionKind::TriggersWaiting,
+        TroubleKind::RuleLapsed => ConditionKind::RuleLapsed,
+        TroubleKind::TokenExpiring => ConditionKind::TokenExpiring,
+        TroubleKind::GroupsClaimMissing => ConditionKind::GroupsClaimMissing,
+        TroubleKind::HookEventsDropped => ConditionKind::HookEventsDropped,
+        TroubleKind::JobsWaiting => ConditionKind::JobsWaiting,
         TroubleKind::IndexStalled => ConditionKind::IndexStalled,
         TroubleKind::ServiceFailing => ConditionKind::ServiceFailing,
     };
     let condition = Condition::new(kind, trouble.message);
     if trouble.stops_files { condition } else { condition.warning() }
+}
+
+/// The conditions of the server's certificate. It warns in the last tenth of its time, or in its last 30 days.
+pub(super) fn certificate_conditions(certificate: &CertificateStatus, now_sec: i64) -> Vec<Condition> {
+    let CertificateStatus { not_before, not_after, reload_error } = certificate;
+    let margin_sec = ((not_after - not_before) / 10).min(MAX_CERTIFICATE_MARGIN_SEC);
+    let advice = "put a new one into the files of --tls-cert and --tls-key, which needs no restart";
+    let invalid = |problem: String| {
+        let message = format!("the server's certificate {problem}, so only tokens with a pin can connect: {advice}");
+        Condition::new(ConditionKind::CertificateInvalid, message)
+    };
+    let warning = |message: String| Condition::new(ConditionKind::CertificateExpiring, message).warning();
+    let mut conditions = Vec::new();
+    if now_sec > *not_after {
+        conditions.push(invalid(format!("expired at {}", time_text(*not_after))));
+    } else if now_sec < *not_before {
+        conditions.push(invalid(format!("is not valid before {}", time_text(*not_before))));
+    } else if now_sec >= not_after - margin_sec {
+        conditions.push(warning(format!("the server's certificate expires at {}: {advice}", time_text(*not_after))));
+    }
+    if let Some(error) = reload_error {
+        conditions
+            .push(warning(format!("the server still presents its earlier certificate, and would not start: {error}")));
+    }
+    conditions
 }
 
 /// The conditions of these attachments.

@@ -2,6 +2,7 @@
 //!
 //! `proto/fs.proto` defines the protocol, and `docs/internals/remote.md` explains sessions, grants and recovery.
 
+mod certificate;
 mod client;
 pub mod lines;
 mod server;
@@ -9,6 +10,8 @@ pub mod tls;
 mod wire;
 mod workspace;
 
+#[doc(hidden)]
+pub use client::warnings::{report_warning, set_warning_listener};
 pub use client::{
     CacheOptions, ClientState, ConnectError, ConnectErrorKind, ConnectOptions, DelegationStatus, Endpoint, RemoteFs,
     SavedClient, control,

@@ -21,12 +21,16 @@ use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme};
 
+use crate::certificate::Certificate;
+#[doc(hidden)]
+pub use crate::certificate::CertificateStatus;
+
 /// The server name of the certificate that a server makes for itself.
 pub const PINNED_NAME: &str = "pinned.nexus.invalid";
 /// Only API tokens and the tickets of jobs have pins. The tokens of an OpenID Connect provider contain dots of their own.
 const PINNED_PREFIXES: [&str; 2] = ["nxs_", "nxj_"];
 
-fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
@@ -58,7 +62,7 @@ pub fn strip_pin(token: &str) -> &str {
 #[derive(Clone, Debug)]
 pub struct Identity {
     own: Arc<CertifiedKey>,
-    real: Option<Arc<CertifiedKey>>,
+    real: Option<Arc<Certificate>>,
 }
 
 impl Identity {
@@ -69,14 +73,14 @@ impl Identity {
         let certificate = CertificateParams::new([PINNED_NAME.to_owned()]).and_then(|params| params.self_signed(&pair));
         let chain = vec![certificate.map_err(io::Error::other)?.der().clone()];
         let own = CertifiedKey::from_der(chain, PrivateKeyDer::Pkcs8(key.to_vec().into()), &provider());
-        let read = |(chain, key): (&Path, &Path)| {
-            let private = read_pem(key)
-                .and_then(|pem| PrivateKeyDer::from_pem_slice(&pem))
-                .map_err(|error| unusable("private key", key, error))?;
-            let real = CertifiedKey::from_der(read_certificates(chain)?, private, &provider());
-            real.map(Arc::new).map_err(|error| unusable("private key", key, error))
-        };
-        Ok(Identity { own: Arc::new(own.map_err(io::Error::other)?), real: real.map(read).transpose()? })
+        let real = real.map(|(chain, key)| Certificate::open(chain, key)).transpose()?.map(Arc::new);
+        Ok(Identity { own: Arc::new(own.map_err(io::Error::other)?), real })
+    }
+
+    /// Reads the files of the real certificate again, if there is one, and describes it.
+    #[doc(hidden)]
+    pub fn certificate_status(&self) -> Option<CertificateStatus> {
+        self.real.as_ref().map(|real| real.status())
     }
 
     pub(crate) fn into_config(self) -> io::Result<ServerConfig> {
@@ -89,15 +93,18 @@ impl Identity {
 
 impl ResolvesServerCert for Identity {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.real.as_ref().filter(|_| hello.server_name() != Some(PINNED_NAME)).unwrap_or(&self.own).clone())
+        match &self.real {
+            Some(real) if hello.server_name() != Some(PINNED_NAME) => Some(real.key()),
+            _ => Some(self.own.clone()),
+        }
     }
 }
 
-fn unusable(what: &str, file: &Path, error: impl Display) -> io::Error {
+pub(crate) fn unusable(what: &str, file: &Path, error: impl Display) -> io::Error {
     io::Error::other(format!("cannot use the {what} in {}: {error}", printable(file)))
 }
 
-fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+pub(crate) fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     match read_pem(file).and_then(|pem| CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>()) {
         Ok(all) if all.is_empty() => Err(unusable("certificate", file, "it has none in PEM format")),
         read => read.map_err(|error| unusable("certificate", file, error)),
@@ -171,6 +178,6 @@ impl ServerCertVerifier for Pinned {
     }
 }
 
-fn read_pem(file: &Path) -> Result<Vec<u8>, rustls::pki_types::pem::Error> {
+pub(crate) fn read_pem(file: &Path) -> Result<Vec<u8>, rustls::pki_types::pem::Error> {
     nexus_kernel::util::text::read_small(file).map(String::into_bytes).map_err(rustls::pki_types::pem::Error::Io)
 }

@@ -8,6 +8,11 @@ use nexus_kernel::{Clock, Timestamp};
 
 use crate::util::nanoseconds;
 
+/// A time in seconds since 1970, as RFC 3339.
+pub fn time_text(sec: i64) -> String {
+    chrono::DateTime::from_timestamp(sec, 0).unwrap_or_default().to_rfc3339_opts(chrono::SecondsFormat::Secs, true)
+}
+
 /// Reads the clock that the `Host` provides.
 #[derive(Clone, Copy)]
 pub struct WallClock<'a>(pub &'a dyn Clock);

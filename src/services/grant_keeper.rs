@@ -12,10 +12,28 @@ pub struct Replacement {
     pub new: Ino,
 }
 
+/// The zone whose backup another was restored from. It is a `sys` record of the restored zone.
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
+#[doc(hidden)]
+pub struct ZoneOrigin {
+    pub zone: [u8; 16],
+    /// The files with lower numbers are the same in both.
+    pub next_ino: u64,
+}
+
+impl ZoneOrigin {
+    pub const KEY: &str = "restored-from";
+}
+
 /// Keeps what is recorded by inode number with a file whose number changes.
 pub trait GrantKeeper: Send + Sync {
     /// Durably gives each new inode exactly the grants of the old one. Returns the old ones that have any.
     fn copy_grants(&self, zone: ZoneIndex, replacements: &[Replacement]) -> CodedResult<Vec<Ino>>;
+    /// Gives restored files the grants that they had when they were deleted. Each `old` is an inode of the snapshot.
+    fn restore_grants(&self, zone: ZoneIndex, restored: &[Replacement]) -> CodedResult<()> {
+        let _ = (zone, restored);
+        Ok(())
+    }
     /// Removes the grants of inodes that have no name any more.
     fn remove_grants(&self, zone: ZoneIndex, inodes: &[Ino]) -> CodedResult<()>;
 }

@@ -11,6 +11,8 @@ mod stack;
 mod undo_types;
 mod usage_log;
 
+#[doc(hidden)]
+pub use grant_keeper::ZoneOrigin;
 pub use grant_keeper::{GrantKeeper, Replacement};
 pub use merge_guard::{Approval, ChangedPath, MergeGuard, PendingMerge};
 pub use raw_path::RawPath;
@@ -59,6 +61,8 @@ mod principal;
 #[cfg(feature = "builtin")]
 mod rebac;
 #[cfg(feature = "builtin")]
+mod review;
+#[cfg(feature = "builtin")]
 mod scheduler;
 #[cfg(feature = "builtin")]
 mod search;
@@ -95,9 +99,6 @@ pub mod fuzz {
 }
 
 #[cfg(feature = "builtin")]
-#[doc(hidden)]
-pub use host::ZoneMember;
-#[cfg(feature = "builtin")]
 pub use {
     agents::{undo_summary, user_git_paths},
     auth::{Credential, Login, is_branch_token},
@@ -117,3 +118,6 @@ pub use {
     tasks::{Runner, Stream, Watcher, is_temporary_branch},
     tracked::{HostEntry, HostFile, Tracked, TrackedFiles},
 };
+#[cfg(feature = "builtin")]
+#[doc(hidden)]
+pub use {clock::time_text, host::ZoneMember};

@@ -91,6 +91,16 @@ pub enum TroubleKind {
     JobsDead,
     /// Triggers cannot submit their jobs.
     TriggersWaiting,
+    /// A hook or trigger does not do what it was added for.
+    RuleLapsed,
+    /// A token that is in use is about to expire, or has expired.
+    TokenExpiring,
+    /// A user has left mapped groups because a token lacked their claim.
+    GroupsClaimMissing,
+    /// An observer will never get some of its events.
+    HookEventsDropped,
+    /// Jobs are ready, and nothing runs them.
+    JobsWaiting,
     /// An index cannot be updated.
     IndexStalled,
     /// A service did not load, or has a trouble of another kind.

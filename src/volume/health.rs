@@ -106,6 +106,20 @@ kinds! {
     JobsDead = "jobs_dead",
     /// Triggers cannot submit their jobs.
     TriggersWaiting = "triggers_waiting",
+    /// A hook or trigger does not do what it was added for.
+    RuleLapsed = "rule_lapsed",
+    /// A token that is in use is about to expire, or has expired.
+    TokenExpiring = "token_expiring",
+    /// The server's certificate is about to expire, or its renewal cannot be read.
+    CertificateExpiring = "certificate_expiring",
+    /// The server's certificate has expired, or is not valid yet.
+    CertificateInvalid = "certificate_invalid",
+    /// A user has left mapped groups because a token lacked their claim.
+    GroupsClaimMissing = "groups_claim_missing",
+    /// An observer has lost events in the last day.
+    HookEventsDropped = "hook_events_dropped",
+    /// Jobs are ready, and nothing runs them.
+    JobsWaiting = "jobs_waiting",
     /// An index is full, or cannot be updated.
     IndexStalled = "index_stalled",
     /// A service did not load, or reports a trouble of its own.

@@ -351,6 +351,17 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
         ConditionKind::AuditLogStuck => "The record store takes no events. A warning until the spool is full.",
         ConditionKind::JobsDead => "Jobs have used up their retries in the last day. A warning.",
         ConditionKind::TriggersWaiting => "Triggers cannot submit their jobs. A warning.",
+        ConditionKind::RuleLapsed => "A hook or trigger does not do what it was added for. A warning.",
+        ConditionKind::TokenExpiring => "A token that is in use is in its last tenth, or has expired. A warning.",
+        ConditionKind::CertificateExpiring => {
+            "The server's certificate is about to expire, or its renewal cannot be read. A warning."
+        }
+        ConditionKind::CertificateInvalid => "The server's certificate has expired, or is not valid yet.",
+        ConditionKind::GroupsClaimMissing => {
+            "A user has left mapped groups because a token lacked their claim. A warning."
+        }
+        ConditionKind::HookEventsDropped => "An observer has lost events in the last day. A warning.",
+        ConditionKind::JobsWaiting => "Jobs have been ready for longer than a lease, and nothing runs them. A warning.",
         ConditionKind::IndexStalled => "An index is full, or cannot be updated. A warning.",
         ConditionKind::ServiceFailing => "A service did not load, or reports a trouble of its own.",
         ConditionKind::MountDead => "A further mount, view or branch was left behind by a daemon that died.",

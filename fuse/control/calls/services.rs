@@ -13,8 +13,8 @@ use nexus_services::api::skills::{SkillContent, SkillInfo, SkillRequest, SkillRe
 use nexus_services::api::triggers::{TriggerInfo, TriggerOptions, TriggerRequest, TriggerResponse, When};
 use nexus_services::api::{
     Action, AgentInfo, Blob, Bundle, EventPage, Exit, GrantInfo, GroupInfo, GroupMapping, Launch, Level, LogFilter,
-    LogSettings, MemberQuery, OidcProvider, RawPath, Request as ServiceRequest, Response, RightsSpec, RunInfo, Scope,
-    ServiceInfo, TokenInfo, UndoInfo, UserInfo, Verdict, Verification,
+    LogSettings, MemberQuery, OidcProvider, RawPath, Request as ServiceRequest, Response, ReviewQuery, RightsSpec,
+    RunInfo, Scope, ServiceInfo, TokenInfo, UndoInfo, UserInfo, Verdict, Verification,
 };
 
 use super::call::{Answer, Call, calls, reader, records, unexpected};
@@ -83,12 +83,15 @@ calls! { ServiceRequest -> Response:
     call_service = Call { name: String, command: String } -> String, Response::Text(it) => it;
     #[doc(hidden)]
     zone_members = ZoneMembers { query: Box<MemberQuery> } -> String, Response::Text(it) => it;
+    #[doc(hidden)]
+    review = Review { query: Box<ReviewQuery> } -> String, Response::Text(it) => it;
     who_am_i = WhoAmI -> Identity;
     list_users = ListUsers -> Vec<UserInfo>, Response::Users(it) => it;
     list_groups = ListGroups -> Vec<GroupInfo>, Response::Groups(it) => it;
     create_token = CreateToken { principal: String, ttl_sec: u64, label: String } -> NewToken;
     create_branch_token = CreateBranchToken { principal: String, ttl_sec: u64, label: String, branch: String } -> NewToken;
     list_tokens = ListTokens { principal: Option<String> } -> Vec<TokenInfo>, Response::Tokens(it) => it;
+    limit_tokens = LimitTokens { max_ttl_sec: Option<u64> } -> u64, Response::TokenLimit(it) => it;
     list_providers = ListProviders -> Vec<OidcProvider>, Response::Providers(it) => it;
     map_groups = MapGroups { provider: String, new: Option<GroupMapping> }
         -> GroupMapping, Response::GroupMapping(it) => it;

@@ -86,7 +86,7 @@ impl Snapshot {
 fn obstacles(conditions: &[Condition]) -> Vec<&'static str> {
     use ConditionKind::*;
     let of_volume = [DiskError, DiskFull, StoreUnreachable, StoreFenced, AttachmentNotMounted, MountDead];
-    let of_services = [RecordStoreUnreachable, AuditLogStuck, ServiceFailing];
+    let of_services = [RecordStoreUnreachable, AuditLogStuck, ServiceFailing, CertificateInvalid];
     let kinds = of_volume.into_iter().chain(of_services).chain([
         ZoneNotOpen,
         ZoneNotMounted,

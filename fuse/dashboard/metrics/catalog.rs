@@ -400,6 +400,17 @@ pub const METRICS: &[Metric] = &[
         help: "Events that the slowest trigger has yet to look at",
         source: Source::Service,
     },
+    Metric { name: "nexus_rules_lapsed", help: "Hooks and triggers that do not run", source: Source::Service },
+    Metric {
+        name: "nexus_tokens_expiring",
+        help: "Tokens that are in use near or after their end",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_certificate_expiry_timestamp_seconds",
+        help: "When the certificate of --tls-cert expires, in seconds since 1970",
+        source: Source::Service,
+    },
     Metric { name: "nexus_jobs_queued", help: "Jobs that wait in the queue", source: Source::Service },
     Metric {
         name: "nexus_jobs_running",

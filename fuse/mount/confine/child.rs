@@ -152,8 +152,8 @@ fn other_user(user: HostUser) -> CodedResult<Option<User>> {
         0 => Ok(Some(other)),
         _ => Err(error!(
             PermissionDenied,
-            "it was not added by an admin, so it has to run as Unix user {}, and only a daemon or worker \
-                 of root can switch to another user",
+            "it must run as Unix user {}, and only a daemon or worker of root can switch to another user. Unless they \
+             are admins, a branch's code runs as the user who merges it, and any other command as the user who added it",
             other.uid
         )),
     }

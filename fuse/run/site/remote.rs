@@ -124,7 +124,7 @@ fn mount_options(list: &str, rules: &Rules) -> CodedResult<RemoteOptions> {
         }
         given.workspace = Some(Workspace::Branch(name.clone()));
     }
-    given.token_file = server_flags().token_file.as_ref().map(std::path::absolute).transpose()?;
+    given.token_file = nexus_control::Token::file();
     Ok(given)
 }
 

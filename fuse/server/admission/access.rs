@@ -74,10 +74,11 @@ impl<'a> Access<'a> {
     pub fn check_level(&self, request: &Request) -> CodedResult<()> {
         match (self.below_operator(), request) {
             (Some(principal), Request::Snapshots { ask }) if own_snapshots::covers(principal, ask) => {
-                own::check_limits(self.volume, principal, ask)
+                own::check_not_inherited(self.volume, self.caller, ask)?;
+                own::check_limits(self.volume, self.caller, principal, ask)
             }
             (Some(principal), Request::Snapshots { ask }) if request.level() == Level::Agent => {
-                own::check_limits(self.volume, principal, ask)
+                own::check_limits(self.volume, self.caller, principal, ask)
             }
             (Some(_), Request::Snapshots { ask: SnapshotRequest::Diff { from, to: None, .. } })
                 if from.dir.is_none() && self.volume.snapshots().branch_directory(&from.name).is_ok() =>
@@ -165,7 +166,10 @@ impl<'a> Access<'a> {
                 let removes_own = self.below_operator().is_some() && matches!(ask, SnapshotRequest::Remove { .. });
                 let require = |dir, action| self.require(dir, if removes_own { Action::Read } else { action });
                 let lineage = || self.volume.service_manager().lineage(self.caller);
-                let is_own = &|creator: &[String]| lineage().is_ok_and(|own| creator.ends_with(&own));
+                let is_own = &|creator: &[String], created| {
+                    lineage().is_ok_and(|own| creator.ends_with(&own))
+                        && own::Tenure::of(self.volume, self.caller).is_ok_and(|tenure| tenure.includes(created))
+                };
                 let branches = BranchRights { is_operator: self.below_operator().is_none(), is_own };
                 snapshots::check_rights(served, ask, &require, &branches).map_err(deny)
             }

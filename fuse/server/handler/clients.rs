@@ -42,6 +42,7 @@ pub struct Clients {
     handler: Weak<VolumeServer>,
     settings: Option<ServerSettings>,
     address: OnceLock<SocketAddr>,
+    identity: OnceLock<tls::Identity>,
     state: Mutex<State>,
 }
 
@@ -53,7 +54,13 @@ enum State {
 
 impl Clients {
     pub(super) fn new(handler: Weak<VolumeServer>, settings: Option<ServerSettings>) -> Clients {
-        Clients { handler, settings, address: OnceLock::new(), state: Mutex::new(State::NotStarted) }
+        Clients {
+            handler,
+            settings,
+            address: OnceLock::new(),
+            identity: OnceLock::new(),
+            state: Mutex::new(State::NotStarted),
+        }
     }
 
     fn owner(&self) -> CodedResult<Arc<VolumeServer>> {
@@ -86,7 +93,8 @@ impl Clients {
         let identity = settings.identity(&server_key(volume)?)?;
         let what = || format!("cannot listen on {}", settings.address);
         let address = listener.local_addr().with_context(what)?;
-        self.server()?.listen(listener, identity).with_context(what)?;
+        self.server()?.listen(listener, identity.clone()).with_context(what)?;
+        let _ = self.identity.set(identity);
         tracing::info!("listening for clients on {address}");
         Ok(*self.address.get_or_init(|| address))
     }
@@ -106,6 +114,10 @@ impl Clients {
     /// The address that it listens on.
     pub fn address(&self) -> Option<SocketAddr> {
         self.address.get().copied()
+    }
+
+    pub(super) fn certificate_status(&self) -> Option<tls::CertificateStatus> {
+        self.identity.get()?.certificate_status()
     }
 
     pub(super) fn is_listening(&self) -> bool {
@@ -333,6 +345,10 @@ impl Login for Client {
         Some(Box::new(BranchObserver { volume, session, is_remote: matches!(self.origin, Origin::Remote { .. }) }))
     }
 
+    fn warning(&self) -> Option<String> {
+        self.login.as_ref()?.warning()
+    }
+
     fn branch(&self) -> Option<u64> {
         self.login.as_ref()?.branch()
     }
@@ -391,7 +407,11 @@ impl Login for Client {
                 };
                 return Ok(Reply::Runs { answer: RunReply::Workspace(origin) });
             }
-            server.serve_client(&caller, request, parts)
+            let token = match &self.origin {
+                Origin::Remote { token, .. } => Some(&**token),
+                Origin::Local { token, .. } => token.as_deref(),
+            };
+            server.serve_client(&caller, token, request, parts)
         })
     }
 }

@@ -36,7 +36,8 @@ impl VolumeServer {
     /// Asks the services. A new token gets the pin of the server's key.
     fn ask_services(&self, sender: Sender<'_>, request: &api::Request) -> CodedResult<api::Response> {
         let paths = sender.naming.mount_map(&*self.served.mounts);
-        let mut answer = self.volume().service_manager().handle(sender.caller, request, &paths)?;
+        let mut answer =
+            self.volume().service_manager().handle_with_token(sender.caller, sender.token, request, &paths)?;
         if let api::Response::Hooks(answer) = &mut answer
             && let HookResponse::Added { mounts, .. } = &mut **answer
         {
@@ -68,7 +69,7 @@ impl VolumeServer {
         fd: Option<OwnedFd>,
         parts: &mut Parts<'_>,
     ) -> CodedResult<Reply> {
-        let Sender { caller, naming } = sender;
+        let Sender { caller, naming, .. } = sender;
         let exports = self.served.mounts.exports();
         self.daemon.admit(&request)?;
         crate::backups::check_allowed(self.volume(), &request)?;
@@ -217,6 +218,13 @@ impl VolumeServer {
             // The grants must follow the directory into its zone even if setting the store then fails.
             Request::Zone { ask: ZoneRequest::ShareWithStore { share, setup } } => {
                 zones::store::share(self.volume(), share, &setup, |ask| self.execute(sender, ask.into(), None, parts))
+            }
+            Request::Zone { ask: ask @ (ZoneRequest::RestoreBackup { .. } | ZoneRequest::RestoreFromStore { .. }) } => {
+                let restored = self.served.zones.handle(ask, |inode| naming.node(inode))?;
+                let followed = self.volume().service_manager().follow_restored_zones().map_err(CodedError::from);
+                followed
+                    .context("the zone is restored, but its hooks, triggers and grants are off until the next mount")?;
+                Ok(restored)
             }
             Request::Snapshots { ask } => {
                 let access = Access::new(self.volume(), caller);

@@ -8,12 +8,12 @@ use nexus_control::{
     Activity, AttachmentStatus, BackupStatus, ContentStatus, Health, SpaceStatus, Status, StoreStatus, ZoneStatus,
     ZoneStoreMap,
 };
-use nexus_kernel::StoreId;
 use nexus_kernel::ports::object_store::StoreStats;
 use nexus_kernel::util::text::printable;
+use nexus_kernel::{Clock, StoreId, SystemClock};
 
 use super::VolumeServer;
-use crate::health::{attachment_conditions, service_condition};
+use crate::health::{attachment_conditions, certificate_conditions, service_condition};
 
 impl VolumeServer {
     /// The state of the daemon and its volume.
@@ -27,6 +27,11 @@ impl VolumeServer {
         conditions.extend(self.served.zones.conditions());
         conditions.extend(attachment_conditions(&attachments));
         conditions.extend(self.volume().service_manager().troubles().into_iter().map(service_condition));
+        let certificate = self.clients.certificate_status();
+        if let Some(certificate) = &certificate {
+            conditions.extend(certificate_conditions(certificate, SystemClock.now().sec));
+        }
+        let certificate_end = certificate.map(|certificate| certificate.not_after.max(0).unsigned_abs());
         conditions.extend(self.served.attachments.warnings());
         conditions.extend(self.served.attachments.list_condition());
         conditions.extend(self.runs.conditions());
@@ -92,6 +97,7 @@ impl VolumeServer {
                 .metrics()
                 .iter()
                 .map(|metric| (metric.name.to_owned(), metric.value))
+                .chain(certificate_end.map(|sec| ("nexus_certificate_expiry_timestamp_seconds".to_owned(), sec)))
                 .collect(),
             services: self.volume().services().list(),
             server: self.clients.status(),

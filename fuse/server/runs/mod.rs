@@ -127,6 +127,9 @@ fn is_own(services: &Services, caller: &Caller, run: &RunStatus) -> bool {
     caller.is_admin()
         || services.lineage(caller).is_ok_and(|own| run.lineage.ends_with(&own))
             && services.acts_for(caller, &format!("agent:{}", run.agent)).unwrap_or(false)
+            // A run of a workspace has no start until its first change.
+            && (run.started == 0
+                || services.user_since_ns(caller).is_ok_and(|since_ns| run.started >= since_ns.div_euclid(1_000_000_000)))
 }
 
 fn now_sec() -> i64 {

@@ -1,10 +1,11 @@
-//! The limits on the snapshots and branches that principals below admin own.
+//! Which snapshots and branches principals below admin own, and how many they may have.
 
 use nexus::Volume;
 use nexus::snapshots::SnapshotKind;
-use nexus_control::SnapshotRequest;
 use nexus_control::own_snapshots::prefix;
+use nexus_control::{SnapshotRequest, denial};
 use nexus_errors::{CodedResult, error};
+use nexus_kernel::Timestamp;
 use nexus_services::Caller;
 use nexus_services::api::Level;
 
@@ -16,13 +17,48 @@ const MAX_BEFORE_RESTORE: usize = 1024;
 /// The branches of a user below the operator level and its agents, unless the server has another limit.
 const DEFAULT_MAX_BRANCHES: usize = 64;
 
+/// Tells what a caller's user has made from what an earlier user of that name has left.
+#[derive(Clone, Copy)]
+pub struct Tenure {
+    since_ns: i64,
+}
+
+impl Tenure {
+    pub fn of(volume: &Volume, caller: &Caller) -> CodedResult<Tenure> {
+        Ok(Tenure { since_ns: volume.service_manager().user_since_ns(caller)? })
+    }
+
+    pub fn includes(self, created: Timestamp) -> bool {
+        created.sec.saturating_mul(1_000_000_000).saturating_add(created.nsec.into()) >= self.since_ns
+    }
+}
+
+/// Fails if a request about the caller's own snapshots names one of an earlier user of that name.
+pub fn check_not_inherited(volume: &Volume, caller: &Caller, request: &SnapshotRequest) -> CodedResult<()> {
+    let names = match request {
+        SnapshotRequest::Diff { from, to, .. } => Vec::from_iter([from].into_iter().chain(to)),
+        SnapshotRequest::Restore { snapshot, .. } | SnapshotRequest::PreviewRestore { snapshot, .. } => vec![snapshot],
+        SnapshotRequest::Remove { snapshots, .. } => Vec::from_iter(snapshots),
+        _ => return Ok(()),
+    };
+    let tenure = Tenure::of(volume, caller)?;
+    for snapshot in volume.snapshots().list(false)? {
+        if names.iter().any(|name| name.name == snapshot.name) && !tenure.includes(snapshot.created) {
+            return Err(denial(format!("snapshot {:?} is of an earlier user with your name", snapshot.name)));
+        }
+    }
+    Ok(())
+}
+
 /// Fails if a request would add a snapshot beyond the limits.
-pub fn check_limits(volume: &Volume, principal: &str, request: &SnapshotRequest) -> CodedResult<()> {
+pub fn check_limits(volume: &Volume, caller: &Caller, principal: &str, request: &SnapshotRequest) -> CodedResult<()> {
     let all = || volume.snapshots().list(false).map(Vec::into_iter);
+    let own_count = || -> CodedResult<usize> {
+        let tenure = Tenure::of(volume, caller)?;
+        Ok(all()?.filter(|one| one.name.starts_with(&prefix(principal)) && tenure.includes(one.created)).count())
+    };
     match request {
-        SnapshotRequest::Create { .. }
-            if all()?.filter(|one| one.name.starts_with(&prefix(principal))).count() >= MAX_OWN_SNAPSHOTS =>
-        {
+        SnapshotRequest::Create { .. } if own_count()? >= MAX_OWN_SNAPSHOTS => {
             Err(error!(LimitExceeded, "{principal} has {MAX_OWN_SNAPSHOTS} snapshots already").hint("remove one"))
         }
         SnapshotRequest::Create { .. }
@@ -77,9 +113,16 @@ pub fn check_branch_count(
     let default = (caller.level < Level::Operator).then_some(DEFAULT_MAX_BRANCHES);
     let (Some(limit), false) = (limit.or(default), caller.is_admin() || lineage.is_empty()) else { return Ok(()) };
     let manager = volume.snapshots();
-    let all = manager.branch_ids()?.into_iter().map(|(_, id)| manager.notes().branch_notes(id));
-    let count = all.filter(|notes| notes.kept_until.is_none() && notes.lineage.last() == lineage.last()).count();
-    if count + further > limit {
+    let mut own = manager.branch_ids()?;
+    own.retain(|(_, id)| {
+        let notes = manager.notes().branch_notes(*id);
+        notes.kept_until.is_none() && notes.lineage.last() == lineage.last()
+    });
+    if own.len() + further > limit {
+        let (tenure, all) = (Tenure::of(volume, caller)?, manager.branches()?);
+        own.retain(|(name, _)| all.iter().any(|branch| branch.name == *name && tenure.includes(branch.created)));
+    }
+    if own.len() + further > limit {
         return Err(error!(LimitExceeded, "a user and its agents may have {limit} branches")
             .hint("remove one, or have an admin raise --max-branches"));
     }

@@ -14,6 +14,7 @@ use nexus_errors::{CodedError, CodedResult, error};
 use nexus_kernel::util::cold::{ColdCollect, ColdSort};
 use nexus_kernel::util::progress;
 use nexus_kernel::{Clock, FileId, SystemClock, Timestamp};
+use nexus_services::api::Level;
 use nexus_services::{Caller, is_temporary_branch};
 
 use super::places::{Places, directory, selector};
@@ -67,6 +68,10 @@ pub fn handle(
             let mut snapshots = manager.list(false)?;
             let mut places = Places::new(served);
             snapshots.retain(|one| one.name.starts_with(&prefix) && shows(Some(&one.place)));
+            if caller.level < Level::Operator {
+                let tenure = own::Tenure::of(&served.volume, caller)?;
+                snapshots.retain(|one| tenure.includes(one.created));
+            }
             Ok(SnapshotReply::Snapshots(snapshots.into_iter().map(|one| snapshot_status(&mut places, one)).collect()))
         }
         SnapshotRequest::Remove { snapshots, force } => remove(served, &snapshots, force),

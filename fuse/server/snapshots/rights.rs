@@ -3,7 +3,7 @@
 use nexus::snapshots::Place;
 use nexus_control::{FileRef, NameRef, SnapshotRequest, denial};
 use nexus_errors::{CodedResult, error};
-use nexus_kernel::FileId;
+use nexus_kernel::{FileId, Timestamp};
 use nexus_services::api::Action;
 
 use super::places::{Places, directory, selector};
@@ -16,8 +16,8 @@ pub type Require<'a> = dyn Fn(FileId, Action) -> CodedResult<()> + 'a;
 pub struct BranchRights<'a> {
     /// Whether it may do so with those of others, as far as its rights on their directories go.
     pub is_operator: bool,
-    /// Whether the creator with this lineage is the caller, or is or was one of its agents.
-    pub is_own: &'a dyn Fn(&[String]) -> bool,
+    /// Whether the creator with this lineage was, at that time, the caller or one of its agents.
+    pub is_own: &'a dyn Fn(&[String], Timestamp) -> bool,
 }
 
 /// Fails unless the caller has the rights on all directories that a request is about. A snapshot or branch that is
@@ -39,7 +39,11 @@ pub fn check_rights(
             )),
         }
     };
-    let is_own = |name: &str| (branches.is_own)(&Places::new(served).notes(name).lineage);
+    let is_own = |name: &str| {
+        let all = served.volume.snapshots().branches().unwrap_or_default();
+        let branch = all.iter().find(|branch| branch.name == name);
+        branch.is_some_and(|branch| (branches.is_own)(&Places::new(served).notes(name).lineage, branch.created))
+    };
     let on_branch = |name: &String, action| {
         on_name(&NameRef { name: name.clone(), dir: None }, action)?;
         match branches.is_operator || is_own(name) {

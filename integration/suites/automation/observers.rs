@@ -224,6 +224,8 @@ fn failures(lab: &Lab) -> Check {
     let metrics = volume.command(["metrics"]).arg(&volume.root.0).ok()?;
     let is_counted = |line: &str| line.starts_with("nexus_hook_dropped_events_total") && line.ends_with(" 1");
     ensure!(metrics.lines().any(is_counted), "{metrics}");
+    let status = volume.command(["status", "--json"]).arg(&volume.root.0).run()?;
+    ensure!(status.out.contains("hook_events_dropped"), "status does not show the dropped event: {status:?}");
     volume.finish()
 }
 

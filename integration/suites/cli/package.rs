@@ -33,6 +33,12 @@ const PRELUDE: &str = r#"
         grep "^ExecStart=$program mount " "$unit"
         grep "^ExecReload=$program restart " "$unit"
         if command -v systemd-analyze; then systemd-analyze verify --man=no "$unit"; fi
+        # The server guide's addition to the unit, as it is written.
+        mkdir -p units/nexus@default.service.d
+        cp "$unit" units/
+        sed -n '/^\[Service\]$/,/^```$/{/```/!p}' "$SCRIPTS/../docs/guide/server.md" > units/nexus@default.service.d/override.conf
+        grep -e '^ExecStart=.* --serve ' units/nexus@default.service.d/override.conf
+        if command -v systemd-analyze; then SYSTEMD_UNIT_PATH=$PWD/units: systemd-analyze verify --man=no nexus@default.service; fi
 
         rm -rf volume
         mount -t fuse.nexus "$PWD/volume" m

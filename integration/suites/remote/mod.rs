@@ -3,6 +3,7 @@
 mod distros;
 pub mod faults;
 mod files;
+mod lapses;
 mod mcp;
 mod mounting;
 mod serving;
@@ -13,8 +14,17 @@ use nexus_harness::lab::Lab;
 
 /// The cases of this suite.
 pub fn cases(lab: &Lab) -> Vec<Case> {
-    [distros::cases, faults::cases, files::cases, mcp::cases, mounting::cases, serving::cases, workspaces::cases]
-        .iter()
-        .flat_map(|cases| cases(lab))
-        .collect()
+    [
+        distros::cases,
+        faults::cases,
+        files::cases,
+        lapses::cases,
+        mcp::cases,
+        mounting::cases,
+        serving::cases,
+        workspaces::cases,
+    ]
+    .iter()
+    .flat_map(|cases| cases(lab))
+    .collect()
 }

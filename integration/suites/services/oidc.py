@@ -105,6 +105,23 @@ earlier = token(iat=now - 20, realm={"roles": ["cn=eng,dc=corp", "ops", "manual"
 assert groups_after(earlier) == ["eng", "manual"]
 assert groups_after(token(iat=now - 10, realm={"roles": "oncall"})) == ["manual", "ops"]
 assert groups_after(earlier) == ["manual", "ops"]
+
+# What takes access away says where the provider will undo that.
+succeeds("grant", "group:ops", "viewer", mount)
+succeeds("grant", "dana", "viewer", mount)
+assert "through group:ops, whose members corp decides" in command("revoke", "dana", mount).stderr
+assert "this will not last: corp decides" in command("group", "remove", "ops", "dana").stderr
+assert groups_after(token(iat=now - 10, realm={"roles": "oncall"})) == ["manual", "ops"]
+own_id = json.loads(succeeds("token", "create", "dana", "--json"))["token"]["id"]
+assert "dana can still log in through corp" in command("token", "revoke", own_id).stderr
+assert groups_after(token(iat=now - 9)) == ["manual"]
+assert 'user:dana has left the mapped groups, because the last token of corp lacks the claim "realm.roles"' in succeeds(
+    "status"
+)
+assert groups_after(token(iat=now - 8, realm={"roles": "oncall"})) == ["manual", "ops"]
+assert "realm.roles" not in succeeds("status")
+assert "corp still maps its users to ops" in command("group", "rm", "ops").stderr
+
 succeeds("oidc", "groups", "corp", "--clear")
 assert groups_after(earlier) == ["manual"]
 succeeds("group", "add", "eng", "group:manual")
@@ -117,6 +134,17 @@ server.shutdown()
 server.server_close()
 succeeds("whoami", NEXUS_TOKEN=good)
 
-succeeds("oidc", "rm", "corp")
+succeeds("token", "create", "dana")
+assert "of user:dana does not depend on corp" in command("oidc", "rm", "corp").stderr
 is_refused(good, "issuer")
+
+# Last, because the reasons of further refusals are withheld.
+server = HTTPServer(("127.0.0.1", 0), Provider)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+keys_url = f"http://127.0.0.1:{server.server_port}/keys"
+succeeds("oidc", "add", "corp", "--issuer", issuer, "--audience", "nexus", "--jwks-url", keys_url)
+succeeds("user", "set", "dana", "--oidc", "corp:1234")
+for malformed in str(now + 600), 1e30, [now]:
+    assert command("whoami", NEXUS_TOKEN=token(nbf=malformed)).returncode == 1, malformed
+succeeds("whoami", NEXUS_TOKEN=token(nbf=now - 0.5))
 assert good.rpartition(".")[2] not in succeeds("log")

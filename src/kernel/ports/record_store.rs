@@ -59,6 +59,10 @@ pub trait RecordStore: Send + Sync {
     fn warnings(&self) -> Vec<String> {
         Vec::new()
     }
+    /// Gives the space of deleted rows back to the disk, if there is enough to be worth it. A server does that by itself.
+    fn shrink(&self) -> Result<()> {
+        Ok(())
+    }
     /// Keeps tables that are created from now on apart from those that the database has, if it can.
     fn use_own_schema(&self) -> Result<()> {
         Err(crate::Error::NotSupported)

@@ -22,5 +22,7 @@ pub mod text;
 #[doc(hidden)]
 pub mod verified_read;
 #[doc(hidden)]
+pub mod waiting;
+#[doc(hidden)]
 pub mod work;
 pub mod worker;

@@ -13,6 +13,7 @@ use hyper_util::rt::TokioIo;
 use nexus_errors::{CodedError, ErrorCode};
 use nexus_kernel::util::text::printable;
 use pb::file_system_client::FileSystemClient;
+use rustls::CertificateError::{Expired, ExpiredContext};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -22,8 +23,9 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use super::warnings::report_warning;
 use crate::tls;
-use crate::wire::{FRAME_BYTES, KEEPALIVE, MAX_REPLY_BYTES, WINDOW_BYTES, pb};
+use crate::wire::{FRAME_BYTES, KEEPALIVE, MAX_REPLY_BYTES, WARNING_HEADER, WINDOW_BYTES, pb};
 
 /// How long connecting to one address may take, with the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -250,6 +252,9 @@ impl Dialer {
             Some(rustls::Error::InvalidCertificate(_)) if tls::is_pinned(token) => {
                 "it is not the one that the token pins. Is the token cut off, or for another server?".to_owned()
             }
+            Some(rustls::Error::InvalidCertificate(Expired | ExpiredContext { .. })) => {
+                "it has expired, by this machine's clock. The server's admin must renew it".to_owned()
+            }
             Some(cause @ rustls::Error::InvalidCertificate(_)) => {
                 format!("{cause}. The token has no pin: check that it is complete, or name the certificate's authority")
             }
@@ -295,7 +300,11 @@ pub fn control(
         let late = |_| ConnectError::unreachable(&name, format!("no reply within {} seconds", timeout.as_secs()));
         let failed = |status| ConnectError::of_status(&name, &status);
         let call = client.control(dialer.request(pb::ControlLine { json: Bytes::copy_from_slice(request) }));
-        let mut lines = tokio::time::timeout(timeout, call).await.map_err(late)?.map_err(failed)?.into_inner();
+        let response = tokio::time::timeout(timeout, call).await.map_err(late)?.map_err(failed)?;
+        if let Some(warning) = response.metadata().get(WARNING_HEADER).and_then(|value| value.to_str().ok()) {
+            report_warning(warning);
+        }
+        let mut lines = response.into_inner();
         while let Some(line) = tokio::time::timeout(timeout, lines.message()).await.map_err(late)?.map_err(failed)? {
             if on_line(&line.json).is_break() {
                 break;

@@ -22,6 +22,7 @@ mod prefetch;
 mod processes;
 mod saved;
 mod state;
+pub(crate) mod warnings;
 mod writes;
 
 use std::collections::HashMap;

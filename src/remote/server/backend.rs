@@ -62,6 +62,12 @@ pub trait Login: Send + Sync {
         None
     }
 
+    /// What the client should know of its token. It is called often, so it must be cheap.
+    #[doc(hidden)]
+    fn warning(&self) -> Option<String> {
+        None
+    }
+
     /// The branch that the token is limited to, if any. A session goes on only with a token for the same one.
     fn branch(&self) -> Option<u64> {
         None

@@ -187,6 +187,9 @@ impl Files {
             *self.warning.get_mut() = observer.warning();
             self.observer = Some(observer);
         }
+        if self.warning.get_mut().is_none() {
+            *self.warning.get_mut() = login.warning();
+        }
         self
     }
 
@@ -194,9 +197,9 @@ impl Files {
         self.warning.lock().clone().unwrap_or_default()
     }
 
-    /// Tells the client if its warning has changed.
-    pub fn update_warning(&self) {
-        let current = self.observer.as_ref().and_then(|observer| observer.warning());
+    /// Tells the client if its warning has changed. One about its branch comes before one about its token.
+    pub fn update_warning(&self, login: &dyn Login) {
+        let current = self.observer.as_ref().and_then(|observer| observer.warning()).or_else(|| login.warning());
         let previous = std::mem::replace(&mut *self.warning.lock(), current.clone());
         if previous != current {
             self.outbox.lock().amend(|message| message.warning = Some(current.unwrap_or_default()));

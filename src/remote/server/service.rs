@@ -47,6 +47,7 @@ impl pb::file_system_server::FileSystem for Connection {
         let (commands, principal) = (&self.server.commands, login.principal());
         let refusal = || Status::resource_exhausted(commands.explain(principal, "commands"));
         let quota = commands.take(principal).ok_or_else(refusal)?;
+        let warning = login.warning();
         let ((sender, receiver), activity) = (mpsc::channel(1), self.activity.clone());
         tokio::task::spawn_blocking(move || {
             let mut send = |line: &[u8]| {
@@ -60,7 +61,11 @@ impl pb::file_system_server::FileSystem for Connection {
             drop(nexus_kernel::block_on(sender.reserve()));
             drop((quota, activity));
         });
-        Ok(Response::new(ReceiverStream::new(receiver)))
+        let mut response = Response::new(ReceiverStream::new(receiver));
+        if let Some(value) = warning.and_then(|warning| warning.parse().ok()) {
+            response.metadata_mut().insert(wire::WARNING_HEADER, value);
+        }
+        Ok(response)
     }
 }
 

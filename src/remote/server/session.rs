@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nexus_kernel::fs::LockTicket;
+use nexus_kernel::util::waiting::{self, Wait};
 use nexus_kernel::{Error, FileId, ZoneIndex};
 use parking_lot::Mutex;
 use prost::Message;
@@ -273,7 +274,7 @@ impl ClientSession {
         }
         if let Some(files) = self.files() {
             files.release_removed();
-            files.update_warning();
+            files.update_warning(&*self.login());
         }
         None
     }
@@ -369,9 +370,32 @@ impl ClientSession {
         let running = state.running.entry(zone).or_default();
         if *running < if self.is_serial { 1 } else { MAX_RUNNING } && !is_blocked {
             *running += 1;
-            Handle::current().spawn_blocking(move || this.work(zone));
+            Handle::current().spawn_blocking(move || this.serve(zone));
         }
         Ok(())
+    }
+
+    /// Runs the requests of a zone on this thread. While one waits for a guard, another thread takes its place, so that a
+    /// guard which hangs holds up only the requests that it is asked about.
+    fn serve(self: Arc<Self>, zone: ZoneIndex) {
+        if self.is_serial {
+            return self.work(zone);
+        }
+        let this = self.clone();
+        let on_wait = move |wait| {
+            let mut state = this.state.lock();
+            let has_queued = state.queue.iter().any(|job| job.zone == zone);
+            let running = state.running.entry(zone).or_default();
+            match wait {
+                Wait::Ended => *running += 1,
+                Wait::Began if has_queued && *running <= MAX_RUNNING => {
+                    let substitute = this.clone();
+                    Handle::current().spawn_blocking(move || substitute.serve(zone));
+                }
+                Wait::Began => *running -= 1,
+            }
+        };
+        waiting::observe(on_wait, || self.work(zone));
     }
 
     /// Runs the queued requests of a zone until none can start.
@@ -407,7 +431,7 @@ impl ClientSession {
             {
                 let error = match refusal {
                     Refusal::Denied(_) => {
-                        files.update_warning();
+                        files.update_warning(&*self.login());
                         Error::AccessDenied
                     }
                     Refusal::Unavailable(reason) => Error::Unavailable(reason),

@@ -7,6 +7,7 @@ mod runs;
 mod scope;
 pub mod store;
 mod survey;
+pub mod tenures;
 mod undo;
 pub mod undo_summary;
 
@@ -14,12 +15,11 @@ use std::sync::Arc;
 
 use nexus_kernel::FileId;
 use nexus_kernel::util::cold::ColdSort;
-use sea_query::ExprTrait;
 
 use crate::api::AgentInfo;
 use crate::auth::{Auth, users};
 use crate::clock::WallClock;
-use crate::db::{Db, Revision, Sql, column};
+use crate::db::{Db, Revision, Sql};
 use crate::error::{Result, invalid, refused};
 use crate::event_log::ChangeHistory;
 use crate::host::Host;
@@ -112,7 +112,7 @@ impl AgentRegistry for Agents {
         self.revision.change(|sql| {
             let agent = store::require(sql, name)?;
             store::remove_dependents(sql, &agent.principal())?;
-            sql.delete("agents", column("name").eq(agent.name)).map(drop)
+            store::remove(sql, &agent)
         })
     }
 

@@ -4,6 +4,8 @@ use sea_query::{Expr, ExprTrait, Query};
 use serde::{Deserialize, Serialize};
 
 use super::scope::Limits;
+use super::tenures;
+use crate::auth::{derived_tokens, tokens};
 use crate::clock::WallClock;
 use crate::db::{Fields, Sql, column, select, to_json};
 use crate::error::{Error, Result, refused};
@@ -118,11 +120,15 @@ pub fn generations(chain: &[Agent]) -> u64 {
     chain.iter().map(|agent| agent.record.generation).sum()
 }
 
+pub(super) fn owned_by(sql: &mut Sql<'_>, owner: &str) -> Result<Vec<Agent>> {
+    matching(sql, Some(column("owner").eq(owner)))
+}
+
 /// Returns a principal, followed by its agents and all their sub-agents.
 pub fn family(sql: &mut Sql<'_>, principal: &Principal) -> Result<Vec<Principal>> {
     let (mut found, mut next) = (vec![principal.clone()], 0);
     while let Some(owner) = found.get(next) {
-        let owned = matching(sql, Some(column("owner").eq(owner.to_string())))?;
+        let owned = owned_by(sql, &owner.to_string())?;
         found.extend(owned.iter().map(Agent::principal).filter(|agent| agent != principal));
         next += 1;
     }
@@ -139,12 +145,23 @@ pub fn set_heartbeat(sql: &mut Sql<'_>, name: &str) -> Result<()> {
     sql.run(Query::update().table("agents").value("heartbeat", now_sec).and_where(column("name").eq(name))).map(drop)
 }
 
-/// Removes a principal's tokens, and its agents with theirs.
+/// Removes a principal's tokens, and its agents with theirs. The tokens that were made with any of those end too.
 pub fn remove_dependents(sql: &mut Sql<'_>, principal: &Principal) -> Result<()> {
-    family(sql, principal)?.iter().map(Principal::to_string).try_for_each(|member| {
-        sql.delete("tokens", column("principal").eq(&member))?;
-        sql.delete("agents", column("owner").eq(member)).map(drop)
-    })
+    for member in family(sql, principal)? {
+        let own = tokens::ids_of(sql, &member)?;
+        let derived = derived_tokens::of(sql, &own)?;
+        tokens::revoke(sql, &derived)?;
+        sql.delete("tokens", column("principal").eq(member.to_string()))?;
+        for agent in owned_by(sql, &member.to_string())? {
+            remove(sql, &agent)?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn remove(sql: &mut Sql<'_>, agent: &Agent) -> Result<()> {
+    tenures::end(sql, agent)?;
+    sql.delete("agents", column("name").eq(&agent.name)).map(drop)
 }
 
 /// Makes the agents' limits follow files that have got new keys.

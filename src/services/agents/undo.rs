@@ -15,7 +15,7 @@ use crate::error::{Error, Result, refused};
 use crate::event_log::{self, LoggedRun};
 use crate::host::{MountMap, RunUndoRequest, RunUndone, join};
 use crate::principal::{Principal, checked_name};
-use crate::rebac::tuples;
+use crate::rebac::restored;
 use crate::steps::{Revert, TextChange};
 use crate::tree::FileKey;
 use crate::undo_types::{LoggedChange, Party, UndoAction, UndoChange};
@@ -343,9 +343,7 @@ impl Undo<'_> {
     fn move_grants(&mut self, checkpoint: &Checkpoint, successors: &[(Ino, Ino)]) {
         let key = |ino: Ino| FileKey { ino: ino.0, ..checkpoint.dir };
         let keys: HashMap<_, _> = successors.iter().map(|(old, new)| (key(*old), key(*new))).collect();
-        let follow = |sql: &mut Sql<'_>| {
-            tuples::move_files(sql, &keys).and_then(|()| store::move_anchors(sql, &|key| keys.get(key).copied()))
-        };
+        let follow = |sql: &mut Sql<'_>| restored::succeed(sql, &keys);
         if !keys.is_empty()
             && let Err(error) = self.agents.revision.change(follow)
         {

@@ -18,6 +18,8 @@ pub enum HookRequest {
     List,
     /// Returns [`HookResponse::Done`].
     Remove { name: String },
+    /// Makes a hook the caller's, who must be an admin. Returns [`HookResponse::Done`].
+    Adopt { name: String },
     /// Runs one hook on a made-up event, and returns [`HookResponse::Tested`].
     Test { name: String, event: Box<TestEvent> },
 }
@@ -28,6 +30,7 @@ impl HookRequest {
         match self {
             // The daemon connects to an address of the caller's choice.
             HookRequest::Add { spec } if matches!(spec.handler, HandlerSpec::Webhook { .. }) => Level::Admin,
+            HookRequest::Adopt { .. } => Level::Admin,
             _ => Level::Operator,
         }
     }
@@ -45,6 +48,7 @@ impl HookRequest {
             }
             HookRequest::List => ("hook ls".to_owned(), false),
             HookRequest::Remove { name } => (format!("hook rm {name:?}"), true),
+            HookRequest::Adopt { name } => (format!("hook adopt {name:?}"), true),
             HookRequest::Test { name, .. } => (format!("hook test {name:?}"), true),
         }
     }

@@ -28,4 +28,5 @@ pub enum Occasion {
     Join,
     Grant,
     Revoke,
+    Guard,
 }

@@ -9,6 +9,7 @@ pub mod jobs;
 mod members;
 mod replies;
 mod requests;
+mod review;
 pub mod search;
 mod secrets;
 pub mod skills;
@@ -29,6 +30,8 @@ pub use replies::{
     TokenInfo, UndoInfo, UndoLine, UserInfo, Verdict, Verification,
 };
 pub use requests::Request;
+#[doc(hidden)]
+pub use review::{ItemState, Review, ReviewItem, ReviewQuery};
 #[doc(hidden)]
 pub use secrets::{AllowedPush, SecretRules};
 pub use tasks::{Blob, Bundle, BundleFile, CommandSpec, Exit, HostUser, Launch, RightsSpec, SkillRef};

@@ -37,6 +37,8 @@ pub enum Response {
     LogSettings(LogSettings),
     /// The window in seconds, or 0 if each open is recorded.
     FoldReads(u64),
+    /// The limit in seconds, or 0 if there is none.
+    TokenLimit(u64),
     Hooks(Box<super::hooks::HookResponse>),
     Jobs(Box<super::jobs::JobResponse>),
     Triggers(Box<super::triggers::TriggerResponse>),

@@ -48,8 +48,11 @@ pub enum Request {
     CreateBranchToken { principal: String, ttl_sec: u64, label: String, branch: String },
     /// Returns [`Response::Tokens`]: below admin, those of the caller and its agents.
     ListTokens { principal: Option<String> },
-    /// Revokes one of those.
+    /// Revokes one of those, and the tokens of agents that were made with it.
     RevokeToken { id: String },
+    /// Sets, if given, the longest lifetime of the tokens that callers below admin make for their agents. 0 stands for no
+    /// limit. Returns [`Response::TokenLimit`].
+    LimitTokens { max_ttl_sec: Option<u64> },
     /// Adds or replaces a provider.
     AddProvider { provider: OidcProvider },
     /// Removes a provider, and its link to users.
@@ -137,6 +140,9 @@ pub enum Request {
     /// Returns JSON in a [`Response::Text`].
     #[doc(hidden)]
     ZoneMembers { query: Box<super::MemberQuery> },
+    /// Returns JSON in a [`Response::Text`].
+    #[doc(hidden)]
+    Review { query: Box<super::ReviewQuery> },
 }
 
 impl Request {
@@ -148,7 +154,7 @@ impl Request {
             Grant { .. } | Revoke { .. } | ListGrants { .. } | Why { .. } | ReadLog { .. } | LogEnd => Level::Agent,
             AddAgent { .. } | ListAgents { .. } | SetSuspended { .. } | RemoveAgent { .. } => Level::Agent,
             Heartbeat { .. } | CheckRules { .. } | CreateBranchToken { .. } => Level::Agent,
-            ZoneMembers { .. } => Level::Agent,
+            ZoneMembers { .. } | Review { .. } => Level::Agent,
             Hooks { ask } => ask.level(),
             Jobs { ask } => ask.level(),
             Triggers { ask } => ask.level(),
@@ -159,7 +165,7 @@ impl Request {
             // Whoever mounts a run's view chooses the user ids that its requests carry.
             StartRun { .. } | RunWarnings { .. } | EndRun { .. } => Level::Admin,
             Load { .. } | Unload { .. } | Call { .. } | VerifyLog => Level::Admin,
-            ConfigureLog { .. } | FoldReads { .. } => Level::Admin,
+            ConfigureLog { .. } | FoldReads { .. } | LimitTokens { .. } => Level::Admin,
             AddUser { .. } | ChangeUser { .. } | RemoveUser { .. } => Level::Admin,
             AddMembers { .. } | RemoveMembers { .. } | RemoveGroup { .. } => Level::Admin,
             AddProvider { .. } | RemoveProvider { .. } | ListProviders | MapGroups { .. } => Level::Admin,

@@ -145,4 +145,8 @@ pub struct LogFilter {
     pub ops: Vec<String>,
     /// Not before this time, in seconds since 1970.
     pub since_sec: Option<i64>,
+    /// Adds the events of a user's agents, also of removed ones. For a path, adds the moves of the directories above it,
+    /// and for an admin the grants that concern it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub related: bool,
 }

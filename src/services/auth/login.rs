@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::{Auth, Credential};
+use super::{Auth, Credential, expiry};
+use crate::api::{ItemState, TokenInfo};
 use crate::error::{Error, Result};
 use crate::principal::{Caller, Principal};
 
@@ -34,6 +35,14 @@ struct Verdict {
     revision: u64,
     until: Instant,
     expires: Option<i64>,
+    token: Option<TokenInfo>,
+}
+
+/// Who a client is, and for how long.
+struct Identified {
+    caller: Caller,
+    expires: Option<i64>,
+    token: Option<TokenInfo>,
 }
 
 impl Login {
@@ -73,13 +82,21 @@ impl Login {
         if let Some(verdict) = last.as_ref().filter(holds) {
             return Ok((verdict.caller.clone()?, revision));
         }
-        let (caller, expires) = match self.identify() {
-            Ok((caller, expires)) => (Ok(caller), expires),
-            Err(denial @ Error::Denied(_)) => (Err(denial), None),
+        let (caller, expires, token) = match self.identify() {
+            Ok(Identified { caller, expires, token }) => (Ok(caller), expires, token),
+            Err(denial @ Error::Denied(_)) => (Err(denial), None, None),
             Err(error) => return Err(error),
         };
-        *last = Some(Verdict { caller: caller.clone(), revision, until: Instant::now() + RECHECK_INTERVAL, expires });
+        let until = Instant::now() + RECHECK_INTERVAL;
+        *last = Some(Verdict { caller: caller.clone(), revision, until, expires, token });
         Ok((caller?, revision))
+    }
+
+    /// Says so if the client's token is about to expire. It asks no store.
+    #[doc(hidden)]
+    pub fn warning(&self) -> Option<String> {
+        let item = expiry::review(self.last.lock().as_ref()?.token.as_ref()?, self.auth.db.clock().now_sec());
+        (item.state == ItemState::Expiring).then(|| format!("{}: ask for a new one", item.message))
     }
 
     /// The id of the branch that the client's token is limited to, if any.
@@ -87,22 +104,27 @@ impl Login {
         if let Proof::Token(token) = &self.proof { super::tokens::branch_of(token) } else { None }
     }
 
-    fn identify(&self) -> Result<(Caller, Option<i64>)> {
-        let (caller, expires) = match &self.proof {
-            Proof::Owner => (Caller::OWNER, None),
-            Proof::Token(token) => self.auth.identify(Credential::Token(token))?,
-            Proof::Uid(uid) => self.auth.identify(Credential::Uid(*uid))?,
+    fn identify(&self) -> Result<Identified> {
+        let admission = match &self.proof {
+            Proof::Owner => None,
+            Proof::Token(token) => Some(self.auth.identify(Credential::Token(token))?),
+            Proof::Uid(uid) => Some(self.auth.identify(Credential::Uid(*uid))?),
         };
-        match &self.acts_as {
-            Some(other) if *other != caller.identity()? => match caller.is_admin() {
-                true => match self.auth.admit(other, None) {
-                    // It has been removed.
-                    Err(Error::Refused(problem)) => Err(Error::Denied(problem.to_string())),
-                    found => Ok((found?.caller(), expires)),
-                },
-                false => Err(Error::Denied("only an admin may act as another principal".into())),
-            },
-            _ => Ok((caller, expires)),
+        let own = match admission {
+            Some(found) => Identified { caller: found.caller(), expires: found.expires_sec, token: found.token },
+            None => Identified { caller: Caller::OWNER, expires: None, token: None },
+        };
+        let Some(other) = &self.acts_as else { return Ok(own) };
+        if *other == own.caller.identity()? {
+            return Ok(own);
+        }
+        if !own.caller.is_admin() {
+            return Err(Error::Denied("only an admin may act as another principal".into()));
+        }
+        match self.auth.admit(other, None) {
+            // It has been removed.
+            Err(Error::Refused(problem)) => Err(Error::Denied(problem.to_string())),
+            found => Ok(Identified { caller: found?.caller(), ..own }),
         }
     }
 }

@@ -1,5 +1,7 @@
 //! [`Auth`]: users, groups, and the credentials that identify a caller.
 
+pub mod derived_tokens;
+pub mod expiry;
 mod groups;
 mod limiter;
 mod login;
@@ -7,7 +9,7 @@ mod oidc;
 pub mod oidc_groups;
 mod oidc_keys;
 mod server_key;
-mod tokens;
+pub mod tokens;
 pub mod users;
 
 use std::fmt;
@@ -18,7 +20,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::agents::store as agents;
-use crate::api::Level;
+use crate::api::{ItemState, Level, ReviewItem, TokenInfo};
 use crate::db::shared_cache::{Key, SharedCache, Slot};
 use crate::db::{Db, Revision};
 use crate::error::{Error, Result};
@@ -56,6 +58,9 @@ struct Admission {
     level: Level,
     /// When its token, or an agent of its chain, is the first to expire.
     expires_sec: Option<i64>,
+    /// The API token that it has presented.
+    #[serde(default)]
+    token: Option<TokenInfo>,
 }
 
 impl Admission {
@@ -73,6 +78,7 @@ pub struct Auth {
     limiter: limiter::Limiter,
     keys: oidc_keys::KeyCache,
     failures: AtomicU64,
+    pub uses: expiry::TokenUses,
 }
 
 impl Auth {
@@ -87,6 +93,7 @@ impl Auth {
             limiter: Default::default(),
             keys: Default::default(),
             failures: AtomicU64::new(0),
+            uses: Default::default(),
         }
     }
 
@@ -98,7 +105,7 @@ impl Auth {
     /// is not locked out: a gateway such as the MCP server presents the tokens of many clients.
     pub fn authenticate(&self, credential: Credential<'_>, source: &str) -> Result<Caller> {
         let branch = if let Credential::Token(token) = credential { tokens::branch_of(token) } else { None };
-        self.identify(credential).and_then(|(caller, _)| refuse_branch_token(branch).map(|()| caller)).map_err(
+        self.identify(credential).and_then(|admitted| refuse_branch_token(branch).map(|()| admitted.caller())).map_err(
             |error| {
                 let wait = self.limiter.wait(source).filter(|_| matches!(error, Error::Denied(_)));
                 self.note_failure(&error, source);
@@ -120,33 +127,66 @@ impl Auth {
         }
     }
 
-    /// Returns whom a credential stands for, and when it expires if it is an API token.
-    fn identify(&self, credential: Credential<'_>) -> Result<(Caller, Option<i64>)> {
+    /// Returns whom a credential stands for.
+    fn identify(&self, credential: Credential<'_>) -> Result<Admission> {
         let mut sql = self.db.read()?;
-        let admission = match credential {
+        Ok(match credential {
             Credential::Token(token) if token.starts_with(tokens::PREFIX) => self.admit_token(token)?,
             Credential::Token(token) => self.admit(&Principal::User(self.verify_bearer(token)?), None)?,
             Credential::Uid(uid) => {
                 let unknown = || Error::Denied(format!("no user has uid {uid}: set NEXUS_TOKEN, or ask an admin"));
                 self.admit(&Principal::User(users::with_uid(&mut sql, uid)?.ok_or_else(unknown)?.info.name), None)?
             }
-        };
-        Ok((admission.caller(), admission.expires_sec))
+        })
     }
 
     /// Verifies an API token. No other credential is cached, and no refusal.
     fn admit_token(&self, token: &str) -> Result<Admission> {
         let slot = self.cache.slot(&Key::Login { token });
-        if let Some(admission) = slot.as_ref().and_then(Slot::get) {
+        let now_sec = self.db.clock().now_sec();
+        if let Some(admission) = slot.as_ref().and_then(Slot::get::<Admission>) {
+            if let Some(info) = &admission.token {
+                self.uses.note(info, now_sec);
+            }
             return Ok(admission);
         }
-        let (principal, generation, expires_sec) = tokens::verify(&mut self.db.read()?, token)?;
-        let mut admission = self.admit(&principal, Some(generation))?;
-        admission.expires_sec = Some(admission.expires_sec.unwrap_or(i64::MAX).min(expires_sec));
+        let stored = tokens::verify(&mut self.db.read()?, token)?;
+        self.uses.note(&stored.info, now_sec);
+        let admission = self.admit_stored(&stored)?;
         if let Some(slot) = slot {
             slot.put(&admission, admission.expires_sec);
         }
         Ok(admission)
+    }
+
+    fn admit_stored(&self, stored: &tokens::StoredToken) -> Result<Admission> {
+        let TokenInfo { id, principal, expires, .. } = &stored.info;
+        let age_sec = self.db.clock().now_sec() - expires;
+        if age_sec >= 0 {
+            return Err(Error::Denied(format!("token {id} expired {age_sec} s ago: create a new one")));
+        }
+        let admission = self.admit(&Principal::parse(principal)?, Some(stored.generation))?;
+        let expires_sec = admission.expires_sec.unwrap_or(i64::MAX).min(*expires);
+        Ok(Admission { expires_sec: Some(expires_sec), token: Some(stored.info.clone()), ..admission })
+    }
+
+    /// The state of a token. It has lapsed exactly if a login with it would be refused.
+    pub fn review_token(&self, stored: &tokens::StoredToken) -> Result<ReviewItem> {
+        let item = expiry::review(&stored.info, self.db.clock().now_sec());
+        if item.state == ItemState::Lapsed {
+            return Ok(item);
+        }
+        let reason = match self.admit_stored(stored) {
+            Ok(_) => return Ok(item),
+            Err(Error::Denied(reason)) => reason,
+            Err(Error::Refused(problem)) => problem.to_string(),
+            Err(error) => return Err(error),
+        };
+        Ok(ReviewItem {
+            state: ItemState::Lapsed,
+            message: format!("token {} is refused: {reason}", item.name),
+            ..item
+        })
     }
 
     /// Looks up a principal's level. An agent must be active, and of `generation` if that is given.
@@ -168,7 +208,7 @@ impl Auth {
             }
             Principal::Owner => return Err(Error::Denied("the volume's owner has no tokens".into())),
         };
-        Ok(Admission { principal: principal.to_string(), level, expires_sec })
+        Ok(Admission { principal: principal.to_string(), level, expires_sec, token: None })
     }
 }
 

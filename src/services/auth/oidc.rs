@@ -49,13 +49,19 @@ fn claims(
     rules.set_issuer(&[&provider.issuer]);
     rules.set_audience(&[&provider.audience]);
     (rules.leeway, rules.validate_nbf) = (LEEWAY_SEC, true);
-    jsonwebtoken::decode(token, key, &rules).map(|token| token.claims).map_err(|error| match error.kind() {
+    let decoded = jsonwebtoken::decode::<Value>(token, key, &rules).map_err(|error| match error.kind() {
         ErrorKind::ExpiredSignature => "the token has expired",
         ErrorKind::ImmatureSignature => "the token is not valid yet",
         ErrorKind::InvalidAudience => "the token is for another audience",
         ErrorKind::MissingRequiredClaim(_) => "the token lacks one of the claims exp, iss, aud and sub",
         _ => "the token's signature is invalid",
-    })
+    })?;
+    // The library skips a claim that it cannot parse (CVE-2026-25537), and such a token would be valid too early.
+    let is_time = |claim: &Value| claim.as_f64().is_some_and(|sec| (0.0..=i64::MAX as f64).contains(&sec));
+    if decoded.claims.get("nbf").is_some_and(|claim| !is_time(claim)) {
+        return Err("the token's claim nbf is not a time");
+    }
+    Ok(decoded.claims)
 }
 
 impl Auth {

@@ -10,22 +10,31 @@ use serde_json::Value;
 use super::groups::MEMBER;
 use super::users::{self, User};
 use super::{Auth, oidc, require_group};
-use crate::api::GroupMapping;
+use crate::api::{GroupMapping, OidcIdentity};
 use crate::db::migrations::{table, text};
 use crate::db::{Fields, Sql, column, select, to_json};
 use crate::error::{Result, invalid};
 use crate::rebac::tuples;
 
 const TABLE: &str = "provider_groups";
+const MISSING_CLAIM: &str = "groups_claim_missing:";
 
 pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(table(TABLE, [text("provider"), text("record")], &["provider"]).if_not_exists())
 }
 
-fn load(sql: &mut Sql<'_>, provider: &str) -> Result<GroupMapping> {
+pub fn load(sql: &mut Sql<'_>, provider: &str) -> Result<GroupMapping> {
     Ok(sql
         .row(select(TABLE, &["record"]).and_where(column("provider").eq(provider)), Fields::json)?
         .unwrap_or_default())
+}
+
+/// The providers whose mappings name a group.
+pub fn providers_of(sql: &mut Sql<'_>, group: &str) -> Result<Vec<String>> {
+    let parse = |row: &mut Fields| Ok((row.text()?, row.json::<GroupMapping>()?));
+    let mut all = sql.rows(&select(TABLE, &["provider", "record"]), parse)?;
+    all.retain(|(_, mapping)| mapping.groups.values().any(|mapped| mapped == group));
+    Ok(all.into_iter().map(|(provider, _)| provider).collect())
 }
 
 /// Replaces a mapping. The provider's users leave the groups that are no longer in it, since no token would take them out.
@@ -35,6 +44,7 @@ pub(super) fn store(sql: &mut Sql<'_>, provider: &str, mapping: &GroupMapping) -
     for user in users::all(sql)? {
         if user.info.oidc.as_ref().is_some_and(|identity| identity.provider == provider) {
             dropped.iter().try_for_each(|group| set_member(sql, group, &user, false))?;
+            forget_missing_claim(sql, &user)?;
         }
     }
     sql.put(TABLE, &["provider", "record"], 1, vec![vec![provider.into(), to_json(mapping)?.into()]])
@@ -50,9 +60,42 @@ fn set_member(sql: &mut Sql<'_>, group: &str, user: &User, is_member: bool) -> R
     }
 }
 
-/// Returns the values of a claim. A name that the token does not have is tried as a path, such as `realm_access.roles`.
+/// The counter that is set while the last token of a user, which took her out of groups, has lacked their claim.
+fn missing_claim(user: &User) -> String {
+    format!("{MISSING_CLAIM}{}", user.id)
+}
+
+pub(super) fn forget_missing_claim(sql: &mut Sql<'_>, user: &User) -> Result<()> {
+    sql.remove_counter(&missing_claim(user))
+}
+
+/// Returns a warning for each user who has left groups because her tokens lack the claim.
+pub fn missing_claim_warnings(sql: &mut Sql<'_>) -> Result<Vec<String>> {
+    let is_mark = column("name").like(format!("{MISSING_CLAIM}%"));
+    let marks = sql.rows(select("counters", &["name"]).and_where(is_mark), Fields::text)?;
+    let mut warnings = Vec::new();
+    if marks.is_empty() {
+        return Ok(warnings);
+    }
+    for user in users::all(sql)?.iter().filter(|user| marks.contains(&missing_claim(user))) {
+        let Some(OidcIdentity { provider, .. }) = &user.info.oidc else { continue };
+        warnings.push(format!(
+            "user:{} has left the mapped groups, because the last token of {provider} lacks the claim {:?}: have the provider \
+             send it. If that is meant, repeat `nexus-fuse oidc groups {provider} ...` to end this warning",
+            user.info.name,
+            load(sql, provider)?.claim
+        ));
+    }
+    Ok(warnings)
+}
+
+/// A name that the token does not have is tried as a path, such as `realm_access.roles`.
+fn claim<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
+    claims.get(name).or_else(|| name.split('.').try_fold(claims, |value, key| value.get(key)))
+}
+
 fn values<'a>(claims: &'a Value, name: &str) -> Vec<&'a str> {
-    match claims.get(name).or_else(|| name.split('.').try_fold(claims, |value, key| value.get(key))) {
+    match claim(claims, name) {
         Some(Value::Array(values)) => values.iter().filter_map(Value::as_str).collect(),
         other => other.and_then(Value::as_str).into_iter().collect(),
     }
@@ -113,7 +156,14 @@ impl ProviderGroups<'_> {
             }
             sql.set_counter(&counter, issued)?;
             let mapping = load(sql, provider)?;
-            differences(sql, &mapping, user, claims)
+            let changes = differences(sql, &mapping, user, claims)?;
+            if claim(claims, &mapping.claim).is_some() {
+                forget_missing_claim(sql, user)?;
+            } else if !changes.is_empty() {
+                // Providers also leave the claim out for users who have never had a group.
+                sql.set_counter(&missing_claim(user), 1)?;
+            }
+            Ok(changes)
         };
         if differences(&mut self.0.db.read()?, &mapping, user, claims)?.is_empty() {
             return if issued > newest { self.0.db.transact(update).map(drop) } else { Ok(()) };

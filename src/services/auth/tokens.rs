@@ -10,7 +10,7 @@ use ring::digest;
 use ring::rand::{SecureRandom, SystemRandom};
 use sea_query::ExprTrait;
 
-use super::{Auth, users};
+use super::{Auth, derived_tokens, users};
 use crate::agents::store as agents;
 use crate::api::TokenInfo;
 use crate::db::shared_cache::epoch;
@@ -22,6 +22,7 @@ use crate::util::hex;
 pub(super) const PREFIX: &str = "nxs_";
 const COLUMNS: [&str; 7] = ["id", "principal", "label", "created", "expires", "generation", "hash"];
 const MAX_TTL_SEC: u64 = 10 * 366 * 24 * 3600;
+const MAX_DELEGATED_TTL: &str = "tokens_max_delegated_ttl_sec";
 const MAX_LABEL_BYTES: usize = 256;
 const MAX_TOKENS_PER_PRINCIPAL: usize = 1000;
 /// How long an expired or revoked token is kept, so that its holder gets a clear error.
@@ -64,38 +65,86 @@ fn random_hex<const BYTES: usize>() -> Result<String> {
     Ok(hex(&bytes))
 }
 
-/// Returns whom a token stands for, the generation that it was issued to, and when it expires.
-pub(super) fn verify(sql: &mut Sql<'_>, token: &str) -> Result<(Principal, u64, i64)> {
+/// The id in an API token. The token still has to be verified.
+pub fn id_of(token: &str) -> Option<&str> {
+    let id = token.strip_prefix(PREFIX)?.split(['_', '.']).next()?;
+    id.bytes().all(|byte| byte.is_ascii_hexdigit()).then_some(id)
+}
+
+/// A token that has not been revoked. It may have expired.
+pub struct StoredToken {
+    pub info: TokenInfo,
+    /// The generation of its agent that it was issued to.
+    pub generation: u64,
+    hash: Vec<u8>,
+}
+
+fn parse_stored(row: &mut Fields) -> Result<StoredToken> {
+    Ok(StoredToken { info: parse(row)?, generation: row.count()?, hash: row.bytes()? })
+}
+
+pub fn with_id(sql: &mut Sql<'_>, id: &str) -> Result<Option<StoredToken>> {
+    sql.row(select("tokens", &COLUMNS).and_where(column("id").eq(id)), parse_stored)
+}
+
+pub fn all(sql: &mut Sql<'_>) -> Result<Vec<StoredToken>> {
+    sql.rows(&select("tokens", &COLUMNS), parse_stored)
+}
+
+pub fn ids_of(sql: &mut Sql<'_>, principal: &Principal) -> Result<Vec<String>> {
+    sql.rows(select("tokens", &["id"]).and_where(column("principal").eq(principal.to_string())), Fields::text)
+}
+
+/// Returns the record of a token whose secret is right.
+pub(super) fn verify(sql: &mut Sql<'_>, token: &str) -> Result<StoredToken> {
     let unknown = || Error::Denied("the token is unknown: check that it is complete, and meant for this volume".into());
     let token = token.split_once('.').map_or(token, |(token, _pin)| token);
-    let id =
-        token.split('_').nth(1).filter(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit())).ok_or_else(unknown)?;
-    let query = select("tokens", &COLUMNS).and_where(column("id").eq(id)).take();
-    let found = sql.row(&query, |row| Ok((parse(row)?, row.count()?, row.bytes()?)))?;
+    let id = id_of(token).ok_or_else(unknown)?;
     // The time that comparing hashes takes tells nothing about a secret.
-    let Some((info, generation, _)) = found.filter(|(_, _, stored)| *stored == hash(token)) else {
-        let revoked = sql.row(select("revoked_tokens", &["hash"]).and_where(column("id").eq(id)), Fields::bytes)?;
-        return Err(match revoked == Some(hash(token)) {
-            true => Error::Denied(format!("token {id} has been revoked: ask for a new one")),
-            false => unknown(),
-        });
-    };
-    let now_sec = sql.clock().now_sec();
-    if info.expires <= now_sec {
-        return Err(Error::Denied(format!("token {id} expired {} s ago: create a new one", now_sec - info.expires)));
+    if let Some(stored) = with_id(sql, id)?.filter(|stored| stored.hash == hash(token)) {
+        return Ok(stored);
     }
-    Ok((Principal::parse(&info.principal)?, generation, info.expires))
+    let revoked = sql.row(select("revoked_tokens", &["hash"]).and_where(column("id").eq(id)), Fields::bytes)?;
+    if revoked == Some(hash(token)) {
+        return Err(Error::Denied(format!("token {id} has been revoked: ask for a new one")));
+    }
+    Err(unknown())
+}
+
+/// Revokes tokens, and all that were made with them.
+pub fn revoke(sql: &mut Sql<'_>, ids: &[String]) -> Result<()> {
+    let now_sec = sql.clock().now_sec();
+    sql.delete("revoked_tokens", column("revoked").lt(now_sec - KEEP_EXPIRED_SEC))?;
+    for id in ids.iter().chain(&derived_tokens::of(sql, ids)?) {
+        let Some(stored) = with_id(sql, id)? else { continue };
+        let row = vec![id.into(), stored.hash.into(), now_sec.into()];
+        sql.insert("revoked_tokens", &["id", "hash", "revoked"], vec![row])?;
+        sql.delete("tokens", column("id").eq(id))?;
+    }
+    Ok(())
+}
+
+/// The longest lifetime of a token that a caller below admin makes, if there is a limit.
+pub fn max_delegated_ttl_sec(sql: &mut Sql<'_>) -> Result<Option<u64>> {
+    Ok(sql.counter(MAX_DELEGATED_TTL)?.filter(|sec| *sec > 0))
+}
+
+/// What [`Auth::create_token`] makes.
+#[derive(Clone, Copy)]
+pub struct TokenSpec<'a> {
+    pub principal: &'a Principal,
+    pub ttl_sec: u64,
+    pub label: &'a str,
+    /// The id of the only branch that it opens, if any.
+    pub branch: Option<u64>,
+    /// The id of the token that its creator has presented, if any.
+    pub made_with: Option<&'a str>,
 }
 
 impl Auth {
-    /// Returns a new token and its description. It opens only the branch with the id `branch`, if there is one.
-    pub fn create_token(
-        &self,
-        principal: &Principal,
-        ttl_sec: u64,
-        label: &str,
-        branch: Option<u64>,
-    ) -> Result<(String, TokenInfo)> {
+    /// Returns a new token and its description.
+    pub fn create_token(&self, spec: TokenSpec<'_>) -> Result<(String, TokenInfo)> {
+        let TokenSpec { principal, ttl_sec, label, branch, made_with } = spec;
         if !(1..=MAX_TTL_SEC).contains(&ttl_sec) {
             return Err(invalid!("a token's lifetime must be between a second and ten years"));
         }
@@ -115,9 +164,17 @@ impl Auth {
                     return Err(invalid!("the volume's owner has no tokens").hint("add a user with --level admin"));
                 }
             };
-            sql.delete("tokens", column("expires").lt(created - KEEP_EXPIRED_SEC))?;
-            let existing = select("tokens", &["id"]).and_where(column("principal").eq(&info.principal)).take();
-            if sql.rows(&existing, Fields::text)?.len() >= MAX_TOKENS_PER_PRINCIPAL {
+            derived_tokens::prune(sql)?;
+            let is_old = column("expires").lt(created - KEEP_EXPIRED_SEC);
+            sql.delete("tokens", is_old.and(derived_tokens::is_childless()))?;
+            // Users must not be locked out when the admin who admitted them replaces her own token.
+            if let (Principal::Agent(_), Some(parent)) = (principal, made_with) {
+                if with_id(sql, parent)?.is_none() {
+                    return Err(Error::Denied(format!("token {parent} has been revoked")));
+                }
+                derived_tokens::record(sql, &info.id, parent)?;
+            }
+            if ids_of(sql, principal)?.len() >= MAX_TOKENS_PER_PRINCIPAL {
                 return Err(refused!(
                     LimitExceeded,
                     "{principal} has {MAX_TOKENS_PER_PRINCIPAL} tokens, which is the limit"
@@ -141,12 +198,14 @@ impl Auth {
     }
 
     pub fn revoke_token(&self, id: &str) -> Result<()> {
-        self.revision.change(|sql| {
-            sql.delete("revoked_tokens", column("revoked").lt(self.db.clock().now_sec() - KEEP_EXPIRED_SEC))?;
-            let hashes = sql.rows(select("tokens", &["hash"]).and_where(column("id").eq(id)), Fields::bytes)?;
-            let rows = hashes.into_iter().map(|hash| vec![id.into(), hash.into(), self.db.clock().now_sec().into()]);
-            sql.insert("revoked_tokens", &["id", "hash", "revoked"], rows.collect())?;
-            sql.delete("tokens", column("id").eq(id)).map(drop)
-        })
+        self.revision.change(|sql| revoke(sql, &[id.to_owned()]))
+    }
+
+    /// Returns [`max_delegated_ttl_sec`] or 0, after setting it if that is given.
+    pub fn limit_tokens(&self, max_ttl_sec: Option<u64>) -> Result<u64> {
+        if let Some(sec) = max_ttl_sec {
+            self.db.transact(|sql| sql.set_counter(MAX_DELEGATED_TTL, Ord::min(sec, MAX_TTL_SEC)))?;
+        }
+        Ok(max_delegated_ttl_sec(&mut self.db.read()?)?.unwrap_or(0))
     }
 }

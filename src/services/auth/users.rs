@@ -3,12 +3,14 @@
 use nexus_kernel::util::cold::ColdSort;
 use sea_query::{Expr, ExprTrait};
 
-use super::{Auth, oidc};
+use super::{Auth, oidc, oidc_groups};
 use crate::agents::store as agents;
 use crate::api::{Level, OidcIdentity, UserInfo};
 use crate::db::{Fields, Sql, column, select, to_json};
 use crate::error::{Error, Result, invalid, refused};
+use crate::hooks;
 use crate::principal::{Principal, checked_name};
+use crate::tasks::Identity;
 
 const COLUMNS: [&str; 5] = ["name", "level", "uid", "oidc", "id"];
 
@@ -69,6 +71,14 @@ pub(super) fn put(sql: &mut Sql<'_>, User { info, id }: &User) -> Result<()> {
     sql.put("users", &COLUMNS, 1, vec![row])
 }
 
+/// Notes on the hooks of an admin who is about to leave, or to be demoted, that they must not lapse with her rights.
+fn keep_guards(sql: &mut Sql<'_>, user: &User) -> Result<()> {
+    if user.info.level != Level::Admin {
+        return Ok(());
+    }
+    hooks::store::mark_left(sql, &Identity { name: Principal::User(user.info.name.clone()).to_string(), id: user.id })
+}
+
 impl Auth {
     pub fn users(&self) -> Result<Vec<UserInfo>> {
         Ok(all(&mut self.db.read()?)?.into_iter().map(|user| user.info).collect())
@@ -94,7 +104,11 @@ impl Auth {
         oidc: Option<OidcIdentity>,
     ) -> Result<()> {
         self.revision.change(|sql| {
-            let User { info, id } = require(sql, name)?;
+            let user = require(sql, name)?;
+            if level.is_some_and(|level| level < Level::Admin) {
+                keep_guards(sql, &user)?;
+            }
+            let User { info, id } = user;
             let (level, uid, oidc) = (level.unwrap_or(info.level), uid.or(info.uid), oidc.clone().or(info.oidc));
             put(sql, &User { info: UserInfo { name: info.name, level, uid, oidc }, id })
         })
@@ -103,7 +117,10 @@ impl Auth {
     /// Removes a user with all that refers to it, so that a later user of that name starts with nothing.
     pub fn remove_user(&self, name: &str) -> Result<()> {
         self.revision.change(|sql| {
-            let name = require(sql, name)?.info.name;
+            let user = require(sql, name)?;
+            keep_guards(sql, &user)?;
+            oidc_groups::forget_missing_claim(sql, &user)?;
+            let name = user.info.name;
             sql.delete("users", column("name").eq(&name))?;
             let principal = Principal::User(name);
             sql.delete("tuples", column("subject_object").eq(principal.to_string()))?;

@@ -38,6 +38,9 @@ pub(super) fn run(sql: &mut Sql<'_>) -> Result<()> {
     crate::db::shared_cache::epoch::create_tables(sql)?;
     crate::event_log::members::create_tables(sql)?;
     crate::auth::oidc_groups::create_tables(sql)?;
+    crate::auth::derived_tokens::create_tables(sql)?;
+    crate::agents::tenures::create_tables(sql)?;
+    crate::rebac::restored::create_tables(sql)?;
     index_event_times(sql)
 }
 

@@ -61,6 +61,11 @@ impl Db {
         self.migrated.get().map_or_else(Vec::new, |store| store.warnings())
     }
 
+    /// Gives the space of deleted rows back to the disk, if that is worth its cost.
+    pub fn shrink(&self) -> Result<()> {
+        self.store()?.shrink().map_err(Error::Store)
+    }
+
     /// For queries outside a transaction.
     pub fn read(&self) -> Result<Sql<'_>> {
         Ok(Sql::reading(self.store()?, self.clock()))

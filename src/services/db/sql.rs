@@ -114,6 +114,10 @@ impl<'a> Sql<'a> {
         self.put("counters", &["name", "value"], 1, vec![vec![name.into(), value.into()]])
     }
 
+    pub fn remove_counter(&mut self, name: &str) -> Result<()> {
+        self.delete("counters", column("name").eq(name)).map(drop)
+    }
+
     fn insert_rows(
         &mut self,
         table: Name,

@@ -233,7 +233,15 @@ impl AuditLog {
         }
         let age_ns = i64::try_from(settings.retention_sec).unwrap_or(i64::MAX).saturating_mul(1_000_000_000);
         let clock = self.db.clock();
-        while go_on() && self.db.transact(|sql| chain::remove_old(sql, clock.now_ns().saturating_sub(age_ns)))? {}
+        let before_ns = clock.now_ns().saturating_sub(age_ns);
+        let mut has_removed = false;
+        while go_on() && self.db.transact(|sql| chain::remove_old(sql, before_ns))? {
+            has_removed = true;
+        }
+        if has_removed && go_on() {
+            self.db.transact(|sql| crate::agents::tenures::remove_old(sql, before_ns))?;
+            self.db.shrink()?;
+        }
         Ok(())
     }
 

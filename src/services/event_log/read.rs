@@ -8,6 +8,7 @@ use sea_query::ExprTrait;
 
 use super::chain::{self, PAGE, Stored};
 use super::{AuditLog, EventLog};
+use crate::agents::tenures::Tenure;
 use crate::api::{Event, EventPage, RawPath, Verification};
 use crate::db::column;
 use crate::encoding::is_denied_connection;
@@ -32,6 +33,10 @@ type IsVisible<'a> = dyn Fn(&FileKey, &Path) -> bool + 'a;
 /// Which events a reader gets. Empty lists select everything.
 pub struct Selection<'a> {
     pub principals: Vec<String>,
+    /// Further principals, each only for a time.
+    pub agents: Vec<Tenure>,
+    /// Whether the grants and moves that concern `below` count too.
+    pub is_related_wanted: bool,
     pub ops: &'a [String],
     pub since_sec: Option<i64>,
     /// The log counts as ending with this event.
@@ -48,6 +53,20 @@ impl Event {
     pub fn was_offline(&self) -> bool {
         self.detail == super::OFFLINE
     }
+}
+
+/// Whether an event is a grant or a revocation at, above or below `dir`.
+///
+/// Such an event has its request's arguments in its detail, as in `grant path="/mnt/nexus/hr" relation="viewer"`. The path
+/// is as its sender wrote it: below a mount point, or for a server's client from the root.
+fn is_grant_near(event: &Stored, dir: &Path, mounts: &MountMap) -> bool {
+    let is_grant = matches!(&*event.op, "admin" | "denied")
+        && (event.detail.starts_with("grant ") || event.detail.starts_with("revoke "));
+    let Some((_, rest)) = event.detail.split_once(" path=").filter(|_| is_grant) else { return false };
+    let Some(Ok(RawPath(written))) = serde_json::Deserializer::from_str(rest).into_iter().next() else { return false };
+    let on_mount = mounts.of_server.as_deref().unwrap_or(mounts).to_volume(&written);
+    let path = on_mount.unwrap_or(written);
+    path.starts_with(dir) || dir.starts_with(&path)
 }
 
 impl AuditLog {
@@ -106,7 +125,9 @@ impl AuditLog {
         let mut query = Stored::after(start);
         query.and_where(column("seq").lte(last));
         // Whatever else is selected, a gap may hide some of it.
-        for (name, values) in [("principal", &*selection.principals), ("op", selection.ops)] {
+        let mut principals = selection.principals.clone();
+        principals.extend(selection.agents.iter().map(|agent| agent.principal.clone()));
+        for (name, values) in [("principal", &*principals), ("op", selection.ops)] {
             let mut wanted = column(name).is_in(values.iter().cloned()).or(column("op").eq("gap"));
             if name == "op" && values.iter().any(|op| op == "denied") {
                 wanted = wanted.or(is_denied_connection());
@@ -131,10 +152,18 @@ impl AuditLog {
             let [path, target] = [&row.path, &row.target].map(|path| (!path.is_empty()).then(|| place(path)).flatten());
             let mut paths = path.iter().chain(&target);
             let is_selected = match &selection.below {
+                Some(dir) if selection.is_related_wanted => {
+                    let is_move = matches!(&*row.op, "rename" | "exchange");
+                    paths.any(|path| path.starts_with(dir) || is_move && dir.starts_with(path))
+                        || selection.is_visible.is_none() && is_grant_near(&row, dir, mounts)
+                }
                 Some(dir) => paths.any(|path| path.starts_with(dir)),
                 None => selection.is_visible.is_none() || paths.next().is_some(),
             };
-            if !is_selected && row.op != "gap" {
+            let is_of_principal = selection.agents.is_empty()
+                || selection.principals.contains(&row.principal)
+                || selection.agents.iter().any(|agent| agent.covers(&row.principal, row.time_ns));
+            if !(is_selected && is_of_principal) && row.op != "gap" {
                 continue;
             }
             bytes += row.path.len() + row.target.len() + row.detail.len();

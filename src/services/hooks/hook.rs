@@ -27,6 +27,9 @@ pub struct Hook {
     pub timeout: Duration,
     pub handler: Handler,
     pub added_by: Identity,
+    /// Whether its adder has been removed or demoted while an admin.
+    #[serde(default)]
+    pub is_left_by_admin: bool,
     /// The part of the pattern before the first wildcard, as its adder wrote it.
     pub shown_base: RawPath,
     /// The mount point in that path, and the directory that it showed.
@@ -66,7 +69,7 @@ impl Hook {
         format!("hook:{}", self.name)
     }
 
-    pub(super) fn belongs_to(&self, owner: Option<&Identity>) -> bool {
+    pub fn belongs_to(&self, owner: Option<&Identity>) -> bool {
         owner.is_none_or(|owner| *owner == self.added_by)
     }
 }

@@ -42,6 +42,7 @@ impl Hooks {
         let call = || -> Result<Verdict> {
             let is_admin = match self.standing(hook)? {
                 Standing::Lapsed(reason) => return Ok(Err(Veto(format!("the hook is inactive: {reason}")))),
+                Standing::Orphaned(reason) => return Ok(Err(Veto(reason))),
                 standing => standing == Standing::Admin,
             };
             self.calls.fetch_add(1, Ordering::Relaxed);

@@ -97,7 +97,7 @@ fn approve<'a>(hooks: &'a Hooks, merge: &PendingMerge<'_>) -> Result<Approval<'a
     for entry @ Entry { hook, matcher } in table.of(Phase::PreMerge) {
         if matcher.may_match_below(&review.dir)
             && (hook.applies_to(review.principal()) || hook.applies_to(&review.merger))
-            && hooks.standing(hook)?.lapse().is_none()
+            && !hooks.standing(hook)?.is_lapsed()
         {
             candidates.push(entry);
         }
@@ -134,7 +134,7 @@ impl Review<'_> {
         let (event, mut unused) = (self.event(changes), Some(trial));
         for hook in concerned {
             let verdict = match &hook.handler {
-                Handler::Command { rights, .. } => {
+                Handler::Command { rights, .. } if self.hooks.standing(hook)?.is_callable() => {
                     // What one command writes must not reach the next.
                     let trial = unused.take().map_or_else(|| self.rehearse().map(|(trial, _)| trial), Ok)?;
                     let place = self.place(hook, rights, &trial).map_err(Veto::from);

@@ -5,9 +5,9 @@ mod guard;
 mod hook;
 mod invoke;
 mod merges;
-mod observers;
+pub mod observers;
 mod rule;
-mod store;
+pub mod store;
 mod table;
 mod webhook;
 
@@ -25,10 +25,11 @@ use crate::host::MountMap;
 use crate::namespaces::{Namespaces, ViewExtension};
 use crate::parts::Parts;
 use crate::registry::{Context, Metric, Service};
+use crate::review::ZONE_NOT_SHOWN;
 use crate::tasks::Identity;
 use crate::util::Worker;
 
-pub use adder::Standing;
+pub use adder::{Lapse, Standing};
 pub use guard::{Restored, describe};
 pub use hook::{Handler, Hook};
 pub use rule::Rule;
@@ -98,8 +99,11 @@ impl Hooks {
 
     fn describe(&self, hook: &Hook, mounts: &MountMap) -> Result<HookInfo> {
         let inactive = match hook.pattern.matcher(&self.parts.tree)? {
-            None => Some("this node does not show its zone".to_owned()),
-            Some(matcher) => self.find_standing(hook, &matcher.base)?.lapse(),
+            None => Some(ZONE_NOT_SHOWN.to_owned()),
+            Some(matcher) => match self.lapse(hook, &matcher.base)? {
+                Some(Lapse::Stopped(reason)) => Some(reason),
+                Some(Lapse::Blind(_)) | None => None,
+            },
         };
         Ok(HookInfo {
             name: hook.name.clone(),

@@ -58,3 +58,17 @@ pub fn remove(sql: &mut Sql<'_>, hook: &Hook) -> Result<()> {
     sql.delete("hooks", column("name").eq(&hook.name))?;
     bundles::release(sql, &hook.author())
 }
+
+/// Replaces the record of a hook.
+pub fn update(sql: &mut Sql<'_>, hook: &Hook) -> Result<()> {
+    let row = vec![hook.name.as_str().into(), hook.added_by.name.as_str().into(), to_json(hook)?.into()];
+    sql.put("hooks", &["name", "added_by", "record"], 1, vec![row])
+}
+
+/// Sets [`Hook::is_left_by_admin`] on the hooks of an admin.
+pub fn mark_left(sql: &mut Sql<'_>, admin: &Identity) -> Result<()> {
+    for hook in all(sql)?.into_iter().filter(|hook| hook.added_by == *admin) {
+        update(sql, &Hook { is_left_by_admin: true, ..hook })?;
+    }
+    Ok(())
+}

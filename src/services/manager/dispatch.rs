@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use nexus_rebac::Tuple;
 
-use super::{RunStart, Services, context, hooks, jobs, members, search, skills, triggers};
-use crate::agents::{AgentRegistry, Agents, UndoOptions, store};
+use super::{RunStart, Services, context, hooks, jobs, members, review, search, skills, triggers};
+use crate::agents::{AgentRegistry, Agents, UndoOptions, store, tenures};
 use crate::api::{Action, EventPage, LogFilter, Request, Response, TupleText, UserInfo};
+use crate::auth::tokens::{self, TokenSpec};
 use crate::auth::{Auth, users};
 use crate::error::{Error, Result, invalid, refused};
 use crate::event_log::FOLD_READS;
@@ -22,9 +23,10 @@ use crate::tree::FileKey;
 fn classify(request: &Request) -> (Option<&'static str>, bool) {
     use Request::*;
     match request {
-        ListServices | WhoAmI | ZoneMembers { .. } => (None, false),
+        ListServices | WhoAmI | ZoneMembers { .. } | Review { .. } => (None, false),
         Load { .. } | Unload { .. } | Call { .. } => (None, true),
         ListUsers | ListGroups | ListTokens { .. } | ListProviders => (Some(Auth::NAME), false),
+        LimitTokens { max_ttl_sec } => (Some(Auth::NAME), max_ttl_sec.is_some()),
         MapGroups { new, .. } => (Some(Auth::NAME), new.is_some()),
         AddUser { .. } | ChangeUser { .. } | RemoveUser { .. } | CreateToken { .. } | RevokeToken { .. } => {
             (Some(Auth::NAME), true)
@@ -79,6 +81,19 @@ fn describe(request: &Request) -> String {
 impl Services {
     /// Answers a request of `caller`, whose paths `mounts` translates.
     pub fn handle(&self, caller: &Caller, request: &Request, mounts: &MountMap) -> Result<Response> {
+        self.handle_with_token(caller, None, request, mounts)
+    }
+
+    /// Answers as [`Services::handle`] does. `token` is the one that the caller was identified by. The tokens that the
+    /// request makes for agents end when that one is revoked.
+    #[doc(hidden)]
+    pub fn handle_with_token(
+        &self,
+        caller: &Caller,
+        token: Option<&str>,
+        request: &Request,
+        mounts: &MountMap,
+    ) -> Result<Response> {
         let (service, is_change) = classify(request);
         let is_unload = matches!(request, Request::Unload { .. });
         let result = if caller.level < request.level() {
@@ -88,7 +103,7 @@ impl Services {
             is_unload.then(|| self.record_command(caller, &describe(request), None));
             service
                 .map_or(Ok(()), |name| self.load_for(caller, name))
-                .and_then(|()| self.dispatch(caller, request, mounts))
+                .and_then(|()| self.dispatch(caller, token.and_then(tokens::id_of), request, mounts))
         };
         match &result {
             Err(Error::Denied(reason)) => self.record_command(caller, &describe(request), Some(reason)),
@@ -98,7 +113,13 @@ impl Services {
         result
     }
 
-    fn dispatch(&self, caller: &Caller, request: &Request, mounts: &MountMap) -> Result<Response> {
+    fn dispatch(
+        &self,
+        caller: &Caller,
+        token_id: Option<&str>,
+        request: &Request,
+        mounts: &MountMap,
+    ) -> Result<Response> {
         let (auth, rebac, agents, done) = (&self.auth, &self.rebac, &self.agents, |()| Response::Done);
         let owner_or_caller = |owner: &Option<String>| {
             owner.as_ref().map_or_else(|| caller.identity(), |text| self.represented(caller, text))
@@ -108,6 +129,7 @@ impl Services {
             Request::Load { name } => self.load(name).map(Response::Names),
             Request::Unload { name } => self.unload(name).map(Response::Names),
             Request::ZoneMembers { query } => members::answer(self, caller, query, mounts).map(Response::Text),
+            Request::Review { query } => review::answer(self, caller, query, mounts).map(Response::Text),
             Request::Call { name, command } => {
                 let service = self
                     .registry
@@ -142,12 +164,16 @@ impl Services {
                 if caller.is_admin() {
                     self.load_for_clients()?;
                 }
+                let limit = if caller.is_admin() { None } else { tokens::max_delegated_ttl_sec(&mut self.db.read()?)? };
+                let ttl_sec = limit.map_or(*ttl_sec, |limit| limit.min(*ttl_sec));
+                let spec = TokenSpec { principal: &principal, ttl_sec, label, branch: None, made_with: token_id };
                 if let Request::CreateBranchToken { branch, .. } = request {
-                    return self.create_branch_token(caller, &principal, branch, *ttl_sec, label);
+                    return self.create_branch_token(caller, branch, spec);
                 }
-                let (secret, token) = auth.create_token(&principal, *ttl_sec, label, None)?;
+                let (secret, token) = auth.create_token(spec)?;
                 Ok(Response::NewToken { secret, token })
             }
+            Request::LimitTokens { max_ttl_sec } => auth.limit_tokens(*max_ttl_sec).map(Response::TokenLimit),
             Request::ListTokens { principal } => {
                 let only =
                     principal.as_ref().map(|text| self.represented(caller, text).map(|one| vec![one.to_string()]));
@@ -319,6 +345,7 @@ impl Services {
         // A misspelt name must not look like a clean record. A subscriber may be waiting for a new one.
         if let Some(principal) = principal.as_ref().filter(|_| after.is_none() && wait.is_zero())
             && !self.log.mentions(principal)?
+            && (!filter.related || tenures::below(&mut self.db.read()?, principal)?.is_empty())
         {
             match principal {
                 Principal::User(name) => drop(users::require(&mut self.db.read()?, name)?),
@@ -326,6 +353,10 @@ impl Services {
                 Principal::Owner => {}
             }
         }
+        let agents = match &principal {
+            Some(principal) if filter.related => tenures::below(&mut self.db.read()?, principal)?,
+            _ => Vec::new(),
+        };
         let principals = match principal {
             Some(agent @ Principal::Agent(_)) => store::family(&mut self.db.read()?, &agent)?,
             other => Vec::from_iter(other),
@@ -335,6 +366,8 @@ impl Services {
             |key: &FileKey, path: &Path| view.as_ref().is_some_and(|view| view.could_read(key, path) == Ok(true));
         let selection = Selection {
             principals: principals.iter().map(Principal::to_string).collect(),
+            agents,
+            is_related_wanted: filter.related,
             ops: &filter.ops,
             since_sec: filter.since_sec,
             last_event,

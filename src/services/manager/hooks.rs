@@ -38,6 +38,7 @@ pub(super) fn answer(
         HookRequest::Add { spec } => add_hook(services, caller, spec, identity, mounts),
         HookRequest::List => services.hooks.list(owner, mounts).map(HookResponse::Hooks),
         HookRequest::Remove { name } => services.hooks.remove(name, owner).map(|()| HookResponse::Done),
+        HookRequest::Adopt { name } => services.hooks.adopt(name, &identity).map(|()| HookResponse::Done),
         HookRequest::Test { name, event } => {
             let make_up = |entry: &Entry| test_event(services, caller, entry, event, mounts);
             services.hooks.test(name, owner, &make_up).map(HookResponse::Tested)
@@ -97,6 +98,7 @@ fn add_hook(
         timeout: Duration::from_secs(timeout_sec),
         handler,
         added_by,
+        is_left_by_admin: false,
         shown_base: mounts.show(&base),
         mount: (RawPath(point), RawPath(dir)),
         local: Arc::default(),

@@ -43,7 +43,11 @@ fn notices(
     path: &RawPath,
     mounts: &MountMap,
 ) -> Result<Vec<String>> {
-    if !caller.is_admin() {
+    if !caller.is_admin() && occasion == Occasion::Guard {
+        if !services.hooks.may_share(&caller.identity()?, &mounts.to_volume(&path.0)?)? {
+            return Ok(Vec::new());
+        }
+    } else if !caller.is_admin() {
         match services.file(caller, path, Action::Share, mounts) {
             Ok(_) => {}
             Err(error @ Error::Store(_)) => return Err(error),
@@ -51,18 +55,21 @@ fn notices(
             Err(_) => return Ok(Vec::new()),
         }
     }
-    let path = mounts.to_volume(&path.0)?;
+    let mut path = mounts.to_volume(&path.0)?;
+    // The path of a guard need not exist yet.
+    while occasion == Occasion::Guard && services.tree.resolve(&path).is_err() && path.pop() {}
     let index = services.tree.resolve(&path)?.node.zone();
     let mut notices = Vec::from_iter(about_record_stores(services, occasion, index)?);
     // Whatever the record store, each member has its own directories above a zone.
-    if occasion == Occasion::Grant && index == ZoneIndex(0) {
+    if matches!(occasion, Occasion::Grant | Occasion::Guard) && index == ZoneIndex(0) {
+        let (rule, command) = if occasion == Occasion::Grant { ("grant", "grant") } else { ("guard", "add it") };
         let mut sites = services.tree.zone_sites()?.into_iter();
         let shared =
             sites.find(|(index, site)| site.path.starts_with(&path) && services.host.zone_members(*index).len() > 1);
         if let Some((_, site)) = shared {
             notices.push(format!(
-                "this grant holds only on this node, because {} is in no zone. For the other members, grant on a zone \
-                 itself, such as {}",
+                "this {rule} holds only on this node, because {} is in no zone. For the other members, {command} on a \
+                 zone itself, such as {}",
                 mounts.text(&path),
                 mounts.text(&site.path)
             ));
@@ -153,6 +160,7 @@ fn about_record_stores(services: &Services, occasion: Occasion, index: ZoneIndex
         }
         Occasion::Grant => format!("this grant {does} not hold on these members: {names}"),
         Occasion::Revoke => format!("this revocation {does} not hold on these members: {names}"),
+        Occasion::Guard => format!("this guard {does} not bind the clients of these members: {names}"),
         Occasion::Share | Occasion::Join => return Ok(None),
     };
     Ok(Some(format!("{problem}. {reason}. {ADVICE}")))

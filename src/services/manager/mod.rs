@@ -7,6 +7,7 @@ mod front_end;
 mod hooks;
 mod jobs;
 mod members;
+mod review;
 mod runs;
 mod search;
 mod skills;
@@ -35,6 +36,7 @@ use crate::parts::Parts;
 use crate::principal::{Caller, Principal};
 use crate::rebac::Rebac;
 use crate::registry::{Metric, Service, ServiceRegistry, Trouble, TroubleKind};
+use crate::review::{Reviewer, Sources};
 use crate::scheduler::Scheduler;
 use crate::search::Search;
 use crate::skills::Skills;
@@ -62,6 +64,7 @@ pub struct Services {
     skills: Arc<Skills>,
     contexts: Arc<Contexts>,
     scheduler: Arc<Scheduler>,
+    reviewer: Reviewer,
     /// The services to load at the next start. Held while any are loaded or unloaded.
     remembered: Mutex<Vec<String>>,
     failed_to_resume: Mutex<std::collections::BTreeMap<String, KernelError>>,
@@ -104,6 +107,7 @@ impl Services {
             [hooks.clone(), search.clone(), skills.clone(), contexts.clone(), scheduler.clone()];
         access.into_iter().chain(work).try_for_each(|service| registry.offer(service))?;
         let remembered = Mutex::default();
+        let reviewer = Reviewer::new(Sources { parts: parts.clone(), hooks: hooks.clone(), auth: auth.clone() });
         Ok(Services {
             registry,
             host,
@@ -120,6 +124,7 @@ impl Services {
             skills,
             contexts,
             scheduler,
+            reviewer,
             remembered,
             failed_to_resume: Mutex::default(),
         })
@@ -135,6 +140,15 @@ impl Services {
             }
         }
         *remembered = names;
+        if let Err(error) = self.follow_restored_zones() {
+            tracing::error!("cannot carry rules and grants over to a restored zone: {error}");
+        }
+    }
+
+    /// Carries hooks, triggers, grants and scopes over to the zones that have been restored from backups.
+    #[doc(hidden)]
+    pub fn follow_restored_zones(&self) -> Result<()> {
+        crate::review::follow_restored_zones(&self.parts)
     }
 
     /// Loads a service and those that it needs, also at later starts. Returns those that were not loaded before.
@@ -207,16 +221,23 @@ impl Services {
 
     /// The figures of all loaded services.
     pub fn metrics(&self) -> Vec<Metric> {
-        self.registry.loaded().iter().flat_map(|service| service.metrics()).collect()
+        let mut all: Vec<_> = self.registry.loaded().iter().flat_map(|service| service.metrics()).collect();
+        if self.registry.get(Auth::NAME).is_some() {
+            all.extend(self.reviewer.metrics());
+        }
+        all
     }
 
-    /// What is wrong with the loaded services and their stores, as their threads have last seen it.
+    /// What is wrong with the loaded services and their stores, and which rules and credentials are not in force.
     pub fn troubles(&self) -> Vec<Trouble> {
         let mut all: Vec<_> = self.registry.loaded().iter().flat_map(|service| service.troubles()).collect();
         // Without these two, no view or client exists that the audit log or its store could stop.
         let has_users = [Auth::NAME, Namespaces::NAME].iter().any(|name| self.registry.get(name).is_some());
         for trouble in all.iter_mut().filter(|trouble| trouble.kind != TroubleKind::ServiceFailing) {
             trouble.stops_files &= has_users;
+        }
+        if all.iter().all(|trouble| trouble.kind != TroubleKind::RecordStoreUnreachable) {
+            all.extend(self.reviewer.troubles());
         }
         let failures = self.failed_to_resume.lock();
         let missing = failures.iter().filter(|(name, _)| self.registry.get(name).is_none());

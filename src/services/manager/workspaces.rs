@@ -9,6 +9,8 @@ use super::Services;
 use crate::agents::{Limits, Survey, store};
 use crate::api::hooks::Phase;
 use crate::api::{Action, Connection, Containment, RawPath, Response, Scope};
+use crate::auth::tokens::TokenSpec;
+use crate::auth::users;
 use crate::error::{Error, Result, refused};
 use crate::hooks::Hooks;
 use crate::host::{Host, MountMap};
@@ -256,14 +258,8 @@ impl Services {
     }
 
     /// Answers [`Request::CreateBranchToken`](crate::api::Request::CreateBranchToken).
-    pub(super) fn create_branch_token(
-        &self,
-        caller: &Caller,
-        principal: &Principal,
-        branch: &str,
-        ttl_sec: u64,
-        label: &str,
-    ) -> Result<Response> {
+    pub(super) fn create_branch_token(&self, caller: &Caller, branch: &str, spec: TokenSpec<'_>) -> Result<Response> {
+        let TokenSpec { principal, label, .. } = spec;
         let dir = self.readable_branch(caller, branch)?;
         let path = self.tree.path(dir)?;
         if self.namespaces.viewpoint(principal)?.resolve(&path, &MountMap::identity()).is_err() {
@@ -276,7 +272,7 @@ impl Services {
         let found = self.host.branch_ids()?.into_iter().find(|(name, _)| name == branch);
         let (_, id) = found.ok_or_else(|| refused!(NotFound, "branch {branch:?} has been removed"))?;
         let label = if label.is_empty() { format!("branch {branch}") } else { format!("branch {branch}: {label}") };
-        let (secret, token) = self.auth.create_token(principal, ttl_sec, &label, Some(id))?;
+        let (secret, token) = self.auth.create_token(TokenSpec { label: &label, branch: Some(id), ..spec })?;
         Ok(Response::NewToken { secret, token })
     }
 
@@ -304,6 +300,16 @@ impl Services {
             lineage.extend(chain.into_iter().map(|agent| agent.owner));
         }
         Ok(lineage.iter().filter(|one| **one != Principal::Owner).map(Principal::to_string).collect())
+    }
+
+    /// When the caller's user was added, in nanoseconds since 1970. Branches, snapshots and runs record only names, so
+    /// those that are older belong to an earlier user of that name.
+    #[doc(hidden)]
+    pub fn user_since_ns(&self, caller: &Caller) -> Result<i64> {
+        match self.lineage(caller)?.last().map(|top| Principal::parse(top)).transpose()? {
+            Some(Principal::User(name)) => Ok(users::require(&mut self.db.read()?, &name)?.id),
+            _ => Ok(i64::MIN),
+        }
     }
 
     /// Whether anybody has an agent of this name.

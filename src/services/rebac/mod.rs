@@ -4,6 +4,7 @@ mod cached;
 mod queries;
 mod relations;
 mod replaced;
+pub mod restored;
 pub mod tuples;
 
 use std::collections::{BTreeMap, HashMap, HashSet};

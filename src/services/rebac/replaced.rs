@@ -6,7 +6,7 @@ use nexus_errors::CodedResult;
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 use nexus_rebac::Tuple;
 
-use super::{Rebac, tuples};
+use super::{Rebac, restored, tuples};
 use crate::error::Result;
 use crate::grant_keeper::{GrantKeeper, Replacement};
 use crate::tree::FileKey;
@@ -17,6 +17,13 @@ impl GrantKeeper for Rebac {
             return Ok(Vec::new());
         }
         copy(self, zone, replacements).map_err(Into::into)
+    }
+
+    fn restore_grants(&self, zone: ZoneIndex, restored: &[Replacement]) -> CodedResult<()> {
+        if !self.tree.has_records() {
+            return Ok(());
+        }
+        restored::restore(self, zone, restored).map_err(Into::into)
     }
 
     fn remove_grants(&self, zone: ZoneIndex, inodes: &[Ino]) -> CodedResult<()> {

@@ -115,6 +115,7 @@ pub fn move_files(sql: &mut Sql<'_>, keys: &HashMap<FileKey, FileKey>) -> Result
         let found = on_files(sql, some)?;
         let moved = |tuple: Tuple| Some(Tuple { object: file_object(keys.get(&file_key(&tuple.object)?)?), ..tuple });
         remove_files(sql, some)?;
-        put(sql, &found.into_iter().filter_map(moved).collect::<Vec<_>>())
+        // One by one, since two files that get the same key can have the same tuple.
+        found.into_iter().filter_map(moved).try_for_each(|tuple| put(sql, &[tuple]))
     })
 }

@@ -6,7 +6,7 @@ mod job;
 mod policy;
 mod queue;
 mod remote;
-mod store;
+pub mod store;
 mod threads;
 
 use std::collections::HashMap;

@@ -141,6 +141,19 @@ pub fn heads(sql: &mut Sql<'_>) -> Result<Vec<Head>> {
     }
 }
 
+/// Returns since when a job has been ready, if that is for longer than a lease while none is running.
+pub fn unattended_since_ms(sql: &mut Sql<'_>, node: &str) -> Result<Option<i64>> {
+    let Some(ready_ms) = heads(sql)?.iter().map(|head| head.ready_ms).min() else { return Ok(None) };
+    let now_ms = sql.clock().now_ms();
+    let since_ms = now_ms.saturating_sub_unsigned(settings(sql, node)?.lease_sec * 1000);
+    // Between two jobs of a long queue, a busy worker runs none either.
+    let has_just_ended = column("state").is_in([JobState::Succeeded, JobState::Dead].map(|state| state.to_string()));
+    let recent = has_just_ended.and(column("lane").eq("")).and(column("due_ms").gte(since_ms));
+    let is_attended = !running_owners(sql, now_ms)?.is_empty()
+        || sql.row(select("jobs", &["id"]).and_where(recent).limit(1), Fields::count)?.is_some();
+    Ok((ready_ms < since_ms && !is_attended).then_some(ready_ms))
+}
+
 /// Locks the first ready job of a lane that no other node is taking.
 pub fn lock_first(sql: &mut Sql<'_>, lane: &str, now_ms: i64) -> Result<Option<Job>> {
     let mut query = jobs(in_state(JobState::Queued).and(column("lane").eq(lane)).and(column("due_ms").lte(now_ms)));

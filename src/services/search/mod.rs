@@ -32,7 +32,7 @@ use crate::util::Worker;
 use endpoint::Model;
 pub use query::Question;
 pub use reader::Reader;
-pub use store::{Index, create_tables};
+pub use store::{Index, create_tables, has_index_of};
 
 pub const NAME: &str = "search";
 const MAX_INDEXES: usize = 64;

@@ -122,6 +122,11 @@ pub fn indexes(sql: &mut Sql<'_>) -> Result<Vec<Index>> {
     sql.rows(select(INDEXES, &["record"]).order_by("id", Order::Asc), Fields::json)
 }
 
+/// Whether a principal has added any of the indexes.
+pub fn has_index_of(sql: &mut Sql<'_>, adder: &Identity) -> Result<bool> {
+    Ok(indexes(sql)?.iter().any(|index| index.added_by == *adder && !index.is_removed))
+}
+
 pub fn add_index(sql: &mut Sql<'_>, zone: [u8; 16], path: &Path, added_by: &Identity) -> Result<Index> {
     let id = sql.counter(LAST_INDEX)?.unwrap_or(0) + 1;
     sql.set_counter(LAST_INDEX, id)?;

@@ -3,6 +3,7 @@
 //! A task differs from a run in that it starts no generation, so that many can work for one agent at once.
 
 pub mod bundles;
+pub mod reach;
 mod runner;
 mod stored;
 

@@ -14,6 +14,7 @@ use crate::db::Sql;
 use crate::error::{Error, Result, invalid, refused};
 use crate::host::MountMap;
 use crate::principal::Principal;
+use crate::review::RestoredZone;
 use crate::tree::Tree;
 
 const MAX_SCRIPT_BYTES: usize = 256 << 10;
@@ -35,6 +36,15 @@ impl Identity {
             Principal::Agent(name) => agents::require(sql, name)?.record.id,
         };
         Ok(Identity { name: principal.to_string(), id })
+    }
+
+    /// Whether it has not been removed.
+    pub fn exists(&self, sql: &mut Sql<'_>) -> Result<bool> {
+        Ok(match self.principal()? {
+            Principal::Owner => true,
+            Principal::User(name) => users::named(sql, &name)?.is_some_and(|user| user.id == self.id),
+            Principal::Agent(name) => agents::named(sql, &name)?.is_some_and(|agent| agent.record.id == self.id),
+        })
     }
 
     pub fn principal(&self) -> Result<Principal> {
@@ -90,6 +100,14 @@ impl Confinement {
     pub fn import_path(&self, path: &Path, tree: &Tree) -> Result<RawPath> {
         let Ok(original) = self.original_mounts().to_volume(path) else { return Ok(RawPath(path.into())) };
         Ok(self.mounts(tree)?.show(&self.paths(tree)?.to_volume(&original)?))
+    }
+
+    /// Makes it refer to a restored zone in place of the one that it was restored from.
+    pub fn follow(&mut self, restored: &RestoredZone) {
+        restored.replace_zone(&mut self.zone);
+        for key in self.derived.iter_mut().flat_map(|rule| &mut rule.base) {
+            *key = restored.successor(key).unwrap_or(*key);
+        }
     }
 
     fn original_mounts(&self) -> MountMap {

@@ -4,11 +4,13 @@ mod cron;
 mod files;
 mod filter;
 mod moved;
-mod store;
+pub mod store;
 mod watcher;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+
+use nexus_kernel::ports::record_store::Dialect;
 
 use crate::api::Bundle;
 use crate::api::triggers::{FileEvent, TriggerInfo, TriggerStatus, When};
@@ -19,8 +21,9 @@ use crate::event_log::{self, closes};
 use crate::host::MountMap;
 use crate::parts::Parts;
 use crate::registry::{Metric, Trouble, TroubleKind};
+use crate::review::ZONE_NOT_SHOWN;
 use crate::scheduler::{Definition, JobQueue};
-use crate::tasks::{Identity, bundles};
+use crate::tasks::{Identity, bundles, reach};
 use crate::util::{Worker, random};
 
 pub use cron::{Schedule, VARIABLES as CRON_VARIABLES};
@@ -102,9 +105,12 @@ impl Triggers {
         &self,
         sql: &mut Sql<'_>,
         trigger: Trigger,
-        status: TriggerStatus,
+        mut status: TriggerStatus,
         mounts: &MountMap,
     ) -> Result<TriggerInfo> {
+        if status.error.is_none() {
+            status.error = lapse(&self.parts, &trigger)?;
+        }
         let position = trigger.feed().position(sql)?;
         let backlog = event_log::end(sql)?.saturating_sub(position.unwrap_or(u64::MAX));
         let when = match trigger.source {
@@ -123,6 +129,22 @@ impl Triggers {
             status,
         })
     }
+}
+
+/// Says why a trigger does not fire, if it does not.
+pub fn lapse(parts: &Parts, trigger: &Trigger) -> Result<Option<String>> {
+    let rights = &trigger.definition.rights;
+    let mut is_shown = parts.tree.zone_index(&rights.zone).is_some();
+    let mut base = None;
+    if let Source::Files { pattern, .. } = &trigger.source {
+        base = pattern.matcher(&parts.tree)?.map(|matcher| matcher.base);
+        is_shown &= base.is_some();
+    }
+    if is_shown {
+        return reach::obstacle(parts, rights, base.as_deref());
+    }
+    // With a shared record store, another node may fire it.
+    Ok((parts.db.read()?.dialect() == Dialect::Sqlite).then(|| ZONE_NOT_SHOWN.to_owned()))
 }
 
 fn check_room(sql: &mut Sql<'_>, name: &str, owner: Option<&Identity>) -> Result<()> {

@@ -1,4 +1,4 @@
-//! The stored triggers. A [`Trigger`] never changes; its status does, in the transactions that submit its jobs.
+//! The stored triggers. The status of a [`Trigger`] changes in the transactions that submit its jobs.
 
 use std::collections::HashMap;
 
@@ -91,6 +91,12 @@ pub fn set_status(sql: &mut Sql<'_>, trigger: &Trigger, status: &TriggerStatus) 
 pub fn insert(sql: &mut Sql<'_>, trigger: &Trigger, status: &TriggerStatus) -> Result<()> {
     let row = vec![trigger.key().into(), to_json(trigger)?.into(), to_json(status)?.into()];
     sql.insert(TABLE, &["id", "record", "status"], vec![row])
+}
+
+/// Replaces the record of a trigger whose zone has been restored.
+pub fn update(sql: &mut Sql<'_>, trigger: &Trigger) -> Result<()> {
+    let mut update = Query::update();
+    sql.run(update.table(TABLE).value("record", to_json(trigger)?).and_where(column("id").eq(trigger.key()))).map(drop)
 }
 
 pub fn delete(sql: &mut Sql<'_>, trigger: &Trigger) -> Result<()> {

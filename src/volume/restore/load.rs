@@ -128,6 +128,15 @@ pub(super) fn volume(
     Ok(Loaded { dir, header, zones, highest_id, is_copy, notes })
 }
 
+/// Loads the newest backup into `scratch`, for the services' database in it.
+#[cfg(feature = "services")]
+pub(super) fn records_of_newest(source: &Source, listing: &Listing, scratch: &Path) -> nexus_kernel::Result<()> {
+    let newest = *listing.numbers.last().ok_or(nexus_kernel::Error::NotFound)?;
+    let LoadedChain { numbers, repository, .. } = chain_of(&source.repository, &listing.numbers, newest)?;
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+    apply_chain(&disk, &Layout::of(scratch), &repository, &numbers, 0, RestoreOptions::default()).map(drop)
+}
+
 /// The recorded location of the backups' store, changed to lead to where they were read.
 fn as_read(mut recorded: StoreLocation, source: &Source) -> Result<StoreLocation> {
     let given = &source.location;

@@ -5,6 +5,8 @@
 
 mod keys;
 mod load;
+#[cfg(feature = "services")]
+mod readmitted;
 mod source;
 mod versions;
 mod view;
@@ -134,6 +136,10 @@ fn restore_into(
     let Loaded { dir, mut header, zones, mut notes, .. } = loaded;
     if chosen != wanted {
         notes.push("later backups are damaged, so the changes since that time are lost".to_owned());
+    }
+    #[cfg(feature = "services")]
+    if listing.numbers.last().is_some_and(|newest| chosen < *newest) {
+        notes.extend(readmitted::notes(&source, &listing, work));
     }
     if let Some(listed) = listing.entry(chosen)
         && options.at.is_some()

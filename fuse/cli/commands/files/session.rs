@@ -102,8 +102,17 @@ impl Session {
                 let name = volume.mount.as_ref().map(|mount| mount.target.as_path()).or(volume.data.as_deref());
                 let endpoint = endpoint::of_principal(name, principal)?;
                 // Archives are walked by id, and any other client's arrival would make paths look stale.
-                let options = ConnectOptions { read_only, checks_paths: false, workspace, ..ConnectOptions::default() };
+                let options = ConnectOptions {
+                    read_only,
+                    checks_paths: false,
+                    workspace,
+                    token_file: Token::file(),
+                    ..ConnectOptions::default()
+                };
                 let fs = Fs::connect_to(&endpoint, &options)?;
+                if let Some(warning) = fs.connection().and_then(nexus_remote::RemoteFs::warning) {
+                    nexus_remote::report_warning(&warning);
+                }
                 (fs, Some(Client::of_endpoint(endpoint)))
             }
         };

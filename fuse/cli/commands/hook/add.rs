@@ -17,7 +17,7 @@ use nexus_services::api::{Blob, RawPath, RightsSpec};
 use crate::confined::{EnvArgs, RightsArgs};
 use crate::exit::CommandResult;
 use crate::output::Format;
-use crate::services::MountFlag;
+use crate::services::{MountFlag, Occasion, warn_of_unshared_rights};
 
 const USAGE: &str = "nexus-fuse hook add [OPTIONS] <NAME> --on <PHASE> --path <GLOB> <--deny-if <RULE>|--webhook <URL>|-- <COMMAND>...>";
 const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];
@@ -102,6 +102,10 @@ pub fn run(mount: &MountFlag, args: &AddArgs) -> CommandResult {
     };
     let calls::Added { hook, secret, mounts } = volume.call(calls::add_hook(Box::new(spec)))?;
     warnings.print();
+    super::warn_if_inactive(Some(&hook));
+    if hook.phase.is_guard() {
+        warn_of_unshared_rights(&volume, Occasion::Guard, Path::new(base));
+    }
     let mut lines = vec![format!("added hook {}: {} on {}", hook.name, hook.phase, printable(&hook.path))];
     lines.extend(coverage(hook.phase, &mounts));
     lines.extend(secret.iter().map(|secret| format!("its secret, which is not shown again: {secret}")));

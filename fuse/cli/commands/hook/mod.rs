@@ -10,10 +10,12 @@ use nexus_client::values::typed_path;
 use nexus_control::calls;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::hooks::{HandlerInfo, HookInfo, HookRequest, TestEvent, TestResult};
+use nexus_services::api::{ItemState, Review, ReviewQuery};
 
 use crate::confined::command_line;
 use crate::exit::CommandResult;
-use crate::output::{Format, check_status, duration, table};
+use crate::output::{Format, check_status, duration, table, warn};
+use crate::review;
 use crate::services::{MountFlag, or_dash};
 
 const EXAMPLES: &str = "\
@@ -36,6 +38,12 @@ Examples:
 A rule can use op, principal, path, name, target, source, branch, detail, kind, size, mode, read, write
 and changes. A command gets the event as JSON on standard input, and vetoes with a status other than 0.
 It starts in the directory of --path, and may read that.";
+
+const ADOPT: &str = "\
+Examples:
+  nexus-fuse hook adopt tests
+
+Its command then runs with your rights, and its webhook is called again. Look at `hook ls` first.";
 
 const TEST: &str = "\
 Examples:
@@ -67,6 +75,14 @@ enum HookCommand {
     /// Remove a hook
     #[command(after_help = "Examples:\n  nexus-fuse hook rm tests")]
     Rm {
+        /// The hook's name
+        name: String,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Make a hook yours, so that it runs again after its adder has left. For admins
+    #[command(after_help = ADOPT)]
+    Adopt {
         /// The hook's name
         name: String,
         #[command(flatten)]
@@ -105,14 +121,34 @@ pub fn run(args: &HookArgs) -> CommandResult {
     match &args.command {
         HookCommand::Add(add) => add::run(&args.mount, add),
         HookCommand::Ls { format } => {
-            let hooks = args.mount.volume()?.call(calls::list_hooks())?;
-            format.print(&list(&hooks), &hooks)
+            let volume = args.mount.volume()?;
+            let hooks = volume.call(calls::list_hooks())?;
+            let mut lines = list(&hooks);
+            let is_active = |name: &str| hooks.iter().any(|hook| hook.name == name && hook.inactive.is_none());
+            for item in review::ask::<Review>(&volume, ReviewQuery::Rules)?.items {
+                if item.kind == "hook" && item.state != ItemState::InForce && is_active(&item.name) {
+                    lines.push(printable(&item.message).to_string());
+                }
+            }
+            format.print(&lines, &hooks)
         }
         HookCommand::Rm { name, format } => {
             args.mount.volume()?.send(HookRequest::Remove { name: name.clone() })?;
             format.print(&[format!("removed hook {name}")], &serde_json::json!({"removed": name}))
         }
+        HookCommand::Adopt { name, format } => {
+            let volume = args.mount.volume()?;
+            volume.send(HookRequest::Adopt { name: name.clone() })?;
+            warn_if_inactive(volume.call(calls::list_hooks())?.iter().find(|hook| hook.name == *name));
+            format.print(&[format!("adopted hook {name}")], &serde_json::json!({"adopted": name}))
+        }
         HookCommand::Test(given) => test(&args.mount, given),
+    }
+}
+
+fn warn_if_inactive(hook: Option<&HookInfo>) {
+    if let Some(HookInfo { name, inactive: Some(reason), .. }) = hook {
+        warn(&format!("hook {name} does not run: {reason}"));
     }
 }
 

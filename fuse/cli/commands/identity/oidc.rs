@@ -7,6 +7,7 @@ use nexus_services::api::{GroupMapping, OidcProvider, Request};
 
 use crate::exit::CommandResult;
 use crate::output::{Format, table};
+use crate::review::Before;
 use crate::services::{MountFlag, change, or_dash};
 
 const EXAMPLES: &str = "\
@@ -94,7 +95,11 @@ pub fn run(args: &OidcArgs) -> CommandResult {
         OidcCommand::Groups { name, groups, claim, clear, format } => {
             let new =
                 (clear || !groups.is_empty()).then(|| GroupMapping { claim, groups: groups.into_iter().collect() });
+            let before = new.is_some().then(|| Before::note(&volume));
             let mapping = volume.call(calls::map_groups(name, new))?;
+            if let Some(before) = before {
+                before.report();
+            }
             let rows =
                 mapping.groups.iter().map(|(value, group)| [mapping.claim.clone(), value.clone(), group.clone()]);
             return format.print(&table(["CLAIM", "VALUE", "GROUP"], rows), &mapping);

@@ -1,16 +1,20 @@
 //! `nexus-fuse token`: creates, lists and revokes API tokens.
 
+use std::collections::HashMap;
+
 use clap::{Args, Subcommand};
+use nexus::config::input;
 use nexus_client::connect;
 use nexus_client::find::{self, Volume};
 use nexus_client::values::ttl;
 use nexus_control::{BranchStatus, calls};
 use nexus_errors::{CodedResult, ErrorCode, error};
-use nexus_services::api::{Level, Request, Scope, TokenInfo};
+use nexus_services::api::{ItemState, Level, Request, Review, ReviewQuery, Scope, TokenInfo};
 use serde_json::json;
 
 use crate::exit::CommandResult;
-use crate::output::{Format, shell_word, table, warn};
+use crate::output::{Format, duration, field, shell_word, table, warn};
+use crate::review;
 use crate::services::{MountFlag, change, or_dash, time};
 use crate::snapshots::explain_unknown;
 
@@ -33,6 +37,13 @@ unless the daemon serves a certificate of --tls-cert.
 With user:NAME, an admin also adds that user if it is missing. A new user sees no files until it is
 granted some. With agent:NAME and --branch, a missing agent is added, and may change the branch's
 directory as far as you may.";
+
+const LIMIT: &str = "\
+Examples:
+  nexus-fuse token limit 7d
+  nexus-fuse token limit 0
+
+A longer --ttl is cut to the limit. It does not bind admins, nor shorten the tokens that exist.";
 
 /// Create, list and revoke API tokens
 #[derive(Args, Debug, Clone)]
@@ -74,12 +85,29 @@ enum TokenCommand {
         #[command(flatten)]
         format: Format,
     },
-    /// Revoke a token
+    /// Show or set the longest lifetime of the tokens that users and agents make for their agents
+    #[command(after_help = LIMIT)]
+    Limit {
+        /// The limit, or 0 for none, which is the default
+        #[arg(value_name = "DURATION", value_parser = input::seconds)]
+        max_ttl: Option<u64>,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Revoke a token, and the tokens of agents that were made with it
     #[command(after_help = "Examples:\n  nexus-fuse token revoke ID")]
     Revoke {
         /// The token's id, as `token ls` shows it
         id: String,
     },
+}
+
+#[derive(serde::Serialize)]
+struct ListedToken<'a> {
+    #[serde(flatten)]
+    token: &'a TokenInfo,
+    /// `None` if the daemon is of a release that cannot tell.
+    state: Option<ItemState>,
 }
 
 /// Runs the command.
@@ -101,12 +129,31 @@ pub fn run(args: &TokenArgs) -> CommandResult {
             };
             let secret = if no_pin { nexus_remote::tls::strip_pin(&secret).to_owned() } else { secret };
             warn(&format!("created token {} for {}, until {}", token.id, token.principal, time(token.expires)));
+            let granted_sec = token.expires.abs_diff(token.created);
+            if granted_sec < ttl {
+                warn(&format!("an admin has limited the tokens of agents to {}", duration(granted_sec)));
+            }
             format.print(std::slice::from_ref(&secret), &json!({ "secret": secret, "token": token }))
         }
         TokenCommand::Ls { principal, format } => {
             let tokens = volume.call(calls::list_tokens(principal))?;
             let lines = table(["ID", "PRINCIPAL", "CREATED", "EXPIRES", "LABEL"], tokens.iter().map(row));
-            format.print(&lines, &tokens)
+            let states = review::ask::<Review>(&volume, ReviewQuery::Tokens)?.items;
+            let states: HashMap<_, _> = states.iter().map(|item| (&item.name, item)).collect();
+            let mut listed = Vec::new();
+            for token in &tokens {
+                let item = states.get(&token.id);
+                if let Some(item) = item.filter(|item| item.state != ItemState::InForce && !format.json) {
+                    warn(&item.message);
+                }
+                listed.push(ListedToken { token, state: item.map(|item| item.state) });
+            }
+            format.print(&lines, &listed)
+        }
+        TokenCommand::Limit { max_ttl, format } => {
+            let max_ttl_sec = volume.call(calls::limit_tokens(max_ttl))?;
+            let limit = if max_ttl_sec == 0 { "none".to_owned() } else { duration(max_ttl_sec) };
+            format.print(&[field("Limit", limit)], &json!({ "max_ttl_sec": max_ttl_sec }))
         }
         // The argument is not repeated: it could be a secret that was given by mistake.
         TokenCommand::Revoke { id } => change(&volume, Request::RevokeToken { id }, "revoked the token"),

@@ -2,12 +2,13 @@
 
 use clap::{ArgGroup, Args, Subcommand};
 use nexus::config::input;
-use nexus_control::calls;
+use nexus_client::find::Volume;
+use nexus_control::{calls, own_snapshots};
 use nexus_errors::{CodedResult, error};
 use nexus_services::api::{Level, OidcIdentity, Request, UserInfo};
 
 use crate::exit::CommandResult;
-use crate::output::{Format, table};
+use crate::output::{Format, table, warn};
 use crate::services::{MountFlag, change, or_dash};
 
 const EXAMPLES: &str = "\
@@ -52,7 +53,7 @@ enum UserCommand {
         #[command(flatten)]
         format: Format,
     },
-    /// Remove a user, with its grants, tokens and agents
+    /// Remove a user with its grants, tokens and agents, and name what it leaves behind
     #[command(after_help = "Examples:\n  nexus-fuse user rm bob")]
     Rm {
         /// The user
@@ -85,13 +86,48 @@ pub fn run(args: &UserArgs) -> CommandResult {
         UserCommand::Set(Account { name, level, uid, oidc }) => {
             (format!("changed user {name}"), Request::ChangeUser { name, level, uid, oidc })
         }
-        UserCommand::Rm { name } => (format!("removed user {name}"), Request::RemoveUser { name }),
+        UserCommand::Rm { name } => return remove(&volume, name),
         UserCommand::Ls { format } => {
             let users = volume.call(calls::list_users())?;
             return format.print(&table(["NAME", "LEVEL", "UID", "OIDC"], users.iter().map(row)), &users);
         }
     };
     change(&volume, request, &done)
+}
+
+fn remove(volume: &Volume, name: String) -> CommandResult {
+    let principal = format!("user:{}", name.strip_prefix("user:").unwrap_or(&name));
+    // First, since the agents end with the user, and so may the right to ask.
+    let left = history_of(volume, &principal);
+    let status = change(volume, Request::RemoveUser { name: name.clone() }, &format!("removed user {name}"))?;
+    match left {
+        Ok(names) => names.iter().for_each(|name| warn(&format!("{name} remains, and only operators can remove it"))),
+        Err(error) => warn(&format!("cannot tell which branches and snapshots remain: {error}")),
+    }
+    Ok(status)
+}
+
+/// The branches and snapshots of a user and its agents.
+fn history_of(volume: &Volume, user: &str) -> CodedResult<Vec<String>> {
+    let agents = volume.call(calls::list_agents(None))?;
+    let mut family = vec![user.to_owned()];
+    let mut next = 0;
+    while let Some(owner) = family.get(next).cloned() {
+        family.extend(agents.iter().filter(|agent| agent.owner == owner).map(|agent| format!("agent:{}", agent.name)));
+        next += 1;
+    }
+    let mut names = Vec::new();
+    for branch in volume.call(calls::list_branches())? {
+        if let Some(creator) = branch.creator.filter(|creator| family.contains(creator)) {
+            names.push(format!("branch {} of {creator}", branch.name));
+        }
+    }
+    for snapshot in volume.call(calls::snapshots_named(String::new()))? {
+        if family.iter().any(|member| snapshot.name.starts_with(&own_snapshots::prefix(member))) {
+            names.push(format!("snapshot {}", snapshot.name));
+        }
+    }
+    Ok(names)
 }
 
 fn row(user: &UserInfo) -> [String; 4] {

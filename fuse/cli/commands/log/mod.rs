@@ -23,7 +23,7 @@ use read::Reader;
 
 use super::runs::{self, RunName};
 use crate::exit::CommandResult;
-use crate::output::{Format, check_status, count, duration, field, section, table};
+use crate::output::{Format, check_status, count, duration, field, section, table, warn};
 use crate::progress::Progress;
 use crate::services::MountFlag;
 
@@ -31,6 +31,7 @@ const EXAMPLES: &str = "\
 Examples:
   nexus-fuse log --agent fixer --summary
   nexus-fuse log --path /mnt/nexus/deals --op unlink,rename --since 10m
+  nexus-fuse log --user bob --related --op unlink
   nexus-fuse log --run 7 --op connect
   nexus-fuse log --follow --json
   nexus-fuse log --follow --after 1042    # resume after the line that began with 1042
@@ -48,7 +49,7 @@ The log starts when the event-log service is loaded. Reads through the owner's m
 #[command(
     after_help = EXAMPLES,
     group = ArgGroup::new("reading")
-        .args(["agent", "run", "user", "path", "op", "since", "after", "follow", "summary"])
+        .args(["agent", "run", "user", "path", "related", "op", "since", "after", "follow", "summary"])
         .multiple(true),
     group = ArgGroup::new("configuring").args(["retention", "spool", "fold_reads", "settings"]).multiple(true).conflicts_with("reading")
 )]
@@ -65,6 +66,10 @@ pub struct LogArgs {
     /// Only the events at or below this path, which need not exist any more
     #[arg(long)]
     path: Option<PathBuf>,
+    /// With --user, add the events of the user's agents. With --path, add the moves of the directories above it, and the
+    /// grants that concern it
+    #[arg(long)]
+    related: bool,
     /// Only these operations, comma-separated or repeated
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(Event::all_ops()))]
     op: Vec<String>,
@@ -112,7 +117,21 @@ impl LogArgs {
             path: self.path.as_deref().map(absolute).transpose()?,
             ops: self.op.clone(),
             since_sec: self.since,
+            related: self.related,
         })
+    }
+
+    /// Says what the filters leave out, although their reader may well be looking for it.
+    fn warn_of_omissions(&self) {
+        if self.related || self.format.json {
+            return;
+        }
+        if self.user.is_some() {
+            warn("--user leaves out what the user's agents did: --related includes that");
+        }
+        if self.path.is_some() && self.run.is_none() {
+            warn("--path leaves out grants, and renames of the directories above it: --related includes them");
+        }
     }
 }
 
@@ -139,6 +158,7 @@ pub fn run(args: &LogArgs) -> CommandResult {
                 .hint(format!("`nexus-fuse diff --run {}` shows it", run.number)));
         }
     }
+    args.warn_of_omissions();
     if args.summary {
         return reader.summarise(args.format);
     }

@@ -77,6 +77,10 @@ impl Control for Daemon {
         identify(&self.client).map(drop)
     }
 
+    fn report_warning(&self, text: &str) {
+        nexus_remote::report_warning(text);
+    }
+
     fn has_own_grants(&self, file: &Path) -> Result<bool, String> {
         // A merge passes the grants of a file on to the one that replaces it.
         if self.workspace.is_some() {

@@ -89,6 +89,7 @@ pub fn run(args: &McpArgs) -> CommandResult {
     let served = match args.http {
         None => {
             let endpoint = endpoint::of_principal(volume.as_deref(), args.principal.as_deref())?;
+            let wanted = ConnectOptions { token_file: Token::file(), ..wanted };
             nexus_mcp::serve_stdio(open(endpoint, &wanted, &options).map_err(coded)?)
         }
         Some(address) => {

@@ -12,6 +12,7 @@ use crate::commands::diff::summary::name_status;
 use crate::exit::CommandResult;
 use crate::output::{count, shell_word};
 use crate::progress::Progress;
+use crate::review::Before;
 use crate::snapshots::zones::InnerZones;
 use crate::snapshots::{
     CommonArgs, ask_with_report, describe, explain_unknown, hints, name, path_argument, snapshot_directory,
@@ -58,7 +59,9 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
     volume.check_writable()?;
     write_back_mappings(&volume);
     let call = calls::restore_snapshot(snapshot.clone(), path);
+    let before = Before::note(&volume);
     let Restored { undo, changed } = Progress::during("restoring", || volume.call(call))?;
+    before.report();
     let name = &snapshot.name;
     let directory = snapshot_directory(&volume, &snapshot);
     let place = location(directory.as_ref());

@@ -5,9 +5,10 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use nexus_control::calls::{self, Call};
-use nexus_control::{Client, ControlError};
+use nexus_control::{Client, ControlError, with_newest_token};
 use nexus_kernel::util::text::printable;
-use nexus_remote::{ConnectErrorKind, Endpoint, tls};
+use nexus_remote::lines::CallError;
+use nexus_remote::{ConnectError, ConnectErrorKind, Endpoint, tls};
 use nexus_services::api::jobs::Assignment;
 
 /// How long the server holds a request for a job while it has none. It bounds the delay of a worker's exit.
@@ -38,8 +39,15 @@ impl Server {
     pub fn has_refused(&self, error: &ControlError) -> bool {
         use ConnectErrorKind::{Certificate, Invalid, Refused};
         // The error does not say why a login has failed. An empty request gets as far as that, and has no effect.
-        let log_in = || nexus_remote::control(&self.0, b"", TAKE_TIMEOUT, &mut |_| ControlFlow::Break(()));
-        error.is_denial() || log_in().is_err_and(|error| matches!(error.kind, Certificate | Refused | Invalid))
+        let log_in = |endpoint: &Endpoint| {
+            nexus_remote::control(endpoint, b"", TAKE_TIMEOUT, &mut |_| ControlFlow::Break(()))
+                .map_err(CallError::Connect)
+        };
+        error.is_denial()
+            || matches!(
+                with_newest_token(&self.0, log_in),
+                Err(CallError::Connect(ConnectError { kind: Certificate | Refused | Invalid, .. }))
+            )
     }
 
     /// The endpoint of an attempt's view. It trusts the server as the worker's token does.

@@ -11,9 +11,8 @@ use nexus_harness::remote::Server;
 use nexus_harness::tool::Tool;
 use nexus_harness::transport::Transport;
 
-const SCRIPTS: [&str; 9] = [
-    include_str!("../../../polling/polling.sh"),
-    include_str!("prelude.sh"),
+const PRELUDE: [&str; 2] = [include_str!("../../../polling/polling.sh"), include_str!("prelude.sh")];
+const SCRIPTS: [&str; 7] = [
     include_str!("rights.sh"),
     include_str!("runs.sh"),
     include_str!("delegations.sh"),
@@ -89,13 +88,18 @@ pub fn with_releases() -> [Case; 4] {
 
 /// Runs a function of the scripts against a server that has a mount of its own.
 fn run(lab: &Lab, test: &str) -> Check {
+    run_script(lab, &SCRIPTS, test)
+}
+
+/// Runs the function `test_NAME` of `scripts` as a client of a new server.
+pub(super) fn run_script(lab: &Lab, scripts: &[&str], test: &str) -> Check {
     let zones = ports::address()?;
     let mut server = Server::with(lab, true, |daemon| {
         // Only this transport can restart.
         let daemon = daemon.with_transport(Some(Transport::Device));
         daemon.with_arguments(&["--max-branches", "2", "--lease", "5s", "--listen", &zones])
     })?;
-    let script = format!("{}\ntest_{test}", SCRIPTS.concat());
+    let script = format!("{}{}\ntest_{test}", PRELUDE.concat(), scripts.concat());
     Tool::new("unshare")
         .args(["--mount", "--propagation", "private", "bash", "-c", &script])
         .within(server.scratch.subdir("client")?)
@@ -103,6 +107,8 @@ fn run(lab: &Lab, test: &str) -> Check {
         .env("RELEASED", lab.releases.join("cdc5c94e/nexus-fuse"))
         .env("RELEASES", &lab.releases)
         .env("SERVER", server.address())
+        .env("SPARE_ADDRESS", ports::address()?)
+        .env("HTTP_ADDRESS", ports::address()?)
         .env("DATA", server.daemon.data())
         .env("HUB", server.daemon.point())
         .ok()?;

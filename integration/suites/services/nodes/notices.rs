@@ -45,6 +45,9 @@ fn sqlite(lab: &Lab) -> Check {
     run(&one, "grant eve viewer zone/file", Some(&notice))?;
     run(&one, "revoke eve zone/file", Some(&notice))?;
     run(&one, "grant eve viewer local", None)?;
+    let unbound = format!("does not bind the clients of these members: {}.", member_name(&other)?);
+    run(&one, "hook add keep --on pre-delete --path zone --deny-if true", Some(&unbound))?;
+    run(&one, "hook add keep-here --on pre-delete --path local --deny-if true", None)?;
     let by_bob = one.with_token(&one.token("bob")?, "grant eve viewer zone").run()?;
     ensure!(by_bob.err.contains(&notice), "a user who may share gets no notice: {by_bob:?}");
     Ok(())

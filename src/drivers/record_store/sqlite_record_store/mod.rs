@@ -122,6 +122,21 @@ fn connect(path: &Path) -> Result<Session> {
 }
 
 impl RecordStore for SqliteRecordStore {
+    /// Rewrites the file once a quarter of it is free, so the cost is in proportion to what was deleted. SQLite reuses
+    /// less than that for the next rows.
+    fn shrink(&self) -> Result<()> {
+        // A copy in progress would keep the rewritten pages in the log.
+        let _no_copy = self.file.lock();
+        self.writer()?.own(|connection| {
+            let pages = |pragma| connection.pragma_query_value(None, pragma, |row| row.get::<_, i64>(0));
+            if pages("freelist_count")? * 4 < pages("page_count")? {
+                return Ok(());
+            }
+            connection.execute_batch("VACUUM")?;
+            connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()))
+        })
+    }
+
     fn query(&self, sql: &str, params: &[Value]) -> Result<Vec<Row>> {
         let Some(path) = self.path.as_deref().filter(|_| !self.writer.is_owned_by_current_thread()) else {
             return self.writer()?.query(sql, params);

@@ -14,7 +14,7 @@ use super::compare::check_not_shared;
 use crate::catalog::Timeline;
 use crate::changes::delta::{Change, Delta, Purpose};
 use crate::changes::path;
-use crate::changes::plan::{CarriedGrants, Goal, Plan, Ranges, Sides, Staging};
+use crate::changes::plan::{CarriedGrants, Goal, Plan, Ranges, RestoredFiles, Sides, Staging};
 use crate::changes::types::{PathFilter, RestorePreview, RestoreReport, Side, UndoReport, UndoRequest};
 use crate::changes::undo::{RevertOptions, RunDetails, RunUndo};
 use crate::changes::unit::check_open_databases;
@@ -130,7 +130,10 @@ impl SnapshotManager {
         let mut sides = Sides::new(Goal::Restore, &live, &live, &saved);
         let delta = restored_changes(&mut sides, delta)?;
         let plan = plan_restore(&sides, &delta)?;
+        let mut restored = RestoredFiles::of(&delta);
+        restored.add(snapshot.home, home);
         if plan.is_empty() {
+            restored.bring_back_grants(self, &timeline)?;
             return Ok(RestoreReport::default());
         }
         let changed = count_restored(&delta);
@@ -138,8 +141,14 @@ impl SnapshotManager {
         let patch = plan.patch_of(ranges, &mut Staging::new(&self.catalog.engine.fs, None))?;
         let patch = Patch { reason: "restore".into(), ..patch };
         let _grants = CarriedGrants::new(self, &timeline, &plan.replacements(&patch))?;
+        for (saved, new) in plan.renumbered(&patch) {
+            restored.add(saved, new);
+        }
         drop(plan);
-        Ok(RestoreReport { undo: Some(self.apply_restore(&timeline, &snapshot, home, patch)?), changed })
+        let undo = self.apply_restore(&timeline, &snapshot, home, patch)?;
+        // Afterwards, so that a restore which fails gives nobody access.
+        restored.bring_back_grants(self, &timeline)?;
+        Ok(RestoreReport { undo: Some(undo), changed })
     }
 
     /// Durably applies a patch that restores files of `source` in `home`. Returns the name of the snapshot that it takes

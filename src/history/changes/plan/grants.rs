@@ -1,5 +1,6 @@
-//! [`CarriedGrants`]: keeps the grants of the files that a patch gives new inodes.
+//! Keeps the grants of the files that a patch gives new inodes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nexus_kernel::Ino;
@@ -7,6 +8,7 @@ use nexus_services::{GrantKeeper, Replacement};
 
 use crate::SnapshotManager;
 use crate::catalog::Timeline;
+use crate::changes::delta::{Change, Delta};
 use crate::error::{Error, Result};
 
 /// Grants that both the old and the new inode of a file have. It must exist before the patch is applied, so that neither
@@ -41,5 +43,39 @@ impl Drop for CarriedGrants<'_> {
         {
             tracing::warn!("the grants of replaced files still apply to them in older branches: {error}");
         }
+    }
+}
+
+/// The files of a snapshot that have other inodes once it is restored: the live inode for each saved one.
+pub struct RestoredFiles(BTreeMap<Ino, Ino>);
+
+impl RestoredFiles {
+    /// Starts with those that were deleted and created again under the same name.
+    pub fn of(delta: &Delta) -> RestoredFiles {
+        let mut files = RestoredFiles(BTreeMap::new());
+        for change in &delta.changes {
+            if let Change::Paired(pair) = change {
+                files.add(pair.new.ino, pair.old.ino);
+            }
+        }
+        files
+    }
+
+    pub fn add(&mut self, saved: Ino, live: Ino) {
+        if saved != live {
+            self.0.insert(saved, live);
+        }
+    }
+
+    /// Gives them the grants that their deletion took.
+    pub fn bring_back_grants(self, manager: &SnapshotManager, timeline: &Timeline) -> Result<()> {
+        let Some(keeper) = manager.grant_keeper.get().and_then(|keeper| keeper.upgrade()) else { return Ok(()) };
+        // What is gone from a branch is still in its parent, and keeps its grants there.
+        if self.0.is_empty() || timeline.branch.is_some() {
+            return Ok(());
+        }
+        let restored: Vec<_> = self.0.into_iter().map(|(old, new)| Replacement { old, new }).collect();
+        let result = keeper.restore_grants(timeline.index, &restored);
+        result.map_err(|why| Error::refused("the files are restored, but their grants must be given again", why))
     }
 }

@@ -45,7 +45,7 @@ use nexus_kernel::util::progress::{self, Progress};
 use nexus_kernel::{Ino, Result};
 
 use self::draft::Draft;
-pub use self::grants::CarriedGrants;
+pub use self::grants::{CarriedGrants, RestoredFiles};
 use self::inodes::Inodes;
 pub use self::patch::{Ranges, Staging};
 use self::text_sides::TextSides;

@@ -10,10 +10,12 @@ use std::sync::atomic::Ordering;
 use nexus_kernel::fs::Attr;
 use nexus_kernel::model::{JournalEntry, MAX_JOURNAL_PATH_BYTES};
 use nexus_kernel::util::text::printable;
+use nexus_kernel::util::waiting;
 use nexus_kernel::vfs::is_attached;
 use nexus_kernel::{Error as KernelError, FileId, FileSystem, RequestContext, ZoneIndex};
 
 use super::events::{describe, moved};
+use super::slots::Pool;
 use crate::error::{Error, Result};
 use crate::hooks::invoke::{Verdict, Veto};
 use crate::hooks::{Entry, Handler, Hook, HookEvent, Hooks, Phase, Standing, Table};
@@ -79,8 +81,13 @@ impl Chain<'_> {
 
     fn ask(&self, hook: &Hook, event: &HookEvent) -> Result<Verdict> {
         let (hooks, outer) = (self.hooks, self.actor.hooks);
-        if outer.contains(&hook.name) || matches!(hooks.standing(hook)?, Standing::Lapsed(_)) {
+        if outer.contains(&hook.name) {
             return Ok(Ok(()));
+        }
+        match hooks.standing(hook)? {
+            Standing::Lapsed(_) => return Ok(Ok(())),
+            Standing::Orphaned(reason) => return Ok(Err(Veto(reason))),
+            Standing::Admin | Standing::Sharer => {}
         }
         let place = match &hook.handler {
             Handler::Rule(_) => return Ok(hooks.invoke(hook, event, None, self.may_continue)),
@@ -94,11 +101,9 @@ impl Chain<'_> {
             }
         };
         self.calls.set(self.calls.get() + 1);
-        let pool = (hook.added_by.name.clone(), outer.len());
-        let verdict = hooks
-            .guards
-            .slots
-            .run(pool, hook.timeout, self.may_continue, || hooks.invoke(hook, event, place, self.may_continue));
+        let pool = Pool { hook: hook.id, adder: hook.added_by.name.clone(), depth: outer.len() };
+        let invoke = || hooks.invoke(hook, event, place, self.may_continue);
+        let verdict = waiting::during(|| hooks.guards.slots.run(&pool, hook.timeout, self.may_continue, invoke));
         Ok(verdict.unwrap_or_else(|| Err(Veto("too many operations are waiting for guards".to_owned()))))
     }
 
@@ -138,7 +143,7 @@ impl Chain<'_> {
     /// An operator's guard has no say about a directory above its subtree, unless the operator may share that too.
     fn may_judge(&self, Entry { hook, matcher }: &Entry, dirs: [&Path; 2]) -> Result<bool> {
         Ok(match self.hooks.standing(hook)? {
-            Standing::Admin => true,
+            Standing::Admin | Standing::Orphaned(_) => true,
             Standing::Lapsed(_) => false,
             Standing::Sharer => {
                 let (adder, [old, new]) = (hook.added_by.principal()?, dirs);

@@ -43,7 +43,7 @@ impl Hooks {
         let Some(head) = queue::head(&mut db.read()?, id)? else { return Ok(None) };
         let can_run =
             || is_running() && (self.parts.tasks.has_runner() || !matches!(hook.handler, Handler::Command { .. }));
-        if !can_run() || self.standing(hook)?.lapse().is_some() {
+        if !can_run() || !self.standing(hook)?.is_callable() {
             return Ok(Some(POLL_INTERVAL));
         }
         // A lease of this node is left from an interruption, since no other thread delivers to this hook.
@@ -85,7 +85,11 @@ impl Hooks {
         let is_given_up = self.parts.db.transact(|sql| {
             queue::note_failure(sql, hook.id, error)?;
             let is_last = queue::replace(sql, hook.id, leased, &next)? && next.tries >= MAX_TRIES;
-            is_last.then(|| queue::delete(sql, hook.id, next.seq)).transpose().map(|_| is_last)
+            if is_last {
+                queue::delete(sql, hook.id, next.seq)?;
+                queue::note_drop(sql, hook.id)?;
+            }
+            Ok(is_last)
         })?;
         if is_given_up {
             self.note_dropped(hook, 1, format!("event {} after {MAX_TRIES} tries: {error}", next.seq));

@@ -25,7 +25,7 @@ use crate::registry::Metric;
 use crate::tree::FileKey;
 use crate::util::{Stop, Worker};
 
-pub use queue::create_tables;
+pub use queue::{create_tables, last_drop_sec};
 pub use select::merge_detail;
 
 /// The most events that wait for one observer.
@@ -197,7 +197,7 @@ impl Hooks {
             let file = tree.candidates(&FileKey { zone: change.zone, ino: change.ino }).pop();
             file.and_then(|file| tree.fs().peek(file)).is_some_and(|inode| inode.kind == FileKind::Regular)
         };
-        let is_active = self.standing(hook)?.lapse().is_none();
+        let is_active = !self.standing(hook)?.is_lapsed();
         let found = if is_active { select::events(entry, &page.changes, &is_file) } else { Vec::new() };
         let gaps = page.changes.iter().filter(|change| change.op == "gap" && change.zone == hook.pattern.zone);
         let has_gap = page.missed > 0 || gaps.filter(|gap| gap.branch.is_none()).count() > 0;
@@ -225,6 +225,7 @@ impl Hooks {
             let overflow = events.split_off(room.min(events.len())).len() as u64;
             if overflow > 0 {
                 queue::note_failure(sql, hook.id, &format!("events were dropped, because {MAX_BACKLOG} were waiting"))?;
+                queue::note_drop(sql, hook.id)?;
             }
             queue::push(sql, hook.id, &events).map(|()| overflow)
         })?;

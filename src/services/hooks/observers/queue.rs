@@ -42,7 +42,23 @@ pub fn create(sql: &mut Sql<'_>, hook: i64) -> Result<()> {
     sql.insert(STATES, &["hook", "failures", "last_error", "last_merge_ns"], vec![row])
 }
 
+fn drop_counter(hook: i64) -> String {
+    format!("hook_dropped_at:{hook}")
+}
+
+/// Notes that an observer has just lost an event.
+pub fn note_drop(sql: &mut Sql<'_>, hook: i64) -> Result<()> {
+    let now_sec = sql.clock().now_sec().unsigned_abs();
+    sql.set_counter(&drop_counter(hook), now_sec)
+}
+
+/// When an observer last lost an event.
+pub fn last_drop_sec(sql: &mut Sql<'_>, hook: i64) -> Result<Option<i64>> {
+    Ok(sql.counter(&drop_counter(hook))?.map(u64::cast_signed))
+}
+
 pub fn remove(sql: &mut Sql<'_>, hook: i64) -> Result<()> {
+    sql.remove_counter(&drop_counter(hook))?;
     [QUEUE, STATES].into_iter().try_for_each(|table| sql.delete(table, of(hook)).map(drop))
 }
 

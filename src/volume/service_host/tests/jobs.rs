@@ -90,3 +90,19 @@ fn jobs_are_removed_after_their_retention() {
         wait_until("both jobs are removed", TIMEOUT, || Ok(fixture.jobs().is_empty())).unwrap();
     });
 }
+
+#[test]
+fn jobs_that_nothing_takes_are_reported_after_a_lease() {
+    with_clock(|fixture, clock| {
+        let is_reported = || {
+            let troubles = fixture.volume.service_manager().troubles();
+            troubles.iter().any(|trouble| trouble.kind == nexus_services::TroubleKind::JobsWaiting)
+        };
+        fixture.ask_scheduler(JobRequest::Submit { spec: job_in("/"), key: None });
+        assert!(!is_reported());
+        clock.advance_sec(31);
+        assert!(is_reported());
+        fixture.ask_scheduler(JobRequest::Take { worker: "box".into(), wait_ms: 0 });
+        assert!(!is_reported());
+    });
+}

@@ -35,3 +35,24 @@ fn events_are_removed_after_their_retention() {
         assert!(is_logged("newer"));
     });
 }
+
+#[test]
+fn retention_gives_the_space_of_old_events_back() {
+    with_clock(|fixture, clock| {
+        let path = crate::data_dir::Layout::of(fixture.volume.path()).records();
+        fixture.ask(Request::LogEnd);
+        for number in 0..3000 {
+            fixture.files().create_dir(format!("/{number:0200}")).unwrap();
+        }
+        fixture.ask(Request::LogEnd);
+        let bytes = || {
+            ["", "-wal"].map(|end| std::fs::metadata(format!("{}{end}", path.display())).map_or(0, |file| file.len()))
+        };
+        let before: u64 = bytes().iter().sum();
+        clock.advance_sec(3600);
+        fixture.ask(Request::ConfigureLog { retention_sec: Some(60), spool_events: None });
+        let after: u64 = bytes().iter().sum();
+        // PostgreSQL has no file here.
+        assert!(before == 0 || after < before / 2, "{before} bytes before, and {after} after");
+    });
+}

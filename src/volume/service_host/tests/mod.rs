@@ -11,6 +11,7 @@ mod runs;
 mod speed;
 mod stack;
 mod triggers;
+mod year;
 
 use std::ops::ControlFlow;
 use std::path::Path;

@@ -11,8 +11,10 @@ use nexus_kernel::model::{self, Extent, keys};
 use nexus_kernel::ports::metastore::{Durability, WriteBatch};
 use nexus_kernel::query::scan::zone_blobs;
 use nexus_kernel::{
-    BlobId, Error as KernelError, FileId, Ino, MetaRead, Metastore, Result as KernelResult, StoreId, Table, Zone,
+    BlobId, Command, Error as KernelError, FileId, Ino, MetaRead, Metastore, Result as KernelResult, StoreId, Table,
+    Zone,
 };
+use nexus_services::ZoneOrigin;
 use nexus_zone::ExportError;
 use nexus_zone::cluster::node::{JoinedZone, NewRoot};
 use nexus_zone::cluster::raft::ZoneSettings;
@@ -171,8 +173,8 @@ pub(in crate::volume::zones) fn unused_name(zones: &ZoneManager, wanted: &str) -
 /// Says what is new about a restored zone.
 pub(in crate::volume::zones) fn new_zone_note(name: &str) -> String {
     format!(
-        "zone {} is a new zone, with this node as its only member: invite the others again. Its snapshots, their \
-         schedules and the grants on its files are not restored",
+        "zone {} is a new zone, with this node as its only member: invite the others again. Its snapshots and their \
+         schedules are not restored, and its files have only the grants that this node had for them",
         nexus_kernel::util::text::printable(name)
     )
 }
@@ -245,7 +247,12 @@ pub(in crate::volume::zones) fn import(
 ) -> KernelResult<()> {
     zones.engine.zones.add(joined.zone().clone());
     share::configure(joined, ZoneSettings::read(state)?)?;
-    share::import(joined, state, Ino::ROOT).map_err(export_failed)
+    share::import(joined, state, Ino::ROOT).map_err(export_failed)?;
+    // Hooks, triggers and grants name the original, and the services let them follow.
+    let Some(original) = state.zone_info()? else { return Ok(()) };
+    let origin = ZoneOrigin { zone: original.id, next_ino: state.usage()?.next_ino.0 };
+    let value = Some(model::encode(&origin)?.to_vec());
+    joined.zone().propose(&Command::SetSys { key: ZoneOrigin::KEY.to_owned(), value }).map(drop)
 }
 
 /// The error of an export of a whole zone.

@@ -101,11 +101,13 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
 /// Sends the request that `call` makes from the directory's inode number, and prints the outcome.
 fn restore(args: &RestoreArgs, call: impl FnOnce(u64) -> Call<RestoredZone>) -> CommandResult {
     let outcome = on_empty_directory(args.placement.directory(), |volume, path, inode| {
+        let before = crate::review::Before::note(volume);
         let RestoredZone { name, id, taken, notes } =
             Progress::during("restoring the zone", || volume.call(call(inode)))?;
         for note in &notes {
             warn(note);
         }
+        before.report();
         warn_of_schedules_above(volume, path);
         let as_of = taken.map(|taken| format!(" as of {}", time(taken))).unwrap_or_default();
         let outcome =

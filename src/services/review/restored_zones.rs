@@ -1,0 +1,81 @@
+//! Carries hooks, triggers, grants and scopes over to a zone that was restored from a backup, and so has a new id.
+
+use nexus_kernel::model::keys;
+use nexus_kernel::query::history::read;
+use nexus_kernel::{Table, model};
+
+use crate::agents::store as agents;
+use crate::db::Sql;
+use crate::error::Result;
+use crate::grant_keeper::ZoneOrigin;
+use crate::hooks::{self, Handler};
+use crate::parts::Parts;
+use crate::rebac::tuples;
+use crate::tree::FileKey;
+use crate::triggers::{self, Source};
+use crate::util::hex;
+
+/// A zone, and the one whose backup it was made from.
+pub struct RestoredZone {
+    id: [u8; 16],
+    origin: ZoneOrigin,
+}
+
+impl RestoredZone {
+    /// The key that a file of the original has in the restored zone. Higher numbers were given out after the backup, and
+    /// stand for other files now.
+    pub fn successor(&self, key: &FileKey) -> Option<FileKey> {
+        (key.zone == self.origin.zone && key.ino < self.origin.next_ino).then_some(FileKey { zone: self.id, ..*key })
+    }
+
+    pub fn replace_zone(&self, zone: &mut [u8; 16]) {
+        if *zone == self.origin.zone {
+            *zone = self.id;
+        }
+    }
+
+    fn carry_over(&self, sql: &mut Sql<'_>) -> Result<()> {
+        for mut hook in hooks::store::all(sql)? {
+            self.replace_zone(&mut hook.pattern.zone);
+            if let Handler::Command { rights, .. } = &mut hook.handler {
+                rights.follow(self);
+            }
+            hooks::store::update(sql, &hook)?;
+        }
+        for mut trigger in triggers::store::all(sql)? {
+            if let Source::Files { pattern, .. } = &mut trigger.source {
+                self.replace_zone(&mut pattern.zone);
+            }
+            trigger.definition.rights.follow(self);
+            triggers::store::update(sql, &trigger)?;
+        }
+        tuples::each_object(sql, |sql, object| {
+            let Some(old) = tuples::file_key(&object) else { return Ok(()) };
+            let Some(new) = self.successor(&old) else { return Ok(()) };
+            tuples::move_files(sql, &[(old, new)].into())
+        })?;
+        agents::move_anchors(sql, &|key| self.successor(key))
+    }
+}
+
+/// Carries the records over to each restored zone, once. A copy that is restored beside its original gets none until that
+/// is gone from this node.
+pub fn follow_restored_zones(parts: &Parts) -> Result<()> {
+    if !parts.host.has_records() {
+        return Ok(());
+    }
+    for (_, zone) in parts.host.fs().router().zones() {
+        let Some(bytes) = read(&*zone, |state| state.get(Table::Sys, &keys::sys(ZoneOrigin::KEY)))? else { continue };
+        let restored = RestoredZone { id: zone.info().id, origin: model::decode(ZoneOrigin::KEY, &bytes)? };
+        let counter = format!("zone_followed:{}", hex(&restored.id));
+        let is_original_shown = parts.tree.zone_sites()?.values().any(|site| site.id == restored.origin.zone);
+        if is_original_shown || parts.db.read()?.counter(&counter)?.is_some() {
+            continue;
+        }
+        parts.revision.change(|sql| {
+            restored.carry_over(sql)?;
+            sql.set_counter(&counter, 1)
+        })?;
+    }
+    Ok(())
+}
