@@ -384,6 +384,10 @@ impl Shared {
 
     /// Returns a blob's entry, creating it if necessary. `None` if its file cannot be created.
     fn cached<'s>(&self, state: &'s mut State, id: BlobId, len: u64) -> Option<&'s mut Cached> {
+        // A power loss can cut off a file that was moved into the cache. Its missing end could never be fetched.
+        if state.blobs.get(&id).is_some_and(|cached| cached.len < len) {
+            self.remove(state, id);
+        }
         state.clock += 1;
         let now = state.clock;
         let mut opened = None;

@@ -138,6 +138,16 @@ fn an_empty_cache_file_left_by_a_crash_is_ignored() {
 }
 
 #[test]
+fn a_cache_file_that_a_power_loss_has_cut_off_is_replaced() {
+    let (dir, remote) = (tempfile::tempdir().unwrap(), Arc::new(Remote::default()));
+    let content = put(&*remote, 7, 3 * FRAME);
+    std::fs::write(dir.path().join(format!("{:016x}", 7)), &content[..FRAME as usize]).unwrap();
+    let store = CachedStore::open(remote, dir.path(), PLENTY).unwrap();
+    store.want(BlobId(7), 3 * FRAME, 0..FRAME);
+    assert_eq!(get(&store, 7, 0..3 * FRAME).unwrap(), content);
+}
+
+#[test]
 fn invalidated_data_is_fetched_again() {
     let (dir, remote) = (tempfile::tempdir().unwrap(), Arc::new(Remote::default()));
     let content = put(&*remote, 7, 3 * FRAME);
