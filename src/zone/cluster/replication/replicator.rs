@@ -434,7 +434,7 @@ impl Shared {
                 }
                 return Ok(());
             }
-            if self.may_go_on_alone(Readiness::Full) && self.may_go_on_alone(self.readiness(&data_members).await) {
+            if self.may_go_on_alone(Readiness::Full) && self.are_unavailable(&data_members).await {
                 self.record_shortfall(spans);
                 self.continue_unreplicated();
                 return Ok(());
@@ -458,10 +458,40 @@ impl Shared {
 
     /// Returns whether this node and the witnesses form a quorum without any other data member.
     fn has_quorum_without_data_peers(&self) -> bool {
+        self.has_quorum_with(&self.witnesses().map(|(id, _)| id).collect())
+    }
+
+    fn witnesses(&self) -> impl Iterator<Item = (MemberId, Member)> + use<> {
+        self.parts.group.status().membership.members.into_iter().filter(|(_, about)| about.witness)
+    }
+
+    fn has_quorum_with(&self, witnesses: &BTreeSet<MemberId>) -> bool {
         let (me, membership) = (self.parts.replica.me(), self.parts.group.status().membership);
-        let stays = |id: &MemberId| *id == me || membership.members.get(id).is_some_and(|about| about.witness);
-        let is_majority = |voters: &BTreeSet<MemberId>| 2 * voters.iter().filter(|id| stays(id)).count() > voters.len();
-        membership.has_witness() && membership.voters.iter().all(is_majority)
+        let stays = |id: &&MemberId| **id == me || witnesses.contains(id);
+        let is_majority = |voters: &BTreeSet<MemberId>| 2 * voters.iter().filter(stays).count() > voters.len();
+        !witnesses.is_empty() && membership.voters.iter().all(is_majority)
+    }
+
+    /// Whether the other data members are so full or silent that a write may go on without them.
+    ///
+    /// Silence proves nothing if the witnesses are silent too, since it is then this node that is cut off. They are asked
+    /// first, so that a link which returns in between does not make the others seem away.
+    async fn are_unavailable(&self, data_members: &[(MemberId, Member)]) -> bool {
+        let until = Instant::now() + REPLY_TIMEOUT;
+        let ask = |(id, member): (MemberId, Member)| async move {
+            self.parts.links.is_alive(id, &member, until).await.then_some(id)
+        };
+        let mut replies: FuturesUnordered<_> = self.witnesses().map(ask).collect();
+        let mut present = BTreeSet::new();
+        while !self.has_quorum_with(&present)
+            && let Some(reply) = replies.next().await
+        {
+            present.extend(reply);
+        }
+        match self.readiness(data_members).await {
+            Readiness::Silent => self.has_quorum_with(&present),
+            readiness => self.may_go_on_alone(readiness),
+        }
     }
 
     /// Whether a write may commit without a replica. A full member counts as one that is off, and without that one, a
