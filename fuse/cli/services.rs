@@ -7,7 +7,7 @@ use nexus_client::find::{self, Volume, private};
 use nexus_client::lookup::{self, absolute};
 use nexus_client::rooted;
 use nexus_control::calls::{self, Call};
-use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode};
+use nexus_errors::{CodedResult, Context, ErrorCode, OrCode};
 use nexus_kernel::ports::clock::Timestamp;
 use nexus_mount::daemon::logger::rfc3339;
 pub use nexus_services::api::Occasion;
@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 
 use crate::exit::CommandResult;
 use crate::output::{Format, check_status, print_line, warn};
+use crate::review::is_unknown_query;
 
 /// The `--mount` flag of a command and its subcommands.
 #[derive(Args, Debug, Clone)]
@@ -78,13 +79,6 @@ pub fn change(volume: &Volume, request: Request, done: &str) -> CommandResult {
         return print_line(done);
     }
     crate::review::send(volume, request, || print_line(done))?
-}
-
-/// Whether a daemon has refused a query because its release does not know it. The code depends on the release and on the
-/// caller's level.
-pub fn is_unknown_query(error: &CodedError) -> bool {
-    use ErrorCode::*;
-    matches!(error.code(), InvalidState | PermissionDenied | UnknownRequest | Unknown)
 }
 
 /// Asks about the members of zones. Returns `None` if the daemon is of a release that cannot tell.

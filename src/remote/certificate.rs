@@ -1,16 +1,17 @@
 //! [`Certificate`]: a server's certificate from an authority, which follows its files when they are renewed.
 
+use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nexus_kernel::util::text::printable;
 use parking_lot::Mutex;
-use rustls::pki_types::PrivateKeyDer;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
-
-use crate::tls::{provider, read_certificates, read_pem, unusable};
 
 /// Handshakes read the files at most this often.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,6 +39,25 @@ pub struct CertificateStatus {
     pub not_after: i64,
     /// Why the files cannot be used, if they have changed since.
     pub reload_error: Option<String>,
+}
+
+pub(crate) fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+pub(crate) fn unusable(what: &str, file: &Path, error: impl Display) -> io::Error {
+    io::Error::other(format!("cannot use the {what} in {}: {error}", printable(file)))
+}
+
+pub(crate) fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    match read_pem(file).and_then(|pem| CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>()) {
+        Ok(all) if all.is_empty() => Err(unusable("certificate", file, "it has none in PEM format")),
+        read => read.map_err(|error| unusable("certificate", file, error)),
+    }
+}
+
+fn read_pem(file: &Path) -> Result<Vec<u8>, rustls::pki_types::pem::Error> {
+    nexus_kernel::util::text::read_small(file).map(String::into_bytes).map_err(rustls::pki_types::pem::Error::Io)
 }
 
 fn load(chain_file: &Path, key_file: &Path) -> io::Result<Loaded> {

@@ -3,36 +3,29 @@
 //! A client with a pin asks for the server name [`PINNED_NAME`], and gets the certificate of the pinned key. Pinned
 //! tokens therefore go on working when a server gets a real certificate.
 
-use std::fmt::Display;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use nexus_kernel::util::text::printable;
 use rcgen::{CertificateParams, KeyPair, PublicKeyData};
 use ring::digest::{SHA256, digest};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme};
 
-use crate::certificate::Certificate;
 #[doc(hidden)]
 pub use crate::certificate::CertificateStatus;
+use crate::certificate::{Certificate, provider, read_certificates};
 
 /// The server name of the certificate that a server makes for itself.
 pub const PINNED_NAME: &str = "pinned.nexus.invalid";
 /// Only API tokens and the tickets of jobs have pins. The tokens of an OpenID Connect provider contain dots of their own.
 const PINNED_PREFIXES: [&str; 2] = ["nxs_", "nxj_"];
-
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
 
 /// Returns a new private key, in PKCS#8.
 pub fn generate_key() -> io::Result<Vec<u8>> {
@@ -97,17 +90,6 @@ impl ResolvesServerCert for Identity {
             Some(real) if hello.server_name() != Some(PINNED_NAME) => Some(real.key()),
             _ => Some(self.own.clone()),
         }
-    }
-}
-
-pub(crate) fn unusable(what: &str, file: &Path, error: impl Display) -> io::Error {
-    io::Error::other(format!("cannot use the {what} in {}: {error}", printable(file)))
-}
-
-pub(crate) fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    match read_pem(file).and_then(|pem| CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>()) {
-        Ok(all) if all.is_empty() => Err(unusable("certificate", file, "it has none in PEM format")),
-        read => read.map_err(|error| unusable("certificate", file, error)),
     }
 }
 
@@ -176,8 +158,4 @@ impl ServerCertVerifier for Pinned {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.1.signature_verification_algorithms.supported_schemes()
     }
-}
-
-pub(crate) fn read_pem(file: &Path) -> Result<Vec<u8>, rustls::pki_types::pem::Error> {
-    nexus_kernel::util::text::read_small(file).map(String::into_bytes).map_err(rustls::pki_types::pem::Error::Io)
 }

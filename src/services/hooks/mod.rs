@@ -25,8 +25,8 @@ use crate::host::MountMap;
 use crate::namespaces::{Namespaces, ViewExtension};
 use crate::parts::Parts;
 use crate::registry::{Context, Metric, Service};
-use crate::review::ZONE_NOT_SHOWN;
 use crate::tasks::Identity;
+use crate::tasks::reach::ZONE_NOT_SHOWN;
 use crate::util::Worker;
 
 pub use adder::{Lapse, Standing};

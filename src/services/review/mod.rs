@@ -25,12 +25,11 @@ use crate::hooks::{self, Hooks, Lapse, observers};
 use crate::parts::Parts;
 use crate::registry::{Metric, Trouble, TroubleKind};
 use crate::tasks::Identity;
+use crate::tasks::reach::ZONE_NOT_SHOWN;
 use crate::{scheduler, triggers};
 
-pub use restored_zones::{RestoredZone, follow_restored_zones};
+pub use restored_zones::follow_restored_zones;
 
-/// The reason of a rule whose files are on other nodes only.
-pub const ZONE_NOT_SHOWN: &str = "this node does not show its zone";
 /// How long `status` warns of a dropped event. Dead jobs have the same time.
 const DROP_WARNING_SEC: i64 = 24 * 3600;
 /// How long `status` waits for the record store.

@@ -11,51 +11,31 @@ use crate::grant_keeper::ZoneOrigin;
 use crate::hooks::{self, Handler};
 use crate::parts::Parts;
 use crate::rebac::tuples;
-use crate::tree::FileKey;
+use crate::tasks::RestoredZone;
 use crate::triggers::{self, Source};
 use crate::util::hex;
 
-/// A zone, and the one whose backup it was made from.
-pub struct RestoredZone {
-    id: [u8; 16],
-    origin: ZoneOrigin,
-}
-
-impl RestoredZone {
-    /// The key that a file of the original has in the restored zone. Higher numbers were given out after the backup, and
-    /// stand for other files now.
-    pub fn successor(&self, key: &FileKey) -> Option<FileKey> {
-        (key.zone == self.origin.zone && key.ino < self.origin.next_ino).then_some(FileKey { zone: self.id, ..*key })
-    }
-
-    pub fn replace_zone(&self, zone: &mut [u8; 16]) {
-        if *zone == self.origin.zone {
-            *zone = self.id;
+fn carry_over(sql: &mut Sql<'_>, restored: &RestoredZone) -> Result<()> {
+    for mut hook in hooks::store::all(sql)? {
+        restored.replace_zone(&mut hook.pattern.zone);
+        if let Handler::Command { rights, .. } = &mut hook.handler {
+            rights.follow(restored);
         }
+        hooks::store::update(sql, &hook)?;
     }
-
-    fn carry_over(&self, sql: &mut Sql<'_>) -> Result<()> {
-        for mut hook in hooks::store::all(sql)? {
-            self.replace_zone(&mut hook.pattern.zone);
-            if let Handler::Command { rights, .. } = &mut hook.handler {
-                rights.follow(self);
-            }
-            hooks::store::update(sql, &hook)?;
+    for mut trigger in triggers::store::all(sql)? {
+        if let Source::Files { pattern, .. } = &mut trigger.source {
+            restored.replace_zone(&mut pattern.zone);
         }
-        for mut trigger in triggers::store::all(sql)? {
-            if let Source::Files { pattern, .. } = &mut trigger.source {
-                self.replace_zone(&mut pattern.zone);
-            }
-            trigger.definition.rights.follow(self);
-            triggers::store::update(sql, &trigger)?;
-        }
-        tuples::each_object(sql, |sql, object| {
-            let Some(old) = tuples::file_key(&object) else { return Ok(()) };
-            let Some(new) = self.successor(&old) else { return Ok(()) };
-            tuples::move_files(sql, &[(old, new)].into())
-        })?;
-        agents::move_anchors(sql, &|key| self.successor(key))
+        trigger.definition.rights.follow(restored);
+        triggers::store::update(sql, &trigger)?;
     }
+    tuples::each_object(sql, |sql, object| {
+        let Some(old) = tuples::file_key(&object) else { return Ok(()) };
+        let Some(new) = restored.successor(&old) else { return Ok(()) };
+        tuples::move_files(sql, &[(old, new)].into())
+    })?;
+    agents::move_anchors(sql, &|key| restored.successor(key))
 }
 
 /// Carries the records over to each restored zone, once. A copy that is restored beside its original gets none until that
@@ -73,7 +53,7 @@ pub fn follow_restored_zones(parts: &Parts) -> Result<()> {
             continue;
         }
         parts.revision.change(|sql| {
-            restored.carry_over(sql)?;
+            carry_over(sql, &restored)?;
             sql.set_counter(&counter, 1)
         })?;
     }

@@ -4,6 +4,7 @@
 
 pub mod bundles;
 pub mod reach;
+mod restored_zone;
 mod runner;
 mod stored;
 
@@ -27,6 +28,7 @@ use crate::registry::ServiceRegistry;
 use crate::tree::Tree;
 use crate::util::random;
 
+pub use restored_zone::RestoredZone;
 pub use runner::{Capture, Runner, Stream, Watcher};
 pub use stored::{Confinement, Identity, Program};
 

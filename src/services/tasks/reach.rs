@@ -14,6 +14,9 @@ use crate::namespaces::Viewpoint;
 use crate::parts::Parts;
 use crate::principal::Principal;
 
+/// The reason of a rule whose files are on other nodes only.
+pub const ZONE_NOT_SHOWN: &str = "this node does not show its zone";
+
 /// The reason of a rule whose path is outside what `whose` may see.
 pub fn outside(whose: &str) -> String {
     format!(

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::bundles;
+use super::{RestoredZone, bundles};
 use crate::agents::{Rule, store as agents};
 use crate::api::{Bundle, CommandSpec, RawPath, Scope};
 use crate::auth::users;
@@ -14,7 +14,6 @@ use crate::db::Sql;
 use crate::error::{Error, Result, invalid, refused};
 use crate::host::MountMap;
 use crate::principal::Principal;
-use crate::review::RestoredZone;
 use crate::tree::Tree;
 
 const MAX_SCRIPT_BYTES: usize = 256 << 10;

@@ -21,8 +21,8 @@ use crate::event_log::{self, closes};
 use crate::host::MountMap;
 use crate::parts::Parts;
 use crate::registry::{Metric, Trouble, TroubleKind};
-use crate::review::ZONE_NOT_SHOWN;
 use crate::scheduler::{Definition, JobQueue};
+use crate::tasks::reach::ZONE_NOT_SHOWN;
 use crate::tasks::{Identity, bundles, reach};
 use crate::util::{Worker, random};
 
