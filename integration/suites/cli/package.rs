@@ -38,7 +38,10 @@ const PRELUDE: &str = r#"
         cp "$unit" units/
         sed -n '/^\[Service\]$/,/^```$/{/```/!p}' "$SCRIPTS/../docs/guide/server.md" > units/nexus@default.service.d/override.conf
         grep -e '^ExecStart=.* --serve ' units/nexus@default.service.d/override.conf
+        # systemd looks for a bare name only below /usr and /usr/local, where the README and the packages install it.
+        case $1 in /usr | /usr/local) ;; *) ln -sf "$program" /usr/local/sbin/nexus-fuse ;; esac
         if command -v systemd-analyze; then SYSTEMD_UNIT_PATH=$PWD/units: systemd-analyze verify --man=no nexus@default.service; fi
+        rm -f /usr/local/sbin/nexus-fuse
 
         rm -rf volume
         mount -t fuse.nexus "$PWD/volume" m
