@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use nexus::state::ConditionKind;
+use nexus_sim_os::Task;
 
 use super::{Scenario, is_kept, read, save, sleep, start, try_save};
 use crate::cluster::faults::Fault;
@@ -24,6 +25,7 @@ pub fn all() -> Vec<Scenario> {
     vec![
         Scenario::new("late-text-outlasts-what-precedes-a-stale-save", stale_saves),
         Scenario::new("late-text-outlasts-a-late-commit", late_commit),
+        Scenario::new("save-of-an-empty-file-outlasts-a-merge", save_across_merge),
         Scenario::new("own-and-retained-text-keeps-no-copy", ordinary_saves),
     ]
 }
@@ -136,4 +138,24 @@ fn late_commit(_: u64) {
     cluster.sync_all();
     sleep(3.0);
     require!(Acknowledged, is_kept(cluster, "the colleague's line"), "the colleague's line is nowhere");
+}
+
+/// Alice replaces an empty file while Bob is away. His save has emptied it again when the merge comes, and writes afterwards.
+fn save_across_merge(_: u64) {
+    let cluster = start(Setup::of(Topology::Pair));
+    let (alice, bob) = (&cluster.members[0], &cluster.members[1]);
+    save(alice, "notes", "");
+    cluster.sync_all();
+    let away = Fault::OfflineByHand { host: 1 };
+    cluster.begin(away);
+    try_save(alice, Save { method: Method::Rename, ..Save::SYNCED }, "notes", "replaced\n").required("save");
+    save(bob, "notes", "written offline\n");
+    let how = Save { method: Method::Truncate, pause: Duration::from_secs(20), ..Save::SYNCED };
+    let saving = bob.spawn(move |daemon| how.write(&daemon.fs, &absolute("notes"), LINE.as_bytes()));
+    sleep(1.0);
+    cluster.end(away);
+    require!(Scenario, matches!(saving.and_then(Task::join), Some(Ok(()))), "bob cannot save");
+    cluster.sync_all();
+    sleep(3.0);
+    require!(Acknowledged, is_kept(cluster, LINE), "the saved line is nowhere");
 }

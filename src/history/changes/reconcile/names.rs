@@ -177,6 +177,10 @@ impl Planner<'_> {
             self.arrivals.extend(names.local.iter().cloned().map(Arrival::Copy));
             return Ok(());
         }
+        // It may equal the base only for the moment, as when a save has emptied it and is about to write.
+        if !local.is_dir() {
+            self.draft.displaced.push((local.clone(), false));
+        }
         for name in names.gained() {
             for entry in sides.local.subtree(name)? {
                 if sides.shared.entries_of(entry.ino)?.is_empty() {
