@@ -204,6 +204,8 @@ impl State {
         if input.bucket == BUCKET
             && self.quota_bytes.is_some_and(|quota| self.used_bytes() + bytes.len() as u64 > quota)
         {
+            let free_bytes = self.quota_bytes.unwrap_or(0).saturating_sub(self.used_bytes());
+            tracing::info!("{} does not fit: it has {} bytes, and {free_bytes} are free", input.key, bytes.len());
             let mut error = S3Error::new(S3ErrorCode::Custom("QuotaExceeded".into()));
             error.set_status_code(403.try_into().expect("the status is valid"));
             return Err(error);

@@ -38,6 +38,8 @@ pub fn all() -> Vec<Scenario> {
         Scenario::new("full-store-can-be-freed-in-a-zone", |_| gc_on_full_store(Zone)),
         Scenario::new("deleting-frees-a-full-store", |_| delete_on_full_store(Lone)),
         Scenario::new("deleting-frees-a-full-store-in-a-zone", |_| delete_on_full_store(Zone)),
+        Scenario::new("futile-gc-leaves-room-for-the-next", |_| futile_gc(Lone)),
+        Scenario::new("futile-gc-leaves-room-for-the-next-in-a-zone", |_| futile_gc(Zone)),
         Scenario::new("full-store-frees-itself", |_| early_expiry(Lone)),
         Scenario::new("full-store-frees-itself-in-a-zone", |_| early_expiry(Zone)),
         Scenario::new("full-store-keeps-a-set-time", |_| set_time_stays(Lone)),
@@ -181,6 +183,28 @@ fn delete_on_full_store(topology: Topology) {
     }
     back_up_versions(cluster, 1..2);
     require_restores(cluster, &[1], "after gc");
+}
+
+/// A collection frees less than its own backup takes.
+fn futile_gc(topology: Topology) {
+    let cluster = start(Setup::of(topology));
+    let alice = &cluster.members[0];
+    save(alice, "video", random_bytes(9, 5 * FILE_BYTES));
+    back_up_versions(cluster, 0..1);
+    save(alice, "note", "short");
+    alice.run(Daemon::flush).required("flush");
+    alice.run(|daemon| daemon.call(calls::gc())).required("gc with room");
+    cluster.begin(Fault::StoreFull { free_bytes: 0 });
+    for path in ["note", "video"] {
+        alice.run(move |daemon| daemon.fs.remove_file(absolute(path))).required("delete");
+        sleep(100.0);
+        if let Err(error) = alice.run(|daemon| daemon.call(calls::gc())) {
+            violation!(Available, "gc fails after the deletion of {path}: {error}");
+        }
+        let has_ballast = cluster.store().keys().iter().any(|key| key.ends_with("BALLAST"));
+        require!(Available, has_ballast, "after the deletion of {path}, nothing is set aside for the next gc");
+    }
+    require_restores(cluster, &[0], "after gc");
 }
 
 /// Nobody runs a command.

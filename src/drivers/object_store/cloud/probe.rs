@@ -126,7 +126,15 @@ impl Probe {
 
     async fn put(&self) -> Result<String> {
         let put = self.remote.objects.put(&self.small, pattern(SMALL_BYTES).into());
-        let ((), took) = timed(async { put.await.map(drop).map_err(|error| self.failed(&error)) }).await?;
+        // A zone sends nothing else while this fails, so nothing else would show that the store must be freed.
+        let failed = |error| {
+            self.remote
+                .counters
+                .is_full
+                .fetch_or(super::failure::is_full(&error), std::sync::atomic::Ordering::Relaxed);
+            self.failed(&error)
+        };
+        let ((), took) = timed(async { put.await.map(drop).map_err(failed) }).await?;
         Ok(text(took))
     }
 

@@ -299,7 +299,10 @@ pub fn collect_now(store: &ZoneStore) -> Result<u64> {
         // The maintenance may have freed it first.
         let has_room = || access::check(store).and_then(|()| status::check_reachable(store)).is_ok();
         if bytes == 0 && !(may_retry && has_room()) {
-            return Err(error);
+            // The store may stay full although no content waits for room, and no garbage for a backup.
+            let is_done =
+                access::observed(store)?.is_full && store.pending()?.is_empty() && !collect::retire_dead(store)?;
+            return if is_done { Ok(freed) } else { Err(error) };
         }
         may_retry = bytes > 0;
         freed += bytes;

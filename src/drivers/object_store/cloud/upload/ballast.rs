@@ -8,32 +8,42 @@ use std::sync::atomic::Ordering;
 use nexus_kernel::error::{Error, Result};
 use object_store::ObjectStoreExt;
 
-use super::super::failure::explain;
+use super::super::failure::{explain, is_full};
 use super::super::{CloudStore, Remote};
 
 const NAME: &str = "BALLAST";
 /// Several times a backup without changes that lists thousands of others.
 const BALLAST_BYTES: usize = 128 << 10;
+/// By this much it shrinks each time that it does not fit.
+const STEP_BYTES: usize = 8 << 10;
 
 #[doc(hidden)]
 impl CloudStore {
-    /// Uploads the ballast, unless the store has it.
+    /// Uploads the ballast, or as much of it as fits, unless the store has it.
     pub fn keep_ballast(&self) -> Result<()> {
         let remote = self.remote.clone();
         let fence = self.fence.clone();
         self.run(async move {
             let key = remote.key(NAME);
             remote.counters.heads.fetch_add(1, Ordering::Relaxed);
-            if remote.objects.head(&key).await.is_ok() {
+            let stored_bytes = remote.objects.head(&key).await.map_or(0, |object| object.size as usize);
+            if stored_bytes >= BALLAST_BYTES {
                 return Ok(());
             }
             CloudStore::check_claim(remote.clone(), fence).await?;
-            // A file system that compresses would set nothing aside for zeros.
-            let mut bytes = vec![0; BALLAST_BYTES];
-            fastrand::fill(&mut bytes);
-            remote.counters.puts.fetch_add(1, Ordering::Relaxed);
-            let stored = remote.objects.put(&key, bytes.into()).await;
-            stored.map(drop).map_err(|error| explain(&remote.name, &error))
+            let mut size_bytes = BALLAST_BYTES;
+            loop {
+                // A file system that compresses would set nothing aside for zeros.
+                let mut bytes = vec![0; size_bytes];
+                fastrand::fill(&mut bytes);
+                remote.counters.puts.fetch_add(1, Ordering::Relaxed);
+                match remote.objects.put(&key, bytes.into()).await {
+                    Err(error) if is_full(&error) && stored_bytes > 0 => return Ok(()),
+                    // A backup that has freed nothing has taken a part of its space. Content must not get the rest.
+                    Err(error) if is_full(&error) && size_bytes > STEP_BYTES => size_bytes -= STEP_BYTES,
+                    stored => return stored.map(drop).map_err(|error| explain(&remote.name, &error)),
+                }
+            }
         })
     }
 
