@@ -235,6 +235,10 @@ impl<'a> ChangeSet<'a> {
         ChangeSet(by_target)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub fn has(&self, change: &Change) -> bool {
         self.find(change).is_some()
     }

@@ -3,22 +3,62 @@
 //! After a run has pulled a change to an agent's settings, `HEAD` has the new file and the project still has the old one, which
 //! git takes for an edit. Showing the new one would let any run install settings by committing them. So the file's entry in the
 //! index gets the flag of `git update-index --skip-worktree`, for as long as the change is held. With `--assume-unchanged`
-//! instead, `git stash` would overwrite the owner's file without saving it.
+//! instead, `git stash` would overwrite the owner's file without saving it. The run itself sees the held
+//! version, so `layer/index.rs` hides the flag from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nexus_history::rules::git::commits::Commits;
 use nexus_history::rules::git::index::{INDEX, Index, MAX_INDEX_BYTES};
-use nexus_history::rules::path::{below, join};
+use nexus_history::rules::git::moves::is_pull_or_switch;
+use nexus_history::rules::git::{reflog, refs};
+use nexus_history::rules::path::{below, join, lineage};
 use nexus_history::rules::{Files, Subtree};
 use nexus_hostfs::parts::split;
 use nexus_kernel::{Error, Result};
 
+use crate::blobs::Blobs;
+use crate::change::Change;
 use crate::origin::Origin;
 use crate::path_fs::PathFs;
-use crate::repository::{Objects, Repository};
-use crate::safe::provenance::HEAD;
+use crate::repository::Repository;
+use crate::safe::provenance::{HEAD, entry_for};
+
+/// How many of the latest moves of `HEAD` are searched for the one that has brought a file.
+const MAX_MOVES: usize = 200;
 
 pub type Paths = BTreeSet<Vec<u8>>;
+
+/// The paths of the changes that lead to what `HEAD` has through a pull or a switch, with the directories above them.
+pub fn checked_out<'a>(
+    real: &PathFs,
+    origin: &Origin,
+    blobs: &Blobs,
+    changes: impl Iterator<Item = &'a Change>,
+) -> Paths {
+    let mut paths = Paths::new();
+    for change in changes.filter(|change| change.key().is_none()) {
+        if is_checked_out(real, origin, blobs, change) == Some(true) {
+            paths.extend(lineage(change.path()).into_iter().map(<[u8]>::to_vec));
+        }
+    }
+    paths
+}
+
+fn is_checked_out(real: &PathFs, origin: &Origin, blobs: &Blobs, change: &Change) -> Option<bool> {
+    let repository = Repository::around(real, origin, split(change.path()).0)?;
+    let name = below(change.path(), &repository.work_tree)?;
+    let common_dir = Subtree { files: real, dir: &repository.common_dir };
+    let commits = Commits::open(&common_dir).ok()?;
+    let result = entry_for(change.result(), &commits, blobs).ok()?;
+    let has_result = |commit: &str| commits.at(commit, name).ok() == Some(result);
+    if !has_result(repository.tips(real).ok()?.get(HEAD)?) {
+        return Some(false);
+    }
+    let log = refs::read_lines(real, &join(&repository.git_dir, refs::HEAD_LOG)).ok()?;
+    let mut latest = reflog::lines(&log).rev().take(MAX_MOVES);
+    latest.find(|line| has_result(&line.new_id()) && !has_result(&line.old_id())).map(is_pull_or_switch)
+}
 
 /// Flags those of `wanted` that differ from their committed version, and clears the flags of the rest of `flagged`.
 /// Returns the paths that are flagged now.
@@ -36,7 +76,7 @@ pub fn set_flags(real: &PathFs, origin: &Origin, wanted: &Paths, flagged: &Paths
         let mut index = Index::parse(&old).ok_or(Error::NotSupported)?;
         let head = repository.tips(real)?.remove(HEAD).unwrap_or_default();
         let common_dir = Subtree { files: real, dir: &repository.common_dir };
-        let objects = Objects::open(&common_dir).map_err(|_| Error::Invalid)?;
+        let objects = Commits::open(&common_dir).map_err(|_| Error::Invalid)?;
         let mut has_changed = false;
         for path in paths {
             let name = below(path, &repository.work_tree).unwrap_or_default();

@@ -39,4 +39,4 @@ pub use path_fs::PathFs;
 #[doc(hidden)]
 pub use shell::shell_word;
 #[doc(hidden)]
-pub use store::{Action, HeldStore, Outcome, Report, Selection, Which};
+pub use store::{Action, HeldStore, News, Outcome, Report, Selection, Which};

@@ -36,7 +36,7 @@ pub use ahead::WorkAhead;
 pub use branch::Branch;
 #[doc(hidden)]
 pub use changes::{
-    BranchCommits, LineCounts, Revert, SavedVersion, force_undo, merge_commits, redo, revert, saved_versions,
+    BranchCommits, LineCounts, Revert, SavedVersion, force_undo, losses, merge_commits, redo, revert, saved_versions,
     unmerged_commits, unmerged_work,
 };
 pub use changes::{
@@ -50,7 +50,7 @@ pub use fs::HostFs;
 pub use nexus_history::rules::git::objects::verify_commits;
 pub use record::Budget;
 #[doc(hidden)]
-pub use record::{Span, evict_build_output};
+pub use record::{Span, evict_build_output, evict_superseded, superseded_bytes};
 pub use recorder::Recorder;
 pub use tree::Tree;
 

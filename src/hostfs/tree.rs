@@ -4,14 +4,16 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use nexus_history::rules::path::join;
-use nexus_history::rules::{FileStat, Files};
+use nexus_history::rules::git::work_tree::WorkTree;
+use nexus_history::rules::path::{ancestors, file_name, join};
+use nexus_history::rules::units::GIT;
+use nexus_history::rules::{FileStat, Files, MAX_TEXT_BYTES};
 use nexus_kernel::command::RenameMode;
 use nexus_kernel::{Error, Result};
 use rustix::fs::{OFlags, RenameFlags};
 
 use crate::branch::Branch;
-use crate::disk::{Listed, Location, OrError, Root, Status, read_range};
+use crate::disk::{LINKED_GIT_DIR, Listed, Location, OrError, Root, Status, read_range};
 use crate::scopes::Project;
 
 /// The files that a run works on. Changes that go directly to it are not recorded.
@@ -130,6 +132,33 @@ impl Tree {
         rustix::fs::renameat_with(&from.dir, from.name, &to.dir, to.name, flags)
             .or_error()
             .map(|()| crate::disk::note_move())
+    }
+}
+
+impl Tree {
+    /// Returns the git directory that has the index of the top directory, if that is a working tree.
+    pub(crate) fn own_git_dir(&self) -> Vec<u8> {
+        if self.host.repository().is_none() {
+            return GIT.to_vec();
+        }
+        let link = self.content(GIT, MAX_TEXT_BYTES).ok().flatten().unwrap_or_default();
+        let of_worktree = [LINKED_GIT_DIR, b"/worktrees/", file_name(link.trim_ascii_end())].concat();
+        if self.is_dir(&of_worktree) == Ok(true) { of_worktree } else { LINKED_GIT_DIR.to_vec() }
+    }
+
+    /// Returns the working tree that has a path, if its top and its git directory are in the tree.
+    pub(crate) fn work_tree_of(&self, path: &[u8]) -> Option<WorkTree> {
+        let innermost = ancestors(path).find(|(dir, _)| self.exists(&join(dir, GIT)) == Ok(true))?;
+        match innermost {
+            (b"", _) => Some(WorkTree { top: Vec::new(), git_dir: self.own_git_dir() }),
+            _ => WorkTree::around(self, path),
+        }
+    }
+
+    /// Returns the value of git's `HEAD`, if the directory has a repository.
+    #[doc(hidden)]
+    pub fn git_head(&self) -> Option<Vec<u8>> {
+        WorkTree { top: Vec::new(), git_dir: self.own_git_dir() }.head(self)
     }
 }
 

@@ -56,6 +56,8 @@ calls! {
     #[doc(hidden)]
     take_undos = TakeUndos { number: u64, conversation: String } -> Vec<crate::UndoRecord>, RunReply::Undos(it) => it;
     #[doc(hidden)]
+    take_news = TakeNews { number: u64 } -> crate::StepNews, RunReply::News(it) => it;
+    #[doc(hidden)]
     check_pause = CheckPause { number: u64, pause_ms: Option<u64> } -> crate::PauseStatus, RunReply::Pause(it) => it;
     #[doc(hidden)]
     timeline = Timeline { runs: RunSelector, step: Option<u32> } -> Box<crate::Timeline>, RunReply::Timeline(it) => it;

@@ -14,7 +14,7 @@ pub use self::atomic::AtomicUndo;
 pub use self::grants::{Granted, PortGrant, PortOutcome};
 pub use self::held::{Decision, HeldBy, HeldOutcome, HoldReport, HoldStep};
 pub use self::private_folder::PrivateFolder;
-pub use self::steps::{AddedStep, StepCause, UndoRecord};
+pub use self::steps::{AddedStep, StepCause, StepNews, UndoRecord};
 pub use self::timeline::{
     Choice, FileSides, GitCounts, PauseStatus, PickedHunks, RevertScope, RunPart, StepFile, StepStatus, Timeline,
 };
@@ -101,6 +101,9 @@ pub enum RunRequest {
     /// Returns [`RunReply::Undos`]: those that a conversation of a run's agent has not been told of, oldest first.
     #[doc(hidden)]
     TakeUndos { number: u64, conversation: String },
+    /// Returns [`RunReply::News`]: what a run has held or destroyed since the prompt before its last.
+    #[doc(hidden)]
+    TakeNews { number: u64 },
     /// Begins a step if a run has changed something, and then nothing for this long. Returns [`RunReply::Pause`].
     #[doc(hidden)]
     CheckPause { number: u64, pause_ms: Option<u64> },
@@ -252,6 +255,8 @@ pub enum RunReply {
     Step(AddedStep),
     #[doc(hidden)]
     Undos(Vec<UndoRecord>),
+    #[doc(hidden)]
+    News(StepNews),
     #[doc(hidden)]
     Pause(PauseStatus),
     #[doc(hidden)]

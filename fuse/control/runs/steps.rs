@@ -28,6 +28,17 @@ pub struct AddedStep {
     pub checkpoint: Option<u32>,
 }
 
+/// What the owner and the agent of a run are told at a prompt.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct StepNews {
+    /// Sentences for the owner.
+    pub notices: Vec<String>,
+    /// The files whose changes have begun to be held.
+    pub held: Vec<RawPath>,
+    /// The files in which the work of others has been destroyed.
+    pub destroyed: Vec<RawPath>,
+}
+
 /// An undo that has changed files of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -18,7 +18,7 @@ impl Attempt {
     pub(crate) fn of(op: &str) -> Attempt {
         match op {
             "substituted" => Attempt::FilteredRead,
-            "lookup" => Attempt::Lookup,
+            "lookup" | "stat" | "read" | "readlink" | "list" | "getxattr" | "listxattr" => Attempt::Lookup,
             _ => Attempt::Change,
         }
     }

@@ -25,6 +25,7 @@ const SERVER_LOG_INTERVAL: Duration = Duration::from_secs(5);
 const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most servers that the user is told of in one run.
 const MAX_NAMED: usize = 10;
+const DENIED: &str = "denied by the rules";
 /// The most lines at one prompt, and at all prompts of a run.
 const MAX_AT_PROMPT: usize = 12;
 const MAX_TOLD: usize = 200;
@@ -86,6 +87,9 @@ impl Advisor {
             lines.extend(
                 grant.iter().map(|grant| format!("{}: {reason}. `{grant}` would allow it", shell_word(target))),
             );
+        }
+        for denial in self.status.paths.iter().filter(|denial| denial.grant.is_none() && denial.reason != DENIED) {
+            lines.push(format!("{}: {}", shell_word(&denial.target), denial.reason));
         }
         for Server { port, grant } in &self.status.servers {
             lines.extend(grant.iter().map(|grant| format!("`{grant}` would let you reach the server on port {port}")));
@@ -185,15 +189,22 @@ impl Advisor {
             let Some(RawPath(absolute)) = event.path else { continue };
             let path = absolute.strip_prefix(&run.directory.0).unwrap_or(&absolute);
             let project = site.remote().map_or(&run.directory.0, |remote| &remote.directory);
-            let lift = self
-                .liftable
-                .rule_for(&absolute, Attempt::of(&event.detail))
-                .map(|rule| if rule.has_exemptions { project.join(path) } else { PathBuf::from(rule.text) });
-            self.status.paths.add(Denial {
-                target: path.display().to_string(),
-                reason: "denied by the rules".to_owned(),
-                grant: lift.map(|rule| format!("{allow} --lift {}", shell_word(&rule))),
-            });
+            let attempt = Attempt::of(&event.detail);
+            let mut denial = Denial { target: path.display().to_string(), reason: DENIED.to_owned(), grant: None };
+            match self.liftable.rule_for(&absolute, attempt) {
+                // `allow --lift` would let the command overwrite the file too.
+                Some(rule) if rule.has_exemptions && attempt != Attempt::Change => {
+                    let file = project.join(path);
+                    denial.reason +=
+                        &format!(". A run that is started with `--read {}` can read it", shell_word(&file));
+                }
+                Some(rule) => {
+                    let lifted = if rule.has_exemptions { project.join(path) } else { PathBuf::from(rule.text) };
+                    denial.grant = Some(format!("{allow} --lift {}", shell_word(&lifted)));
+                }
+                None => {}
+            }
+            self.status.paths.add(denial);
         }
         Ok(())
     }

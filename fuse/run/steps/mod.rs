@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use nexus_client::find::{self, Volume};
 use nexus_control::format::count;
-use nexus_control::{AddedStep, RunStatus, StepCause, calls};
+use nexus_control::{AddedStep, RunStatus, StepCause, StepNews, calls};
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_sandbox::relay::secrets::Interceptor;
 use parking_lot::Mutex;
@@ -65,6 +65,8 @@ struct State {
     checkpoints: RateLimit,
     prompts: RateLimit,
     missed: MissedPrompts,
+    /// What the user or the model is still to be told.
+    news: StepNews,
 }
 
 /// The prompts at which no step began.
@@ -97,6 +99,7 @@ impl<'a> Steps<'a> {
             checkpoints: RateLimit::new(MAX_CHECKPOINTS, now),
             prompts: RateLimit::new(MAX_PROMPTS, now),
             missed: MissedPrompts::default(),
+            news: StepNews::default(),
         };
         Steps { volume, run, advice, state: Mutex::new(state), interceptor: None }
     }
@@ -133,7 +136,7 @@ impl<'a> Steps<'a> {
             Ok(()) => PromptReply {
                 warning: self.prompt(label),
                 note: self.take_note(conversation),
-                advice: self.advice.take_for_user(label),
+                advice: self.take_for_user(label),
             },
             Err(error) => PromptReply { warning: self.state.lock().missed.add(&error), ..PromptReply::default() },
         }
@@ -148,14 +151,32 @@ impl<'a> Steps<'a> {
 
     /// Begins a step. A failure does not hold up the prompt, and may give a warning.
     fn prompt(&self, text: &str) -> Option<String> {
-        let error = self
-            .number()
-            .and_then(|run| add_step(self.volume, run, StepCause::Prompt, &self.redacted(text), true))
-            .err()?;
-        self.state.lock().missed.add(&error)
+        let added =
+            self.number().and_then(|run| add_step(self.volume, run, StepCause::Prompt, &self.redacted(text), true));
+        if let Err(error) = added {
+            return self.state.lock().missed.add(&error);
+        }
+        match self.number().and_then(|run| self.volume.call_within(calls::take_news(run), TIMEOUT)) {
+            Ok(StepNews { notices, held, destroyed }) => {
+                let news = &mut self.state.lock().news;
+                news.notices.extend(notices);
+                news.held.extend(held);
+                news.destroyed.extend(destroyed);
+                None
+            }
+            // A daemon of release 0.4.0 tells all at the exit.
+            Err(error) if find::is_unknown_request(&error) => None,
+            Err(error) => Some(format!("cannot tell what the last step has held or destroyed: {error}")),
+        }
     }
 
-    /// What has been undone or denied since the last note.
+    /// The lines that the user has not been shown yet.
+    fn take_for_user(&self, prompt: &str) -> Vec<String> {
+        let notices = std::mem::take(&mut self.state.lock().news.notices);
+        [notices, self.advice.take_for_user(prompt)].concat()
+    }
+
+    /// What has been undone, destroyed, held or denied since the last note.
     fn take_note(&self, conversation: &str) -> Option<String> {
         let mut paragraphs = Vec::new();
         // After a failure, the next note has these undos.
@@ -163,6 +184,11 @@ impl<'a> Steps<'a> {
             && let Ok(undos) = self.volume.call_within(calls::take_undos(run.number, label(conversation)), TIMEOUT)
         {
             paragraphs.extend(note::about_undos(&undos, &run.directory.0));
+        }
+        if let Some(run) = &self.run {
+            let news = &mut self.state.lock().news;
+            paragraphs.extend(note::about_destroyed(&std::mem::take(&mut news.destroyed), &run.directory.0));
+            paragraphs.extend(note::about_held(&std::mem::take(&mut news.held), &run.directory.0));
         }
         paragraphs.extend(note::about_denials(&self.advice.take_denials()));
         (!paragraphs.is_empty()).then(|| paragraphs.join("\n\n"))

@@ -1,8 +1,8 @@
-//! The text that tells an agent what was undone or denied. Names are quoted and cut, so that none reads as an instruction.
+//! The text that tells an agent what was undone, destroyed, held or denied. Names are quoted and cut, so that none reads as an instruction.
 
 use std::path::Path;
 
-use nexus_control::UndoRecord;
+use nexus_control::{RawPath, UndoRecord};
 use serde_json::Value;
 
 use crate::status::Denial;
@@ -14,10 +14,7 @@ const MAX_LIST_BYTES: usize = 2500;
 pub fn about_undos(undos: &[UndoRecord], project: &Path) -> Option<String> {
     let mut items = Vec::new();
     for undo in undos.iter().filter(|undo| undo.path_count > 0) {
-        let mut names = Vec::new();
-        for path in &undo.paths {
-            names.push(quote(&path.0.strip_prefix(project).unwrap_or(&path.0).to_string_lossy()));
-        }
+        let names = quoted_paths(&undo.paths, project);
         let unnamed = undo.path_count.saturating_sub(names.len() as u64);
         let mut item = names.join(", ");
         if unnamed > 0 {
@@ -36,6 +33,22 @@ pub fn about_undos(undos: &[UndoRecord], project: &Path) -> Option<String> {
     let heading = "Since the last prompt, the user has undone changes of yours with `nexus-fuse undo`. Read these paths \
         again before you rely on them, and do not redo the changes unless you are asked to:";
     list(heading, &items)
+}
+
+pub fn about_destroyed(paths: &[RawPath], project: &Path) -> Option<String> {
+    let heading = "Since the last prompt, you have deleted or overwritten work in these files that you did not write, and that \
+        git does not have. The user has been told how to bring it back, so do not write it again from memory:";
+    list(heading, &quoted_paths(paths, project))
+}
+
+pub fn about_held(paths: &[RawPath], project: &Path) -> Option<String> {
+    let heading = "Your changes of these files are held for review. You see them, but the user's editor and programs will \
+        only after the user has run `nexus-fuse accept` outside the sandbox:";
+    list(heading, &quoted_paths(paths, project))
+}
+
+fn quoted_paths(paths: &[RawPath], project: &Path) -> Vec<String> {
+    paths.iter().map(|path| quote(&path.0.strip_prefix(project).unwrap_or(&path.0).to_string_lossy())).collect()
 }
 
 pub fn about_denials(denials: &[Denial]) -> Option<String> {

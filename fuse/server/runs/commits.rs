@@ -1,11 +1,13 @@
 //! Reads from the reflogs what a run or a step has done to git's history, which its diff leaves out like ignored files.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
+use std::path::PathBuf;
 
 use nexus::remote::messages::status_name;
 use nexus_control::{GitCounts, PathArgument, PathSelection, RawPath, RunStatus};
 use nexus_history::ChangeStatus;
 use nexus_history::rules::git::reflog::new_ids;
+use nexus_history::rules::git::refs;
 use nexus_kernel::util::text::printable;
 
 use super::diffs::RunDiff;
@@ -16,7 +18,9 @@ use super::steps::log::Extent;
 const REF_LOGS: &str = "logs/refs";
 const BRANCH_LOGS: &str = "logs/refs/heads/";
 const STASH_LOG: &str = "logs/refs/stash";
-/// The most branches that a notice names.
+const TAGS: &str = "refs/tags/";
+const PACKED_REFS: &str = "packed-refs";
+/// The most branches or tags that a notice names.
 const MAX_NAMED: usize = 5;
 
 #[derive(Default)]
@@ -26,6 +30,8 @@ pub(super) struct GitChanges {
     /// Those that may lack commits which they had.
     reset_branches: Vec<String>,
     removed_stashes: u64,
+    repositories: Vec<PathBuf>,
+    deleted_tags: Vec<String>,
 }
 
 impl GitChanges {
@@ -68,14 +74,41 @@ impl GitChanges {
                 }
             }
         }
+        changes.repositories = repositories.into_iter().map(|dir| dir.0).collect();
         Some(changes)
+    }
+
+    /// Adds the tags that have been deleted. They have no reflogs, and may be loose or packed on either side.
+    pub(super) fn add_deleted_tags(&mut self, reader: &Reader<'_>, extent: Extent<'_>) {
+        for repository in &self.repositories {
+            let [mut before, mut after] = [BTreeSet::new(), BTreeSet::new()];
+            // One at a time, because either may not exist.
+            for name in [TAGS, PACKED_REFS] {
+                let path = RawPath(repository.join(name));
+                let paths = vec![PathArgument { typed: path.clone(), absolute: Some(path) }];
+                for diff in
+                    reader(extent, &PathSelection { all: true, paths, ..PathSelection::default() }).unwrap_or_default()
+                {
+                    for (index, change) in diff.paths(false).enumerate() {
+                        let Some([old, new]) = diff.texts(index) else { continue };
+                        before.extend(tags_in(change.old_path.as_ref().unwrap_or(&change.path), &old));
+                        after.extend(tags_in(&change.path, &new));
+                    }
+                }
+            }
+            self.deleted_tags.extend(before.difference(&after).map(|tag| printable(tag).to_string()));
+        }
     }
 
     /// Names what the owner's repositories have lost. A run on a branch has changed only its own copy.
     pub(super) fn notice(&self, run: &RunStatus) -> Option<String> {
         let mut parts = Vec::new();
-        for (verb, names) in [("deleted", &self.deleted_branches), ("reset", &self.reset_branches)] {
-            let noun = if names.len() == 1 { "branch" } else { "branches" };
+        for (verb, [one, many], names) in [
+            ("deleted", ["branch", "branches"], &self.deleted_branches),
+            ("reset", ["branch", "branches"], &self.reset_branches),
+            ("deleted", ["tag", "tags"], &self.deleted_tags),
+        ] {
+            let noun = if names.len() == 1 { one } else { many };
             let more = if names.len() > MAX_NAMED { " and more" } else { "" };
             let named: Vec<_> = names.iter().take(MAX_NAMED).map(String::as_str).collect();
             parts.extend((!named.is_empty()).then(|| format!("{verb} the {noun} {}{more}", named.join(", "))));
@@ -93,6 +126,16 @@ impl GitChanges {
             )
         })
     }
+}
+
+/// The names of the tags in one version of a loose ref or of `packed-refs`.
+fn tags_in(file: &RawPath, text: &[u8]) -> Vec<String> {
+    let names = match file.0.ends_with(PACKED_REFS) {
+        true => refs::packed(text).keys().map(|name| String::from_utf8_lossy(name).into_owned()).collect(),
+        false if text.is_empty() || file.0.extension().is_some_and(|extension| extension == "lock") => Vec::new(),
+        false => vec![file.0.to_string_lossy().into_owned()],
+    };
+    names.iter().filter_map(|name| Some(name.split_once(TAGS)?.1.to_owned())).collect()
 }
 
 /// Compares two versions of a branch's reflog. A branch is reset if it has been moved to a commit from before its old tip

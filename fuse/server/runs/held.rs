@@ -361,6 +361,30 @@ fn undo_span(
     Ok(info)
 }
 
+/// After the rest of an undo, holds the pulled files again whose commits have stayed. `of_held` is the report of [`undo`].
+pub(super) fn keep_checked_out(context: &Context<'_>, run: &RunStatus, id: i64, of_held: &mut UndoInfo) {
+    let held = &context.runs.held;
+    let staying = match with_action(context, false, false, |action| held.keep_checked_out(run.number, id, action)) {
+        Ok(outcomes) => report(context, outcomes, None),
+        Err(error) => {
+            of_held.notes.push(format!("`git status` may show the reversal of a held file that was pulled: {error}"));
+            return;
+        }
+    };
+    if staying.restored_count == 0 {
+        return;
+    }
+    of_held.summary.retain(|line| !staying.summary.contains(line));
+    of_held.restored.retain(|path| !staying.restored.contains(path));
+    of_held.restored_count = of_held.restored_count.saturating_sub(staying.restored_count);
+    if of_held.restored_count == 0 {
+        of_held.notes.clear();
+    }
+    of_held
+        .notes
+        .push("held changes that the run only pulled or switched to stay, because their commits do".to_owned());
+}
+
 /// Takes back what an undo has done to a run's held changes.
 pub(super) fn redo(context: &Context<'_>, run: &RunStatus, redo: Redo<'_>) -> CodedResult<UndoInfo> {
     let number = run.number;

@@ -2,12 +2,14 @@
 
 use std::io::Write;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use nexus_control::{PathArgument, PathSelection, RunPart, RunStatus, StepCause, VersionStatus};
 use nexus_errors::CodedResult;
 use nexus_history::rules::FileStat;
+use nexus_history::rules::path::reported;
 use nexus_history::rules::runnable::Runnable;
+use nexus_history::rules::undo::Loss;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::UndoInfo;
 use nexus_services::steps::Picker;
@@ -53,6 +55,12 @@ pub(super) trait RunHistory {
     /// Whether the run has changed a file of which it has `versions`.
     fn has_changed(&self, path: &PathArgument, versions: &[Version]) -> bool;
 
+    /// The work of others that it has destroyed since one of its points, and that is still gone, oldest first.
+    fn losses(&self, since: u32) -> CodedResult<Vec<LostWork>>;
+
+    /// The value of git's `HEAD` in its directory, if that has a repository.
+    fn git_head(&self) -> Option<Vec<u8>>;
+
     /// Removes its saved versions for good.
     fn drop_versions(&self) -> CodedResult<()>;
 }
@@ -80,13 +88,24 @@ pub(super) fn runnable_notice(run: &RunStatus, runnable: &Runnable) -> Option<St
     ))
 }
 
+/// A [`Loss`] with an absolute path.
+pub(super) struct LostWork {
+    pub path: PathBuf,
+    pub point: u32,
+    pub lines: Option<usize>,
+}
+
+impl LostWork {
+    pub fn below(top: &Path, loss: Loss) -> LostWork {
+        LostWork { path: top.join(reported(&loss.path)), point: loss.point, lines: loss.lines }
+    }
+}
+
 /// An undo to take back.
 #[derive(Clone, Copy)]
 pub(super) struct Redo<'a> {
     pub undo: &'a Undo,
     pub trace: &'a UndoTrace,
-    /// It is complete even if it has to keep what is at or below these paths.
-    pub build_output: &'a [PathBuf],
     pub dry_run: bool,
 }
 

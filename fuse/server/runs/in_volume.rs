@@ -8,6 +8,8 @@ use std::time::Duration;
 use nexus::snapshots::{Selector, SnapshotKind};
 use nexus_control::{PathArgument, RunStatus, StepCause};
 use nexus_errors::{CodedError, CodedResult, error};
+use nexus_history::rules::git::work_tree::WorkTree;
+use nexus_history::rules::units::GIT;
 use nexus_history::rules::{FileStat, Files};
 use nexus_kernel::model::FileKind;
 use nexus_kernel::util::cold::ColdSort;
@@ -15,9 +17,9 @@ use nexus_services::api::{Action, UndoInfo};
 use nexus_services::steps::Revert;
 use nexus_services::{RunPoint, Services};
 
-use super::history::{Reader, Redo, RunHistory, UndoOptions, Version, version_status};
+use super::history::{LostWork, Reader, Redo, RunHistory, UndoOptions, Version, version_status};
 use super::steps::log::{StepLog, UndoTrace};
-use super::{Context, nanoseconds, volume_diff};
+use super::{Context, nanoseconds, volume_diff, volume_losses};
 use crate::snapshots::{Places, guarding_dir};
 
 /// In a zone with this many snapshots, no prompt begins a step, and with half as many no pause. At twice as many, the zone
@@ -203,6 +205,26 @@ impl RunHistory for VolumeHistory<'_> {
     fn has_changed(&self, path: &PathArgument, versions: &[Version]) -> bool {
         let options = UndoOptions::since(0, std::slice::from_ref(path), true);
         versions.len() > 1 || !self.take_back(options).is_ok_and(|undo| undo.restored_count + undo.kept_count == 0)
+    }
+
+    fn losses(&self, since: u32) -> CodedResult<Vec<LostWork>> {
+        if self.run.branch.is_some() { Ok(Vec::new()) } else { volume_losses::losses(self.context, self.run, since) }
+    }
+
+    fn git_head(&self) -> Option<Vec<u8>> {
+        let snapshots = self.context.served.volume.snapshots();
+        // An undo of the whole run may have removed its own snapshot, but then has taken one.
+        let mut places = Places::new(self.context.served);
+        let all = snapshots.list(false).ok()?;
+        let own = all.iter().rfind(|one| {
+            let top = places.describe(&one.place).directory.0;
+            one.place.branch.is_none() && top == self.run.directory.0
+                || self.point(0).snapshots.contains(&one.name) && self.run.directory.0.starts_with(top)
+        })?;
+        let live = snapshots.live_files_of(&Selector { name: own.name.clone(), dir: own.place.dir }).ok()?;
+        let top = places.describe(&own.place).directory.0;
+        let inner = self.run.directory.0.strip_prefix(top).ok()?.as_os_str().as_bytes();
+        WorkTree::around(&live, &nexus_history::rules::path::join(inner, GIT))?.head(&live)
     }
 
     fn drop_versions(&self) -> CodedResult<()> {

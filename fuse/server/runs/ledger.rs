@@ -40,6 +40,8 @@ pub(super) struct Ledger {
     dir: PathBuf,
     runs: LazyLock<Statuses, Box<dyn FnOnce() -> Statuses + Send>>,
     used_bytes: AtomicU64,
+    /// At least the space of all superseded versions. They are no part of `used_bytes`, since they never cost a run its undo.
+    superseded_bytes: AtomicU64,
     limit_bytes: AtomicU64,
     /// The finished runs that are known to have no saved build output.
     without_build_output: Mutex<HashSet<u64>>,
@@ -175,6 +177,7 @@ impl Ledger {
         Arc::new(Ledger {
             runs: LazyLock::new(Box::new(move || Mutex::new(read_all(&to_read)))),
             used_bytes: AtomicU64::new(0),
+            superseded_bytes: AtomicU64::new(0),
             limit_bytes: AtomicU64::new(read_limit(&dir)),
             without_build_output: Mutex::default(),
             reading: Mutex::default(),
@@ -349,6 +352,28 @@ impl Ledger {
     /// Sets the used space to that of the finished runs. No run may be saving versions.
     pub fn recount(&self) {
         self.used_bytes.store(self.runs.lock().values().map(|run| run.saved_bytes).sum(), Ordering::Relaxed);
+        self.evict_superseded(0);
+    }
+
+    /// Whether `bytes` more fit beside all saved versions, the superseded ones too.
+    fn has_free(&self, bytes: u64) -> bool {
+        let used_bytes = self.used_bytes.load(Ordering::Relaxed) + self.superseded_bytes.load(Ordering::Relaxed);
+        used_bytes.saturating_add(bytes) <= self.limit_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Counts the superseded versions again, and drops those of the oldest runs until `bytes` more fit.
+    fn evict_superseded(&self, bytes: u64) {
+        let homes: Vec<_> = self.runs.lock().keys().map(|number| self.home(*number)).collect();
+        let sizes: Vec<_> = homes.iter().map(|home| nexus_hostfs::superseded_bytes(home)).collect();
+        let mut total_bytes = sizes.iter().sum();
+        self.superseded_bytes.store(total_bytes, Ordering::Relaxed);
+        for (home, size_bytes) in homes.iter().zip(sizes) {
+            if size_bytes > 0 && !self.has_free(bytes) {
+                nexus_hostfs::evict_superseded(home);
+                total_bytes -= size_bytes;
+                self.superseded_bytes.store(total_bytes, Ordering::Relaxed);
+            }
+        }
     }
 
     pub fn space(&self) -> SavedSpace {
@@ -409,9 +434,12 @@ impl Ledger {
         }
     }
 
-    /// Evicts saved build output, and then lets the oldest runs expire, until `bytes` more fit. If that would not be
+    /// Evicts superseded versions and saved build output, and then lets the oldest runs expire, until `bytes` more fit. If that would not be
     /// enough, no run expires. Each loss adds a notice.
     fn make_room(&self, bytes: u64, eviction: Eviction, notices: &mut Vec<String>) -> bool {
+        if self.superseded_bytes.load(Ordering::Relaxed) > 0 && !self.has_free(bytes) {
+            self.evict_superseded(bytes);
+        }
         let excess = || {
             self.used_bytes
                 .load(Ordering::Relaxed)
@@ -505,6 +533,18 @@ impl Budget for RunBudget {
 
     fn take_spare(&self, bytes: u64) -> bool {
         self.take_after(bytes, Eviction::BuildOutput)
+    }
+
+    fn take_for_superseded(&self, bytes: u64) -> bool {
+        let ledger = &self.ledger;
+        if ledger.superseded_bytes.load(Ordering::Relaxed) > 0 && !ledger.has_free(bytes) {
+            ledger.evict_superseded(bytes);
+        }
+        let has_room = ledger.has_free(bytes);
+        if has_room {
+            ledger.superseded_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        has_room
     }
 
     fn share_bytes(&self) -> u64 {

@@ -12,6 +12,7 @@ mod held;
 mod history;
 mod in_volume;
 mod ledger;
+mod losses;
 mod requests;
 mod selection;
 mod steps;
@@ -20,6 +21,7 @@ mod tracked;
 mod undo;
 mod versions;
 mod volume_diff;
+mod volume_losses;
 mod workspaces;
 
 use std::collections::HashMap;

@@ -11,7 +11,7 @@ use super::commits::GitChanges;
 use super::diffs::RunDiff;
 use super::ledger::{Unreadable, versions_gone};
 use super::steps::log::StepLog;
-use super::{Context, tracked};
+use super::{Context, losses, tracked};
 use crate::snapshots::Places;
 
 /// The most runs whose changes one list counts.
@@ -186,8 +186,17 @@ fn count(context: &Context<'_>, status: &mut RunStatus) -> CodedResult<()> {
     let diffs = reader(extent, &PathSelection::default())?;
     status.notices.extend(diffs.iter().filter_map(|diff| diff.notice.clone()));
     status.changes = Some(RunDiff::count(&diffs));
-    let git = GitChanges::read(run, &reader, extent, &diffs);
+    let mut git = GitChanges::read(run, &reader, extent, &diffs);
+    if let Some(git) = &mut git {
+        git.add_deleted_tags(&reader, extent);
+    }
     status.notices.extend(git.as_ref().and_then(|git| git.notice(run)));
     status.git = git.map(|git| git.counts);
+    let deleted = losses::deleted_ignored(run, &reader, extent, &diffs);
+    // The calls below open the record again.
+    drop(diffs);
+    drop(reader);
+    status.notices.extend(losses::notices(run, &log, &history.losses(0)?));
+    status.notices.extend(losses::deleted_notice(run, &*history, &deleted?));
     Ok(())
 }

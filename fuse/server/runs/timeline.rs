@@ -15,7 +15,7 @@ use super::commits::GitChanges;
 use super::diffs::{Format, MAX_COUNTED_FILES, RunDiff};
 use super::selection::{find, run_before, usable, with_repeats};
 use super::steps::log::{Entry, Extent, StepLog, Undo};
-use super::{Context, held};
+use super::{Context, held, losses};
 use crate::snapshots::changes;
 
 /// Returns the run that a request about a part means.
@@ -204,6 +204,11 @@ pub fn send_diff(
     let reader = history.reader()?;
     reader(extent, selection)?.into_iter().try_for_each(|diff| diff.send(format, parts))?;
     drop(reader);
+    // What others wrote into the run's own changes is in neither side of the diff of a whole run.
+    if !extent.is_step && selection.paths.is_empty() {
+        let notices = losses::notices(run, &log, &history.losses(extent.from.point)?);
+        changes::send(parts, notices.into_iter(), |report| &mut report.notes)?;
+    }
     if !run.tracked
         && !extent.is_step
         && log.undos.iter().any(|undo| undo.is_revert && !undo.is_redone && !undo.was_running)

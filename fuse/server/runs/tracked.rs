@@ -24,7 +24,7 @@ use nexus_services::steps::{Picker, TextChange};
 use nexus_services::{Tracked, UndoAction, UndoChange, UndoNote, undo_summary};
 
 use super::diffs::{Changes, RunDiff};
-use super::history::{Reader, Redo, RunHistory, UndoOptions, Version, runnable_notice, version_status};
+use super::history::{LostWork, Reader, Redo, RunHistory, UndoOptions, Version, runnable_notice, version_status};
 use super::ledger::{RunBudget, Unlimited};
 use super::steps::log::{StepLog, UndoTrace};
 use super::{Context, Runs, TrackedRun, now_sec};
@@ -102,8 +102,7 @@ impl RunHistory for TrackedHistory<'_> {
             is_open: &open_file_test(),
             new_recorder: &|| own.begin(),
         };
-        let may_stay = |path: &Path| redo.build_output.iter().any(|output| place(run, path).starts_with(output));
-        let outcome = nexus_hostfs::redo(&of_run, &of_undo, entries, &request, &may_stay);
+        let outcome = nexus_hostfs::redo(&of_run, &of_undo, entries, &request);
         own_numbers.extend(own.finish()?);
         let outcome = outcome.with_context(|| format!("cannot redo run {}", run.number))?;
         runs.ledger.change(number, false, |undo| undo.saved_bytes = of_undo.saved_bytes())?;
@@ -171,6 +170,21 @@ impl RunHistory for TrackedHistory<'_> {
     /// Only a change saves a version.
     fn has_changed(&self, _path: &PathArgument, versions: &[Version]) -> bool {
         !versions.is_empty()
+    }
+
+    fn losses(&self, since: u32) -> CodedResult<Vec<LostWork>> {
+        let TrackedHistory { context, run } = *self;
+        // A run on a branch has changed only its own copy, and an undo destroys nothing by itself.
+        if run.branch.is_some() || run.kind != RunKind::Run {
+            return Ok(Vec::new());
+        }
+        let _reading = context.runs.ledger.read(run.number)?;
+        let losses = nexus_hostfs::losses(&*recorder(context.runs, run)?, since)?;
+        Ok(losses.into_iter().map(|loss| LostWork::below(&run.directory.0, loss)).collect())
+    }
+
+    fn git_head(&self) -> Option<Vec<u8>> {
+        tree(self.context.runs, self.run).ok()?.git_head()
     }
 
     fn drop_versions(&self) -> CodedResult<()> {

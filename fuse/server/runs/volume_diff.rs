@@ -289,7 +289,7 @@ impl Touched {
 }
 
 /// Visits the changes during a part of a run, for as long as `visit` returns true. An agent includes its sub-agents.
-fn each_change(
+pub(super) fn each_change(
     context: &Context<'_>,
     principal: Option<&str>,
     extent: Extent<'_>,

@@ -166,7 +166,7 @@ const HELD_IN_A_VOLUME: &[&str] = &[
     "held changes are shown accepted and undone",
     "held changes follow checkpoints and survive a crash",
 ];
-/// Those of `steps.sh` and `rewind.sh`, which run as [`HELD_CASES`] do.
+/// Those of `steps.sh`, `rewind.sh` and `origins.sh`, which run as [`HELD_CASES`] do.
 const STEP_CASES: &[&str] = &[
     "a step is shown and undone alone",
     "steps are undone across renames commits and held changes",
@@ -195,6 +195,19 @@ const STEP_CASES: &[&str] = &[
     "rewind and redo cover held and accepted files",
     "commands find their run or say why not",
     RANDOM_REWINDS,
+    "generated files block no undo",
+    "an ignored secret or database still blocks a rewind",
+    "a pull goes with its commits",
+    "a merge or rebase keeps the colleagues lines",
+    "a switch stays once the owner has built on it",
+    "an edit of a pulled line keeps the pull",
+    "a reset over the owners edits is written",
+    "a rewind names later runs and pushed commits",
+    "destroyed work is named with the way back",
+    "the summary names deleted tags and ignored files",
+    "an open run keeps git from reverting a held pull",
+    "a held pull stays held while its commits stay",
+    "a denied read is not advised to be lifted",
 ];
 /// Those of [`STEP_CASES`] and [`PROMPT_CASES`] that run in a volume without `--full` too.
 const STEPS_IN_A_VOLUME: &[&str] = &[
@@ -204,12 +217,20 @@ const STEPS_IN_A_VOLUME: &[&str] = &[
     "rewind and redo keep the owners edits or change nothing",
     "a command adds checkpoints and nothing else",
     "advice grants no more than was denied",
+    "generated files block no undo",
+    "a pull goes with its commits",
+    "an edit of a pulled line keeps the pull",
+    "a rewind names later runs and pushed commits",
+    "destroyed work is named with the way back",
+    "the summary names deleted tags and ignored files",
+    "an open run keeps git from reverting a held pull",
 ];
-/// Those of `steps.sh` and `presets/prompts.sh` that need only one kind of directory.
+/// Those of `steps.sh`, `origins.sh` and `presets/prompts.sh` that need only one kind of directory.
 const SINGLE_STEP_CASES: &[&str] = &[
     "tracked steps are undone and brought back repeatedly",
     "tracked a step is one prompt and overlap is reported",
     "tracked a log does not prevent steps",
+    "tracked work that is wiped within a prompt is kept",
     "tracked steps leave room for changes and earlier runs",
     "tracked an agent that runs no hook is reported",
     "tracked exec filters what an agent asks of its editor",
@@ -271,6 +292,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("saved_versions.sh"),
     include_str!("steps.sh"),
     include_str!("rewind.sh"),
+    include_str!("origins.sh"),
     include_str!("rules.sh"),
     include_str!("costs.sh"),
     include_str!("presets/worktrees.sh"),

@@ -137,7 +137,13 @@ impl FileSystem for HoldingFs {
         }
         let writes = flags.write || flags.truncate;
         let side = if writes { self.for_change(ctx, file, "write")? } else { self.for_reading(file)? };
-        let opened = side.fs.open(ctx, side.file, flags)?;
+        let index = if writes || is_held_file(side.file) { None } else { self.unflagged_index(side.file)? };
+        let mut opened = side.fs.open(ctx, side.file, flags)?;
+        if let Some(index) = index {
+            // What Linux has cached may have other flags.
+            opened.version = None;
+            self.indexes.write().insert(Descriptor { file, handle: opened.handle }, index);
+        }
         self.note_open(file, side.file, opened.handle);
         if writes && is_held_file(side.file) {
             self.overlay.writers.lock().insert(opened.handle);
@@ -157,6 +163,7 @@ impl FileSystem for HoldingFs {
     ) -> Result<(Attr, Opened)> {
         let at = self.name(ctx, dir, name)?;
         if self.is_real(&at, at.rules.on_write())? {
+            let _flags = self.wait_for_flags(name);
             let (attr, opened) = self.view.create(ctx, at.dir, name, mode, flags)?;
             if at.rules.is_inspected() {
                 self.overlay.secrets.lock().writing.insert(opened.handle, attr.node);
@@ -182,9 +189,15 @@ impl FileSystem for HoldingFs {
     }
 
     fn read(&self, ctx: &RequestContext, file: FileId, handle: Handle, offset: u64, out: &mut [u8]) -> Result<usize> {
-        self.through(Descriptor { file, handle }, OpenFlags::READ, |fs, file, handle| {
-            fs.read(ctx, file, handle, offset, out)
-        })
+        let open = Descriptor { file, handle };
+        // The view checks and logs the read of an index too.
+        let len = self.through(open, OpenFlags::READ, |fs, file, handle| fs.read(ctx, file, handle, offset, out))?;
+        if let Some(index) = self.indexes.read().get(&open) {
+            for (byte, unflagged) in out.iter_mut().zip(index.get(offset as usize..).unwrap_or_default()) {
+                *byte = *unflagged;
+            }
+        }
+        Ok(len)
     }
 
     fn write(&self, ctx: &RequestContext, file: FileId, handle: Handle, at: Position, data: &[u8]) -> Result<usize> {
@@ -204,6 +217,7 @@ impl FileSystem for HoldingFs {
 
     fn release(&self, ctx: &RequestContext, file: FileId, handle: Handle) -> Result<()> {
         let owner = self.note_close(file, handle);
+        self.indexes.write().remove(&Descriptor { file, handle });
         if is_held_file(owner) {
             self.overlay.writers.lock().remove(&handle);
             self.overlay.closed.notify_all();

@@ -4,12 +4,12 @@
 //! one until it looks the name up again, and open descriptors use it for good. So the old id is *redirected*.
 
 mod file_system;
+mod index;
 mod listing;
 mod names;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::Instant;
 
 use nexus_hostfs::parts::{split, unless_absent};
 use nexus_kernel::fs::DirEntry;
@@ -40,6 +40,7 @@ impl Layer for HoldingLayer {
             redirects: RwLock::default(),
             hole_bytes: Mutex::default(),
             listings: Mutex::default(),
+            indexes: RwLock::default(),
         })
     }
 }
@@ -51,6 +52,8 @@ struct HoldingFs {
     hole_bytes: Mutex<u64>,
     /// For each open real directory that has been read: its entries, if it had claims then.
     listings: Mutex<HashMap<Descriptor, Option<Arc<[DirEntry]>>>>,
+    /// For each open index of git that has flags: what the run reads of it.
+    indexes: RwLock<HashMap<Descriptor, Arc<[u8]>>>,
 }
 
 /// An open file as Linux names it.
@@ -196,9 +199,6 @@ impl HoldingFs {
             return Err(Error::AccessDenied);
         }
         self.overlay.claims.write().touch(&rules.path());
-        if !rules.git().is_in_git_directory() {
-            *self.overlay.work_tree_changed.lock() = Some(Instant::now());
-        }
         self.guard().record(rules, op);
         self.guard().report_change(thread, rules);
         Ok(())

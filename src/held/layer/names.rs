@@ -56,6 +56,7 @@ impl HoldingFs {
     pub(super) fn find(&self, ctx: &RequestContext, at: &Name<'_>) -> Result<Attr> {
         let in_view = || self.view.lookup(ctx, at.dir, at.name).inspect(|found| self.end_redirect(found.node));
         if self.overlay.is_ordinary(&at.rules) {
+            let _flags = self.wait_for_flags(at.name);
             return in_view();
         }
         let _turn = self.overlay.enter()?;
@@ -182,6 +183,9 @@ impl HoldingFs {
         let stays_real = self.is_real(from, leaving)? && self.is_real(to, arriving)? && !has_claims(&new);
         if stays_real && !(mode == RenameMode::Exchange && has_claims(&old)) {
             self.view.rename(ctx, (from.dir, from.name), (to.dir, to.name), mode, false)?;
+            if to.rules.git().is_in_git_directory() {
+                self.overlay.git_changed.raise();
+            }
             if to.rules.is_inspected() {
                 self.overlay.note_written(source.id());
             }

@@ -8,10 +8,10 @@ use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nexus_history::rules::Files;
-use nexus_history::rules::path::{below, file_name, join, names};
+use nexus_history::rules::path::{below, file_name, join, lineage, names};
 use nexus_hostfs::parts::split;
 use nexus_hostfs::{HostFs, Tree};
 use nexus_kernel::vfs::{AttachedFileSystems, Handle, Invalidation, Resolved};
@@ -23,7 +23,8 @@ use parking_lot::{Condvar, Mutex, ReentrantMutex, ReentrantMutexGuard, RwLock};
 use self::claims::{Claim, Claims, FILES};
 use self::secrets::{Secrets, Shown};
 use super::blobs::Blobs;
-use super::change::{Original, bytes};
+use super::change::{Change, Original, bytes};
+use super::committed::Paths;
 use super::origin::Origin;
 use super::path_fs::{self, PathFs};
 
@@ -80,14 +81,45 @@ pub struct Overlay {
     /// Taken before the other locks, by all that reads or changes claimed paths.
     turn: ReentrantMutex<()>,
     pub has_ended: AtomicBool,
-    /// When the run last changed a held file of a working tree, as a checkout does.
-    pub work_tree_changed: Mutex<Option<Instant>>,
+    /// Raised when the run's git has replaced its index or a ref.
+    pub git_changed: Arc<Signal>,
+    /// The held files that are [flagged](crate::committed) in git's index. It stays locked while that is written.
+    pub flagged: Mutex<Paths>,
+    /// The held changes that a prompt has announced, and those of them that were flagged then.
+    pub announced: Mutex<Announced>,
     pub listener: OnceLock<Listener>,
     pub client_listener: OnceLock<Box<dyn Fn(OverlayChange) + Send + Sync>>,
     /// Whether safe changes are applied.
     pub may_apply: AtomicBool,
     /// The secrets that the run has looked for.
     pub withheld: Mutex<BTreeSet<Vec<u8>>>,
+}
+
+/// Wakes a thread. Several events before it looks count as one.
+#[derive(Default)]
+pub struct Signal {
+    is_raised: Mutex<bool>,
+    changed: Condvar,
+}
+
+impl Signal {
+    pub fn raise(&self) {
+        *self.is_raised.lock() = true;
+        self.changed.notify_all();
+    }
+
+    /// Waits until it is raised, and lowers it. Returns `false` after the timeout.
+    pub fn take_within(&self, timeout: Duration) -> bool {
+        let mut is_raised = self.is_raised.lock();
+        self.changed.wait_while_for(&mut is_raised, |is_raised| !*is_raised, timeout);
+        std::mem::take(&mut *is_raised)
+    }
+}
+
+#[derive(Default)]
+pub struct Announced {
+    pub changes: Vec<Change>,
+    pub flagged: Paths,
 }
 
 /// What a name in a real directory leads to.
@@ -153,7 +185,9 @@ impl Overlay {
             closed: Condvar::new(),
             turn: ReentrantMutex::new(()),
             has_ended: AtomicBool::new(false),
-            work_tree_changed: Mutex::default(),
+            git_changed: Arc::default(),
+            flagged: Mutex::default(),
+            announced: Mutex::default(),
             listener: OnceLock::new(),
             client_listener: OnceLock::new(),
             may_apply: AtomicBool::new(true),
@@ -316,6 +350,19 @@ impl Overlay {
         let is_dir = |claim: &Claim| self.files.is_dir(claim.slot.as_bytes()) != Ok(false);
         let is_in_use = |path: &Vec<u8>| path.ends_with(b".lock") || claims.get(path).is_some_and(is_dir);
         !claims.paths_within(b"").iter().any(is_in_use) && self.writers.lock().is_empty()
+    }
+
+    /// Whether the run sees its own version of a path, or of a directory above it.
+    pub fn is_claimed(&self, path: &[u8]) -> bool {
+        let claims = self.claims.read();
+        lineage(path).into_iter().any(|at| claims.get(at).is_some_and(|claim| claim.substitute_of.is_none()))
+    }
+
+    /// Whether git may have committed any of its files, now or earlier.
+    pub fn has_held_working_files(&self) -> bool {
+        let paths = self.claims.read().paths_within(b"");
+        paths.iter().any(|path| names(path).all(|name| name != b".git") && self.is_claimed(path))
+            || !self.flagged.lock().is_empty()
     }
 
     pub fn has_content(&self, claim: &Claim) -> Result<bool> {

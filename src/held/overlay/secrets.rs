@@ -13,6 +13,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use nexus_history::rules::Subtree;
+use nexus_history::rules::git::commits::Commits;
 use nexus_history::rules::git::index::{INDEX, Index};
 use nexus_history::rules::path::{ancestors, below, entries_within, file_name, join};
 use nexus_hostfs::credentials::{has_token, is_secret_setting, is_text, redaction, without_credentials};
@@ -31,7 +32,7 @@ use crate::blobs::{Blob, Blobs, MAX_PARSED_BYTES};
 use crate::change::{Content, Original, Version, raw};
 use crate::config::is_config_path;
 use crate::path_fs::Stream;
-use crate::repository::{Objects, Repository};
+use crate::repository::Repository;
 
 const MAX_VERDICTS: usize = 10_000;
 /// The most tracked files that the substitute of a directory has.
@@ -296,7 +297,7 @@ fn staged(
         return Ok(found);
     }
     let common_dir = Subtree { files, dir: &repository.common_dir };
-    let Ok(objects) = Objects::open(&common_dir) else { return Ok(found) };
+    let Ok(objects) = Commits::open(&common_dir) else { return Ok(found) };
     for (name, versions) in entries {
         let path = join(&repository.work_tree, name);
         let Some(entry) = versions.first() else { continue };

@@ -8,6 +8,7 @@ pub mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nexus_history::rules::git::commits::Commits;
 use nexus_history::rules::git::layout::Part;
 use nexus_history::rules::path::{ancestors, below, entries_within, file_name, join};
 use nexus_history::rules::{Files, Subtree};
@@ -18,7 +19,7 @@ use self::provenance::{HEAD, Trust};
 use super::blobs::{Blobs, MAX_PARSED_BYTES};
 use super::change::{Change, ChangeSet, Original, Version};
 use super::overlay::Project;
-use super::repository::{Objects, Repository};
+use super::repository::Repository;
 
 /// The changes of one overlay, and what has been decided about them so far.
 pub struct Review<'a> {
@@ -166,7 +167,7 @@ impl<'a> Review<'a> {
         }
         let Some(repository) = Repository::around(real, origin, &origin.project()) else { return };
         let common_dir = Subtree { files: real, dir: &repository.common_dir };
-        let Ok(objects) = Objects::open(&common_dir) else { return };
+        let Ok(objects) = Commits::open(&common_dir) else { return };
         for (index, change) in self.changes.iter().enumerate() {
             let is_outside_git =
                 || self.project.rules_at(change.path()).is_ok_and(|rules| !rules.git().is_in_git_directory());

@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use nexus_history::rules::Subtree;
+use nexus_history::rules::git::commits::{Commits, Difference, TreeEntry, Unreadable};
 use nexus_history::rules::git::objects::{Object, ObjectKind};
 use nexus_history::rules::path::join;
 use nexus_services::holding::Effect;
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::blobs::Blobs;
 use crate::change::{Change, Content, Version, bytes};
 use crate::overlay::Project;
-use crate::repository::{Objects, Repository, Tips, TreeEntry, Unreadable};
+use crate::repository::{Repository, Tips};
 
 /// The most changed entries of trees that one comparison visits.
 const MAX_COMPARED: usize = 200_000;
@@ -51,7 +52,11 @@ fn label(path: &[u8], entry: Option<TreeEntry>) -> String {
 }
 
 /// What a commit of a version would have.
-fn entry_for(version: Option<&Version>, objects: &Objects<'_>, blobs: &Blobs) -> Result<Option<TreeEntry>, Unreadable> {
+pub fn entry_for(
+    version: Option<&Version>,
+    objects: &Commits<'_>,
+    blobs: &Blobs,
+) -> Result<Option<TreeEntry>, Unreadable> {
     let Some(version) = version else { return Ok(None) };
     let (mode, data) = match &version.content {
         // No checkout makes a file that its owner cannot read, or that everybody can write.
@@ -64,16 +69,8 @@ fn entry_for(version: Option<&Version>, objects: &Objects<'_>, blobs: &Blobs) ->
     Ok(Some(TreeEntry { mode, id: Object { kind: ObjectKind::Blob, data }.id(objects.hash()) }))
 }
 
-/// The entries that two commits have at a path.
-#[derive(Clone, PartialEq, Eq, Hash)]
-struct Pair {
-    path: Vec<u8>,
-    old: Option<TreeEntry>,
-    new: Option<TreeEntry>,
-}
-
 impl Trust<'_> {
-    fn is_trusted(&self, objects: &Objects<'_>, path: &[u8], entry: Option<TreeEntry>) -> bool {
+    fn is_trusted(&self, objects: &Commits<'_>, path: &[u8], entry: Option<TreeEntry>) -> bool {
         let mut local = self
             .before
             .iter()
@@ -83,7 +80,7 @@ impl Trust<'_> {
     }
 
     /// Whether the result of a change is what one of the owner's branches has at `path`.
-    pub fn is_at_tip(&self, objects: &Objects<'_>, blobs: &Blobs, path: &[u8], change: &Change) -> bool {
+    pub fn is_at_tip(&self, objects: &Commits<'_>, blobs: &Blobs, path: &[u8], change: &Change) -> bool {
         // A link may lead to a file that the run has written.
         !change.result().is_some_and(Version::is_symlink)
             && entry_for(change.result(), objects, blobs).is_ok_and(|entry| self.is_trusted(objects, path, entry))
@@ -91,7 +88,7 @@ impl Trust<'_> {
 
     /// Whether a change replaces a committed version with that of one of the owner's branches. If so, the version that the
     /// owner has had in place is trusted from now on.
-    pub fn take_checkout(&mut self, objects: &Objects<'_>, blobs: &Blobs, path: &[u8], change: &Change) -> bool {
+    pub fn take_checkout(&mut self, objects: &Commits<'_>, blobs: &Blobs, path: &[u8], change: &Change) -> bool {
         let Ok(base) = entry_for(change.base(), objects, blobs) else { return false };
         let has =
             |commit: Option<&String>, entry| commit.is_some_and(|commit| objects.at(commit, path).ok() == Some(entry));
@@ -119,7 +116,7 @@ impl Trust<'_> {
             return touched;
         }
         let common_dir = Subtree { files: &project.real, dir: &repository.common_dir };
-        let objects = Objects::open(&common_dir);
+        let objects = Commits::open(&common_dir);
         let mut seen = HashSet::new();
         for (name, commit) in moved {
             let old = self
@@ -150,13 +147,13 @@ impl Trust<'_> {
         &mut self,
         project: &Project,
         repository: &Repository,
-        objects: &Objects<'_>,
+        objects: &Commits<'_>,
         commits: [Option<&String>; 2],
-        seen: &mut HashSet<Pair>,
+        seen: &mut HashSet<Difference>,
     ) -> Result<Vec<Vec<u8>>, Unreadable> {
         let top = project.real.find(&repository.work_tree).ok().flatten().ok_or(Unreadable)?;
         let [old, new] = commits.map(|commit| commit.map_or(Ok(None), |commit| objects.at(commit, b"")));
-        let mut pending = vec![Pair { path: Vec::new(), old: old?, new: new? }];
+        let mut pending = vec![Difference { path: Vec::new(), old: old?, new: new? }];
         let mut touched = Vec::new();
         while let Some(pair) = pending.pop() {
             if seen.len() + pending.len() >= MAX_COMPARED || pair.path.len() > MAX_PATH_BYTES {
@@ -165,15 +162,8 @@ impl Trust<'_> {
             if !seen.insert(pair.clone()) {
                 continue;
             }
-            let Pair { path, old, new } = pair;
-            let [before, after] = [objects.entries(old)?, objects.entries(new)?];
-            for name in before.keys().chain(after.keys()).filter(|name| before.get(*name) != after.get(*name)) {
-                pending.push(Pair {
-                    path: join(&path, name),
-                    old: before.get(name).copied(),
-                    new: after.get(name).copied(),
-                });
-            }
+            pending.extend(objects.differences_in(&pair)?);
+            let Difference { path, old, new } = pair;
             if old.iter().chain(&new).all(TreeEntry::is_dir) {
                 continue;
             }

@@ -4,7 +4,7 @@
 //! the list is used. Of all changes with one target, the latest counts. So a run that goes on with an earlier
 //! one's rebase hides that one's files, and undoing it shows them again.
 
-mod checkouts;
+mod follow_git;
 mod redo;
 mod report;
 mod revert;
@@ -28,7 +28,7 @@ use nexus_kernel::util::cold::{ColdCollect, ColdSort};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-pub use self::report::Report;
+pub use self::report::{News, Report};
 pub use self::review::{Action, Outcome, Selection, Which};
 use self::steps::Revision;
 use super::blobs::Blobs;
@@ -325,7 +325,13 @@ impl Store {
                 holders.insert(change.path().to_vec(), position.run);
             }
         }
+        let overlays = self.overlays.values().filter(|overlay| overlay.project.origin.is_like(origin));
+        let mut shown: Vec<_> = overlays.map(|overlay| overlay.flagged.lock()).collect();
         let flagged = committed::set_flags(real, origin, &holders.keys().cloned().collect(), &self.flagged(origin))?;
+        for of_run in &mut shown {
+            of_run.clone_from(&flagged);
+        }
+        drop(shown);
         let mut new = BTreeMap::<_, Vec<_>>::new();
         for (path, run) in holders {
             if flagged.contains(&path) && !self.record(run)?.flagged.contains(&raw(&path)) {

@@ -8,12 +8,20 @@ use serde::{Deserialize, Serialize};
 use super::{Action, HeldStore, Outcome, Record, Which};
 use crate::apply::{Obstacle, sort_for_applying};
 use crate::change::{Change, State, Target};
+use crate::committed::checked_out;
 
 /// The entries of one target on both sides of an undo, oldest first.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Replaced {
     pub before: Vec<Change>,
     pub after: Vec<Change>,
+}
+
+/// How much of an undo is taken back.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Part {
+    All,
+    CheckedOut,
 }
 
 /// Compares the entries that count.
@@ -63,6 +71,16 @@ impl Record {
 impl HeldStore {
     /// Takes back the undo with this id. Only what had been accepted returns to the real files, and the rest is held again.
     pub fn redo(&self, run: u64, id: i64, action: Action<'_>) -> Result<Vec<Outcome>> {
+        self.redo_part(run, id, action, Part::All)
+    }
+
+    /// Takes back what the undo with this id has done to pulled files whose commits have stayed, since git would otherwise
+    /// show their reversal. Returns those outcomes of the undo that do not hold any more.
+    pub fn keep_checked_out(&self, run: u64, id: i64, action: Action<'_>) -> Result<Vec<Outcome>> {
+        self.redo_part(run, id, action, Part::CheckedOut)
+    }
+
+    fn redo_part(&self, run: u64, id: i64, action: Action<'_>, part: Part) -> Result<Vec<Outcome>> {
         self.lock()?.revise(Which::Run { run, since: 0 }, action, |store, records| {
             let Some(record) = records.get_mut(&run) else { return Ok(Vec::new()) };
             let Some(all) = record.undos.get(&id) else { return Ok(Vec::new()) };
@@ -74,6 +92,11 @@ impl HeldStore {
             sort_for_applying(&mut due, |(change, _)| change);
             let mut listed = by_target(&[], &record.changes);
             let real = store.open_real(&record.origin, action)?;
+            if part == Part::CheckedOut {
+                let changes = due.iter().map(|(change, _)| change);
+                let staying = checked_out(&real, &record.origin, &store.blobs(run), changes);
+                due.retain(|(change, _)| staying.contains(change.path()));
+            }
             let mut applier = action.applier(&real, &record.origin);
             let mut outcomes = Vec::new();
             for (change, replaced) in due {
@@ -94,7 +117,13 @@ impl HeldStore {
                     record.changes.extend_from_slice(&replaced.before);
                 }
                 // An undo's outcome has the change that it takes back.
-                outcomes.push(Outcome::new(&record.origin, &change.reversed(), obstacle));
+                match part {
+                    Part::All => outcomes.push(Outcome::new(&record.origin, &change.reversed(), obstacle)),
+                    Part::CheckedOut if obstacle.is_none() => {
+                        outcomes.push(Outcome::new(&record.origin, &change, None))
+                    }
+                    Part::CheckedOut => {}
+                }
             }
             applier.finish()?;
             Ok(outcomes)

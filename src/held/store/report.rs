@@ -1,4 +1,4 @@
-//! What a run's owner is told about held changes, at its start and at its end.
+//! What a run's owner is told about held changes, at its start, at its prompts and at its end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -23,6 +23,32 @@ pub struct Report {
     pub notices: Vec<String>,
     /// The secrets that it has looked for, from its project.
     pub withheld: Vec<PathBuf>,
+}
+
+/// What a run has begun to hold since its last prompt.
+#[derive(Default)]
+pub struct News {
+    /// From its project.
+    pub paths: Vec<PathBuf>,
+    /// Sentences for its owner.
+    pub notices: Vec<String>,
+}
+
+impl News {
+    pub(super) fn about(origin: &Origin, held: &[&Change], flagged: Paths) -> News {
+        let files = held.iter().filter(|change| !change.adds_directory());
+        let paths: BTreeSet<_> = files.map(|change| origin.shown(change.path())).collect();
+        let notices = about_held(origin, names(origin, held.iter().copied())).into_iter();
+        News { paths: Vec::from_iter(paths), notices: notices.chain(about_flags(origin, Ok(flagged))).collect() }
+    }
+}
+
+fn about_held(origin: &Origin, names: Vec<String>) -> Option<String> {
+    let place = if origin.client.is_some() { " on the server, or with --server" } else { "" };
+    (!names.is_empty()).then(|| format!(
+        "held, and not in your project yet: {}. Review with `nexus-fuse diff --held --run {1}`, and apply with `nexus-fuse accept --run {1}`{place}",
+        first(names), origin.run
+    ))
 }
 
 /// The changes of one earlier run that a run does not see.
@@ -74,7 +100,7 @@ pub fn about_flags(origin: &Origin, flagged: Result<Paths>) -> Option<String> {
     match flagged {
         Ok(paths) if paths.is_empty() => None,
         Ok(paths) => Some(format!(
-            "committed, but still held: {}. Until you accept or discard that, git overlooks your version and any edit of it (skip-worktree), so that `git commit -a` reverts nothing",
+            "committed, but still held: {}. Until you accept or discard that, git overlooks your version and any edit of it (skip-worktree), so that `git commit -a` reverts nothing. Git will refuse a switch or pull that changes it, until `nexus-fuse accept` or `nexus-fuse accept --discard`",
             first(paths.iter().map(|path| printable(&origin.shown(path)).to_string()).collect())
         )),
         Err(error) => Some(format!(
@@ -157,14 +183,8 @@ impl Store {
         let held =
             names(origin, changes.iter().filter(|change| change.is_pending() && !origin.is_masked(change.path())));
         let mut report = Report { held_count: held.len() as u64, ..Report::default() };
-        let place = if origin.client.is_some() { " on the server, or with --server" } else { "" };
         let flag = format!(" --run {}", origin.run);
-        if !held.is_empty() {
-            report.notices.push(format!(
-                "held, and not in your project yet: {}. Review with `nexus-fuse diff --held{flag}`, and apply with `nexus-fuse accept{flag}`{place}",
-                first(held)
-            ));
-        }
+        report.notices.extend(about_held(origin, held));
         report.notices.extend(about_masked(origin, changes, &flag));
         let pending = self.pending(origin);
         for position in &pending {

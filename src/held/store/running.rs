@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use nexus_history::rules::Files;
-use nexus_history::rules::path::{ancestors, join, names};
+use nexus_history::rules::git::commits::Commits;
+use nexus_history::rules::git::index::INDEX;
+use nexus_history::rules::path::{ancestors, below, join, names};
+use nexus_history::rules::{Files, Subtree};
 use nexus_kernel::util::atomic_file::SyncScope;
 use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::util::text::printable;
@@ -15,13 +17,14 @@ use nexus_kernel::{Error, Result};
 use nexus_services::RawPath;
 use nexus_services::holding::{Effect, Holder, ViewGuard};
 
-use super::report::{self, LeftOut, Report};
-use super::{HeldStore, Origin, Position, Record, Store, checkouts, is_stale_lock, json};
+use super::report::{self, LeftOut, News, Report};
+use super::{HeldStore, Origin, Position, Record, Store, follow_git, is_stale_lock, json};
 use crate::apply::{Applier, sort_for_applying};
 use crate::change::{Change, ChangeSet, Original, State};
+use crate::committed::Paths;
 use crate::config::is_config_path;
 use crate::layer::HoldingLayer;
-use crate::overlay::{CachedName, Loaded, Overlay, OverlayChange, Project};
+use crate::overlay::{Announced, CachedName, Loaded, Overlay, OverlayChange, Project};
 use crate::repository::{Repository, Tips};
 use crate::safe::Review;
 use crate::safe::provenance::{HEAD, Provenance, Trust};
@@ -40,7 +43,7 @@ impl Holder for NewOverlay {
         }
         let overlay = self.store.lock()?.open(Project::new(origin, guard))?;
         if self.origin.branch.is_none() {
-            checkouts::follow(Arc::downgrade(&self.store), Arc::downgrade(&overlay))?;
+            follow_git::follow(Arc::downgrade(&self.store), Arc::downgrade(&overlay))?;
         }
         Ok(Box::new(HoldingLayer(overlay)))
     }
@@ -89,6 +92,23 @@ impl HeldStore {
         self.0.lock().notices.remove(&run).unwrap_or_default()
     }
 
+    /// Says, once for each, which changes a run in progress has begun to hold by the time that it was last settled.
+    pub fn take_news(&self, run: u64) -> Result<News> {
+        let store = self.lock()?;
+        let Some(overlay) = store.overlays.get(&run) else { return Ok(News::default()) };
+        let origin = &overlay.project.origin;
+        let changes = store.record(run)?.changes.iter();
+        let held: Vec<_> =
+            changes.filter(|change| change.is_pending() && !origin.is_masked(change.path())).cloned().collect();
+        let flagged = overlay.flagged.lock().clone();
+        let mut announced = overlay.announced.lock();
+        let known = ChangeSet::new(&announced.changes);
+        let new: Vec<_> = held.iter().filter(|change| !known.has(change)).collect();
+        let news = News::about(origin, &new, &flagged - &announced.flagged);
+        *announced = Announced { changes: held, flagged };
+        Ok(news)
+    }
+
     /// Applies a run's safe changes, unless it is writing to one. With a number, an undo can return to this point.
     pub fn settle(&self, run: u64, checkpoint: Option<u32>) -> Result<()> {
         self.lock()?.settle_running(run, checkpoint)
@@ -122,7 +142,7 @@ impl HeldStore {
             project.origin.branch.is_none()
                 && (settled.committed.contains(change.path()) || flagged.contains(change.path()))
         };
-        report.notices.extend(store.flag_for(&overlay, &is_committed));
+        report.notices.extend(report::about_flags(&project.origin, store.flag_for(&overlay, &is_committed)));
         for path in overlay.secrets.lock().staged_without_secrets(&overlay.project) {
             report.notices.push(format!(
                 "git now tracks {} without its secrets: untrack and ignore it, or your next checkout erases them, and `git commit -a` records them",
@@ -233,25 +253,63 @@ impl Store {
         }
         let inactive = left_out.values().flat_map(|changes| &changes.inactive);
         let inactive = ChangeSet::new(inactive.filter(|change| is_agent_setting(&overlay.project, change)));
-        notices.extend(self.flag_for(&overlay, &|change| inactive.has(change)));
-        self.notices.insert(run, notices);
         self.overlays.insert(run, overlay.clone());
+        // A client may cache the index by itself, so flags cannot be hidden from it.
+        let stay =
+            if overlay.project.origin.client.is_none() { self.flagged(&overlay.project.origin) } else { Paths::new() };
+        let flagged = self.flag_for(&overlay, &|change| inactive.has(change) || stay.contains(change.path()));
+        if !inactive.is_empty() || flagged.is_err() {
+            notices.extend(report::about_flags(&overlay.project.origin, flagged));
+        }
+        overlay.announced.lock().flagged.clone_from(&overlay.flagged.lock());
+        self.notices.insert(run, notices);
         Ok(overlay)
     }
 
-    /// Calls [`Store::flag_committed`] if the run may write to git's index, and returns what its owner has to know.
-    fn flag_for(&mut self, overlay: &Overlay, is_chosen: &dyn Fn(&Change) -> bool) -> Option<String> {
+    /// Flags the held files that a run in progress has committed or pulled. Fails with `Exists` while git has locked its index.
+    pub(super) fn flag_running(&mut self, run: u64) -> Result<()> {
+        let Some(overlay) = self.overlays.get(&run).cloned() else { return Ok(()) };
+        let Project { real, origin, .. } = &overlay.project;
+        if origin.branch.is_some() || origin.client.is_some() || !overlay.has_held_working_files() {
+            return Ok(());
+        }
+        let turn = overlay.lock();
+        self.refresh(run)?;
+        let Some(repository) = Repository::around(real, origin, &origin.project()) else { return Ok(()) };
+        let common_dir = Subtree { files: real, dir: &repository.common_dir };
+        let Ok(commits) = Commits::open(&common_dir) else { return Ok(()) };
+        let then = self.record(run)?.tips.as_ref().and_then(|tips| tips.get(HEAD)).cloned();
+        let now = repository.tips(real)?.remove(HEAD);
+        let flagged = self.flagged(origin);
+        // Otherwise a difference between the real file and `HEAD` is an edit of the owner's, which git must see.
+        let is_committed = |change: &Change| {
+            let Some(name) = below(change.path(), &repository.work_tree) else { return false };
+            let [old, new] = [&then, &now].map(|commit| commits.at(commit.as_ref()?, name).ok()?);
+            old != new || flagged.contains(change.path())
+        };
+        let index = join(&repository.git_dir, INDEX);
+        let before = real.stat(&index)?;
+        let cached = overlay.cached_names([index.as_slice()]);
+        self.flag_for(&overlay, &is_committed)?;
+        drop(turn);
+        if real.stat(&index)? != before {
+            overlay.invalidate(&cached);
+        }
+        Ok(())
+    }
+
+    /// Calls [`Store::flag_committed`] if the run may write to git's index.
+    fn flag_for(&mut self, overlay: &Overlay, is_chosen: &dyn Fn(&Change) -> bool) -> Result<Paths> {
         let project @ Project { real, origin, .. } = &overlay.project;
-        if !overlay.may_apply.load(Ordering::SeqCst) || origin.client.as_ref().is_some_and(|client| client.is_read_only)
-        {
-            return None;
+        let is_read_only = origin.client.as_ref().is_some_and(|client| client.is_read_only);
+        if is_read_only || !overlay.may_apply.load(Ordering::SeqCst) || project.guard.check_open().is_err() {
+            return Ok(Paths::new());
         }
         let may_flag = |change: &Change| {
             let Some(repository) = Repository::around(real, origin, change.path()) else { return false };
             project.rules_at(&join(&repository.git_dir, b"index")).is_ok_and(|rules| rules.on_write() == Effect::Made)
         };
-        project.guard.check_open().ok()?;
-        report::about_flags(origin, self.flag_committed(real, origin, &|change| is_chosen(change) && may_flag(change)))
+        self.flag_committed(real, origin, &|change| is_chosen(change) && may_flag(change))
     }
 
     /// Distrusts what the runs that are in progress or have crashed may have committed, before a new one trusts `tips`.
@@ -424,11 +482,17 @@ impl Store {
             record.add_point(checkpoint);
         }
         if outdated.is_empty() {
-            return self.save(record);
+            self.save(record)?;
+            drop(turn);
+        } else {
+            outdated.extend(self.refill(&overlay, record)?);
+            drop(turn);
+            overlay.invalidate(&outdated);
         }
-        outdated.extend(self.refill(&overlay, record)?);
-        drop(turn);
-        overlay.invalidate(&outdated);
+        // A step must begin even if git is at work. The thread that follows git then tries again, and reports a failure.
+        if self.flag_running(run).is_err() {
+            overlay.git_changed.raise();
+        }
         Ok(())
     }
 

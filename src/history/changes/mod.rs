@@ -19,7 +19,6 @@ pub mod plain;
 mod plan;
 #[cfg(feature = "cluster")]
 mod reconcile;
-mod text;
 mod tree;
 mod types;
 mod undo;
@@ -32,7 +31,6 @@ pub use memory::release_free_memory;
 pub use operations::MergeRights;
 #[cfg(feature = "cluster")]
 pub use reconcile::{ContentSource, Reconciliation, WHOLE_ZONE, ZoneChanges, is_program};
-pub use text::merge as merge_text;
 pub use types::{
     ChangeStatus, Conflict, ConflictKind, ConflictLines, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin,
     MergeReport, Omission, PathChange, PathFilter, RestorePreview, RestoreReport, Side, UndoReport, UndoRequest,
@@ -41,4 +39,5 @@ pub use types::{
 pub use undo::{RevertOptions, RunDetails, Touched};
 
 pub use crate::rules::MAX_TEXT_BYTES;
-use crate::rules::{filter, path};
+pub use crate::rules::text::merge as merge_text;
+use crate::rules::{filter, path, text};

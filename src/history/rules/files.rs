@@ -106,6 +106,28 @@ impl Files for Subtree<'_> {
     }
 }
 
+/// Other [`Files`], without some entries.
+pub struct Without<'a> {
+    pub files: &'a dyn Files,
+    pub removed: &'a BTreeSet<Vec<u8>>,
+}
+
+impl Files for Without<'_> {
+    fn stat(&self, path: &[u8]) -> Result<Option<FileStat>> {
+        if self.removed.contains(path) { Ok(None) } else { self.files.stat(path) }
+    }
+
+    fn names_in(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
+        let mut names = self.files.names_in(dir)?;
+        names.retain(|name| !self.removed.contains(&path::join(dir, name)));
+        Ok(names)
+    }
+
+    fn read_at(&self, path: &[u8], offset: u64, len: u64) -> Result<Vec<u8>> {
+        self.files.read_at(path, offset, len)
+    }
+}
+
 /// Regular files in memory, by path. The directories above them are implied.
 #[derive(Clone, Default)]
 pub struct MemoryFiles(pub BTreeMap<Vec<u8>, Vec<u8>>);

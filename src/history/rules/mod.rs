@@ -22,7 +22,9 @@ pub mod path;
 pub mod renames;
 #[doc(hidden)]
 pub mod runnable;
+pub(crate) mod text;
+pub mod undo;
 pub mod units;
 pub mod verify;
 
-pub use files::{Draft, FileStat, Files, MAX_TEXT_BYTES, MemoryFiles, Subtree};
+pub use files::{Draft, FileStat, Files, MAX_TEXT_BYTES, MemoryFiles, Subtree, Without};

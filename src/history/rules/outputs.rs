@@ -9,11 +9,11 @@ use nexus_kernel::Result;
 
 use super::ignore::{IgnoreRules, SharedFiles};
 use super::makefile::Makefile;
-use super::path;
 use super::units::GIT;
+use super::{Files, path};
 
 /// How programs, objects and libraries begin: ELF, ar, WebAssembly, Java classes and LLVM bitcode.
-const COMPILED: [&[u8]; 5] = [b"\x7fELF", b"!<ar", b"\0asm", b"\xca\xfe\xba\xbe", b"BC\xc0\xde"];
+pub(super) const COMPILED: [&[u8]; 5] = [b"\x7fELF", b"!<ar", b"\0asm", b"\xca\xfe\xba\xbe", b"BC\xc0\xde"];
 /// How the names of object files and libraries end.
 #[cfg(feature = "cluster")]
 const OBJECTS: [&[u8]; 7] = [b".o", b".obj", b".a", b".so", b".rlib", b".class", b".wasm"];
@@ -51,24 +51,42 @@ impl BuildOutputs {
         path::names(file).all(|name| name != GIT) && examine() == Ok(true)
     }
 
-    fn examine(&mut self, file: &[u8]) -> Result<bool> {
-        let mut is_input = SETTINGS.iter().any(|end| file.ends_with(end));
-        for (dir, rest) in path::ancestors(file) {
+    pub(super) fn files(&self) -> &dyn Files {
+        &*self.files
+    }
+
+    /// Whether git ignores a path, and tracks nothing there.
+    pub(super) fn is_ignored(&self, file: &[u8]) -> Result<bool> {
+        let is_matched = self.is_in_ignored_directory(file)? || self.ignore.ignores(file, self.files.is_dir(file)?)?;
+        Ok(is_matched && !self.ignore.tracks(file)?)
+    }
+
+    /// Whether any makefile above a file passes a test, which gets the file's name and the files from there.
+    fn ask_makefiles(&mut self, file: &[u8], test: fn(&Makefile, &str, &dyn Files) -> bool) -> bool {
+        path::ancestors(file).any(|(dir, rest)| {
             let files = super::Subtree { files: &*self.files, dir };
             let makefile = self.makefiles.entry(dir.to_vec()).or_insert_with(|| Makefile::read(&files));
-            let name = String::from_utf8_lossy(rest);
-            if makefile.makes(&name, &files) {
-                return Ok(true);
-            }
-            is_input |= makefile.reads(&name);
+            test(makefile, &String::from_utf8_lossy(rest), &files)
+        })
+    }
+
+    pub(super) fn is_made_by_make(&mut self, file: &[u8]) -> bool {
+        self.ask_makefiles(file, |makefile, name, files| makefile.makes(name, files))
+    }
+
+    fn examine(&mut self, file: &[u8]) -> Result<bool> {
+        if self.is_made_by_make(file) {
+            return Ok(true);
         }
+        let is_input = SETTINGS.iter().any(|end| file.ends_with(end))
+            || self.ask_makefiles(file, |makefile, name, _| makefile.reads(name));
         let looks_built = self.is_in_ignored_directory(file)?
             || !is_input && self.ignore.ignores(file, false)?
             || self.is_compiled(file)?;
         Ok(looks_built && !self.ignore.tracks(file)?)
     }
 
-    fn is_compiled(&self, file: &[u8]) -> Result<bool> {
+    pub(super) fn is_compiled(&self, file: &[u8]) -> Result<bool> {
         Ok(self.files.size_of(file)?.is_some() && COMPILED.contains(&self.files.read_at(file, 0, 4)?.as_slice()))
     }
 

@@ -10,6 +10,7 @@ use nexus_history::plain::{PatchFile, edits, lines, quote, write_binary_file, wr
 use nexus_history::rules::attributes::is_lost_in_patch;
 use nexus_history::rules::path::{ancestors, is_within, join, names};
 use nexus_history::rules::runnable::Runnable;
+use nexus_history::rules::undo::{Policy, carry};
 use nexus_kernel::Result;
 use nexus_kernel::model::FileKind;
 use nexus_kernel::util::cold::{ColdCollect, ColdSort};
@@ -18,7 +19,6 @@ use super::file::{File, is_same, is_unchanged};
 use super::filter::Filter;
 use super::run_steps::{MoveBack, RunVersions};
 use super::steps::{Changes, Step, base_of, target_of};
-use super::three_way::{Policy, carry};
 use crate::disk::{OwnerAccess, shown_path, split};
 use crate::record::{Content, Move, Renamed, Span};
 use crate::recorder::Recorder;

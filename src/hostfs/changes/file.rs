@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use nexus_history::rules::{FileStat, MAX_TEXT_BYTES};
+use nexus_history::rules::attributes::Attributes;
+pub use nexus_history::rules::undo::{is_dir, is_same, is_unchanged};
+use nexus_history::rules::{FileStat, MAX_TEXT_BYTES, undo};
 use nexus_kernel::{Error, Result};
 
 use crate::disk::{Digest, FileNumber, Root, has_same_bytes, read_range, unless_absent};
@@ -186,22 +188,36 @@ impl File {
     }
 }
 
-pub fn is_dir(file: &Option<File>) -> bool {
-    file.as_ref().is_some_and(File::is_dir)
-}
-
-/// Whether two states of a path agree in all but their times.
-pub fn is_same(one: Option<&File>, other: Option<&File>) -> bool {
-    match (one, other) {
-        (Some(one), Some(other)) => one.version.has_same_attributes(&other.version) && one.has_same_content(other),
-        (one, other) => one.is_none() && other.is_none(),
+impl undo::Version for File {
+    fn stat(&self) -> FileStat {
+        self.stat()
     }
-}
 
-/// Whether a change from one state to the other is none.
-pub fn is_unchanged(one: Option<&File>, other: Option<&File>) -> bool {
-    match (one, other) {
-        (Some(one), Some(other)) => one.version.has_same_attributes(&other.version) && one.is_unchanged_content(other),
-        (one, other) => one.is_none() && other.is_none(),
+    fn attributes(&self) -> Attributes {
+        self.version.attributes()
+    }
+
+    fn has_same_content(&self, other: &File) -> bool {
+        self.has_same_content(other)
+    }
+
+    fn is_unchanged_content(&self, other: &File) -> bool {
+        self.is_unchanged_content(other)
+    }
+
+    fn is_complete(&self) -> bool {
+        self.is_complete()
+    }
+
+    fn bytes(&self, max_bytes: u64) -> Option<Vec<u8>> {
+        if let Content::Symlink(target) = &self.version.content { Some(target.clone()) } else { self.bytes(max_bytes) }
+    }
+
+    fn with_attributes(&self, attributes: Attributes) -> File {
+        File { version: self.version.with_attributes(attributes), ..self.clone() }
+    }
+
+    fn with_bytes(&self, bytes: Vec<u8>) -> File {
+        File::of_bytes(bytes, &self.version)
     }
 }

@@ -2,13 +2,15 @@
 //!
 //! Each changed path has a list of `Step`s, each from a *base* to a *target*. An undo steps from what the run left to
 //! what it found, once for each interval, newest first. A merge takes one step, from what the branch found to what it
-//! has. Both then make the same plan (`plan`), verify it, and apply it under an intent (`apply`).
+//! has. The planner in `nexus-history` decides each path. `plan` puts those together and verifies the result, and `apply`
+//! carries it out under an intent.
 
 mod apply;
 mod diff;
 pub(crate) mod file;
 mod filter;
 mod line_counts;
+mod losses;
 mod merge;
 mod our_renames;
 mod overlay;
@@ -16,7 +18,6 @@ mod plan;
 mod renames;
 mod run_steps;
 mod steps;
-mod three_way;
 mod undo;
 mod versions;
 
@@ -24,6 +25,7 @@ pub use apply::finish_interrupted;
 pub use diff::{Change, Diff};
 pub use filter::Filter;
 pub use line_counts::LineCounts;
+pub use losses::losses;
 pub use merge::commits::{
     BranchCommits, MovedRef, copy_commits, merge_commits, moved_refs, repositories, unmerged_commits,
 };

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nexus_history::rules::Files;
 use nexus_history::rules::path::{entries_within, join, lineage, reported};
+use nexus_history::rules::undo::{Policy, carry};
 use nexus_history::rules::units::{self, Unit};
 use nexus_history::rules::verify::{States, Violation};
 use nexus_history::{ConflictKind, Side};
@@ -14,10 +15,11 @@ use nexus_services::UndoNote;
 use super::file::{File, is_dir};
 use super::overlay::{Overlay, State};
 use super::steps::{Changes, Units, base_of};
-use super::three_way::{Outcome, Policy, carry};
 use crate::disk::{FileNumber, split};
 use crate::record::Version;
 use crate::tree::Tree;
+
+pub type Outcome = nexus_history::rules::undo::Outcome<File>;
 
 /// Says whether a program has a file open.
 pub type IsOpen<'a> = dyn Fn(FileNumber) -> bool + 'a;

@@ -4,12 +4,12 @@ use std::collections::{HashMap, HashSet};
 
 use nexus_history::ConflictKind;
 use nexus_history::rules::renames::{self, Unpaired};
+use nexus_history::rules::undo::carry;
 use nexus_kernel::Result;
 
 use super::file::{File, is_same};
-use super::plan::Plan;
+use super::plan::{Outcome, Plan};
 use super::steps::{Changes, Doubt, Step, base_of, target_of};
-use super::three_way::{Outcome, carry};
 use crate::record::Renamed;
 
 /// A file that may be one end of a rename.

@@ -130,6 +130,7 @@ impl<'a> RunVersions<'a> {
             target: file(&one.found)?,
             doubt: one.is_mixed.then_some(Doubt::Mixed),
             sequence: one.sequence,
+            point: one.checkpoint,
             is_of_revert: one.is_revert,
             is_in_place: number(&one.left) == number(&one.found),
         })

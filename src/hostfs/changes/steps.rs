@@ -5,62 +5,20 @@ use std::sync::Arc;
 
 use nexus_history::rules::Files;
 use nexus_history::rules::path::lineage;
+pub use nexus_history::rules::undo::{Doubt, base_of, target_of};
 use nexus_history::rules::units::{self, Unit, UnitKind};
 use nexus_kernel::{Result, Timestamp};
 
-use super::file::{File, Source, is_dir, is_unchanged};
+use super::file::{File, Source, is_dir};
 use super::overlay::Overlay;
 use crate::branch::Branch;
 use crate::disk::{DirectoryId, split};
 use crate::record::{Record, Renamed};
 
-/// A change to carry over to the current state of a path. `None` stands for no file.
-#[derive(Clone, Default)]
-pub struct Step {
-    pub base: Option<File>,
-    pub target: Option<File>,
-    pub doubt: Option<Doubt>,
-    /// That of its interval or move.
-    pub sequence: u64,
-    /// The file was written, and not replaced.
-    pub is_in_place: bool,
-    /// It takes back a revert, and so brings back what a further step removes.
-    pub is_of_revert: bool,
-}
-
-/// Why a step may destroy the work of others although the path is as its base.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Doubt {
-    /// It holds changes of others too.
-    Mixed,
-    /// The base is newer than the branch, which may have worked from an older version.
-    LateBase,
-    /// Others have renamed the file that it deletes.
-    Renamed,
-}
-
-impl Step {
-    pub fn new(base: Option<File>, target: Option<File>) -> Step {
-        Step { base, target, ..Step::default() }
-    }
-
-    pub fn is_change(&self) -> bool {
-        self.doubt == Some(Doubt::Mixed) || !is_unchanged(self.base.as_ref(), self.target.as_ref())
-    }
-}
+pub type Step = nexus_history::rules::undo::Step<File>;
 
 /// The steps of each path, in the order in which they are taken.
 pub type Steps = BTreeMap<Vec<u8>, Vec<Step>>;
-
-/// The state that the steps of a path start from.
-pub fn base_of(steps: &[Step]) -> Option<&File> {
-    steps.first()?.base.as_ref()
-}
-
-/// The state that the steps of a path lead to.
-pub fn target_of(steps: &[Step]) -> Option<&File> {
-    steps.last()?.target.as_ref()
-}
 
 #[derive(Default)]
 pub struct Changes {

@@ -9,6 +9,7 @@ use nexus_kernel::{Error, Result};
 use super::file::{File, Source};
 use super::run_steps::RunVersions;
 use crate::disk::{Digest, OwnerAccess};
+use crate::record::Version;
 use crate::recorder::Recorder;
 
 /// A regular file as a run has found or left it.
@@ -36,7 +37,8 @@ impl SavedVersion {
     }
 }
 
-/// Returns the versions of a path, oldest first, also those whose changes have been undone.
+/// Returns the versions of a path, oldest first, also those whose changes have been undone, and the run's own that it has
+/// superseded.
 pub fn saved_versions(run: &Recorder, path: &[u8]) -> Result<Vec<SavedVersion>> {
     let _access = OwnerAccess::begin();
     let mut recording = run.lock();
@@ -60,18 +62,30 @@ pub fn saved_versions(run: &Recorder, path: &[u8]) -> Result<Vec<SavedVersion>> 
         }
     }
     let versions = RunVersions::new(&run.tree, &run.store, record);
-    for (at, one) in intervals {
-        for (is_left, version) in [(false, &one.found), (true, &one.left)] {
-            let Some(version) = version else { continue };
+    let mut superseded = run.store.superseded.lock().of(path)?.into_iter().peekable();
+    let ends: Vec<_> = intervals.iter().skip(1).map(|(_, next)| next.sequence).chain([u64::MAX]).collect();
+    for ((at, one), end) in intervals.into_iter().zip(ends) {
+        let recorded = |version: &Option<Version>| -> Result<Option<File>> {
+            let Some(version) = version else { return Ok(None) };
             let mut file = versions.file(at, version)?;
             let actual = || file.source.open().and_then(|live| Digest::of_file(&live));
             if file.digest.is_some_and(|digest| actual() != Ok::<_, Error>(digest)) {
                 file.source = Source::None;
             }
-            if all.last().is_none_or(|last| !last.file.is_unchanged_content(&file)) {
+            Ok(Some(file))
+        };
+        let mut add = |is_left, file: Option<File>| {
+            if let Some(file) = file
+                && all.last().is_none_or(|last| !last.file.is_unchanged_content(&file))
+            {
                 all.push(SavedVersion { is_left, checkpoint: one.checkpoint, file });
             }
+        };
+        add(false, recorded(&one.found)?);
+        while let Some(copy) = superseded.next_if(|copy| copy.position < end) {
+            add(true, File::in_root(&copy.root, &copy.name)?);
         }
+        add(true, recorded(&one.left)?);
     }
     all.retain(|one| one.file.size().is_some());
     Ok(all)

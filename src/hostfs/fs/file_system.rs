@@ -98,6 +98,17 @@ fn timestamps(change: &SetAttr) -> Timestamps {
 }
 
 impl HostFs {
+    /// Keeps the run's own content of a file, since emptying it is how most programs begin to replace it.
+    fn keep_before_emptying(&self, file: FileId) {
+        let _paths = self.use_paths();
+        if let Ok(Resolved { path, status, .. }) = self.resolve(file)
+            && status.is_regular()
+            && status.inode.size > 0
+        {
+            self.recorder.lock().keep_superseded(&path, &status);
+        }
+    }
+
     fn attr(&self, file: FileId, handle: Option<Handle>) -> Result<Attr> {
         let of_open = |open: Arc<File>| Status::of(&open).map(|status| status.inode);
         let is_removed = self.nodes.lock().get(file).filter(|node| node.is_removed).map(|node| node.status.inode);
@@ -237,6 +248,9 @@ impl FileSystem for HostFs {
 
     fn setattr(&self, ctx: &RequestContext, file: FileId, handle: Option<Handle>, change: &SetAttr) -> Result<Attr> {
         if let Some(size) = change.size {
+            if size == 0 {
+                self.keep_before_emptying(file);
+            }
             let writer = handle.filter(|handle| {
                 matches!(self.open_of(*handle), Some(Open::File { flags: OpenFlags { write: true, .. }, .. }))
             });

@@ -17,6 +17,7 @@ use rustix::fs::OFlags;
 
 use super::Blob;
 use super::copies::{Copies, SHARED_MODE, Sample, is_shared};
+use super::superseded::{MAX_RUN_BYTES, Superseded};
 use crate::disk::{Location, OrError, Root, Status, Syncer, copy_content, has_same_bytes, read_range};
 
 /// A larger file is copied without a lock, so that other changes go on.
@@ -36,6 +37,11 @@ pub trait Budget: Send + Sync {
     #[doc(hidden)]
     fn take_spare(&self, bytes: u64) -> bool {
         self.take(bytes)
+    }
+    /// Accounts for a copy of a superseded version, if nothing has to go for that. Such copies go first when room is needed.
+    #[doc(hidden)]
+    fn take_for_superseded(&self, _bytes: u64) -> bool {
+        false
     }
     /// The size beyond which one store takes no copies that it can do without.
     #[doc(hidden)]
@@ -63,6 +69,7 @@ pub struct Store {
     last_partial: AtomicU64,
     copies: Mutex<Copies>,
     unsynced: Mutex<Unsynced>,
+    pub superseded: Mutex<Superseded>,
     #[cfg(test)]
     pub simulates_full_disk: AtomicBool,
 }
@@ -125,6 +132,7 @@ impl Store {
             last_partial: AtomicU64::new(0),
             copies: Mutex::default(),
             unsynced: Mutex::default(),
+            superseded: Mutex::new(Superseded::new(home)),
             #[cfg(test)]
             simulates_full_disk: AtomicBool::new(false),
             dir,
@@ -238,6 +246,28 @@ impl Store {
         self.copies.lock().forget_candidates();
     }
 
+    /// Keeps a copy of a run's own version that is about to be destroyed, if there is room to spare.
+    pub fn keep_superseded(
+        &self,
+        path: &[u8],
+        position: u64,
+        size_bytes: u64,
+        open: impl FnOnce() -> Result<File>,
+    ) -> Result<()> {
+        if self.free_bytes() < 2 * MAX_RUN_BYTES || !self.budget.take_for_superseded(size_bytes) {
+            return Ok(());
+        }
+        self.superseded.lock().add(path, position, &open()?)
+    }
+
+    /// Keeps superseded versions from filling the disk for a version that a change needs.
+    fn evict_superseded_for(&self, bytes: u64) {
+        let mut superseded = self.superseded.lock();
+        if !superseded.is_empty() && self.free_bytes() < MAX_RUN_BYTES.saturating_add(bytes) {
+            superseded.clear();
+        }
+    }
+
     /// Durably saves a file of a git pack.
     pub fn add_pack_file(&self, name: &str, content: &[u8]) -> Result<()> {
         self.write(name.as_bytes(), content.len() as u64, Room::Needed, |mut file| {
@@ -331,6 +361,7 @@ impl Store {
     }
 
     fn charged(&self, name: &[u8], bytes: u64, room: Room, save: impl FnOnce() -> Result<bool>) -> Result<bool> {
+        self.evict_superseded_for(bytes);
         if !self.budget.take_spare(bytes) {
             if name.ends_with(BUILD_SUFFIX.as_bytes()) {
                 self.has_lost_build_output.store(true, Ordering::Relaxed);

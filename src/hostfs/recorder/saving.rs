@@ -2,7 +2,9 @@
 
 use std::fs::File;
 
-use nexus_history::rules::units::{is_journal, is_shared_memory, stem};
+use nexus_history::rules::ignore::build_directory_above;
+use nexus_history::rules::path::names;
+use nexus_history::rules::units::{GIT, is_journal, is_shared_memory, stem};
 use nexus_kernel::{Error, Result};
 use parking_lot::MutexGuard;
 
@@ -157,6 +159,9 @@ impl Recording<'_> {
             self.save_database_of(path)?;
         }
         let known = self.know(&status);
+        if status.inode.nlink == 1 {
+            self.keep_superseded(path, &status);
+        }
         let needs_saving = known.is_wanted && known.saved == Saved::No;
         if needs_saving {
             let saved = self.link_or_copy(path, &status, known.blob);
@@ -180,6 +185,24 @@ impl Recording<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Keeps the run's own version of a file that git does not ignore, before it is deleted, replaced or emptied. No undo
+    /// needs it, so a failure does not stop the change.
+    pub(crate) fn keep_superseded(&mut self, path: &[u8], status: &Status) {
+        let size_bytes = status.inode.size;
+        // A version from before the current interval is about to be saved like anybody else's.
+        let is_own =
+            self.current(path).is_some_and(|last| last.left.as_ref().is_some_and(|left| left.describes(status)))
+                && self.state.known.get(&status.number).is_some_and(|known| !known.is_wanted);
+        let is_of_tool = names(path).any(|name| name == GIT) || build_directory_above(path).is_some();
+        if !is_own || size_bytes == 0 || is_of_tool || !self.state.worth.is_merge_base(path, size_bytes) {
+            return;
+        }
+        let open = || self.tree.locate(path)?.open_regular();
+        if let Err(error) = self.store.keep_superseded(path, self.record().position(), size_bytes, open) {
+            tracing::debug!("cannot keep a superseded version: {error}");
+        }
     }
 
     fn link_or_copy(&self, path: &[u8], status: &Status, blob: Blob) -> Result<Saved> {

@@ -64,7 +64,7 @@ fn equal_copies_take_space_once_and_an_undo_on_a_full_disk_moves_them_back() {
     let new_recorder = || Ok((fixture.recorder("redo", u64::MAX), fixture.temp.path().join("redo")));
     let request =
         UndoRequest { paths: &[], since: 0, dry_run: false, is_open: &|_| false, new_recorder: &new_recorder };
-    redo(&run, &fixture.recorder("undo", u64::MAX), first_entry..=run.position(), &request, &|_| false).unwrap();
+    redo(&run, &fixture.recorder("undo", u64::MAX), first_entry..=run.position(), &request).unwrap();
     assert_eq!(copies(&run), 2);
     assert!(saved_versions(&run, b"file").unwrap().iter().all(SavedVersion::is_saved));
 }

@@ -1,6 +1,7 @@
 //! `nexus-fuse undo`: takes back one agent's changes, and keeps everybody else's.
 
 pub mod accept;
+mod later_runs;
 mod pick;
 pub mod rewind;
 pub mod show;

@@ -1,11 +1,13 @@
 //! `nexus-fuse rewind` and `redo`: go back to before a step, and take an undo back. Both do all or nothing.
 
 use clap::Args;
+use nexus_client::find::Volume;
 use nexus_control::calls::{self, Call, Undone};
 use nexus_control::{AtomicUndo, RunSelector};
 use nexus_errors::CodedResult;
 use nexus_services::api::UndoInfo;
 
+use super::later_runs::{self, Rewinds};
 use super::{Rest, add_verdict, numbers, report_of, warn_of_overlap};
 use crate::commands::runs::{RunName, Selected, select};
 use crate::exit::CommandResult;
@@ -18,6 +20,7 @@ Examples:
   nexus-fuse timeline
   nexus-fuse rewind 3          # as before the third prompt
   nexus-fuse redo              # forward again
+  nexus-fuse rewind 3 --run 4 --later-runs
 
 Your own edits stay. If one is in the way, nothing changes, and the exit status is 1. A path that changes while the
 command works is kept and listed, also with the status 1.";
@@ -40,6 +43,9 @@ pub struct RewindArgs {
     /// The run with this number, or that of this sandbox [default: the last run in the current directory]
     #[arg(long, value_name = "RUN")]
     run: Option<RunName>,
+    /// Also undo all later runs in its directory, such as those of an agent that was started again
+    #[arg(long)]
+    later_runs: bool,
     #[command(flatten)]
     flags: Flags,
 }
@@ -69,16 +75,74 @@ pub fn rewind(args: &RewindArgs) -> CommandResult {
     let step = args.step;
     let Selected { volume, runs } = select(args.run.as_ref(), &[])?;
     warn_of_overlap(&volume, &runs, &[step]);
+    if args.later_runs {
+        return rewind_with_later_runs(args, &volume, runs);
+    }
     let result =
         args.flags.perform("rewind", args.run.as_ref(), &|runs, dry_run| calls::rewind(runs, step, dry_run))?;
     let run = numbers(&result.undone.runs);
-    let mut lines = args.flags.report(&format!("step {step} and later of run {run}"), &result, Rest::Others);
-    if result.is_refused {
+    let mut later = Vec::new();
+    if let ([number], true) = (&result.undone.runs[..], result.is_refused) {
+        later = later_runs::find(&volume, *number)?;
+    }
+    later.retain(|run| run.is_in_the_way_of(&result.undone.info));
+    let rest = if later.is_empty() { Rest::Others } else { Rest::Later };
+    let mut lines = args.flags.report(&format!("step {step} and later of run {run}"), &result, rest);
+    if !later.is_empty() {
+        let later: Vec<_> = later.iter().rev().map(|run| run.number).collect();
+        let who = match later[..] {
+            [only] => format!("run {only} has"),
+            _ => format!("runs {} have", numbers(&later)),
+        };
         lines.push(format!(
-            "set your edits there aside, or undo the other paths, newest step first: `nexus-fuse undo --run {run} --step STEP`"
+            "the later {who} changed that. To take back all later runs too: `nexus-fuse rewind {step} --run {run} --later-runs`"
         ));
+    } else if result.is_refused {
+        lines.push(advice_on_edits(&run));
     }
     args.flags.print("rewind", lines, &result)
+}
+
+fn advice_on_edits(run: &str) -> String {
+    format!(
+        "set your edits there aside, or undo the other paths, newest step first: `nexus-fuse undo --run {run} --step STEP`"
+    )
+}
+
+fn rewind_with_later_runs(args: &RewindArgs, volume: &Volume, runs: RunSelector) -> CommandResult {
+    let RewindArgs { step, ref flags, .. } = *args;
+    if !flags.dry_run {
+        volume.check_writable()?;
+    }
+    write_back_mappings(volume);
+    // The plan shows that the step exists, before any later run is touched.
+    let planned = volume.call(calls::rewind(runs, step, true)).map_err(|error| explain_unknown(error, "rewind"))?;
+    let number = planned.runs.first().copied().unwrap_or_default();
+    let later = later_runs::find(volume, number)?;
+    let Rewinds { later, mut last } =
+        Progress::during("restoring", || later_runs::rewind_all(volume, &later, number, step, flags.dry_run))?;
+    let subject = |result: &AtomicUndo| match result.undone.runs == [number] {
+        true => format!("step {step} and later of run {number}"),
+        false => format!("run {}", numbers(&result.undone.runs)),
+    };
+    let mut lines: Vec<_> = later.iter().flat_map(|one| flags.report(&subject(one), one, Rest::Others)).collect();
+    lines.extend(flags.report(&subject(&last), &last, Rest::Others));
+    if last.is_refused {
+        lines.push(advice_on_edits(&numbers(&last.undone.runs)));
+    } else if flags.dry_run && !later.is_empty() {
+        lines.push("each run is planned alone, so a path that only later runs have changed is no obstacle".to_owned());
+    } else if !later.is_empty() {
+        lines.push(format!("`nexus-fuse redo` takes back one of these {} rewinds at a time", later.len() + 1));
+    }
+    for one in later {
+        let all = &mut last.undone.info;
+        all.runs += one.undone.info.runs;
+        all.restored_count += one.undone.info.restored_count;
+        all.restored.extend(one.undone.info.restored);
+        all.summary.extend(one.undone.info.summary);
+        all.notes.extend(one.undone.info.notes);
+    }
+    flags.print("rewind", lines, &last)
 }
 
 /// Runs `redo`.

@@ -163,7 +163,7 @@ fn begin_step(message: &mut Value, steps: &Steps<'_>, about_folders: &mut Vec<St
     if !text.trim_start().starts_with('/') {
         notes.extend(lines.iter().map(|line| hook::message(line)).chain(steps.take_note(conversation)));
     }
-    lines.extend(steps.advice.take_for_user(&steps.redacted(&text)));
+    lines.extend(steps.take_for_user(&steps.redacted(&text)));
     // Editors keep standard error in a log that few people read.
     if !lines.is_empty() && !conversation.is_empty() {
         let lines: Vec<_> = lines.iter().map(|line| hook::message(line)).collect();

@@ -87,6 +87,8 @@ pub struct UndoTrace {
     pub checkpoints: Vec<usize>,
     /// The id of the undo that it has taken back completely.
     pub redoes: Option<i64>,
+    /// The git branch on which it has left the project. It is empty for a detached `HEAD`.
+    pub git_branch: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -277,6 +279,21 @@ impl StepLog {
 
     pub fn has_labels(&self) -> bool {
         self.marks.iter().any(|mark| mark.cause == StepCause::Prompt || !mark.label.is_empty())
+    }
+
+    /// The step that follows a point.
+    pub fn step_at(&self, point: u32) -> u32 {
+        self.all().rfind(|mark| mark.point <= point).map_or(1, |mark| mark.step)
+    }
+
+    /// The last point before an event of the log.
+    pub fn point_of_event(&self, event: u64) -> u32 {
+        self.all().rfind(|mark| mark.last_event < event).map_or(0, |mark| mark.point)
+    }
+
+    /// The point of the prompt before the last, or else that of the start.
+    pub fn point_of_previous_prompt(&self) -> u32 {
+        self.marks.iter().filter(|mark| mark.cause == StepCause::Prompt).nth_back(1).map_or(0, |mark| mark.point)
     }
 
     /// The last checkpoint at or before a point.

@@ -27,8 +27,7 @@ struct Writes {
 }
 
 pub fn has_log_name(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| ["log", "out", "err"].iter().any(|known| extension == *known))
-        || ["log", "log.txt"].iter().any(|name| path.ends_with(name))
+    nexus_history::rules::undo::has_log_name(path.as_os_str().as_encoded_bytes())
 }
 
 impl Pauses {

@@ -1,7 +1,6 @@
 //! Undoes one run or several, and says how to go on from there.
 
 mod hunks;
-mod rebuilt;
 mod record;
 pub(super) mod redo;
 pub(super) mod revert;
@@ -117,6 +116,9 @@ pub(super) fn undo_one(
         if of_held.kept_count > 0 && info.restored_count > 0 {
             retry_held(context, run, options, trace.id, &mut of_held);
         }
+        if of_held.restored_count > 0 && !options.force {
+            held::keep_checked_out(context, run, trace.id, &mut of_held);
+        }
         held::renew(context, run);
         info.notes.extend(held::restore_flags(context, run));
     }
@@ -125,13 +127,6 @@ pub(super) fn undo_one(
     }
     add_held(&mut info, of_held, options);
     info.notes.extend(overlaps);
-    if let RunPart::Step(step) = options.part
-        && options.rewind.is_some()
-        && info.kept_count > 0
-        && let Ok(outputs) = rebuilt::outputs(context, run, step)
-    {
-        rebuilt::excuse(&mut info, &outputs);
-    }
     record(context, run, options, numbers, trace, &mut info);
     Ok(info)
 }

@@ -4,6 +4,7 @@
 
 use nexus_control::{RunState, RunStatus, UndoRecord};
 use nexus_errors::CodedResult;
+use nexus_history::rules::git::refs;
 use nexus_services::api::UndoInfo;
 
 use crate::runs::history::UndoOptions;
@@ -14,6 +15,13 @@ const MAX_RECORDED_PATHS: usize = 20;
 
 pub(super) fn new_trace() -> UndoTrace {
     UndoTrace { id: now_ns(), ..UndoTrace::default() }
+}
+
+/// The git branch that a run's directory is on. It is empty for a detached `HEAD`.
+pub(super) fn git_branch(context: &Context<'_>, run: &RunStatus) -> Option<String> {
+    let head = context.history(run).git_head()?;
+    let name = refs::target(&head).unwrap_or_default();
+    Some(String::from_utf8_lossy(name.strip_prefix(b"refs/heads/").unwrap_or(name)).into_owned())
 }
 
 /// Records an undo of any kind, if it has changed anything.
@@ -32,6 +40,7 @@ pub(super) fn record(
         let extent = options.extent(&log)?;
         let first = extent.from.step;
         trace.first_step = first;
+        trace.git_branch = git_branch(context, run);
         if let Some(since) = options.checkpoint() {
             let later = run.points.iter().enumerate().skip(since as usize + 1);
             trace.checkpoints = later.filter(|(_, point)| !point.is_undone).map(|(number, _)| number).collect();

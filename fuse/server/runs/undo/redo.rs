@@ -2,12 +2,14 @@
 
 use nexus_control::{RunKind, RunPart, RunReply, RunSelector, RunState, RunStatus};
 use nexus_errors::{CodedResult, error};
+use nexus_held::shell_word;
+use nexus_kernel::util::text::printable;
 use nexus_services::api::UndoInfo;
 
-use super::record::{new_trace, record_redo};
-use super::{add, rebuilt};
+use super::add;
+use super::record::{git_branch, new_trace, record_redo};
 use crate::runs::history::{Redo, UndoOptions};
-use crate::runs::steps::log::{StepLog, Undo};
+use crate::runs::steps::log::{StepLog, Undo, UndoTrace};
 use crate::runs::timeline::{is_in_effect, only_run};
 use crate::runs::{Context, held};
 
@@ -33,9 +35,24 @@ pub fn answer(context: &Context<'_>, selector: &RunSelector, dry_run: bool) -> C
         )
         .hint(hint));
     };
-    let outputs = if undo.record.is_rewind { rebuilt::outputs(context, &run, trace.first_step)? } else { Vec::new() };
-    let info = apply(context, &run, &log, Redo { undo, trace, build_output: &outputs, dry_run })?;
+    check_git_branch(context, &run, trace)?;
+    let info = apply(context, &run, &log, Redo { undo, trace, dry_run })?;
     Ok(RunReply::Undone { runs: vec![number], info: Box::new(info) })
+}
+
+/// Fails if the project has left the git branch of an undo. A redo would put the run's edits into another branch's files.
+fn check_git_branch(context: &Context<'_>, run: &RunStatus, trace: &UndoTrace) -> CodedResult<()> {
+    let (Some(then), Some(now)) = (&trace.git_branch, git_branch(context, run)) else { return Ok(()) };
+    if *then == now {
+        return Ok(());
+    }
+    let [old, new] = [then, &now].map(|name| match name.is_empty() {
+        true => "a detached HEAD".to_owned(),
+        false => format!("the git branch {}", printable(name)),
+    });
+    let problem =
+        error!(InvalidState, "run {} was undone on {old}, and you are on {new} now. Nothing was changed", run.number);
+    Err(if then.is_empty() { problem } else { problem.hint(format!("`git switch {}` first", shell_word(then))) })
 }
 
 /// Makes the undo of a numbered undo a redo where it can be one, so that the steps of its run come back too.
@@ -53,10 +70,10 @@ pub(super) fn instead_of_undo(
     if log.last().step == 1 || undo.own_numbers != [numbered.number] {
         return Ok(None);
     }
-    if apply(context, &run, &log, Redo { undo, trace, build_output: &[], dry_run: true })?.kept_count > 0 {
+    if apply(context, &run, &log, Redo { undo, trace, dry_run: true })?.kept_count > 0 {
         return Ok(None);
     }
-    apply(context, &run, &log, Redo { undo, trace, build_output: &[], dry_run: options.dry_run }).map(Some)
+    apply(context, &run, &log, Redo { undo, trace, dry_run: options.dry_run }).map(Some)
 }
 
 fn last_undo<'a>(context: &Context<'_>, log: &'a StepLog) -> Option<&'a Undo> {
@@ -85,7 +102,6 @@ fn apply(context: &Context<'_>, run: &RunStatus, log: &StepLog, redo: Redo<'_>) 
     trace.first_step = redo.trace.first_step;
     let mut own_numbers = Vec::new();
     let mut info = context.history(run).redo(redo, &mut own_numbers, &mut trace)?;
-    rebuilt::excuse(&mut info, redo.build_output);
     // Held files come last, since they may be in directories that have only now come back.
     add(&mut info, held::redo(context, run, redo)?);
     info.runs = 1;

@@ -18,6 +18,7 @@ use crate::changes::plan::{CarriedGrants, Goal, Plan, Ranges, RestoredFiles, Sid
 use crate::changes::types::{PathFilter, RestorePreview, RestoreReport, Side, UndoReport, UndoRequest};
 use crate::changes::undo::{RevertOptions, RunDetails, RunUndo};
 use crate::changes::unit::check_open_databases;
+use crate::changes::view::View;
 use crate::error::{Error, Result};
 use crate::manager::SnapshotManager;
 use crate::names;
@@ -104,6 +105,7 @@ impl SnapshotManager {
             part,
             violations: Vec::new(),
             worktrees: Default::default(),
+            pins_checkouts: false,
         };
         self.catalog.retry(&action, || undo.attempt())
     }
@@ -113,6 +115,16 @@ impl SnapshotManager {
     pub fn files_of(&self, snapshot: &Selector) -> Result<impl crate::rules::Files + use<>> {
         let (timeline, found) = self.catalog.find_snapshot(snapshot)?;
         self.snapshot_view(&timeline, &found).map_err(|error| self.catalog.error("read the snapshot", error))
+    }
+
+    /// Returns the live files of a snapshot's directory.
+    #[doc(hidden)]
+    pub fn live_files_of(&self, snapshot: &Selector) -> Result<impl crate::rules::Files + use<>> {
+        let (timeline, found) = self.catalog.find_snapshot(snapshot)?;
+        let home = timeline
+            .find_home(found.home, &found.path)
+            .map_err(|error| self.catalog.error("read the directory", error))?;
+        Ok(View::new(self.catalog.engine.fs.clone(), timeline.zone.clone(), found.home).at(home))
     }
 
     fn try_restore(&self, selector: &Selector, filter: &PathFilter, ranges: Ranges) -> Attempt<RestoreReport> {

@@ -3,6 +3,7 @@
 
 mod git;
 mod intervals;
+mod origins;
 mod revert;
 mod run;
 mod scratch;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use nexus_errors::{ErrorCode, OrCode, error};
 use nexus_kernel::command::Patch;
@@ -11,6 +12,7 @@ use nexus_kernel::{Error as KernelError, FileId, Ino, Result as KernelResult};
 use nexus_services::{UndoAction, UndoChange, UndoNote};
 
 use super::intervals::{self, AsFound, Authors, Boundary, ReadLog};
+use super::origins::{Corrections, Intervals, work_trees};
 use super::revert::{
     REVERT_SUFFIX, RevertOptions, UNDO_SUFFIX, add_boundary, earlier_paths, has_reverts, join_intervals, keep_whole,
     pick_lines,
@@ -22,17 +24,21 @@ use crate::SnapshotManager;
 use crate::catalog::Timeline;
 use crate::changes::delta::{Delta, Purpose};
 use crate::changes::operations::{Attempt, check_mount_points, make_current};
-use crate::changes::path;
 use crate::changes::plan::{CarriedGrants, Goal, Plan, Sides, Staging};
 use crate::changes::tree::Tree;
 use crate::changes::types::{PathFilter, Side, UndoReport, UndoRequest};
 use crate::changes::unit::{repository_kind, repository_of};
 use crate::changes::view::View;
+use crate::changes::{environment, path};
 use crate::error::Error;
-use crate::rules::Files;
+use crate::rules::git::checkouts::Checkouts;
 use crate::rules::git::staged;
 use crate::rules::git::worktrees::{self, UsedWorktree};
+use crate::rules::ignore::IgnoreRules;
+use crate::rules::outputs::BuildOutputs;
+use crate::rules::undo::Generated;
 use crate::rules::verify::Violation;
+use crate::rules::{Files, Without};
 
 /// What the audit log adds to an [`UndoRequest`].
 #[derive(Clone, Copy, Default)]
@@ -64,6 +70,8 @@ pub struct RunUndo<'a> {
     pub violations: Vec<Violation>,
     /// The worktrees that are left out for the same reason.
     pub worktrees: BTreeSet<UsedWorktree>,
+    /// An earlier attempt could not take back all files of a checkout, so its commits stay too.
+    pub pins_checkouts: bool,
 }
 
 /// What one attempt has read.
@@ -156,6 +164,7 @@ impl RunUndo<'_> {
             && (self.force
                 || self.part.is_some()
                 || !self.worktrees.is_empty()
+                || self.may_split_checkout(&context, &undo)
                 || self.is_shared(&context, &undo, &agent)?)
         {
             drop(delta);
@@ -172,6 +181,7 @@ impl RunUndo<'_> {
             drop(selection);
             self.commit(&context, plan, report)?
         };
+        self.excuse_generated(&context, &mut report)?;
         for point in saved.filter.selected_mount_points().filter(|point| undo.agent.has_path_below(point)) {
             let overlaps = |named: &Vec<u8>| path::is_within(named, point) || path::is_within(point, named);
             if paths.is_empty() || paths.iter().any(overlaps) {
@@ -191,6 +201,38 @@ impl RunUndo<'_> {
         let is_gone = |ino| timeline.zone.inode(ino).is_ok_and(|old| old.is_none_or(|old| old.nlink == 0));
         report.successors.retain(|(old, _)| is_gone(*old));
         Ok(report)
+    }
+
+    /// Whether a plain restore could take back the files of a checkout without its commits, or the other way round.
+    fn may_split_checkout(&self, context: &Context<'_>, undo: &Undo<'_>) -> bool {
+        let is_partial = !context.paths.is_empty() && !self.details.is_remainder;
+        is_partial && !work_trees(&context.live.view, undo.agent.dirs_above()).is_empty()
+    }
+
+    /// The generated files among those in the live directory.
+    fn generated(&self, context: &Context<'_>) -> KernelResult<Generated> {
+        let Context { timeline, snapshot, saved, live, .. } = *context;
+        let files = Arc::new(live.view.clone());
+        let around = environment::around(self.manager, timeline, snapshot.home, &snapshot.path)?;
+        let ignore = IgnoreRules::new(Arc::new(saved.view.clone()), files.clone(), None).within(around)?;
+        Ok(Generated(BuildOutputs::new(files, ignore)))
+    }
+
+    /// Reports the generated files that an undo keeps in a note, and not as conflicts.
+    fn excuse_generated(&self, context: &Context<'_>, report: &mut UndoReport) -> KernelResult<()> {
+        if report.kept.is_empty() {
+            return Ok(());
+        }
+        let root = in_zone(context.top, b"");
+        let inner = |path: &PathBuf| path::parse(path.strip_prefix(&root).ok()?);
+        // A dry run has not removed them.
+        let removed = report.changes.iter().filter(|change| change.action == UndoAction::Removed);
+        let removed = removed.filter_map(|change| inner(&change.path)).collect();
+        let result = Without { files: &context.live.view, removed: &removed };
+        if let Some(text) = self.generated(context)?.excuse(&result, &mut report.kept, inner) {
+            report.notes.push(UndoNote { path: root.clone(), text });
+        }
+        Ok(())
     }
 
     /// Starts the undo again without the units that a plan would damage, if there are any.
@@ -267,6 +309,7 @@ impl RunUndo<'_> {
         let has_reverts = has_reverts(&boundaries);
         // Read after the branch's snapshot was taken, so that it has every change in there.
         let (agent, others) = self.touched()?;
+        let changed_dirs: Vec<_> = context.footprint(&agent).dirs_above().map(<[u8]>::to_vec).collect();
         let authors = match self.details.read_log {
             Some(read_log) => {
                 drop(agent);
@@ -288,6 +331,11 @@ impl RunUndo<'_> {
         if self.part.is_some_and(|part| part.pick.is_some()) {
             paths.extend(earlier_paths(live, context.paths, &boundaries)?);
         }
+        let tree = |view: View| Tree::new(view, live.filter.clone());
+        let before = tree(self.manager.snapshot_view(timeline, scratch.start())?)?;
+        let intervals = Intervals { boundaries: &boundaries, authors: &authors };
+        let checkouts =
+            intervals.checkouts(&before.view, changed_dirs.iter().map(Vec::as_slice), self.pins_checkouts)?;
         let mut reverter = Reverter {
             zone: &*timeline.zone,
             scratch: &scratch,
@@ -299,6 +347,7 @@ impl RunUndo<'_> {
             exact_paths: remainder.as_deref().unwrap_or(context.paths),
             force: self.force,
             follows_content: self.part.is_some_and(|part| part.to.is_some() && part.pick.is_none()),
+            checkouts: &checkouts,
             outcome: Outcome::default(),
         };
         for (ends, authors) in boundaries.windows(2).zip(&authors).rev() {
@@ -308,10 +357,18 @@ impl RunUndo<'_> {
                 reverter.revert(from, to, authors)?;
             }
         }
-        let outcome = reverter.finish()?;
-
-        let tree = |view: View| Tree::new(view, live.filter.clone());
-        let before = tree(self.manager.snapshot_view(timeline, scratch.start())?)?;
+        let mut outcome = reverter.finish()?;
+        if !self.force {
+            let is_kept = |path: &[u8]| outcome.kept.contains(path);
+            let is_split = |one: &Checkouts| one.is_split(&before.view, &scratch.view, &is_kept);
+            if !self.pins_checkouts && !outcome.kept.is_empty() && checkouts.iter().any(is_split) {
+                self.pins_checkouts = true;
+                return Err(KernelError::Conflict.into());
+            }
+            let mut corrections = Corrections { intervals, scratch: &scratch, before: &before, outcome: &mut outcome };
+            checkouts.iter().try_for_each(|one| corrections.keep_checked_out(one))?;
+            corrections.keep_rebuilt(&saved.view, &mut self.generated(context)?)?;
+        }
         if has_reverts {
             keep_whole(&scratch, &before, &outcome.kept)?;
         }

@@ -29,6 +29,7 @@ use crate::changes::plan::{Goal, Plan, Sides};
 use crate::changes::tree::{Entry, Tree};
 use crate::changes::types::Side;
 use crate::changes::view::View;
+use crate::rules::git::checkouts::Checkouts;
 use crate::rules::git::layout::Treatment;
 use crate::rules::git::objects::Presence;
 use crate::rules::git::revert::{GitOutcome, GitRevert};
@@ -52,6 +53,7 @@ pub struct Reverter<'a> {
     pub force: bool,
     /// Also find the files that have been renamed and written anew since, by their content.
     pub follows_content: bool,
+    pub checkouts: &'a [Checkouts],
     pub outcome: Outcome,
 }
 
@@ -205,6 +207,7 @@ impl Reverter<'_> {
             force: self.force,
             path: &dir.path,
             named: self.exact_paths,
+            checkouts: self.checkouts,
         };
         let outcome = self.outcome.repositories.entry(dir.ino).or_default();
         match git.revert_refs(outcome).and_then(|()| git.revert_index(outcome)) {

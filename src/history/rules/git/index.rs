@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use nexus_kernel::model::FileKind;
 use nexus_kernel::{Result, Timestamp};
 use ring::digest::{self, Algorithm};
 
+use super::commits::TreeEntry;
 use super::objects::{HashKind, Object, ObjectKind};
-use crate::rules::{Files, MAX_TEXT_BYTES, path};
+use crate::rules::{FileStat, Files, MAX_TEXT_BYTES, path};
 
 pub const INDEX: &[u8] = b"index";
 /// Enough for two million files. It also bounds the paths after version 4's compression is undone.
@@ -51,6 +53,23 @@ impl PartialEq for IndexEntry {
 }
 
 impl IndexEntry {
+    /// Stages a committed file, and caches nothing about the working file.
+    pub fn of(committed: TreeEntry) -> IndexEntry {
+        let mut stat = [0; STAT_BYTES];
+        stat.get_mut(MODE_FIELD).unwrap_or_default().copy_from_slice(&committed.mode.to_be_bytes());
+        IndexEntry { stat, id: committed.id.as_bytes().to_vec(), flags: 0, extended_flags: 0 }
+    }
+
+    pub fn stages(&self, committed: TreeEntry) -> bool {
+        self.id == committed.id.as_bytes()
+    }
+
+    /// The regular file that git saw when it last looked.
+    pub fn file(&self) -> FileStat {
+        let size = self.stat.last_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes));
+        FileStat { kind: FileKind::Regular, size_bytes: size.into(), mtime: self.mtime() }
+    }
+
     pub fn skips_worktree(&self) -> bool {
         self.extended_flags & SKIP_WORKTREE != 0
     }
@@ -110,11 +129,16 @@ impl Index {
             if !is_intact {
                 return None;
             }
-            Index::parse_body(Reader(body), algorithm)
+            Index::parse_body(Reader(body), algorithm, &mut |_, _| ())
         })
     }
 
-    fn parse_body(mut input: Reader<'_>, algorithm: &'static Algorithm) -> Option<Index> {
+    /// `on_extended` gets the path of each entry with extended flags, and the length of the input from those on.
+    fn parse_body(
+        mut input: Reader<'_>,
+        algorithm: &'static Algorithm,
+        on_extended: &mut dyn FnMut(&[u8], usize),
+    ) -> Option<Index> {
         input.take(SIGNATURE.len()).filter(|signature| *signature == SIGNATURE)?;
         let version = input.array().map(u32::from_be_bytes).filter(|version| (2..=4).contains(version))?;
         let mut index = Index { paths: BTreeMap::new(), algorithm };
@@ -125,6 +149,7 @@ impl Index {
             let stat = input.array()?;
             let id = input.take(algorithm.output_len())?.to_vec();
             let flags = u16::from_be_bytes(input.array()?);
+            let remaining_bytes = input.0.len();
             let extended_flags = if flags & EXTENDED == 0 { 0 } else { u16::from_be_bytes(input.array()?) };
             // Version 4 stores how much to drop from the end of the previous path, and what to append.
             path.truncate(if version == 4 { path.len().checked_sub(input.varint()?)? } else { 0 });
@@ -132,6 +157,9 @@ impl Index {
             if version < 4 {
                 let len = start - input.0.len();
                 input.take(len.next_multiple_of(8) - len)?;
+            }
+            if flags & EXTENDED != 0 {
+                on_extended(&path, remaining_bytes);
             }
             budget = budget.checked_sub(path.len() as u64)?;
             let entry = IndexEntry { stat, id, flags: flags & !(LENGTH_MASK | EXTENDED), extended_flags };
@@ -190,6 +218,25 @@ impl Index {
         out.extend_from_slice(checksum.as_ref());
         out
     }
+}
+
+/// Clears the skip-worktree flags of some paths in an index file, and keeps its length and its extensions. Returns `None` if
+/// [`Index::parse`] does not take it.
+pub fn without_skip_worktree(bytes: &[u8], is_chosen: &dyn Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+    let algorithm = Index::parse(bytes)?.algorithm;
+    let body = bytes.get(..bytes.len() - algorithm.output_len())?;
+    let mut changed = body.to_vec();
+    Index::parse_body(Reader(body), algorithm, &mut |path, remaining_bytes| {
+        let at = body.len() - remaining_bytes;
+        if is_chosen(path)
+            && let Some(flags) = changed.get_mut(at..).and_then(<[u8]>::first_chunk_mut)
+        {
+            *flags = (u16::from_be_bytes(*flags) & !SKIP_WORKTREE).to_be_bytes();
+        }
+    })?;
+    let checksum = digest::digest(algorithm, &changed);
+    changed.extend_from_slice(checksum.as_ref());
+    Some(changed)
 }
 
 /// The input that is still to be parsed.

@@ -3,9 +3,12 @@
 //! These files are untrusted input, and lie in views that have no paths on the host. gix's crates for refs and for the
 //! index work on such paths, so the few formats that are needed are parsed here, within fixed bounds.
 
+pub mod checkouts;
+pub mod commits;
 pub mod index;
 pub mod index_cache;
 pub mod layout;
+pub mod moves;
 pub mod objects;
 pub mod reflog;
 pub mod refs;
@@ -13,4 +16,5 @@ pub mod revert;
 pub mod staged;
 pub mod tips;
 pub mod unmerged;
+pub mod work_tree;
 pub mod worktrees;

@@ -4,11 +4,11 @@ use std::collections::HashSet;
 
 /// One line: `OLD NEW NAME <ADDRESS> TIME ZONE<tab>MESSAGE`.
 #[derive(Clone, Copy)]
-struct Line<'a>(&'a [u8]);
+pub struct Line<'a>(&'a [u8]);
 
 impl<'a> Line<'a> {
     /// What identifies the entry. The old id does not: git rewrites it when it drops the entry before.
-    fn key(self) -> &'a [u8] {
+    pub fn key(self) -> &'a [u8] {
         self.0.splitn(2, |byte| *byte == b' ').nth(1).unwrap_or(self.0)
     }
 
@@ -20,17 +20,41 @@ impl<'a> Line<'a> {
         log.extend_from_slice(self.0);
     }
 
-    fn message(self) -> &'a [u8] {
+    pub fn old_id(self) -> String {
+        self.0.split(|byte| *byte == b' ').next().unwrap_or_default().escape_ascii().to_string()
+    }
+
+    pub fn new_id(self) -> String {
+        Line(self.key()).old_id()
+    }
+
+    /// Whether it records a commit that was made here, and not fetched.
+    pub fn is_new_commit(self) -> bool {
+        let is_rebased = self.message().windows(8).any(|words| words == b"(finish)");
+        let is_merged = self.message().windows(10).any(|words| words == b"Merge made");
+        let commands = [&b"commit"[..], b"cherry-pick", b"revert", b"am:"];
+        is_rebased || is_merged || commands.iter().any(|command| self.message().starts_with(command))
+    }
+
+    pub fn message(self) -> &'a [u8] {
         self.0.splitn(2, |byte| *byte == b'\t').nth(1).unwrap_or_default()
     }
 }
 
-fn lines(log: &[u8]) -> impl Iterator<Item = Line<'_>> {
+pub fn lines(log: &[u8]) -> impl DoubleEndedIterator<Item = Line<'_>> {
     log.split_inclusive(|byte| *byte == b'\n').map(Line)
 }
 
 fn keys(log: &[u8]) -> HashSet<&[u8]> {
     lines(log).map(Line::key).collect()
+}
+
+/// Returns the entries that were added between `before` and `after`.
+pub fn added<'a>(before: &'a [u8], after: &'a [u8]) -> impl Iterator<Item = Line<'a>> {
+    // A log is mostly appended to, and then may repeat an entry within one second.
+    let appended = after.strip_prefix(before);
+    let known = if appended.is_some() { HashSet::new() } else { keys(before) };
+    lines(appended.unwrap_or(after)).filter(move |line| !known.contains(line.key()))
 }
 
 /// Returns `log` without the entries that were added between `before` and `after`.

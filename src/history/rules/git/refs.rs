@@ -8,6 +8,7 @@ use nexus_kernel::{Error, Result};
 use crate::rules::{Files, Subtree, path};
 
 pub const HEAD: &[u8] = b"HEAD";
+pub const HEAD_LOG: &[u8] = b"logs/HEAD";
 pub const STASH: &[u8] = b"refs/stash";
 /// The list of stashes.
 pub const STASH_LOG: &[u8] = b"logs/refs/stash";

@@ -10,17 +10,24 @@ use nexus_kernel::Result;
 use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::util::text::printable;
 
+use super::checkouts::Checkouts;
 use super::index::{INDEX, Index, IndexEntry, MAX_INDEX_BYTES};
 use super::objects::Presence;
 use super::reflog;
-use super::refs::{self, HEAD, PACKED_REFS, Refs, STASH};
+use super::refs::{self, HEAD, HEAD_LOG, PACKED_REFS, Refs, STASH};
 use crate::rules::{Draft, Files, path};
 
 const LOGS: &[u8] = b"logs";
+const BRANCHES: &[u8] = b"refs/heads/";
+/// The next fetch makes these refs again, so they count as generated.
+const REMOTE_BRANCHES: &[u8] = b"refs/remotes/";
 /// Where the commits are saved that the agent moved a ref away from, if that ref cannot be set back.
 const SAVED_REFS: &[u8] = b"refs/nexus-undo";
 /// How many digits of a commit's id such a ref's name has.
 const SHORT_ID_DIGITS: usize = 12;
+
+/// The new value of each ref that is set back. `None` deletes it.
+type Wanted = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// Who has changed a file within an interval.
 #[derive(Clone, Copy, Default)]
@@ -66,6 +73,12 @@ pub struct GitOutcome {
     /// The refs that the agent moved and that stay. Each has the commits that the agent moved it away from, and that may
     /// not be reachable from it any more.
     pub kept_refs: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
+    /// Those of them that the agent did more with than to follow the commits of others.
+    written_refs: BTreeSet<Vec<u8>>,
+    /// The agent's commits that a branch has been set back from.
+    undone_commits: BTreeSet<String>,
+    /// The commits that a remote is known to have had, each with its remote-tracking branch.
+    remote_commits: BTreeMap<String, Vec<u8>>,
     /// The refs that stay because the commit that they had is gone.
     pub pruned_refs: BTreeSet<Vec<u8>>,
     pub keeps_index: bool,
@@ -74,7 +87,8 @@ pub struct GitOutcome {
 impl GitOutcome {
     /// Returns the paths in the git directory at which a change of the agent's stays.
     pub fn kept(&self) -> impl Iterator<Item = &[u8]> {
-        self.kept_refs.keys().chain(&self.pruned_refs).map(Vec::as_slice).chain(self.keeps_index.then_some(INDEX))
+        let written = self.kept_refs.keys().filter(|name| self.written_refs.contains(*name));
+        written.chain(&self.pruned_refs).map(Vec::as_slice).chain(self.keeps_index.then_some(INDEX))
     }
 
     /// Saves the commits that no ref may lead to any more, and returns what the user has to know.
@@ -97,6 +111,14 @@ impl GitOutcome {
         for name in &self.pruned_refs {
             notes.push(format!("{} cannot be set back, because git has pruned the commit that it had", text(name)));
         }
+        let pushed = self.undone_commits.iter().find_map(|id| self.remote_commits.get_key_value(id));
+        if let Some((id, remote)) = pushed {
+            notes.push(format!(
+                "commit {} has been pushed, so {} still has it, and the next pull brings it back: undo that with `git revert`",
+                id.get(..SHORT_ID_DIGITS).unwrap_or(id),
+                text(remote.strip_prefix(REMOTE_BRANCHES).unwrap_or(remote))
+            ));
+        }
         Ok(notes)
     }
 }
@@ -114,6 +136,8 @@ pub struct GitRevert<'a> {
     /// The repository's path, and those of the refs and indexes to set back. Without any, all are.
     pub path: &'a [u8],
     pub named: &'a [Vec<u8>],
+    /// What the run has checked out here, or in a further working tree of this repository.
+    pub checkouts: &'a [Checkouts],
 }
 
 impl GitRevert<'_> {
@@ -142,6 +166,11 @@ impl GitRevert<'_> {
             }
             if now.get(name) == found.get(name) {
                 outcome.kept_refs.remove(name);
+            } else if name.starts_with(REMOTE_BRANCHES) && !self.force {
+                let is_untouched = !loose.others && now.get(name) == left.get(name);
+                if is_untouched && !found.get(name).is_some_and(|id| self.objects.lacks(id)) {
+                    wanted.insert(name.clone(), found.get(name).cloned());
+                }
             } else if found.get(name).is_some_and(|id| self.objects.lacks(id)) {
                 outcome.pruned_refs.insert(name.clone());
             } else if !loose.others && now.get(name) == left.get(name) || self.force && name != STASH {
@@ -188,8 +217,73 @@ impl GitRevert<'_> {
                 self.keep_ref(&branch, None, outcome)?;
             }
         }
+        self.keep_pinned_checkouts(&now, &mut wanted, outcome)?;
+        // The reflogs are about to lose the entries that this needs.
+        self.note_pushed_commits(&now, &wanted, outcome)?;
         self.revert_reflogs(&mut wanted, outcome)?;
         self.write_refs(&wanted, outcome)
+    }
+
+    /// The checkouts of this git directory's own working tree, if they have to stay.
+    fn pinned_checkouts(&self) -> Option<&Checkouts> {
+        self.checkouts.iter().find(|checkouts| checkouts.are_pinned && checkouts.place.git_dir == self.path)
+    }
+
+    /// If the last checkout that has to stay is in this interval, leaves `HEAD` on its branch, and sets that back only to the
+    /// checkout's commit. Earlier intervals then find that it has moved on.
+    fn keep_pinned_checkouts(&self, now: &Refs, wanted: &mut Wanted, outcome: &mut GitOutcome) -> Result<()> {
+        let Some(last) = self.pinned_checkouts().and_then(|checkouts| checkouts.moves.last_checkout()) else {
+            return Ok(());
+        };
+        let [found, left] = [reflog_of(self.found, HEAD)?, reflog_of(self.left, HEAD)?];
+        if !reflog::added(&found, &left).any(|line| line.key() == last.key) {
+            return Ok(());
+        }
+        let branch = now.get(HEAD).and_then(|head| refs::target(head)).unwrap_or(HEAD);
+        let commit = last.new.as_bytes();
+        for name in [branch, HEAD] {
+            if wanted.remove(name).is_none() {
+                continue;
+            }
+            outcome.kept_refs.entry(name.to_vec()).or_default();
+            if !self.is_checked_out(commit) {
+                outcome.written_refs.insert(name.to_vec());
+            }
+            if name == branch && now.get(name).is_some_and(|id| id != commit) {
+                wanted.insert(name.to_vec(), Some(commit.to_vec()));
+            }
+            if branch == HEAD {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn is_checked_out(&self, commit: &[u8]) -> bool {
+        self.checkouts.iter().any(|checkouts| checkouts.moves.is_checked_out(commit))
+    }
+
+    /// Notes which commits the branches in `wanted` lose, and which ones a remote has. A push may be in a later interval than
+    /// its commit, so the two are compared at the end.
+    fn note_pushed_commits(&self, now: &Refs, wanted: &Wanted, outcome: &mut GitOutcome) -> Result<()> {
+        let mut short_names = Vec::new();
+        for name in wanted.keys() {
+            let Some(short_name) = name.strip_prefix(BRANCHES) else { continue };
+            let [found, left] = [reflog_of(self.found, name)?, reflog_of(self.left, name)?];
+            outcome
+                .undone_commits
+                .extend(reflog::added(&found, &left).filter(|line| line.is_new_commit()).map(reflog::Line::new_id));
+            short_names.push([b"/", short_name].concat());
+        }
+        for (name, id) in now.iter().filter(|(name, _)| name.starts_with(REMOTE_BRANCHES)) {
+            outcome.remote_commits.insert(id.escape_ascii().to_string(), name.clone());
+            // A later fetch may have moved it on.
+            if wanted.contains_key(name) || short_names.iter().any(|short_name| name.ends_with(short_name)) {
+                let log = reflog_of(self.now, name)?;
+                outcome.remote_commits.extend(reflog::lines(&log).map(|line| (line.new_id(), name.clone())));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the refs as the agent found them. Writing a loose ref over a packed one is no change of hands, so others may
@@ -217,7 +311,15 @@ impl GitRevert<'_> {
     }
 
     fn keep_ref(&self, name: &[u8], found: Option<&Vec<u8>>, outcome: &mut GitOutcome) -> Result<()> {
-        let is_reachable = reflog::has_only_commits(&reflog_of(self.found, name)?, &reflog_of(self.left, name)?);
+        let [old_log, new_log] = [reflog_of(self.found, name)?, reflog_of(self.left, name)?];
+        // `git checkout -B` is a checkout that may drop commits.
+        let is_replaced = reflog::added(&old_log, &new_log).any(|line| line.message().starts_with(b"branch: Reset"));
+        if !is_replaced && refs::resolve(&refs::read(self.left)?, name).is_some_and(|id| self.is_checked_out(id)) {
+            outcome.kept_refs.entry(name.to_vec()).or_default();
+            return Ok(());
+        }
+        outcome.written_refs.insert(name.to_vec());
+        let is_reachable = reflog::has_only_commits(&old_log, &new_log);
         let abandoned = found.filter(|id| !is_reachable && !id.is_empty() && id.iter().all(u8::is_ascii_hexdigit));
         outcome.kept_refs.entry(name.to_vec()).or_default().extend(abandoned.cloned());
         Ok(())
@@ -225,7 +327,7 @@ impl GitRevert<'_> {
 
     /// Puts back the entries that the agent dropped, and takes out its own unless they explain a ref that stays. The
     /// stash follows its log.
-    fn revert_reflogs(&self, wanted: &mut BTreeMap<Vec<u8>, Option<Vec<u8>>>, outcome: &GitOutcome) -> Result<()> {
+    fn revert_reflogs(&self, wanted: &mut Wanted, outcome: &GitOutcome) -> Result<()> {
         let mut pending = BTreeSet::from([LOGS.to_vec()]);
         while let Some(file) = pending.pop_first() {
             pending.extend(self.found.paths_in(&file)?.into_iter().chain(self.left.paths_in(&file)?));
@@ -241,7 +343,10 @@ impl GitRevert<'_> {
             let found = if was_found { reflog_of(self.found, name)? } else { Vec::new() };
             let left = if was_left { reflog_of(self.left, name)? } else { Vec::new() };
             let now = reflog_of(self.now, name)?;
-            let log = if now == left && !outcome.kept_refs.contains_key(name) {
+            // A later undo needs the entries of the checkouts that stay, to tell their files from the agent's.
+            let keeps_entries =
+                outcome.kept_refs.contains_key(name) || file == HEAD_LOG && self.pinned_checkouts().is_some();
+            let log = if now == left && !keeps_entries {
                 found
             } else if name == STASH {
                 reflog::without_added(&reflog::with_dropped(&now, &found, &left), &found, &left)
@@ -264,7 +369,7 @@ impl GitRevert<'_> {
         Ok(())
     }
 
-    fn write_refs(&self, wanted: &BTreeMap<Vec<u8>, Option<Vec<u8>>>, outcome: &mut GitOutcome) -> Result<()> {
+    fn write_refs(&self, wanted: &Wanted, outcome: &mut GitOutcome) -> Result<()> {
         let packed = refs::read_lines(self.now, PACKED_REFS)?;
         let remaining = refs::remove_packed(&packed, |name| wanted.contains_key(name));
         if remaining != packed {

@@ -20,8 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use self::executor::execute;
 use super::file::{File, Source};
-use super::plan::Plan;
-use super::three_way::Outcome;
+use super::plan::{Outcome, Plan};
 use crate::disk::{Location, OrError, OwnerAccess, Root, Status, copy_content};
 use crate::record::{Blob, Renamed, SHARED_MODE, Store, Version, is_shared};
 use crate::recorder::Recorder;

@@ -12,6 +12,7 @@ use nexus_history::rules::git::objects::{
 };
 use nexus_history::rules::git::{refs, tips};
 use nexus_history::rules::path::{ancestors, entries_below, join, quoted, reported};
+use nexus_history::rules::undo::Policy;
 use nexus_history::rules::units::{GIT, has_git_layout};
 use nexus_history::rules::{FileStat, Files, Subtree};
 use nexus_kernel::util::cold::ColdCollect;
@@ -22,7 +23,6 @@ use crate::changes::apply::apply;
 use crate::changes::file::File;
 use crate::changes::plan::Plan;
 use crate::changes::steps::{Changes, Units};
-use crate::changes::three_way::Policy;
 use crate::disk::{OrError, OwnerAccess, Root};
 use crate::record::Version;
 use crate::recorder::Recorder;

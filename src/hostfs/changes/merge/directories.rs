@@ -10,8 +10,7 @@ use nexus_history::rules::units::GIT;
 use nexus_kernel::Result;
 
 use crate::changes::our_renames::Followed;
-use crate::changes::plan::Plan;
-use crate::changes::three_way::Outcome;
+use crate::changes::plan::{Outcome, Plan};
 use crate::record::Renamed;
 use crate::scopes::Scopes;
 

@@ -4,12 +4,14 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use nexus_history::ConflictKind;
+use nexus_history::rules::git::checkouts::Checkouts;
 use nexus_history::rules::git::index::INDEX;
 use nexus_history::rules::git::layout::{Part, Reversal, Treatment, common_dir};
 use nexus_history::rules::git::objects::{self, HashKind, Link, ObjectId, ObjectStore, Presence};
 use nexus_history::rules::git::refs::{self, HEAD, PACKED_REFS};
 use nexus_history::rules::git::revert::{Authorship, ChangedBy, GitOutcome, GitRevert};
 use nexus_history::rules::path::{below, entries_below, is_within, join, lineage};
+use nexus_history::rules::undo::{Policy, carry};
 use nexus_history::rules::units::{self, RepositoryKind, Unit, UnitKind};
 use nexus_history::rules::{Draft, FileStat, Files, Subtree};
 use nexus_kernel::{Error, Result};
@@ -18,15 +20,14 @@ use super::turns::{self, Turn};
 use super::whole;
 use crate::changes::file::{File, is_dir, is_same};
 use crate::changes::overlay::Overlay;
-use crate::changes::plan::Plan;
+use crate::changes::plan::{Outcome, Plan};
 use crate::changes::steps::{Step, base_of, target_of};
-use crate::changes::three_way::{Outcome, Policy, carry};
 use crate::disk::split;
 use crate::record::{Remainder, Store};
 use crate::recorder::Recording;
 
 /// A larger file of refs is not searched for pruned commits.
-const MAX_REFS_BYTES: u64 = 64 << 20;
+pub const MAX_REFS_BYTES: u64 = 64 << 20;
 
 /// A repository's own directory, or that of one of its submodules or further working trees.
 struct GitDir {
@@ -36,7 +37,12 @@ struct GitDir {
 }
 
 /// Corrects the outcomes in a repository, and returns the refs that a later undo has to try again.
-pub fn revert(plan: &mut Plan<'_>, unit: &Unit, recording: &Recording<'_>) -> Result<Vec<Remainder>> {
+pub fn revert(
+    plan: &mut Plan<'_>,
+    unit: &Unit,
+    recording: &Recording<'_>,
+    checkouts: &[Checkouts],
+) -> Result<Vec<Remainder>> {
     let mut by_meaning = Vec::new();
     let mut new_dirs: Vec<Vec<u8>> = Vec::new();
     for dir in git_dirs(plan, unit)? {
@@ -60,7 +66,7 @@ pub fn revert(plan: &mut Plan<'_>, unit: &Unit, recording: &Recording<'_>) -> Re
         if let Err(error) = dir.restore_pruned(plan, recording.store) {
             tracing::warn!("cannot bring back the commits that git has pruned: {error}");
         }
-        remainders.extend(dir.revert_state(plan, &recording.record().remainders)?);
+        remainders.extend(dir.revert_state(plan, &recording.record().remainders, checkouts)?);
     }
     Ok(remainders)
 }
@@ -195,10 +201,15 @@ impl GitDir {
     }
 
     /// Plans the refs and the index.
-    fn revert_state(&self, plan: &mut Plan<'_>, earlier: &[Remainder]) -> Result<Option<Remainder>> {
+    fn revert_state(
+        &self,
+        plan: &mut Plan<'_>,
+        earlier: &[Remainder],
+        checkouts: &[Checkouts],
+    ) -> Result<Option<Remainder>> {
         let ref_files = self.paths_of(Part::Ref);
         let index = join(&self.path, INDEX);
-        let outcome = match self.apply_rules(plan, &ref_files, earlier) {
+        let outcome = match self.apply_rules(plan, &ref_files, earlier, checkouts) {
             Err(Error::FileTooLarge) => {
                 self.take_ref_outcomes(plan);
                 plan.hold(&index);
@@ -255,7 +266,13 @@ impl GitDir {
         paths.iter().filter_map(|path| plan.outcomes.remove_entry(path)).collect()
     }
 
-    fn apply_rules(&self, plan: &mut Plan<'_>, ref_files: &[Vec<u8>], earlier: &[Remainder]) -> Result<GitOutcome> {
+    fn apply_rules(
+        &self,
+        plan: &mut Plan<'_>,
+        ref_files: &[Vec<u8>],
+        earlier: &[Remainder],
+        checkouts: &[Checkouts],
+    ) -> Result<GitOutcome> {
         let changes = plan.changes;
         let force = plan.policy.force;
         let plan = RefCell::new(plan);
@@ -288,6 +305,7 @@ impl GitDir {
                     Some(remainder) if !is_of_index => remainder.refs.as_slice(),
                     _ => &[],
                 },
+                checkouts,
             };
             if is_of_index { rules.revert_index(&mut outcome)? } else { rules.revert_refs(&mut outcome)? }
         }
@@ -307,9 +325,9 @@ fn authorship(turn: &Turn<'_>, path: &[u8]) -> Authorship {
 }
 
 /// A directory of a plan's result.
-struct PlannedDir<'a, 'p, 't> {
-    plan: &'a RefCell<&'p mut Plan<'t>>,
-    dir: &'a [u8],
+pub struct PlannedDir<'a, 'p, 't> {
+    pub plan: &'a RefCell<&'p mut Plan<'t>>,
+    pub dir: &'a [u8],
 }
 
 impl Files for PlannedDir<'_, '_, '_> {

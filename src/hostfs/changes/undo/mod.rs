@@ -1,6 +1,7 @@
 //! Takes back a run's changes, and keeps those of others.
 
 mod git_dir;
+mod origins;
 pub mod redo;
 mod report;
 pub mod revert;
@@ -13,9 +14,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use nexus_history::ConflictKind;
+use nexus_history::rules::git::checkouts::Checkouts;
 use nexus_history::rules::path::{entries_within, is_within, reported};
+use nexus_history::rules::undo::Policy;
 use nexus_history::rules::units::{RepositoryKind, UnitKind};
 use nexus_kernel::{Error, Result};
+use nexus_services::steps::{PickText, TextChange};
 use nexus_services::{UndoChange, UndoNote};
 
 use self::selection::Selection;
@@ -23,7 +27,6 @@ use super::apply::apply;
 use super::file::{File, Source};
 use super::plan::{IsOpen, Plan};
 use super::steps::Step;
-use super::three_way::Policy;
 use crate::disk::OwnerAccess;
 use crate::record::{Blob, Entry, Interval, Move, Record, Remainder, Version, is_shared};
 use crate::recorder::{Recorder, Recording};
@@ -74,30 +77,84 @@ fn undo_with(run: &Recorder, request: &UndoRequest<'_>, policy: Policy) -> Resul
     let _access = OwnerAccess::begin();
     let mut recording = run.lock();
     recording.settle_all()?;
-    let selection = Selection::new(run, recording.record(), request, None, policy)?;
-    undo_selected(&mut recording, selection)
+    let mut selection = Selection::new(run, recording.record(), request, None, policy)?;
+    with_plan(&mut recording, &mut selection, None, &mut carry_out_and_forget)
 }
 
-fn undo_selected(recording: &mut Recording<'_>, mut selection: Selection<'_>) -> Result<UndoOutcome> {
-    let Selection { run, request, policy, .. } = selection;
-    let changes = selection.changes(recording.record())?;
-    let units = changes.units(&run.tree)?;
-    let mut plan = Plan::new(&run.tree, &changes, &units, policy)?;
-    let mut remainders = complete(&mut plan, recording)?;
-    if selection.keep_split_directories(&plan) {
-        return undo_selected(recording, selection);
-    }
-    if let Some(database) = plan.open_database(request.is_open)? {
-        return Ok(UndoOutcome { open_database: Some(reported(&database)), ..UndoOutcome::default() });
-    }
-    let mut outcome = report::describe(&plan, recording.record(), &selection)?;
-    if selection.keep_used_worktrees(&mut outcome)? {
-        return undo_selected(recording, selection);
-    }
-    if request.dry_run || outcome.changes.is_empty() {
-        return Ok(outcome);
-    }
+/// A plan that changes something.
+struct Planned<'a> {
+    plan: Plan<'a>,
+    outcome: UndoOutcome,
+    remainders: Vec<Remainder>,
+}
 
+type CarryOut<'a> = dyn FnMut(&mut Recording<'_>, &Selection<'_>, Planned<'_>) -> Result<UndoOutcome> + 'a;
+
+/// Plans an undo, and passes the plan to `carry_out`, unless this is a dry run or there is nothing to do.
+fn with_plan(
+    recording: &mut Recording<'_>,
+    selection: &mut Selection<'_>,
+    pick: Option<PickText<'_>>,
+    carry_out: &mut CarryOut<'_>,
+) -> Result<UndoOutcome> {
+    let Selection { run, request, policy, .. } = *selection;
+    // Each further turn leaves more as it is: the checkouts, a directory or a worktree.
+    loop {
+        let changes = selection.changes(recording.record())?;
+        let units = changes.units(&run.tree)?;
+        let checkouts = if policy.force { Vec::new() } else { origins::read_checkouts(selection, recording.record())? };
+        let mut plan = Plan::new(&run.tree, &changes, &units, policy)?;
+        let remainders = complete(&mut plan, recording, &checkouts)?;
+        if !selection.pins_checkouts && origins::splits_checkout(&plan, &checkouts) {
+            selection.pins_checkouts = true;
+            continue;
+        }
+        if selection.keep_split_directories(&plan) {
+            continue;
+        }
+        if let Some(pick) = pick {
+            pick_lines(&mut plan, pick)?;
+        }
+        if let Some(database) = plan.open_database(request.is_open)? {
+            return Ok(UndoOutcome { open_database: Some(reported(&database)), ..UndoOutcome::default() });
+        }
+        let mut outcome = report::describe(&plan, recording.record(), selection)?;
+        if selection.keep_used_worktrees(&mut outcome)? {
+            continue;
+        }
+        if request.dry_run || outcome.changes.is_empty() {
+            return Ok(outcome);
+        }
+        return carry_out(recording, selection, Planned { plan, outcome, remainders });
+    }
+}
+
+/// Replaces the planned texts with those that `pick` makes of them.
+fn pick_lines(plan: &mut Plan<'_>, pick: PickText<'_>) -> Result<()> {
+    let paths = plan.changed().map(|(path, _)| path.clone()).filter(|path| plan.units.of(path).is_none());
+    for path in paths.collect::<Vec<_>>() {
+        let shown = reported(&plan.final_path(&path));
+        let outcome = plan.at(&path)?;
+        if let Some((file, result)) = outcome.now.as_ref().zip(outcome.result.as_ref())
+            && let Some((now, planned)) = file.text().zip(result.text())
+            && let Some(text) = pick(TextChange { path: &shown, now: &now, planned: &planned })?
+        {
+            outcome.result = Some(File::of_bytes(text, &file.version));
+            outcome.is_combined = true;
+        }
+    }
+    Ok(())
+}
+
+/// Applies a plan, and takes the steps that it has finished out of the run's record.
+fn carry_out_and_forget(
+    recording: &mut Recording<'_>,
+    selection: &Selection<'_>,
+    planned: Planned<'_>,
+) -> Result<UndoOutcome> {
+    let Selection { run, request, .. } = selection;
+    let Planned { plan, mut outcome, mut remainders } = planned;
+    let changes = plan.changes;
     // Comparisons read the tree, so they all come before it changes.
     let mut done = finished_paths(&plan, recording.record());
     let consumed = unneeded(recording.record(), &finished_steps(&plan, &done));
@@ -110,7 +167,7 @@ fn undo_selected(recording: &mut Recording<'_>, mut selection: Selection<'_>) ->
     remainders.retain(|remainder| !failed_units.contains(owner_of(&plan, &remainder.git_dir)));
     remainders.into_iter().try_for_each(|remainder| recording.append(Entry::Remainder(remainder)))?;
     let has_open_conflict = |top: &[u8]| entries_within(&plan.outcomes, top).any(|(_, one)| one.is_blocked());
-    for Move { paths, .. } in selection.moves {
+    for Move { paths, .. } in &selection.moves {
         let is_back = run.tree.status(&paths.to)?.is_none() && run.tree.status(&paths.from)?.is_some();
         if is_back
             && (changes.moves.contains(&paths.reversed()) || failed.is_empty() && !has_open_conflict(&paths.from))
@@ -119,7 +176,7 @@ fn undo_selected(recording: &mut Recording<'_>, mut selection: Selection<'_>) ->
                 // What stays on record there would count as changes of the files that have come back.
                 done.extend(entries_within(&changes.steps, &paths.to).map(|(path, _)| path));
             }
-            recording.append(Entry::MovedBack { path: paths.to })?;
+            recording.append(Entry::MovedBack { path: paths.to.clone() })?;
         } else {
             // A later undo takes the old versions of the directory's files from there.
             done.retain(|path| {
@@ -156,15 +213,21 @@ fn carry_out(
 }
 
 /// Applies the rules that concern several paths, and verifies the result. Returns what is left of each repository's refs.
-fn complete(plan: &mut Plan<'_>, recording: &Recording<'_>) -> Result<Vec<Remainder>> {
+fn complete(plan: &mut Plan<'_>, recording: &Recording<'_>, checkouts: &[Checkouts]) -> Result<Vec<Remainder>> {
     let mut remainders = Vec::new();
     let mut states = Vec::new();
     for unit in plan.units.0.values() {
         match unit.kind {
             UnitKind::Database => states.extend(whole::revert_database(plan, unit)?),
             UnitKind::Repository(RepositoryKind::Other) => whole::revert_directory(plan, unit)?,
-            UnitKind::Repository(RepositoryKind::Git) => remainders.extend(git_dir::revert(plan, unit, recording)?),
+            UnitKind::Repository(RepositoryKind::Git) => {
+                remainders.extend(git_dir::revert(plan, unit, recording, checkouts)?)
+            }
         }
+    }
+    origins::keep_checked_out(plan, checkouts)?;
+    if !plan.policy.force {
+        origins::keep_rebuilt(plan)?;
     }
     for blocked in plan.follow_renames()? {
         plan.report(&blocked.from, ConflictKind::TwoRenames)?;

@@ -5,7 +5,6 @@
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
-use std::path::Path;
 
 use nexus_kernel::Result;
 
@@ -18,13 +17,12 @@ use crate::record::{Entry, Room};
 use crate::recorder::{Recorder, Recording};
 
 /// Takes back the undo that wrote `entries` of the journal of `run`. If that is still running, its changes wait meanwhile.
-/// The entries are cancelled only if `may_stay` accepts each path that is kept.
+/// The entries are cancelled only if no path is kept.
 pub fn redo(
     run: &Recorder,
     undo: &Recorder,
     entries: RangeInclusive<u64>,
     request: &UndoRequest<'_>,
-    may_stay: &dyn Fn(&Path) -> bool,
 ) -> Result<UndoOutcome> {
     let _access = OwnerAccess::begin();
     let mut recording = run.lock();
@@ -34,8 +32,7 @@ pub fn redo(
     }
     save_released_blobs(&recording, undo, &entries)?;
     let outcome = super::undo(undo, request)?;
-    if outcome.kept.iter().all(|path| may_stay(path)) && outcome.failures.is_empty() && outcome.open_database.is_none()
-    {
+    if outcome.kept.is_empty() && outcome.failures.is_empty() && outcome.open_database.is_none() {
         recording.append(Entry::Redone(entries))?;
     }
     Ok(outcome)

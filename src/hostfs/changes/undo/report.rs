@@ -5,9 +5,10 @@ use std::path::Path;
 
 use nexus_history::rules::git::staged;
 use nexus_history::rules::ignore::build_directory_above;
-use nexus_history::rules::path::{below, entries_within, file_name, join, reported};
+use nexus_history::rules::path::{below, entries_within, join, parse, reported};
+use nexus_history::rules::undo::Generated;
 use nexus_history::rules::units::GIT;
-use nexus_history::rules::{FileStat, Files, MAX_TEXT_BYTES};
+use nexus_history::rules::{FileStat, Files};
 use nexus_kernel::Result;
 use nexus_kernel::util::cold::{ColdCollect, ColdSort};
 use nexus_kernel::util::text::printable;
@@ -18,9 +19,8 @@ use super::selection::Selection;
 use crate::changes::our_renames::is_searched;
 use crate::changes::plan::Plan;
 use crate::changes::steps::target_of;
-use crate::disk::{LINKED_GIT_DIR, split};
+use crate::disk::split;
 use crate::record::{Move, Record};
-use crate::tree::Tree;
 
 pub fn describe(plan: &Plan<'_>, record: &Record, selection: &Selection<'_>) -> Result<UndoOutcome> {
     let mut report = UndoOutcome { changes: changes(plan), notes: plan.notes.clone(), ..UndoOutcome::default() };
@@ -69,7 +69,13 @@ pub fn describe(plan: &Plan<'_>, record: &Record, selection: &Selection<'_>) -> 
     report.kept.cold_sort();
     report.kept.dedup();
     report.notes.extend(unsaved);
-    let result = WithOwnGitDir { files: &plan.result(), git_dir: own_git_dir(plan.tree) };
+    if !report.kept.is_empty() {
+        let mut generated = Generated(plan.tree.project().build_outputs()?);
+        let excused = generated.excuse(&plan.result(), &mut report.kept, |path| parse(path));
+        report.notes.extend(excused.map(|text| note(b"", &text)));
+        report.unsaved.retain(|path| report.kept.contains(path));
+    }
+    let result = WithOwnGitDir { files: &plan.result(), git_dir: plan.tree.own_git_dir() };
     report.notes.extend(
         staged::notes(staged::Start::Time(record.started), &result, &report.changes, Path::new("")).unwrap_or_default(),
     );
@@ -85,16 +91,6 @@ pub fn describe(plan: &Plan<'_>, record: &Record, selection: &Selection<'_>) -> 
         ));
     }
     Ok(report)
-}
-
-/// Returns the git directory that has the index of a tree.
-fn own_git_dir(tree: &Tree) -> Vec<u8> {
-    if tree.host.repository().is_none() {
-        return GIT.to_vec();
-    }
-    let link = tree.content(GIT, MAX_TEXT_BYTES).ok().flatten().unwrap_or_default();
-    let of_worktree = [LINKED_GIT_DIR, b"/worktrees/", file_name(link.trim_ascii_end())].concat();
-    if tree.is_dir(&of_worktree) == Ok(true) { of_worktree } else { LINKED_GIT_DIR.to_vec() }
 }
 
 /// Shows a git directory as `.git`.

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use nexus_history::rules::git::worktrees::{self, UsedWorktree};
 use nexus_history::rules::path::{ancestors, entries_within, is_within, reported};
+use nexus_history::rules::undo::Policy;
 use nexus_history::rules::units::{UnitKind, stem};
 use nexus_kernel::Result;
 use nexus_kernel::util::cold::ColdCollect;
@@ -17,7 +18,6 @@ use crate::changes::our_renames::find_directories;
 use crate::changes::plan::Plan;
 use crate::changes::run_steps::{MoveBack, RunVersions};
 use crate::changes::steps::{Changes, Doubt, base_of};
-use crate::changes::three_way::Policy;
 use crate::record::{Move, Record, Renamed, Span};
 use crate::recorder::Recorder;
 use crate::tree::Tree;
@@ -30,7 +30,9 @@ pub struct Selection<'a> {
     pub is_revert: bool,
     /// The entries of earlier reverts that are taken back with the span.
     pub reverts: &'a [RangeInclusive<u64>],
-    span: Span,
+    pub span: Span,
+    /// An earlier plan could not take back all files of a checkout, so its commits stay too.
+    pub pins_checkouts: bool,
     /// The directories that are due to move back.
     pub moves: Vec<Move>,
     /// The current paths of those that cannot, by their sequence numbers.
@@ -63,6 +65,7 @@ impl<'a> Selection<'a> {
             is_revert: false,
             reverts: &[],
             span,
+            pins_checkouts: false,
             moves: Vec::new(),
             staying: BTreeMap::new(),
             forced: BTreeMap::new(),

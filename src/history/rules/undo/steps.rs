@@ -1,11 +1,64 @@
-//! Carries the steps of one path over to its current state.
+//! Carries the steps of one path over to its current state, as `git revert` does with commits.
+//!
+//! For example, the agent changes line 2 of a file, the owner changes line 28, and the agent deletes the file. The newer
+//! step brings the file back with both changes. The older one finds that the file is not as the agent left it, and so takes
+//! out line 2 by a three-way merge. The merge of a branch is one step too, from what the branch found to what it has.
 
-use nexus_history::plain::{MarkedText, has_markers, merge_with_markers};
-use nexus_history::rules::attributes::{is_privileged, merge_attributes};
-use nexus_history::{ConflictKind, Side};
+use nexus_kernel::model::FileKind;
 
-use super::file::{File, is_dir, is_same, is_unchanged};
-use super::steps::{Doubt, Step};
+use super::version::{Version, is_dir, is_same, is_unchanged};
+use crate::rules::attributes::{is_privileged, merge_attributes};
+use crate::rules::text::{MarkedText, has_markers, merge_with_markers};
+use crate::{ConflictKind, Side};
+
+/// A change to carry over to the current state of a path. `None` stands for no file.
+#[derive(Clone)]
+pub struct Step<V> {
+    /// In an undo, what the run left.
+    pub base: Option<V>,
+    /// In an undo, what the run found.
+    pub target: Option<V>,
+    pub doubt: Option<Doubt>,
+    /// Its place in the back end's record.
+    pub sequence: u64,
+    /// The part of the run, counted as for all other paths.
+    pub point: u32,
+    /// The file was written, and not replaced.
+    pub is_in_place: bool,
+    /// It takes back a revert, and so brings back what a further step removes.
+    pub is_of_revert: bool,
+}
+
+/// Why a step may destroy the work of others although the path is as its base.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Doubt {
+    /// It holds changes of others too.
+    Mixed,
+    /// The base is newer than the branch, which may have worked from an older version.
+    LateBase,
+    /// Others have renamed the file that it deletes.
+    Renamed,
+}
+
+impl<V: Version> Step<V> {
+    pub fn new(base: Option<V>, target: Option<V>) -> Step<V> {
+        Step { base, target, doubt: None, sequence: 0, point: 0, is_in_place: false, is_of_revert: false }
+    }
+
+    pub fn is_change(&self) -> bool {
+        self.doubt == Some(Doubt::Mixed) || !is_unchanged(self.base.as_ref(), self.target.as_ref())
+    }
+}
+
+/// The state that the steps of a path start from.
+pub fn base_of<V>(steps: &[Step<V>]) -> Option<&V> {
+    steps.first()?.base.as_ref()
+}
+
+/// The state that the steps of a path lead to.
+pub fn target_of<V>(steps: &[Step<V>]) -> Option<&V> {
+    steps.last()?.target.as_ref()
+}
 
 /// How conflicts are settled.
 #[derive(Clone, Copy, Default)]
@@ -23,10 +76,9 @@ impl Policy {
 }
 
 /// What becomes of a path.
-#[derive(Default)]
-pub struct Outcome {
-    pub now: Option<File>,
-    pub result: Option<File>,
+pub struct Outcome<V> {
+    pub now: Option<V>,
+    pub result: Option<V>,
     /// How many of its steps are part of the result.
     pub taken: usize,
     pub conflict: Option<ConflictKind>,
@@ -44,8 +96,25 @@ pub struct Outcome {
     pub moved_from: Option<Vec<u8>>,
 }
 
-impl Outcome {
-    pub fn unchanged(now: Option<File>) -> Outcome {
+impl<V> Default for Outcome<V> {
+    fn default() -> Outcome<V> {
+        Outcome {
+            now: None,
+            result: None,
+            taken: 0,
+            conflict: None,
+            is_resolved: false,
+            is_combined: false,
+            marked: None,
+            is_lost: false,
+            is_quiet: false,
+            moved_from: None,
+        }
+    }
+}
+
+impl<V: Version> Outcome<V> {
+    pub fn unchanged(now: Option<V>) -> Outcome<V> {
         Outcome { result: now.clone(), now, ..Outcome::default() }
     }
 
@@ -64,7 +133,7 @@ impl Outcome {
     }
 
     /// Gives the path this state, with which its steps are done.
-    pub fn set(&mut self, result: Option<File>) {
+    pub fn set(&mut self, result: Option<V>) {
         *self = Outcome { now: self.now.take(), result, taken: usize::MAX, ..Outcome::default() };
     }
 
@@ -85,11 +154,11 @@ impl Outcome {
 }
 
 /// Takes the steps in order, up to the first conflict.
-pub fn carry(now: Option<File>, steps: &[Step], policy: Policy) -> Outcome {
+pub fn carry<V: Version>(now: Option<V>, steps: &[Step<V>], policy: Policy) -> Outcome<V> {
     let mut outcome = Outcome::unchanged(now);
     let mut chain_end = 0;
     let mut before_revert = None;
-    while let Some((step, later)) = steps.get(outcome.taken..).and_then(<[Step]>::split_first) {
+    while let Some((step, later)) = steps.get(outcome.taken..).and_then(<[Step<V>]>::split_first) {
         // Steps with no change of others between them are tried as one, so that their passing states cause no conflict.
         if outcome.taken >= chain_end {
             let chain =
@@ -131,11 +200,11 @@ pub fn carry(now: Option<File>, steps: &[Step], policy: Policy) -> Outcome {
     outcome
 }
 
-fn is_unbroken(step: &Step, next: &Step) -> bool {
+fn is_unbroken<V: Version>(step: &Step<V>, next: &Step<V>) -> bool {
     step.doubt.or(next.doubt).is_none() && is_unchanged(step.target.as_ref(), next.base.as_ref())
 }
 
-fn take(outcome: &mut Outcome, step: &Step, policy: Policy) -> Result<(), ConflictKind> {
+fn take<V: Version>(outcome: &mut Outcome<V>, step: &Step<V>, policy: Policy) -> Result<(), ConflictKind> {
     if !step.is_change() {
         return Ok(());
     }
@@ -155,9 +224,7 @@ fn take(outcome: &mut Outcome, step: &Step, policy: Policy) -> Result<(), Confli
     let state = outcome.result.as_ref();
     let is_as_base = is_same(state, base.as_ref());
     let next = match (state, base, target) {
-        (Some(state), Some(base), Some(target))
-            if state.version.kind() == base.version.kind() && base.version.kind() == target.version.kind() =>
-        {
+        (Some(state), Some(base), Some(target)) if state.kind() == base.kind() && base.kind() == target.kind() => {
             let state = state.clone();
             Some(combine(outcome, &state, base, target, policy).inspect(|_| outcome.is_combined |= !is_as_base)?)
         }
@@ -169,11 +236,9 @@ fn take(outcome: &mut Outcome, step: &Step, policy: Policy) -> Result<(), Confli
         (Some(state), _, Some(target)) if state.is_dir() || target.is_dir() => {
             return Err(ConflictKind::FileAndDirectory);
         }
-        (Some(state), None, Some(target))
-            if [state, target].iter().all(|file| file.size().is_some_and(|size| size > 0)) =>
-        {
+        (Some(state), None, Some(target)) if [state, target].iter().all(|file| file.stat().size_bytes > 0) => {
             let state = state.clone();
-            Some(combine(outcome, &state, &File::of_bytes(Vec::new(), &target.version), target, policy)?)
+            Some(combine(outcome, &state, &target.with_bytes(Vec::new()), target, policy)?)
         }
         (Some(_), _, Some(_)) => return Err(ConflictKind::BothChanged),
         _ => return Err(ConflictKind::ChangedAndDeleted),
@@ -186,16 +251,16 @@ fn take(outcome: &mut Outcome, step: &Step, policy: Policy) -> Result<(), Confli
 }
 
 /// Merges the attributes and the content of files of one kind.
-fn combine(
-    outcome: &mut Outcome,
-    state: &File,
-    base: &File,
-    target: &File,
+fn combine<V: Version>(
+    outcome: &mut Outcome<V>,
+    state: &V,
+    base: &V,
+    target: &V,
     policy: Policy,
-) -> Result<File, ConflictKind> {
-    let [ours, old, theirs] = [state, base, target].map(|file| file.version.attributes());
+) -> Result<V, ConflictKind> {
+    let [ours, old, theirs] = [state, base, target].map(V::attributes);
     let attributes = merge_attributes(&old, &ours, &theirs).ok_or(ConflictKind::BothChanged)?;
-    let is_privileged = state.size().is_some() && is_privileged(&attributes);
+    let is_privileged = state.kind() == FileKind::Regular && is_privileged(&attributes);
     let content = if base.is_unchanged_content(target) {
         state.clone()
     } else if state.has_same_content(base) {
@@ -205,18 +270,18 @@ fn combine(
     } else if is_privileged {
         return Err(ConflictKind::BothChanged);
     } else {
-        File::of_bytes(merge_lines(outcome, [state, base, target], policy)?, &state.version)
+        state.with_bytes(merge_lines(outcome, [state, base, target], policy)?)
     };
-    let result = File { version: content.version.with_attributes(attributes), ..content };
+    let result = content.with_attributes(attributes);
     // Privileges that one side granted must not reach the other side's content or owner.
-    if is_privileged && ![state, target].iter().any(|side| is_same(Some(side), Some(&result))) {
+    if is_privileged && ![state, target].into_iter().any(|side| is_same(Some(side), Some(&result))) {
         return Err(ConflictKind::BothChanged);
     }
     Ok(result)
 }
 
-fn merge_lines(outcome: &mut Outcome, sides: [&File; 3], policy: Policy) -> Result<Vec<u8>, ConflictKind> {
-    let [Some(ours), Some(old), Some(theirs)] = sides.map(File::text) else { return Err(ConflictKind::BothChanged) };
+fn merge_lines<V: Version>(outcome: &mut Outcome<V>, sides: [&V; 3], policy: Policy) -> Result<Vec<u8>, ConflictKind> {
+    let [Some(ours), Some(old), Some(theirs)] = sides.map(V::text) else { return Err(ConflictKind::BothChanged) };
     let merged = merge_with_markers(&old, &ours, &theirs);
     if merged.conflicts.is_empty() {
         return Ok(merged.text);

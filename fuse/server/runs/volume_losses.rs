@@ -1,0 +1,114 @@
+//! Lists the edits of a run in the volume, for the search for work that it has destroyed.
+//!
+//! The zone takes a snapshot whenever a file changes hands. So the snapshots around one of the run's changes have the file
+//! as the run found and left it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use nexus::snapshots::{Selector, SnapshotInfo};
+use nexus_control::{RunPart, RunStatus};
+use nexus_errors::CodedResult;
+use nexus_history::rules::git::work_tree::WorkTree;
+use nexus_history::rules::ignore::{IgnoreRules, SharedFiles};
+use nexus_history::rules::undo::{Edit, EditedFile, Saved, find_losses};
+use nexus_history::rules::{Files, MAX_TEXT_BYTES, path};
+use nexus_kernel::Timestamp;
+use nexus_kernel::model::FileKind;
+use nexus_services::api::Action;
+
+use super::history::LostWork;
+use super::steps::log::StepLog;
+use super::volume_diff::each_change;
+use super::{Context, nanoseconds};
+use crate::snapshots::{Places, guarding_dir};
+
+/// A change of a path by the run.
+struct Change {
+    time_ns: i64,
+    point: u32,
+}
+
+fn own_changes(context: &Context<'_>, run: &RunStatus, log: &StepLog) -> CodedResult<BTreeMap<PathBuf, Vec<Change>>> {
+    let principal = format!("agent:{}", run.agent);
+    let mut all = BTreeMap::<_, Vec<_>>::new();
+    each_change(context, Some(&principal), log.extent(RunPart::Since(0))?, &mut |event| {
+        if event.principal == principal && event.generation > run.generation {
+            return false;
+        }
+        let point = log.point_of_event(event.seq);
+        for path in event.path.iter().chain(&event.target) {
+            all.entry(path.0.clone()).or_default().push(Change { time_ns: event.time_ns, point });
+        }
+        true
+    })?;
+    Ok(all)
+}
+
+fn is_ignored(rules: &IgnoreRules, file: &[u8]) -> bool {
+    let mut lineage = path::lineage(file).into_iter().skip(1);
+    lineage.any(|at| rules.ignores(at, at != file) == Ok(true)) && rules.tracks(file) != Ok(true)
+}
+
+fn saved<'a>(files: &'a dyn Files, file: &[u8]) -> Option<Saved<'a>> {
+    let stat = files.stat(file).ok()??;
+    let file = file.to_vec();
+    let read = move || files.content(&file, MAX_TEXT_BYTES).ok()?;
+    (stat.kind == FileKind::Regular).then(|| Saved { mtime: stat.mtime, read: Box::new(read) })
+}
+
+/// Returns the work of others that a run has destroyed since one of its points, and that is still gone.
+pub(super) fn losses(context: &Context<'_>, run: &RunStatus, since: u32) -> CodedResult<Vec<LostWork>> {
+    let manager = context.served.volume.snapshots();
+    let log = StepLog::read(&context.runs.ledger, run)?;
+    let mut changes = own_changes(context, run, &log)?;
+    changes.retain(|_, of_path| of_path.last().is_some_and(|last| last.point >= since));
+    let mut found = Vec::new();
+    if changes.is_empty() {
+        return Ok(found);
+    }
+    let all = manager.list(false)?;
+    let starts = &log.extent(RunPart::Since(0))?.from.snapshots;
+    for (at, start) in all.iter().enumerate().filter(|(_, one)| starts.contains(&one.name)) {
+        let may_read = |dir| context.served.volume.service_manager().require_subtree(context.caller, dir, Action::Read);
+        if !context.caller.is_admin() && guarding_dir(&start.place).is_none_or(|dir| may_read(dir).is_err()) {
+            continue;
+        }
+        let selector = |one: &SnapshotInfo| Selector { name: one.name.clone(), dir: one.place.dir };
+        let snapshots: Vec<_> = all.iter().skip(at).filter(|other| other.place == start.place).collect();
+        let live: SharedFiles = Arc::new(manager.live_files_of(&selector(start))?);
+        let rules = IgnoreRules::new(Arc::new(manager.files_of(&selector(start))?), live.clone(), None);
+        let top = Places::new(context.served).describe(&start.place).directory.0;
+
+        // For each file, the run's first point before each snapshot. The position after the last stands for the live files.
+        let mut ends = BTreeMap::<&[u8], BTreeMap<usize, u32>>::new();
+        for (absolute, of_path) in &changes {
+            let Ok(file) = absolute.strip_prefix(&top).map(|file| file.as_os_str().as_bytes()) else { continue };
+            if is_ignored(&rules, file) {
+                continue;
+            }
+            for Change { time_ns, point } in of_path {
+                let end = snapshots.partition_point(|one| nanoseconds(one.created) <= *time_ns).max(1);
+                ends.entry(file).or_default().entry(end).or_insert(*point);
+            }
+        }
+        let needed: BTreeSet<_> = ends.values().flat_map(BTreeMap::keys).flat_map(|end| [end - 1, *end]).collect();
+        let mut states = BTreeMap::<usize, SharedFiles>::new();
+        for position in needed {
+            let files = snapshots.get(position).map(|one| manager.files_of(&selector(one))).transpose()?;
+            states.insert(position, files.map_or(live.clone(), |files| Arc::new(files)));
+        }
+        let mut files = Vec::new();
+        for (file, ends) in ends {
+            let side = |position: usize| saved(&**states.get(&position)?, file);
+            let edits = ends.iter().map(|(end, point)| Edit { point: *point, found: side(end - 1), left: side(*end) });
+            files.push(EditedFile { path: file.to_vec(), edits: edits.collect() });
+        }
+        let started: Timestamp = start.created;
+        let losses = find_losses(&*live, files, started, since, &|file| WorkTree::around(&*live, file));
+        found.extend(losses.into_iter().map(|loss| LostWork::below(&top, loss)));
+    }
+    Ok(found)
+}

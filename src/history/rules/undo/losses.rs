@@ -1,0 +1,226 @@
+//! Finds the work of others that a run has destroyed, and that git does not have either.
+//!
+//! A run's diff cannot show all of it. If the owner adds 100 lines to the agent's new file, and the agent then deletes
+//! that, the file is missing both before and after the run. So this follows the lines through the run's [`Edit`]s: a line
+//! that an edit finds, and that the run has never seen before, is somebody else's.
+//!
+//! What was there before the run is different, because changing that is the agent's job. It counts only if the run has
+//! dropped the whole file, by deleting it or by going back to a committed version.
+
+use std::collections::{BTreeMap, HashSet};
+
+use nexus_kernel::Timestamp;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::rules::git::commits::{Commits, TreeEntry};
+use crate::rules::git::objects::{Object, ObjectKind};
+use crate::rules::git::reflog;
+use crate::rules::git::refs::{self, HEAD_LOG, STASH_LOG};
+use crate::rules::git::work_tree::WorkTree;
+use crate::rules::{Files, MAX_TEXT_BYTES, path};
+
+/// The most files that are examined. Those that others have changed during the run come first.
+const MAX_FILES: usize = 2000;
+/// How many of the latest entries in the reflogs of `HEAD` and of the stash are searched for a line.
+const MAX_REFLOG_ENTRIES: usize = 20;
+
+/// A regular file that a run has found or left.
+pub struct Saved<'a> {
+    pub mtime: Timestamp,
+    /// Returns `None` if the content was not kept, or exceeds [`MAX_TEXT_BYTES`].
+    pub read: Box<dyn Fn() -> Option<Vec<u8>> + 'a>,
+}
+
+/// A time in which nobody but the run has changed a file.
+pub struct Edit<'a> {
+    /// The point of the run's record after which it began.
+    pub point: u32,
+    pub found: Option<Saved<'a>>,
+    pub left: Option<Saved<'a>>,
+}
+
+/// A file that git does not ignore, with the run's edits, oldest first.
+pub struct EditedFile<'a> {
+    pub path: Vec<u8>,
+    pub edits: Vec<Edit<'a>>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Loss {
+    pub path: Vec<u8>,
+    /// That of the edit which has destroyed it.
+    pub point: u32,
+    /// `None` for a file that is no text.
+    pub lines: Option<usize>,
+}
+
+/// The hashes of the lines of a text, without their indentation, or else the hash of a whole file.
+type Pieces = HashSet<u64>;
+
+fn pieces(content: &[u8]) -> Pieces {
+    if content.contains(&0) {
+        return Pieces::from([xxh3_64(content)]);
+    }
+    content.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty()).map(xxh3_64).collect()
+}
+
+/// Returns no bytes for no file, and `None` for one that cannot be read.
+fn content(side: &Option<Saved<'_>>) -> Option<Vec<u8>> {
+    side.as_ref().map_or(Some(Vec::new()), |saved| (saved.read)())
+}
+
+/// The recent commits and stashes of a working tree.
+struct Recent<'a> {
+    commits: Commits<'a>,
+    /// Their top directories, newest first.
+    trees: Vec<TreeEntry>,
+}
+
+impl<'a> Recent<'a> {
+    fn read(now: &dyn Files, place: &WorkTree, objects: &'a dyn Files) -> Option<Recent<'a>> {
+        let commits = Commits::open(objects).ok()?;
+        let latest = |files: &dyn Files, log: &[u8]| -> Vec<String> {
+            let text = refs::read_lines(files, log).unwrap_or_default();
+            reflog::lines(&text).rev().take(MAX_REFLOG_ENTRIES).map(reflog::Line::new_id).collect()
+        };
+        let mut ids = Vec::from_iter(place.head_commit(now));
+        ids.extend(latest(now, &path::join(&place.git_dir, HEAD_LOG)));
+        for stash in latest(objects, STASH_LOG) {
+            // Its third parent has the untracked files.
+            ids.extend(commits.parents(&stash).unwrap_or_default().into_iter().skip(2).chain([stash]));
+        }
+        let trees: Vec<_> = ids.iter().filter_map(|id| commits.at(id, b"").ok()?).collect();
+        // Without a commit that can be read, every file would seem to be untracked.
+        (!trees.is_empty()).then_some(Recent { commits, trees })
+    }
+
+    /// The different versions that they have of a file.
+    fn versions(&self, file: &[u8]) -> Vec<TreeEntry> {
+        let mut found = Vec::new();
+        for entry in self.trees.iter().filter_map(|tree| self.commits.below(Some(*tree), file).ok()?) {
+            if !entry.is_dir() && !found.contains(&entry) {
+                found.push(entry);
+            }
+        }
+        found
+    }
+
+    fn has(&self, versions: &[TreeEntry], data: Vec<u8>) -> bool {
+        let id = Object { kind: ObjectKind::Blob, data }.id(self.commits.hash());
+        versions.iter().any(|version| version.id == id)
+    }
+}
+
+/// The pieces of others that one edit has removed.
+struct Removal {
+    point: u32,
+    pieces: Pieces,
+    is_text: bool,
+}
+
+impl EditedFile<'_> {
+    fn may_have_foreign_lines(&self, started: Timestamp) -> bool {
+        self.edits.iter().any(|edit| edit.found.as_ref().is_some_and(|found| found.mtime > started))
+    }
+
+    /// `git` has the commits of its working tree, and `inner` is its path there.
+    fn removals(&self, started: Timestamp, git: Option<&Recent<'_>>, inner: &[u8]) -> Vec<Removal> {
+        let committed = git.map(|git| git.versions(inner)).unwrap_or_default();
+        let mut removals = Vec::new();
+        // What the run has seen, what others have added since it began, and what git may lack of the time before.
+        let mut seen: Option<Pieces> = None;
+        let mut foreign = Pieces::new();
+        let mut earlier = Pieces::new();
+        for edit in &self.edits {
+            let (Some(found), Some(left)) = (content(&edit.found), content(&edit.left)) else {
+                seen = None;
+                continue;
+            };
+            let is_text = !found.contains(&0);
+            let before = pieces(&found);
+            let after = pieces(&left);
+            let is_recent = edit.found.as_ref().is_some_and(|found| found.mtime > started);
+            match &seen {
+                Some(seen) => foreign.extend(&before - seen),
+                // With a filter such as Git LFS, a committed file has other bytes than the working file.
+                None if !is_text && !committed.is_empty() => {}
+                None if is_recent && !committed.is_empty() => foreign.extend(&before),
+                None if is_recent || git.is_some() => earlier.extend(&before),
+                None => {}
+            }
+            let mut removed = &(&before & &foreign) - &after;
+            if edit.left.is_none() || git.is_some_and(|git| git.has(&committed, left)) {
+                removed.extend(&(&before & &earlier) - &after);
+            }
+            removals.push(Removal { point: edit.point, pieces: removed, is_text });
+            seen.get_or_insert_default().extend(before.into_iter().chain(after));
+        }
+        for version in &committed {
+            removals.retain(|removal| !removal.pieces.is_empty());
+            if !removals.is_empty()
+                && let Some(Ok(blob)) = git.map(|git| git.commits.blob(&version.id.to_string()))
+            {
+                forget(&mut removals, &pieces(&blob));
+            }
+        }
+        removals.retain(|removal| !removal.pieces.is_empty());
+        removals
+    }
+}
+
+fn forget(removals: &mut [Removal], present: &Pieces) {
+    for removal in removals {
+        removal.pieces.retain(|piece| !present.contains(piece));
+    }
+}
+
+/// Returns what the edits from the point `since` on have destroyed, by point and path. `now` has the current files, and
+/// `place_of` finds the working tree of a path.
+pub fn find_losses(
+    now: &dyn Files,
+    mut files: Vec<EditedFile<'_>>,
+    started: Timestamp,
+    since: u32,
+    place_of: &dyn Fn(&[u8]) -> Option<WorkTree>,
+) -> Vec<Loss> {
+    files.retain(|file| file.edits.last().is_some_and(|last| last.point >= since));
+    files.sort_by_cached_key(|file| !file.may_have_foreign_lines(started));
+    let mut by_place = BTreeMap::<_, Vec<_>>::new();
+    for file in files.iter().filter(|file| file.edits.iter().any(|edit| edit.found.is_some())).take(MAX_FILES) {
+        by_place.entry(place_of(&file.path)).or_default().push(file);
+    }
+    let mut candidates = Vec::new();
+    for (place, files) in by_place {
+        let objects = place.as_ref().map(|place| place.objects_in(now));
+        let git = place.as_ref().zip(objects.as_ref()).and_then(|(place, objects)| Recent::read(now, place, objects));
+        for file in files {
+            let inner = place.as_ref().and_then(|place| path::below(&file.path, &place.top)).unwrap_or_default();
+            let mut removals = file.removals(started, git.as_ref(), inner);
+            removals.retain(|removal| removal.point >= since);
+            if !removals.is_empty() {
+                candidates.push((&file.path, removals));
+            }
+        }
+    }
+    if candidates.is_empty() {
+        return Vec::new();
+    }
+    // The run may have moved the lines to another file, or somebody has brought them back.
+    let mut present = Pieces::new();
+    for file in files.iter().take(2 * MAX_FILES) {
+        present.extend(now.content(&file.path, MAX_TEXT_BYTES).ok().flatten().iter().flat_map(|bytes| pieces(bytes)));
+    }
+    let mut losses = Vec::new();
+    for (path, mut removals) in candidates {
+        forget(&mut removals, &present);
+        // A line that has gone several times counts for the last.
+        while let Some(Removal { point, pieces, is_text }) = removals.pop() {
+            forget(&mut removals, &pieces);
+            if !pieces.is_empty() {
+                losses.push(Loss { path: path.clone(), point, lines: is_text.then_some(pieces.len()) });
+            }
+        }
+    }
+    losses.sort_by(|one, other| (one.point, &one.path).cmp(&(other.point, &other.path)));
+    losses
+}
