@@ -26,7 +26,12 @@ impl Program<'_> {
         self.attempt("run gc", Need::NoSpace, || {
             let Err(error) = self.daemon.call(calls::gc()) else { return Ok(()) };
             // It rightly says so if the store still has no room for content that waits.
-            let is_waiting = self.daemon.status().store.is_some_and(|store| store.waiting_bytes > 0);
+            let status = self.daemon.status();
+            let is_waiting = status.store.is_some_and(|store| store.waiting_bytes > 0)
+                || self
+                    .daemon
+                    .call(calls::zone_stores())
+                    .is_ok_and(|all| all.values().any(|store| store.pending_bytes > 0));
             let has_fault = self.world.oracle.lock().timeline.explains_failure(self.member, Need::Everything, began);
             if is_waiting && has_fault { Ok(()) } else { Err(error) }
         });

@@ -251,8 +251,11 @@ fn add_pending(store: &ZoneStore, number: u64, state: &dyn MetaRead, manifest: &
     for (blob, extents) in &pending {
         let forwards = forwards_of(*blob)?;
         let missing = without_forward(extents, &forwards);
-        if !missing.is_empty() && !store.is_live(*blob)? {
-            return Ok(None);
+        // The rest of a blob may live on, so its being live says nothing about these bytes.
+        for extent in &missing {
+            if !is_still_in_file(store, *blob, extent)? {
+                return Ok(None);
+            }
         }
         missing_bytes += missing.iter().map(|extent| extent.len).sum::<u64>();
         for id in BTreeSet::from_iter(forwards.as_slice().iter().map(|forward| forward.to.blob)) {
@@ -261,6 +264,13 @@ fn add_pending(store: &ZoneStore, number: u64, state: &dyn MetaRead, manifest: &
         manifest.forwards.insert(*blob, forwards);
     }
     Ok(Some(missing_bytes))
+}
+
+/// Whether a file still has any of these bytes of a blob at the same place.
+fn is_still_in_file(store: &ZoneStore, blob: BlobId, extent: &BlobExtent) -> Result<bool> {
+    let BlobExtent { ino, offset, len, .. } = *extent;
+    let now = store.read(|state| machine::extents(state, ino, offset, offset + len, usize::MAX))?;
+    Ok(now.iter().any(|(at, now)| now.blob == blob && now.blob_offset + offset == extent.blob_offset + at))
 }
 
 /// The extents that named files have in members' blobs.
