@@ -1,6 +1,6 @@
 //! [`Change`]: one held change of a file, or of one key of a git configuration.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::blobs::Blob;
 use super::config::{Key, Value};
+
+pub type Paths = BTreeSet<Vec<u8>>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Change {

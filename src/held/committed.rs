@@ -6,7 +6,7 @@
 //! instead, `git stash` would overwrite the owner's file without saving it. The run itself sees the held
 //! version, so `layer/index.rs` hides the flag from it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use nexus_history::rules::git::commits::Commits;
 use nexus_history::rules::git::index::{INDEX, Index, MAX_INDEX_BYTES};
@@ -18,7 +18,7 @@ use nexus_hostfs::parts::split;
 use nexus_kernel::{Error, Result};
 
 use crate::blobs::Blobs;
-use crate::change::Change;
+use crate::change::{Change, Paths};
 use crate::origin::Origin;
 use crate::path_fs::PathFs;
 use crate::repository::Repository;
@@ -26,8 +26,6 @@ use crate::safe::provenance::{HEAD, entry_for};
 
 /// How many of the latest moves of `HEAD` are searched for the one that has brought a file.
 const MAX_MOVES: usize = 200;
-
-pub type Paths = BTreeSet<Vec<u8>>;
 
 /// The paths of the changes that lead to what `HEAD` has through a pull or a switch, with the directories above them.
 pub fn checked_out<'a>(

@@ -45,7 +45,7 @@ pub use changes::{
 };
 pub use disk::FileNumber;
 #[doc(hidden)]
-pub use disk::{ChangeClock, LINKED_GIT_DIR, shown_path};
+pub use disk::{ChangeClock, HostTraits, LINKED_GIT_DIR, shown_path};
 pub use fs::HostFs;
 pub use nexus_history::rules::git::objects::verify_commits;
 pub use record::Budget;

@@ -210,8 +210,8 @@ fn an_undo_recreates_the_top_directory_only_if_the_agent_removed_it() {
     assert_eq!(fixture.root().at("top").describe(true), original);
 
     let run = Run::start(&fixture, fixture.root().at("top"));
-    run.play("rm x.o | /rm top");
-    assert_eq!(run.undo(false), UndoReport { kept: vec!["/top/x.o".into()], ..UndoReport::default() });
+    run.play("rm t/u | /rm top");
+    assert_eq!(run.undo(false), UndoReport { kept: vec!["/top/t/u".into()], ..UndoReport::default() });
     assert_eq!(fixture.root().show(), "");
 }
 

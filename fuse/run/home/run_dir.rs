@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use nexus_control::RawPath;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::layout::{Area, Layout, is_dotfile};
@@ -33,7 +34,7 @@ pub struct RunDir {
     store: Store,
     dir: PathBuf,
     /// Tells other processes that the run is open.
-    _lock: File,
+    lock: Mutex<Option<File>>,
 }
 
 /// What the user should hear about a run's home directory.
@@ -132,7 +133,7 @@ impl RunDir {
     }
 
     fn claim(store: &Store, dir: PathBuf) -> io::Result<RunDir> {
-        Ok(RunDir { store: store.clone(), _lock: store::lock(&dir.join(LOCK))?, dir })
+        Ok(RunDir { store: store.clone(), lock: Mutex::new(Some(store::lock(&dir.join(LOCK))?)), dir })
     }
 
     pub fn home(&self) -> PathBuf {
@@ -196,6 +197,8 @@ impl RunDir {
             // Otherwise a folder that is half removed would look like the command's deletions.
             fs::remove_file(&path)?;
         }
+        // On NFS, a file that is deleted while it is open keeps a hidden name in its folder.
+        self.lock.lock().take();
         tree::remove(&self.dir)?;
         Ok(saved)
     }

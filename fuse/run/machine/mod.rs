@@ -28,6 +28,8 @@ pub trait Host {
     fn expand(&self, typed: &Path) -> CodedResult<PathBuf>;
     /// Whether a canonical path is on a Nexus mount.
     fn is_in_volume(&self, path: &Path) -> bool;
+    /// Whether a directory finds its entries under other spellings.
+    fn ignores_case(&self, dir: &Path) -> bool;
     /// The Unix sockets on which programs listen.
     fn sockets(&self) -> Vec<PathBuf>;
     /// The user's git configuration files, and the hooks and programs that they name.

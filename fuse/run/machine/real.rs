@@ -81,6 +81,10 @@ impl Host for RealHost {
         find::around(path).is_some()
     }
 
+    fn ignores_case(&self, dir: &Path) -> bool {
+        nexus_hostfs::HostTraits::ignores_case(dir)
+    }
+
     fn sockets(&self) -> Vec<PathBuf> {
         nexus_sandbox::host_sockets()
     }

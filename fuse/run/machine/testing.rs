@@ -118,6 +118,10 @@ impl Host for MemoryHost {
         path.starts_with(VOLUME)
     }
 
+    fn ignores_case(&self, _: &Path) -> bool {
+        false
+    }
+
     fn sockets(&self) -> Vec<PathBuf> {
         self.0.iter().filter(|(_, node)| node.kind == FileType::Socket).map(|(path, _)| path.clone()).collect()
     }

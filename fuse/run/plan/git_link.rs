@@ -67,7 +67,7 @@ impl GitLink {
     /// Reads a path from the section `core`.
     fn core_setting(&self, key: &str, machine: &Machine) -> Option<PathBuf> {
         let value = self.settings().iter().rev().find_map(|file| config_value(&read(file, machine)?, "core", key))?;
-        Some(OsStr::from_bytes(&value).into())
+        Some(OsStr::from_bytes(value.strip_prefix(b":(optional)").unwrap_or(&value)).into())
     }
 }
 

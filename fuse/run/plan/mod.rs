@@ -118,6 +118,26 @@ pub(crate) struct Inputs {
 }
 
 impl Inputs {
+    /// Refuses rules that go by name where another spelling of the name reaches the same file.
+    fn check_spellings(&self, scope: &DecodedScope) -> CodedResult<()> {
+        let has_rules =
+            |scope: &DecodedScope| scope.protects_git || !scope.hide.is_empty() || !scope.read_only.is_empty();
+        let top = self.site.top();
+        let is_guarded = has_rules(scope) || has_rules(&self.answers.registered);
+        if !self.site.is_tracked() || !is_guarded || !self.machine.host.ignores_case(top) {
+            return Ok(());
+        }
+        let problem = error!(
+            Unsupported,
+            "the file system of {} ignores case, so no file there can be hidden or protected: .Env would show .env",
+            top.display()
+        );
+        Err(problem.hint(
+            "move the project to a Linux file system (in WSL, below your home). Without a preset, --hide, --read-only and \
+             --protect-git, a run is still confined and can be undone",
+        ))
+    }
+
     pub fn plan(mut self, mut baseline: Baseline) -> CodedResult<Plan> {
         let variables = self.variables(baseline.sandbox.env.clone());
         base_urls::allow(&mut self.policy, &variables, self.site.top(), &self.machine)?;
@@ -133,6 +153,7 @@ impl Inputs {
         let mut own_scope = paths::narrow(typed_scope.clone(), site, &policy.preset_patterns);
         own_scope.holding = self.holding(&given)?;
         self.add_masks(&mut own_scope.holding)?;
+        self.check_spellings(&own_scope)?;
         let plain = self.plain_paths()?;
 
         let mut env = self.variables(std::mem::take(&mut baseline.sandbox.env));

@@ -1,6 +1,8 @@
 //! Finds the rules of a run that will not apply as they seem to be meant, and what will not work as it does outside.
 
 use std::collections::VecDeque;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use nexus_client::notice::shell_word;
@@ -8,6 +10,7 @@ use nexus_sandbox::Sandbox;
 use nexus_services::api::{DecodedScope, RawPath};
 use rustix::fs::FileType;
 
+use super::git_link::GitLink;
 use super::paths::{Pattern, classify};
 use crate::machine::{Entry, Machine};
 use crate::rules::Rules;
@@ -54,6 +57,7 @@ impl Review<'_> {
         }
         if self.site.is_tracked() {
             self.of_special_files(&mut lines);
+            self.of_repository(&mut lines);
         }
         if self.sandbox.may_lack_landlock && !self.machine.has_landlock {
             lines.push(format!("running without Landlock: {}", nexus_sandbox::WITHOUT_LANDLOCK));
@@ -203,6 +207,33 @@ impl Review<'_> {
                 path.display(),
                 shell_word(plain)
             ));
+        }
+    }
+
+    fn of_repository(&self, lines: &mut Vec<String>) {
+        let (machine, top) = (self.machine, self.site.top());
+        let git_dir = GitLink::at(top, machine).map_or_else(|| top.join(".git"), |link| link.common);
+        if machine.is_dir(&git_dir.join("reftable")) {
+            lines.push(
+                "this repository keeps its refs in a reftable, which Nexus cannot read: the summary names no lost branch \
+                 and no committed setting, and undo sets back all refs or none. `git refs migrate --ref-format=files` \
+                 converts it"
+                    .to_owned(),
+            );
+        }
+        let objects = git_dir.join("objects");
+        let list = objects.join("info/alternates");
+        let text = machine.is_file(&list).then(|| machine.host.read(&list)).flatten().unwrap_or_default();
+        let named = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty() && !line.starts_with(b"#"));
+        let named: Vec<_> = named.take(MAX_NAMED).map(|line| objects.join(OsStr::from_bytes(line))).collect();
+        let Sandbox { read, read_if_present, write, homes, .. } = self.sandbox;
+        for dir in self.on_host(&named) {
+            let is_among = |dirs: &[PathBuf]| machine.all_canonical(dirs).iter().any(|above| dir.starts_with(above));
+            let is_private = is_among(homes) || is_among(&PRIVATE_DIRS.map(PathBuf::from));
+            if is_private && !is_among(read) && !is_among(read_if_present) && !is_among(write) {
+                let dir = shell_word(&dir);
+                lines.push(format!("git will lack the objects that this clone borrows: --read {dir} shows them"));
+            }
         }
     }
 

@@ -52,7 +52,9 @@ impl Advice<'_> {
             let file = shell_word(absolute.strip_prefix(&here).unwrap_or(&absolute));
             warn(&match (rule.has_exemptions, attempt) {
                 (true, Attempt::FilteredRead) => {
-                    format!("the command saw {file} without its secrets: --read {file} would show them")
+                    format!(
+                        "the command saw {file} without the values that look like secrets: --read {file} would show them"
+                    )
                 }
                 (true, Attempt::Lookup) => format!("{file} was hidden from the command: --read {file} would show it"),
                 (true, Attempt::Change) => format!("--lift {file} would allow {}", path.display()),

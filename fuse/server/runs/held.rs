@@ -192,7 +192,10 @@ fn with_selection<T>(
             origin.branch.is_none() && places.iter().any(|place| place.starts_with(&origin.directory.0))
         }
         (HeldBy::Project(RawPath(dir)), None) => {
-            let is_same = |birth_ns| tracked::identity(&origin.directory.0).is_some_and(|now| now.birth_ns == birth_ns);
+            let is_same = |birth_ns| {
+                tracked::identity(&origin.directory.0).is_some_and(|now| now.birth_ns == birth_ns)
+                    || nexus_hostfs::HostTraits::at(&origin.directory.0).is_some_and(|traits| !traits.keeps_birth)
+            };
             origin.branch.is_none() && dir.starts_with(&origin.directory.0) && origin.birth_ns.is_none_or(is_same)
         }
         (HeldBy::Branch(_), Some(client)) => branch_id.is_some() && client.branch_id == branch_id,

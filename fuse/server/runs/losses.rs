@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use nexus::remote::messages::status_name;
 use nexus_control::format::count;
-use nexus_control::{PathArgument, PathSelection, RawPath, RunStatus};
+use nexus_control::{PathArgument, PathSelection, RawPath, RunStatus, StepNews};
 use nexus_errors::CodedResult;
 use nexus_held::shell_word;
 use nexus_history::ChangeStatus;
@@ -14,6 +14,7 @@ use nexus_history::rules::undo::{has_generated_name, is_compiled};
 use nexus_kernel::model::FileKind;
 use nexus_kernel::util::text::printable;
 
+use super::Context;
 use super::diffs::RunDiff;
 use super::history::{LostWork, Reader, RunHistory, flags_for};
 use super::steps::log::{Extent, StepLog};
@@ -21,6 +22,7 @@ use crate::snapshots::changes::kind_name;
 
 /// The most paths, and the most steps, that are named.
 const MAX_NAMED: usize = 5;
+const MAX_NEWS_PATHS: usize = 100;
 
 fn listed(mut names: Vec<String>) -> String {
     if names.len() > MAX_NAMED {
@@ -38,6 +40,7 @@ fn shown<'a>(run: &RunStatus, path: &'a Path) -> &'a Path {
 pub(super) fn notices(run: &RunStatus, log: &StepLog, losses: &[LostWork]) -> Vec<String> {
     let steps: Vec<_> = losses.chunk_by(|one, next| log.step_at(one.point) == log.step_at(next.point)).collect();
     let mut notices = Vec::new();
+    let flags = flags_for(run);
     if steps.len() > MAX_NAMED {
         notices
             .push(format!("{} destroyed work of others too", count((steps.len() - MAX_NAMED) as u64, "earlier step")));
@@ -55,12 +58,26 @@ pub(super) fn notices(run: &RunStatus, log: &StepLog, losses: &[LostWork]) -> Ve
         let paths = if words.len() > MAX_NAMED { String::new() } else { format!(" {}", words.join(" ")) };
         notices.push(format!(
             "step {step} destroyed work that this run did not write, and that git does not have: {}. \
-             `nexus-fuse undo {} --step {step}{paths}` brings it back",
+             `nexus-fuse undo {flags} --step {step}{paths}` brings it back. If a later step is in the way, \
+             `nexus-fuse show {flags} --list FILE` has the versions",
             listed(names),
-            flags_for(run)
         ));
     }
     notices
+}
+
+/// Returns what a run has held or destroyed since the prompt before its last.
+pub(super) fn take_news(context: &Context<'_>, number: u64) -> CodedResult<StepNews> {
+    let run = context.run(number)?;
+    let log = StepLog::read(&context.runs.ledger, &run)?;
+    let lost = context.history(&run).losses(log.point_of_previous_prompt())?;
+    // It comes last, since it forgets what it returns.
+    let held = context.runs.held.take_news(number)?;
+    Ok(StepNews {
+        notices: [notices(&run, &log, &lost), held.notices].concat(),
+        held: held.paths.into_iter().take(MAX_NEWS_PATHS).map(RawPath).collect(),
+        destroyed: lost.into_iter().take(MAX_NEWS_PATHS).map(|loss| RawPath(loss.path)).collect(),
+    })
 }
 
 /// Returns the ignored files that a run has deleted, as far as their names do not show them to be build output.

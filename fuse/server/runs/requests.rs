@@ -124,7 +124,7 @@ pub(crate) fn answer(
         RunRequest::TakeUndos { number, conversation } => {
             steps::take_undos(context, number, &conversation).map(RunReply::Undos)
         }
-        RunRequest::TakeNews { number } => steps::take_news(context, number).map(RunReply::News),
+        RunRequest::TakeNews { number } => super::losses::take_news(context, number).map(RunReply::News),
         RunRequest::Timeline { runs, step } => Ok(RunReply::Timeline(Box::new(timeline::list(context, &runs, step)?))),
         RunRequest::DiffStep { runs, step, selection, detail } => {
             let part = RunPart::Step(step);

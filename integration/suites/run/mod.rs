@@ -110,6 +110,15 @@ const HOST_CASES: &[(&str, u32)] = &[
     ("tracked watchers see the editors changes and no hidden name", NOBODY),
     ("watchers see the changes through another mount", NOBODY),
 ];
+/// Those of `presets/file_systems.sh`, each with the user who starts it.
+const FILE_SYSTEM_CASES: &[(&str, u32)] = &[
+    ("tracked work in the image of a container is undone", ROOT),
+    ("tracked work on btrfs with compression is undone", ROOT),
+    ("tracked work on xfs is undone", ROOT),
+    ("tracked a home on a network causes no error", ROOT),
+    ("tracked rules are refused where case is ignored", ROOT),
+    ("tracked unusual repositories are guarded or warned of", NOBODY),
+];
 /// Those of `costs.sh`. Only root may trace the daemon everywhere.
 const COST_CASES: &[(&str, u32)] = &[
     ("tracked work needs few requests", NOBODY),
@@ -199,7 +208,9 @@ const STEP_CASES: &[&str] = &[
     "an ignored secret or database still blocks a rewind",
     "a pull goes with its commits",
     "a merge or rebase keeps the colleagues lines",
+    "a merge with a conflict keeps the colleagues work",
     "a switch stays once the owner has built on it",
+    "a switch there and back hides no written change",
     "an edit of a pulled line keeps the pull",
     "a reset over the owners edits is written",
     "a rewind names later runs and pushed commits",
@@ -298,6 +309,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("presets/worktrees.sh"),
     include_str!("presets/tools.sh"),
     include_str!("presets/host.sh"),
+    include_str!("presets/file_systems.sh"),
     include_str!("presets/prompts.sh"),
     include_str!("presets/advice.sh"),
     include_str!("presets/home.sh"),
@@ -333,7 +345,8 @@ pub fn cases() -> Vec<Case> {
         case(FORGE_CLIENTS, NOBODY).requires(|lab| lab.needs_tool("gh/bin/gh")),
         case(JAVA, NOBODY).long().requires(|lab| lab.needs_tool("maven/bin/mvn")),
     ]);
-    let as_user = as_user.chain(HOST_CASES.iter().chain(COST_CASES).map(|(name, uid)| case(name, *uid)));
+    let as_user =
+        as_user.chain(HOST_CASES.iter().chain(FILE_SYSTEM_CASES).chain(COST_CASES).map(|(name, uid)| case(name, *uid)));
     let held = HELD_CASES.iter().flat_map(|name| {
         [case(name, NOBODY).long_if(!HELD_IN_A_VOLUME.contains(name)), case(format!("tracked {name}").leak(), NOBODY)]
     });

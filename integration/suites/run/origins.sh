@@ -250,6 +250,7 @@ tracked_work_that_is_wiped_within_a_prompt_is_kept() {
 
 an_open_run_keeps_git_from_reverting_a_held_pull() {
     hooked_project 'echo pulled >.vscode/settings.json; mkdir .claude; echo ship >.claude/ship.md'
+    # shellcheck disable=SC2317 # wait_until calls it.
     is_flagged() { [ "$(git ls-files -v | grep -c '^S')" = 2 ]; }
     commit_only() {
         echo "$1" >lines
@@ -297,4 +298,32 @@ a_denied_read_is_not_advised_to_be_lifted() {
     said=$(prompt_in_box)
     has "--read $PWD/.env" "$said"
     lacks --lift "$said"
+}
+
+a_merge_with_a_conflict_keeps_the_colleagues_work() {
+    team_project 'sed -i -e 1s/1/theirs/ -e 9s/9/pulled/ lines; echo new >new'
+    sed -i 1s/1/mine/ lines
+    git commit -qam mine
+    step 'git pull -q --no-rebase || true; sed -i "/^[<=>]/d" lines; git commit -qam merged'
+    nexus-fuse stop box
+    git commit -q --allow-empty -m later
+    nexus-fuse undo --atomic
+    status_is ''
+    grep pulled lines
+}
+
+a_switch_there_and_back_hides_no_written_change() {
+    team_project "$PULLED"
+    git fetch -q
+    git branch other "origin/$main"
+    nexus-fuse stop box
+    echo draft >>gone
+    NEXUS_STEP_PAUSE=0 nexus-fuse run --preset shell --detach box
+    step "sed -i s/draft/done/ gone; sed -i s/2/agent/ lines; git commit -qam agent; git switch -q other; git switch -q $main"
+    lacks destroyed "$(nexus-fuse stop box 2>&1)"
+    git commit -q --allow-empty -m later
+    nexus-fuse undo
+    seq 9 | cmp - lines
+    seq 9 | cmp - theirs
+    has draft "$(cat gone)"
 }

@@ -91,7 +91,7 @@ a_redo_moves_no_git_branch_away_from_its_files() {
     git switch -q other
     nexus-fuse rewind 1
     git switch -q -
-    changes_nothing redo
+    fails 'was undone on the git branch other' nexus-fuse redo
     git diff --exit-code HEAD
     git switch -q other
     nexus-fuse redo

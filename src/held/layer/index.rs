@@ -13,7 +13,7 @@ use nexus_kernel::{FileId, Result};
 use parking_lot::MutexGuard;
 
 use super::HoldingFs;
-use crate::committed::Paths;
+use crate::change::Paths;
 use crate::path_fs::Stream;
 use crate::repository::Repository;
 

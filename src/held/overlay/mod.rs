@@ -23,8 +23,8 @@ use parking_lot::{Condvar, Mutex, ReentrantMutex, ReentrantMutexGuard, RwLock};
 use self::claims::{Claim, Claims, FILES};
 use self::secrets::{Secrets, Shown};
 use super::blobs::Blobs;
+use super::change::Paths;
 use super::change::{Change, Original, bytes};
-use super::committed::Paths;
 use super::origin::Origin;
 use super::path_fs::{self, PathFs};
 

@@ -32,8 +32,9 @@ pub use self::report::{News, Report};
 pub use self::review::{Action, Outcome, Selection, Which};
 use self::steps::Revision;
 use super::blobs::Blobs;
+use super::change::Paths;
 use super::change::{Change, ChangeSet, State, bytes, raw};
-use super::committed::{self, Paths};
+use super::committed;
 use super::json;
 use super::origin::Origin;
 use super::overlay::claims::Claims;
@@ -228,6 +229,15 @@ impl HeldStore {
     }
 }
 
+/// Removes a folder in which the overlay may still have a file open. NFS gives that a hidden name until it is closed, and
+/// its folder then stays.
+fn remove_in_use(dir: &Path) -> Result<()> {
+    match fs::remove_dir_all(dir).or_error() {
+        Err(nexus_kernel::Error::NotFound | nexus_kernel::Error::NotEmpty | nexus_kernel::Error::Busy) => Ok(()),
+        removed => removed,
+    }
+}
+
 impl Store {
     fn home(&self, run: u64) -> PathBuf {
         self.dir.join(run.to_string())
@@ -248,7 +258,11 @@ impl Store {
     /// Reads the records, and the overlays that the last daemon has left. Nothing of those is applied.
     fn read(&mut self) -> Result<()> {
         for entry in unless_absent(fs::read_dir(&self.dir).or_error())?.into_iter().flatten().flatten() {
-            let Some(mut record) = json::read::<Record>(&entry.path().join(json::RECORD))? else { continue };
+            let Some(mut record) = json::read::<Record>(&entry.path().join(json::RECORD))? else {
+                // This takes only the empty folders that `remove_in_use` has left.
+                let _ = fs::remove_dir(entry.path().join(SCRATCH)).and_then(|()| fs::remove_dir(entry.path()));
+                continue;
+            };
             if record.has_overlay {
                 let mut current = Claims::open(&entry.path())?.changes(&Blobs::of(&entry.path()))?;
                 current.retain(|change| !is_stale_lock(change));
@@ -290,13 +304,16 @@ impl Store {
             return self.remove(run);
         }
         self.blobs(run).retain(&record.digests())?;
-        unless_absent(fs::remove_dir_all(self.home(run).join(SCRATCH)).or_error()).map(drop)
+        remove_in_use(&self.home(run).join(SCRATCH))
     }
 
     fn remove(&mut self, run: u64) -> Result<()> {
         self.records.remove(&run);
         fs::remove_file(self.home(run).join(json::RECORD)).or_error()?;
-        fs::remove_dir_all(self.home(run)).or_error()
+        for entry in fs::read_dir(self.home(run)).or_error()?.flatten().filter(|entry| entry.path().is_dir()) {
+            remove_in_use(&entry.path())?;
+        }
+        remove_in_use(&self.home(run))
     }
 
     /// The size of the files that are held in a client's workspace or by its principal, also of those that later runs have replaced.

@@ -8,8 +8,8 @@ use nexus_kernel::Result;
 use nexus_kernel::util::text::printable;
 
 use super::{Origin, Position, Store};
+use crate::change::Paths;
 use crate::change::{Change, ChangeSet, State};
-use crate::committed::Paths;
 use crate::shell::shell_word;
 
 const MAX_NAMED: usize = 8;

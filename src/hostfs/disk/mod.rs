@@ -9,6 +9,7 @@ mod memo;
 mod root;
 mod status;
 mod syncer;
+mod traits;
 
 pub use access::OwnerAccess;
 pub use blocks::{Digest, has_same_bytes, read_range};
@@ -19,6 +20,7 @@ pub use memo::{Changing, Memo, note_move};
 pub use root::{Listed, Location, Root, split};
 pub use status::{DirectoryId, FileNumber, Identity, Status};
 pub use syncer::{SYNC_BATCH_FILES, Syncer, start_writeback, with_directories};
+pub use traits::HostTraits;
 
 use nexus_kernel::{Error, Result};
 use rustix::io::Errno;

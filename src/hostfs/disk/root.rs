@@ -15,7 +15,7 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, ResolveFlags};
 
 use super::access::{self, OwnerAccess, Widened};
 use super::linked::{HOLDER, LINKED_GIT_DIR, Linked};
-use super::{Changing, OrError, Status, memo, unless_absent};
+use super::{Changing, HostTraits, OrError, Status, memo, unless_absent};
 
 /// Linux refuses a path that leaves the directory, passes a symbolic link, or enters another mount.
 const CONFINED: ResolveFlags = ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_XDEV);
@@ -27,6 +27,8 @@ const LISTING_BUFFER_BYTES: usize = 32 << 10;
 pub struct Root {
     dir: Arc<OwnedFd>,
     linked: Option<Linked>,
+    /// Those of the directory itself. A linked one may lie on another file system.
+    pub traits: HostTraits,
 }
 
 /// A name in an open directory. It need not exist.
@@ -80,7 +82,8 @@ impl Root {
     pub fn open(path: &Path) -> Result<Root> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let dir = rustix::fs::openat2(rustix::fs::CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS);
-        Ok(Root { dir: Arc::new(dir.or_error()?), linked: None })
+        let dir = dir.or_error()?;
+        Ok(Root { traits: HostTraits::of(&dir), dir: Arc::new(dir), linked: None })
     }
 
     /// Opens a directory, and a git directory outside it, by their canonical paths.

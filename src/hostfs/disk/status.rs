@@ -8,6 +8,7 @@ use rustix::fs::{AtFlags, FileType, StatxFlags, StatxTimestamp};
 use serde::{Deserialize, Serialize};
 
 use super::OrError;
+use super::traits::keeps_birth;
 
 /// What a directory's size counts for each entry; see [`nexus_kernel::fs::Attr::size`].
 const ENTRY_BYTES: u64 = 32;
@@ -61,7 +62,9 @@ impl Status {
     /// Examines a name in a directory, or with an empty name, the descriptor's own file.
     pub fn at(dir: impl AsFd, name: &[u8]) -> Result<Status> {
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::EMPTY_PATH;
-        let stat = rustix::fs::statx(dir, name, flags, StatxFlags::BASIC_STATS | StatxFlags::BTIME).or_error()?;
+        let stat =
+            rustix::fs::statx(dir, name, flags, StatxFlags::BASIC_STATS | StatxFlags::BTIME | StatxFlags::MNT_ID)
+                .or_error()?;
         let time = |time: StatxTimestamp| Timestamp { sec: time.tv_sec, nsec: time.tv_nsec };
         let kind = match FileType::from_raw_mode(stat.stx_mode.into()) {
             FileType::RegularFile => FileKind::Regular,
@@ -91,6 +94,7 @@ impl Status {
             parent: Ino(0),
             flags: InodeFlags::default(),
         };
+        let birth = if keeps_birth(stat.stx_mnt_id) { birth } else { Timestamp::default() };
         Ok(Status { number, identity: Identity { number, birth, kind, path_hash: 0 }, inode, is_below_branch: false })
     }
 
@@ -104,7 +108,7 @@ impl Status {
     }
 
     pub fn directory_id(&self) -> Option<DirectoryId> {
-        self.is_dir().then_some(DirectoryId { inode: self.number.inode, birth: self.inode.btime })
+        self.is_dir().then_some(DirectoryId { inode: self.number.inode, birth: self.identity.birth })
     }
 
     pub fn is_regular(&self) -> bool {

@@ -16,11 +16,8 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use super::nodes::{Link, Nodes};
 use super::recent::Author;
 use super::{HostFs, recheck};
-use crate::disk::{Memo, Root};
+use crate::disk::{HostTraits, Memo, Root};
 
-/// The file systems that no other machine or mount can change: ext4, XFS, Btrfs, tmpfs, F2FS, ZFS, bcachefs and overlayfs.
-const LOCAL_FILE_SYSTEMS: [u32; 8] =
-    [0xEF53, 0x5846_5342, 0x9123_683E, 0x0102_1994, 0xF2F5_2010, 0x2FC1_2FC1, 0xCA45_1A4E, 0x794C_7630];
 /// A run takes at most this share of the user's watches, which editors need too.
 const SHARE_OF_WATCHES: usize = 8;
 /// How long further events may collect after the first.
@@ -56,8 +53,7 @@ impl Watch {
     /// Returns `None` if inotify is used up, or would miss changes of this directory.
     pub fn new(host: &Root) -> Option<Watch> {
         for top in host.tops() {
-            let kind = rustix::fs::fstatfs(host.directory(top, OFlags::PATH).ok()?).ok()?.f_type as u32;
-            if !LOCAL_FILE_SYSTEMS.contains(&kind) {
+            if !HostTraits::of(host.directory(top, OFlags::PATH).ok()?).is_local {
                 return None;
             }
         }

@@ -94,7 +94,7 @@ impl Recorder {
         recording.state.links.remove(&new.status.number);
         let blob = recording.state.journal.record.new_blob();
         if let Some(left) = recording.note_left(path, blob, &new.status)
-            && new.has_inherited_acl
+            && (new.has_inherited_acl || self.tree.writable().traits.adds_xattrs)
         {
             left.xattrs = self.tree.locate(path).map(|file| read_xattrs(&file)).unwrap_or_default();
         }

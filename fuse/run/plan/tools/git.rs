@@ -122,6 +122,7 @@ fn named_path(setting: &GitSetting, typed: &str, access: &Access<'_>) -> Option<
     if !setting.is_global || access.is_writable(&access.follow(&setting.file)?) {
         return None;
     }
+    let typed = typed.strip_prefix(":(optional)").unwrap_or(typed);
     access.machine.host.expand(typed.as_ref()).ok().filter(|path| access.follow(path).is_some())
 }
 

@@ -8,12 +8,12 @@ mod processes;
 
 use std::time::Duration;
 
-use nexus_control::{AddedStep, PauseStatus, RawPath, RunKind, RunPointStatus, StepCause, StepNews, UndoRecord};
+use nexus_control::{AddedStep, PauseStatus, RunKind, RunPointStatus, StepCause, UndoRecord};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::cold::ColdSort;
 
 use self::log::{Entry, Mark, StepLog};
-use super::{Context, losses, now_sec};
+use super::{Context, now_sec};
 
 const MAX_LABEL_BYTES: usize = 200;
 const MAX_STEPS: u32 = 4000;
@@ -21,7 +21,6 @@ const MAX_STEPS: u32 = 4000;
 const MAX_STEPS_BY_PAUSE: u32 = 1000;
 /// How many runs of a project are searched for a conversation.
 const MAX_RESUMED_RUNS: usize = 20;
-const MAX_NEWS_PATHS: usize = 100;
 /// How often a supervisor asks although pauses begin no steps, so that it notices a restart of the daemon.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -134,20 +133,6 @@ pub(super) fn take_undos(context: &Context<'_>, number: u64, conversation: &str)
         own.append(&Entry::Told { conversation, until_ns })?;
     }
     Ok(undos.into_iter().map(|undo| undo.record).collect())
-}
-
-/// Returns what a run has held or destroyed since the prompt before its last.
-pub(super) fn take_news(context: &Context<'_>, number: u64) -> CodedResult<StepNews> {
-    let run = context.run(number)?;
-    let log = StepLog::read(&context.runs.ledger, &run)?;
-    let lost = context.history(&run).losses(log.point_of_previous_prompt())?;
-    // It comes last, since it forgets what it returns.
-    let held = context.runs.held.take_news(number)?;
-    Ok(StepNews {
-        notices: [losses::notices(&run, &log, &lost), held.notices].concat(),
-        held: held.paths.into_iter().take(MAX_NEWS_PATHS).map(RawPath).collect(),
-        destroyed: lost.into_iter().take(MAX_NEWS_PATHS).map(|loss| RawPath(loss.path)).collect(),
-    })
 }
 
 /// Makes one short line of a label.

@@ -65,9 +65,10 @@ read -r < <(exec python3 /mnt/peers/peers.py machine 3000 0)
 exits 1 cat .env
 exits 6 get v4.example.test
 exits 7 get localhost:8000
-for grant in v4.example.test '--allow-local 8000' '--publish 3000' "--lift $PWD/.env"; do
+for grant in v4.example.test '--allow-local 8000' '--publish 3000'; do
     wait_until grep -F "\"nexus-fuse allow 1 $grant\"" "$NEXUS_SANDBOX"
 done
+wait_until grep -F -e "--read $PWD/.env" "$NEXUS_SANDBOX"
 lacks confidential "$(cat "$NEXUS_SANDBOX")"
 echo asked
 wait_until test -e granted

@@ -164,14 +164,15 @@ impl Corrections<'_> {
             _ => true,
         };
         let mut planned = BTreeMap::new();
+        let mut kept = 0;
         for (path, updates) in checkouts.staying(before, result, &is_concerned) {
             let mut steps = self.intervals.steps(&path)?;
-            undo::keep_updates(&mut steps, &updates);
+            kept += usize::from(undo::keep_updates(&mut steps, &updates));
             let now = SnapshotFile::at(before, &path)?;
             planned.insert(path, undo::carry(now, &steps, Policy::default()));
         }
-        if !planned.is_empty() {
-            self.outcome.notes.insert((checkouts.place.top.clone(), checkouts.note(planned.len())));
+        if kept > 0 {
+            self.outcome.notes.insert((checkouts.place.top.clone(), checkouts.note(kept)));
         }
         self.apply(&planned)?;
         checkouts.unstage_reversal(before, &self.scratch.draft(result.root))

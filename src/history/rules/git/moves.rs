@@ -88,6 +88,8 @@ impl Action {
         let command = line.message().split(|byte| !byte.is_ascii_lowercase() && *byte != b'-').next();
         match command.unwrap_or_default() {
             b"pull" | b"merge" | b"rebase" => Action::Update,
+            // It ends a merge that had conflicts.
+            b"commit" if line.message().starts_with(b"commit (merge)") => Action::Update,
             b"checkout" => Action::Switch,
             b"reset" => Action::Reset,
             _ => Action::Commit,
@@ -98,7 +100,8 @@ impl Action {
 /// Whether an entry goes on with a rebase that an earlier one has started.
 fn continues_rebase(line: Line<'_>) -> bool {
     let command = line.message().split(|byte| *byte == b':').next().unwrap_or_default();
-    Action::of(line) == Action::Update && command.ends_with(b")") && !command.ends_with(b"(start)")
+    let is_first = command.ends_with(b"(start)") || command == b"commit (merge)";
+    Action::of(line) == Action::Update && command.ends_with(b")") && !is_first
 }
 
 /// Whether the commit that an entry leads to was pulled or switched to, and is none that a rebase has made.

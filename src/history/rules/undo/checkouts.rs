@@ -118,9 +118,11 @@ fn without_round_trips<'a, V>(steps: &[Step<V>], mut updates: &'a [Update]) -> V
 }
 
 /// Changes the steps of a path, which come newest first, so that they leave some updates in place. Those come oldest first.
+/// Returns whether any step has changed.
 ///
 /// An update that fits no step counts as written, as when `git checkout -f` has overwritten somebody's edit of its lines.
-pub fn keep_updates<V: Version>(steps: &mut [Step<V>], updates: &[Update]) {
+pub fn keep_updates<V: Version>(steps: &mut [Step<V>], updates: &[Update]) -> bool {
+    let mut is_any_kept = false;
     // No update lies in an earlier step than the update before it.
     let mut remaining = steps.len();
     for update in without_round_trips(steps, updates) {
@@ -133,6 +135,8 @@ pub fn keep_updates<V: Version>(steps: &mut [Step<V>], updates: &[Update]) {
         {
             step.target = target;
             remaining = at + 1;
+            is_any_kept = true;
         }
     }
+    is_any_kept
 }

@@ -3,6 +3,7 @@
 //! Being ignored by git is necessary, but not enough: `.env` and a database are ignored too, and nothing makes those again.
 
 use nexus_kernel::Result;
+use nexus_kernel::model::FileKind;
 
 use super::steps::{Outcome, Policy, Step, carry};
 use super::version::Version;
@@ -17,6 +18,7 @@ const LOG_EXTENSIONS: [&[u8]; 3] = [b"log", b"out", b"err"];
 /// The extensions of what compilers write beside their sources.
 const COMPILED_EXTENSIONS: [&[u8]; 9] = [b"a", b"class", b"d", b"lo", b"o", b"pyc", b"so", b"tsbuildinfo", b"wasm"];
 const SECRET_EXTENSIONS: [&[u8]; 8] = [b"env", b"pem", b"key", b"p12", b"pfx", b"jks", b"keystore", b"tfvars"];
+const SECRET_WORDS: [&[u8]; 7] = [b"env", b"key", b"id_", b"secret", b"token", b"credential", b"passw"];
 
 fn extension(file: &[u8]) -> Option<&[u8]> {
     let name = path::file_name(file);
@@ -72,12 +74,28 @@ impl Generated {
         Ok(has_generated_name(file) || self.0.is_made_by_make(file) || self.0.is_compiled(file)?)
     }
 
+    /// Whether a file has no extension, and git ignores it by its own name, as with `configure` or a program. That is too
+    /// little to keep it from being merged, but its conflict has never blocked a rewind.
+    fn may_be_program(&mut self, file: &[u8]) -> Result<bool> {
+        let name = path::file_name(file).to_ascii_lowercase();
+        let is_secret = SECRET_WORDS.iter().any(|word| name.windows(word.len()).any(|part| part == *word));
+        if name.contains(&b'.') || is_secret || path::names(file).any(|name| name == units::GIT) {
+            return Ok(false);
+        }
+        let is_regular = self.0.files().stat(file)?.is_some_and(|file| file.kind == FileKind::Regular);
+        let sibling = [file, b".other"].concat();
+        Ok(is_regular
+            && self.0.is_ignored(file)?
+            && !self.0.is_ignored(&sibling)?
+            && !units::is_database(self.0.files(), file)?)
+    }
+
     /// Whether the path that an undo keeps is generated, or is a directory in which only generated files are left.
     /// `result` has the files as the undo leaves them.
     fn excuses(&mut self, result: &dyn Files, kept: &[u8]) -> Result<bool> {
         let mut pending = vec![kept.to_vec()];
         while let Some(path) = pending.pop() {
-            if self.contains(&path) {
+            if self.contains(&path) || self.may_be_program(&path)? {
                 continue;
             }
             let entries = result.paths_in(&path)?;

@@ -74,10 +74,12 @@ struct Recent<'a> {
     commits: Commits<'a>,
     /// Their top directories, newest first.
     trees: Vec<TreeEntry>,
+    /// The same without the commits that were made here during the run. A file that equals one of those was not set back.
+    earlier_trees: Vec<TreeEntry>,
 }
 
 impl<'a> Recent<'a> {
-    fn read(now: &dyn Files, place: &WorkTree, objects: &'a dyn Files) -> Option<Recent<'a>> {
+    fn read(now: &dyn Files, place: &WorkTree, objects: &'a dyn Files, started: Timestamp) -> Option<Recent<'a>> {
         let commits = Commits::open(objects).ok()?;
         let latest = |files: &dyn Files, log: &[u8]| -> Vec<String> {
             let text = refs::read_lines(files, log).unwrap_or_default();
@@ -89,15 +91,24 @@ impl<'a> Recent<'a> {
             // Its third parent has the untracked files.
             ids.extend(commits.parents(&stash).unwrap_or_default().into_iter().skip(2).chain([stash]));
         }
-        let trees: Vec<_> = ids.iter().filter_map(|id| commits.at(id, b"").ok()?).collect();
+        let log = refs::read_lines(now, &path::join(&place.git_dir, HEAD_LOG)).unwrap_or_default();
+        let is_new = |id: &String| {
+            let loose = id.split_at_checked(2).map(|(dir, name)| format!("objects/{dir}/{name}")).unwrap_or_default();
+            matches!(objects.stat(loose.as_bytes()), Ok(Some(object)) if object.mtime > started)
+        };
+        let made = reflog::lines(&log).rev().take(MAX_REFLOG_ENTRIES).filter(|line| line.is_new_commit());
+        let made: Vec<_> = made.map(reflog::Line::new_id).filter(is_new).collect();
+        let tree_of = |id: &String| commits.at(id, b"").ok()?;
+        let trees: Vec<_> = ids.iter().filter_map(tree_of).collect();
+        let earlier_trees = ids.iter().filter(|id| !made.contains(id)).filter_map(tree_of).collect();
         // Without a commit that can be read, every file would seem to be untracked.
-        (!trees.is_empty()).then_some(Recent { commits, trees })
+        (!trees.is_empty()).then_some(Recent { commits, trees, earlier_trees })
     }
 
-    /// The different versions that they have of a file.
-    fn versions(&self, file: &[u8]) -> Vec<TreeEntry> {
+    /// The different versions that some of the trees have of a file.
+    fn versions(&self, trees: &[TreeEntry], file: &[u8]) -> Vec<TreeEntry> {
         let mut found = Vec::new();
-        for entry in self.trees.iter().filter_map(|tree| self.commits.below(Some(*tree), file).ok()?) {
+        for entry in trees.iter().filter_map(|tree| self.commits.below(Some(*tree), file).ok()?) {
             if !entry.is_dir() && !found.contains(&entry) {
                 found.push(entry);
             }
@@ -125,7 +136,8 @@ impl EditedFile<'_> {
 
     /// `git` has the commits of its working tree, and `inner` is its path there.
     fn removals(&self, started: Timestamp, git: Option<&Recent<'_>>, inner: &[u8]) -> Vec<Removal> {
-        let committed = git.map(|git| git.versions(inner)).unwrap_or_default();
+        let committed = git.map(|git| git.versions(&git.trees, inner)).unwrap_or_default();
+        let committed_earlier = git.map(|git| git.versions(&git.earlier_trees, inner)).unwrap_or_default();
         let mut removals = Vec::new();
         // What the run has seen, what others have added since it began, and what git may lack of the time before.
         let mut seen: Option<Pieces> = None;
@@ -149,7 +161,7 @@ impl EditedFile<'_> {
                 None => {}
             }
             let mut removed = &(&before & &foreign) - &after;
-            if edit.left.is_none() || git.is_some_and(|git| git.has(&committed, left)) {
+            if edit.left.is_none() || git.is_some_and(|git| git.has(&committed_earlier, left)) {
                 removed.extend(&(&before & &earlier) - &after);
             }
             removals.push(Removal { point: edit.point, pieces: removed, is_text });
@@ -192,7 +204,10 @@ pub fn find_losses(
     let mut candidates = Vec::new();
     for (place, files) in by_place {
         let objects = place.as_ref().map(|place| place.objects_in(now));
-        let git = place.as_ref().zip(objects.as_ref()).and_then(|(place, objects)| Recent::read(now, place, objects));
+        let git = place
+            .as_ref()
+            .zip(objects.as_ref())
+            .and_then(|(place, objects)| Recent::read(now, place, objects, started));
         for file in files {
             let inner = place.as_ref().and_then(|place| path::below(&file.path, &place.top)).unwrap_or_default();
             let mut removals = file.removals(started, git.as_ref(), inner);

@@ -51,16 +51,17 @@ pub fn keep_checked_out(plan: &mut Plan<'_>, all: &[Checkouts]) -> Result<()> {
     let (tree, changes) = (plan.tree, plan.changes);
     for checkouts in all {
         let staying = checkouts.staying(tree, &plan.result(), &|path| !changes.of(path).is_empty());
+        let mut kept = 0;
         for (path, updates) in &staying {
             let mut steps = changes.of(path).to_vec();
-            keep_updates(&mut steps, updates);
+            kept += usize::from(keep_updates(&mut steps, updates));
             let policy = plan.policy;
             let outcome = plan.at(path)?;
             *outcome = carry(outcome.now.take(), &steps, policy);
         }
         checkouts.unstage_reversal(tree, &PlannedDir { plan: &RefCell::new(plan), dir: b"" })?;
-        if !staying.is_empty() {
-            plan.note(&checkouts.place.top, checkouts.note(staying.len()));
+        if kept > 0 {
+            plan.note(&checkouts.place.top, checkouts.note(kept));
         }
     }
     Ok(())

@@ -27,6 +27,9 @@ pub const COMMAND_KEYS: [&str; 15] = [
     "textconv",
 ];
 
+/// Says before a path in git's configuration that the setting applies only if the file exists.
+const OPTIONAL_PREFIX: &str = ":(optional)";
+
 /// What a path is to git.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
@@ -60,7 +63,11 @@ pub fn named_paths(text: &[u8]) -> Vec<Named> {
             ItemKind::Setting { name, value: Some(value) } if !value.is_empty() => (name, value),
             _ => continue,
         };
-        let mut add = |role, path: &[u8]| found.push(Named { role, path: expand_home(path) });
+        // Git before 2.52 takes the prefix for a part of the path, and the owner may run either.
+        let mut add = |role, path: &[u8]| {
+            let spellings = std::iter::once(path).chain(path.strip_prefix(OPTIONAL_PREFIX.as_bytes()));
+            found.extend(spellings.map(|path| Named { role, path: expand_home(path) }));
+        };
         let is_alias = section == "alias";
         match (&*section, &*key) {
             ("include" | "includeif", "path") => add(Role::Include, &value),
@@ -127,13 +134,15 @@ mod tests {
         let text = "\u{feff}# hooksPath = no\r\n[Core] HooksPath = \"my #hooks\" ; comment\r\n\tbare\r\n\
                     [includeIf \"gitdir:[a]/\"]\n path = ../one \\\n two \n[user]\npath = no\n\
                     [filter \"a\"]\nclean = sh tools/clean\n[alias]\nl = log a/b\nx = !./x.sh\n\
-                    [core]\nhooksPath = .husky/_\nhooksPath =\nfsmonitor = true";
+                    [core]\nhooksPath = .husky/_\nhooksPath =\nfsmonitor = true\nhooksPath = :(optional)own";
         let expected = [
             (Role::Hooks, "my #hooks"),
             (Role::Include, "../one  two"),
             (Role::Argument, "tools/clean"),
             (Role::Program, "./x.sh"),
             (Role::Hooks, ".husky"),
+            (Role::Hooks, ":(optional)own"),
+            (Role::Hooks, "own"),
         ];
         assert_eq!(named_paths(text.as_bytes()), expected.map(|(role, path)| Named { role, path: path.into() }));
     }
