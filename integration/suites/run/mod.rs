@@ -218,6 +218,7 @@ const STEP_CASES: &[&str] = &[
     "the summary names deleted tags and ignored files",
     "an open run keeps git from reverting a held pull",
     "a held pull stays held while its commits stay",
+    "a checkout that is applied at the end leaves no flag",
     "a denied read is not advised to be lifted",
 ];
 /// Those of [`STEP_CASES`] and [`PROMPT_CASES`] that run in a volume without `--full` too.

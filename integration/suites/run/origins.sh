@@ -327,3 +327,20 @@ a_switch_there_and_back_hides_no_written_change() {
     seq 9 | cmp - theirs
     has draft "$(cat gone)"
 }
+
+a_checkout_that_is_applied_at_the_end_leaves_no_flag() {
+    held_project
+    git switch -qc tooling
+    put .vscode/settings.json other
+    # A held directory keeps the checkout from being applied earlier.
+    put src/.claude/agents/auditor.md text
+    git add -A
+    git commit -qm tooling
+    git switch -q -
+    start_inside --preset shell <<<'git switch -q tooling; echo; wait_until test -e go; rm go'
+    wait_until sh -c 'git ls-files -v | grep -q ^S'
+    touch go
+    wait "$running"
+    holds .vscode/settings.json other
+    lacks 'S ' "$(git ls-files -v)"
+}

@@ -300,7 +300,9 @@ impl Store {
         self.save(record)?;
         Claims::open(&self.home(run))?.clear()?;
         let record = self.record(run)?;
-        if record.tips.is_none() && record.changes.is_empty() && record.points.values().all(Vec::is_empty) {
+        // The flags of the changes that have just been applied are still set, and only the record says whose they are.
+        let is_needed = record.tips.is_some() || !record.changes.is_empty() || !record.flagged.is_empty();
+        if !is_needed && record.points.values().all(Vec::is_empty) {
             return self.remove(run);
         }
         self.blobs(run).retain(&record.digests())?;
