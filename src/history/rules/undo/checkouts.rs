@@ -50,6 +50,7 @@ impl Update {
         oldest(&|step| self.target_in(step).filter(|_| self.is_new_in(step)))
             .or_else(|| oldest(&|step| self.target_from_start(step)))
             .or_else(|| oldest(&|step| self.target_in(step)))
+            // Almost any step fits this way, and an older one usually lies before the commits.
             .or_else(|| steps.iter().find_map(|(at, step)| Some((*at, self.target_among_commits(step)?))))
     }
 
