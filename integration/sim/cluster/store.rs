@@ -142,10 +142,14 @@ impl Store {
         self.state.lock().response_delay = delay;
     }
 
+    /// The keys of the objects of a kind, oldest first.
+    pub fn keys_of(&self, kind: ObjectKind) -> Vec<String> {
+        self.keys().into_iter().filter(|key| kind_of(key) == Some(kind)).collect()
+    }
+
     /// Loses an object of a kind, if there is one. `choice` counts from the oldest, and wraps around.
     pub fn lose(&self, kind: ObjectKind, choice: usize) {
-        let mut keys = self.keys();
-        keys.retain(|key| kind_of(key) == Some(kind));
+        let keys = self.keys_of(kind);
         if !keys.is_empty() {
             self.lose_key(&keys[choice % keys.len()]);
         }

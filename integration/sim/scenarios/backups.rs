@@ -44,6 +44,8 @@ pub fn all() -> Vec<Scenario> {
         Scenario::new("full-store-frees-itself-in-a-zone", |_| early_expiry(Zone)),
         Scenario::new("full-store-keeps-a-set-time", |_| set_time_stays(Lone)),
         Scenario::new("full-store-keeps-a-set-time-in-a-zone", |_| set_time_stays(Zone)),
+        Scenario::new("nearly-full-store-is-not-flooded", |_| nearly_full_store(Lone)),
+        Scenario::new("nearly-full-store-is-not-flooded-in-a-zone", |_| nearly_full_store(Zone)),
         Scenario::new("store-can-fill-at-each-step", |_| fill_at_each_step(Lone)),
         Scenario::new("store-can-fill-at-each-step-in-a-zone", |_| fill_at_each_step(Zone)),
         Scenario::new("keys-are-retired-safely", |_| retire_key()),
@@ -107,13 +109,17 @@ fn flushes_and_is_healthy(daemon: &Daemon) -> bool {
     daemon.flush().is_ok() && daemon.errors().is_empty()
 }
 
-/// The store loses the start of the chain while nothing changes.
+/// The store loses the oldest backup and then the newest, while nothing changes.
 fn lost_backup(topology: Topology) {
-    let cluster = start(Setup::of(topology));
+    // On a slow link, `flush` sees a new backup well before any record that follows it.
+    let cluster = start(Setup { delay: Duration::from_millis(100), ..Setup::of(topology) });
+    let store = cluster.store();
     back_up_versions(cluster, 0..3);
-    cluster.begin(Fault::ObjectLost { kind: ObjectKind::Backup, choice: 0 });
-    require!(BackedUp, cluster.members[0].run(flushes_and_is_healthy), "no new chain is begun");
-    require_restores(cluster, &[2], "after flush");
+    for choose in [<[String]>::first, <[String]>::last] {
+        store.lose_key(choose(&store.keys_of(ObjectKind::Backup)).expect("there are backups"));
+        require!(BackedUp, cluster.members[0].run(flushes_and_is_healthy), "no new chain is begun");
+        require_restores(cluster, &[2], "after flush");
+    }
 }
 
 fn lose_each_object(topology: Topology) {
@@ -235,6 +241,28 @@ fn set_time_stays(topology: Topology) {
     require!(BackedUp, !says_all_is_well, "flush succeeds on a full store");
     require!(BackedUp, verdicts(cluster) == before, "a time that the user has set is shortened");
     require_restores(cluster, &[4], "on a full store");
+}
+
+/// The store has room for a probe, but not for the content that waits.
+fn nearly_full_store(topology: Topology) {
+    const MAX_ATTEMPTS: u64 = 70;
+    let cluster = start(Setup::of(topology));
+    let alice = &cluster.members[0];
+    keep_for_a_month(cluster);
+    back_up_versions(cluster, 0..1);
+    cluster.during(Fault::StoreFull { free_bytes: 50 << 10 }, || {
+        save_version(cluster, 1);
+        let before = alice.host.sent_bytes();
+        sleep(600.0);
+        let attempts = (alice.host.sent_bytes() - before) / FILE_BYTES as u64;
+        require!(Converges, attempts <= MAX_ATTEMPTS, "the content is sent {attempts} times in ten minutes");
+        require!(Unhealthy, !alice.run(flushes_and_is_healthy), "all is said to be well on a full store");
+    });
+    let began = os::now();
+    alice.run(Daemon::flush).required("flush with room");
+    let took = os::now() - began;
+    require!(Available, took < Duration::from_secs(10), "flush takes {took:?} once there is room");
+    require_restores(cluster, &[1], "once there is room");
 }
 
 /// While a full store is being freed, somebody else takes the room that there is, at each upload in turn.

@@ -119,7 +119,16 @@ impl History {
         }
         retention.backups.retain(|backup| !exceptions.has_expired(backup.number));
         backups.retain(|number, _| (first..end).contains(number));
-        Ok(History { retention, exceptions, findings: findings(store)?, records: backups })
+        // A full backup ends the losses of the chain before it as soon as it is stored. Their record follows later.
+        let mut findings = findings(store)?;
+        findings.tidy(&retention);
+        Ok(History { retention, exceptions, findings, records: backups })
+    }
+
+    /// The number of the newest backup in the store of a generation, or 0 if there is none.
+    pub fn newest(&self, current: Generation) -> u64 {
+        let is_stored = |record: &Backup| matches!(record, Backup::Stored { generation, .. } if *generation == current);
+        self.records.iter().rfind(|(_, record)| is_stored(record)).map_or(0, |(number, _)| *number)
     }
 
     /// What the store of a generation must have.
@@ -200,13 +209,15 @@ impl History {
     }
 }
 
+/// The findings as they are recorded. Only those of a [`History`] say which backups a loss affects.
 pub fn findings(store: &ZoneStore) -> Result<Findings> {
     Ok(store.read(|state| FINDINGS.get(state))?.unwrap_or_default())
 }
 
 /// Changes the findings for all members. Returns whether they differ from before.
 pub fn update_findings(store: &ZoneStore, change: impl Fn(&mut Findings, &Retention)) -> Result<bool> {
-    let History { retention, findings: before, .. } = History::read(store, u64::MAX)?;
+    let retention = History::read(store, u64::MAX)?.retention;
+    let before = findings(store)?;
     // One record stands for all backups of the previous owner.
     let inherited = retention.takeover.map(|takeover| takeover.last_backup);
     let oldest = retention.backups.first().map(|oldest| oldest.number).filter(|number| Some(*number) != inherited);

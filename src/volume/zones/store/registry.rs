@@ -33,7 +33,6 @@ const TICK: Duration = Duration::from_millis(100);
 const IDLE_TICK: Duration = Duration::from_millis(500);
 /// How soon a task that has work left runs again if its zone does not change.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-const FULL_STORE_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The least time between two runs of maintenance.
 const MAINTENANCE_GAP: Duration = Duration::from_millis(300);
 /// The most tasks that start in one tick.
@@ -285,10 +284,7 @@ impl Registry {
             let schedule = schedules.entry(store.ids.start).or_default();
             if starts < MAX_STARTS {
                 let is_urgent = store.access.is_check_urgent();
-                if is_urgent || !schedule.upload.is_resting_after_refusal(&store) {
-                    let upload = &mut schedule.upload;
-                    starts += usize::from(upload.start_if_due(&store, Duration::ZERO, is_urgent, tasks::upload));
-                }
+                starts += usize::from(schedule.upload.start_if_due(&store, Duration::ZERO, is_urgent, tasks::upload));
                 let is_urgent = !store.suspects.lock().is_empty();
                 starts +=
                     usize::from(schedule.maintenance.start_if_due(&store, MAINTENANCE_GAP, is_urgent, tasks::maintain));
@@ -332,13 +328,6 @@ struct Run {
 }
 
 impl Task {
-    /// Whether the last run has met a full store a moment ago. That refuses an object only once it has received all of it.
-    fn is_resting_after_refusal(&self, store: &ZoneStore) -> bool {
-        self.last.as_ref().is_some_and(|last| last.began.elapsed() < FULL_STORE_RETRY_DELAY)
-            && store.failures.lock().upload.is_some()
-            && access::observed(store).is_ok_and(|observed| observed.is_full)
-    }
-
     /// Returns whether it has started a run. Two runs begin at least `gap` apart.
     fn start_if_due(
         &mut self,

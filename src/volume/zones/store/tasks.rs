@@ -287,6 +287,7 @@ pub fn collect_now(store: &ZoneStore) -> Result<u64> {
         return Ok(0);
     }
     store.zone().be_current(ReadSet::Anything)?;
+    store.uploads.backoff.reset();
     let mut freed = 0;
     let mut may_retry = true;
     loop {
@@ -365,6 +366,7 @@ fn await_backup(store: &ZoneStore, depth: Depth) -> Result<()> {
     }
     store.zone().sync()?;
     store.zone().be_current(ReadSet::Anything)?;
+    store.uploads.backoff.reset();
     access::check(store)?;
     if access::is_usable(store)? && migration::remaining(store)?.is_empty() {
         checks::check_chains(store, depth)?;

@@ -94,7 +94,11 @@ fn check_keys(store: &ZoneStore, generation: Generation) -> Result<bool> {
 
 /// Fails if the newest backup cannot be restored, or needs a key that is gone.
 pub fn require_restorable(store: &ZoneStore) -> Result<()> {
-    let problem = history::findings(store)?.describe_newest(newest(store)?.unwrap_or(0));
+    if history::findings(store)?.losses.is_empty() {
+        return Ok(());
+    }
+    let history = History::read(store, u64::MAX)?;
+    let problem = history.findings.describe_newest(history.newest(store.setting()?.current.generation));
     problem.map_or(Ok(()), |problem| Err(Error::Unavailable(problem)))
 }
 
@@ -198,5 +202,6 @@ pub fn conditions(store: &ZoneStore) -> Result<Vec<Condition>> {
         return Ok(Vec::new());
     }
     let history = History::read(store, u64::MAX)?;
-    Ok(history.findings.conditions(&history.retention, newest(store)?.unwrap_or(0), history::elapsed_ms(store)?))
+    let newest = history.newest(store.setting()?.current.generation);
+    Ok(history.findings.conditions(&history.retention, newest, history::elapsed_ms(store)?))
 }

@@ -64,6 +64,9 @@ pub fn free(store: &ZoneStore, expiry: Expiry) -> Result<u64> {
         }
         Ok(())
     })?;
+    if freed_bytes > 0 {
+        store.uploads.backoff.reset();
+    }
     store.access.request_check();
     Ok(freed_bytes)
 }

@@ -202,7 +202,7 @@ pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
         history.commit(store)?;
     }
     if !history.findings.losses.is_empty() {
-        // This ends the losses of the previous chain.
+        // This records where the losses of the previous chain end, before a further chain begins.
         history::update_findings(store, |_, _| {})?;
     }
     *chain = match base {

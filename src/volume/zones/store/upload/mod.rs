@@ -10,6 +10,8 @@
 //! Each object is uploaded and recorded, and then `Relocate` points the extents at it. The sources die, and their writers
 //! and replicas free them like any others.
 
+mod backoff;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -30,6 +32,7 @@ use nexus_zone::cluster::store::records::{
 use nexus_zone::or_tiny;
 use parking_lot::Mutex;
 
+use self::backoff::FullStoreBackoff;
 use super::zone_store::ZoneStore;
 use super::{access, bucket, reader};
 
@@ -67,6 +70,7 @@ pub struct Uploads {
     pub exclusive: Mutex<()>,
     /// The bytes that compaction has copied.
     pub copied_bytes: AtomicU64,
+    pub backoff: FullStoreBackoff,
     ids: Mutex<Range<u64>>,
     waiting_since: Mutex<Option<Instant>>,
     is_hurried: AtomicBool,
@@ -249,6 +253,7 @@ fn upload(store: &ZoneStore, pack: &Pack<'_>) -> Result<()> {
     if store.zone().is_paused()? {
         return Err(Error::Paused);
     }
+    store.uploads.backoff.check()?;
     let id = next_id(store)?;
     let mut bytes = Vec::with_capacity(pack.bytes as usize);
     let mut placed = Vec::new();
@@ -260,7 +265,13 @@ fn upload(store: &ZoneStore, pack: &Pack<'_>) -> Result<()> {
     }
     let sources = pack.parts.iter().map(|part| part.batch.blob).filter(|blob| !blob.is_zone_object()).collect();
     let object = Object::of(&bytes, store.setting()?.current.generation, sources);
-    with_heartbeat(store, || put(store, id, bytes.into()))?;
+    if let Err(error) = with_heartbeat(store, || put(store, id, bytes.into())) {
+        if access::observed(store)?.is_full {
+            store.uploads.backoff.note_refusal(&error);
+        }
+        return Err(error);
+    }
+    store.uploads.backoff.reset();
     let stored = access::with_bucket(store, object.generation, |bucket| block_on(bucket.objects.head(id)))?;
     if stored.len != object.len {
         return Err(Error::Io(format!("the store has {} bytes of an upload of {}", stored.len, object.len)));
