@@ -26,6 +26,7 @@ pub fn all() -> Vec<Scenario> {
         Scenario::new("late-text-outlasts-what-precedes-a-stale-save", stale_saves),
         Scenario::new("late-text-outlasts-a-late-commit", late_commit),
         Scenario::new("save-of-an-empty-file-outlasts-a-merge", save_across_merge),
+        Scenario::new("save-outlasts-a-colleagues-merge", save_across_colleagues_merge),
         Scenario::new("own-and-retained-text-keeps-no-copy", ordinary_saves),
     ]
 }
@@ -150,6 +151,25 @@ fn save_across_merge(_: u64) {
     cluster.begin(away);
     try_save(alice, Save { method: Method::Rename, ..Save::SYNCED }, "notes", "replaced\n").required("save");
     save(bob, "notes", "written offline\n");
+    let how = Save { method: Method::Truncate, pause: Duration::from_secs(20), ..Save::SYNCED };
+    let saving = bob.spawn(move |daemon| how.write(&daemon.fs, &absolute("notes"), LINE.as_bytes()));
+    sleep(1.0);
+    cluster.end(away);
+    require!(Scenario, matches!(saving.and_then(Task::join), Some(Ok(()))), "bob cannot save");
+    cluster.sync_all();
+    sleep(3.0);
+    require!(Acknowledged, is_kept(cluster, LINE), "the saved line is nowhere");
+}
+
+/// Alice has replaced the file offline. Her merge comes while Bob's save has emptied it, and he writes afterwards.
+fn save_across_colleagues_merge(_: u64) {
+    let cluster = start(Setup::of(Topology::Pair));
+    let (alice, bob) = (&cluster.members[0], &cluster.members[1]);
+    save(alice, "notes", "");
+    cluster.sync_all();
+    let away = Fault::OfflineByHand { host: 0 };
+    cluster.begin(away);
+    try_save(alice, Save { method: Method::Rename, ..Save::SYNCED }, "notes", "replaced\n").required("save");
     let how = Save { method: Method::Truncate, pause: Duration::from_secs(20), ..Save::SYNCED };
     let saving = bob.spawn(move |daemon| how.write(&daemon.fs, &absolute("notes"), LINE.as_bytes()));
     sleep(1.0);

@@ -29,6 +29,8 @@ const CONDITIONAL_ATTEMPTS: usize = 4;
 /// Why the text of another member is kept.
 const DISPLACED: &str =
     "a program replaced or removed a file that another member had changed while this node was cut off";
+/// Why the text of a file without a name is kept.
+const UNNAMED: &str = "a program was still writing a file when another member's late change replaced or removed it";
 
 type Call<'a> = &'a mut dyn FnMut() -> Result<()>;
 
@@ -80,6 +82,10 @@ impl SaveGuard<'_> {
                 Ok(())
             }
             SaveStep::Release(handle) => {
+                // The release may free the file.
+                if let Err(error) = self.keep_if_unnamed(ino) {
+                    tracing::warn!("cannot keep what was written to inode {ino}, which has lost its name: {error}");
+                }
                 let released = call();
                 if let Some(save) = self.save_of(ino).filter(|save| save.handle == handle) {
                     self.release(&save);
@@ -88,6 +94,22 @@ impl SaveGuard<'_> {
                 released
             }
         }
+    }
+
+    /// Keeps what a program has written to a file after a late change had replaced or removed it. On one disk, that change
+    /// would have come before the program opened the name.
+    fn keep_if_unnamed(&self, ino: Ino) -> Result<()> {
+        let marks = &self.zone.replica().marks;
+        if !marks.is_active() || self.served.inode(ino)?.is_none_or(|inode| inode.nlink > 0) {
+            return Ok(());
+        }
+        let Some(then) = marks.when_unnamed(ino) else { return Ok(()) };
+        self.zone.behind.settle(ino)?;
+        let now = OldText::of(self.served, ino)?;
+        if now.size > 0 && !OldText::is_same_version(Some(&then), Some(&now)) {
+            self.keep(now, UNNAMED);
+        }
+        Ok(())
     }
 
     fn save_of(&self, ino: Ino) -> Option<Arc<Save>> {

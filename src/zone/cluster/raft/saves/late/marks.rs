@@ -43,6 +43,8 @@ struct Mark {
     arrivals: Vec<Arrival>,
     /// The version that arrived last, for a call that was already in flight then.
     latest: Option<OldText>,
+    /// The files that late versions have taken the name from, as they were then. A program may still be writing one.
+    unnamed: Vec<OldText>,
     /// Whether the name was new. A stale editor is less likely to have such a file.
     is_new: bool,
 }
@@ -82,6 +84,7 @@ impl State {
             lines: LateLines::NONE,
             arrivals: Vec::new(),
             latest: None,
+            unnamed: Vec::new(),
             is_new,
         };
         let mark = self.marks.entry(name).or_insert(unmarked);
@@ -128,6 +131,12 @@ impl Marks {
         let mark = state.entry(name.clone(), arrival.before.is_none());
         mark.place = place;
         mark.latest.clone_from(&arrival.after);
+        if let Some(before) = &arrival.before
+            && arrival.after.as_ref().is_none_or(|after| after.ino != before.ino)
+        {
+            mark.unnamed.insert(0, before.clone());
+            mark.unnamed.truncate(MAX_ARRIVALS);
+        }
         let count = mark.arrivals.len();
         match mark.arrivals.last_mut() {
             // A save takes several commands, and only its last version matters.
@@ -140,6 +149,12 @@ impl Marks {
         state.uncompared.insert(name);
         self.is_active.store(true, Ordering::Release);
         self.wake();
+    }
+
+    /// Returns the version that a file had when a late change took its name away, if one has.
+    pub(in crate::cluster::raft::saves) fn when_unnamed(&self, ino: Ino) -> Option<OldText> {
+        let state = self.state.lock();
+        state.marks.values().flat_map(|mark| &mark.unnamed).find(|text| text.ino == ino).cloned()
     }
 
     pub(super) fn place(&self, name: &InodeName) -> Option<Place> {
