@@ -1,5 +1,6 @@
 //! The messages between init and the supervisor, or a client of a detached sandbox.
 
+use std::ffi::OsString;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -14,6 +15,7 @@ use rustix::net::{
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
+use crate::followed::Grant;
 
 /// Enough for an error that names a path of the greatest length, with every byte escaped.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
@@ -31,6 +33,10 @@ pub enum Message {
     StatusDir,
     /// From init, with its /proc/self/net.
     NetworkTables,
+    /// From init, with a file that is mounted by itself at this path.
+    Followed { path: OsString, grant: Grant },
+    /// From init, after those, with its mount namespace, and its user namespace if it has one.
+    Namespaces,
     /// From init, with its /proc.
     Processes,
     /// From init: the command will not start.

@@ -24,6 +24,7 @@ mod defaults;
 mod detached;
 mod error;
 mod extras;
+mod followed;
 mod init;
 mod monitor;
 mod mount_table;

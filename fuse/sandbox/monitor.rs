@@ -9,9 +9,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nexus_relay::Relay;
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags};
 
 use crate::cgroup::Cgroup;
+use crate::followed::{FollowedFile, Namespaces};
 use crate::resolve::resolve_existing;
 
 /// The largest file that is read back from the home directory.
@@ -29,6 +31,10 @@ pub struct Monitor {
     pub(crate) has_timed_out: AtomicBool,
     pub(crate) status: Option<StatusFile>,
     pub(crate) network_tables: Option<OwnedFd>,
+    /// The thread that follows the files takes both.
+    pub(crate) followed: Mutex<Vec<FollowedFile>>,
+    pub(crate) namespaces: Mutex<Option<Namespaces>>,
+    pub(crate) notices: Mutex<Vec<String>>,
 }
 
 /// The file of [`Sandbox::status`](crate::Sandbox::status), through a mount that the command does not have.
@@ -89,6 +95,12 @@ impl Monitor {
     #[doc(hidden)]
     pub fn processes(&self) -> Option<&OwnedFd> {
         self.processes.as_ref()
+    }
+
+    /// What the user has to know about granted files that have been replaced since the last call.
+    #[doc(hidden)]
+    pub fn take_notices(&self) -> Vec<String> {
+        std::mem::take(&mut self.notices.lock())
     }
 
     /// The limits that the command has hit, in words such as "the memory limit".

@@ -8,6 +8,7 @@ use rustix::fs::{Access, FileType};
 use rustix::io::Errno;
 
 use crate::error::{Context, Error};
+use crate::followed::Grant;
 use crate::mount_table::{MountTable, file_type};
 use crate::network::HostNetwork;
 use crate::resolve::resolve_existing;
@@ -118,6 +119,8 @@ pub struct Plan {
     pub programs: Vec<Bind>,
     /// The layers of the directories that are shown copy-on-write.
     pub layers: BTreeMap<PathBuf, PathBuf>,
+    /// The regular files that are granted by themselves.
+    pub followed: BTreeMap<PathBuf, Grant>,
     /// The `Private` directory that is not in memory.
     stored_home: Option<Bind>,
     hidden: BTreeSet<PathBuf>,
@@ -199,7 +202,27 @@ impl Plan {
             }
             plan.add_own_mount(&fuse.target, Step::Fuse, sandbox.user.as_ref())?;
         }
+        plan.find_followed(sandbox);
         Ok(plan)
+    }
+
+    fn find_followed(&mut self, sandbox: &Sandbox) {
+        let granted = sandbox.read.iter().chain(&sandbox.write).chain(&sandbox.read_if_present);
+        for path in granted.filter_map(|path| Some(resolve(path).ok()?.path)) {
+            let Some(&Step::Host { writable, .. }) = self.steps.get(&path) else { continue };
+            if self.steps.get(&path) != Some(&Step::host(&path, writable))
+                || file_type(&path) != Ok(FileType::RegularFile)
+            {
+                continue;
+            }
+            let has_right_above = sandbox.is_nested || self.writable().any(|dir| dir != path && path.starts_with(dir));
+            let grant = match (writable, has_right_above) {
+                (false, _) => Grant::Read,
+                (true, true) => Grant::Write,
+                (true, false) => Grant::WriteFirstFile,
+            };
+            self.followed.insert(path, grant);
+        }
     }
 
     /// The steps that a user needs to know of.

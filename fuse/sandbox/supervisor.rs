@@ -20,6 +20,7 @@ use rustix::process::WaitOptions;
 use crate::cgroup::Cgroup;
 use crate::channel::{self, Channel, Message};
 use crate::error::{Context, Error};
+use crate::followed::{self, FollowedFile, Namespaces};
 use crate::init::{self, Identity, Init, Process, Task};
 use crate::monitor::{Home, Monitor, StatusFile};
 use crate::network::{self, HostNetwork};
@@ -134,6 +135,18 @@ impl Supervisor<'_> {
             monitor.network_tables = fds.pop();
             next = receive()?;
         }
+        while let Some((Message::Followed { path, grant }, fds)) = &mut next {
+            monitor
+                .followed
+                .get_mut()
+                .extend(fds.pop().map(|file| FollowedFile::new(path.clone().into(), *grant, file)));
+            next = receive()?;
+        }
+        if let Some((Message::Namespaces, fds)) = &mut next {
+            let mut fds = std::mem::take(fds).into_iter();
+            *monitor.namespaces.get_mut() = fds.next().map(|mount| Namespaces { mount, user: fds.next() });
+            next = receive()?;
+        }
         if let Some((Message::Serve, fds)) = &mut next
             && let Some(device) = fds.pop()
         {
@@ -178,6 +191,12 @@ impl Supervisor<'_> {
             let _running = running;
             let watching = std::thread::Builder::new().spawn_scoped(scope, keep_watching).context("start a thread");
             let answering = io::pipe().and_then(|(ended, running)| {
+                if let Some(namespaces) = monitor.namespaces.lock().take() {
+                    let ended = ended.try_clone()?;
+                    let mut files = std::mem::take(&mut *monitor.followed.lock());
+                    let follow = move || followed::follow(&namespaces, &mut files, ended.as_fd(), &monitor.notices);
+                    std::thread::Builder::new().spawn_scoped(scope, follow)?;
+                }
                 std::thread::Builder::new().spawn_scoped(scope, move || answer(monitor, ended.as_fd()))?;
                 Ok(running)
             });

@@ -11,7 +11,7 @@ use nix::sched::CloneFlags;
 use nix::sys::signal::{SigHandler, SigSet, Signal};
 use nix::unistd::Pid;
 use rustix::mount::MountAttrFlags;
-use rustix::process::{Resource, Rlimit};
+use rustix::process::{Resource, Rlimit, WaitOptions};
 
 /// The exit status of a child that failed outside its own error handling.
 const CHILD_FAILED: u8 = 125;
@@ -46,6 +46,27 @@ pub fn fork_into(namespaces: CloneFlags, keep: &[BorrowedFd<'_>], child: impl Fn
     let status = if closed { catch_unwind(AssertUnwindSafe(child)).unwrap_or(CHILD_FAILED) } else { CHILD_FAILED };
     // SAFETY: ends the process without running the parent's destructors or flushing its buffers.
     unsafe { libc::_exit(status.into()) }
+}
+
+/// Runs `work` in a child process, which can enter namespaces because it has one thread.
+///
+/// Other threads may have held locks at the fork, so `work` must only make system calls, and must not allocate.
+pub fn in_child(work: impl FnOnce() -> rustix::io::Result<()>) -> rustix::io::Result<()> {
+    use rustix::io::Errno;
+    // SAFETY: without a stack or CLONE_VM this is fork(2), and the child takes no lock.
+    let pid = unsafe { libc::syscall(libc::SYS_clone, libc::SIGCHLD as usize, 0_usize, 0_usize, 0_usize, 0_usize) };
+    if pid == 0 {
+        let status = work().err().map_or(0, Errno::raw_os_error);
+        // SAFETY: ends the process without running the parent's destructors or flushing its buffers.
+        unsafe { libc::_exit(status) }
+    }
+    let child = rustix::process::Pid::from_raw(pid.max(0) as i32).ok_or(Errno::AGAIN)?;
+    let ended = rustix::io::retry_on_intr(|| rustix::process::waitpid(Some(child), WaitOptions::empty()))?;
+    match ended.and_then(|(_, status)| status.exit_status()) {
+        Some(0) => Ok(()),
+        Some(status) => Err(Errno::from_raw_os_error(status)),
+        None => Err(Errno::INTR),
+    }
 }
 
 /// Sets `attributes` on the mount that `mount` refers to, and if `recursive` on all mounts beneath it.

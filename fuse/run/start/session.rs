@@ -188,6 +188,9 @@ impl<'a> Session<'a> {
 
     /// Follows the sandbox for a moment.
     pub fn watch(&self, monitor: &Monitor) {
+        for notice in monitor.take_notices() {
+            self.warn(notice);
+        }
         let number = self.number();
         let state = &mut *self.state.lock();
         state.limits_hit = monitor.limits_hit();

@@ -88,6 +88,24 @@ impl Init<'_> {
         self.process.finish(status)
     }
 
+    fn send_followed(&self, plan: &Plan) -> io::Result<()> {
+        if plan.followed.is_empty() {
+            return Ok(());
+        }
+        let channel = self.process.channel;
+        for (path, &grant) in &plan.followed {
+            // A file that was removed since the plan was made has no mount.
+            if let Ok(file) = mounts::open(path) {
+                channel.send(&Message::Followed { path: path.into(), grant }, &[file.as_fd()])?;
+            }
+        }
+        let mut namespaces = vec![File::open("/proc/self/ns/mnt")?];
+        if !self.identity.is_root() {
+            namespaces.push(File::open("/proc/self/ns/user")?);
+        }
+        channel.send(&Message::Namespaces, &Vec::from_iter(namespaces.iter().map(AsFd::as_fd)))
+    }
+
     /// Confines this process, and returns the directories in which the command may start.
     fn confine(&self) -> Result<Vec<PathBuf>, Error> {
         let Init { sandbox, identity, process: Process { channel, .. }, .. } = *self;
@@ -120,6 +138,7 @@ impl Init<'_> {
             let tables = File::open("/proc/self/net").context("open /proc/self/net")?;
             channel.send(&Message::NetworkTables, &[tables.as_fd()]).context("reach the supervisor")?;
         }
+        self.send_followed(&plan).context("hand the granted files to the supervisor")?;
         if let Some((fuse, device)) = fuse {
             mounts::mount_fuse(fuse, &device, identity.uid, identity.gid)?;
             self.process.ask(&Message::Serve, Some(device))?;
