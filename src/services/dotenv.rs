@@ -264,6 +264,11 @@ fn unquote(written: &str, quote: char) -> String {
     parts.join("\\")
 }
 
+/// Whether a file's name marks it as one of variables, which presets mask. An `.envrc` is a script.
+pub fn is_file_name(name: &[u8]) -> bool {
+    name.starts_with(b".env") && !name.starts_with(b".envrc")
+}
+
 /// Whether one of `unmasked` is the name, or is its start followed by `*`.
 pub fn is_unmasked(name: &str, unmasked: &[String]) -> bool {
     unmasked.iter().any(|pattern| pattern.strip_suffix('*').map_or(pattern == name, |start| name.starts_with(start)))

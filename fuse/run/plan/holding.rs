@@ -80,7 +80,7 @@ impl Inputs {
             holding.roles.extend(self.in_view(&pattern).map(|pattern| (pattern, RuleRole::Held)));
             holding.masked.push(RawPath(path.clone()));
         }
-        if !holding.masked.is_empty() {
+        if !holding.masked.is_empty() || self.policy.preset.is_some() {
             holding.unmasked.clone_from(&self.policy.rules.secrets.unmask);
             holding.secrets.extend(self.policy.secrets.rules.hosts.keys().cloned());
         }

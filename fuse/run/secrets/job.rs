@@ -54,6 +54,9 @@ pub fn add_to_job(args: &SecretArgs, job: &mut JobSpec, endpoint: fn() -> CodedR
     }
 
     let mut assignments = Vec::new();
+    if args.mask.is_empty() && !args.unmask.is_empty() {
+        return Err(error!(InvalidInput, "--unmask needs --mask FILE"));
+    }
     for file in project.dotenv_files(args, &flags)? {
         if project.server.is_none() && find::around(&file.path).is_none() {
             return Err(error!(InvalidInput, "cannot mask {}: it is outside the volume", printable(&file.path)));

@@ -136,9 +136,6 @@ impl ProjectFiles {
 
     /// Reads the files of `--mask`.
     pub fn dotenv_files(&self, args: &SecretArgs, flags: &[SecretFlag]) -> CodedResult<Vec<DotenvFile>> {
-        if args.mask.is_empty() && !args.unmask.is_empty() {
-            return Err(error!(InvalidInput, "--unmask needs --mask FILE"));
-        }
         let secrets: Vec<_> = flags.iter().map(|flag| flag.name.clone()).collect();
         let mut files = Vec::new();
         for typed in &args.mask {

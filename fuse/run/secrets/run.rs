@@ -28,6 +28,9 @@ pub fn add_to_policy(inputs: &mut Inputs) -> CodedResult<Vec<String>> {
     for flag in flags.iter_mut().filter(|flag| flag.hosts.is_empty()) {
         flag.hosts.extend(inputs.host_of_secret(&flag.name)?);
     }
+    if args.mask.is_empty() && !args.unmask.is_empty() && inputs.policy.preset.is_none() {
+        return Err(error!(InvalidInput, "--unmask needs --mask FILE, or a preset"));
+    }
     let project = open_project(inputs)?;
     let files = project.dotenv_files(&args, &flags)?;
     let rules = forges::rules(&flags, &args.allow_push, &project.remotes()?)?;

@@ -51,6 +51,9 @@ impl Advice<'_> {
             let absolute = project.join(path);
             let file = shell_word(absolute.strip_prefix(&here).unwrap_or(&absolute));
             warn(&match (rule.has_exemptions, attempt) {
+                (true, Attempt::FilteredRead) if is_dotenv_file(path) => format!(
+                    "the command saw {file} with stand-ins for its values: --unmask NAME would show one, and --read {file} all"
+                ),
                 (true, Attempt::FilteredRead) => {
                     format!(
                         "the command saw {file} without the values that look like secrets: --read {file} would show them"
@@ -62,6 +65,10 @@ impl Advice<'_> {
             });
         }
     }
+}
+
+fn is_dotenv_file(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| nexus_services::dotenv::is_file_name(name.as_encoded_bytes()))
 }
 
 /// A program that lacks its variables goes on with defaults, and nothing else shows that.

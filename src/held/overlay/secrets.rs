@@ -4,7 +4,7 @@
 //! |---|---|
 //! | is only inspected, and has no secret or was written by a run | the file |
 //! | is tracked by git | the version in the index, which it could read anyway |
-//! | is masked | its variables, with stand-ins for their values |
+//! | is masked, or has a name such as `.env.qa` | its variables, with stand-ins for their values |
 //! | has settings besides its credentials | those settings |
 //! | otherwise | nothing |
 
@@ -88,10 +88,14 @@ enum Finding {
     Filtered(String),
 }
 
+fn has_part(name: &str, wanted: &[&str]) -> bool {
+    name.split(['.', '~']).skip(1).any(|part| wanted.contains(&part))
+}
+
 fn inspect(path: &[u8], content: &[u8]) -> Finding {
     let path = String::from_utf8_lossy(path).to_lowercase();
     let name = path.rsplit('/').next().unwrap_or_default();
-    let has_part = |wanted: &[&str]| name.split(['.', '~']).skip(1).any(|part| wanted.contains(&part));
+    let has_part = |wanted: &[&str]| has_part(name, wanted);
     let text = String::from_utf8_lossy(content);
     let is_translation = is_translation(&path, &text);
     let contains = |markers: &[&str]| markers.iter().any(|marker| text.contains(marker));
@@ -179,8 +183,13 @@ fn masked(project: &Project, path: &[u8], file: &Attr) -> Result<Option<String>>
     {
         return Ok(redaction::apply(&String::from_utf8_lossy(&read(project, file.node)?), found));
     }
-    let Ok(parsed) = dotenv::parse(&read(project, file.node)?) else { return Ok(None) };
-    Ok(Some(dotenv::write(&dotenv::mask(parsed.assignments, &origin.unmasked, &origin.secrets))))
+    Ok(with_stand_ins(project, &read(project, file.node)?))
+}
+
+/// The variables of a file without their values, except those of `--unmask`. Returns `None` if it cannot be parsed.
+fn with_stand_ins(project: &Project, content: &[u8]) -> Option<String> {
+    let assignments = dotenv::parse(content).ok()?.assignments;
+    Some(dotenv::write(&dotenv::mask(assignments, &project.origin.unmasked, &project.origin.secrets)))
 }
 
 fn stamp(project: &Project, file: &Inode, index: Option<&[u8]>) -> Result<u64> {
@@ -196,7 +205,7 @@ impl Secrets {
     /// Notes that the run has written a real file, or has had it under a name that is not inspected.
     pub fn note_written(&mut self, project: &Project, file: FileId, name: &[u8]) {
         if let Ok(content) = read(project, file)
-            && inspect(name, &content) != Finding::Harmless
+            && (dotenv::is_file_name(name) || inspect(name, &content) != Finding::Harmless)
             && let Ok(blob) = Blob::of(&mut &content[..])
         {
             self.written.insert(blob.digest);
@@ -236,6 +245,7 @@ impl Secrets {
         let path = rules.path();
         let mut verdict = Verdict { shown: Shown::Real, index: None, stamp: stamp(project, &file.inode, None)? };
         let mut finding = masked(project, &path, file)?.map_or(Finding::Secret, Finding::Filtered);
+        let mut is_example = false;
         if !rules.is_secret() {
             if file.inode.kind != FileKind::Regular {
                 return Ok(verdict);
@@ -246,6 +256,15 @@ impl Secrets {
                 content => content?,
             };
             finding = inspect(below(&path, &project.origin.project()).unwrap_or(&path), &content);
+            // No search can tell which values are secret, so all are masked.
+            if dotenv::is_file_name(file_name(&path)) && finding != Finding::Secret {
+                is_example = has_part(&String::from_utf8_lossy(file_name(&path)).to_lowercase(), &EXAMPLES);
+                finding = match with_stand_ins(project, &content) {
+                    Some(text) if text.as_bytes() == content => Finding::Harmless,
+                    Some(text) => Finding::Filtered(text),
+                    None => Finding::Secret,
+                };
+            }
             if finding == Finding::Harmless || self.written.contains(&Blob::of(&mut &content[..])?.digest) {
                 return Ok(verdict);
             }
@@ -260,7 +279,8 @@ impl Secrets {
             let with_index = stamp(project, &file.inode, Some(&index))?;
             substitutes = staged(project, blobs, &repository, &path, &file.inode)?;
             let is_committed = substitutes.get(&path).is_some_and(|own| own.original == Original::Committed);
-            if is_committed && !rules.is_secret() {
+            // The owner's edits of a tracked `.env.example` are meant to be published.
+            if (is_committed || is_example && !substitutes.is_empty()) && !rules.is_secret() {
                 return Ok(verdict);
             }
             if !is_committed {
