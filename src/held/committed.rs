@@ -53,7 +53,7 @@ fn is_checked_out(real: &PathFs, origin: &Origin, blobs: &Blobs, change: &Change
     if !has_result(repository.tips(real).ok()?.get(HEAD)?) {
         return Some(false);
     }
-    let log = refs::read_lines(real, &join(&repository.git_dir, refs::HEAD_LOG)).ok()?;
+    let log = refs::read_log(&Subtree { files: real, dir: &repository.git_dir }, refs::HEAD).ok()?;
     let mut latest = reflog::lines(&log).rev().take(MAX_MOVES);
     latest.find(|line| has_result(&line.new_id()) && !has_result(&line.old_id())).map(is_pull_or_switch)
 }

@@ -39,8 +39,8 @@ impl Repository {
 
     pub fn tips(&self, files: &dyn Files) -> nexus_kernel::Result<Tips> {
         let mut all = refs::read(&Subtree { files, dir: &self.common_dir })?;
-        if let Some(head) = files.content(&join(&self.git_dir, refs::HEAD), MAX_POINTER_BYTES)? {
-            all.insert(refs::HEAD.to_vec(), head.trim_ascii().to_vec());
+        if let Some(head) = refs::read_head(&Subtree { files, dir: &self.git_dir })? {
+            all.insert(refs::HEAD.to_vec(), head);
         }
         let mut tips = Tips::new();
         for name in all.keys().filter(|name| {

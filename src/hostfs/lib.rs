@@ -36,8 +36,8 @@ pub use ahead::WorkAhead;
 pub use branch::Branch;
 #[doc(hidden)]
 pub use changes::{
-    BranchCommits, LineCounts, Revert, SavedVersion, force_undo, losses, merge_commits, redo, revert, saved_versions,
-    unmerged_commits, unmerged_work,
+    BranchCommits, LineCounts, Revert, SavedVersion, force_undo, losses, merge_commits, redo, reftable_changes, revert,
+    saved_versions, unmerged_commits, unmerged_work,
 };
 pub use changes::{
     Change, Diff, Filter, IsOpen, MergeOutcome, MergeRequest, MovedRef, UndoOutcome, UndoRequest, copy_commits,

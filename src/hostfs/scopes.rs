@@ -104,7 +104,7 @@ impl Worth {
 
     /// Whether a later three-way merge or diff may need this version of a file, and not only its digest.
     pub fn is_merge_base(&mut self, path: &[u8], size_bytes: u64) -> bool {
-        let is_ref = path::ancestors(path).any(|(dir, rest)| Part::of(rest) == Part::Ref && self.is_repository(dir));
+        let is_ref = path::ancestors(path).any(|(dir, rest)| Part::of(rest).holds_refs() && self.is_repository(dir));
         if is_ref || path::names(path).any(|name| name == GIT) {
             return size_bytes <= MAX_GIT_FILE_BYTES && !is_git_object(path);
         }

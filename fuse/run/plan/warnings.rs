@@ -6,8 +6,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use nexus_client::notice::shell_word;
+use nexus_kernel::util::text::Printable;
 use nexus_sandbox::Sandbox;
 use nexus_services::api::{DecodedScope, RawPath};
+use nexus_services::git_syntax::config_value;
 use rustix::fs::FileType;
 
 use super::git_link::GitLink;
@@ -213,13 +215,17 @@ impl Review<'_> {
     fn of_repository(&self, lines: &mut Vec<String>) {
         let (machine, top) = (self.machine, self.site.top());
         let git_dir = GitLink::at(top, machine).map_or_else(|| top.join(".git"), |link| link.common);
-        if machine.is_dir(&git_dir.join("reftable")) {
-            lines.push(
-                "this repository keeps its refs in a reftable, which Nexus cannot read: the summary names no lost branch \
-                 and no committed setting, and undo sets back all refs or none. `git refs migrate --ref-format=files` \
-                 converts it"
-                    .to_owned(),
-            );
+        let config = git_dir.join("config");
+        let config = machine.is_file(&config).then(|| machine.host.read(&config)).flatten().unwrap_or_default();
+        for (key, known) in [("refStorage", ["files", "reftable"]), ("objectFormat", ["sha1", "sha256"])] {
+            let Some(value) = config_value(&config, "extensions", key) else { continue };
+            if !known.iter().any(|known| known.as_bytes() == value) {
+                lines.push(format!(
+                    "this repository has extensions.{key} = {}, which Nexus cannot read: the summary names no lost branch \
+                     and no committed setting, and undo cannot set its refs back",
+                    Printable(&value)
+                ));
+            }
         }
         let objects = git_dir.join("objects");
         let list = objects.join("info/alternates");

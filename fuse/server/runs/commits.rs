@@ -1,6 +1,6 @@
 //! Reads from the reflogs what a run or a step has done to git's history, which its diff leaves out like ignored files.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::PathBuf;
 
 use nexus::remote::messages::status_name;
@@ -8,10 +8,11 @@ use nexus_control::{GitCounts, PathArgument, PathSelection, RawPath, RunStatus};
 use nexus_history::ChangeStatus;
 use nexus_history::rules::git::reflog::new_ids;
 use nexus_history::rules::git::refs;
+use nexus_history::rules::git::reftable::StackChange;
 use nexus_kernel::util::text::printable;
 
 use super::diffs::RunDiff;
-use super::history::{Reader, flags_for};
+use super::history::{Reader, RunHistory, flags_for};
 use super::steps::log::Extent;
 
 /// The whole directory is compared, because a volume's diff refuses a path that does not exist, as the stash's log may not.
@@ -32,12 +33,15 @@ pub(super) struct GitChanges {
     removed_stashes: u64,
     repositories: Vec<PathBuf>,
     deleted_tags: Vec<String>,
+    /// The run has changed refs in a way that cannot be read.
+    has_unreadable_refs: bool,
 }
 
 impl GitChanges {
     /// Returns `None` unless `diffs`, which are of `extent`, have left out a repository.
     pub(super) fn read(
         run: &RunStatus,
+        history: &dyn RunHistory,
         reader: &Reader<'_>,
         extent: Extent<'_>,
         diffs: &[RunDiff],
@@ -57,25 +61,57 @@ impl GitChanges {
         {
             for (index, change) in diff.paths(false).enumerate() {
                 let Some([old, new]) = diff.texts(index) else { continue };
-                let path = change.path.0.to_string_lossy();
-                let Some((_, branch)) = path.split_once(BRANCH_LOGS) else {
-                    if path.ends_with(STASH_LOG) {
-                        let kept: HashSet<_> = new_ids(&new).collect();
-                        changes.removed_stashes += new_ids(&old).filter(|id| !kept.contains(id)).count() as u64;
-                    }
-                    continue;
-                };
-                let [old, new] = [&old, &new].map(|log| String::from_utf8_lossy(log));
-                changes.counts.commits += added_commits(&old, &new);
-                if change.status == status_name(ChangeStatus::Deleted) && !old.is_empty() {
-                    changes.deleted_branches.push(printable(branch).to_string());
-                } else if is_reset(&old, &new) {
-                    changes.reset_branches.push(printable(branch).to_string());
-                }
+                let is_deleted = change.status == status_name(ChangeStatus::Deleted);
+                changes.compare_logs(&change.path.0.to_string_lossy(), &old, (!is_deleted).then_some(&new));
             }
+        }
+        for repository in &repositories {
+            changes.add_reftable(history.reftable_changes(extent, &repository.0).unwrap_or_else(|_| vec![None]));
         }
         changes.repositories = repositories.into_iter().map(|dir| dir.0).collect();
         Some(changes)
+    }
+
+    /// Compares two versions of the reflog at a path. `new` is `None` if it has been deleted.
+    fn compare_logs(&mut self, path: &str, old: &[u8], new: Option<&[u8]>) {
+        let text = new.unwrap_or_default();
+        if path.ends_with(STASH_LOG) {
+            let kept: HashSet<_> = new_ids(text).collect();
+            self.removed_stashes += new_ids(old).filter(|id| !kept.contains(id)).count() as u64;
+        }
+        let Some((_, branch)) = path.split_once(BRANCH_LOGS) else { return };
+        let [old, text] = [old, text].map(String::from_utf8_lossy);
+        self.counts.commits += added_commits(&old, &text);
+        if new.is_none() && !old.is_empty() {
+            self.deleted_branches.push(printable(branch).to_string());
+        } else if is_reset(&old, &text) {
+            self.reset_branches.push(printable(branch).to_string());
+        }
+    }
+
+    /// Adds what the run has done to a reftable, by the files that loose refs would have.
+    fn add_reftable(&mut self, changes: Vec<Option<StackChange>>) {
+        // Each file before the run's first change of it, and after its last.
+        let mut before = BTreeMap::new();
+        let mut after = BTreeMap::new();
+        for change in changes {
+            let Some(StackChange { found, left }) = change else {
+                self.has_unreadable_refs = true;
+                continue;
+            };
+            let [found, left] = [found.to_loose().0, left.to_loose().0];
+            for file in found.keys().chain(left.keys()).filter(|file| found.get(*file) != left.get(*file)) {
+                before.entry(file.clone()).or_insert_with(|| found.get(file).cloned());
+                after.insert(file.clone(), left.get(file).cloned());
+            }
+        }
+        for ((file, old), new) in before.iter().zip(after.values()) {
+            let path = String::from_utf8_lossy(file);
+            match path.strip_prefix(TAGS) {
+                Some(tag) if old.is_some() && new.is_none() => self.deleted_tags.push(printable(tag).to_string()),
+                _ => self.compare_logs(&path, old.as_deref().unwrap_or_default(), new.as_deref()),
+            }
+        }
     }
 
     /// Adds the tags that have been deleted. They have no reflogs, and may be loose or packed on either side.
@@ -117,6 +153,9 @@ impl GitChanges {
             0 => {}
             1 => parts.push("removed 1 stash".to_owned()),
             many => parts.push(format!("removed {many} stashes")),
+        }
+        if self.has_unreadable_refs {
+            parts.push("changed refs in a way that cannot be read".to_owned());
         }
         (!parts.is_empty() && run.branch.is_none()).then(|| {
             format!(

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use nexus_control::{PathArgument, PathSelection, RunPart, RunStatus, StepCause, VersionStatus};
 use nexus_errors::CodedResult;
 use nexus_history::rules::FileStat;
+use nexus_history::rules::git::reftable::StackChange;
 use nexus_history::rules::path::reported;
 use nexus_history::rules::runnable::Runnable;
 use nexus_history::rules::undo::Loss;
@@ -57,6 +58,10 @@ pub(super) trait RunHistory {
 
     /// The work of others that it has destroyed since one of its points, and that is still gone, oldest first.
     fn losses(&self, since: u32) -> CodedResult<Vec<LostWork>>;
+
+    /// The changes that a part of it has made to the reftable of a git directory, oldest first. `None` stands for one that
+    /// cannot be read.
+    fn reftable_changes(&self, extent: Extent<'_>, git_dir: &Path) -> CodedResult<Vec<Option<StackChange>>>;
 
     /// The value of git's `HEAD` in its directory, if that has a repository.
     fn git_head(&self) -> Option<Vec<u8>>;

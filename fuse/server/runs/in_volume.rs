@@ -2,12 +2,14 @@
 
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
 use nexus::snapshots::{Selector, SnapshotKind};
 use nexus_control::{PathArgument, RunStatus, StepCause};
 use nexus_errors::{CodedError, CodedResult, error};
+use nexus_history::rules::git::reftable::StackChange;
 use nexus_history::rules::git::work_tree::WorkTree;
 use nexus_history::rules::units::GIT;
 use nexus_history::rules::{FileStat, Files};
@@ -18,7 +20,7 @@ use nexus_services::steps::Revert;
 use nexus_services::{RunPoint, Services};
 
 use super::history::{LostWork, Reader, Redo, RunHistory, UndoOptions, Version, version_status};
-use super::steps::log::{StepLog, UndoTrace};
+use super::steps::log::{Extent, StepLog, UndoTrace};
 use super::{Context, nanoseconds, volume_diff, volume_losses};
 use crate::snapshots::{Places, guarding_dir};
 
@@ -209,6 +211,10 @@ impl RunHistory for VolumeHistory<'_> {
 
     fn losses(&self, since: u32) -> CodedResult<Vec<LostWork>> {
         if self.run.branch.is_some() { Ok(Vec::new()) } else { volume_losses::losses(self.context, self.run, since) }
+    }
+
+    fn reftable_changes(&self, extent: Extent<'_>, git_dir: &Path) -> CodedResult<Vec<Option<StackChange>>> {
+        volume_losses::reftable_changes(self.context, self.run, extent, git_dir)
     }
 
     fn git_head(&self) -> Option<Vec<u8>> {

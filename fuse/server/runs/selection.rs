@@ -186,7 +186,7 @@ fn count(context: &Context<'_>, status: &mut RunStatus) -> CodedResult<()> {
     let diffs = reader(extent, &PathSelection::default())?;
     status.notices.extend(diffs.iter().filter_map(|diff| diff.notice.clone()));
     status.changes = Some(RunDiff::count(&diffs));
-    let mut git = GitChanges::read(run, &reader, extent, &diffs);
+    let mut git = GitChanges::read(run, &*history, &reader, extent, &diffs);
     if let Some(git) = &mut git {
         git.add_deleted_tags(&reader, extent);
     }

@@ -64,8 +64,9 @@ pub fn list(context: &Context<'_>, selector: &RunSelector, only: Option<u32>) ->
             match diffs.and_then(|own| with_held(context, &run, extent, own)) {
                 Ok(diffs) => {
                     let counts = RunDiff::count(&diffs);
-                    status.git =
-                        comparison.run(|| GitChanges::read(&run, &reader, extent, &diffs)).map(|git| git.counts);
+                    status.git = comparison
+                        .run(|| GitChanges::read(&run, &*history, &reader, extent, &diffs))
+                        .map(|git| git.counts);
                     found_files += counts.files as usize;
                     if status.changes.replace(counts).is_none() && step < last {
                         // Without the entry, the step is only compared again.

@@ -12,6 +12,7 @@ use nexus_control::{
     DirectoryIdentity, PathArgument, PathSelection, RawPath, RunKind, RunPart, RunState, RunStatus, StepCause,
 };
 use nexus_errors::{CodedError, CodedResult, Context as _, error};
+use nexus_history::rules::git::reftable::StackChange;
 use nexus_hostfs::{
     Diff, FileNumber, Filter, HostFs, LINKED_GIT_DIR, Recorder, Revert, Span, Tree, UndoOutcome, UndoRequest,
     WorkAhead, shown_path,
@@ -26,7 +27,7 @@ use nexus_services::{Tracked, UndoAction, UndoChange, UndoNote, undo_summary};
 use super::diffs::{Changes, RunDiff};
 use super::history::{LostWork, Reader, Redo, RunHistory, UndoOptions, Version, runnable_notice, version_status};
 use super::ledger::{RunBudget, Unlimited};
-use super::steps::log::{StepLog, UndoTrace};
+use super::steps::log::{Extent, StepLog, UndoTrace};
 use super::{Context, Runs, TrackedRun, now_sec};
 use crate::admission::naming;
 use crate::served::open_files::{self, OpenFile};
@@ -181,6 +182,16 @@ impl RunHistory for TrackedHistory<'_> {
         let _reading = context.runs.ledger.read(run.number)?;
         let losses = nexus_hostfs::losses(&*recorder(context.runs, run)?, since)?;
         Ok(losses.into_iter().map(|loss| LostWork::below(&run.directory.0, loss)).collect())
+    }
+
+    fn reftable_changes(&self, extent: Extent<'_>, git_dir: &Path) -> CodedResult<Vec<Option<StackChange>>> {
+        let TrackedHistory { context, run } = *self;
+        let recorder = recorder(context.runs, run)?;
+        let inner = match git_dir.strip_prefix(&run.directory.0) {
+            Ok(inner) => inner.as_os_str().as_encoded_bytes(),
+            Err(_) => LINKED_GIT_DIR,
+        };
+        Ok(nexus_hostfs::reftable_changes(&recorder, extent.span(), inner)?)
     }
 
     fn git_head(&self) -> Option<Vec<u8>> {

@@ -1,26 +1,27 @@
-//! Lists the edits of a run in the volume, for the search for work that it has destroyed.
+//! Lists the edits of a run in the volume, for the search for work and refs that it has destroyed.
 //!
 //! The zone takes a snapshot whenever a file changes hands. So the snapshots around one of the run's changes have the file
 //! as the run found and left it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nexus::snapshots::{Selector, SnapshotInfo};
 use nexus_control::{RunPart, RunStatus};
 use nexus_errors::CodedResult;
+use nexus_history::rules::git::reftable::{self, Sections, Stack, StackChange};
 use nexus_history::rules::git::work_tree::WorkTree;
 use nexus_history::rules::ignore::{IgnoreRules, SharedFiles};
 use nexus_history::rules::undo::{Edit, EditedFile, Saved, find_losses};
-use nexus_history::rules::{Files, MAX_TEXT_BYTES, path};
+use nexus_history::rules::{Files, MAX_TEXT_BYTES, Subtree, path};
 use nexus_kernel::Timestamp;
 use nexus_kernel::model::FileKind;
 use nexus_services::api::Action;
 
 use super::history::LostWork;
-use super::steps::log::StepLog;
+use super::steps::log::{Extent, StepLog};
 use super::volume_diff::each_change;
 use super::{Context, nanoseconds};
 use crate::snapshots::{Places, guarding_dir};
@@ -31,10 +32,15 @@ struct Change {
     point: u32,
 }
 
-fn own_changes(context: &Context<'_>, run: &RunStatus, log: &StepLog) -> CodedResult<BTreeMap<PathBuf, Vec<Change>>> {
+fn own_changes(
+    context: &Context<'_>,
+    run: &RunStatus,
+    log: &StepLog,
+    extent: Extent<'_>,
+) -> CodedResult<BTreeMap<PathBuf, Vec<Change>>> {
     let principal = format!("agent:{}", run.agent);
     let mut all = BTreeMap::<_, Vec<_>>::new();
-    each_change(context, Some(&principal), log.extent(RunPart::Since(0))?, &mut |event| {
+    each_change(context, Some(&principal), extent, &mut |event| {
         if event.principal == principal && event.generation > run.generation {
             return false;
         }
@@ -63,7 +69,7 @@ fn saved<'a>(files: &'a dyn Files, file: &[u8]) -> Option<Saved<'a>> {
 pub(super) fn losses(context: &Context<'_>, run: &RunStatus, since: u32) -> CodedResult<Vec<LostWork>> {
     let manager = context.served.volume.snapshots();
     let log = StepLog::read(&context.runs.ledger, run)?;
-    let mut changes = own_changes(context, run, &log)?;
+    let mut changes = own_changes(context, run, &log, log.extent(RunPart::Since(0))?)?;
     changes.retain(|_, of_path| of_path.last().is_some_and(|last| last.point >= since));
     let mut found = Vec::new();
     if changes.is_empty() {
@@ -109,6 +115,44 @@ pub(super) fn losses(context: &Context<'_>, run: &RunStatus, since: u32) -> Code
         let started: Timestamp = start.created;
         let losses = find_losses(&*live, files, started, since, &|file| WorkTree::around(&*live, file));
         found.extend(losses.into_iter().map(|loss| LostWork::below(&top, loss)));
+    }
+    Ok(found)
+}
+
+/// Compares the reftable of a git directory between the snapshots around the changes that a part of a run has made to it.
+pub(super) fn reftable_changes(
+    context: &Context<'_>,
+    run: &RunStatus,
+    extent: Extent<'_>,
+    git_dir: &Path,
+) -> CodedResult<Vec<Option<StackChange>>> {
+    let manager = context.served.volume.snapshots();
+    let list = git_dir.join(path::reported(reftable::LIST));
+    let changes = own_changes(context, run, &StepLog::read(&context.runs.ledger, run)?, extent)?.remove(&list);
+    let Some(changes) = changes else { return Ok(Vec::new()) };
+    let all = manager.list(false)?;
+    let mut found = Vec::new();
+    for (at, start) in all.iter().enumerate().filter(|(_, one)| extent.from.snapshots.contains(&one.name)) {
+        let top = Places::new(context.served).describe(&start.place).directory.0;
+        let Ok(dir) = git_dir.strip_prefix(&top).map(|dir| dir.as_os_str().as_bytes()) else { continue };
+        let snapshots: Vec<_> = all.iter().skip(at).filter(|other| other.place == start.place).collect();
+        let stack_at = |position: usize| {
+            let selector = |one: &SnapshotInfo| Selector { name: one.name.clone(), dir: one.place.dir };
+            let files: SharedFiles = match snapshots.get(position) {
+                Some(one) => Arc::new(manager.files_of(&selector(one)).ok()?),
+                None => Arc::new(manager.live_files_of(&selector(start)).ok()?),
+            };
+            let git_dir = Subtree { files: &*files, dir };
+            if git_dir.exists(reftable::LIST) == Ok(false) {
+                return Some(Stack::default());
+            }
+            Stack::read(&git_dir, Sections::RefsAndLogs).ok()
+        };
+        let end_of =
+            |change: &Change| snapshots.partition_point(|one| nanoseconds(one.created) <= change.time_ns).max(1);
+        for end in BTreeSet::from_iter(changes.iter().map(end_of)) {
+            found.push(stack_at(end - 1).zip(stack_at(end)).map(|(found, left)| StackChange { found, left }));
+        }
     }
     Ok(found)
 }

@@ -141,8 +141,8 @@ impl<'a> Applier<'a> {
             return Ok(self.real.content(path, MAX_PARSED_BYTES)?.is_some_and(|pointer| is_of_worktree(&pointer)));
         }
         for (dir, rest) in ancestors(path).filter(|(dir, _)| is_of_worktree(dir)) {
-            let is_needed =
-                matches!(Part::of(rest), Part::Ref | Part::Index) || matches!(rest, b"gitdir" | b"commondir");
+            let is_needed = matches!(Part::of(rest), Part::Ref | Part::Reftable | Part::Index)
+                || matches!(rest, b"gitdir" | b"commondir");
             if is_needed && self.real.exists(&join(dir, b"gitdir"))? {
                 return Ok(true);
             }

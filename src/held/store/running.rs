@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use nexus_history::rules::git::commits::Commits;
 use nexus_history::rules::git::index::INDEX;
+use nexus_history::rules::git::refs;
 use nexus_history::rules::path::{ancestors, below, join, names};
 use nexus_history::rules::{Files, Subtree};
 use nexus_kernel::util::atomic_file::SyncScope;
@@ -202,8 +203,10 @@ fn is_agent_setting(project: &Project, change: &Change) -> bool {
 
 /// Whether it is the state of a rebase that somebody has left for a branch. `git rebase --abort` would drop their commits.
 fn is_abandoned_rebase(project: &Project, change: &Change) -> bool {
-    let is_on_branch =
-        |git_dir| project.real.read_at(&join(git_dir, b"HEAD"), 0, 4).is_ok_and(|start| start == b"ref:");
+    let is_on_branch = |dir| {
+        let head = refs::read_head(&Subtree { files: &project.real, dir });
+        matches!(head, Ok(Some(head)) if refs::target(&head).is_some())
+    };
     !change.is_removal()
         && ancestors(change.path()).any(|(dir, rest)| names(rest).next() == Some(b"rebase-merge") && is_on_branch(dir))
 }

@@ -25,6 +25,7 @@ use crate::changes::view::FoundFile;
 use crate::error::{Error, Result};
 use crate::rules::git::objects::{self, ObjectError, ObjectId, ObjectKind, ObjectStore, PackFile, Problem};
 use crate::rules::git::refs;
+use crate::rules::git::reftable::{self, Sections, Stack};
 use crate::rules::git::tips::{self, NAMESPACE, Tip};
 use crate::rules::units::has_git_layout;
 use crate::{SnapshotManager, names};
@@ -228,16 +229,28 @@ impl Copier<'_> {
         if self.step != Step::Copy || outdated.is_empty() {
             return Ok(());
         }
+        if reftable::is_used_by(&git_dir)? {
+            let values = outdated.iter().map(|tip| (tip.reference().into_bytes(), tip.id.to_string().into_bytes()));
+            let dir = view.find(target.ino, reftable::DIR)?.ok_or(nexus_kernel::Error::Stale)?;
+            for file in Stack::read(&git_dir, Sections::Refs)?.set_refs(values)? {
+                self.replace_file(&dir, &String::from_utf8_lossy(path::file_name(&file.path)), &file.content)?;
+            }
+            return Ok(());
+        }
         let dir = self.directory(target.ino, b"refs", NAMESPACE.as_bytes())?;
         for tip in outdated {
-            if let Some(old) = view.lookup(dir.ino, tip.name.as_bytes())? {
-                self.patch.unlink.push(PatchName { parent: dir.ino, name: tip.name.clone().into(), ino: old });
-            }
-            let mut content = StagedFile::default();
-            content.append(&mut self.staging, format!("{}\n", tip.id).as_bytes())?;
-            self.add_file(&dir, &tip.name, 0o666, content)?;
+            self.replace_file(&dir, &tip.name, format!("{}\n", tip.id).as_bytes())?;
         }
         Ok(())
+    }
+
+    fn replace_file(&mut self, dir: &FoundFile, name: &str, text: &[u8]) -> std::result::Result<(), Problem> {
+        if let Some(old) = self.ours.view.lookup(dir.ino, name.as_bytes())? {
+            self.patch.unlink.push(PatchName { parent: dir.ino, name: name.to_owned().into(), ino: old });
+        }
+        let mut content = StagedFile::default();
+        content.append(&mut self.staging, text)?;
+        self.add_file(dir, name, 0o666, content)
     }
 
     /// Returns the directory `parent/name` of a git directory, which the patch creates if it is missing.

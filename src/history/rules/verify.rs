@@ -69,7 +69,7 @@ impl States<'_> {
             for (dir, rest) in path::ancestors(&path) {
                 if matches!(
                     path::names(rest).next(),
-                    Some(b"HEAD" | b"packed-refs" | b"refs" | b"objects" | b"worktrees")
+                    Some(b"HEAD" | b"packed-refs" | b"refs" | b"reftable" | b"objects" | b"worktrees")
                 ) {
                     git_dirs.insert(dir.to_vec());
                 }
@@ -132,8 +132,15 @@ impl States<'_> {
         if !units::has_git_layout(&before)? || !after.is_dir(b"objects")? {
             return Ok(None);
         }
-        let old = refs::read_with_worktrees(&before)?;
-        let new = refs::read_with_worktrees(&after)?;
+        let old = match refs::read_with_worktrees(&before) {
+            // What cannot be read now cannot be found to be damaged.
+            Err(Error::NotSupported) => return Ok(None),
+            old => old?,
+        };
+        let new = match refs::read_with_worktrees(&after) {
+            Err(Error::NotSupported) => return Ok(Some(Damage::BrokenHead(HEAD.to_vec()))),
+            new => new?,
+        };
         let old_objects = Presence::in_repository(&before);
         let new_objects = Presence::in_repository(&after);
         for (name, id) in &new {

@@ -15,6 +15,7 @@ mod merge;
 mod our_renames;
 mod overlay;
 mod plan;
+mod reftables;
 mod renames;
 mod run_steps;
 mod steps;
@@ -31,6 +32,7 @@ pub use merge::commits::{
 };
 pub use merge::{MergeOutcome, MergeRequest, merge, unmerged_work};
 pub use plan::IsOpen;
+pub use reftables::reftable_changes;
 pub use undo::redo::redo;
 pub use undo::revert::{Revert, revert};
 pub use undo::{UndoOutcome, UndoRequest, force_undo, undo};

@@ -3,6 +3,7 @@
 mod copies;
 mod entries;
 mod journal;
+mod reftable;
 mod store;
 mod superseded;
 mod version;

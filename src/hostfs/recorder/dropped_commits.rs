@@ -6,7 +6,8 @@ use nexus_history::rules::Subtree;
 use nexus_history::rules::git::layout::common_dir;
 use nexus_history::rules::git::objects::{self, HashKind, ObjectId, ObjectStore};
 use nexus_history::rules::git::refs::{self, HEAD};
-use nexus_history::rules::path::{below, entries_below};
+use nexus_history::rules::git::reftable;
+use nexus_history::rules::path::{below, entries_below, join};
 use nexus_kernel::util::text::Printable;
 
 use super::Recording;
@@ -31,6 +32,24 @@ impl Recording<'_> {
         }
     }
 
+    /// The tips in the versions of a reftable that the run has replaced since its last checkpoint.
+    fn replaced_reftable_tips(&self, git_dir: &[u8]) -> BTreeSet<Vec<u8>> {
+        let record = self.record();
+        let read = |_: &[u8], version: &Version| {
+            read_range(&self.store.open_blob(version.stored()?.blob).ok()?, 0, reftable::MAX_STACK_BYTES).ok()
+        };
+        let mut tips = BTreeSet::new();
+        for one in record.paths.get(&join(git_dir, reftable::LIST)).into_iter().flatten() {
+            if one.checkpoint == record.checkpoint
+                && one.found != one.left
+                && let Some(stack) = record.reftable(git_dir, one.found.as_ref(), &read)
+            {
+                tips.extend(refs::own_tips_of(&stack));
+            }
+        }
+        tips
+    }
+
     fn save_dropped_in(&self, git_dir: &[u8]) -> objects::Result<()> {
         let mut old = BTreeSet::new();
         for (path, intervals) in entries_below(&self.record().paths, git_dir) {
@@ -45,6 +64,7 @@ impl Recording<'_> {
                 }
             }
         }
+        old.extend(self.replaced_reftable_tips(git_dir));
         let repository = Subtree { files: self.tree, dir: common_dir(git_dir) };
         let mut now = refs::read(&repository)?;
         if repository.dir != git_dir {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use nexus_history::rules::git::reftable;
 use nexus_kernel::{Result, Timestamp};
 
 use super::{Known, Recording, Saved};
@@ -70,8 +71,8 @@ impl Recording<'_> {
                 tracing::warn!("cannot record the end of a change: {error}");
             }
         }
-        // `HEAD` may be on another branch now, whose commit an undo compares.
-        for head in paths.iter().filter(|path| split(path).1 == b"HEAD") {
+        // `HEAD` may be on another branch now, whose commit an undo compares, and a reftable's list may name other tables.
+        for head in paths.iter().filter(|path| split(path).1 == b"HEAD" || path.ends_with(reftable::LIST)) {
             let _ = self.enter_unit(head, purpose);
         }
         result

@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use nexus_history::rules::Files;
 use nexus_history::rules::git::layout::Part;
 use nexus_history::rules::git::refs::{self, HEAD, PACKED_REFS};
+use nexus_history::rules::git::reftable;
 use nexus_history::rules::path::{ancestors, below, entries_below, file_name, join, names};
 use nexus_history::rules::units::{self, GIT};
 use nexus_kernel::Result;
@@ -54,8 +55,8 @@ impl Recording<'_> {
 
     /// Whether an undo reads a file by its meaning, and so needs each version.
     pub(super) fn is_git_state(&self, path: &[u8]) -> bool {
-        names(path).any(|name| matches!(name, b"refs" | b"logs" | b"HEAD" | b"packed-refs" | b"index"))
-            && self.git_dir_of(path, &[Part::Ref, Part::Index]).is_some()
+        names(path).any(|name| matches!(name, b"refs" | b"reftable" | b"logs" | b"HEAD" | b"packed-refs" | b"index"))
+            && self.git_dir_of(path, &[Part::Ref, Part::Reftable, Part::Index]).is_some()
     }
 
     /// Whether a path is an object that the commits of others may need, even if the run has written it.
@@ -66,7 +67,7 @@ impl Recording<'_> {
     /// Makes a path that is about to change, and those related to it, part of the current turn. Returns whether that is a
     /// new one.
     pub(super) fn enter_unit(&mut self, path: &[u8], purpose: Purpose) -> Result<bool> {
-        let related = match self.git_dir_of(path, &[Part::Ref]) {
+        let related = match self.git_dir_of(path, &[Part::Ref, Part::Reftable]) {
             Some(git_dir) => self.related_refs(git_dir, path)?,
             None if self.is_in_database(path)? => {
                 let others =
@@ -160,6 +161,12 @@ impl Recording<'_> {
             others.extend(self.tree.descendants(&loose)?.iter().map(|name| join(&loose, name)));
             others.extend(entries_below(&self.record().paths, &loose).map(|(path, _)| path.clone()));
             others.retain(|other| other != path && !other.ends_with(b".lock"));
+        }
+        // The refs of a reftable depend on all of its tables.
+        let list = join(git_dir, reftable::LIST);
+        if let Ok(Some(text)) = self.tree.content(&list, reftable::MAX_LIST_BYTES) {
+            others.extend(reftable::table_paths(&text).map(|table| join(git_dir, &table)));
+            others.insert(list);
         }
         Ok(Related { anchor: join(git_dir, PACKED_REFS), others, git_dir: Some(git_dir.to_vec()) })
     }

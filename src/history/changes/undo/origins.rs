@@ -18,7 +18,8 @@ use crate::changes::tree::Tree;
 use crate::changes::view::{FoundFile, View};
 use crate::rules::attributes::Attributes;
 use crate::rules::git::checkouts::{AddedEntries, Checkouts};
-use crate::rules::git::refs::{self, HEAD_LOG};
+use crate::rules::git::refs::HEAD_LOG;
+use crate::rules::git::reftable;
 use crate::rules::git::work_tree::WorkTree;
 use crate::rules::undo::{self, Doubt, Generated, Policy, Step, Version, is_dir, is_same};
 use crate::rules::{FileStat, path};
@@ -120,11 +121,12 @@ impl Intervals<'_> {
     ) -> Result<Vec<Checkouts>> {
         let mut all = Vec::new();
         for place in work_trees(now, dirs) {
-            let log = path::join(&place.git_dir, HEAD_LOG);
             let mut entries = AddedEntries::default();
-            for step in self.steps(&log)?.iter().filter(|step| step.doubt.is_none()) {
+            let mut steps = self.steps(&path::join(&place.git_dir, HEAD_LOG))?;
+            steps.extend(self.steps(&path::join(&place.git_dir, reftable::LIST))?);
+            for step in steps.iter().filter(|step| step.doubt.is_none()) {
                 let text = |side: &Option<SnapshotFile>| {
-                    side.as_ref().map_or(Ok(Vec::new()), |file| refs::read_lines(&file.view, &log))
+                    side.as_ref().map_or(Ok(Vec::new()), |file| place.head_log(&file.view))
                 };
                 // One that is too large is reported with the rest of its repository.
                 if let (Ok(found), Ok(left)) = (text(&step.target), text(&step.base)) {
@@ -139,7 +141,8 @@ impl Intervals<'_> {
 
 /// Returns the working trees whose directories of reflogs are among `dirs`.
 pub fn work_trees<'d>(now: &View, dirs: impl Iterator<Item = &'d [u8]>) -> Vec<WorkTree> {
-    let git_dirs = dirs.filter_map(|dir| path::ancestors(dir).next().filter(|(_, name)| *name == b"logs"));
+    let has_logs = |name: &[u8]| name == b"logs" || name == reftable::DIR;
+    let git_dirs = dirs.filter_map(|dir| path::ancestors(dir).next().filter(|(_, name)| has_logs(name)));
     let mut found: Vec<_> = git_dirs.filter_map(|(git_dir, _)| WorkTree::of_git_dir(now, git_dir)).collect();
     found.sort();
     found.dedup();

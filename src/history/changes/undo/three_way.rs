@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use nexus_kernel::query::history::changed_inodes;
-use nexus_kernel::{Error, Ino, Result, Zone};
+use nexus_kernel::{Ino, Result, Zone};
 
 use super::git::GitInterval;
 use super::intervals::{Authors, Boundary};
@@ -32,6 +32,7 @@ use crate::changes::view::View;
 use crate::rules::git::checkouts::Checkouts;
 use crate::rules::git::layout::Treatment;
 use crate::rules::git::objects::Presence;
+use crate::rules::git::refs;
 use crate::rules::git::revert::{GitOutcome, GitRevert};
 
 /// The state of an undo between its steps.
@@ -210,16 +211,11 @@ impl Reverter<'_> {
             checkouts: self.checkouts,
         };
         let outcome = self.outcome.repositories.entry(dir.ino).or_default();
-        match git.revert_refs(outcome).and_then(|()| git.revert_index(outcome)) {
-            Err(Error::FileTooLarge) => {
-                self.outcome.kept.insert(dir.path.clone());
-                self.outcome
-                    .notes
-                    .insert((dir.path.clone(), "its refs, reflogs or index are too large to undo".into()));
-                Ok(())
-            }
-            reverted => reverted,
-        }
+        let Err(error) = git.revert_refs(outcome).and_then(|()| git.revert_index(outcome)) else { return Ok(()) };
+        let Some(problem) = refs::describe_unreadable(&error) else { return Err(error) };
+        self.outcome.kept.insert(dir.path.clone());
+        self.outcome.notes.insert((dir.path.clone(), problem.into()));
+        Ok(())
     }
 
     /// Saves the commits that no ref may lead to any more, and completes the outcome.

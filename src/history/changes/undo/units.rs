@@ -14,6 +14,8 @@ use crate::changes::tree::{Entry, Tree};
 use crate::changes::unit::{Repository, RepositoryKind, repository_kind};
 use crate::changes::view::{FoundFile, View};
 use crate::rules::git::layout::{Part, Reversal, Treatment};
+use crate::rules::git::refs;
+use crate::rules::git::reftable::{Sections, Stack};
 use crate::rules::units::{database_files, is_shared_memory, stem};
 
 /// A directory of git's with a `HEAD`, as the agent found and left it.
@@ -89,7 +91,7 @@ impl Units<'_> {
         }
         self.git_dirs.insert(top.path.clone(), GitDirs { found: dirs.found.clone(), left: dirs.left.clone() });
         let part = Part::of(rest);
-        if part == Part::Reftable {
+        if part == Part::Reftable && !self.keeps_reftable(&dirs)? {
             return self.treat_whole(&path::join(&top.path, b"reftable"), &dirs, &[b"reftable"]);
         }
         // A lock with another inode belongs to a git that is running now.
@@ -104,6 +106,19 @@ impl Units<'_> {
             Change::Paired(_) => Reversal::SetTime,
         };
         Ok(Treatment::of(rest, reversal, part == Part::Operation && self.has_head_moved(&dirs)?))
+    }
+
+    /// Whether a repository has a reftable on all sides. Otherwise somebody has converted or deleted it, and the tables are
+    /// reverted as files.
+    fn keeps_reftable(&self, dirs: &Directories) -> Result<bool> {
+        for (tree, dir) in [(self.found, &dirs.found), (self.left, &dirs.left), (self.now, &dirs.now)] {
+            let Some(dir) = dir else { return Ok(false) };
+            // Tables that the agent has damaged cannot be compared by their meaning.
+            if Stack::read(&tree.view.at(Some(dir.ino)), Sections::Refs).is_err() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Returns the paths that a forced undo takes whole from the start of the interval, for a change that conflicts.
@@ -127,8 +142,11 @@ impl Units<'_> {
     /// Returns whether others have committed, or checked something out, since the agent left a repository.
     fn has_head_moved(&self, dirs: &Directories) -> Result<bool> {
         let (Some(left), Some(now)) = (&dirs.left, &dirs.now) else { return Ok(false) };
-        let members = [&b"HEAD"[..], b"logs/HEAD"];
-        Ok(!self.agree(&files(&self.left.view, Some(left), &members)?, &files(&self.now.view, Some(now), &members)?)?)
+        let head_of = |tree: &Tree, dir: &Entry| {
+            let git_dir = tree.view.at(Some(dir.ino));
+            Some([refs::read_head(&git_dir).ok()?.unwrap_or_default(), refs::read_log(&git_dir, refs::HEAD).ok()?])
+        };
+        Ok(head_of(self.left, left).is_none_or(|then| Some(then) != head_of(self.now, now)))
     }
 
     /// Returns whether the files that the agent left and those of the result so far have the same paths and content.

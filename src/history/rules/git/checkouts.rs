@@ -9,7 +9,6 @@ use super::index::{INDEX, Index, IndexEntry};
 pub use super::moves::AddedEntries;
 use super::moves::{Ancestry, Move, Moves};
 use super::objects::{ObjectKind, dropped_objects};
-use super::refs::{self, HEAD_LOG};
 use super::work_tree::WorkTree;
 use crate::rules::{Draft, FileStat, Files, Subtree, path};
 
@@ -91,7 +90,7 @@ impl Checkouts {
         if entries.is_empty() {
             return None;
         }
-        let log = refs::read_lines(now, &path::join(&place.git_dir, HEAD_LOG)).ok()?;
+        let log = place.head_log(now).ok()?;
         let objects = place.objects_in(now);
         let moves = Moves::read(&log, entries, &place.head_commit(now)?, &Commits::open(&objects).ok()?);
         moves.last_checkout()?;

@@ -2,6 +2,7 @@
 
 use super::index::INDEX;
 use super::refs::{HEAD, PACKED_REFS};
+use super::reftable;
 use crate::rules::path;
 
 pub const ALTERNATES: &[u8] = b"objects/info/alternates";
@@ -17,7 +18,7 @@ const GIT_OPERATIONS: [&[u8]; 7] =
 /// What a file in a git directory is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Part {
-    /// Refs in a format that is not read, and so is a unit of its own.
+    /// A table of a reftable, their list or their directory.
     Reftable,
     Lock,
     /// A temporary file or a cache among the objects.
@@ -35,13 +36,18 @@ pub enum Part {
 }
 
 impl Part {
+    /// Whether it holds refs or reflogs, in either format.
+    pub fn holds_refs(self) -> bool {
+        matches!(self, Part::Ref | Part::Reftable)
+    }
+
     /// Classifies a path from a git directory.
     pub fn of(inner: &[u8]) -> Part {
         let is_in = |dir: &[u8]| path::is_within(inner, dir);
-        if is_in(b"reftable") {
-            Part::Reftable
-        } else if inner.ends_with(b".lock") {
+        if inner.ends_with(b".lock") {
             Part::Lock
+        } else if is_in(reftable::DIR) {
+            Part::Reftable
         } else if is_in(b"objects")
             || is_in(b"lfs/objects")
             || inner == b"shallow"
@@ -99,8 +105,8 @@ impl Treatment {
             // Somebody's commit may need the objects that it leads to.
             (_, Reversal::Remove) if inner == ALTERNATES => Treatment::Keep,
             (Part::Object, Reversal::Rewrite) if inner != b"shallow" => Treatment::Revert,
-            (Part::Object | Part::Ref | Part::Index, _) => Treatment::Skip,
-            (Part::Reftable | Part::Operation | Part::Other, _) => Treatment::Revert,
+            (Part::Object | Part::Ref | Part::Reftable | Part::Index, _) => Treatment::Skip,
+            (Part::Operation | Part::Other, _) => Treatment::Revert,
         }
     }
 }

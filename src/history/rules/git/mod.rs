@@ -12,6 +12,7 @@ pub mod moves;
 pub mod objects;
 pub mod reflog;
 pub mod refs;
+pub mod reftable;
 pub mod revert;
 pub mod staged;
 pub mod tips;

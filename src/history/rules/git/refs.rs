@@ -1,10 +1,11 @@
-//! Reads a repository's refs, whether they are loose or packed.
+//! Reads a repository's refs, whether they are loose, packed or in a reftable.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use nexus_kernel::model::FileKind;
 use nexus_kernel::{Error, Result};
 
+use super::reftable::{self, Sections, Stack};
 use crate::rules::{Files, Subtree, path};
 
 pub const HEAD: &[u8] = b"HEAD";
@@ -27,8 +28,43 @@ const MAX_SYMBOLIC_DEPTH: usize = 5;
 /// Refs by their full names, such as `refs/heads/main`. A value is an object id in hexadecimal, or `ref: NAME`.
 pub type Refs = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Returns `HEAD` and all refs below `refs/`. A repository in the reftable format appears to have only a `HEAD`.
+/// Returns `HEAD` and all refs below `refs/`. Fails with [`Error::NotSupported`] if their format cannot be read.
 pub fn read(git_dir: &dyn Files) -> Result<Refs> {
+    if !reftable::is_used_by(git_dir)? {
+        return read_loose(git_dir);
+    }
+    let mut refs = Stack::read(git_dir, Sections::Refs)?.refs();
+    refs.retain(|name, _| name == HEAD || !is_root_name(name));
+    Ok(refs)
+}
+
+/// Returns the value of `HEAD`: a commit, or `ref: NAME`.
+pub fn read_head(git_dir: &dyn Files) -> Result<Option<Vec<u8>>> {
+    if reftable::is_used_by(git_dir)? {
+        return Ok(Stack::read(git_dir, Sections::Refs)?.refs().remove(HEAD));
+    }
+    Ok(git_dir.content(HEAD, MAX_REF_BYTES)?.map(|text| text.trim_ascii().to_vec()))
+}
+
+/// Returns the text of a ref's reflog, which is empty if it has none.
+pub fn read_log(git_dir: &dyn Files, name: &[u8]) -> Result<Vec<u8>> {
+    if reftable::is_used_by(git_dir)? {
+        return Ok(Stack::read(git_dir, Sections::RefsAndLogs)?.log(name));
+    }
+    read_lines(git_dir, &path::join(b"logs", name))
+}
+
+/// Says why the refs or the index of a repository cannot be undone, if that is what an error of reading them means.
+pub fn describe_unreadable(error: &Error) -> Option<&'static str> {
+    match error {
+        Error::FileTooLarge => Some("its refs, reflogs or index are too large to undo"),
+        Error::NotSupported => Some("its refs are damaged or in an unknown format, so they cannot be undone"),
+        _ => None,
+    }
+}
+
+/// Returns the refs that files of their own and `packed-refs` define, whichever format the repository has.
+pub fn read_loose(git_dir: &dyn Files) -> Result<Refs> {
     let mut refs = read_packed(git_dir)?;
     let mut pending = vec![HEAD.to_vec(), b"refs".to_vec()];
     while let Some(name) = pending.pop() {
@@ -94,6 +130,12 @@ pub fn own_tips_in(file: &[u8], text: &[u8]) -> Vec<Vec<u8>> {
     }
 }
 
+/// Returns the values of the refs and stashes of a reftable that may be all that leads to a commit.
+pub fn own_tips_of(stack: &Stack) -> BTreeSet<Vec<u8>> {
+    let files = stack.to_loose().0;
+    files.iter().filter(|(file, _)| holds_own_tips(file)).flat_map(|(file, text)| own_tips_in(file, text)).collect()
+}
+
 /// Returns the name of the ref that a symbolic ref's value points to.
 pub fn target(value: &[u8]) -> Option<&[u8]> {
     value.strip_prefix(b"ref:").map(<[u8]>::trim_ascii)
@@ -115,6 +157,11 @@ pub fn resolve<'a>(refs: &'a Refs, name: &[u8]) -> Option<&'a [u8]> {
 pub fn is_plain_name(name: &[u8]) -> bool {
     let is_plain = |part: &[u8]| (1..=255).contains(&part.len()) && !part.starts_with(b".") && !part.contains(&0);
     name.starts_with(b"refs/") && name.len() < MAX_NAME_BYTES && name.split(|byte| *byte == b'/').all(is_plain)
+}
+
+/// Returns whether a name is that of a ref outside `refs/`, such as `HEAD` or `ORIG_HEAD`.
+pub fn is_root_name(name: &[u8]) -> bool {
+    (1..=255).contains(&name.len()) && name.iter().all(|byte| byte.is_ascii_uppercase() || *byte == b'_')
 }
 
 /// A line of `packed-refs` that defines a ref.

@@ -6,16 +6,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nexus_kernel::Result;
 use nexus_kernel::util::cold::ColdCollect;
 use nexus_kernel::util::text::printable;
+use nexus_kernel::{Error, Result};
 
 use super::checkouts::Checkouts;
 use super::index::{INDEX, Index, IndexEntry, MAX_INDEX_BYTES};
+use super::layout::Part;
 use super::objects::Presence;
 use super::reflog;
 use super::refs::{self, HEAD, HEAD_LOG, PACKED_REFS, Refs, STASH};
-use crate::rules::{Draft, Files, path};
+use super::reftable::{self, LooseRefs, edit_as_loose};
+use crate::rules::{Draft, Files, Subtree, path};
 
 const LOGS: &[u8] = b"logs";
 const BRANCHES: &[u8] = b"refs/heads/";
@@ -93,6 +95,14 @@ impl GitOutcome {
 
     /// Saves the commits that no ref may lead to any more, and returns what the user has to know.
     pub fn finish(&self, git_dir: &dyn Draft) -> Result<Vec<String>> {
+        // Without a commit to save, refs that cannot be read are no obstacle.
+        if self.kept_refs.values().all(BTreeSet::is_empty) {
+            return self.finish_loose(git_dir);
+        }
+        edit_as_loose(git_dir, None, |loose| self.finish_loose(loose))
+    }
+
+    fn finish_loose(&self, git_dir: &dyn Draft) -> Result<Vec<String>> {
         let mut notes = Vec::new();
         for (name, abandoned) in &self.kept_refs {
             let mut note = format!(
@@ -124,6 +134,7 @@ impl GitOutcome {
 }
 
 /// One repository at the start of an interval, at its end, and in the result so far.
+#[derive(Clone, Copy)]
 pub struct GitRevert<'a> {
     pub found: &'a dyn Files,
     pub left: &'a dyn Files,
@@ -152,9 +163,64 @@ impl GitRevert<'_> {
 
     /// Sets back the refs that the agent moved and that nobody has moved since, with their reflogs.
     pub fn revert_refs(&self, outcome: &mut GitOutcome) -> Result<()> {
-        let left = refs::read(self.left)?;
+        if !reftable::has_placeholders(self.found)? {
+            // The owner may have converted the repository since.
+            return edit_as_loose(self.now, None, |now| GitRevert { now, ..*self }.revert_loose_refs(outcome));
+        }
+        // Git needs the placeholders, such as the file `HEAD`, to recognise the repository.
+        self.revert_loose_refs(outcome)?;
+        let list = self.changed_by(reftable::LIST)?;
+        if !list.agent {
+            return Ok(());
+        }
+        let found = LooseRefs::read(self.found)?;
+        let left = match LooseRefs::read(self.left) {
+            // Tables that the agent has deleted or damaged have been brought back as files, or else reported.
+            Err(Error::NotSupported) => return Ok(()),
+            left => left?,
+        };
+        // Every change of a ref replaces the list, so whoever has done that may have changed any ref that differs.
+        let authors = |file: &[u8]| {
+            if !reftable::is_shown_as_file(file) {
+                return (self.authors)(file);
+            }
+            let is_same = found.exists(file)? == left.exists(file)?
+                && refs::read_lines(&found, file)? == refs::read_lines(&left, file)?;
+            let by = if is_same { ChangedBy::default() } else { list };
+            Ok(Authorship { found: by, left: by })
+        };
+        edit_as_loose(self.now, Some(&found), |now| {
+            let loose = GitRevert { found: &found, left: &left, now, authors: &authors, ..*self };
+            // This compares `HEAD`, which is about to be set back.
+            loose.revert_root_refs(found.root_names().into_iter().chain(left.root_names()))?;
+            loose.revert_loose_refs(outcome)
+        })
+    }
+
+    /// Sets back refs such as `CHERRY_PICK_HEAD`. In the loose format they are files, which are reverted like others.
+    fn revert_root_refs(&self, names: impl Iterator<Item = Vec<u8>>) -> Result<()> {
+        let [left_refs, refs_now] = [refs::read_loose(self.left)?, refs::read_loose(self.now)?];
+        let has_head_moved = !self.force && refs::resolve(&left_refs, HEAD) != refs::resolve(&refs_now, HEAD);
+        for name in names.filter(|name| name != HEAD && self.is_named(name)) {
+            let is_as_left = refs::read_lines(self.now, &name)? == refs::read_lines(self.left, &name)?;
+            // `git cherry-pick --abort` would drop what others have committed since.
+            if !is_as_left || has_head_moved && Part::of(&name) == Part::Operation {
+                continue;
+            }
+            let found = refs::read_lines(self.found, &name)?;
+            if found.is_empty() {
+                self.now.remove(&name)?;
+            } else {
+                self.now.put(&name, &found)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn revert_loose_refs(&self, outcome: &mut GitOutcome) -> Result<()> {
+        let left = refs::read_loose(self.left)?;
         let found = self.found_refs(&left)?;
-        let now = refs::read(self.now)?;
+        let now = refs::read_loose(self.now)?;
         let mut wanted = BTreeMap::new();
         for name in found.keys().chain(left.keys()).filter(|name| found.get(*name) != left.get(*name)) {
             if !self.is_named(name) {
@@ -289,7 +355,7 @@ impl GitRevert<'_> {
     /// Returns the refs as the agent found them. Writing a loose ref over a packed one is no change of hands, so others may
     /// have packed a newer value earlier in the same interval.
     fn found_refs(&self, left: &Refs) -> Result<Refs> {
-        let mut found = refs::read(self.found)?;
+        let mut found = refs::read_loose(self.found)?;
         let packer = (self.authors)(PACKED_REFS)?.left;
         if packer.others && !packer.agent {
             for (name, value) in refs::read_packed(self.left)? {
@@ -305,7 +371,7 @@ impl GitRevert<'_> {
     fn checked_out_branches(&self, head: Option<&Vec<u8>>) -> Result<Vec<Vec<u8>>> {
         let mut heads = Vec::from_iter(head.cloned());
         for worktree in self.now.paths_in(b"worktrees")? {
-            heads.push(refs::read_lines(self.now, &path::join(&worktree, HEAD))?);
+            heads.extend(refs::read_head(&Subtree { files: self.now, dir: &worktree })?);
         }
         Ok(heads.iter().filter_map(|head| refs::target(head)).map(<[u8]>::to_vec).collect())
     }
@@ -314,7 +380,8 @@ impl GitRevert<'_> {
         let [old_log, new_log] = [reflog_of(self.found, name)?, reflog_of(self.left, name)?];
         // `git checkout -B` is a checkout that may drop commits.
         let is_replaced = reflog::added(&old_log, &new_log).any(|line| line.message().starts_with(b"branch: Reset"));
-        if !is_replaced && refs::resolve(&refs::read(self.left)?, name).is_some_and(|id| self.is_checked_out(id)) {
+        if !is_replaced && refs::resolve(&refs::read_loose(self.left)?, name).is_some_and(|id| self.is_checked_out(id))
+        {
             outcome.kept_refs.entry(name.to_vec()).or_default();
             return Ok(());
         }

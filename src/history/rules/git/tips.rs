@@ -4,6 +4,7 @@ use nexus_errors::{CodedError, error};
 
 use super::objects::{HashKind, ObjectError, ObjectId, Problem, Result};
 use super::refs::{HEAD, Refs, resolve, target};
+use super::reftable;
 use crate::rules::{Files, path};
 
 /// The directory in `refs` that gets the commits.
@@ -69,10 +70,10 @@ fn ref_name(text: &str) -> String {
 
 /// Returns the hash function of a repository that is to get commits. Fails if its refs cannot be written.
 pub fn check_target(git_dir: &dyn Files) -> std::result::Result<HashKind, Problem> {
-    if git_dir.exists(b"reftable")? {
+    if super::refs::read_head(git_dir) == Err(nexus_kernel::Error::NotSupported) {
         return Err(Problem::Refused(error!(
             Unsupported,
-            "its refs are in the reftable format, which is not supported"
+            "its refs are damaged, or in a format that is not supported"
         )));
     }
     Ok(HashKind::of(git_dir)?)
@@ -95,9 +96,10 @@ pub fn check_writable_ref(git_dir: &dyn Files, existing: &Refs, name: &str) -> s
             error!(Conflict, "the ref {other} is in the way of {name}").hint("delete it with `git update-ref -d`"),
         ));
     }
-    if git_dir.exists(format!("{name}.lock").as_bytes())? {
+    let lock = if reftable::is_used_by(git_dir)? { "reftable/tables.list.lock" } else { &format!("{name}.lock") };
+    if git_dir.exists(lock.as_bytes())? {
         return Err(Problem::Refused(
-            error!(Busy, "{name}.lock exists").hint("try again when git has finished, or remove it"),
+            error!(Busy, "{lock} exists").hint("try again when git has finished, or remove it"),
         ));
     }
     Ok(())

@@ -11,10 +11,6 @@ use super::refs::{self, STASH};
 use crate::rules::units::{GIT, has_git_layout};
 use crate::rules::{Files, Subtree, path};
 
-/// The file that changes with every ref of a repository in the reftable format.
-const REFTABLE_LIST: &[u8] = b"reftable/tables.list";
-const MAX_REFTABLE_LIST_BYTES: u64 = 1 << 20;
-
 /// The versions of a tree.
 pub struct Versions<'a> {
     pub branch: &'a dyn Files,
@@ -70,22 +66,17 @@ fn in_repository(versions: &Versions<'_>, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
     let others: Vec<_> =
         [versions.start].into_iter().chain(versions.parent).map(|files| Subtree { files, dir }).collect();
     let mut all = Vec::from_iter(refs::read_with_worktrees(&own)?);
-    for id in reflog::new_ids(&refs::read_lines(&own, refs::STASH_LOG)?) {
+    for id in reflog::new_ids(&refs::read_log(&own, STASH)?) {
         all.push((STASH.to_vec(), id.to_vec()));
     }
     // What a remote-tracking ref points to is on that remote.
     let remote = all.iter().filter(|(name, _)| name.starts_with(b"refs/remotes/"));
     let mut elsewhere: HashSet<Vec<u8>> = remote.map(|(_, id)| id.clone()).collect();
-    let mut reftable = own.content(REFTABLE_LIST, MAX_REFTABLE_LIST_BYTES)?;
     for other in &others {
         elsewhere.extend(refs::read(other)?.into_values());
-        if other.content(REFTABLE_LIST, MAX_REFTABLE_LIST_BYTES)? == reftable {
-            reftable = None;
-        }
     }
     let objects: Vec<_> = others.iter().map(|other| Presence::in_repository(other)).collect();
-    // The refs in a reftable are not read, so any change to it counts.
-    let mut names = BTreeSet::from_iter(reftable.map(|_| b"reftable".to_vec()));
+    let mut names = BTreeSet::new();
     for (name, id) in all.iter().filter(|(_, id)| refs::target(id).is_none() && !elsewhere.contains(id)) {
         if !objects.iter().any(|other| other.has(id)) {
             names.insert(name.clone());

@@ -1,5 +1,6 @@
 //! [`WorkTree`]: where a working tree and its git directory are, and what it has checked out.
 
+use nexus_kernel::Result;
 use nexus_services::git_syntax::config_value;
 
 use super::layout::common_dir;
@@ -51,7 +52,12 @@ impl WorkTree {
 
     /// The value of `HEAD`: a commit, or `ref: NAME`.
     pub fn head(&self, files: &dyn Files) -> Option<Vec<u8>> {
-        read(files, &self.git_dir, HEAD)
+        refs::read_head(&Subtree { files, dir: &self.git_dir }).ok()?
+    }
+
+    /// The reflog of `HEAD`.
+    pub fn head_log(&self, files: &dyn Files) -> Result<Vec<u8>> {
+        refs::read_log(&Subtree { files, dir: &self.git_dir }, HEAD)
     }
 
     pub fn head_commit(&self, files: &dyn Files) -> Option<String> {

@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::rules::git::commits::{Commits, TreeEntry};
 use crate::rules::git::objects::{Object, ObjectKind};
 use crate::rules::git::reflog;
-use crate::rules::git::refs::{self, HEAD_LOG, STASH_LOG};
+use crate::rules::git::refs::{self, STASH};
 use crate::rules::git::work_tree::WorkTree;
 use crate::rules::{Files, MAX_TEXT_BYTES, path};
 
@@ -81,17 +81,16 @@ struct Recent<'a> {
 impl<'a> Recent<'a> {
     fn read(now: &dyn Files, place: &WorkTree, objects: &'a dyn Files, started: Timestamp) -> Option<Recent<'a>> {
         let commits = Commits::open(objects).ok()?;
-        let latest = |files: &dyn Files, log: &[u8]| -> Vec<String> {
-            let text = refs::read_lines(files, log).unwrap_or_default();
-            reflog::lines(&text).rev().take(MAX_REFLOG_ENTRIES).map(reflog::Line::new_id).collect()
+        let log = place.head_log(now).unwrap_or_default();
+        let latest = |log: &[u8]| -> Vec<String> {
+            reflog::lines(log).rev().take(MAX_REFLOG_ENTRIES).map(reflog::Line::new_id).collect()
         };
         let mut ids = Vec::from_iter(place.head_commit(now));
-        ids.extend(latest(now, &path::join(&place.git_dir, HEAD_LOG)));
-        for stash in latest(objects, STASH_LOG) {
+        ids.extend(latest(&log));
+        for stash in latest(&refs::read_log(objects, STASH).unwrap_or_default()) {
             // Its third parent has the untracked files.
             ids.extend(commits.parents(&stash).unwrap_or_default().into_iter().skip(2).chain([stash]));
         }
-        let log = refs::read_lines(now, &path::join(&place.git_dir, HEAD_LOG)).unwrap_or_default();
         let is_new = |id: &String| {
             let loose = id.split_at_checked(2).map(|(dir, name)| format!("objects/{dir}/{name}")).unwrap_or_default();
             matches!(objects.stat(loose.as_bytes()), Ok(Some(object)) if object.mtime > started)

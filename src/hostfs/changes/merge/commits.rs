@@ -10,6 +10,7 @@ use nexus_history::rules::git::objects::{
     self, GitFiles, HashKind, Link, MissingObjects, Numbered, ObjectId, ObjectKind, ObjectStore, PackFile, Presence,
     Problem,
 };
+use nexus_history::rules::git::reftable;
 use nexus_history::rules::git::{refs, tips};
 use nexus_history::rules::path::{ancestors, entries_below, join, quoted, reported};
 use nexus_history::rules::undo::Policy;
@@ -173,9 +174,10 @@ impl Sides<'_> {
                         })?;
                 }
             }
-            for moved in refs.iter().filter(|moved| !moved.is_copied()) {
-                fits &= plan
-                    .put(&join(git_dir, &moved.copy), |like| File::of_bytes([&moved.id, &b"\n"[..]].concat(), like))?;
+            let values =
+                refs.iter().filter(|moved| !moved.is_copied()).map(|moved| (moved.copy.clone(), moved.id.clone()));
+            for file in reftable::files_that_set(&Subtree { files: &self.host, dir: git_dir }, values.collect())? {
+                fits &= plan.put(&join(git_dir, &file.path), |like| File::of_bytes(file.content, like))?;
             }
         }
         if !fits {

@@ -9,12 +9,13 @@ use nexus_history::rules::git::index::INDEX;
 use nexus_history::rules::git::layout::{Part, Reversal, Treatment, common_dir};
 use nexus_history::rules::git::objects::{self, HashKind, Link, ObjectId, ObjectStore, Presence};
 use nexus_history::rules::git::refs::{self, HEAD, PACKED_REFS};
+use nexus_history::rules::git::reftable::{self, Sections, Stack};
 use nexus_history::rules::git::revert::{Authorship, ChangedBy, GitOutcome, GitRevert};
 use nexus_history::rules::path::{below, entries_below, is_within, join, lineage};
 use nexus_history::rules::undo::{Policy, carry};
 use nexus_history::rules::units::{self, RepositoryKind, Unit, UnitKind};
 use nexus_history::rules::{Draft, FileStat, Files, Subtree};
-use nexus_kernel::{Error, Result};
+use nexus_kernel::Result;
 
 use super::turns::{self, Turn};
 use super::whole;
@@ -34,6 +35,9 @@ struct GitDir {
     path: Vec<u8>,
     /// The paths that have steps and are in no inner git directory.
     paths: Vec<Vec<u8>>,
+    /// The run has left a reftable that cannot be compared with the one that it found, because it has converted, deleted or
+    /// damaged it. The tables are then reverted as files, all or none.
+    has_replaced_reftable: bool,
 }
 
 /// Corrects the outcomes in a repository, and returns the refs that a later undo has to try again.
@@ -87,7 +91,7 @@ fn git_dirs(plan: &Plan<'_>, unit: &Unit) -> Result<Vec<GitDir>> {
         }
         dirs.entry(innermost.to_vec()).or_default().push(path.clone());
     }
-    Ok(dirs.into_iter().map(|(path, paths)| GitDir { path, paths }).collect())
+    Ok(dirs.into_iter().map(|(path, paths)| GitDir::new(plan, path, paths)).collect())
 }
 
 /// Whether nobody but the run has changed a path since the run first did.
@@ -106,6 +110,17 @@ fn is_untouched(plan: &Plan<'_>, path: &[u8]) -> bool {
 }
 
 impl GitDir {
+    fn new(plan: &Plan<'_>, path: Vec<u8>, paths: Vec<Vec<u8>>) -> GitDir {
+        let dir = GitDir { path, paths, has_replaced_reftable: false };
+        let list = join(&dir.path, reftable::LIST);
+        let is_readable =
+            |state| Stack::read(&Subtree { files: &Overlay::of(&state, None), dir: &dir.path }, Sections::Refs).is_ok();
+        let has_replaced_reftable = turns::split(plan.changes, &dir.ref_files())
+            .iter()
+            .any(|turn| turn.0.contains_key(&*list) && !(is_readable(turn.found()) && is_readable(turn.left())));
+        GitDir { has_replaced_reftable, ..dir }
+    }
+
     fn inner<'p>(&self, path: &'p [u8]) -> &'p [u8] {
         below(path, &self.path).unwrap_or_default()
     }
@@ -119,17 +134,39 @@ impl GitDir {
         common_dir(&self.path)
     }
 
+    /// The files with refs that are reverted by their meaning.
+    fn ref_files(&self) -> Vec<Vec<u8>> {
+        let mut files = self.paths_of(Part::Ref);
+        if !self.has_replaced_reftable {
+            files.extend(self.paths_of(Part::Reftable));
+        }
+        files
+    }
+
+    /// Whether others have committed, or checked something out, since the run began.
+    fn has_head_moved(&self, plan: &Plan<'_>) -> bool {
+        let is_touched = |name: &[u8]| !is_untouched(plan, &join(&self.path, name));
+        if !is_touched(reftable::LIST) {
+            return is_touched(HEAD) || is_touched(refs::HEAD_LOG);
+        }
+        // Any ref changes the list, so only the log of `HEAD` can tell.
+        let files = self.ref_files();
+        let left = turns::split(plan.changes, &files).last().map(Turn::left).unwrap_or_default();
+        let log_in = |files: &dyn Files| refs::read_log(&Subtree { files, dir: &self.path }, HEAD);
+        log_in(&Overlay::of(&left, None)) != log_in(plan.tree)
+    }
+
     /// Plans all but the refs and the index.
     fn revert_files(&self, plan: &mut Plan<'_>) -> Result<()> {
-        let heads = [HEAD, b"logs/HEAD"].map(|name| join(&self.path, name));
         let was_deleted = plan.at(&self.path)?.now.is_none();
-        let has_head_moved = !plan.policy.force && !was_deleted && !heads.iter().all(|head| is_untouched(plan, head));
+        let has_head_moved = !plan.policy.force && !was_deleted && self.has_head_moved(plan);
         for path in &self.paths {
             let steps = plan.changes.of(path);
             let part = Part::of(self.inner(path));
             let outcome = plan.at(path)?;
             let reversal = match (base_of(steps), target_of(steps)) {
                 _ if part == Part::Derived && was_deleted => continue,
+                _ if part == Part::Reftable && self.has_replaced_reftable => continue,
                 (Some(left), Some(found)) if left.is_dir() && found.is_dir() => continue,
                 // Git only touches an object that it would write again.
                 (Some(_), Some(_)) if outcome.now.is_none() || !steps.iter().any(Step::is_change) => Reversal::SetTime,
@@ -155,7 +192,7 @@ impl GitDir {
                 plan.put(path, |_| found.clone())?;
             }
         }
-        if !self.paths_of(Part::Reftable).is_empty() {
+        if self.has_replaced_reftable {
             let kind = UnitKind::Repository(RepositoryKind::Other);
             whole::revert_directory(plan, &Unit { kind, path: join(&self.path, b"reftable") })?;
         }
@@ -171,6 +208,13 @@ impl GitDir {
             for step in plan.changes.of(path).iter().filter(|step| step.is_change()) {
                 let text = step.target.as_ref().and_then(|found| found.bytes(MAX_REFS_BYTES));
                 ids.extend(refs::own_tips_in(self.inner(path), &text.unwrap_or_default()));
+            }
+        }
+        for turn in turns::split(plan.changes, &self.ref_files()) {
+            let found = turn.found();
+            let git_dir = Subtree { files: &Overlay::of(&found, None), dir: &self.path };
+            if let Ok(stack) = Stack::read(&git_dir, Sections::RefsAndLogs) {
+                ids.extend(refs::own_tips_of(&stack));
             }
         }
         let files = {
@@ -207,16 +251,17 @@ impl GitDir {
         earlier: &[Remainder],
         checkouts: &[Checkouts],
     ) -> Result<Option<Remainder>> {
-        let ref_files = self.paths_of(Part::Ref);
+        let ref_files = self.ref_files();
         let index = join(&self.path, INDEX);
         let outcome = match self.apply_rules(plan, &ref_files, earlier, checkouts) {
-            Err(Error::FileTooLarge) => {
+            Ok(outcome) => outcome,
+            Err(error) => {
+                let Some(problem) = refs::describe_unreadable(&error) else { return Err(error) };
                 self.take_ref_outcomes(plan);
                 plan.hold(&index);
-                plan.note(&self.path, "its refs, reflogs or index are too large to undo".into());
+                plan.note(&self.path, problem.into());
                 return plan.report(&self.path, ConflictKind::BothChanged).map(|()| None);
             }
-            outcome => outcome?,
         };
         // Where the bytes that the run found mean the same, they come back exactly.
         let exact = |plan: &Plan<'_>, path: &[u8]| -> Result<Outcome> {
@@ -231,12 +276,12 @@ impl GitDir {
         let kept: Vec<_> = outcome.kept().filter(|name| *name != INDEX).collect();
         if kept.is_empty() && ref_files.iter().all(|path| is_untouched(plan, path)) {
             let refs_of = |plan: &Plan<'_>| refs::read(&Subtree { files: &plan.result(), dir: &self.path });
-            let wanted = refs_of(plan)?;
+            let wanted = refs_of(plan);
             let by_meaning = self.take_ref_outcomes(plan);
             for path in &ref_files {
                 plan.outcomes.insert(path.clone(), exact(plan, path)?);
             }
-            if refs_of(plan)? != wanted {
+            if refs_of(plan) != wanted {
                 plan.outcomes.extend(by_meaning);
             }
         }
@@ -262,7 +307,8 @@ impl GitDir {
 
     fn take_ref_outcomes(&self, plan: &mut Plan<'_>) -> BTreeMap<Vec<u8>, Outcome> {
         let paths = entries_below(&plan.outcomes, &self.path).map(|(path, _)| path.clone());
-        let paths: Vec<_> = paths.filter(|path| Part::of(self.inner(path)) == Part::Ref).collect();
+        let parts: &[Part] = if self.has_replaced_reftable { &[Part::Ref] } else { &[Part::Ref, Part::Reftable] };
+        let paths: Vec<_> = paths.filter(|path| parts.contains(&Part::of(self.inner(path)))).collect();
         paths.iter().filter_map(|path| plan.outcomes.remove_entry(path)).collect()
     }
 

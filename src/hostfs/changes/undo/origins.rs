@@ -3,7 +3,8 @@
 use std::cell::RefCell;
 
 use nexus_history::rules::git::checkouts::{AddedEntries, Checkouts};
-use nexus_history::rules::git::refs::HEAD_LOG;
+use nexus_history::rules::git::refs::{HEAD, HEAD_LOG};
+use nexus_history::rules::git::reftable;
 use nexus_history::rules::git::work_tree::WorkTree;
 use nexus_history::rules::path::ancestors;
 use nexus_history::rules::undo::{Generated, carry, carry_generated, keep_updates};
@@ -12,6 +13,7 @@ use nexus_kernel::Result;
 use super::git_dir::{MAX_REFS_BYTES, PlannedDir};
 use super::selection::Selection;
 use crate::changes::plan::Plan;
+use crate::changes::reftables;
 use crate::changes::run_steps::RunVersions;
 use crate::record::{Record, Version};
 
@@ -23,8 +25,9 @@ pub fn read_checkouts(selection: &Selection<'_>, record: &Record) -> Result<Vec<
     let mut all = Vec::new();
     // An earlier undo may be done with a repository, and not with its working files.
     let undone_only = record.undone.keys().filter(|path| !record.paths.contains_key(*path));
-    for path in record.paths.keys().chain(undone_only).filter(|path| path.ends_with(HEAD_LOG)) {
-        let Some((git_dir, _)) = ancestors(path).find(|(_, rest)| *rest == HEAD_LOG) else { continue };
+    let logs = [HEAD_LOG, reftable::LIST];
+    for path in record.paths.keys().chain(undone_only).filter(|path| logs.iter().any(|log| path.ends_with(log))) {
+        let Some((git_dir, log)) = ancestors(path).find(|(_, rest)| logs.contains(rest)) else { continue };
         let place = match git_dir == own_git_dir {
             true => Some(WorkTree { top: Vec::new(), git_dir: own_git_dir.clone() }),
             false => WorkTree::of_git_dir(tree, git_dir),
@@ -37,7 +40,11 @@ pub fn read_checkouts(selection: &Selection<'_>, record: &Record) -> Result<Vec<
         let mut entries = AddedEntries::default();
         let intervals = record.paths.get(path).into_iter().chain(record.undone.get(path)).flatten();
         for one in intervals.filter(|one| selection.span.has(one) && !one.is_revert && !one.is_mixed) {
-            if let Some((found, left)) = text(&one.found)?.zip(text(&one.left)?) {
+            if log == reftable::LIST {
+                if let Some(change) = reftables::change_in(&versions, record, git_dir, one) {
+                    entries.add(&change.found.log(HEAD), &change.left.log(HEAD), one.checkpoint);
+                }
+            } else if let Some((found, left)) = text(&one.found)?.zip(text(&one.left)?) {
                 entries.add(&found, &left, one.checkpoint);
             }
         }
