@@ -13,6 +13,7 @@ mod help;
 mod mount_helper;
 mod output;
 mod progress;
+mod project_disk;
 mod review;
 mod server_args;
 mod services;

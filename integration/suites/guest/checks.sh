@@ -53,6 +53,23 @@ kernel() {
     nexus-fuse umount /mnt/first
 }
 
+# Runs cases of the services suite with the project and the home directory on NFS 4, from the machine's own server.
+nfs() {
+    mkdir /srv/nfs /mnt/nfs
+    systemctl start nfs-server
+    exportfs -o rw,no_root_squash,no_subtree_check localhost:/srv/nfs
+    # It refuses if its grace period is over already.
+    echo Y >/proc/fs/nfsd/v4_end_grace || true
+    mount -t nfs4 localhost:/srv/nfs /mnt/nfs
+    for name in separates_lines_and_brings_back_what_the_owner_wrote sets_back_refs_and_the_index \
+        takes_back_named_paths treats_a_database_as_a_unit of_commits_keeps_what_the_owner_committed_meanwhile; do
+        mkdir "/mnt/nfs/$name"
+        env -C "/mnt/nfs/$name" SITE=tracked REF_FORMAT=files BINARY=/usr/bin/nexus-fuse python3 /opt/cases.py "$name"
+        echo "passed: $name"
+    done
+    umount /mnt/nfs
+}
+
 # usage: hits LIMIT ARGUMENT...     `run` fails, and names the limit.
 hits() {
     local limit=$1 status=0

@@ -12,10 +12,13 @@ use nexus_harness::s3;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 
-const FILES: [(&str, &str); 5] = [
+const FILES: [(&str, &str); 8] = [
     ("checks.sh", include_str!("checks.sh")),
     ("kernel.py", include_str!("kernel.py")),
     ("tour.py", include_str!("../production/tour/tour.py")),
+    ("polling.py", include_str!("../../polling/polling.py")),
+    ("cases.py", include_str!("../services/shared_work/cases.py")),
+    ("project.py", include_str!("../services/shared_work/project.py")),
     ("README.md", include_str!("../../../README.md")),
     ("tutorial.md", include_str!("../../../docs/tutorial.md")),
 ];
@@ -32,6 +35,7 @@ pub fn cases() -> Vec<Case> {
         case("resource limits hold under cgroup v2", "bookworm", "limits"),
         case("runs outlive other units and use automounts", "bookworm", "other_units automounted_tools"),
         case("a mount outlives its terminal, and backs up at shutdown", "bookworm", "logout_and_shutdown"),
+        case("undo and merge work in a project on NFS", "bookworm", "nfs"),
         case("mounts work on the kernel of Debian 11", "bullseye", "kernel"),
     ];
     cases.extend(arm64::cases());

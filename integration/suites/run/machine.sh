@@ -60,6 +60,11 @@ else
     PATH=/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin
 fi
 
+if [[ $case == *_with_a_reftable ]]; then
+    case=${case%_with_a_reftable}
+    export GIT_DEFAULT_REF_FORMAT=reftable
+fi
+
 unset NEXUS_DATA XDG_CONFIG_HOME XDG_STATE_HOME XDG_CACHE_HOME
 export HOME=/mnt/home PATH=/mnt/bin:$PATH NEXUS_PRIVATE_IDLE=20
 cd home

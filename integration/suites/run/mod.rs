@@ -117,7 +117,28 @@ const FILE_SYSTEM_CASES: &[(&str, u32)] = &[
     ("tracked work on xfs is undone", ROOT),
     ("tracked a home on a network causes no error", ROOT),
     ("tracked rules are refused where case is ignored", ROOT),
+    ("tracked files of subvolumes have numbers of their own", ROOT),
+    ("tracked work is undone after a remount", ROOT),
+    ("tracked granted files follow their names", ROOT),
+    ("tracked granted files follow their names", NOBODY),
+    ("tracked dotenv files are masked", NOBODY),
     ("tracked unusual repositories are guarded or warned of", NOBODY),
+];
+const LOST_REFS: &str = "lost refs are named and brought back";
+/// The cases that also run with repositories in that format, in a volume and in a tracked directory.
+const REFTABLE_CASES: &[&str] = &[
+    LOST_REFS,
+    "generated files block no undo",
+    "a pull goes with its commits",
+    "a merge or rebase keeps the colleagues lines",
+    "a switch stays once the owner has built on it",
+    "a reset over the owners edits is written",
+    "a rewind names later runs and pushed commits",
+    "destroyed work is named with the way back",
+    "an open run keeps git from reverting a held pull",
+    "a redo moves no git branch away from its files",
+    "a worktree is a project and stays whole once used",
+    "steps are undone across renames commits and held changes",
 ];
 /// Those of `costs.sh`. Only root may trace the daemon everywhere.
 const COST_CASES: &[(&str, u32)] = &[
@@ -364,6 +385,12 @@ pub fn cases() -> Vec<Case> {
             .chain(ALSO_REMOTE)
             .map(|name| case(format!("remote {name}").leak(), NOBODY).long_if(!HELD_IN_A_VOLUME.contains(name))),
     );
+    let reftables = REFTABLE_CASES.iter().flat_map(|name| {
+        let in_volume = case(format!("{name} with a reftable").leak(), NOBODY).long_if(*name != LOST_REFS);
+        let tracked = case(format!("tracked {name} with a reftable").leak(), NOBODY).long_if(*name != LOST_REFS);
+        [in_volume, tracked].map(|case| case.requires(|_| crate::everyday::needs_reftable()))
+    });
+    let as_user = as_user.chain(reftables).chain([case(format!("tracked {LOST_REFS}").leak(), NOBODY)]);
     let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
         .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));
     let held = held.chain([case("a new branch inherits no held changes", NOBODY)]);

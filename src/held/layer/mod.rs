@@ -291,7 +291,10 @@ impl CacheControl for HoldingFs {
     }
 
     fn inode_number(&self, file: FileId) -> Option<u64> {
+        /// Held files may be on another file system than the project, where the same numbers are in use.
+        const HELD_TAG: u64 = 0x7FFF << 48;
         let file = self.follow(file);
-        self.fs_of(file).cache().inode_number(file)
+        let number = self.fs_of(file).cache().inode_number(file)?;
+        Some(if is_held_file(file) { number ^ HELD_TAG } else { number })
     }
 }

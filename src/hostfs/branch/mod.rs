@@ -211,6 +211,7 @@ impl Branch {
         self.check_replaceable(&state, path, &status, is_dir)?;
         self.claim(&mut state, path)?;
         self.hide(&mut state, path)?;
+        self.forget_origin(&mut state, path)?;
         let own = self.files.locate(path)?;
         if unless_absent(own.remove(is_dir))?.is_some() {
             return Ok(());
@@ -218,6 +219,15 @@ impl Branch {
         let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
         let times = Timestamps { last_access: time(UTIME_OMIT), last_modification: time(UTIME_NOW) };
         rustix::fs::utimensat(&own.dir, ".", &times, AtFlags::empty()).or_error()
+    }
+
+    /// Forgets the original of a copy that is about to lose its last name. Where birth times do not tell files apart, the next
+    /// new file may get the copy's identity.
+    fn forget_origin(&self, state: &mut State, path: &[u8]) -> Result<()> {
+        if let Some(own) = self.files.status(path)?.filter(|own| own.is_dir() || own.inode.nlink <= 1) {
+            state.origins.remove(&own.identity);
+        }
+        Ok(())
     }
 
     /// Makes it possible to rename `from` to `to` within `files`, or with `is_exchange`, to exchange them.
@@ -228,6 +238,7 @@ impl Branch {
             && !is_exchange
         {
             self.check_replaceable(&state, to, &target, source.is_dir())?;
+            self.forget_origin(&mut state, to)?;
         }
         self.prepare_move(&mut state, from, to)?;
         if is_exchange {

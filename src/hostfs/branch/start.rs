@@ -7,13 +7,12 @@ use std::time::Duration;
 use nexus_history::rules::git::index::INDEX;
 use nexus_history::rules::path::{below, join};
 use nexus_history::rules::units::{self, GIT, RepositoryKind, Unit, UnitKind};
-use nexus_kernel::{Clock, Error, Result, SystemClock, Timestamp};
+use nexus_kernel::{Clock, Error, Result, SystemClock};
 use rustix::fs::{FileType, Mode};
-use rustix::time::{ClockId, clock_gettime};
 
 use super::lower::{digest_of_staged, hash_of_name};
 use super::pins::{MAX_PASSES, stays_live, wait_for_git};
-use crate::disk::{Listed, OrError, Root, Status, copy_entry, read_xattrs, set_times, write_xattrs};
+use crate::disk::{ChangeClock, Listed, OrError, Root, Status, copy_entry, read_xattrs, set_times, write_xattrs};
 use crate::record::{Entry, Journal};
 use crate::scopes::{Project, Scopes};
 
@@ -56,8 +55,10 @@ pub fn start(host: &Root, project: &Project, journal: &mut Journal, frozen: Opti
     if let Some(copier) = copier {
         journal.append(Entry::Frozen { live: copier.finish()? })?;
     }
-    // Files are stamped by a clock that lags by up to a tick. Once that has passed the start, so has every later change.
-    while coarse_time() <= started && SystemClock.now() >= started {
+    // Files are stamped by a clock that lags by up to a tick, and FAT rounds that down by up to two seconds. Once such a stamp
+    // has passed the start, so has that of every later change.
+    let is_rounded = host.status(b"")?.is_some_and(|top| ChangeClock::may_be_rounded(top.inode.ctime));
+    while !ChangeClock::now().stamps_after(started, is_rounded) && SystemClock.now() >= started {
         std::thread::sleep(Duration::from_millis(1));
     }
     journal.append(Entry::Started(started))?;
@@ -81,11 +82,6 @@ fn note_directory(host: &Root, journal: &mut Journal, dir: &[u8]) -> Result<Vec<
         journal.append(Entry::Staged { path, digest })?;
     }
     Ok(entries)
-}
-
-fn coarse_time() -> Timestamp {
-    let now = clock_gettime(ClockId::RealtimeCoarse);
-    Timestamp { sec: now.tv_sec, nsec: now.tv_nsec as u32 }
 }
 
 struct Copier<'a> {

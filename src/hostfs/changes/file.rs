@@ -118,6 +118,11 @@ impl File {
         self.version.stored().map(|stored| stored.number)
     }
 
+    /// Unlike the device's number, this one outlasts a remount.
+    pub fn inode(&self) -> Option<u64> {
+        self.number().map(|number| number.inode)
+    }
+
     /// The number of its content, if it comes from a record.
     pub fn blob(&self) -> Option<Blob> {
         self.version.stored().map(|stored| stored.blob).filter(|blob| *blob != Blob::default())

@@ -170,7 +170,7 @@ impl Changes {
         let is_free = |found: &&Found| found.status.is_regular() && !self.steps.contains_key(&found.path);
         // Another hard link is no rename.
         let single = all.iter().filter(is_free).filter(|found| found.status.inode.nlink == 1);
-        let mut by_number: HashMap<_, _> = single.map(|found| (found.status.number, found)).collect();
+        let mut by_number: HashMap<_, _> = single.map(|found| (found.status.number.inode, found)).collect();
         let mut renames = Vec::new();
         let mut deleted = Vec::new();
         for old in self.missing_files(tree)? {
@@ -181,9 +181,9 @@ impl Changes {
                     inode.btime != Default::default() && inode.btime <= self.started.max(old.file.version.mtime);
                 is_old || old.file.stat() == inode.into()
             };
-            match old.file.number().and_then(|number| by_number.get(&number).copied()).filter(is_it) {
+            match old.file.inode().and_then(|number| by_number.get(&number).copied()).filter(is_it) {
                 Some(found) => {
-                    by_number.remove(&found.status.number);
+                    by_number.remove(&found.status.number.inode);
                     renames.push(Renamed::new(old.path, &found.path));
                 }
                 None => deleted.push(old),

@@ -193,7 +193,7 @@ impl<'a> RunVersions<'a> {
         let Some(stored) = version.stored() else {
             return Ok(recorded);
         };
-        let is_it = |file: &File| file.stat() == recorded.stat() && file.number() == recorded.number();
+        let is_it = |file: &File| file.stat() == recorded.stat() && file.inode() == recorded.inode();
         if let Some(branch) = self.tree.branch.as_ref()
             && stored.is_below_branch
         {

@@ -19,8 +19,17 @@ impl ChangeClock {
 
     /// Whether any change after this reading gives a file another ctime.
     pub fn has_passed(self, ctime: Timestamp) -> bool {
-        let may_be_rounded = ctime.nsec.is_multiple_of(1_000_000);
-        if may_be_rounded { ctime.sec <= self.0.sec - MAX_RESOLUTION_SEC } else { ctime < self.0 }
+        self.stamps_after(ctime, ChangeClock::may_be_rounded(ctime))
+    }
+
+    /// Whether a file system may have rounded a time.
+    pub(crate) fn may_be_rounded(time: Timestamp) -> bool {
+        time.nsec.is_multiple_of(1_000_000)
+    }
+
+    /// Whether any change after this reading gets a later time, on a file system that rounds times or on one that does not.
+    pub(crate) fn stamps_after(self, time: Timestamp, is_rounded: bool) -> bool {
+        if is_rounded { time.sec <= self.0.sec - MAX_RESOLUTION_SEC } else { time < self.0 }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
 
 use nexus_kernel::model::FileKind;
 use nexus_kernel::{Error, Result, Timestamp};
@@ -38,7 +39,9 @@ pub fn copy_content(mut from: &File, mut to: &File) -> Result<()> {
         from.seek(SeekFrom::Start(start)).and_then(|_| to.seek(SeekFrom::Start(start))).or_error()?;
         std::io::copy(&mut from.take(at - start), &mut to).or_error()?;
     }
-    if at == size { Ok(()) } else { to.set_len(size).or_error() }
+    // The rest is a hole only if it can be read. Otherwise the size was wrong, and the copy must not be padded to it.
+    let ends_in_hole = at < size && from.read_at(&mut [0], size - 1).or_error()? == 1;
+    if ends_in_hole { to.set_len(size).or_error() } else { Ok(()) }
 }
 
 /// Creates a copy of a file of any kind, with all its attributes. That of a directory is empty.

@@ -341,7 +341,16 @@ impl Location<'_> {
 
     /// Gives the file another name.
     pub fn link_to(&self, new: &Location<'_>) -> Result<()> {
-        rustix::fs::linkat(&self.dir, self.name, &new.dir, new.name, AtFlags::empty()).or_error()
+        rustix::fs::linkat(&self.dir, self.name, &new.dir, new.name, AtFlags::empty()).or_error()?;
+        // Linux caches the attributes in the reply to a link, in which gocryptfs 2.3 has the size of the ciphertext.
+        let _ = new.current_size();
+        Ok(())
+    }
+
+    /// Asks the file system for the size, even if Linux has cached one.
+    pub fn current_size(&self) -> Result<u64> {
+        let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_FORCE_SYNC;
+        Ok(rustix::fs::statx(&self.dir, self.name, flags, rustix::fs::StatxFlags::SIZE).or_error()?.stx_size)
     }
 
     /// Moves the file, in place of any other.

@@ -7,6 +7,7 @@
 mod file_system;
 mod locks;
 mod nodes;
+mod numbers;
 mod recent;
 pub(crate) mod recheck;
 mod watch;
@@ -592,9 +593,11 @@ impl CacheControl for HostFs {
         false
     }
 
-    /// Git compares the inode numbers in its index, so they must be the host's.
+    /// Git compares the inode numbers in its index, so they must follow the host's.
     fn inode_number(&self, file: FileId) -> Option<u64> {
-        self.nodes.lock().get(file).map(|node| node.status.identity.number.inode)
+        let mut nodes = self.nodes.lock();
+        let number = nodes.get(file)?.status.identity.number;
+        Some(nodes.shown_numbers.of(number))
     }
 }
 

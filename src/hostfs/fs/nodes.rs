@@ -10,6 +10,7 @@ use nexus_kernel::FileId;
 use nexus_kernel::util::id_map::IdMap;
 use nexus_kernel::vfs::Handle;
 
+use super::numbers::ShownNumbers;
 use super::recent::Recent;
 use crate::disk::{Identity, Status};
 use crate::recorder::OwnFile;
@@ -79,6 +80,7 @@ pub struct Nodes {
     /// Changes whenever the path of a directory may have, except when the run removes an empty one.
     pub layout: u64,
     pub recent: Recent,
+    pub shown_numbers: ShownNumbers,
     last_id: u64,
 }
 
@@ -93,6 +95,7 @@ impl Nodes {
             unused_watches: Vec::new(),
             layout: 0,
             recent: Recent::default(),
+            shown_numbers: ShownNumbers::new(root.identity.number),
             last_id: FileId::ROOT.0,
         }
     }

@@ -90,7 +90,9 @@ impl Version {
 
     /// Whether the file still is this version. A directory's entries are versions of their own.
     pub fn describes(&self, status: &Status) -> bool {
-        let is_same_file = |stored: Stored| stored.number == status.number && stored.size == status.inode.size;
+        // The device's number may have changed at a remount.
+        let is_same_file =
+            |stored: Stored| stored.number.inode == status.number.inode && stored.size == status.inode.size;
         self.kind() == status.inode.kind
             && self.mode == status.inode.mode
             && (self.is_dir() || self.mtime == status.inode.mtime)

@@ -1,6 +1,7 @@
 //! The checks of what Linux offers to this user.
 
 use std::path::Path;
+use std::time::Duration;
 
 use nexus_fuse_transport::Transport;
 use nexus_mount::mounting::{self as mount, MountError, MountOptions};
@@ -9,6 +10,7 @@ use nexus_sandbox::{WITHOUT_LANDLOCK, has_landlock};
 
 use super::apparmor::{self, Profile};
 use super::finding::{Finding, Level};
+use crate::project_disk::ProjectDisk;
 
 /// Docker's seccomp profile denies user namespaces, its AppArmor profile mounts, and its masked paths a new /proc.
 const IN_CONTAINER: &str = "start the container as an ordinary user (--user), with `--device /dev/fuse \
@@ -18,7 +20,28 @@ pub fn check() -> Vec<Finding> {
     // The check of io_uring may start threads.
     let namespaces = namespaces();
     let sandbox = (namespaces.level == Level::Ok).then(sandbox).flatten();
-    [fuse(), io_uring(), namespaces, landlock()].into_iter().chain(sandbox).collect()
+    [fuse(), io_uring(), namespaces, landlock()].into_iter().chain(sandbox).chain(project()).collect()
+}
+
+/// Examines the file system of the current directory, unless that is a volume's.
+fn project() -> Option<Finding> {
+    /// That file system may be the one whose hanging has made the user ask.
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    let dir = std::env::current_dir().ok()?;
+    if ProjectDisk::type_at(&dir)? == mount::FS_TYPE {
+        return None;
+    }
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::Builder::new().spawn(move || sender.send(ProjectDisk::examine(&dir))).ok()?;
+    let Ok(disk) = receiver.recv_timeout(TIMEOUT) else {
+        return Some(Finding::new(Level::Note, "project", "the current directory does not respond", "check its mount"));
+    };
+    let disk = disk?;
+    let message = format!("the current directory is on {}", disk.describe());
+    Some(match disk.ignores_case {
+        true => Finding::new(Level::Note, "project", message, "for `run --preset`, use a Linux file system"),
+        false => Finding::ok("project", message),
+    })
 }
 
 fn fuse() -> Finding {

@@ -6,6 +6,7 @@ use nexus_sandbox::{Shown, relay};
 use nexus_services::api::RuleRole;
 
 use crate::output::{describe_containment, field, section, table};
+use crate::project_disk::ProjectDisk;
 
 pub(super) fn lines(explanation: Explanation) -> Vec<String> {
     let Plan { site, run: new, sandbox, containment, .. } = &explanation.plan;
@@ -15,6 +16,11 @@ pub(super) fn lines(explanation: Explanation) -> Vec<String> {
     };
     let mut lines = vec![principal, field("Command", printable(&new.command))];
     lines.push(field(if site.is_tracked() { "Tracked" } else { "Volume" }, printable(site.top())));
+    if site.is_tracked()
+        && let Some(disk) = ProjectDisk::examine(site.top())
+    {
+        lines.push(field("Disk", disk.describe()));
+    }
     if let Some(remote) = site.remote() {
         lines.push(field("Server", format!("{}, with paths from its top", remote.servers)));
     }

@@ -92,6 +92,8 @@ tracked_rules_are_refused_where_case_is_ignored() {
         # shellcheck disable=SC2086 # They are several words.
         fails 'ignores case' nexus-fuse run --project "$project" $flags -- cat .Env
     done
+    has 'it ignores case' "$(nexus-fuse run --project "$project" --explain -- true)"
+    has 'it ignores case' "$(cd "$project" && nexus-fuse doctor || true)"
     nexus-fuse run --project "$project" -- sh -c "echo changed >$project/.Env"
     nexus-fuse undo --run 1 --atomic
     holds "$project/.env" secret
@@ -103,10 +105,8 @@ tracked_rules_are_refused_where_case_is_ignored() {
 tracked_unusual_repositories_are_guarded_or_warned_of() {
     held_project
     git config core.hooksPath ':(optional)own-hooks'
-    for name in '.env copy' .env2 .env_prod; do put "$name" DB_PASSWORD=invented; done
-    holding <<<'put own-hooks/pre-commit agent; lacks invented "$(cat .env* 2>&1)"'
+    holding <<<'put own-hooks/pre-commit agent'
     [ ! -e own-hooks/pre-commit ]
-    lacks 'without its secrets' "$said"
 
     git clone -q --reference . "file://$PWD" ~/borrower
     cd ~/borrower || return
@@ -115,7 +115,139 @@ tracked_unusual_repositories_are_guarded_or_warned_of() {
     holding --read "$OLDPWD/.git/objects" <<<'git log -p'
     lacks borrows "$said"
 
-    mkdir .git/reftable
+    git config extensions.refStorage future
     holding <<<'true'
-    has 'keeps its refs in a reftable' "$said"
+    has 'extensions.refStorage = future, which Nexus cannot read' "$said"
+}
+
+tracked_files_of_subvolumes_have_numbers_of_their_own() {
+    project_on btrfs
+    for name in one two; do
+        btrfs -q subvolume create "$project/$name"
+        put "$project/$name/file" "$name"
+    done
+    repository "$project"
+    cd "$project" || return
+    [ "$(stat -c %i one/file)" = "$(stat -c %i two/file)" ]
+    has 'btrfs, where a run sees' "$(nexus-fuse run --preset shell --explain)"
+    holding <<'END'
+put .envrc held
+[ -z "$(find . -printf '%i\n' | sort | uniq -d)" ]
+exits 1 cmp -s one/file two/file
+cp one/file two/file
+END
+    holds two/file one
+    nexus-fuse undo --atomic
+    holds two/file two
+}
+
+# Btrfs takes the lowest free device number at each mount.
+tracked_work_is_undone_after_a_remount() {
+    project_on btrfs
+    put_sources "$project"
+    local device
+    device=$(stat -c %d .)
+    holding <<<'echo two >>notes; mv src/old src/moved; mv docs manual; echo new >new'
+    mv notes renamed
+    cd /
+    stop_private_daemon
+    umount "$project"
+    mkdir /mnt/other
+    for _ in 1 2 3; do mount -t tmpfs none /mnt/other; done
+    mount -o loop /mnt/disk "$project"
+    cd "$project" || return
+    [ "$(stat -c %d .)" != "$device" ]
+    lacks stay "$(nexus-fuse undo --atomic 2>&1)"
+    lists . .git docs file renamed src
+    lists src old
+    holds renamed one
+}
+
+tracked_granted_files_follow_their_names() {
+    held_project
+    for file in ~/notes/{todo,rules,diary} /mnt/host/shared; do put "$file" first; done
+    start_inside --preset shell --write ~/notes/todo --read ~/notes/rules --write /mnt/host/shared 2>/tmp/said <<'END'
+echo started
+for text in second third; do
+    wait_until holds ~/notes/rules $text
+    wait_until holds ~/notes/todo $text
+    echo agent >>~/notes/todo
+    echo done
+done
+lists ~/notes rules todo
+fails Read-only put ~/notes/rules agent
+wait_until test ! -w ~/notes/todo
+fails Read-only put ~/notes/todo lost
+holds /mnt/host/shared second
+fails '' put /mnt/host/shared lost
+echo done
+wait_until holds ~/notes/todo back
+put ~/notes/todo last
+END
+    sed -i s/first/second/ /mnt/host/shared
+    for text in second third; do
+        for name in todo rules; do put ~/notes/new $text && mv ~/notes/new ~/notes/$name; done
+        read -r -u "$output"
+        holds ~/notes/todo "$text"$'\nagent'
+    done
+    ln -sf diary ~/notes/todo
+    read -r -u "$output"
+    rm ~/notes/todo
+    put ~/notes/todo back
+    wait "$running"
+    holds ~/notes/todo last
+    holds ~/notes/diary first
+    has '/mnt/host/shared has been replaced, so the command can no longer write it' "$(cat /tmp/said)"
+}
+
+tracked_dotenv_files_are_masked() {
+    held_project
+    put .env.example PORT=80
+    put .env.ci LEVEL=info
+    git add -A
+    git commit -qm examples
+    put .env.example PORT=8080
+    for name in .env.server '.env copy' .env2 .env_prod; do
+        put "$name" $'PORT=3000\nHOOK=https://hooks.example.invalid/invented\n# SALT=invented'
+    done
+    holding --unmask PORT <<'END'
+git add -A
+lacks invented "$(cat .env* 2>&1; git diff --cached)"
+git reset -q
+has $'PORT=3000\nHOOK=' "$(cat .env2)"
+holds .env.example PORT=8080
+holds .env.ci LEVEL=info
+put .env.test OWN=value
+holds .env.test OWN=value
+END
+    has 'with stand-ins for its values: --unmask NAME would show one' "$said"
+    holding --read .env2 <<<'lacks 3000 "$(cat .env.server)"; grep -q invented .env2; holds .env.test OWN=value'
+}
+
+lost_refs_are_named_and_brought_back() {
+    held_project
+    git tag -a -m old old
+    git branch draft "$(git commit-tree -m chapter -p HEAD 'HEAD^{tree}')"
+    git branch picked draft
+    local before
+    before=$(git show-ref -d --head; git reflog --all --format='%H %gD %gs' | sort)
+    holding <<'END'
+git branch -qD draft
+git tag -d old
+git switch -qc setup
+echo 'use node' >.envrc
+git add .envrc
+git commit -qm setup
+git switch -q -
+git cherry-pick picked || git rev-parse CHERRY_PICK_HEAD
+END
+    has 'deleted the branch draft; deleted the tag old' "$said"
+    has '1 commit' "$said"
+    has .envrc "$said"
+    git tag later
+    nexus-fuse undo
+    git tag -d later
+    has "($before)" "($(git show-ref -d --head; git reflog --all --format='%H %gD %gs' | sort))"
+    exits 1 git rev-parse -q --verify CHERRY_PICK_HEAD
+    git fsck
 }

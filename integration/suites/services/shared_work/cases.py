@@ -66,6 +66,8 @@ def keeps_the_commits_of_others_through_gc(p):
         "git reset -q --hard HEAD~; git reflog expire --expire=now --all; git gc -q --prune=now",
         "git commit -q --amend -m agent",
         "echo garbage | tee .git/HEAD .git/index .git/packed-refs",
+        "for file in $(find .git -path '*/reftable/*'); do echo garbage >$file; done",
+        "git refs migrate --ref-format=reftable || git refs migrate --ref-format=files || true",
         "rm -rf .git",
     ]):
         with p.agent() as agent:

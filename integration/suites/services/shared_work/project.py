@@ -23,6 +23,7 @@ ENVIRONMENT = {
     "PATH": "/usr/local/bin:/usr/bin:/bin",
     "HOME": str(TOP / "home"),
     "GIT_CONFIG_NOSYSTEM": "1",
+    "GIT_DEFAULT_REF_FORMAT": os.environ["REF_FORMAT"],
     # Equal commits then have equal ids, whether or not they are made within one second.
     "GIT_AUTHOR_DATE": START,
     "GIT_COMMITTER_DATE": START,
@@ -46,7 +47,8 @@ class Agent:
     """One run, which lasts until it is ended."""
 
     def __init__(self, project, name, *flags):
-        command = [BINARY, "run", "--agent", name, "--project" if IS_TRACKED else "--write", ".", *flags, "--", "bash"]
+        command = [BINARY, "run", "--agent", name, "--project" if IS_TRACKED else "--write", ".", *flags]
+        command += ["--env", "GIT_DEFAULT_REF_FORMAT", "--", "bash"]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         self.process = subprocess.Popen(command, cwd=project.path, env=ENVIRONMENT, text=True, **pipes)
         self("true")
@@ -147,14 +149,14 @@ def insert(who, database="app.db", mode="wal", crash=False):
 
 
 def new_project():
-    (TOP / "home").mkdir()
+    (TOP / "home").mkdir(exist_ok=True)
     return tracked() if IS_TRACKED else mounted()
 
 
 @contextlib.contextmanager
 def tracked():
     private = TOP / "home/.local/state/nexus/.private/volume"
-    (TOP / "work").mkdir()
+    (TOP / "work").mkdir(exist_ok=True)
     try:
         project = Project(TOP / "work")
         # From its first run on, commands in the project mean it, and no volume of another test.

@@ -247,31 +247,12 @@ impl Executor<'_> {
                     self.recording.make_private(path)?;
                     return self.recording.set_attributes(path, |file| set_attributes(file, wanted));
                 };
-                // Writing in place needs room for the new content and for a copy of the old. Replacing needs none, so it
-                // also completes a write that has failed half way.
-                let free_bytes = self.staged.free_bytes().min(self.recording.tree.writable().free_bytes());
-                // Replacing a colleague's file would make it this user's.
-                let user = rustix::process::geteuid();
-                if let Some(now) = now.filter(|now| now.is_regular())
-                    && (action.in_place || !user.is_root() && now.inode.uid != user.as_raw())
-                    && free_bytes > MARGIN_BYTES.saturating_add(now.inode.size).saturating_add(stored.size)
-                    && self.write_in_place(path, &staged, wanted).is_ok()
-                {
-                    return staged.remove(false);
-                }
-                match set_attributes(&staged, wanted).and_then(|()| self.recording.replace(path, &staged)) {
-                    // Two mounts of one file system.
-                    Err(Error::CrossZone) => {
-                        staged.set_mode(0o600)?;
-                        let copy = |new: &Location<'_>| {
-                            copy_content(
-                                &staged.open_regular()?,
-                                &new.open(OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?,
-                            )
-                        };
-                        self.replace_with(path, wanted, copy).and_then(|()| staged.remove(false))
-                    }
-                    moved => moved,
+                // A program that had the file open may have gone on writing to the saved one.
+                let sizes = [stored.size, staged.current_size()?];
+                self.install(action, wanted, &staged, stored.size)?;
+                match self.recording.tree.locate(path)?.current_size()? {
+                    restored if sizes.contains(&restored) => Ok(()),
+                    restored => Err(Error::Io(format!("it has {restored} bytes now, and should have {}", stored.size))),
                 }
             }
             Content::Symlink(target) => {
@@ -287,6 +268,38 @@ impl Executor<'_> {
                 )
                 .or_error()
             }),
+        }
+    }
+
+    /// Gives a path the content of a staged file, and the attributes of `wanted`.
+    fn install(&mut self, action: &Action, wanted: &Version, staged: &Location<'_>, size_bytes: u64) -> Result<()> {
+        let path = &*action.path;
+        let now = self.recording.tree.status(path)?;
+        // Writing in place needs room for the new content and for a copy of the old. Replacing needs none, so it
+        // also completes a write that has failed half way.
+        let free_bytes = self.staged.free_bytes().min(self.recording.tree.writable().free_bytes());
+        // Replacing a colleague's file would make it this user's.
+        let user = rustix::process::geteuid();
+        if let Some(now) = now.filter(|now| now.is_regular())
+            && (action.in_place || !user.is_root() && now.inode.uid != user.as_raw())
+            && free_bytes > MARGIN_BYTES.saturating_add(now.inode.size).saturating_add(size_bytes)
+            && self.write_in_place(path, staged, wanted).is_ok()
+        {
+            return staged.remove(false);
+        }
+        match set_attributes(staged, wanted).and_then(|()| self.recording.replace(path, staged)) {
+            // Two mounts of one file system.
+            Err(Error::CrossZone) => {
+                staged.set_mode(0o600)?;
+                let copy = |new: &Location<'_>| {
+                    copy_content(
+                        &staged.open_regular()?,
+                        &new.open(OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?,
+                    )
+                };
+                self.replace_with(path, wanted, copy).and_then(|()| staged.remove(false))
+            }
+            moved => moved,
         }
     }
 
