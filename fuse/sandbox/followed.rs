@@ -83,7 +83,9 @@ pub fn follow(
             if let (Some(inotify), Some(dir)) = (&inotify, file.path.parent()) {
                 let _ = inotify::add_watch(inotify, dir, WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE);
             }
-            notices.lock().extend(file.update(namespaces));
+            // Locked meanwhile, so that the last reader waits for a change that is under way.
+            let mut notices = notices.lock();
+            notices.extend(file.update(namespaces));
         }
         match channel::wait(&fds, Some(Instant::now() + CHECK_INTERVAL)) {
             Ok(ready) if ready.first() == Some(&false) => {}

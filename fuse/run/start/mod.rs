@@ -193,7 +193,12 @@ fn supervise(
     };
     let interceptor = extras.interceptor.as_deref();
     prompts.interceptor.clone_from(&extras.interceptor);
+    let mut replaced_files = Vec::new();
     let mut watch = |monitor: &Monitor| {
+        for notice in monitor.take_notices() {
+            session.warn(notice.clone());
+            replaced_files.push(notice);
+        }
         if let Some(home) = &home {
             home.lock().follow(monitor, interceptor);
         }
@@ -219,6 +224,8 @@ fn supervise(
         warn(notice);
     }
     if let Some(keeper) = keeper {
+        // Nobody has read what the keeper has printed so far.
+        notices.extend(replaced_files);
         // A keeper has nobody to report a failure to.
         let _ = keeper.finish(notices, has_kept_files);
     }

@@ -171,7 +171,7 @@ impl<'a> Session<'a> {
     }
 
     /// Prints a line now, and keeps it for the next prompt.
-    fn warn(&self, line: String) {
+    pub fn warn(&self, line: String) {
         warn(&line);
         self.state.lock().advisor.remember([line]);
     }
@@ -188,9 +188,6 @@ impl<'a> Session<'a> {
 
     /// Follows the sandbox for a moment.
     pub fn watch(&self, monitor: &Monitor) {
-        for notice in monitor.take_notices() {
-            self.warn(notice);
-        }
         let number = self.number();
         let state = &mut *self.state.lock();
         state.limits_hit = monitor.limits_hit();

@@ -121,6 +121,7 @@ const FILE_SYSTEM_CASES: &[(&str, u32)] = &[
     ("tracked work is undone after a remount", ROOT),
     ("tracked granted files follow their names", ROOT),
     ("tracked granted files follow their names", NOBODY),
+    ("tracked a change goes to the hard link that it names", NOBODY),
     ("tracked dotenv files are masked", NOBODY),
     ("tracked unusual repositories are guarded or warned of", NOBODY),
 ];

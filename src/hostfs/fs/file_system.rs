@@ -352,6 +352,7 @@ impl FileSystem for HostFs {
             }
             Err(error) => return Err(error),
         }
+        self.nodes.lock().note_linked(file);
         self.find(dir, name).inspect(|attr| self.nodes.lock().note_own(attr.node))
     }
 

@@ -116,9 +116,9 @@ impl HostFs {
         let root = recorder.tree.status(b"")?.ok_or(Error::NotFound)?;
         let fs = Arc::new(HostFs {
             watch: watch.map(Arc::new),
+            nodes: Mutex::new(Nodes::new(root, recorder.tree.branch.is_none())),
             recorder,
             paths: RwLock::default(),
-            nodes: Mutex::new(Nodes::new(root)),
             handles: Mutex::default(),
             last_handle: AtomicU64::new(0),
             locks: LocalLocks::default(),
@@ -205,7 +205,7 @@ impl HostFs {
             let status = self.tree().status(&path).ok().flatten();
             let mut nodes = self.nodes.lock();
             let previous = nodes.at(&link);
-            let current = status.and_then(|status| nodes.with_identity(&status));
+            let current = status.and_then(|status| nodes.id_at(&link, &status));
             files.extend(current);
             // Another call may have noticed the change first, without the front end's knowledge.
             if let Some(lost) = nodes.recent.lost(&link).filter(|lost| Some(*lost) != current) {

@@ -53,6 +53,8 @@ pub struct Node {
     pub absent: HashSet<Bytes>,
     /// The run has removed its last name.
     pub is_removed: bool,
+    /// The run has given it a further name, so a change is meant to show under all of them.
+    is_linked_by_run: bool,
     /// The recorder's decision, while the run writes a file that it has created.
     pub own: Option<Box<OwnFile>>,
     /// The path of the newest name of a directory or an open file.
@@ -81,11 +83,13 @@ pub struct Nodes {
     pub layout: u64,
     pub recent: Recent,
     pub shown_numbers: ShownNumbers,
+    /// Whether the names of a file with hard links get separate ids. In a branch, they have separate identities.
+    separates_links: bool,
     last_id: u64,
 }
 
 impl Nodes {
-    pub fn new(root: Status) -> Nodes {
+    pub fn new(root: Status, separates_links: bool) -> Nodes {
         Nodes {
             by_id: IdMap::from_iter([(FileId::ROOT, Node { references: u64::MAX / 2, ..Node::new(root) })]),
             by_identity: IdMap::from_iter([(root.identity, FileId::ROOT)]),
@@ -94,6 +98,7 @@ impl Nodes {
             by_watch: HashMap::new(),
             unused_watches: Vec::new(),
             layout: 0,
+            separates_links,
             recent: Recent::default(),
             shown_numbers: ShownNumbers::new(root.identity.number),
             last_id: FileId::ROOT.0,
@@ -114,6 +119,29 @@ impl Nodes {
 
     pub fn with_identity(&self, status: &Status) -> Option<FileId> {
         self.by_identity.get(&status.identity).copied()
+    }
+
+    /// The id that a file has under a name, if it has one yet.
+    ///
+    /// The first change of a file with hard links replaces one of its names with a copy, but Linux says only which id is
+    /// changed. So each of those names needs an id of its own.
+    pub fn id_at(&self, link: &Link, status: &Status) -> Option<FileId> {
+        let named =
+            self.at(link).filter(|file| self.get(*file).is_some_and(|node| node.status.identity == status.identity));
+        named.or_else(|| {
+            let file = self.with_identity(status)?;
+            let node = self.get(file)?;
+            let is_further_name = !status.is_dir() && status.inode.nlink > 1 && !node.links.is_empty();
+            (!self.separates_links || !is_further_name || node.is_linked_by_run).then_some(file)
+        })
+    }
+
+    /// Records that the run has given a file a further name, which shares its id.
+    pub fn note_linked(&mut self, file: FileId) {
+        if let Some(node) = self.by_id.get_mut(&file) {
+            node.is_linked_by_run = true;
+            self.by_identity.insert(node.status.identity, file);
+        }
     }
 
     /// The id of one of the host's directories, also in a branch.
@@ -197,10 +225,12 @@ impl Nodes {
 
     /// Takes a reference to a file, which gets an id if it has none.
     pub fn enter(&mut self, link: Option<Link>, status: Status) -> FileId {
-        let file = *self.by_identity.entry(status.identity).or_insert_with(|| {
+        let known = link.as_ref().map_or_else(|| self.with_identity(&status), |link| self.id_at(link, &status));
+        let file = known.unwrap_or_else(|| {
             self.last_id += 1;
             FileId(self.last_id)
         });
+        self.by_identity.entry(status.identity).or_insert(file);
         let node = self.by_id.entry(file).or_insert_with(|| Node::new(status));
         if status.is_dir() && status.identity.path_hash != 0 && node.original.is_none() {
             node.original = Some(*self.originals.entry(status.identity.on_host()).or_insert(file));
@@ -341,6 +371,7 @@ impl Node {
             watch: None,
             absent: HashSet::new(),
             is_removed: false,
+            is_linked_by_run: false,
             own: None,
             path: RefCell::default(),
             entries: 0,

@@ -198,6 +198,11 @@ END
     holds ~/notes/todo last
     holds ~/notes/diary first
     has '/mnt/host/shared has been replaced, so the command can no longer write it' "$(cat /tmp/said)"
+
+    nexus-fuse run --preset shell --write /mnt/host/shared --detach box
+    sed -i s/second/third/ /mnt/host/shared
+    wait_until nexus-fuse exec box -- grep -q "/mnt/host/shared ro," /proc/self/mountinfo
+    has 'can no longer write it' "$(nexus-fuse stop box 2>&1)"
 }
 
 tracked_dotenv_files_are_masked() {
@@ -250,4 +255,27 @@ END
     has "($before)" "($(git show-ref -d --head; git reflog --all --format='%H %gD %gs' | sort))"
     exits 1 git rev-parse -q --verify CHERRY_PICK_HEAD
     git fsck
+
+    holding <<<'git reflog expire --expire=now --all'
+    lacks 'deleted the' "$said"
+}
+
+tracked_a_change_goes_to_the_hard_link_that_it_names() {
+    held_project
+    put a old
+    for name in b c d; do ln a $name; done
+    holding <<'END'
+cat a b c d >/dev/null
+echo A >a
+echo B >>b
+chmod +x c
+holds a A
+holds d old
+ln a e
+echo E >>e
+holds a $'A\nE'
+END
+    has '(a:A a:E b:old b:B c:old d:old)' "($(grep . a b c d | xargs))"
+    [ -x c ]
+    [ ! -x d ]
 }

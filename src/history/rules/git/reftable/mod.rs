@@ -155,7 +155,6 @@ impl Stack {
                 files.entry(path::join(b"logs", &key.name)).or_default().extend(entry.to_line());
             }
         }
-        files.retain(|_, text| !text.is_empty());
         MemoryFiles(files)
     }
 
