@@ -127,6 +127,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-kernel",
             "nexus-mcp",
             "nexus-mount",
+            "nexus-mountinfo",
             "nexus-rebac",
             "nexus-remote",
             "nexus-run",

@@ -15,7 +15,6 @@ use rustix::net::{
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::followed::Grant;
 
 /// Enough for an error that names a path of the greatest length, with every byte escaped.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
@@ -60,6 +59,16 @@ pub enum Message {
     Exited(u8),
     /// From a client: end the sandbox.
     Stop,
+}
+
+/// What the command may do with a file that is granted by itself.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Grant {
+    Read,
+    Write,
+    /// Landlock's right belongs to the first inode. Only one for the directory would cover the next, and that would also
+    /// open the named pipes there.
+    WriteFirstFile,
 }
 
 /// One end of a connection.

@@ -18,22 +18,12 @@ use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::{Errno, Result};
 use rustix::mount::{MountAttrFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use serde::{Deserialize, Serialize};
 
-use crate::{channel, sys};
+use crate::channel::{self, Grant};
+use crate::sys;
 
 /// How often the names are compared where inotify says nothing, as on NFS.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// What the command may do with a followed file.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Grant {
-    Read,
-    Write,
-    /// Landlock's right belongs to the first inode. Only one for the directory would cover the next, and that would also
-    /// open the named pipes there.
-    WriteFirstFile,
-}
 
 /// Descriptors of the sandbox's namespaces. They keep its mounts alive, so they must end with it.
 pub struct Namespaces {

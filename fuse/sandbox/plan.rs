@@ -7,8 +7,8 @@ use std::path::{Component, Path, PathBuf};
 use rustix::fs::{Access, FileType};
 use rustix::io::Errno;
 
+use crate::channel::Grant;
 use crate::error::{Context, Error};
-use crate::followed::Grant;
 use crate::mount_table::{MountTable, file_type};
 use crate::network::HostNetwork;
 use crate::resolve::resolve_existing;

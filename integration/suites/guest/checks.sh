@@ -59,15 +59,17 @@ nfs() {
     systemctl start nfs-server
     exportfs -o rw,no_root_squash,no_subtree_check localhost:/srv/nfs
     # It refuses if its grace period is over already.
-    echo Y >/proc/fs/nfsd/v4_end_grace || true
+    echo Y >/proc/fs/nfsd/v4_end_grace 2>/dev/null || true
+    # With the share still mounted, the machine would hang at its shutdown.
+    trap 'umount --lazy /mnt/nfs' EXIT
     mount -t nfs4 localhost:/srv/nfs /mnt/nfs
-    for name in separates_lines_and_brings_back_what_the_owner_wrote sets_back_refs_and_the_index \
-        takes_back_named_paths treats_a_database_as_a_unit of_commits_keeps_what_the_owner_committed_meanwhile; do
+    for name in of_commits_keeps_what_the_owner_committed_meanwhile never_drops_what_the_owner_wrote_after_the_branch_began \
+        separates_lines_and_brings_back_what_the_owner_wrote sets_back_refs_and_the_index takes_back_named_paths \
+        treats_a_database_as_a_unit; do
         mkdir "/mnt/nfs/$name"
         env -C "/mnt/nfs/$name" SITE=tracked REF_FORMAT=files BINARY=/usr/bin/nexus-fuse python3 /opt/cases.py "$name"
         echo "passed: $name"
     done
-    umount /mnt/nfs
 }
 
 # usage: hits LIMIT ARGUMENT...     `run` fails, and names the limit.

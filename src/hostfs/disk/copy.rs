@@ -97,7 +97,9 @@ pub fn read_xattrs(file: &Location<'_>) -> Vec<Xattr> {
 /// Makes a file's extended attributes exactly these, as far as its file system has any.
 pub fn write_xattrs(file: &Location<'_>, wanted: &[Xattr]) -> Result<()> {
     let present = read_xattrs(file);
-    for surplus in present.iter().filter(|old| wanted.iter().all(|new| new.name != old.name)) {
+    // Every file on NFS 4 has an ACL, which can be replaced but not removed.
+    let is_removable = |old: &&Xattr| !old.name.starts_with(b"system.nfs4_");
+    for surplus in present.iter().filter(is_removable).filter(|old| wanted.iter().all(|new| new.name != old.name)) {
         rustix::fs::lremovexattr(file.as_path(), &*surplus.name).or_error()?;
     }
     for Xattr { name, value } in wanted.iter().filter(|new| !present.contains(new)) {

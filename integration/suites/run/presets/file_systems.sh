@@ -93,7 +93,7 @@ tracked_rules_are_refused_where_case_is_ignored() {
         fails 'ignores case' nexus-fuse run --project "$project" $flags -- cat .Env
     done
     has 'it ignores case' "$(nexus-fuse run --project "$project" --explain -- true)"
-    has 'it ignores case' "$(cd "$project" && nexus-fuse doctor || true)"
+    has 'it ignores case' "$(env -C "$project" nexus-fuse doctor || true)"
     nexus-fuse run --project "$project" -- sh -c "echo changed >$project/.Env"
     nexus-fuse undo --run 1 --atomic
     holds "$project/.env" secret

@@ -145,8 +145,12 @@ fn records_in(content: &[u8]) -> Result<Input<'_>> {
     Ok(Input(rest.split_at(end).0))
 }
 
-fn is_usable(name: &[u8]) -> bool {
-    is_plain_name(name) || is_root_name(name)
+/// Whether a ref can be shown as a file. Git writes no name with a control character, so that is damage.
+fn is_usable(name: &[u8]) -> Result<bool> {
+    if name.iter().any(u8::is_ascii_control) {
+        return Err(Error::NotSupported);
+    }
+    Ok(is_plain_name(name) || is_root_name(name))
 }
 
 impl Decoder<'_> {
@@ -191,7 +195,7 @@ impl Decoder<'_> {
                 SYMBOLIC => Some([b"ref: ", input.text()?].concat()),
                 _ => return Err(Error::NotSupported),
             };
-            if is_usable(&name) {
+            if is_usable(&name)? {
                 self.table.records.refs.insert(name.clone(), value);
             }
         }
@@ -234,7 +238,7 @@ impl Decoder<'_> {
                 _ => return Err(Error::NotSupported),
             };
             let key = LogKey::from_bytes(&key).ok_or(Error::NotSupported)?;
-            if is_usable(&key.name) {
+            if is_usable(&key.name)? {
                 self.table.records.logs.insert(key, entry);
             }
         }
