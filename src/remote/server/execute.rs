@@ -502,7 +502,9 @@ impl Execution<'_> {
         };
         let Ok(id) = self.files.zones.to_client(attr.node) else { return };
         // The name of a snapshot goes without notice.
-        let is_snapshot = self.files.export.volume.router().is_view(attr.node.zone());
+        let router = self.files.export.volume.router();
+        let is_branch = matches!(router.view(attr.node.zone()), Some(nexus_kernel::router::View::Branch(_)));
+        let is_snapshot = router.is_view(attr.node.zone()) && !is_branch;
         let name = name.filter(|name| !matches!(*name, b"." | b"..") && !is_snapshot).unwrap_or_default();
         let (wire_attr, name) = (Some(wire::attr_to_wire(id, &attr.inode)), Bytes::copy_from_slice(name));
         let grant = pb::Grant { attr: wire_attr, dir: self.request.file, name, ttl_ms };

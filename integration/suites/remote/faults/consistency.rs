@@ -1,6 +1,6 @@
 //! Close-to-open consistency among two clients and the server's own mount.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
@@ -20,6 +20,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("new names can be made while another client moves directories", |lab| in_all_pairs(lab, make)),
         Case::new("a file that is replaced by rename is never missing", |lab| in_all_pairs(lab, replace)),
         Case::new("a rename finds its source in a directory that was just replaced", |lab| in_all_pairs(lab, rename)),
+        Case::new("a mount of a branch caches names, and still sees the changes of another", in_a_branch),
     ]
 }
 
@@ -42,6 +43,35 @@ pub fn in_all_pairs(lab: &Lab, check: fn(&mut Program, &mut Program) -> Check) -
     }
     drop(programs);
     server.finish([near, far])
+}
+
+fn in_a_branch(lab: &Lab) -> Check {
+    /// A call that takes less has not asked the server.
+    const LONG_TRIP: Duration = Duration::from_secs(4);
+    let server = Server::mounted(lab)?;
+    std::fs::create_dir(server.path("app"))?;
+    server.ok("agent add worker --write app")?;
+    server.ok("branch create app task")?;
+    let token = server.token("agent:worker --branch task")?;
+    let proxy = Proxy::start(server.address())?;
+    proxy.delay(ROUND_TRIP);
+    let clients = [server.client(&token)?, server.client_via(proxy.address(), &token, "")?];
+    let mut near = Program::start(clients[0].point())?;
+    let mut far = Program::start(clients[1].point())?;
+    for (number, check) in [close_to_open, make, replace, rename].into_iter().enumerate() {
+        near.run(&format!("os.chdir(sys.argv[1]); os.mkdir('{number}'); os.chdir('{number}')"))?;
+        far.run(&format!("os.chdir(sys.argv[1] + '/{number}')"))?;
+        check(&mut near, &mut far)?;
+    }
+
+    far.run("write('known', 'text'); read('known'); os.stat('known')")?;
+    proxy.delay(LONG_TRIP);
+    let began = Instant::now();
+    far.gives("os.stat('known').st_size", "4")?;
+    ensure!(began.elapsed() < LONG_TRIP, "the name is looked up again");
+    proxy.delay(ROUND_TRIP);
+    drop((near, far));
+    server.finish(clients)
 }
 
 fn close_to_open(writer: &mut Program, reader: &mut Program) -> Check {
