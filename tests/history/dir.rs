@@ -192,7 +192,9 @@ impl<F: FileSystem + ?Sized> Dir<F> {
         let mut first_names = BTreeMap::new();
         let mut lines = vec![self.show()];
         for (path, Attr { node, inode }) in [(".".to_owned(), self.stat(""))].into_iter().chain(self.walk()) {
-            let first = first_names.entry(node).or_insert(path.clone());
+            // In a tracked directory, hard links have separate ids, and programs recognise them by their number.
+            let number = self.fs.cache().inode_number(node).filter(|_| !inode.is_dir() && inode.nlink > 1);
+            let first = first_names.entry(number.ok_or(node)).or_insert(path.clone());
             let names = self.fs.listxattr(CTX, node).unwrap();
             let xattrs = names.split(|byte| *byte == 0).filter(|name| !name.is_empty());
             let xattrs: BTreeMap<_, _> =

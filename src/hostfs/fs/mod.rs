@@ -610,14 +610,16 @@ fn host_file(status: &Status) -> HostFile {
 impl TrackedFiles for HostFs {
     fn names(&self, file: FileId) -> Vec<(FileId, Bytes)> {
         let nodes = self.nodes.lock();
-        nodes.get(file).into_iter().flat_map(|node| &node.links).map(|link| (link.dir, link.name.clone())).collect()
+        // Its own come last, where the newest is expected.
+        let own = nodes.get(file).into_iter().flat_map(|node| &node.links);
+        nodes.links_of_siblings(file).chain(own).map(|link| (link.dir, link.name.clone())).collect()
     }
 
     fn is_only_name(&self, file: FileId, dir: FileId, name: &[u8]) -> bool {
         let nodes = self.nodes.lock();
         let Some(Node { links, status, .. }) = nodes.get(file) else { return false };
         matches!(links.as_slice(), [link] if link.dir == dir && link.name == name)
-            && (status.is_dir() || status.inode.nlink == 1)
+            && (status.is_dir() || status.inode.nlink == 1 && nodes.links_of_siblings(file).next().is_none())
     }
 
     fn has_entry(&self, dir: FileId, name: &[u8]) -> bool {
@@ -644,7 +646,7 @@ impl TrackedFiles for HostFs {
     fn with_unknown_names(&self, file: FileId) -> Option<HostFile> {
         let nodes = self.nodes.lock();
         let node = nodes.get(file).filter(|node| !node.status.is_dir())?;
-        let known_names = node.links.len().max(1);
+        let known_names = node.links.len().max(1) + nodes.links_of_siblings(file).count();
         let mut status = node.status;
         if let Some(branch) = &self.tree().branch {
             if !status.is_below_branch {

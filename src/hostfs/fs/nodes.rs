@@ -73,6 +73,8 @@ struct KeptPath {
 pub struct Nodes {
     by_id: IdMap<FileId, Node>,
     by_identity: IdMap<Identity, FileId>,
+    /// All ids of each file that has several, one for each of its hard links.
+    siblings: HashMap<Identity, Vec<FileId>>,
     /// The first id of each directory of a branch, by its identity on the host.
     originals: HashMap<Identity, FileId>,
     by_link: HashMap<Link, FileId>,
@@ -93,6 +95,7 @@ impl Nodes {
         Nodes {
             by_id: IdMap::from_iter([(FileId::ROOT, Node { references: u64::MAX / 2, ..Node::new(root) })]),
             by_identity: IdMap::from_iter([(root.identity, FileId::ROOT)]),
+            siblings: HashMap::new(),
             originals: HashMap::new(),
             by_link: HashMap::new(),
             by_watch: HashMap::new(),
@@ -134,6 +137,22 @@ impl Nodes {
             let is_further_name = !status.is_dir() && status.inode.nlink > 1 && !node.links.is_empty();
             (!self.separates_links || !is_further_name || node.is_linked_by_run).then_some(file)
         })
+    }
+
+    /// The names that a file has under its other ids. The rules of a view apply to it under each of them.
+    pub fn links_of_siblings(&self, file: FileId) -> impl Iterator<Item = &Link> {
+        let siblings = self.get(file).and_then(|node| self.siblings.get(&node.status.identity));
+        let others = siblings.into_iter().flatten().filter(move |other| **other != file);
+        others.filter_map(|other| self.get(*other)).flat_map(|node| &node.links)
+    }
+
+    /// Records that an id no longer stands for the file with this identity.
+    fn leave_siblings(&mut self, file: FileId, identity: Identity) {
+        let Some(siblings) = self.siblings.get_mut(&identity) else { return };
+        siblings.retain(|other| *other != file);
+        if siblings.is_empty() {
+            self.siblings.remove(&identity);
+        }
     }
 
     /// Records that the run has given a file a further name, which shares its id.
@@ -230,7 +249,17 @@ impl Nodes {
             self.last_id += 1;
             FileId(self.last_id)
         });
-        self.by_identity.entry(status.identity).or_insert(file);
+        let first = *self.by_identity.entry(status.identity).or_insert(file);
+        if known.is_none() && (first != file || self.siblings.contains_key(&status.identity)) {
+            let siblings = self.siblings.entry(status.identity).or_default();
+            siblings.extend((first != file && !siblings.contains(&first)).then_some(first));
+            siblings.push(file);
+            for sibling in siblings {
+                if let Some(node) = self.by_id.get_mut(sibling) {
+                    node.status.inode.nlink = status.inode.nlink;
+                }
+            }
+        }
         let node = self.by_id.entry(file).or_insert_with(|| Node::new(status));
         if status.is_dir() && status.identity.path_hash != 0 && node.original.is_none() {
             node.original = Some(*self.originals.entry(status.identity.on_host()).or_insert(file));
@@ -321,12 +350,15 @@ impl Nodes {
     /// Records that the name `link` of a file now leads to a copy, which takes over its id.
     pub fn replace_content(&mut self, file: FileId, link: &Link, status: Status) {
         let Some(node) = self.by_id.get_mut(&file) else { return };
-        self.by_identity.remove(&node.status.identity);
-        self.by_identity.insert(status.identity, file);
-        node.status = status;
+        let old = std::mem::replace(&mut node.status, status).identity;
         for other in node.links.clone().iter().filter(|other| *other != link) {
             self.unname(other);
         }
+        if self.by_identity.get(&old) == Some(&file) {
+            self.by_identity.remove(&old);
+        }
+        self.by_identity.insert(status.identity, file);
+        self.leave_siblings(file, old);
     }
 
     pub fn release(&mut self, file: FileId, count: u64) {
@@ -342,6 +374,7 @@ impl Nodes {
             if self.with_identity(&node.status) == Some(file) {
                 self.by_identity.remove(&node.status.identity);
             }
+            self.leave_siblings(file, node.status.identity);
             if node.original == Some(file) {
                 self.originals.remove(&node.status.identity.on_host());
             }
