@@ -140,7 +140,7 @@ fn a_damaged_table_is_never_taken_for_an_empty_one() {
         let mut damaged = table.clone();
         damaged[at] ^= 0xff;
         // The format has no checksum of a ref's name or value.
-        let is_in_name = (31..46).contains(&at);
+        let is_in_name = (30..45).contains(&at);
         assert!(is_in_name || !read(&damaged).is_ok_and(|stack| stack.refs().is_empty()), "flipped at {at}");
     }
     assert_eq!(Stack::of_list(b"gone\n", Sections::Refs, |_| Ok(None)).err(), Some(Error::NotSupported));
