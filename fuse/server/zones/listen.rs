@@ -38,6 +38,10 @@ impl Zones {
         let lines: Vec<String> = std::iter::once(kept.to_string()).chain(advertised).collect();
         let dir = self.volume.path().join("zones");
         let text = lines.join("\n") + "\n";
+        // Listening at the usual address must not depend on free space.
+        if std::fs::read(self.address_file()).is_ok_and(|saved| saved == text.as_bytes()) {
+            return Ok(());
+        }
         let written = std::fs::create_dir_all(&dir)
             .and_then(|()| AtomicFile::new(&self.address_file()).write(text.as_bytes(), SyncScope::Full).map(drop));
         written.with_context(|| format!("cannot write {}", self.address_file().display()))

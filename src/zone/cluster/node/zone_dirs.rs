@@ -219,7 +219,12 @@ impl ZoneDirs {
             state_file::read(&path, parse).map_err(|error| Error::Io(error.to_string()))?.unwrap_or_default();
         numbers.push(number);
         numbers.drain(..numbers.len().saturating_sub(MAX_INCARNATIONS));
-        replace(&dir, INCARNATIONS, &numbers.iter().flat_map(|number| number.to_be_bytes()).collect::<Vec<u8>>())?;
+        let bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_be_bytes()).collect();
+        match replace(&dir, INCARNATIONS, &bytes) {
+            // A zone must open on a full disk. The history never shrinks, and fits the block that its file has.
+            Err(Error::NoSpace | Error::QuotaExceeded) if numbers.len() > 1 => overwrite(&path, &bytes)?,
+            replaced => replaced?,
+        }
         Ok(numbers)
     }
 
@@ -310,6 +315,15 @@ fn write(path: &Path, bytes: &[u8]) -> Result<()> {
     let mut options = fs::OpenOptions::new();
     let opened = options.write(true).create(true).truncate(true).mode(0o600).open(path);
     let written = opened.and_then(|mut file| {
+        file.write_all(bytes)?;
+        file.sync_all()
+    });
+    written.map_err(failed("write", path))
+}
+
+/// Writes over the start of an existing file, which needs no new block. Unlike [`replace`], it is not atomic.
+fn overwrite(path: &Path, bytes: &[u8]) -> Result<()> {
+    let written = fs::OpenOptions::new().write(true).open(path).and_then(|mut file| {
         file.write_all(bytes)?;
         file.sync_all()
     });
