@@ -47,7 +47,7 @@ pub use reply::{MountedTree, Parts, Reply};
 pub use request::BackupRequest;
 pub use request::{Request, StoreLimitsText, StorePlace};
 #[doc(hidden)]
-pub use runs::{AddedStep, StepCause, StepNews, UndoRecord};
+pub use runs::{AddedStep, PlainDirectories, PlainDirectory, StepCause, StepNews, UndoRecord};
 #[doc(hidden)]
 pub use runs::{
     AtomicUndo, Choice, FileSides, GitCounts, PauseStatus, PickedHunks, RevertScope, RunPart, StepFile, StepStatus,

@@ -60,6 +60,7 @@ impl Request {
             }
             Runs { ask: RunRequest::AllowPort { .. } | RunRequest::Lift { .. } } => Level::Admin,
             Runs { ask: RunRequest::SetProcesses { .. } | RunRequest::DiffNamedSides { .. } } => Level::Admin,
+            Runs { ask: RunRequest::StartPlainBuilds { .. } | RunRequest::AdmitPlain { .. } } => Level::Admin,
             Runs { .. } => Level::Agent,
             Ui { .. } => Level::Agent,
             UiListen { .. } | UiStop => Level::Admin,

@@ -37,6 +37,8 @@ pub struct Grants {
     pub write: Vec<PathBuf>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub env: Vec<String>,
+    #[serde(alias = "plain-builds", skip_serializing_if = "std::ops::Not::not")]
+    pub plain_builds: bool,
 }
 
 impl Grants {
@@ -58,6 +60,9 @@ impl Grants {
         flags.extend(self.read.iter().map(|path| format!("--read {}", shell_word(path))));
         flags.extend(self.write.iter().map(|path| format!("--write {}", shell_word(path))));
         flags.extend(self.env.iter().map(|name| format!("--env {}", shell_word(name))));
+        if self.plain_builds {
+            flags.push("--plain-builds".to_owned());
+        }
         flags
     }
 
@@ -71,6 +76,7 @@ impl Grants {
         self.read.extend(new.read);
         self.write.extend(new.write);
         self.env.extend(new.env);
+        self.plain_builds |= new.plain_builds;
     }
 
     /// Has the relative paths of lifted files start at a project on a server.
@@ -89,6 +95,7 @@ impl Grants {
         self.read.retain(|path| !other.read.contains(path));
         self.write.retain(|path| !other.write.contains(path));
         self.env.retain(|name| !other.env.contains(name));
+        self.plain_builds &= !other.plain_builds;
         self
     }
 
@@ -111,7 +118,7 @@ impl Grants {
         rules.env.splice(..0, self.env.iter().map(|name| Variable { name: name.clone(), value: None }));
         let lift = [rules.lift.as_slice(), &self.lift].concat();
         let open_network = rules.open_network;
-        let mut granted = Rules { lift: self.lift.clone(), ..Rules::default() };
+        let mut granted = Rules { lift: self.lift.clone(), plain_builds: self.plain_builds, ..Rules::default() };
         granted.containment.allow_host.clone_from(&self.allow_host);
         granted.containment.allow_local.clone_from(&self.allow_local);
         granted.containment.publish.clone_from(&self.publish);

@@ -38,6 +38,10 @@ pub enum Message {
     Namespaces,
     /// From init, with its /proc.
     Processes,
+    /// From init, with the listener for the calls that change directories, and the device of the FUSE mount.
+    StoppedCalls { view_device: u64 },
+    /// From init, instead of that: why there is no listener.
+    NoStoppedCalls(String),
     /// From init: the command will not start.
     Failed(Error),
     /// From init: this signal has stopped the command. Suspend the job, then send `Resumed`.

@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::mount_table::MountTable;
 use crate::plan::{Plan, Step};
 use crate::resolve::resolve_existing;
-use crate::{Bind, FileCopy, Sandbox, resolve};
+use crate::{Bind, BuildDirectories, FileCopy, Sandbox, resolve};
 
 const SYSTEM_TREES: [&str; 14] = [
     "/bin",
@@ -66,6 +66,8 @@ pub struct Extras {
     pub programs: Vec<Bind>,
     /// Read-only files to show among the host's, which need not have them or their directories.
     pub added_files: Vec<FileCopy>,
+    /// Decides which directories of the FUSE mount are replaced with the host's own.
+    pub build_directories: Option<Arc<dyn BuildDirectories>>,
     /// The command's standard input and output, instead of the caller's. The start takes them, so that they close with
     /// the sandbox.
     pub streams: RefCell<Option<[OwnedFd; 2]>>,

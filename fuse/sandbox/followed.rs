@@ -5,32 +5,24 @@
 //! the supervisor watches the name, and mounts each new file in place of the old one. While the name has no regular file,
 //! the old one is read-only, so that a write fails and is not lost.
 
-use std::ffi::{CStr, CString};
+use std::ffi::CStr;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
-use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags};
+use rustix::fs::{CWD, FileType};
 use rustix::io::{Errno, Result};
-use rustix::mount::{MountAttrFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use rustix::mount::{MountAttrFlags, MoveMountFlags, UnmountFlags};
 
 use crate::channel::{self, Grant};
+use crate::namespaces::{FileNumber, Namespaces, attach, c_string, clone_from_host, open, restrict};
 use crate::sys;
 
 /// How often the names are compared where inotify says nothing, as on NFS.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Descriptors of the sandbox's namespaces. They keep its mounts alive, so they must end with it.
-pub struct Namespaces {
-    pub mount: OwnedFd,
-    /// Root's sandbox has none of its own.
-    pub user: Option<OwnedFd>,
-}
 
 pub struct FollowedFile {
     /// Canonical, and the same inside the sandbox as outside.
@@ -42,19 +34,11 @@ pub struct FollowedFile {
     seen: Option<FileNumber>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct FileNumber {
-    device: u64,
-    inode: u64,
-}
-
-impl FileNumber {
-    /// Returns `None` for anything but a regular file.
-    fn of(file: impl AsFd) -> Option<FileNumber> {
-        let stat = rustix::fs::fstat(file).ok()?;
-        let is_regular = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
-        is_regular.then_some(FileNumber { device: stat.st_dev, inode: stat.st_ino })
-    }
+/// Returns `None` for anything but a regular file.
+fn regular_file(file: impl AsFd) -> Option<FileNumber> {
+    let stat = rustix::fs::fstat(file).ok()?;
+    let is_regular = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
+    is_regular.then_some(FileNumber { device: stat.st_dev, inode: stat.st_ino })
 }
 
 /// Follows the files until `ended` is readable. Adds to `notices` what the user has to know.
@@ -89,14 +73,14 @@ pub fn follow(
 
 impl FollowedFile {
     pub fn new(path: PathBuf, grant: Grant, mounted: OwnedFd) -> FollowedFile {
-        FollowedFile { path, grant, seen: FileNumber::of(&mounted), mounted }
+        FollowedFile { path, grant, seen: regular_file(&mounted), mounted }
     }
 
     /// Mounts what the name leads to now, if that has changed. Returns a notice if the command cannot use it as granted.
     fn update(&mut self, namespaces: &Namespaces) -> Option<String> {
         let path = c_string(&self.path)?;
-        let current = open(CWD, &path).ok().filter(|file| FileNumber::of(file).is_some());
-        let number = current.as_ref().and_then(FileNumber::of);
+        let current = open(CWD, &path).ok().filter(|file| regular_file(file).is_some());
+        let number = current.as_ref().and_then(regular_file);
         if std::mem::replace(&mut self.seen, number) == number {
             return None;
         }
@@ -105,7 +89,7 @@ impl FollowedFile {
             path: &path,
             dir: &c_string(self.path.parent()?)?,
             name: &c_string(self.path.file_name()?.as_ref())?,
-            old: FileNumber::of(&self.mounted),
+            old: regular_file(&self.mounted),
         };
         let Some((current, number)) = current.zip(number) else {
             // This fails only while the command has the file open for writing, which is no worse than outside a sandbox.
@@ -130,15 +114,6 @@ impl FollowedFile {
     }
 }
 
-fn c_string(path: &Path) -> Option<CString> {
-    CString::new(path.as_os_str().as_bytes()).ok()
-}
-
-/// Follows no link: a command may have made one to choose what is mounted, or where.
-fn open(dir: impl AsFd, path: &CStr) -> Result<OwnedFd> {
-    rustix::fs::openat2(dir, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_SYMLINKS)
-}
-
 /// One change of a mount. It runs in a child of a process with threads, so it makes system calls and allocates nothing.
 struct Remount<'a> {
     namespaces: &'a Namespaces,
@@ -149,44 +124,33 @@ struct Remount<'a> {
 }
 
 impl Remount<'_> {
-    fn gain_capabilities(&self) -> Result<()> {
-        let Some(user) = &self.namespaces.user else { return Ok(()) };
-        move_into_link_name_space(user.as_fd(), Some(LinkNameSpaceType::User))
-    }
-
     /// Makes the file's directory in the sandbox the working directory, and opens what the file's name has there.
     fn enter_sandbox(&self) -> Result<OwnedFd> {
-        move_into_link_name_space(self.namespaces.mount.as_fd(), Some(LinkNameSpaceType::Mount))?;
+        self.namespaces.enter_mount()?;
         rustix::process::fchdir(open(CWD, self.dir)?)?;
         open(CWD, self.name)
     }
 
     fn make_read_only(&self) -> Result<()> {
-        self.gain_capabilities()?;
+        self.namespaces.enter_user()?;
         let shown = self.enter_sandbox()?;
-        if FileNumber::of(&shown) != self.old {
+        if regular_file(&shown) != self.old {
             return Err(Errno::BUSY);
         }
         restrict(&shown, MountAttrFlags::MOUNT_ATTR_RDONLY)
     }
 
     fn replace(&self, new: FileNumber, grant: Grant) -> Result<()> {
-        self.gain_capabilities()?;
-        // Linux clones only the mounts of a namespace in which this process has capabilities.
-        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS)
-            .map_err(|errno| Errno::from_raw_os_error(errno as i32))?;
-        let source = open(CWD, self.path).ok().filter(|file| FileNumber::of(file) == Some(new)).ok_or(Errno::STALE)?;
-        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
-        let tree = rustix::mount::open_tree(source, c"", flags)?;
-        let mut attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
-        attributes.set(MountAttrFlags::MOUNT_ATTR_RDONLY, grant != Grant::Write);
-        restrict(&tree, attributes)?;
+        self.namespaces.enter_user()?;
+        let tree = clone_from_host(self.path, new)?;
+        if grant != Grant::Write {
+            restrict(&tree, MountAttrFlags::MOUNT_ATTR_RDONLY)?;
+        }
 
         let shown = self.enter_sandbox()?;
-        let by_descriptors = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-        let attach = |place: &OwnedFd, flags| rustix::mount::move_mount(&tree, c"", place, c"", by_descriptors | flags);
+        let attach = |place: &OwnedFd, flags| attach(&tree, place, flags);
         let unmount_old = || rustix::mount::unmount(self.name, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
-        match FileNumber::of(&shown) {
+        match regular_file(&shown) {
             // Since Linux 6.5, the command never sees the empty mount point in between.
             number if number == self.old && attach(&shown, MoveMountFlags::MOVE_MOUNT_BENEATH).is_ok() => unmount_old(),
             number if number == self.old => {
@@ -199,8 +163,4 @@ impl Remount<'_> {
             _ => Err(Errno::BUSY),
         }
     }
-}
-
-fn restrict(mount: &OwnedFd, attributes: MountAttrFlags) -> Result<()> {
-    sys::restrict_mount(mount, attributes, false).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
 }

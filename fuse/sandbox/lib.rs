@@ -29,7 +29,9 @@ mod init;
 mod monitor;
 mod mount_table;
 mod mounts;
+mod namespaces;
 mod network;
+mod plain_builds;
 mod plan;
 mod resolve;
 mod restrict;
@@ -58,8 +60,12 @@ pub use extras::{Extras, Overlay};
 #[doc(hidden)]
 pub use init::{replay, restart::resume_init};
 pub use monitor::Monitor;
+#[doc(hidden)]
+pub use namespaces::FileNumber;
 pub use network::host_sockets;
 pub use nexus_relay as relay;
+#[doc(hidden)]
+pub use plain_builds::{Admitted, BuildDirectories};
 pub use plan::Shown;
 pub use resolve::{Resolved, resolve};
 pub use restrict::has_landlock;

@@ -13,7 +13,9 @@ use parking_lot::Mutex;
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags};
 
 use crate::cgroup::Cgroup;
-use crate::followed::{FollowedFile, Namespaces};
+use crate::followed::FollowedFile;
+use crate::namespaces::Namespaces;
+use crate::plain_builds::StoppedCalls;
 use crate::resolve::resolve_existing;
 
 /// The largest file that is read back from the home directory.
@@ -31,9 +33,10 @@ pub struct Monitor {
     pub(crate) has_timed_out: AtomicBool,
     pub(crate) status: Option<StatusFile>,
     pub(crate) network_tables: Option<OwnedFd>,
-    /// The thread that follows the files takes both.
+    /// The threads that change the sandbox's mounts take these three.
     pub(crate) followed: Mutex<Vec<FollowedFile>>,
     pub(crate) namespaces: Mutex<Option<Namespaces>>,
+    pub(crate) stopped_calls: Mutex<Option<StoppedCalls>>,
     pub(crate) notices: Mutex<Vec<String>>,
 }
 

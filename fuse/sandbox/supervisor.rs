@@ -20,10 +20,12 @@ use rustix::process::WaitOptions;
 use crate::cgroup::Cgroup;
 use crate::channel::{self, Channel, Message};
 use crate::error::{Context, Error};
-use crate::followed::{self, FollowedFile, Namespaces};
+use crate::followed::{self, FollowedFile};
 use crate::init::{self, Identity, Init, Process, Task};
 use crate::monitor::{Home, Monitor, StatusFile};
+use crate::namespaces::Namespaces;
 use crate::network::{self, HostNetwork};
+use crate::plain_builds::{Mounter, StoppedCalls};
 use crate::{Extras, Sandbox, TIMED_OUT, restrict, sys};
 
 /// The time between two calls of the caller's `watch`.
@@ -157,6 +159,15 @@ impl Supervisor<'_> {
             monitor.processes = fds.pop();
             next = receive()?;
         }
+        if let Some((Message::StoppedCalls { view_device }, fds)) = &mut next {
+            *monitor.stopped_calls.get_mut() =
+                fds.pop().map(|listener| StoppedCalls { listener, view_device: *view_device });
+            next = receive()?;
+        } else if let Some((Message::NoStoppedCalls(cause), _)) = &next {
+            let notice = format!("--plain-builds is off, because Linux refuses a seccomp listener here: {cause}");
+            monitor.notices.get_mut().push(notice);
+            next = receive()?;
+        }
         match next {
             Some((Message::Ready, mut fds)) => {
                 let path = self.sandbox.homes.first().and_then(|home| home.canonicalize().ok());
@@ -179,6 +190,9 @@ impl Supervisor<'_> {
         answer: &mut (dyn FnMut(&Monitor, BorrowedFd<'_>) + Send),
     ) -> Result<u8, Error> {
         let (running, ended) = mpsc::channel::<()>();
+        let namespaces = monitor.namespaces.lock().take();
+        // Before the first `watch`, which tells the clients of a detached sandbox that it is ready.
+        let mounter = namespaces.as_ref().and_then(|namespaces| self.mount_build_directories(monitor, namespaces));
         watch(monitor);
         let keep_watching = move || {
             while ended.recv_timeout(WATCH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -191,11 +205,17 @@ impl Supervisor<'_> {
             let _running = running;
             let watching = std::thread::Builder::new().spawn_scoped(scope, keep_watching).context("start a thread");
             let answering = io::pipe().and_then(|(ended, running)| {
-                if let Some(namespaces) = monitor.namespaces.lock().take() {
+                let mut files = std::mem::take(&mut *monitor.followed.lock());
+                if let Some(namespaces) = &namespaces
+                    && !files.is_empty()
+                {
                     let ended = ended.try_clone()?;
-                    let mut files = std::mem::take(&mut *monitor.followed.lock());
-                    let follow = move || followed::follow(&namespaces, &mut files, ended.as_fd(), &monitor.notices);
+                    let follow = move || followed::follow(namespaces, &mut files, ended.as_fd(), &monitor.notices);
                     std::thread::Builder::new().spawn_scoped(scope, follow)?;
+                }
+                if let Some(mounter) = mounter {
+                    let ended = ended.try_clone()?;
+                    std::thread::Builder::new().spawn_scoped(scope, move || mounter.serve(ended.as_fd()))?;
                 }
                 std::thread::Builder::new().spawn_scoped(scope, move || answer(monitor, ended.as_fd()))?;
                 Ok(running)
@@ -206,6 +226,12 @@ impl Supervisor<'_> {
             };
             Ok(if monitor.has_timed_out.load(Ordering::SeqCst) { TIMED_OUT } else { status })
         })
+    }
+
+    fn mount_build_directories<'a>(&'a self, monitor: &Monitor, namespaces: &'a Namespaces) -> Option<Mounter<'a>> {
+        let calls = monitor.stopped_calls.lock().take()?;
+        let directories = self.extras.build_directories.as_deref()?;
+        Some(Mounter::start(directories, namespaces, calls, &self.sandbox.fuse.as_ref()?.target, self.init))
     }
 
     /// Waits for init, which is killed after an error.

@@ -2,7 +2,7 @@
 #![allow(unsafe_code, reason = "these calls have no safe wrapper")]
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Command;
@@ -76,6 +76,75 @@ pub fn restrict_mount(mount: impl AsFd, attributes: MountAttrFlags, recursive: b
     let (fd, size) = (mount.as_fd().as_raw_fd(), size_of_val(&change));
     // SAFETY: Linux only reads the empty path and `size` bytes of the structure.
     check(unsafe { libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), flags, &raw const change, size) }).map(drop)
+}
+
+/// Adds a seccomp filter to this thread, and returns where the calls arrive that it stops.
+pub fn install_listener(filter: &[seccompiler::sock_filter]) -> io::Result<OwnedFd> {
+    let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_ptr().cast_mut().cast() };
+    // Without the second flag, a signal would restart a call that the listener has carried out already.
+    let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;
+    // SAFETY: Linux only reads the program, whose instructions have the layout of its own.
+    let fd =
+        check(unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) })?;
+    // SAFETY: the descriptor is new.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
+}
+
+/// Makes a stopped call several times cheaper from Linux 6.6, and does nothing before.
+pub fn wake_listener_on_same_cpu(listener: &OwnedFd) {
+    const SYNC_WAKE_UP: libc::c_ulong = 1;
+    // SAFETY: this request takes its argument by value.
+    unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SET_FLAGS, SYNC_WAKE_UP) };
+}
+
+pub fn receive_call(listener: BorrowedFd<'_>) -> io::Result<libc::seccomp_notif> {
+    let data = libc::seccomp_data { nr: 0, arch: 0, instruction_pointer: 0, args: [0; 6] };
+    let mut call = libc::seccomp_notif { id: 0, pid: 0, flags: 0, data };
+    // SAFETY: Linux writes a structure of this type.
+    check(unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut call) }.into())?;
+    Ok(call)
+}
+
+/// Whether the thread that has made a stopped call still waits for the answer.
+pub fn is_call_waiting(listener: BorrowedFd<'_>, id: u64) -> bool {
+    // SAFETY: Linux only reads the id.
+    unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_ID_VALID, &raw const id) == 0 }
+}
+
+/// What becomes of a stopped call.
+pub enum Answer {
+    /// Linux carries it out.
+    Continue,
+    /// It returns this result, and does nothing.
+    Return(rustix::io::Result<()>),
+}
+
+pub fn answer_call(listener: BorrowedFd<'_>, id: u64, answer: Answer) -> io::Result<()> {
+    let mut reply = libc::seccomp_notif_resp { id, val: 0, error: 0, flags: 0 };
+    match answer {
+        Answer::Continue => reply.flags = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32,
+        Answer::Return(Ok(())) => {}
+        Answer::Return(Err(errno)) => reply.error = -errno.raw_os_error(),
+    }
+    // SAFETY: Linux only reads the structure.
+    check(unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND, &raw mut reply) }.into()).map(drop)
+}
+
+/// Reads a path that ends with a zero byte from the memory of another process.
+pub fn read_path(thread: u32, address: u64) -> Option<Vec<u8>> {
+    /// The longest path, and also the smallest page.
+    const BYTES: usize = 4096;
+    let mut buffer = [0_u8; BYTES];
+    let local = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: BYTES };
+    // The next page may not be mapped, so it is a part of its own.
+    let address = address as usize;
+    let in_page = BYTES - address % BYTES;
+    let part = |start: usize, iov_len| libc::iovec { iov_base: std::ptr::without_provenance_mut(start), iov_len };
+    let remote = [part(address, in_page), part(address.wrapping_add(in_page), BYTES - in_page)];
+    // SAFETY: Linux writes at most `BYTES` to the buffer. The other addresses are not this process's.
+    let read = unsafe { libc::process_vm_readv(thread as i32, &raw const local, 1, remote.as_ptr(), 2, 0) };
+    let text = std::ffi::CStr::from_bytes_until_nul(buffer.get(..usize::try_from(read).ok()?)?).ok()?;
+    Some(text.to_bytes().to_vec())
 }
 
 /// Makes `command` start with no signal blocked.

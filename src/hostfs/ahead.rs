@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use nexus_history::rules::ignore::is_plain_build_name;
 use nexus_history::rules::path::names;
 use nexus_history::rules::units::{GIT, may_be_database};
 use nexus_kernel::{Error, Result};
@@ -40,7 +41,16 @@ static OPEN_FILES: RwLock<()> = RwLock::new(());
 /// The thread of one run.
 pub struct WorkAhead {
     must_stop: Arc<AtomicBool>,
-    thread: Mutex<Option<JoinHandle<LineCounts>>>,
+    thread: Mutex<Option<JoinHandle<Counted>>>,
+}
+
+/// What the thread has counted.
+#[derive(Default)]
+pub struct Counted {
+    /// Of the files that the run has left.
+    pub lines: LineCounts,
+    /// For how long the run has been changing the directories that `--plain-builds` would have given it directly.
+    pub build_time: Duration,
 }
 
 impl WorkAhead {
@@ -54,9 +64,9 @@ impl WorkAhead {
     }
 
     /// Ends the thread, and returns what it has counted.
-    pub fn stop(&self) -> LineCounts {
+    pub fn stop(&self) -> Counted {
         self.must_stop.store(true, Ordering::SeqCst);
-        let Some(thread) = self.thread.lock().take() else { return LineCounts::default() };
+        let Some(thread) = self.thread.lock().take() else { return Counted::default() };
         thread.thread().unpark();
         thread.join().unwrap_or_default()
     }
@@ -89,6 +99,8 @@ pub(crate) struct Worker {
     worth: Worth,
     copied_bytes: u64,
     pub counts: LineCounts,
+    last_round: Instant,
+    build_time: Duration,
 }
 
 fn stores(recorder: &Recorder) -> impl Iterator<Item = &Store> {
@@ -110,16 +122,18 @@ impl Worker {
             blobs: Default::default(),
             copied_bytes: 0,
             counts: LineCounts::default(),
+            last_round: Instant::now(),
+            build_time: Duration::ZERO,
         }
     }
 
-    fn run(mut self) -> LineCounts {
+    fn run(mut self) -> Counted {
         while !self.must_stop() {
             self.round(Instant::now());
             std::thread::park_timeout(INTERVAL);
         }
         self.take_changes(Instant::now());
-        self.counts
+        Counted { lines: self.counts, build_time: self.build_time }
     }
 
     fn must_stop(&self) -> bool {
@@ -153,6 +167,7 @@ impl Worker {
             self.counts = LineCounts::default();
             self.open.clear();
         }
+        let mut has_built = false;
         for Touched { path, is_open } in touched {
             self.last_change = now;
             if holds_rules(&path) {
@@ -167,9 +182,14 @@ impl Worker {
             if self.open.remove(&path).is_some_and(|sent_bytes| sent_bytes > 0) {
                 send_to_disk(self.recorder.tree.writable(), &path, 0);
             }
-            let delay = if self.worth.is_build_output(&path) { BUILD_OUTPUT_QUIET } else { QUIET };
-            self.closed.insert(path, now + delay);
+            let is_build_output = self.worth.is_build_output(&path);
+            has_built |= is_build_output && names(&path).any(is_plain_build_name);
+            self.closed.insert(path, now + if is_build_output { BUILD_OUTPUT_QUIET } else { QUIET });
         }
+        if has_built {
+            self.build_time += now.saturating_duration_since(self.last_round);
+        }
+        self.last_round = now;
     }
 
     /// Only what a file has gained is sent, or the same pages of a database would be written in every round.

@@ -9,6 +9,7 @@
 //!
 //! `changes/` reads those records: it writes diffs, and plans and applies undos and merges. What may be changed
 //! is decided by the rules in `nexus-history`, which volumes use too. `ahead.rs` prepares the end of a run while it goes on.
+//! `plain_builds.rs` decides which build directories bypass all this.
 //!
 //! Paths are bytes, relative to the tracked directory, whose own path is empty. The crate serves to wire a daemon,
 //! and may change in any release.
@@ -23,6 +24,8 @@ pub mod credentials;
 #[allow(missing_docs, reason = "`parts` is shared only with nexus-held")]
 mod disk;
 mod fs;
+#[allow(missing_docs, reason = "each refusal has its text")]
+mod plain_builds;
 #[allow(missing_docs, reason = "`parts` is shared only with nexus-held")]
 mod record;
 mod recorder;
@@ -32,7 +35,7 @@ mod tests;
 mod tree;
 
 #[doc(hidden)]
-pub use ahead::WorkAhead;
+pub use ahead::{Counted, WorkAhead};
 pub use branch::Branch;
 #[doc(hidden)]
 pub use changes::{
@@ -48,6 +51,8 @@ pub use disk::FileNumber;
 pub use disk::{ChangeClock, HostTraits, LINKED_GIT_DIR, shown_path};
 pub use fs::HostFs;
 pub use nexus_history::rules::git::objects::verify_commits;
+#[doc(hidden)]
+pub use plain_builds::{PlainBuilds, Refusal};
 pub use record::Budget;
 #[doc(hidden)]
 pub use record::{Span, evict_build_output, evict_superseded, superseded_bytes};

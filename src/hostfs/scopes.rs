@@ -5,13 +5,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use nexus_history::PathFilter;
 use nexus_history::rules::filter::{Filter, Scope};
 use nexus_history::rules::git::layout::Part;
 use nexus_history::rules::ignore::{Environment, IgnoreRules, Layer, SharedFiles, build_directory_above};
 use nexus_history::rules::outputs::BuildOutputs;
 use nexus_history::rules::units::{GIT, repository_at};
 use nexus_history::rules::{FileStat, Files, MAX_TEXT_BYTES, MemoryFiles, path};
+use nexus_history::{ExcludesFile, PathFilter};
 use nexus_kernel::{Error, Result};
 use rustix::fs::OFlags;
 
@@ -36,6 +36,13 @@ impl Project {
         let ignore =
             IgnoreRules::new(Arc::new(MemoryFiles::default()), files.clone(), None).within(environment(self))?;
         Ok(BuildOutputs::new(files, ignore))
+    }
+
+    /// The rules of the project's own files and repository, without the user's.
+    pub fn ignore_rules(&self) -> Result<IgnoreRules> {
+        let files = Arc::new(Readable(self.files.clone()));
+        let none = ExcludesFile { rules: String::new(), is_of_repository: true };
+        IgnoreRules::new(Arc::new(MemoryFiles::default()), files, Some(&none)).within(environment(self))
     }
 }
 

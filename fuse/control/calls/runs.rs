@@ -58,6 +58,11 @@ calls! {
     #[doc(hidden)]
     take_news = TakeNews { number: u64 } -> crate::StepNews, RunReply::News(it) => it;
     #[doc(hidden)]
+    start_plain_builds = StartPlainBuilds { number: u64, excluded: Vec<crate::RawPath> }
+        -> crate::PlainDirectories, RunReply::Plain(it) => it;
+    #[doc(hidden)]
+    admit_plain = AdmitPlain { number: u64, path: crate::RawPath } -> crate::PlainDirectories, RunReply::Plain(it) => it;
+    #[doc(hidden)]
     check_pause = CheckPause { number: u64, pause_ms: Option<u64> } -> crate::PauseStatus, RunReply::Pause(it) => it;
     #[doc(hidden)]
     timeline = Timeline { runs: RunSelector, step: Option<u32> } -> Box<crate::Timeline>, RunReply::Timeline(it) => it;

@@ -3,6 +3,7 @@
 mod atomic;
 mod grants;
 mod held;
+mod plain_builds;
 mod private_folder;
 mod steps;
 mod timeline;
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 pub use self::atomic::AtomicUndo;
 pub use self::grants::{Granted, PortGrant, PortOutcome};
 pub use self::held::{Decision, HeldBy, HeldOutcome, HoldReport, HoldStep};
+pub use self::plain_builds::{PlainDirectories, PlainDirectory};
 pub use self::private_folder::PrivateFolder;
 pub use self::steps::{AddedStep, StepCause, StepNews, UndoRecord};
 pub use self::timeline::{
@@ -104,6 +106,13 @@ pub enum RunRequest {
     /// Returns [`RunReply::News`]: what a run has held or destroyed since the prompt before its last.
     #[doc(hidden)]
     TakeNews { number: u64 },
+    /// Begins `--plain-builds` for a run whose command has not started, and returns [`RunReply::Plain`] for the build
+    /// directories that exist. None is ever admitted that is at, above or below one of the `excluded` paths.
+    #[doc(hidden)]
+    StartPlainBuilds { number: u64, excluded: Vec<RawPath> },
+    /// Returns [`RunReply::Plain`] for a directory that such a run has just made.
+    #[doc(hidden)]
+    AdmitPlain { number: u64, path: RawPath },
     /// Begins a step if a run has changed something, and then nothing for this long. Returns [`RunReply::Pause`].
     #[doc(hidden)]
     CheckPause { number: u64, pause_ms: Option<u64> },
@@ -258,6 +267,8 @@ pub enum RunReply {
     #[doc(hidden)]
     News(StepNews),
     #[doc(hidden)]
+    Plain(PlainDirectories),
+    #[doc(hidden)]
     Pause(PauseStatus),
     #[doc(hidden)]
     Timeline(Box<Timeline>),
@@ -399,6 +410,14 @@ pub struct RunStatus {
     pub saved_bytes: u64,
     /// The number of changes that failed because the old version could not be saved.
     pub refused: u64,
+    /// What its diff has to say about the directories of `--plain-builds`.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub plain_notes: Vec<String>,
+    /// The seconds for which it has changed build directories through its view, if that was long enough to notice.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub build_sec: Option<u64>,
     /// The number of paths that it left held.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]

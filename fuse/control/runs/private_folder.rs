@@ -39,6 +39,12 @@ impl PrivateFolder {
         self.0.join("projects").join(PrivateFolder::key(project))
     }
 
+    /// The file whose existence says that `--plain-builds` has been suggested for a directory.
+    #[doc(hidden)]
+    pub fn suggestion_marker(&self, project: &Path) -> PathBuf {
+        self.0.join("suggested").join(PrivateFolder::key(project))
+    }
+
     /// A file name that stands for a directory.
     pub fn key(project: &Path) -> String {
         format!("{:032x}", xxhash_rust::xxh3::xxh3_128(project.as_os_str().as_bytes()))

@@ -19,6 +19,7 @@ mod holding;
 mod home;
 mod lasting;
 mod paths;
+mod plain_builds;
 mod project_names;
 mod prompts;
 mod references;
@@ -65,6 +66,7 @@ use crate::saved::Grants;
 use crate::site::{Answers, Site, remote};
 
 const DEFAULT_KEEP_SEC: u64 = 7 * 24 * 3600;
+const PLAIN_BUILDS: &str = "with --plain-builds, nothing in build directories is hidden, held, logged or undone";
 const LOGS_READS: &str = "--no-read-log applies only to tracked directories, so this run's reads are logged";
 
 pub struct Plan {
@@ -100,6 +102,16 @@ pub struct Plan {
     pub(crate) to_check: Option<RightsSpec>,
     pub(crate) context: Option<PlannedContext>,
     pub(crate) liftable: Liftable,
+    pub(crate) plain_builds: PlainBuilds,
+}
+
+/// What becomes of a run's build directories.
+pub(crate) enum PlainBuilds {
+    /// They bypass the view, except at, above and below these paths.
+    On { excluded: Vec<PathBuf> },
+    /// They would with `--plain-builds`.
+    Possible,
+    Off,
 }
 
 /// The manifest of `--context`.
@@ -155,6 +167,12 @@ impl Inputs {
         self.add_masks(&mut own_scope.holding)?;
         self.check_spellings(&own_scope)?;
         let plain = self.plain_paths()?;
+        let (plain_builds, about_builds) = match (rules.plain_builds, self.excluded_from_plain_builds(&own_scope)) {
+            (true, Ok(excluded)) => (PlainBuilds::On { excluded }, Some(PLAIN_BUILDS.to_owned())),
+            (true, Err(obstacle)) => (PlainBuilds::Off, Some(format!("--plain-builds is off, because {obstacle}"))),
+            (false, Ok(_)) => (PlainBuilds::Possible, None),
+            (false, Err(_)) => (PlainBuilds::Off, None),
+        };
 
         let mut env = self.variables(std::mem::take(&mut baseline.sandbox.env));
         let mut tools = tools::plan(&self, &host, &mut env, &mut baseline.sandbox)?;
@@ -237,6 +255,7 @@ impl Inputs {
                     .into_iter()
                     .chain(self.cannot_hold())
                     .chain((rules.no_read_log && !site.is_tracked()).then(|| LOGS_READS.to_owned()))
+                    .chain(about_builds)
                     .chain(tools.warnings)
                     .chain(home.warnings)
                     .chain(review.warnings())
@@ -257,6 +276,7 @@ impl Inputs {
             prompt_hint: policy.preset.as_ref().and_then(|settings| settings.prompt_hint(&policy.command)),
             context,
             liftable: Liftable { rules: policy.worth_lifting.clone(), of_preset: policy.preset_patterns.clone() },
+            plain_builds,
             saved: policy.saved.clone(),
             prompts: None,
             expects_hook: false,

@@ -79,6 +79,11 @@ pub struct Rules {
     /// log or undo applies there. Can be repeated
     #[arg(long, value_name = "PATH", value_parser = typed_path(), help_heading = "Files")]
     pub plain: Vec<PathBuf>,
+    /// Give the command the build directories that git ignores directly, such as node_modules, target and .venv, so that
+    /// installs and builds run at native speed. Nothing in them is hidden, held, logged or undone
+    #[arg(long, help_heading = "Files")]
+    #[serde(alias = "plain-builds")]
+    pub plain_builds: bool,
     #[command(flatten)]
     #[serde(skip)]
     pub containment: ContainmentArgs,
@@ -165,6 +170,7 @@ impl Rules {
             held: self.held_with(&profile),
             project: self.project.or(profile.project),
             plain: [self.plain, profile.plain].concat(),
+            plain_builds: self.plain_builds || profile.plain_builds,
             lift: self.lift,
             nested: self.nested || profile.nested,
             open_network: self.open_network,

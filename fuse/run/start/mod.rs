@@ -9,6 +9,7 @@ mod layers;
 mod logins;
 mod missing;
 mod pauses;
+mod plain_builds;
 mod prompts;
 mod renewal;
 mod served;
@@ -16,6 +17,8 @@ mod servers;
 mod session;
 pub mod summary;
 mod tokens;
+
+use std::sync::Arc;
 
 use nexus_client::notice::{shell_word, warn};
 use nexus_control::calls;
@@ -27,13 +30,14 @@ use parking_lot::Mutex;
 use self::advisor::Advisor;
 use self::home::OpenHome;
 use self::missing::Hints;
+use self::plain_builds::AskDaemon;
 use self::prompts::Prompts;
 use self::session::Session;
 use crate::detached::Keeper;
 use crate::located::Located;
 use crate::machine::Machine;
 use crate::manifest::read_manifest;
-use crate::plan::{Plan, PlannedContext};
+use crate::plan::{PlainBuilds, Plan, PlannedContext};
 use crate::policy::Options;
 use crate::prepare::{Purpose, check_rules, prepare};
 use crate::secrets::ProjectFiles;
@@ -179,25 +183,38 @@ fn supervise(
     advisor: Advisor,
     audience: Audience<'_>,
 ) -> Outcome {
-    let Plan { site, run, sandbox, warnings, quota_bytes, prompt_hint, liftable, extras, .. } = plan;
+    let Plan { site, run, sandbox, warnings, quota_bytes, prompt_hint, liftable, mut extras, plain_builds, .. } = plan;
+    let suggests_plain_builds = matches!(plain_builds, PlainBuilds::Possible);
+    let mut builds = None;
+    if let PlainBuilds::On { excluded } = plain_builds {
+        let asker = Arc::new(AskDaemon::new(site.volume().clone(), excluded));
+        extras.build_directories = Some(asker.clone());
+        builds = Some(asker);
+    }
     let keeper = if let Audience::Keeper(keeper) = audience { Some(keeper) } else { None };
     let session = Session::new(&site, run, advisor, keeper);
     // The run starts only once the sandbox stands, so that a refusal leaves no snapshot or branch, and fences nobody.
     let mut refusal = None;
     let serve = |device| {
         let restored = home.as_ref().map_or(Ok(()), |home| home.lock().restore());
-        let Err(error) = restored.and_then(|()| session.start(warnings, quota_bytes, device)) else { return Ok(()) };
+        let started = restored.and_then(|()| session.start(warnings, quota_bytes, device));
+        if let (Some(builds), Some(number)) = (&builds, session.number()) {
+            builds.number.get_or_init(|| number);
+        }
+        let Err(error) = started else { return Ok(()) };
         // The sandbox passes on only the text, without the code.
         refusal = Some(error.clone());
         Err(error.to_string())
     };
     let interceptor = extras.interceptor.as_deref();
     prompts.interceptor.clone_from(&extras.interceptor);
-    let mut replaced_files = Vec::new();
+    let mut printed = Vec::new();
+    let mut builds_at_start = builds.as_ref();
     let mut watch = |monitor: &Monitor| {
-        for notice in monitor.take_notices() {
+        let about_builds = builds_at_start.take().map(|builds| builds.take_notices()).unwrap_or_default();
+        for notice in about_builds.into_iter().chain(monitor.take_notices()) {
             session.warn(notice.clone());
-            replaced_files.push(notice);
+            printed.push(notice);
         }
         if let Some(home) = &home {
             home.lock().follow(monitor, interceptor);
@@ -208,6 +225,7 @@ fn supervise(
         .run_with(&extras, serve, &mut watch, &mut |monitor, ended| prompts.serve(&site, &session, monitor, ended));
     // Before any output, which fails if the terminal has been closed.
     let mut notices = home.map(|home| home.into_inner().close()).unwrap_or_default();
+    notices.extend(builds.iter().flat_map(|builds| builds.take_notices()));
 
     let run = session.number().map(|number| Located { volume: site.volume().clone(), number });
     let wants_summary = result.is_ok() && matches!(audience, Audience::Person);
@@ -217,7 +235,7 @@ fn supervise(
     }
     let has_kept_files = session.end(
         wants_summary,
-        summary::Advice { liftable: Some(&liftable), remote_project: site.remote().map(|remote| &*remote.directory) },
+        summary::Advice { liftable: Some(&liftable), remote_project: site.remote().map(|remote| &*remote.directory), suggests_plain_builds },
     );
     let has_kept_editor = prompts.finish(run.as_ref(), &mut notices);
     for notice in &notices {
@@ -225,7 +243,7 @@ fn supervise(
     }
     if let Some(keeper) = keeper {
         // Nobody has read what the keeper has printed so far.
-        notices.extend(replaced_files);
+        notices.extend(printed);
         // A keeper has nobody to report a failure to.
         let _ = keeper.finish(notices, has_kept_files);
     }

@@ -23,13 +23,15 @@ const MAX_NAMED: usize = 5;
 /// The denied paths of a run, each with the most that the command has tried there.
 type Denied = BTreeMap<PathBuf, Attempt>;
 
-/// What decides the advice about denied paths.
+/// What decides the advice after a run.
 #[derive(Clone, Copy, Default)]
 pub struct Advice<'a> {
     /// Without it, there is no advice.
     pub liftable: Option<&'a Liftable>,
     /// Where the command sees its project, if that is on a server.
     pub remote_project: Option<&'a Path>,
+    /// The run lacks `--plain-builds`, and could have had it.
+    pub suggests_plain_builds: bool,
 }
 
 impl Advice<'_> {
@@ -85,6 +87,9 @@ pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, advice: Advice<'
         let denied = denied.unwrap_or_default();
         eprintln!("{}", printable(&headline(volume, run, &denied)));
         advice.print(run, &denied);
+        if advice.suggests_plain_builds {
+            super::plain_builds::suggest(volume, run);
+        }
     }
     if run.state == RunState::Interrupted {
         warn(

@@ -20,7 +20,7 @@ use crate::error::{Context, Error};
 use crate::mount_table::MountTable;
 use crate::network::HostNetwork;
 use crate::plan::Plan;
-use crate::{Extras, Sandbox, User, mounts, restrict};
+use crate::{Extras, FuseMount, Sandbox, User, mounts, restrict, sys};
 
 pub use self::process::{Process, Task, exit_status, forwarded, signal_fd, take_pending};
 
@@ -89,7 +89,7 @@ impl Init<'_> {
     }
 
     fn send_followed(&self, plan: &Plan) -> io::Result<()> {
-        if plan.followed.is_empty() {
+        if plan.followed.is_empty() && self.extras.build_directories.is_none() {
             return Ok(());
         }
         let channel = self.process.channel;
@@ -104,6 +104,18 @@ impl Init<'_> {
             namespaces.push(File::open("/proc/self/ns/user")?);
         }
         channel.send(&Message::Namespaces, &Vec::from_iter(namespaces.iter().map(AsFd::as_fd)))
+    }
+
+    /// Lets the supervisor see each mkdir, rmdir and rename of this process and its descendants.
+    fn send_stopped_calls(&self, fuse: &FuseMount) -> Result<(), Error> {
+        let channel = self.process.channel;
+        let view_device = rustix::fs::stat(&fuse.target).context("examine the FUSE mount")?.st_dev;
+        let sent = match sys::install_listener(&restrict::seccomp::name_filter()?) {
+            Ok(listener) => channel.send(&Message::StoppedCalls { view_device }, &[listener.as_fd()]),
+            // Linux allows one listener for a process, and a container's manager may have taken that.
+            Err(error) => channel.send(&Message::NoStoppedCalls(error.to_string()), &[]),
+        };
+        sent.context("reach the supervisor")
     }
 
     /// Confines this process, and returns the directories in which the command may start.
@@ -152,6 +164,11 @@ impl Init<'_> {
             mounts::attach(&tree, &bind.target).map_err(|error| Error::path(&bind.target, error))?;
         }
         restrict::apply(plan.writable(), sandbox)?;
+        if let Some(fuse) = &sandbox.fuse
+            && self.extras.build_directories.is_some()
+        {
+            self.send_stopped_calls(fuse)?;
+        }
         Ok(plan.working_dirs)
     }
 }

@@ -1,6 +1,6 @@
 //! Takes a process's privileges away for good: capabilities, Landlock and the seccomp filter.
 
-mod seccomp;
+pub mod seccomp;
 
 use std::io;
 use std::os::fd::BorrowedFd;

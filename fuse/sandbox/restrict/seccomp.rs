@@ -1,7 +1,9 @@
 //! The seccomp filter. It denies typing into the terminal, the kernel keyring (which has no namespace), and new user
 //! namespaces (in which a process would have capabilities again).
 //!
-//! The program is assembled here because seccompiler's filters cover one ABI, and kill 32-bit programs.
+//! A second filter hands the calls that make, remove or rename a directory to the supervisor, for `plain_builds`.
+//!
+//! The programs are assembled here because seccompiler's filters cover one ABI, and kill 32-bit programs.
 
 use libc::{BPF_ABS, BPF_JEQ, BPF_JGE, BPF_JMP, BPF_JSET, BPF_K, BPF_LD, BPF_RET, BPF_W};
 use nix::sched::CloneFlags;
@@ -15,6 +17,7 @@ const NUMBER: u32 = 0;
 const ARCH: u32 = 4;
 const FIRST_ARGUMENT: u32 = 16;
 const SECOND_ARGUMENT: u32 = 24;
+const THIRD_ARGUMENT: u32 = 32;
 
 /// The same on all ABIs below.
 const TIOCSTI: u32 = 0x5412;
@@ -33,27 +36,119 @@ struct Abi {
     setns: u32,
     /// `add_key`, `request_key` and `keyctl`.
     keyring: [u32; 3],
+    /// `mkdirat`, `unlinkat`, `renameat` and `renameat2`.
+    name_calls: [u32; 4],
+    /// `mkdir`, `rmdir` and `rename`, which the newer ABIs lack.
+    old_name_calls: &'static [u32],
 }
 
-const X86_64: Abi = Abi { arch: 0xC000_003E, ioctl: 16, clone: 56, unshare: 272, setns: 308, keyring: [248, 249, 250] };
-const I386: Abi = Abi { arch: 0x4000_0003, ioctl: 54, clone: 120, unshare: 310, setns: 346, keyring: [286, 287, 288] };
-const ARM64: Abi = Abi { arch: 0xC000_00B7, ioctl: 29, clone: 220, unshare: 97, setns: 268, keyring: [217, 218, 219] };
-const ARM: Abi = Abi { arch: 0x4000_0028, ioctl: 54, clone: 120, unshare: 337, setns: 375, keyring: [309, 310, 311] };
+/// A call that can make, remove or rename a directory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NameCall {
+    Mkdirat,
+    Unlinkat,
+    Renameat,
+    Renameat2,
+    Mkdir,
+    Rmdir,
+    Rename,
+}
+
+impl Abi {
+    fn name_calls(&self) -> impl Iterator<Item = (u32, NameCall)> {
+        use NameCall::*;
+        let numbers = self.name_calls.iter().chain(self.old_name_calls).copied();
+        numbers.zip([Mkdirat, Unlinkat, Renameat, Renameat2, Mkdir, Rmdir, Rename])
+    }
+}
+
+const X86_64: Abi = Abi {
+    arch: 0xC000_003E,
+    ioctl: 16,
+    clone: 56,
+    unshare: 272,
+    setns: 308,
+    keyring: [248, 249, 250],
+    name_calls: [258, 263, 264, 316],
+    old_name_calls: &[83, 84, 82],
+};
+const I386: Abi = Abi {
+    arch: 0x4000_0003,
+    ioctl: 54,
+    clone: 120,
+    unshare: 310,
+    setns: 346,
+    keyring: [286, 287, 288],
+    name_calls: [296, 301, 302, 353],
+    old_name_calls: &[39, 40, 38],
+};
+const ARM64: Abi = Abi {
+    arch: 0xC000_00B7,
+    ioctl: 29,
+    clone: 220,
+    unshare: 97,
+    setns: 268,
+    keyring: [217, 218, 219],
+    name_calls: [34, 35, 38, 276],
+    old_name_calls: &[],
+};
+const ARM: Abi = Abi {
+    arch: 0x4000_0028,
+    ioctl: 54,
+    clone: 120,
+    unshare: 337,
+    setns: 375,
+    keyring: [309, 310, 311],
+    name_calls: [323, 328, 329, 382],
+    old_name_calls: &[39, 40, 38],
+};
 const RISCV64: Abi = Abi { arch: 0xC000_00F3, ..ARM64 };
+
+/// The ABIs that programs can use on this machine.
+fn abis() -> Result<&'static [Abi], Error> {
+    match std::env::consts::ARCH {
+        "x86_64" | "x86" => Ok(&[X86_64, I386]),
+        "aarch64" | "arm" if cfg!(target_endian = "little") => Ok(&[ARM64, ARM]),
+        "riscv64" => Ok(&[RISCV64]),
+        other => Err(Error::Confine(format!("there is no seccomp filter for the architecture {other}"))),
+    }
+}
 
 /// The filter for this machine. A call through an ABI that it does not know kills the process. `denied` are the
 /// namespaces that cannot be created.
 pub fn filter(denied: CloneFlags) -> Result<BpfProgram, Error> {
-    let abis: &[Abi] = match std::env::consts::ARCH {
-        "x86_64" | "x86" => &[X86_64, I386],
-        "aarch64" | "arm" if cfg!(target_endian = "little") => &[ARM64, ARM],
-        "riscv64" => &[RISCV64],
-        other => return Err(Error::Confine(format!("there is no seccomp filter for the architecture {other}"))),
-    };
     let mut program = vec![load(ARCH)];
-    program.extend(abis.iter().flat_map(|abi| when(BPF_JEQ, abi.arch, rules(abi, denied))));
+    program.extend(abis()?.iter().flat_map(|abi| when(BPF_JEQ, abi.arch, rules(abi, denied))));
     program.push(ret(libc::SECCOMP_RET_KILL_PROCESS));
     Ok(program)
+}
+
+/// The filter that stops each [`NameCall`] until its listener answers. The removal of a file is not stopped.
+pub fn name_filter() -> Result<BpfProgram, Error> {
+    let stop = || vec![ret(libc::SECCOMP_RET_USER_NOTIF)];
+    let allow = || vec![ret(libc::SECCOMP_RET_ALLOW)];
+    let mut program = vec![load(ARCH)];
+    for abi in abis()? {
+        let mut rules = vec![load(NUMBER)];
+        for (number, call) in abi.name_calls() {
+            let action = if call == NameCall::Unlinkat {
+                [vec![load(THIRD_ARGUMENT)], when(BPF_JEQ, libc::AT_REMOVEDIR as u32, stop()), allow()].concat()
+            } else {
+                stop()
+            };
+            rules.extend(when(BPF_JEQ, number, action));
+        }
+        rules.extend(allow());
+        program.extend(when(BPF_JEQ, abi.arch, rules));
+    }
+    program.extend(allow());
+    Ok(program)
+}
+
+/// Identifies a call that [`name_filter`] has stopped.
+pub fn name_call(arch: u32, number: u32) -> Option<NameCall> {
+    let abi = abis().ok()?.iter().find(|abi| abi.arch == arch)?;
+    abi.name_calls().find(|(known, _)| *known == number).map(|(_, call)| call)
 }
 
 fn rules(abi: &Abi, denied: CloneFlags) -> BpfProgram {

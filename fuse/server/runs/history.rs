@@ -81,16 +81,19 @@ pub(super) fn flags_for(run: &RunStatus) -> String {
 
 /// Names the ignored files that a run has changed and that their owner may run. Those of a branch are not merged.
 pub(super) fn runnable_notice(run: &RunStatus, runnable: &Runnable) -> Option<String> {
-    if runnable.paths.is_empty() || run.branch.is_some() {
+    if run.branch.is_some() {
+        return None;
+    }
+    Some(format!("{}. See `nexus-fuse diff {} --all`", runnable_sentence(runnable)?, flags_for(run)))
+}
+
+pub(super) fn runnable_sentence(runnable: &Runnable) -> Option<String> {
+    if runnable.paths.is_empty() {
         return None;
     }
     let names: Vec<_> = runnable.paths.iter().map(|path| printable(path).to_string()).collect();
     let more = if runnable.has_more { " and more" } else { "" };
-    Some(format!(
-        "ignored files that you may run have changed: {}{more}. See `nexus-fuse diff {} --all`",
-        names.join(", "),
-        flags_for(run)
-    ))
+    Some(format!("ignored files that you may run have changed: {}{more}", names.join(", ")))
 }
 
 /// A [`Loss`] with an absolute path.

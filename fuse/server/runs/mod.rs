@@ -13,6 +13,7 @@ mod history;
 mod in_volume;
 mod ledger;
 mod losses;
+mod plain_builds;
 mod requests;
 mod selection;
 mod steps;
@@ -38,8 +39,10 @@ use nexus_held::HeldStore;
 #[doc(hidden)]
 pub use nexus_held::shell_word;
 #[doc(hidden)]
+pub use nexus_history::rules::ignore::is_plain_build_name;
+#[doc(hidden)]
 pub use nexus_hostfs::ChangeClock;
-use nexus_hostfs::{HostFs, LineCounts, Recorder, WorkAhead};
+use nexus_hostfs::{Counted, HostFs, LineCounts, Recorder, WorkAhead};
 use nexus_kernel::{Clock, SystemClock, Timestamp};
 use nexus_services::{Caller, MountMap, Services, View};
 use parking_lot::{Condvar, Mutex};
@@ -52,6 +55,9 @@ use self::steps::activity::Activity;
 use self::steps::log::StepLog;
 pub(crate) use self::workspaces::{SessionFiles, WorkspaceClient};
 use crate::Served;
+
+/// After this much time in build directories, the summary suggests `--plain-builds`.
+const NOTICEABLE_BUILD_TIME: Duration = Duration::from_secs(2);
 
 /// The runs of a volume on this node.
 pub struct Runs {
@@ -315,8 +321,12 @@ impl Runs {
     fn end(&self, number: u64) -> CodedResult<()> {
         let _ending = self.ending.lock();
         let Some(tracked) = self.active.lock().get(&number).map(|run| run.tracked.clone()) else { return Ok(()) };
+        let mut build_sec = None;
+        let mut plain_notice = None;
         if let Some(tracked) = &tracked {
-            let lines = tracked.ahead.stop();
+            let Counted { lines, build_time } = tracked.ahead.stop();
+            build_sec = (build_time >= NOTICEABLE_BUILD_TIME).then_some(build_time.as_secs());
+            plain_notice = plain_builds::runnable_notice(&tracked.fs);
             *self.counted_ahead.lock() = Some(CountedAhead { number, lines });
             self.ledger.halve_reserve_if_full();
         }
@@ -327,6 +337,9 @@ impl Runs {
         let notices = recorder.as_ref().map(|recorder| recorder.notices()).unwrap_or_default();
         let saved = self.ledger.change(number, has_changes, |run| {
             run.notices.extend(notices);
+            run.notices.extend(plain_notice.clone());
+            run.plain_notes.extend(plain_notice);
+            run.build_sec = build_sec;
             let now = SystemClock.now();
             run.state = RunState::Finished;
             run.ended_ns = Some(nanoseconds(now));

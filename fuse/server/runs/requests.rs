@@ -17,7 +17,7 @@ use super::history::UndoOptions;
 use super::ledger::Unreadable;
 use super::selection::{MAX_COUNTED, counted, covered, find, run_before, since_for};
 use super::undo::{redo, revert, rewind};
-use super::{Active, Context, branches, grants, held, now_sec, steps, timeline, tracked, undo, versions};
+use super::{Active, Context, branches, grants, held, now_sec, plain_builds, steps, timeline, tracked, undo, versions};
 use crate::snapshots::{changes, own};
 
 const MAX_KEEP_DAYS: u64 = 30;
@@ -125,6 +125,12 @@ pub(crate) fn answer(
             steps::take_undos(context, number, &conversation).map(RunReply::Undos)
         }
         RunRequest::TakeNews { number } => super::losses::take_news(context, number).map(RunReply::News),
+        RunRequest::StartPlainBuilds { number, excluded } => {
+            plain_builds::start(runs, &context.run(number)?, &excluded).map(RunReply::Plain)
+        }
+        RunRequest::AdmitPlain { number, path } => {
+            plain_builds::admit(runs, &context.run(number)?, &path.0).map(RunReply::Plain)
+        }
         RunRequest::Timeline { runs, step } => Ok(RunReply::Timeline(Box::new(timeline::list(context, &runs, step)?))),
         RunRequest::DiffStep { runs, step, selection, detail } => {
             let part = RunPart::Step(step);

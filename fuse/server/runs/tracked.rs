@@ -68,6 +68,7 @@ impl RunHistory for TrackedHistory<'_> {
             if run.state == RunState::Undone {
                 diff.notes.push(format!("run {} has been undone", run.number));
             }
+            diff.notes.extend(run.plain_notes.iter().cloned());
             let notice = runnable_notice(run, &diff.runnable);
             Ok(vec![RunDiff { changes: Changes::OnHost(Box::new(diff)), top: run.directory.0.clone(), notice }])
         }))

@@ -1,6 +1,7 @@
 //! [`Overlay`]: what one run sees in place of the real files, while it is in progress.
 
 pub mod claims;
+mod guarded;
 mod load;
 mod secrets;
 

@@ -154,6 +154,13 @@ impl HeldStore {
         Ok(Some(report))
     }
 
+    /// Returns the first path that a run cannot simply read and change, if it has an overlay. `paths` start at the project,
+    /// and are those of a directory and of all in it, parents first.
+    pub fn first_guarded(&self, run: u64, paths: &[&[u8]]) -> Result<Option<Vec<u8>>> {
+        let Some(overlay) = self.0.lock().overlays.get(&run).cloned() else { return Ok(None) };
+        overlay.first_guarded(paths)
+    }
+
     /// Whether a run's patterns or git's guard apply at an absolute path, if it has an overlay.
     pub fn is_guarded(&self, run: u64, path: &RawPath) -> Option<bool> {
         let overlay = self.0.lock().overlays.get(&run).cloned()?;

@@ -79,6 +79,12 @@ pub fn build_directory_above(path: &[u8]) -> Option<&[u8]> {
     path::ancestors(path).map(|(dir, _)| dir).filter(has_name).last()
 }
 
+/// Whether `run --plain-builds` gives a command the directories of this name directly. Those that stand beside each source
+/// directory are left out, since each would cost a mount and save little.
+pub fn is_plain_build_name(name: &[u8]) -> bool {
+    !matches!(name, b"__pycache__" | b"CMakeFiles") && BUILD_DIRECTORIES.iter().any(|known| known.as_bytes() == name)
+}
+
 /// Returns the paths that one of git's pointers in `dir` may mean, the likeliest last. Where the files are mounted is not
 /// known here, so that can be any end of an absolute path.
 pub(super) fn pointer_targets(dir: &[u8], target: &[u8]) -> Vec<Vec<u8>> {
@@ -100,6 +106,8 @@ pub struct IgnoreRules {
     /// By the path of the directory.
     levels: Mutex<HashMap<Vec<u8>, Arc<Level>>>,
     notes: Mutex<BTreeSet<String>>,
+    /// No further file is read.
+    is_frozen: bool,
 }
 
 /// What one directory contributes.
@@ -122,6 +130,7 @@ impl IgnoreRules {
             excludes_file: excludes_file.cloned().unwrap_or_default(),
             levels: Mutex::default(),
             notes: Mutex::default(),
+            is_frozen: false,
         }
     }
 
@@ -174,6 +183,17 @@ impl IgnoreRules {
         Ok(false)
     }
 
+    /// Reads the rules and indexes that apply in a directory of the tree, for [`IgnoreRules::freeze`].
+    pub fn load(&self, dir: &[u8]) -> Result<()> {
+        // No index has this name, so the search visits every directory above it.
+        self.tracks(&path::join(dir, b"\0")).map(drop)
+    }
+
+    /// Keeps what has been loaded so far, and takes all other directories to have no rules and no repository.
+    pub fn freeze(self) -> IgnoreRules {
+        IgnoreRules { is_frozen: true, ..self }
+    }
+
     pub fn notes(&self) -> Vec<String> {
         self.notes.lock().iter().cloned().collect()
     }
@@ -186,6 +206,9 @@ impl IgnoreRules {
     fn level(&self, dir: &[u8]) -> Result<Arc<Level>> {
         if let Some(level) = self.levels.lock().get(dir) {
             return Ok(level.clone());
+        }
+        if self.is_frozen {
+            return Ok(Arc::new(Level { rules: Vec::new(), git_dir: None, tracked: OnceLock::new() }));
         }
         let git_dir = self.git_dir(dir)?;
         let mut texts = git_dir.as_ref().map_or(Ok(Vec::new()), |git_dir| self.repository_rules(git_dir))?;

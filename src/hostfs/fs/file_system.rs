@@ -338,6 +338,7 @@ impl FileSystem for HostFs {
         let path = self.child(dir, name)?;
         match self.for_change(file) {
             Ok(source) => {
+                self.check_boundary(&source, &path)?;
                 let link = |new: &Location<'_>| self.tree().for_change(&source)?.link_to(new);
                 self.recorder.lock().link(Some(&source), &path, link)?;
             }
@@ -389,6 +390,7 @@ impl FileSystem for HostFs {
         if whiteout || is_within(&new, &old) {
             return Err(Error::Invalid);
         }
+        self.check_boundary(&old, &new)?;
         self.recorder.lock().rename(&old, &new, mode)?;
         let [from, to] = [from, to].map(|(dir, name)| Link::new(dir, name));
         let renamed = self.tree().status(&new).ok().flatten();

@@ -37,7 +37,8 @@ use self::file_system::drop_privileges;
 use self::locks::HostLocks;
 use self::nodes::{Link, Node, Nodes};
 use self::watch::{Watch, follow};
-use crate::disk::{Listed, Memo, Status, split};
+use crate::disk::{FileNumber, Listed, Memo, Status, split};
+use crate::plain_builds::{FindGuarded, PlainBuilds, Refusal};
 use crate::record::LARGE_BYTES;
 use crate::recorder::Recorder;
 use crate::tree::Tree;
@@ -65,6 +66,7 @@ pub struct HostFs {
     write_back: OnceLock<WriteBack>,
     /// How many of the branch's pins the open files have followed.
     followed_pins: AtomicU64,
+    plain_builds: OnceLock<PlainBuilds>,
 }
 
 #[derive(Clone)]
@@ -126,6 +128,7 @@ impl HostFs {
             edit_listener: OnceLock::new(),
             write_back: OnceLock::new(),
             followed_pins: AtomicU64::new(0),
+            plain_builds: OnceLock::new(),
         });
         if fs.tree().branch.is_none() {
             fs.locks.set_mirror(Some(Arc::new(HostLocks { fs: Arc::downgrade(&fs), holders: Mutex::default() })));
@@ -159,6 +162,32 @@ impl HostFs {
     #[doc(hidden)]
     pub fn write_back(&self) -> Result<()> {
         self.write_back.get().map_or(Ok(()), |write_back| write_back())
+    }
+
+    /// Lets build directories be admitted from now on. Only the first call counts.
+    #[doc(hidden)]
+    pub fn enable_plain_builds(&self, builds: PlainBuilds) {
+        let _ = self.plain_builds.set(builds);
+    }
+
+    #[doc(hidden)]
+    pub fn plain_builds(&self) -> Option<&PlainBuilds> {
+        self.plain_builds.get()
+    }
+
+    /// Admits a build directory, which the run may then use directly.
+    #[doc(hidden)]
+    pub fn admit(&self, path: &[u8], find_guarded: FindGuarded<'_>) -> std::result::Result<FileNumber, Refusal> {
+        let builds = self.plain_builds.get().ok_or(Error::Invalid)?;
+        let paths = self.paths.write();
+        let enclosed = builds.enclose(path)?;
+        // `find_guarded` calls this file system.
+        drop(paths);
+        builds.examine(enclosed, find_guarded)
+    }
+
+    fn check_boundary(&self, from: &[u8], to: &[u8]) -> Result<()> {
+        self.plain_builds.get().map_or(Ok(()), |builds| builds.check_boundary(from, to))
     }
 
     /// Reports all that has changed other than through this file system, also where nothing is watched.

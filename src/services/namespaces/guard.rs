@@ -164,6 +164,13 @@ impl ViewGuard {
         Ok(self.rules(&view, place))
     }
 
+    /// The rules at a name in a directory, as far as the name tells.
+    pub fn inside(&self, dir: &PathRules, name: &[u8]) -> Result<PathRules> {
+        let view = decide(self.session.viewpoint())?;
+        let place = decide(view.entry(&dir.place, Bytes::copy_from_slice(name), None))?;
+        Ok(self.rules(&view, Arc::new(place)))
+    }
+
     /// The rules at each name of a file.
     pub fn of_file(&self, file: FileId) -> Result<Vec<PathRules>> {
         let view = decide(self.session.viewpoint())?;

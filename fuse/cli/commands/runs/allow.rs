@@ -38,7 +38,7 @@ pub struct AllowArgs {
     /// The name of a detached sandbox, or the number of a run. For saved grants, also a project's path, such as .
     run: Grantee,
     /// What `run --allow-host` takes
-    #[arg(value_name = "HOST[:PORT]", group = "grants", required_unless_present_any = ["allow_local", "publish", "lift", "project", "read", "write", "env", "list"])]
+    #[arg(value_name = "HOST[:PORT]", group = "grants", required_unless_present_any = ["allow_local", "publish", "lift", "project", "read", "write", "env", "plain_builds", "list"])]
     hosts: Vec<HostRule>,
     /// Allow the service on this port of this machine. Can be repeated
     #[arg(long, value_name = "PORT", group = "grants")]
@@ -61,6 +61,9 @@ pub struct AllowArgs {
     /// Pass this environment variable to later runs. Can be repeated
     #[arg(long, value_name = "NAME", group = "grants", requires = "saved")]
     env: Vec<Variable>,
+    /// Give later runs the project's build directories directly, as `run --plain-builds` does
+    #[arg(long, group = "grants", requires = "saved")]
+    plain_builds: bool,
     /// Give these grants to the project's later runs too. The run may have ended
     #[arg(long)]
     save: bool,
@@ -94,12 +97,12 @@ impl FromStr for Grantee {
 
 impl AllowArgs {
     fn grants(&self) -> CodedResult<Grants> {
-        let AllowArgs { hosts, allow_local, publish, lift, project, read, write, env, .. } = self.clone();
+        let AllowArgs { hosts, allow_local, publish, lift, project, read, write, env, plain_builds, .. } = self.clone();
         if env.iter().any(|variable| variable.value.is_some()) {
             return Err(error!(InvalidInput, "the values of variables are not saved").hint("give only the name"));
         }
         let env = env.into_iter().map(|variable| variable.name).collect();
-        let mut grants = Grants { allow_host: hosts, allow_local, publish, lift, project, read, write, env };
+        let mut grants = Grants { allow_host: hosts, allow_local, publish, lift, project, read, write, env, plain_builds };
         for path in grants.project.iter_mut().chain(&mut grants.read).chain(&mut grants.write) {
             *path = match path.canonicalize() {
                 // A saved path may have been deleted, or replaced by a link.
