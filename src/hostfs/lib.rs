@@ -64,5 +64,6 @@ pub use tree::Tree;
 pub mod parts {
     pub use crate::changes::file::{File, Source};
     pub use crate::disk::{OrError, OwnerAccess, Root, split, unless_absent};
+    pub use crate::fs::cookies::with_cookies;
     pub use crate::record::{Content, Stored, Version};
 }

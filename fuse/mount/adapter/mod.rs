@@ -19,8 +19,8 @@ pub use coherence::Outdated;
 use coherence::PatchChanges;
 pub(crate) use coherence::WritebackSender;
 pub(crate) use handler::{
-    ANNOUNCE_BEGIN, ANNOUNCE_END, ANNOUNCE_REPLY, AppendGate, SavedHandler, WAKE_TIME, WriteBackError, cache_names,
-    disown_old_nodes, drop_old_names, edit_listener_for_tracked, has_unseen_opens, listener_for_overlay,
+    ANNOUNCE_BEGIN, ANNOUNCE_END, ANNOUNCE_REPLY, AppendGate, SavedHandler, WAKE_TIME, WriteBackError, cache_listings,
+    cache_names, disown_old_nodes, drop_old_names, edit_listener_for_tracked, has_unseen_opens, listener_for_overlay,
     listener_for_tracked, map_owners, offer_replay, share_with_group, snapshot_file, wake_watchers, write_back_pages,
     written_files,
 };

@@ -48,6 +48,14 @@ pub(super) fn serve(mounts: &Mounts, run: Run<'_>, device: Option<OwnedFd>) -> C
     if let Some((files, tracked)) = files.zip(view.tracked()) {
         files.set_listener(listener_for_tracked(&served.handler, tracked));
         files.set_edit_listener(edit_listener_for_tracked(&served.handler, tracked));
+        if files.is_watched_in_place() {
+            let weak = Arc::downgrade(&files);
+            crate::adapter::cache_listings(&served.handler, move || {
+                if let Some(files) = weak.upgrade() {
+                    files.report_changes();
+                }
+            });
+        }
         let handler = Arc::downgrade(&served.handler);
         files.set_write_back(move || {
             let Some(handler) = handler.upgrade() else { return Ok(()) };

@@ -118,6 +118,9 @@ impl Client {
         let mut fds = streams.fds.into_iter();
         let mut next = || fds.next().ok_or_else(|| io::Error::other("a descriptor is missing"));
         let exec = next().and_then(read_exec).context("read the command")?;
+        if let Some(target) = &task.fuse_target {
+            super::replay::catch_up(target.as_ref());
+        }
         let dir = exec.dir.map_or_else(|| working_dir.to_owned(), |dir| working_dir.join(dir));
         match dir.metadata() {
             Ok(found) if found.is_dir() => {}

@@ -39,7 +39,7 @@ pub struct Task {
     command: Vec<OsString>,
     env: Vec<(OsString, OsString)>,
     home: Option<OsString>,
-    fuse_target: Option<OsString>,
+    pub(super) fuse_target: Option<OsString>,
     has_job_control: bool,
     /// How long a detached sandbox waits for a command.
     pub(super) expiry: Duration,

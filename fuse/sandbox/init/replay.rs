@@ -22,6 +22,8 @@ use serde::{Deserialize, Serialize};
 pub const BEGIN: &[u8] = b"system.nexus.replay.begin";
 /// The next [`Call`] of the batch as JSON, or nothing at its end.
 pub const NEXT: &[u8] = b"system.nexus.replay.next";
+/// Returns, without a value, once the mount shows what has been changed outside so far.
+pub const CATCH_UP: &[u8] = b"system.nexus.catch_up";
 
 /// The pause between two batches, in which further changes of the same files collect.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -65,6 +67,12 @@ pub(super) fn start(mount_point: &Path) -> io::Result<()> {
     })?;
     let _ = asked.recv();
     Ok(())
+}
+
+/// Lets the next command see what its client has just changed outside, of which the server may not have heard yet.
+pub(super) fn catch_up(mount_point: &Path) {
+    // There is no value, and the command itself meets any other error.
+    let _ = rustix::fs::getxattr(mount_point, CATCH_UP, &mut [0_u8]);
 }
 
 /// The root of the FUSE mount.

@@ -67,6 +67,48 @@ tracked_listings_stay_cached_after_own_changes() {
     nexus-fuse stop box
 }
 
+tracked_directories_are_opened_without_a_request() {
+    new_project
+    local number
+    for number in $(seq 200); do put "tree/$number/file" text; done
+    touch -d @1000 tree/*/file
+    git add -A
+    git commit -qm tree
+    nexus-fuse run --preset shell --detach box
+    if printf '6.5\n%s\n' "$(uname -r)" | sort -VC; then wait_until costs 1 100 'git status -s'; fi
+    nexus-fuse exec box -- python3 -c 'import os; os.fsync(os.open("tree", os.O_RDONLY))'
+
+    # The right to list ends although the listing is cached.
+    nexus-fuse exec box -- ls tree/1
+    chmod 300 tree/1
+    fails 'Permission denied' nexus-fuse exec box -- ls tree/1
+    chmod 700 tree/1
+    nexus-fuse stop box
+}
+
+# Without OPENDIR, no handle keeps a reader's listing.
+tracked_listings_lose_no_entry_while_others_come_and_go() {
+    new_project
+    mkdir many
+    touch many/{stays,goes}-with-a-name-that-fills-a-reply-soon{1..1500}
+    inside --preset shell <<'END'
+python3 - <<'PYTHON'
+import os
+seen = []
+for number, entry in enumerate(os.scandir("many")):
+    seen.append(entry.name)
+    if entry.name.startswith("goes"):
+        os.unlink(entry.path)
+    if number % 100 == 0:
+        open(f"many/new{number}", "w").close()
+        os.listdir("many")
+old = [name for name in seen if not name.startswith("new")]
+assert len(old) == len(set(old)) == 3000, (len(old), len(set(old)))
+PYTHON
+rm -r many
+END
+}
+
 # Writes the system calls $1 that the private daemon makes during the command $2... to /tmp/calls.
 with_daemon_traced() {
     rm -f /tmp/attached /tmp/thread.*

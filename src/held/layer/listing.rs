@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_history::rules::path::file_name;
+use nexus_hostfs::parts::with_cookies;
 use nexus_kernel::fs::DirEntry;
 use nexus_kernel::vfs::{DirSink, is_attached};
 use nexus_kernel::{FileId, RequestContext, Result};
@@ -30,7 +31,8 @@ impl HoldingFs {
         };
         self.listings.lock().insert(open, snapshot.clone());
         if let Some(entries) = snapshot {
-            let _ = entries.iter().skip(cookie as usize).try_for_each(|entry| sink(entry.clone()));
+            let passed = entries.partition_point(|entry| entry.cookie <= cookie);
+            let _ = entries.iter().skip(passed).try_for_each(|entry| sink(entry.clone()));
             return Ok(());
         }
         // A call that passes nothing marks the end, so it must go on past pages of secrets.
@@ -124,6 +126,7 @@ impl HoldingFs {
                 entries.extend(self.entry_of(name, &claim.slot)?);
             }
         }
-        Ok(Some(entries.into_iter().zip(1..).map(|(entry, cookie)| DirEntry { cookie, ..entry }).collect()))
+        let entries = with_cookies(entries, |entry| &entry.name);
+        Ok(Some(entries.into_iter().map(|(cookie, entry)| DirEntry { cookie, ..entry }).collect()))
     }
 }

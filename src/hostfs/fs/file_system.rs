@@ -18,8 +18,9 @@ use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result};
 use rustix::fs::{AtFlags, CWD, FallocateFlags, FileType, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 use rustix::io::ReadWriteFlags;
 
+use super::cookies::with_cookies;
 use super::nodes::Link;
-use super::{HostFs, LastSeen, Listing, Open, Resolved};
+use super::{HostFs, LastSeen, ListedName, Listing, Open, Resolved};
 use crate::disk::{Location, Memo, OrError, Status};
 use crate::recorder::NewFile;
 
@@ -188,18 +189,21 @@ impl HostFs {
             Err(Error::NotFound) => Vec::new(),
             path => self.tree().list(&path?)?,
         };
+        let listed = with_cookies(listed, |entry| &entry.name);
         let mut nodes = self.nodes.lock();
-        let enter = |entry: crate::disk::Listed| {
-            (entry.name.clone(), nodes.enter(Some(Link { dir, name: entry.name }), entry.status))
-        };
-        let listing = Arc::new(Listing { entries: listed.into_iter().map(enter).collect(), made: Instant::now() });
+        let mut entries = Vec::with_capacity(listed.len());
+        for (cookie, entry) in listed {
+            let file = nodes.enter(Some(Link { dir, name: entry.name.clone() }), entry.status);
+            entries.push(ListedName { cookie, name: entry.name, file });
+        }
         drop(nodes);
-        for (_, entry) in &listing.entries {
-            self.watch_if_directory(*entry);
+        let listing = Arc::new(Listing { entries, made: Instant::now() });
+        for entry in &listing.entries {
+            self.watch_if_directory(entry.file);
         }
         let replaced = self.handles.lock().insert(handle, Open::Directory(Some(listing.clone())));
         if let Some(Open::Directory(Some(old))) = replaced {
-            old.entries.iter().for_each(|(_, entry)| self.forget(*entry, 1));
+            old.entries.iter().for_each(|entry| self.forget(entry.file, 1));
         }
         Ok(listing)
     }
@@ -584,9 +588,14 @@ impl FileSystem for HostFs {
         sink: &mut DirSink<'_>,
     ) -> Result<()> {
         let listing = self.listing(dir, handle, cookie == 0)?;
-        let dots = [(Bytes::from_static(b"."), dir), (Bytes::from_static(b".."), self.parent(dir))];
-        for (position, (name, file)) in dots.iter().chain(&listing.entries).enumerate().skip(cookie as usize) {
-            let is_dot = position < dots.len();
+        let dots = [
+            ListedName { cookie: 1, name: Bytes::from_static(b"."), file: dir },
+            ListedName { cookie: 2, name: Bytes::from_static(b".."), file: self.parent(dir) },
+        ];
+        let passed = listing.entries.partition_point(|entry| entry.cookie <= cookie);
+        let rest = dots.iter().filter(|dot| dot.cookie > cookie).chain(listing.entries.iter().skip(passed));
+        for ListedName { cookie, name, file } in rest {
+            let is_dot = *cookie <= dots.len() as u64;
             if with_attr && !is_dot && listing.made.elapsed() > LISTING_LIFETIME {
                 let _ = self.getattr(ctx, *file, None);
             }
@@ -598,9 +607,7 @@ impl FileSystem for HostFs {
             let attr = (with_attr && !is_dot).then_some(Attr { node: *file, inode });
             // The sink may return the reference before this call could take it.
             attr.inspect(|_| self.nodes.lock().hold(*file));
-            if sink(DirEntry { cookie: position as u64 + 1, node: *file, kind: inode.kind, name: name.clone(), attr })
-                .is_break()
-            {
+            if sink(DirEntry { cookie: *cookie, node: *file, kind: inode.kind, name: name.clone(), attr }).is_break() {
                 attr.inspect(|_| self.forget(*file, 1));
                 break;
             }

@@ -4,6 +4,7 @@
 //! directory, and checks that it still leads to that file. So only open files take descriptors, and a call always acts
 //! at the path that a view has checked.
 
+pub(crate) mod cookies;
 mod file_system;
 mod locks;
 mod nodes;
@@ -77,8 +78,15 @@ enum Open {
 
 /// The entries of a directory at one moment. It holds a reference to each.
 struct Listing {
-    entries: Vec<(Bytes, FileId)>,
+    /// Sorted by cookie, without `.` and `..`.
+    entries: Vec<ListedName>,
     made: Instant,
+}
+
+struct ListedName {
+    cookie: u64,
+    name: Bytes,
+    file: FileId,
 }
 
 /// While it lives, no other call changes the paths of files, and this one resolves each only once.
@@ -188,6 +196,20 @@ impl HostFs {
 
     fn check_boundary(&self, from: &[u8], to: &[u8]) -> Result<()> {
         self.plain_builds.get().map_or(Ok(()), |builds| builds.check_boundary(from, to))
+    }
+
+    /// Whether this is a directory itself, not a branch, on a file system that reports its changes.
+    #[doc(hidden)]
+    pub fn is_watched_in_place(&self) -> bool {
+        self.watch.is_some() && self.tree().branch.is_none()
+    }
+
+    /// Reports the changes that the host has made so far, without the watch's delay.
+    #[doc(hidden)]
+    pub fn report_changes(&self) {
+        if let Some(watch) = &self.watch {
+            watch.report_waiting(self);
+        }
     }
 
     /// Reports all that has changed other than through this file system, also where nothing is watched.
@@ -566,7 +588,7 @@ impl HostFs {
         let open = self.handles.lock().remove(&handle).ok_or(Error::BadHandle)?;
         let mut nodes = self.nodes.lock();
         if let Open::Directory(Some(listing)) = &open {
-            listing.entries.iter().for_each(|(_, entry)| nodes.release(*entry, 1));
+            listing.entries.iter().for_each(|entry| nodes.release(entry.file, 1));
         }
         if let Some(node) = nodes.get_mut(file) {
             node.close(handle);
@@ -594,6 +616,13 @@ impl HostFs {
 impl CacheControl for HostFs {
     fn policy(&self, file: FileId) -> CachePolicy {
         let nodes = self.nodes.lock();
+        // When the owner's git repacks, the run's git misses an object and lists this directory again. It must then find the new
+        // pack, whose event may still be on its way. Without cached attributes, Linux compares the mtime before each listing.
+        if nodes.get(file).is_some_and(|node| node.links.iter().any(|link| link.name == "pack"))
+            && nodes.path_of(file).is_some_and(|path| path.ends_with(b"objects/pack"))
+        {
+            return CachePolicy::Expires { ttl: Duration::ZERO, negative_ttl: Duration::ZERO };
+        }
         let has_watch = |dir: FileId| nodes.get(dir).is_some_and(|dir| dir.watch.is_some());
         let is_watched = nodes.get(file).is_some_and(|node| match node.links.as_slice() {
             [] => file == FileId::ROOT && node.watch.is_some(),

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use nexus_kernel::FileId;
 use nexus_services::{Edit, EditKind, EntryName};
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::OFlags;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
@@ -28,6 +29,8 @@ const WATCH_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Watch {
     inotify: OwnedFd,
     pub limit: usize,
+    /// The known files that the host has changed in place since the last recheck. It stays locked while events are reported.
+    modified: Mutex<HashSet<FileId>>,
 }
 
 struct Event {
@@ -60,7 +63,7 @@ impl Watch {
         let limit: usize =
             std::fs::read_to_string("/proc/sys/fs/inotify/max_user_watches").ok()?.trim().parse().ok()?;
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok()?;
-        Some(Watch { inotify, limit: limit / SHARE_OF_WATCHES })
+        Some(Watch { inotify, limit: limit / SHARE_OF_WATCHES, modified: Mutex::default() })
     }
 
     pub fn add(&self, host: &Root, path: &[u8]) -> Option<i32> {
@@ -87,6 +90,19 @@ impl Watch {
         }
     }
 
+    /// Reports the events that are waiting. It returns only after those that another thread has taken are reported too.
+    pub fn report_waiting(&self, fs: &HostFs) {
+        let mut modified = self.modified.lock();
+        let events = self.take();
+        if events.iter().any(|event| event.flags.contains(ReadFlags::QUEUE_OVERFLOW)) {
+            fs.refresh();
+        }
+        if !events.is_empty() {
+            report(fs, events, &mut modified);
+        }
+        fs.nodes.lock().recent.end_period();
+    }
+
     /// Takes the events that are waiting.
     fn take(&self) -> Vec<Event> {
         let mut buffer = [MaybeUninit::uninit(); 16 << 10];
@@ -105,22 +121,15 @@ impl Watch {
 /// Reports the host's changes until the file system is gone.
 pub fn follow(fs: &Weak<HostFs>, watch: &Watch) {
     let mut rechecked = Instant::now();
-    let mut modified = HashSet::new();
     loop {
         if rechecked.elapsed() >= recheck::INTERVAL {
             rechecked = Instant::now();
-            recheck::start(fs, std::mem::take(&mut modified));
+            let modified = std::mem::take(&mut *watch.modified.lock());
+            recheck::start(fs, modified);
         }
         watch.wait(WATCH_TIMEOUT);
         let Some(fs) = fs.upgrade() else { return };
-        let events = watch.take();
-        if events.iter().any(|event| event.flags.contains(ReadFlags::QUEUE_OVERFLOW)) {
-            fs.refresh();
-        }
-        if !events.is_empty() {
-            report(&fs, events, &mut modified);
-        }
-        fs.nodes.lock().recent.end_period();
+        watch.report_waiting(&fs);
     }
 }
 

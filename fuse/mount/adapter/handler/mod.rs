@@ -1,6 +1,7 @@
 //! [`FuseHandler`]: serves one FUSE connection from a [`FileSystem`].
 
 mod appends;
+mod cached_listings;
 mod caching;
 mod chattr;
 mod dirty_pages;
@@ -41,6 +42,8 @@ use super::readdir32::{Cookies, NarrowInos};
 use super::translate::context;
 use super::view::{Coherence, View};
 pub(crate) use appends::AppendGate;
+use cached_listings::CachedListings;
+pub(crate) use cached_listings::cache_listings;
 use dirty_pages::PageWrites;
 pub(crate) use dirty_pages::{WriteBackError, has_unseen_opens, write_back_pages, written_files};
 use names::Caching;
@@ -121,6 +124,8 @@ pub struct FuseHandler {
     /// Set if a view or further mount caches names.
     caching: OnceLock<Caching>,
     names: Arc<NameCache>,
+    /// Set if Linux opens the directories of a tracked directory without asking.
+    listings: OnceLock<CachedListings>,
     /// A reader has taken an fcntl(2) lock, so later ones flush when they close.
     readers_lock: AtomicBool,
     /// Set for a mount of the owner.
@@ -204,6 +209,7 @@ impl FuseHandler {
             leases: options.is_view.then(DirectoryLeases::default),
             caching: OnceLock::new(),
             names: Arc::default(),
+            listings: OnceLock::new(),
             readers_lock: AtomicBool::new(false),
             watchers: OnceLock::new(),
             replay: Replay::default(),
@@ -371,6 +377,12 @@ impl FuseHandler {
     }
 
     fn bulk(&self, header: &Header, bulk: Bulk, out: &mut [u8]) -> Result<usize> {
+        if let Some(listings) = self.listings.get()
+            && let Bulk::Readdir { offset, .. } | Bulk::Readdirplus { offset, .. } = bulk
+        {
+            let with_attr = matches!(bulk, Bulk::Readdirplus { .. });
+            return listings.read(self, header, |handle| self.list(header, handle, offset, with_attr, out));
+        }
         let (Bulk::Read { handle, .. } | Bulk::Readdir { handle, .. } | Bulk::Readdirplus { handle, .. }) = bulk;
         if !self.is_plain() {
             self.pages.lock().read(header.node, handle);
@@ -437,6 +449,11 @@ impl Handler for FuseHandler {
                 self.lookups.remove(forget.node, lookups);
                 self.fs.forget(self.view.node(forget.node), lookups);
             }
+            if let Some(listings) = self.listings.get()
+                && !self.lookups.has(forget.node)
+            {
+                listings.take(forget.node);
+            }
         }
     }
 
@@ -455,6 +472,9 @@ impl Handler for FuseHandler {
     fn ended(&self) {
         self.requests.end();
         self.lock_waits.end();
+        if let Some(listings) = self.listings.get() {
+            listings.close(self);
+        }
         // Linux sends no FORGET for what it held at the end. That matters only if the daemon goes on.
         let goes_on = !self.is_plain() || self.has_other_mounts() || self.options.is_branch;
         self.lookups.drain(|node, count| {

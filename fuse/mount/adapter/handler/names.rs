@@ -39,6 +39,15 @@ pub(super) struct Caching {
     listings: AtomicU64,
 }
 
+impl Caching {
+    fn outdate_listings(&self, handler: &FuseHandler) {
+        self.listings.fetch_add(1, Ordering::SeqCst);
+        if let Some(listings) = handler.listings.get() {
+            listings.invalidate_all(handler);
+        }
+    }
+}
+
 /// Starts caching, unless Linux would detach a directory that is in use when its name is invalidated, or would not ask
 /// for the attributes of the directories on a path.
 pub(crate) fn cache_names(handler: &Arc<FuseHandler>, rights: Option<ViewRights>) {
@@ -151,7 +160,7 @@ fn follow_rights(handler: &FuseHandler) {
     }
     *version = current;
     caching.is_confirmed.store(current.is_some(), Ordering::SeqCst);
-    caching.listings.fetch_add(1, Ordering::SeqCst);
+    caching.outdate_listings(handler);
     handler.invalidator.changed_all(|node| follows_rights(handler, handler.view.node(node)));
     handler.invalidator.deliver(ROOT_ID);
     for (_, open) in handler.handles.all().into_iter().filter(|(_, open)| open.is_dir) {
@@ -169,7 +178,7 @@ pub(super) fn moved(handler: &FuseHandler, may_hide_names: bool) {
 
 /// Records that somebody else has changed a name, which referred to `previous`. Returns it if Linux may have cached it.
 pub(super) fn changed(handler: &FuseHandler, dir: FileId, name: &[u8], previous: Option<FileId>) -> Option<CachedName> {
-    handler.caching.get()?.listings.fetch_add(1, Ordering::SeqCst);
+    handler.caching.get()?.outdate_listings(handler);
     if handler.is_moved_directory(previous) {
         moved(handler, previous.and_then(|dir| handler.known(dir)).is_some());
     }

@@ -121,6 +121,12 @@ pub(super) fn dispatch(
     }
 }
 
+/// Checks a READDIR against the real owners.
+pub(super) fn check_listing(handler: &FuseHandler, header: &Header) -> Result<()> {
+    let Some(account) = handler.owners.account.get() else { return Ok(()) };
+    Caller { handler, ctx: account.context() }.may_list(handler.view.node(header.node))
+}
+
 /// The sandbox's user, with the groups that the namespace lacks.
 struct Caller<'a> {
     handler: &'a FuseHandler,
@@ -134,8 +140,8 @@ impl Caller<'_> {
         use vfs::Access;
         match operation {
             Lookup { .. } => self.require(file, Access::EXECUTE),
-            // A listing gives Linux the entries, as lookups would.
-            Opendir { .. } => self.require(file, Access::READ).and_then(|()| self.require(file, Access::EXECUTE)),
+            // Where OPENDIR is refused, each READDIR is checked instead.
+            Opendir { .. } if self.handler.listings.get().is_none() => self.may_list(file),
             Open { flags, .. } => self.require(file, Access::to_open(open_flags(flags))),
             Create { .. } | Mknod { .. } | Mkdir { .. } | Symlink { .. } | Tmpfile { .. } => {
                 self.require(file, Access::CHANGE_ENTRIES)
@@ -202,6 +208,12 @@ impl Caller<'_> {
             inode.flags.set(InodeFlags::ACL_ACCESS, true);
         }
         check_access(&*self.handler.fs, &self.ctx, &fs::Attr { node, inode }, access)
+    }
+
+    /// A listing gives Linux the entries, as lookups would.
+    fn may_list(&self, dir: FileId) -> Result<()> {
+        self.require(dir, Access::READ)?;
+        self.require(dir, Access::EXECUTE)
     }
 
     fn require_owner(&self, file: FileId) -> Result<()> {

@@ -10,10 +10,10 @@ use nexus_kernel::model::{FileKind, MAX_FILE_BYTES, XATTR_ACL_ACCESS};
 use nexus_kernel::vfs::{self, Access, Barrier, CachePolicy, Handle, OpenFile, OpenFlags, Position, check_access};
 use nexus_kernel::{Clock, Error, FileId, Name, RequestContext, Result, SystemClock};
 
-use super::FuseHandler;
 use super::caching::leads_on;
 use super::watchers::is_wake_up;
 use super::writeback_cache::is_touch;
+use super::{FuseHandler, cached_listings};
 use crate::adapter::coherence::{Since, seek_past_dirty_pages};
 use crate::adapter::covered;
 use crate::adapter::translate::{self, LockKind, XattrAnswer, context};
@@ -81,6 +81,11 @@ impl FuseHandler {
                 if self.is_plain() =>
             {
                 Ok(Errno::ENOSYS.into())
+            }
+
+            Operation::Opendir { .. } if self.listings.get().is_some() => Ok(Errno::ENOSYS.into()),
+            Operation::Fsyncdir { .. } if self.listings.get().is_some() => {
+                cached_listings::sync(self, ctx, file).map(done)
             }
 
             Operation::Create { name, mode, umask, flags, kill_privileges, .. } => {
@@ -161,6 +166,12 @@ impl FuseHandler {
             Operation::Removexattr { name } => fs.removexattr(ctx, file, name).map(|()| self.xattr_changed(file, name)),
             // Every sandbox asks at its start, which must not wait for a server.
             Operation::Getxattr { name: nexus_sandbox::replay::BEGIN, .. } => Err(Error::NoAttribute),
+            Operation::Getxattr { name: nexus_sandbox::replay::CATCH_UP, .. } => {
+                if let Some(listings) = self.listings.get() {
+                    listings.catch_up();
+                }
+                Err(Error::NoAttribute)
+            }
             Operation::Getxattr { name, size } => fit(fs.getxattr(ctx, file, name)?, size),
             Operation::Listxattr { size } => fit(fs.listxattr(ctx, file)?.into(), size),
             Operation::GetFileAttr(_) | Operation::SetFileAttr(_) if self.is_bucket => Ok(Errno::ENOTTY.into()),

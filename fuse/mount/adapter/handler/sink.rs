@@ -244,8 +244,12 @@ impl FuseHandler {
                 self.invalidator.changed([node].into_iter(), false);
                 self.invalidator.deliver(node);
             }
+            let listing = self.listings.get().and_then(|listings| listings.take(node));
             if let Invalidation::Entry { name, .. } = change {
-                names::invalidate(self, Vec::from_iter(names::changed(self, file, name, previous)));
+                let name = names::changed(self, file, name, previous);
+                names::invalidate(self, listing.into_iter().chain(name).collect());
+            } else if let Some(listing) = listing {
+                self.names.queue(listing);
             }
             if let Some(leases) = &self.leases {
                 let is_dir = |file: &FileId| self.fs.cache().peek(*file).is_none_or(|inode| inode.is_dir());
