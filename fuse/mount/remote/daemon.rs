@@ -120,6 +120,7 @@ impl<'a> Daemon<'a> {
         if let Ok(processes) = std::fs::File::open("/proc") {
             fs.watch_processes(processes.into());
         }
+        fs.set_mount_point(mounted.target().to_owned());
         let mounted = Arc::new(mounted);
         let watched = mounted.clone();
         let events = watch.events.clone();

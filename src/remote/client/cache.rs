@@ -1,6 +1,7 @@
 //! [`Cache`]: the attributes and names that the server has granted, and what each thread has resolved with them.
 
 use std::collections::{HashMap, VecDeque};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -134,6 +135,17 @@ impl Cache {
     pub fn is_stable_directory(&self, file: FileId) -> bool {
         let is_named = |node: &&Node| file == FileId::ROOT || !node.names.is_empty();
         self.node(file).filter(is_named).and_then(|node| node.attr).is_some_and(|attr| attr.inode.is_dir())
+    }
+
+    /// Whether a path from the root consists of the names of `dir` and the directories above it, and so has no link.
+    pub fn is_path_of(&self, mut dir: FileId, path: &Path) -> bool {
+        for name in path.iter().rev() {
+            match self.node(dir).and_then(|node| node.names.last()) {
+                Some((parent, known)) if known == name.as_encoded_bytes() => dir = *parent,
+                _ => return false,
+            }
+        }
+        dir == FileId::ROOT
     }
 
     pub fn version(&self, file: FileId) -> Option<u64> {

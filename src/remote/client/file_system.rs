@@ -216,6 +216,10 @@ impl FileSystem for RemoteFs {
         if let Some(attr) = cached {
             return if self.drain(ctx, attr.node)? { self.getattr(ctx, attr.node, None) } else { Ok(attr) };
         }
+        // Linux sends the create next, and the server refuses that if the name is taken.
+        if self.is_created_exclusively(ctx, dir, &name) {
+            return Err(Error::NotFound);
+        }
         // The reply can be older than changes that were in flight when it was asked for.
         let dirty = self.link.state().writes.dirty_files();
         let reply = self.call(ctx, (dir, NONE), Operation::Lookup(name))?;

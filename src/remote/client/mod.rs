@@ -125,6 +125,8 @@ pub struct RemoteFs {
     readers: Mutex<HashMap<Handle, Reader>>,
     prefetched_bytes: Arc<AtomicU64>,
     processes: Mutex<Option<processes::Processes>>,
+    /// Where the callers see the root.
+    mount_point: std::sync::OnceLock<std::path::PathBuf>,
 }
 
 /// What has been fetched for a handle.
@@ -182,6 +184,7 @@ impl RemoteFs {
             readers: Mutex::default(),
             prefetched_bytes: Arc::default(),
             processes: Mutex::default(),
+            mount_point: Default::default(),
         })
     }
 
@@ -202,6 +205,22 @@ impl RemoteFs {
         if self.workspace().is_some() {
             *self.processes.lock() = Some(processes::Processes::new(dir));
         }
+    }
+
+    /// Takes the canonical path of the mount, with which an exclusive create can do without its lookup.
+    #[doc(hidden)]
+    pub fn set_mount_point(&self, path: std::path::PathBuf) {
+        let _ = self.mount_point.set(path);
+    }
+
+    /// Whether a lookup is for the last name of a path that its caller opens with `O_CREAT` and `O_EXCL`.
+    fn is_created_exclusively(&self, ctx: &nexus_kernel::RequestContext, dir: FileId, name: &[u8]) -> bool {
+        let Some(mount_point) = self.mount_point.get() else { return false };
+        let Some(path) = caller::exclusively_created(ctx) else { return false };
+        let Some(Ok(parent)) = path.parent().map(|parent| parent.strip_prefix(mount_point)) else { return false };
+        // The name alone would not do, since a directory or a link's target on the way may have it too.
+        path.file_name().is_some_and(|last| last.as_encoded_bytes() == name)
+            && self.link.state().cache.is_path_of(dir, parent)
     }
 
     /// Whether calls no longer just wait for the connection to come back, but fail.

@@ -21,6 +21,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a file that is replaced by rename is never missing", |lab| in_all_pairs(lab, replace)),
         Case::new("a rename finds its source in a directory that was just replaced", |lab| in_all_pairs(lab, rename)),
         Case::new("a mount of a branch caches names, and still sees the changes of another", in_a_branch),
+        Case::new("an exclusive create needs no lookup, and still finds a name taken", exclusive_create),
     ]
 }
 
@@ -72,6 +73,39 @@ fn in_a_branch(lab: &Lab) -> Check {
     proxy.delay(ROUND_TRIP);
     drop((near, far));
     server.finish(clients)
+}
+
+fn exclusive_create(lab: &Lab) -> Check {
+    /// Long enough for the time of a call to tell its number of round trips.
+    const LONG_TRIP: Duration = Duration::from_secs(2);
+    const CREATE: &str = "def create(path): os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY))";
+    let server = Server::mounted(lab)?;
+    let proxy = Proxy::start(server.address())?;
+    let client = server.client_via(proxy.address(), &server.user("bob", "editor", "/")?, "")?;
+    let mut near = Program::start(server.daemon.point())?;
+    let mut far = Program::start(client.point())?;
+    near.run("os.chdir(sys.argv[1]); os.makedirs('same/same'); os.symlink('same', 'link'); write('taken', 'old')")?;
+    far.run("os.chdir(sys.argv[1])")?;
+    far.run(CREATE)?;
+    far.gives("create('taken')", "EEXIST")?;
+    far.gives("read('taken')", "old")?;
+    // The directories on the way have the name of the new file.
+    far.gives("create('link/same/same')", "ok")?;
+    far.gives("create('same/same')", "EEXIST")?;
+    far.gives("create('link')", "EEXIST")?;
+
+    // Linux tells a thread's call only once that sleeps, so a busy machine can cost a lookup.
+    proxy.delay(LONG_TRIP);
+    let mut quickest = Duration::MAX;
+    for number in 0..3 {
+        let began = Instant::now();
+        far.run(&format!("os.open('new{number}', os.O_CREAT | os.O_EXCL | os.O_WRONLY)"))?;
+        quickest = quickest.min(began.elapsed());
+    }
+    ensure!(quickest < 2 * LONG_TRIP, "an exclusive create takes {quickest:?}");
+    proxy.delay(Duration::ZERO);
+    drop((near, far));
+    server.finish([client])
 }
 
 fn close_to_open(writer: &mut Program, reader: &mut Program) -> Check {
