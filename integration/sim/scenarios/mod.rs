@@ -2,6 +2,7 @@
 //! which must give the same result under every seed.
 
 mod backups;
+mod distance;
 mod eventual;
 mod full_disk;
 mod late_text;
@@ -42,6 +43,7 @@ pub fn all() -> Vec<Scenario> {
         locks::all(),
         saves::all(),
         timeouts::all(),
+        distance::all(),
     ]
     .into_iter()
     .flatten()

@@ -79,6 +79,13 @@ pub trait Consensus: Send + Sync {
     /// lease was granted. While it lasts, the leader commits no entry that `member` lacks.
     fn pledge(&self, member: MemberId) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>>;
 
+    /// Whether a quorum has acknowledged a request that this member sent as its leader at or after `time`.
+    #[doc(hidden)]
+    fn has_led_since(&self, time: tokio::time::Instant) -> bool {
+        let _ = time;
+        false
+    }
+
     /// The entries that this member has appended but not yet applied.
     fn tail(&self) -> &Arc<UnappliedEntries>;
 

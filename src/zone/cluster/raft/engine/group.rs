@@ -281,6 +281,14 @@ impl Consensus for Group {
         .boxed()
     }
 
+    fn has_led_since(&self, time: tokio::time::Instant) -> bool {
+        // openraft has its own type of time, so ages are compared. The second is read later, and so errs towards `false`.
+        let age = time.elapsed();
+        let metrics = self.raft.metrics();
+        let acknowledged = metrics.borrow_watched().last_quorum_acked;
+        acknowledged.is_some_and(|sent| openraft::Instant::elapsed(&sent.into_inner()) <= age)
+    }
+
     fn tail(&self) -> &Arc<UnappliedEntries> {
         &self.tail
     }

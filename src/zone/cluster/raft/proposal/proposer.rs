@@ -444,12 +444,26 @@ impl LeaderClient {
 
     async fn propose(&self, leader: MemberId, batch: Bytes) -> std::result::Result<Position, Refusal> {
         if leader == self.replica.me() {
-            return self.group.propose(batch).await;
+            return self.propose_here(batch).await;
         }
         match self.link(leader) {
             Some(link) => link.propose(batch).await,
             None => Err(Refusal::NotLeader(None)),
         }
+    }
+
+    /// Proposes as the leader. A commit confirms the leadership as a ReadIndex round does, so it renews the leader's own
+    /// lease. Over distance, the next read would otherwise find that expired, and wait for a round trip of its own.
+    async fn propose_here(&self, batch: Bytes) -> std::result::Result<Position, Refusal> {
+        // The lease's clock is read first, so that the confirmation is no earlier than the start of the lease.
+        let sent = steady_now();
+        let proposed = tokio::time::Instant::now();
+        let position = self.group.propose(batch).await?;
+        // Success alone proves nothing, since a later leader may have committed the entry.
+        if self.lease.is_supported() && self.group.has_led_since(proposed) {
+            self.lease.note_granted(sent, position.index + 1);
+        }
+        Ok(position)
     }
 
     /// Chooses the member to try after `last` has refused. After a long time without a leader, it tries the other

@@ -46,6 +46,11 @@ impl DistantReaders {
         self.0.entry(member).or_default().writing_until = now + RECENT;
     }
 
+    /// The shortest of a member's recent round trips, or zero if none is known.
+    pub(crate) fn round_trip(&self, member: MemberId) -> Duration {
+        self.0.get(&member).and_then(Activity::round_trip).unwrap_or_default()
+    }
+
     /// Whether another member is writing, and a quorum of `voters` responds much sooner than `reader`.
     pub fn would_slow_writers(&self, reader: MemberId, voters: &BTreeSet<MemberId>, now: Duration) -> bool {
         let Some(round_trip) = self.0.get(&reader).and_then(Activity::round_trip) else { return false };

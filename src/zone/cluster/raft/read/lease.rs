@@ -16,8 +16,6 @@ use crate::cluster::raft::state::replica::Replica;
 /// A read renews a lease that has fewer round trips left than this: one for the renewal, and the rest for the commits between
 /// two reads.
 const RENEWAL_LEAD_TRIPS: u32 = 4;
-/// Further away a renewal would come too late, and only delay the request of the reader that finds the lease expired.
-const MAX_RENEWAL_TRIP: Duration = Duration::from_millis(100);
 
 /// What must happen before a read is linearizable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,7 +41,9 @@ impl Lease {
     fn new(sent: Duration, received: Duration, index: u64) -> Lease {
         let until = sent + LEASE_DURATION;
         let trip = received.saturating_sub(sent);
-        let renew_from = (trip <= MAX_RENEWAL_TRIP).then(|| until.saturating_sub(trip * RENEWAL_LEAD_TRIPS));
+        // A renewal takes as long as this request did. One that cannot arrive in time would only delay the request of the reader
+        // that finds the lease expired.
+        let renew_from = (received + trip <= until).then(|| until.saturating_sub(trip * RENEWAL_LEAD_TRIPS));
         Lease { until, index, renew_from }
     }
 
@@ -157,6 +157,7 @@ mod tests {
         assert_eq!(renewals(1, 1), [296]);
         assert_eq!(renewals(30, 30), [180]);
         assert_eq!(renewals(90, 90), [90]);
+        assert_eq!(renewals(140, 140), [140]);
         assert!(renewals(200, 200).is_empty());
         assert!(renewals(30, 300).is_empty(), "the reader of an expired lease asks by itself");
     }

@@ -10,6 +10,8 @@
 //! - The leader records the lease first, then confirms its leadership with a quorum. Any later leader is thus elected
 //!   after the lease was requested, and it assumes that every member holds a lease for [`GRANT_DURATION`] from the
 //!   start of its own leadership. So the protocol assumes nothing about how leaders' terms overlap in time.
+//! - The leader's own lease needs no record, and each of its commits renews it: the entry's acknowledgements confirm the
+//!   leadership too.
 //! - All times are intervals on one machine's clock, which keeps running during suspend. If clock rates differ by at
 //!   most 25%, a lease expires at the holder before it expires at the leader.
 //! - The holder reads the clock in every call, after it has read its log end. If the process was stopped before that,
@@ -33,7 +35,7 @@ pub const LEASE_VERSION: u8 = 9;
 pub const LEASE_DURATION: Duration = Duration::from_millis(300);
 /// How long the leader honours a lease, counted from the grant. The margin covers clock drift.
 pub const GRANT_DURATION: Duration = Duration::from_millis(375);
-/// A holder that delays a commit this long is denied further leases for a while.
+/// A holder that delays a commit for this long, beyond its usual round trip, is denied further leases for a while.
 const SLOW_HOLDER: Duration = Duration::from_millis(100);
 /// How long a slow holder is denied leases. Meanwhile it reads through ReadIndex.
 const DENIAL_PERIOD: Duration = Duration::from_secs(10);
@@ -173,10 +175,15 @@ impl ReadLeaseGrantor {
                     state.released = index + 1;
                     return;
                 };
-                if now.saturating_sub(began) >= SLOW_HOLDER {
-                    let lacking =
-                        state.members.values_mut().filter(|lease| lease.matched <= index && lease.until > now);
-                    lacking.for_each(|lease| lease.denied_until = now + DENIAL_PERIOD);
+                let waited = now.saturating_sub(began);
+                for (member, lease) in &mut state.members {
+                    let is_awaited = lease.matched <= index && lease.until > now;
+                    if is_awaited
+                        && waited >= SLOW_HOLDER
+                        && waited >= SLOW_HOLDER + self.distant.lock().round_trip(*member)
+                    {
+                        lease.denied_until = now + DENIAL_PERIOD;
+                    }
                 }
                 (until - now).min(SLOW_HOLDER)
             };
@@ -228,6 +235,24 @@ mod tests {
                 let took = commit_delay(&leases, 7).await;
                 assert!(near(took, if known { Duration::ZERO } else { GRANT_DURATION }), "{took:?}");
                 assert!(commit_delay(&leases, 6).await.is_zero());
+            }
+        });
+    }
+
+    #[test]
+    fn a_distant_holder_is_slow_only_beyond_its_round_trip() {
+        timed(async {
+            for (round_trip_ms, is_denied) in [(150, false), (1, true)] {
+                let leases = ReadLeaseGrantor::default();
+                leases.set_members(Box::new(|| vec![A, B]));
+                leases.distant.lock().note_reply(B, steady_now() - Duration::from_millis(round_trip_ms), steady_now());
+                leases.acked(vote(1), A, 5);
+                let late = async {
+                    tokio::time::sleep(Duration::from_millis(220)).await;
+                    leases.acked(vote(1), B, 5);
+                };
+                tokio::join!(leases.wait_for_holders(5), late);
+                assert_eq!(leases.grant(B).is_none(), is_denied, "{round_trip_ms} ms");
             }
         });
     }

@@ -1,0 +1,50 @@
+//! What a strong zone costs when its members are far apart.
+
+use std::io::Write;
+use std::time::Duration;
+
+use nexus::File;
+
+use super::{Scenario, sleep, start};
+use crate::cluster::faults::Fault;
+use crate::cluster::member::Member;
+use crate::cluster::{Setup, Topology};
+use crate::run::{Required, require};
+use crate::workload::absolute;
+
+const FILES: u32 = 20;
+
+pub fn all() -> Vec<Scenario> {
+    vec![Scenario::new("new-file-takes-as-many-round-trips-at-any-distance", sweep)]
+}
+
+/// An extracted file needs two commits: its creation, and its content. The reads in between must find a lease.
+fn sweep(_: u64) {
+    let cluster = start(Setup::of(Topology::Strong));
+    for round_trip_ms in [20, 60, 80, 100, 150, 200, 250, 300, 400] {
+        let round_trip = Duration::from_millis(round_trip_ms);
+        // A packet passes the links of both hosts, in each direction.
+        for host in 0..cluster.members.len() {
+            cluster.begin(Fault::Delay { host, delay: round_trip / 4 });
+        }
+        sleep(5.0);
+        let trips = extract(&cluster.members[0], round_trip_ms).div_duration_f64(round_trip);
+        eprintln!("TRIPS {round_trip_ms} {trips:.2}");
+        require!(Scenario, trips <= 92.3, "a file takes {trips:.2} round trips of {round_trip_ms} ms");
+    }
+}
+
+/// Creates files one after the other, as tar does. Returns the time for each.
+fn extract(member: &Member, batch: u64) -> Duration {
+    let began = nexus_sim_os::now();
+    for number in 0..FILES {
+        let path = absolute(&format!("file-{batch}-{number}"));
+        let created = member.run(move |daemon| {
+            let mut file = File::create(&daemon.fs, &path)?;
+            file.write_all(b"text")?;
+            file.close()
+        });
+        created.required("create a file");
+    }
+    (nexus_sim_os::now() - began) / FILES
+}
