@@ -9,10 +9,13 @@ use crate::ids::{FileId, Ino};
 use crate::model::{FileKind, Inode};
 use crate::ports::zone::Zone;
 use crate::vfs::OpenFlags;
+use std::cell::Cell;
 use std::sync::atomic::Ordering;
 
 /// How often `create` retries when the name is created and removed concurrently.
 const CREATE_TRIES: usize = 16;
+/// The local sync of a smaller file is too short to be worth a thread.
+const OVERLAP_BYTES: u64 = 1 << 20;
 
 impl NexusFs {
     /// Opens a regular file and returns its handle.
@@ -198,9 +201,32 @@ impl NexusFs {
     /// Makes the file durable, together with all changes that its zone acknowledged earlier.
     pub fn fsync(&self, file: FileId, _datasync: bool) -> Result<()> {
         let zone = self.router.zone(file.zone())?;
-        self.sync_through_outages(&*zone, file.ino(), &|| {
-            self.upload_if_required(&*zone, file.ino())?;
-            self.back_up_if_required(&*zone, file.ino())
+        let ino = file.ino();
+        let _killable = self.outages.enter();
+        let first_upload = Cell::new(self.upload_beside_sync(&*zone, ino)?);
+        self.sync_through_outages(&*zone, ino, &|| {
+            first_upload.take().unwrap_or_else(|| self.upload_if_required(&*zone, ino))?;
+            self.back_up_if_required(&*zone, ino)
+        })
+    }
+
+    /// Uploads a large file while the local disk syncs it, and returns the result of the upload if there was one. Neither
+    /// needs the other: only the backup, which comes after both, names the uploaded content.
+    fn upload_beside_sync(&self, zone: &dyn Zone, ino: Ino) -> Result<Option<Result<()>>> {
+        // A replicated zone knows a file's content only once its sync has committed the writes.
+        if zone.is_replicated() {
+            return Ok(None);
+        }
+        let Some(inode) = zone.inode(ino)? else { return Ok(None) };
+        if inode.size < OVERLAP_BYTES || !self.content.fsync_uploads(inode.flags.placement()) {
+            return Ok(None);
+        }
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().name("nexus-fsync".into());
+            let Ok(syncing) = thread.spawn_scoped(scope, || zone.sync_file(ino)) else { return Ok(None) };
+            let uploaded = self.upload_if_required(zone, ino);
+            syncing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            Ok(Some(uploaded))
         })
     }
 
