@@ -9,12 +9,13 @@ import tempfile
 import time
 from pathlib import Path
 
-from . import age, agent, page, scale, volumes, zones
+from . import age, agent, developer, page, scale, volumes, zones
 from .lab import Failure, Lab, isolate
 
 SECTIONS = {
     "mount": volumes.mount,
     "agent": agent.measure,
+    "developer": developer.measure,
     "zone": zones.loopback,
     "distance": zones.distance,
     "bucket": volumes.bucket,

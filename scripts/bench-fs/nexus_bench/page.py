@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .agent import WARM_SEARCH, WHOLE
+from .developer import CARGO, NPM, PLAIN, STATUS
 from .lab import Failure, run
 from .volumes import CREATE
 from .work import READ, UNTAR, WRITE
@@ -34,6 +35,8 @@ HEADLINES = [
     Headline("Zone of three with a store", "zone", "With a store", [UNTAR, WRITE], ["JuiceFS"]),
     Headline("Zone of three, 30 ms apart", "distance", "strong", [WRITE], ["JuiceFS"]),
     Headline("Tracked directory", "agent", "run", [WHOLE, WARM_SEARCH], ["ext4", "fuse-overlayfs"]),
+    Headline("Tracked directory", "developer", "run", [STATUS, NPM, CARGO], ["ext4"]),
+    Headline("With `--plain-builds`", "developer", PLAIN, [NPM, CARGO], ["ext4"]),
 ]
 
 
