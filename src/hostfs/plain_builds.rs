@@ -165,7 +165,10 @@ impl PlainBuilds {
         if admitted.len() >= MAX_ADMITTED || admitted.contains_key(&number) {
             return Err(Refusal::TooMany);
         }
-        admitted.insert(number, Admitted { dir, since: ChangeClock::now(), examined_at: Some(path.to_vec()), is_disturbed: false });
+        admitted.insert(
+            number,
+            Admitted { dir, since: ChangeClock::now(), examined_at: Some(path.to_vec()), is_disturbed: false },
+        );
         Ok(Enclosed { path: path.to_vec(), number })
     }
 

@@ -108,7 +108,9 @@ pub struct Plan {
 /// What becomes of a run's build directories.
 pub(crate) enum PlainBuilds {
     /// They bypass the view, except at, above and below these paths.
-    On { excluded: Vec<PathBuf> },
+    On {
+        excluded: Vec<PathBuf>,
+    },
     /// They would with `--plain-builds`.
     Possible,
     Off,

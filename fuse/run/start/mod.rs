@@ -235,7 +235,11 @@ fn supervise(
     }
     let has_kept_files = session.end(
         wants_summary,
-        summary::Advice { liftable: Some(&liftable), remote_project: site.remote().map(|remote| &*remote.directory), suggests_plain_builds },
+        summary::Advice {
+            liftable: Some(&liftable),
+            remote_project: site.remote().map(|remote| &*remote.directory),
+            suggests_plain_builds,
+        },
     );
     let has_kept_editor = prompts.finish(run.as_ref(), &mut notices);
     for notice in &notices {

@@ -53,7 +53,7 @@ if [[ $case == *full_disk ]]; then
     mkdir small
     mount -t tmpfs -o "size=400M,uid=$uid" none small
 fi
-if [ "$case" = cargo_works ]; then
+if [[ $case == *cargo_works* ]]; then
     export CARGO_HOME=${CARGO_HOME:-$HOME/.cargo} RUSTUP_HOME=${RUSTUP_HOME:-$HOME/.rustup}
 else
     unset CARGO_HOME RUSTUP_HOME PYENV_ROOT NVM_DIR

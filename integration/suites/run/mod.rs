@@ -146,6 +146,8 @@ const COST_CASES: &[(&str, u32)] = &[
     ("tracked work needs few requests", NOBODY),
     ("tracked names that were absent appear", NOBODY),
     ("tracked listings stay cached after own changes", NOBODY),
+    ("tracked directories are opened without a request", NOBODY),
+    ("tracked listings lose no entry while others come and go", NOBODY),
     ("tracked runs sync their own files and no others", ROOT),
     ("tracked indexes of any size are read once", ROOT),
     ("tracked locks on new files end at close", NOBODY),
@@ -153,6 +155,18 @@ const COST_CASES: &[(&str, u32)] = &[
     ("tracked events are logged once across a crash", NOBODY),
     ("tracked new files need few system calls", ROOT),
     ("tracked files that are created in parallel are undone", NOBODY),
+];
+/// Those of `plain_builds.sh`, each with the user who starts it.
+const PLAIN_BUILD_CASES: &[(&str, u32)] = &[
+    ("tracked plain builds follow their names", NOBODY),
+    ("tracked plain builds follow their names", ROOT),
+    ("tracked plain builds expose nothing", NOBODY),
+    ("tracked plain builds expose nothing", ROOT),
+    ("tracked plain builds yield to rules", NOBODY),
+    ("tracked plain builds are suggested once and saved", NOBODY),
+    ("tracked plain builds need few requests and nest", NOBODY),
+    ("tracked cargo works with plain builds", ROOT),
+    ("plain builds are off in a volume", NOBODY),
 ];
 /// Those of `presets/prompts.sh` and `advice.sh`, which run as an ordinary user, in a volume and in a tracked directory.
 const PROMPT_CASES: &[&str] = &[
@@ -329,6 +343,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("origins.sh"),
     include_str!("rules.sh"),
     include_str!("costs.sh"),
+    include_str!("plain_builds.sh"),
     include_str!("presets/worktrees.sh"),
     include_str!("presets/tools.sh"),
     include_str!("presets/host.sh"),
@@ -368,8 +383,8 @@ pub fn cases() -> Vec<Case> {
         case(FORGE_CLIENTS, NOBODY).requires(|lab| lab.needs_tool("gh/bin/gh")),
         case(JAVA, NOBODY).long().requires(|lab| lab.needs_tool("maven/bin/mvn")),
     ]);
-    let as_user =
-        as_user.chain(HOST_CASES.iter().chain(FILE_SYSTEM_CASES).chain(COST_CASES).map(|(name, uid)| case(name, *uid)));
+    let with_users = [HOST_CASES, FILE_SYSTEM_CASES, COST_CASES, PLAIN_BUILD_CASES].concat();
+    let as_user = as_user.chain(with_users.into_iter().map(|(name, uid)| case(name, uid)));
     let held = HELD_CASES.iter().flat_map(|name| {
         [case(name, NOBODY).long_if(!HELD_IN_A_VOLUME.contains(name)), case(format!("tracked {name}").leak(), NOBODY)]
     });

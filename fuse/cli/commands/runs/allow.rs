@@ -102,7 +102,8 @@ impl AllowArgs {
             return Err(error!(InvalidInput, "the values of variables are not saved").hint("give only the name"));
         }
         let env = env.into_iter().map(|variable| variable.name).collect();
-        let mut grants = Grants { allow_host: hosts, allow_local, publish, lift, project, read, write, env, plain_builds };
+        let mut grants =
+            Grants { allow_host: hosts, allow_local, publish, lift, project, read, write, env, plain_builds };
         for path in grants.project.iter_mut().chain(&mut grants.read).chain(&mut grants.write) {
             *path = match path.canonicalize() {
                 // A saved path may have been deleted, or replaced by a link.
