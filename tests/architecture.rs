@@ -318,7 +318,7 @@ const LAYERED_DIRECTORIES: &[&str] = &[
     "src",
     "src/config",
     "src/volume",
-    "fuse/cli",
+    "server/cli",
     "fuse/mount/daemon",
     "fuse/mount/daemon/handover",
     "fuse/mount/daemon/mounts",
@@ -472,7 +472,7 @@ fn the_layered_directories_have_no_import_cycles() {
 
 #[test]
 fn the_modules_about_runs_have_no_import_cycles() {
-    for directory in ["fuse/server/runs", "fuse/server/runs/undo"] {
+    for directory in ["server/daemon/runs", "server/daemon/runs/undo"] {
         let mut graph = import_graph(&root().join(directory));
         // It has the state that its modules share.
         graph.remove(PARENT);

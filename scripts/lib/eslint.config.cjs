@@ -4,6 +4,6 @@ const globals = require("globals");
 
 module.exports = [
   js.configs.recommended,
-  { files: ["fuse/**/*.js"], languageOptions: { globals: globals.browser } },
+  { files: ["server/**/*.js"], languageOptions: { globals: globals.browser } },
   { files: ["integration/**/*.js"], languageOptions: { sourceType: "commonjs", globals: globals.node } },
 ];

@@ -61,7 +61,7 @@ fn the_daemon_refuses_and_records_every_request_above_a_tokens_level() {
     let sandbox = volume();
     let agent = script(&sandbox, "cd m; n agent add helper --for bob --read team >&2; n token create agent:helper");
     let operator = fs::read_to_string(sandbox.at("bob.token")).unwrap();
-    for line in include_str!("../../../fuse/control/samples.jsonl").lines() {
+    for line in include_str!("../../../server/control/samples.jsonl").lines() {
         let (needed, request) = (serde_json::from_str::<Request>(line).unwrap().level(), line.parse().unwrap());
         for (level, token) in [(Level::Agent, &agent), (Level::Operator, &operator)] {
             let error = refusal(&sandbox, token, &request);

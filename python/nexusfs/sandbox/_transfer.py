@@ -1,6 +1,6 @@
 """Moves files into and out of a sandbox.
 
-The program that does so (fuse/sandbox/transfer.rs) runs inside it, so its rules hold and a symbolic link leads only to
+The program that does so (sandbox/confinement/transfer.rs) runs inside it, so its rules hold and a symbolic link leads only to
 what it may see.
 """
 
