@@ -12,6 +12,7 @@ use crate::rules::git::checkouts::{Committed, Update};
 use crate::rules::text::merge_with_markers;
 
 impl Committed {
+    /// Whether a version of the working file is what the commit has at its path.
     fn is<V: Version>(&self, version: Option<&V>) -> bool {
         match (self, version) {
             (Committed::Nothing, version) => version.is_none(),
@@ -57,6 +58,7 @@ impl Update {
     /// Whether a step has found nothing of this update in place.
     fn is_new_in<V: Version>(&self, step: &Step<V>) -> bool {
         let found = step.target.as_ref().and_then(V::text);
+        // Taking the update out of a text changes nothing if the text has none of it.
         let lacks_update = |found: Vec<u8>| carry_over(&self.after, &self.before, &found) == Some(found);
         self.before.is(step.target.as_ref()) || found.is_some_and(lacks_update)
     }
@@ -64,7 +66,9 @@ impl Update {
     /// If a step has visibly brought this update, returns the target that leaves it in place.
     fn target_in<V: Version>(&self, step: &Step<V>) -> Option<Option<V>> {
         let is_result = self.after.is(step.base.as_ref());
+        // With a filter such as Git LFS, the bytes differ from the commit's, so only git's index identifies the file.
         let is_filtered = !is_result && step.base.as_ref().is_some_and(|left| Some(left.stat()) == self.indexed);
+        // The step is nothing but the checkout, so it is made to lead to where it starts.
         if is_result && self.before.is(step.target.as_ref()) || is_filtered && self.is_certain {
             return Some(step.base.clone());
         }
@@ -72,6 +76,7 @@ impl Update {
         let found = step.target.as_ref()?;
         let old = found.text()?;
         let new = self.merge_into(&old)?;
+        // The update changes what the step found, but not what it left, so it arrived during the step.
         (new != old && self.merge_into(&left)? == left).then(|| Some(found.with_bytes(new)))
     }
 
@@ -109,10 +114,14 @@ fn without_round_trips<'a, V>(steps: &[Step<V>], mut updates: &'a [Update]) -> V
     while let Some((last, earlier)) = updates.split_last() {
         let is_one_step = steps.iter().filter(|step| step.point == last.point).count() <= 1;
         let start = earlier.iter().rposition(|one| is_one_step && one.point == last.point && one.before == last.after);
-        if start.is_none() {
-            rest.push(last);
-        }
-        updates = start.and_then(|start| earlier.get(..start)).unwrap_or(earlier);
+        updates = match start {
+            // The round trip consists of the updates from `start` to `last`.
+            Some(start) => earlier.get(..start).unwrap_or(earlier),
+            None => {
+                rest.push(last);
+                earlier
+            }
+        };
     }
     rest.reverse();
     rest

@@ -49,6 +49,7 @@ pub fn has_generated_name(file: &[u8]) -> bool {
     let is_in_log_directory = path::names(file).any(|name| LOG_DIRECTORIES.contains(&name));
     // A log that has been rotated has a number or a date after its extension.
     let is_rotated_log = is_in_log_directory && path::file_name(file).windows(4).any(|part| part == b".log");
+    // The path is extended by a dummy name, so that a build directory itself counts too.
     let is_output = build_directory_above(&path::join(file, b"-")).is_some()
         || path::names(file).any(|name| OUTPUT_DIRECTORIES.contains(&name))
         || has_extension(file, &COMPILED_EXTENSIONS);
@@ -83,6 +84,7 @@ impl Generated {
             return Ok(false);
         }
         let is_regular = self.0.files().stat(file)?.is_some_and(|file| file.kind == FileKind::Regular);
+        // If this made-up name is ignored too, the rule is for a directory or a pattern, and not for this name.
         let sibling = [file, b".other"].concat();
         Ok(is_regular
             && self.0.is_ignored(file)?
@@ -99,6 +101,7 @@ impl Generated {
                 continue;
             }
             let entries = result.paths_in(&path)?;
+            // This is a file that is not generated, or an empty directory.
             if entries.is_empty() {
                 return Ok(false);
             }

@@ -138,9 +138,11 @@ impl EditedFile<'_> {
         let committed = git.map(|git| git.versions(&git.trees, inner)).unwrap_or_default();
         let committed_earlier = git.map(|git| git.versions(&git.earlier_trees, inner)).unwrap_or_default();
         let mut removals = Vec::new();
-        // What the run has seen, what others have added since it began, and what git may lack of the time before.
+        // What the run has found or left so far. `None` before the first edit, and after one that cannot be read.
         let mut seen: Option<Pieces> = None;
+        // What others have added since the run began.
         let mut foreign = Pieces::new();
+        // What git may lack of the time before the run.
         let mut earlier = Pieces::new();
         for edit in &self.edits {
             let (Some(found), Some(left)) = (content(&edit.found), content(&edit.left)) else {
@@ -155,17 +157,20 @@ impl EditedFile<'_> {
                 Some(seen) => foreign.extend(&before - seen),
                 // With a filter such as Git LFS, a committed file has other bytes than the working file.
                 None if !is_text && !committed.is_empty() => {}
+                // Somebody has changed the file during the run. The lines that are committed are subtracted below.
                 None if is_recent && !committed.is_empty() => foreign.extend(&before),
                 None if is_recent || git.is_some() => earlier.extend(&before),
                 None => {}
             }
             let mut removed = &(&before & &foreign) - &after;
+            // What is older than the run counts only if the edit deleted the file or went back to a committed version.
             if edit.left.is_none() || git.is_some_and(|git| git.has(&committed_earlier, left)) {
                 removed.extend(&(&before & &earlier) - &after);
             }
             removals.push(Removal { point: edit.point, pieces: removed, is_text });
             seen.get_or_insert_default().extend(before.into_iter().chain(after));
         }
+        // A line that a recent commit or stash has is not lost.
         for version in &committed {
             removals.retain(|removal| !removal.pieces.is_empty());
             if !removals.is_empty()
@@ -195,6 +200,7 @@ pub fn find_losses(
     place_of: &dyn Fn(&[u8]) -> Option<WorkTree>,
 ) -> Vec<Loss> {
     files.retain(|file| file.edits.last().is_some_and(|last| last.point >= since));
+    // `false` sorts first, so the limit below cuts off the files that others have not changed.
     files.sort_by_cached_key(|file| !file.may_have_foreign_lines(started));
     let mut by_place = BTreeMap::<_, Vec<_>>::new();
     for file in files.iter().filter(|file| file.edits.iter().any(|edit| edit.found.is_some())).take(MAX_FILES) {

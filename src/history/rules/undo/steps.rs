@@ -156,7 +156,9 @@ impl<V: Version> Outcome<V> {
 /// Takes the steps in order, up to the first conflict.
 pub fn carry<V: Version>(now: Option<V>, steps: &[Step<V>], policy: Policy) -> Outcome<V> {
     let mut outcome = Outcome::unchanged(now);
+    // The end of the chain of steps that was last tried as one. If that has failed, its steps are taken one by one.
     let mut chain_end = 0;
+    // The outcome before the first chain that takes back a revert. A conflict falls back to it.
     let mut before_revert = None;
     while let Some((step, later)) = steps.get(outcome.taken..).and_then(<[Step<V>]>::split_first) {
         // Steps with no change of others between them are tried as one, so that their passing states cause no conflict.
@@ -182,6 +184,7 @@ pub fn carry<V: Version>(now: Option<V>, steps: &[Step<V>], policy: Policy) -> O
         let step = &Step { target: next.unwrap_or(step).target.clone(), ..step.clone() };
         if let Err(kind) = take(&mut outcome, step, policy) {
             outcome.is_lost = step.target.as_ref().is_some_and(|target| !target.is_complete());
+            // No policy can take a target whose content is not known any more.
             if policy.takes_theirs() && !outcome.is_lost {
                 outcome.result = step.target.clone();
                 outcome.is_combined = false;
@@ -195,15 +198,17 @@ pub fn carry<V: Version>(now: Option<V>, steps: &[Step<V>], policy: Policy) -> O
                 break;
             }
         }
-        outcome.taken += 1 + usize::from(next.is_some());
+        outcome.taken += if next.is_some() { 2 } else { 1 };
     }
     outcome
 }
 
+/// Whether `next` starts where `step` ends, so that nobody else has changed the path between them.
 fn is_unbroken<V: Version>(step: &Step<V>, next: &Step<V>) -> bool {
     step.doubt.or(next.doubt).is_none() && is_unchanged(step.target.as_ref(), next.base.as_ref())
 }
 
+/// Applies one step to `outcome.result`, which a conflict leaves as it is.
 fn take<V: Version>(outcome: &mut Outcome<V>, step: &Step<V>, policy: Policy) -> Result<(), ConflictKind> {
     if !step.is_change() {
         return Ok(());
@@ -226,16 +231,20 @@ fn take<V: Version>(outcome: &mut Outcome<V>, step: &Step<V>, policy: Policy) ->
     let next = match (state, base, target) {
         (Some(state), Some(base), Some(target)) if state.kind() == base.kind() && base.kind() == target.kind() => {
             let state = state.clone();
-            Some(combine(outcome, &state, base, target, policy).inspect(|_| outcome.is_combined |= !is_as_base)?)
+            let combined = combine(outcome, &state, base, target, policy)?;
+            outcome.is_combined |= !is_as_base;
+            Some(combined)
         }
         // A directory's mode does not keep it from being removed.
         (Some(state), Some(base), _) if state.is_dir() && base.is_dir() => target.clone(),
         _ if is_as_base => target.clone(),
+        // The path already is what the step leads to.
         _ if is_same(state, target.as_ref()) => return Ok(()),
         (Some(state), _, Some(target)) if state.is_dir() && target.is_dir() => return Ok(()),
         (Some(state), _, Some(target)) if state.is_dir() || target.is_dir() => {
             return Err(ConflictKind::FileAndDirectory);
         }
+        // Both sides have created the file, so they are merged with an empty file as their base.
         (Some(state), None, Some(target)) if [state, target].iter().all(|file| file.stat().size_bytes > 0) => {
             let state = state.clone();
             Some(combine(outcome, &state, &target.with_bytes(Vec::new()), target, policy)?)
@@ -243,6 +252,7 @@ fn take<V: Version>(outcome: &mut Outcome<V>, step: &Step<V>, policy: Policy) ->
         (Some(_), _, Some(_)) => return Err(ConflictKind::BothChanged),
         _ => return Err(ConflictKind::ChangedAndDeleted),
     };
+    // Too little is known of this version to create it.
     if next.as_ref().is_some_and(|next| !next.is_complete()) {
         return Err(ConflictKind::ChangedAndDeleted);
     }
