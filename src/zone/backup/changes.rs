@@ -41,12 +41,14 @@ impl Changes {
     /// Marks a key as changed.
     pub fn note(&mut self, table: Table, key: &[u8]) {
         let start = (table, Key::from_slice(key));
+        // Ranges do not overlap, so only the last one that starts at or before the key can already cover it.
         if let Some(((before, _), end)) = self.ranges.range(..=&start).next_back()
             && *before == table
             && end.as_slice() > key
         {
             return;
         }
+        // The key followed by a zero byte is the next possible key, so the range holds only this one.
         let mut end = start.1.clone();
         end.push(0);
         self.ranges.insert(start, end);

@@ -137,12 +137,16 @@ pub fn apply(from: &mut dyn Read, metastore: &dyn Metastore) -> Result<Header> {
     let mut batch = Batch { metastore, changes: WriteBatch::default(), bytes: 0 };
     let header = walk(from, &mut |part| match part {
         Part::Range(table, start, end) => {
+            // All old keys of the range are deleted. The pairs that follow put back those that still exist.
             let mut gone = Vec::new();
             before.scan(table, &start, &end, &mut |key, _| {
                 gone.push(Key::from_slice(key));
                 ControlFlow::Continue(())
             })?;
-            gone.into_iter().try_for_each(|key| batch.put(table, key, None))
+            for key in gone {
+                batch.put(table, key, None)?;
+            }
+            Ok(())
         }
         Part::Pair(table, key, value) => batch.put(table, key, Some(value)),
     })?;
@@ -157,10 +161,12 @@ pub fn verify(from: &mut dyn Read) -> Result<Header> {
     walk(from, &mut |_| Ok(()))
 }
 
+/// Passes each part of a backup to `visit`. The checksum comes last, so `visit` may see parts of a damaged backup.
 fn walk(from: &mut dyn Read, visit: &mut dyn FnMut(Part) -> Result<()>) -> Result<Header> {
     let mut from = Checksummed { inner: from, crc: 0 };
     let header = header(&mut from)?;
-    let (mut table, mut pairs) = (None, 0u64);
+    let mut table = None;
+    let mut pairs = 0u64;
     loop {
         match take::<1>(&mut from)? {
             [RANGE] => {
@@ -184,6 +190,7 @@ fn walk(from: &mut dyn Read, visit: &mut dyn FnMut(Part) -> Result<()>) -> Resul
     if u64::from_be_bytes(take(&mut from)?) != pairs {
         return Err(damaged("pairs are missing"));
     }
+    // This is saved first, because reading the stored checksum changes the running one.
     let crc = from.crc;
     if u32::from_be_bytes(take(&mut from)?) != crc {
         return Err(damaged("its checksum is wrong"));

@@ -22,6 +22,7 @@ impl Recorder {
 
     /// Returns the changes since the last call and a read transaction on the newest state, and resets the changes.
     pub fn take(&self) -> Result<(Changes, Arc<dyn MetaSnapshot>)> {
+        // The lock keeps commits out, so the state has exactly the changes that are returned with it.
         let mut changes = self.changes.lock();
         let state = self.inner.snapshot()?;
         Ok((std::mem::take(&mut changes), state))
@@ -47,7 +48,9 @@ impl Metastore for Recorder {
         // Hold the lock, so that `take` never sees a commit without its changes. Record them first, because even a
         // failed commit may have modified the store.
         let mut changes = self.changes.lock();
-        batch.writes.iter().for_each(|(table, key, _)| changes.note(*table, key));
+        for (table, key, _) in &batch.writes {
+            changes.note(*table, key);
+        }
         self.inner.commit(batch, durability)
     }
 
