@@ -128,6 +128,7 @@ pub fn forget(path: &Path) -> Result<()> {
 /// Loads the saved state and deletes it.
 pub fn take_state(path: &Path, metastore: &dyn Metastore) -> Result<(Chain, Changes)> {
     let saved = load_state(path, metastore)?;
+    // From now on changes are tracked only in memory, so after a crash the saved ones would be incomplete.
     forget(path)?;
     Ok(saved)
 }

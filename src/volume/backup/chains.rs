@@ -2,6 +2,9 @@
 //!
 //! Each header names its base, but reading thousands of headers is slow. So the owner also knows each chain as a [`Span`], and
 //! every backup carries those. If the listing has all objects of a span, it is whole. Only otherwise are its headers read.
+//!
+//! For example, a span says that 3 backups lie from 4 to 6. If the listing has 4, 5 and 6, then 4 is full, 5 builds on
+//! 4, and 6 on 5. If it has only 4 and 6, the header of 6 is read. It names 5 as its base, so 5 is reported as missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufReader, Read};
@@ -60,6 +63,7 @@ pub struct Links {
 impl Links {
     /// Follows the chains of the backups `wanted`. The store has the ascending `numbers`.
     pub fn trace(repository: &BackupRepository, numbers: &[u64], spans: &[Span], wanted: &[u64]) -> Result<Links> {
+        // In a span that is whole, the first backup is full, and each other builds on the one before it.
         let mut implied = BTreeMap::new();
         for span in spans {
             let from = numbers.iter().skip(numbers.partition_point(|number| *number < span.first));
@@ -80,6 +84,7 @@ impl Links {
             let base = match implied.get(&number) {
                 Some(base) => Ok(*base),
                 None if numbers.binary_search(&number).is_err() => Err(Error::NotFound),
+                // A base must be older, so that a bad header cannot make a cycle.
                 None => repository.header(number).map(|header| header.base.filter(|base| *base < number)),
             };
             match base {
@@ -115,7 +120,11 @@ impl Links {
         let mut numbers = BTreeSet::new();
         for backup in backups {
             let mut next = Some(backup);
-            while let Some(number) = next.filter(|number| numbers.insert(*number)) {
+            while let Some(number) = next {
+                if !numbers.insert(number) {
+                    // The rest of this chain has been collected for another backup.
+                    break;
+                }
                 next = self.bases.get(&number).copied().flatten();
             }
         }
@@ -140,7 +149,9 @@ impl Links {
         flaws.extend(&self.flaws);
         // For each object, the last kept backup that builds on it.
         let mut reach = BTreeMap::from_iter(kept.iter().map(|number| (*number, *number)));
+        // Future backups build on the newest one, so a loss in its chain affects them too.
         reach.extend(kept.last().map(|newest| (*newest, ONGOING)));
+        // Newest first, so that a backup's reach is final before it is passed on to its base.
         for (number, base) in self.bases.iter().rev() {
             if let (Some(base), Some(&last)) = (base, reach.get(number)) {
                 let of_base = reach.entry(*base).or_default();
@@ -184,6 +195,7 @@ impl ChainReader {
         while let Some(section) = next_section(&mut object)? {
             section.verify(&mut database)?;
         }
+        // Later backups of the chain build on nothing older than this base, so the older hashes are dropped.
         self.databases = self.databases.split_off(&base.unwrap_or(number));
         self.databases.insert(number, database);
         Ok(())
@@ -272,11 +284,13 @@ impl ChainChecker {
 
     /// Returns whether all of `chain` is known to be intact.
     fn read_unread(&self, repository: &BackupRepository, chain: &[u64]) -> Result<bool> {
+        // It is put back only if the chain is intact, so that the check after a failure reads all of it.
         let VerifiedChain { objects: read, mut reader } = std::mem::take(&mut *self.verified.lock());
         let objects = repository.find(chain)?;
         if chain.is_empty() || objects.len() < chain.len() {
             return Ok(false);
         }
+        // If an object that was read has changed its length, or another chain has begun, all are read.
         let unread = chain.iter().skip(if objects.starts_with(&read) { read.len() } else { 0 });
         let is_intact = reader.read(repository, unread.copied().collect())?.is_empty();
         if is_intact {

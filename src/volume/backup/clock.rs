@@ -3,6 +3,10 @@
 //! A date is this machine's if the store's clock agrees. Otherwise it is the store's, unless the previous date and the
 //! monotonic clock speak against that. Ages are in *elapsed time*, which follows the monotonic clock. It covers the time
 //! while no daemon ran only if a bucket confirms that, since a directory may share this machine's clock.
+//!
+//! For example, the last backup was made at hour 100, and a moment later this machine says 900 while the store says
+//! 100. The next backup is dated 100, and no backup ages. If instead both say 130 after a restart, and the store is a
+//! bucket, it is dated 130, and the earlier backups are 30 hours older.
 
 use std::time::{Duration, Instant};
 
@@ -134,12 +138,15 @@ fn extrapolate(last: &Aging<Moment>) -> Moment {
 /// `expected` is the earliest that the present can be: it lacks the time while no daemon ran.
 fn advance(expected: Option<Moment>, Readings { local_ms, store_ms, are_independent }: Readings) -> Moment {
     let is_confirmed = are_independent && agree(local_ms, store_ms);
+    // The store is wrong if it disagrees with the expected time, and either this machine agrees with that time, or the
+    // store is behind it while this machine is past it.
     let is_store_wrong = expected.is_some_and(|Moment { time_ms, .. }| {
         !agree(store_ms, time_ms) && (agree(local_ms, time_ms) || (store_ms..local_ms).contains(&time_ms))
     });
     let time_ms = if agree(local_ms, store_ms) || is_store_wrong { local_ms } else { store_ms };
     let expected = expected.unwrap_or_default();
     let mut elapsed_ms = expected.elapsed_ms;
+    // Time that the monotonic clock has not seen counts only if two machines agreed both before and after it.
     if is_confirmed && expected.is_confirmed {
         elapsed_ms += u64::try_from(time_ms - expected.time_ms).unwrap_or(0);
     }

@@ -77,6 +77,7 @@ impl Listing {
                 if super::manifest::is_of_zone(&header) {
                     return super::manifest::listed(&header, &numbers);
                 }
+                // A volume whose backups have no index keeps only its newest one.
                 if !Index::follows(&header) {
                     return Ok(vec![ListedBackup { number, time_ms: to_ms(header.taken), is_complete: true }]);
                 }
@@ -91,6 +92,7 @@ impl Listing {
                 Err(error) => return Err(error),
             }
         }
+        // A store whose headers are all damaged must not look like one without backups.
         let Some(header) = newest_header else { return damage.map_or(Ok(None), Err) };
         // A list that is not the newest may name backups that have expired since.
         if damage.is_some() {
@@ -103,7 +105,10 @@ impl Listing {
     /// The ascending numbers of the listed backups, and of the newest one.
     fn kept(&self) -> Vec<u64> {
         let mut kept = Vec::from_iter(self.backups.iter().map(|backup| backup.number));
-        kept.extend(Some(self.newest()).filter(|newest| kept.last() < Some(newest)));
+        let newest = self.newest();
+        if kept.last().is_none_or(|last| *last < newest) {
+            kept.push(newest);
+        }
         kept
     }
 
@@ -165,9 +170,12 @@ impl Listing {
 
 /// Corrects the dates from a wrong clock that had no other to be compared with. The longest ascending sequence of dates
 /// is taken to be right, and each other backup gets a date just before the next right one.
+///
+/// For example, the dates 100, 200, 7, 400, 500 become 100, 200, 399, 400, 500.
 pub fn put_times_in_order(backups: &mut [ListedBackup]) {
     // For each length of a sequence, the lowest time with which one ends.
     let mut ends: Vec<i64> = Vec::new();
+    // For each backup, the length of the longest sequence that ends with it.
     let mut lengths = Vec::new();
     for backup in &*backups {
         let shorter = ends.partition_point(|end| *end < backup.time_ms);
@@ -177,6 +185,7 @@ pub fn put_times_in_order(backups: &mut [ListedBackup]) {
         }
         lengths.push(shorter + 1);
     }
+    // Going backwards, the next backup with the wanted length belongs to the longest sequence.
     let mut wanted = ends.len();
     let mut next_ms = ends.last().map_or(0, |end| end.saturating_add(backups.len() as i64));
     for (backup, length) in backups.iter_mut().zip(lengths).rev() {

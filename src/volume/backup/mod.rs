@@ -9,6 +9,10 @@
 //!
 //! A volume's [`remote`] backups go to a store and survive the loss of this machine. Its [`local`] backups stay in the
 //! data directory and survive damage to the metastore. All are chains of one full and several incremental backups.
+//!
+//! For example, backup 1 is full, and 2 and 3 hold the changes since the one before. A file is deleted between 2 and 3.
+//! Its content stays in the store until 1 and 2 have expired, and a stored backup says so. The objects of 1 and 2
+//! themselves stay longer, because restoring 3 replays all three. They go once no kept backup builds on them.
 
 #![cfg_attr(
     not(all(feature = "cloud", feature = "cluster")),
@@ -188,7 +192,8 @@ impl BackupManager {
 
     /// Reads the local backups. Returns a description of the damage, if there is any.
     pub fn verify_local(&self) -> Option<String> {
-        let (layout, problem) = (Layout::of(self.engine.path()), "the second copy of the metadata cannot be read");
+        let layout = Layout::of(self.engine.path());
+        let problem = "the second copy of the metadata cannot be read";
         match &self.local {
             Some(local) => local.verify().err().map(|error| format!("{problem} ({error}); it is being recreated")),
             None if layout.rescue.exists() => local::verify(&layout).err().map(|error| {

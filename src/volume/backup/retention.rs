@@ -168,6 +168,7 @@ impl Retention {
             let backups = self.backups.iter().filter(|backup| !rest.needs_backup(backup.number));
             content.map(|(_, object)| object.len).chain(backups.map(|backup| backup.stored_bytes)).sum::<u64>()
         };
+        // The goal is limited to what can be freed at all, so that no backup goes without freeing anything.
         let goal = wanted_bytes.min(freed_bytes(&without_up_to(u64::MAX)));
         if freed_bytes(self) >= goal {
             return;
@@ -188,6 +189,7 @@ impl Retention {
         essential.insert(largest.number);
         let mut staying = self.clone();
         staying.backups.retain(|backup| essential.contains(&backup.number));
+        // Each object is charged to the newest backup that needs it, since it stays until that one goes.
         let mut costs = BTreeMap::<u64, u64>::new();
         for (id, object) in retired {
             if !staying.needs_object(*id, object.last_backup)
@@ -221,6 +223,7 @@ impl Retention {
             if let [older, backup, newer] = three
                 && !essential.contains(&backup.number)
             {
+                // The key is the gap between the neighbours divided by the age, as a fixed-point number.
                 by_gap.insert((age(older).abs_diff(age(newer)) << 32) / (age(backup) + 1), backup.number);
             }
         }
@@ -236,6 +239,7 @@ impl Retention {
 
     /// Whether the object of a backup must stay, because it is kept, or a kept or future one may build on it.
     pub fn needs_backup(&self, number: u64) -> bool {
+        // Only the first kept backup from this number on matters, since the chains of later ones start no earlier.
         let next = self.backups.get(self.backups.partition_point(|backup| backup.number < number));
         self.is_inherited(number) || next.is_none_or(|next| next.chain_start <= number)
     }
@@ -254,6 +258,7 @@ impl Retention {
         self.takeover.is_some_and(|takeover| takeover.is_reversible && number <= takeover.last_backup)
     }
 
+    /// The complete backup with the largest files, or the largest of all if none is complete.
     fn largest(&self) -> Option<Kept> {
         self.backups.iter().max_by_key(|backup| (backup.is_complete, backup.live_bytes)).copied()
     }

@@ -45,6 +45,7 @@ impl Loss {
             _ if is_inherited(retention, id) && flaw == Flaw::Missing => return None,
             _ => retention.last_to_need(id, last_backup)?.number,
         };
+        // A backup that was made before the object existed cannot need it.
         let too_early = retention.backups.iter().take_while(|backup| !backup.next_ids.covers(id)).last();
         Some(Loss { flaw, first: too_early.map_or(0, |backup| backup.number + 1), last })
     }
@@ -137,12 +138,15 @@ impl Findings {
     pub fn inherited(mut losses: BTreeMap<BlobId, Loss>, newest: u64) -> Findings {
         // Its own checks find those of the chains, and of the files that it has restored.
         losses.retain(|id, _| !is_backup(*id));
-        losses.values_mut().for_each(|loss| loss.last = loss.last.min(newest));
+        for loss in losses.values_mut() {
+            loss.last = loss.last.min(newest);
+        }
         Findings { losses, early_expiry: None }
     }
 
     /// Judges a backup. `was_complete` is whether the stores had all of its content when it was made.
     pub fn verdict(&self, number: u64, was_complete: bool) -> Verdict {
+        // The losses of backups sort before those of content, so a broken chain is found first.
         match self.losses.iter().find(|(_, loss)| loss.affects(number)) {
             Some((&object, &Loss { flaw, .. })) if is_backup(object) => Verdict::Broken { object, flaw },
             _ if !was_complete => Verdict::Incomplete,
@@ -202,6 +206,7 @@ impl Findings {
             loss.last = loss.last.min(chain_start - 1);
         }
         if let Some(&cut) = self.losses.keys().nth(MAX_LOSSES) {
+            // The last loss that stays is widened to cover the dropped ones, so that no affected backup looks complete.
             let rest = self.losses.split_off(&cut);
             if let Some(mut last) = self.losses.last_entry() {
                 let widened = last.get_mut();

@@ -4,6 +4,9 @@
 //! The copy consists of a backup chain, in the same format as the remote one, and the WAL since its newest backup. A
 //! rebuilt metastore therefore loses nothing, and a backup is needed only when the WAL has grown or the volume closes.
 //!
+//! For example, the newest backup covers the WAL up to LSN 100, and the metastore is damaged at LSN 130. A rebuild
+//! applies the chain to an empty metastore, and opening the zone replays the records from 101 to 130.
+//!
 //! Invariants:
 //!
 //! - The WAL retains every record after the newest backup ([`Wal::keep_after`]). If a full disk ends that retention,
@@ -86,6 +89,7 @@ impl Parts {
         let repository = open_repository(layout)?;
         // The saved state is not deleted, so that a volume that fails to open is left unchanged.
         let (chain, changes) = load_state(&layout.rescue.join("known"), &**metastore)?;
+        // The saved changes count from the saved chain's newest backup, and are of no use on top of another.
         let is_current = newest(&repository).map(|(number, _)| number) == chain.newest.map(|(number, _)| number);
         let (chain, changes) = if is_current { (chain, changes) } else { (Chain::default(), Changes::all()) };
         let recorder = Arc::new(Recorder::new(metastore.clone(), if saves_memory { Changes::all() } else { changes }));
@@ -97,7 +101,8 @@ impl Parts {
 impl LocalBackups {
     /// Takes over from `parts`. The WAL must be unchanged since it was opened.
     pub fn new(parts: Parts, root: Arc<LocalZone>, log: Arc<Wal>) -> LocalBackups {
-        let (chain, is_whole) = (Mutex::new(parts.chain), AtomicBool::new(log.keeps_more()));
+        let chain = Mutex::new(parts.chain);
+        let is_whole = AtomicBool::new(log.keeps_more());
         LocalBackups { parts, root, log, chain, is_whole }
     }
 
@@ -150,6 +155,7 @@ impl LocalBackups {
         match self.store(chain, &changes, &*state) {
             Ok(applied) => {
                 drop(state);
+                // If a full disk has ended the retention meanwhile, records after this backup may be gone already.
                 if self.log.keeps_more() {
                     self.log.keep_after(Some(applied));
                     self.is_whole.store(true, Ordering::Relaxed);
@@ -158,6 +164,7 @@ impl LocalBackups {
             }
             Err(error) => {
                 self.parts.recorder.put_back(changes);
+                // Without a backup that they continue, the retained records are of no use.
                 if !self.is_whole.load(Ordering::Relaxed) {
                     self.log.keep_after(None);
                 }
@@ -190,6 +197,7 @@ impl LocalBackups {
             }
         };
         *chain = chain.with((number, header.taken), bytes, 0, header.base.is_some());
+        // The old chain goes only after a full backup has been stored in its place.
         if header.base.is_none() {
             self.parts.repository.delete_unless(&|other| other >= number);
         }
@@ -233,7 +241,8 @@ impl LocalBackups {
 /// Makes a newly opened WAL retain the records after the newest backup, if it still has all of them.
 pub(crate) fn keep(layout: &Layout, log: &Wal) -> Result<()> {
     if layout.rescue.exists() {
-        let (first, newest) = (log.first()?, newest(&open_repository(layout)?));
+        let first = log.first()?;
+        let newest = newest(&open_repository(layout)?);
         log.keep_after(newest.map(|(_, applied)| applied).filter(|applied| first.0 <= applied.0 + 1));
     }
     Ok(())
@@ -241,7 +250,8 @@ pub(crate) fn keep(layout: &Layout, log: &Wal) -> Result<()> {
 
 /// Keeps a copy of `FORMAT` with the backups.
 pub(crate) fn keep_format(dir: &Path) {
-    let (format, copy) = (dir.join(FORMAT), Layout::of(dir).format_copy());
+    let format = dir.join(FORMAT);
+    let copy = Layout::of(dir).format_copy();
     let kept = || -> std::io::Result<()> {
         let text = fs::read(format)?;
         if fs::read(&copy).is_ok_and(|there| there == text) {
@@ -263,9 +273,10 @@ pub(crate) fn verify(layout: &Layout) -> Result<()> {
 fn verify_all(repository: &BackupRepository) -> Result<()> {
     let Some(newest) = repository.numbers()?.last().copied() else { return Ok(()) };
     let copies = chain_of(repository, &[], newest)?.numbers;
-    copies
-        .into_iter()
-        .try_for_each(|number| nexus_zone::backup::verify(&mut BufReader::new(repository.open(number)?)).map(drop))
+    for number in copies {
+        nexus_zone::backup::verify(&mut BufReader::new(repository.open(number)?))?;
+    }
+    Ok(())
 }
 
 /// Deletes all local backups. Called before a change to the metastore that bypasses the WAL.

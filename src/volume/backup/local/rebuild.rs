@@ -78,6 +78,7 @@ fn rebuild_in(work: &Path, layout: &Layout, damage: &Damage, aside: &Path) -> Re
     for number in &damage.copies {
         apply(&mut BufReader::with_capacity(1 << 20, repository.open(*number)?), &metastore)?;
     }
+    // `apply` has set the WAL position to 0. The replay must begin after the last record that the backups cover.
     let applied = (Table::Sys, keys::sys(APPLIED_KEY), Some(encode(&damage.applied)?));
     metastore.commit(&WriteBatch { expect: Vec::new(), writes: vec![applied] }, Durability::Durable)?;
     drop(metastore);

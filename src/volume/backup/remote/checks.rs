@@ -96,7 +96,7 @@ impl Backups {
             history.findings.tidy(&history.retention);
             self.is_damaged.fetch_or(lacks_newest || history.findings.is_broken(history.head), Ordering::Relaxed);
             // A full backup during the check has the current key.
-            let is_same_chain = expected.kept.last() >= Some(&history.chain_start());
+            let is_same_chain = expected.kept.last().is_some_and(|last| *last >= history.chain_start());
             self.has_old_key.fetch_or(checked.has_old_key && is_same_chain, Ordering::Relaxed);
         });
         *self.checked.lock() = Some(self.clock.correct(self.root.now()));
@@ -142,14 +142,18 @@ impl Backups {
             for (id, flaw) in flawed.iter().filter(|(id, _)| !retired.contains_key(id)) {
                 let Some(found) = Loss::of_content(retention, *id, ONGOING, *flaw) else { continue };
                 let loss = findings.losses.entry(*id).or_insert(found);
+                // Once no file uses the damaged bytes, later backups are not affected.
                 loss.last = if live.contains(id) { ONGOING } else { loss.last.min(*head) };
             }
             findings.losses.retain(|id, loss| match retired.get(id) {
+                // A retired object affects no backup after the last one that needs it.
                 Some(object) => {
                     loss.last =
                         loss.last.min(retention.last_to_need(*id, object.last_backup).map_or(0, |kept| kept.number));
                     true
                 }
+                // The live files say nothing about backups, copies and what a previous owner has found. Such a loss
+                // stays while a kept backup is old enough to be affected.
                 None if *id <= BlobId::BEFORE_CONTENT || is_inherited(retention, *id) && loss.last != ONGOING => {
                     retention.backups.first().is_some_and(|oldest| oldest.number <= loss.last)
                 }
@@ -195,6 +199,8 @@ impl Backups {
             });
         }
         *is_done = true;
+        // The removed keys stay on record while objects need them, because the next mount drops these losses and has to
+        // find them again.
         if self.history.lock().findings.losses.values().any(|loss| loss.flaw == Flaw::LacksKey) {
             present.extend(removed);
         }

@@ -2,7 +2,7 @@
 //! its stores had suffered before.
 //!
 //! A full backup has those of all sealed blobs, and an incremental one those that its chain lacks, or has from
-//! before damage was found. They are its last section. All integers have 8 bytes and are big-endian.
+//! before damage was found. Only the index follows this section. All integers have 8 bytes and are big-endian.
 //!
 //! | Part | Content |
 //! |---|---|

@@ -54,6 +54,7 @@ impl DatabaseBackup {
     /// Continues the chain whose newest backup has the number `newest`.
     pub fn new(stores: Arc<ServiceStores>, layout: Layout, newest: Option<u64>) -> DatabaseBackup {
         let saved = std::fs::read(layout.database_hashes()).unwrap_or_default();
+        // The file begins with the number of a backup, and is of no use for any other.
         let hashes = newest.and_then(|number| saved.strip_prefix(&number.to_be_bytes())).unwrap_or_default().to_vec();
         DatabaseBackup { stores, layout, stored: Mutex::new(Stored { hashes, version: None }) }
     }
@@ -68,6 +69,7 @@ impl DatabaseBackup {
         if !is_full && !self.may_have_changed() {
             return Ok(None);
         }
+        // The version is read before the copy, so that a change during the copy makes another one due.
         let version = Some(self.stores.embedded_version());
         let mut stored = self.stored.lock();
         let section = temporary_file(&self.layout.backup.with_extension("new"))?;
@@ -103,7 +105,10 @@ impl DatabaseBackup {
 /// Writes the chunks of `database` whose hashes differ from `known`. Returns the hashes of all.
 fn write_section(database: &mut dyn Read, known: &[u8], mut out: impl Write) -> io::Result<Vec<u8>> {
     out.write_all(MAGIC)?;
-    let (mut hashes, mut known, mut len, mut chunk) = (Vec::new(), known.chunks(8), 0, Vec::new());
+    let mut hashes = Vec::new();
+    let mut known = known.chunks(8);
+    let mut len = 0;
+    let mut chunk = Vec::new();
     while database.take(CHUNK_BYTES).read_to_end(&mut chunk)? > 0 {
         let hash = xxh3_64(&chunk).to_be_bytes();
         if known.next() != Some(&hash) {
@@ -136,6 +141,7 @@ impl ChunkHashes {
             let bytes = number(section)?;
             let place = number(section)?;
             if bytes == 0 {
+                // This is the end of the section, where `place` is the length of the database.
                 self.0.truncate(place.div_ceil(CHUNK_BYTES) as usize);
                 return check(number(section)? == xxh3_64(self.0.as_flattened()));
             }

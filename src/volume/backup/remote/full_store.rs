@@ -3,6 +3,10 @@
 //! An expiry counts only once a backup that names it is in the store. The next real backup may be waiting for content that
 //! does not fit, so a *note* is stored instead: a backup without changes, on top of the newest one, with a shorter list of kept
 //! backups. It takes the space of the store's ballast. If it cannot be stored, nothing is deleted.
+//!
+//! For example, the store has backups 1 to 3, and only 1 needs the content of a deleted file. The ballast is deleted,
+//! and note 4 is stored, which builds on 3 and lists only 2 and 3. Then the file's content is deleted, and the ballast
+//! is put back.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -48,7 +52,7 @@ impl Backups {
             if self.can_free_store(occasion) {
                 self.free_full_store(&mut *self.take_chain()?, occasion)?;
             }
-            // The backups' own thread may have been faster.
+            // The backups' own thread may have been faster. Taking the lock waits until it has finished.
             drop(self.freeing.lock());
             if self.times_freed.load(Ordering::SeqCst) == freed_before {
                 return Err(error);
@@ -98,6 +102,7 @@ impl Backups {
         let wanted_bytes = self.content.unsealed_bytes(u64::MAX) + SPARE_BYTES;
         let history = self.history.lock();
         let mut retention = history.plan(None, &keep, self.elapsed_ms());
+        // Backups that the user has asked to keep are never dropped early.
         if keep == Keep::Default {
             let store_of = |id: BlobId| if id <= BlobId::BEFORE_CONTENT { self.store_id() } else { id.store() };
             let mut retired = history.retired.clone();
@@ -122,6 +127,7 @@ impl Backups {
         let head_before = self.history.lock().head;
         let mut free = || {
             if let Some(retention) = self.plan_expiry(&full, occasion) {
+                // The note comes first, so that the store never lists a backup whose objects are gone.
                 self.store_note(chain, retention, occasion)?;
                 self.release_expired()?;
                 self.mover.delete_released()?;
@@ -140,6 +146,7 @@ impl Backups {
         } else {
             free()?
         }
+        // Each note and each backup has a new number.
         let is_freed = self.history.lock().head != head_before;
         self.times_freed.fetch_add(u64::from(is_freed), Ordering::SeqCst);
         Ok(is_freed)

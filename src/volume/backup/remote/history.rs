@@ -2,6 +2,10 @@
 //!
 //! The record is saved before anything is deleted because of it. If it is lost or behind, it is rebuilt from the index
 //! in the store, and then errs on the side of keeping objects.
+//!
+//! For example, a blob is in backups 4 and 5, and its file is deleted before 6. Recording 6 notes that the blob was
+//! last seen in 5, and it is later retired with that number. That note is only in memory. After a restart, any backup
+//! of the previous process may have the blob, so it can be retired with a higher number, and stay longer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -159,7 +163,10 @@ impl History {
     /// What the store must have.
     pub fn expected(&self) -> Expected {
         let mut kept = Vec::from_iter(self.retention.backups.iter().map(|backup| backup.number));
-        kept.extend(Some(self.head).filter(|head| kept.last().is_some_and(|last| last < head)));
+        // The newest backup has no entry if it only records an expiry.
+        if kept.last().is_some_and(|last| *last < self.head) {
+            kept.push(self.head);
+        }
         let spans = self.spans();
         let newest = spans.last().filter(|span| span.last == self.head);
         Expected { kept, newest_chain: newest.into_iter().flat_map(|span| span.first..=span.last).collect(), spans }
@@ -176,9 +183,10 @@ impl History {
     pub fn plan(&self, next: Option<Kept>, keep: &Keep, elapsed_ms: u64) -> Retention {
         let mut retention = self.retention.clone();
         if let Some(mut next) = next {
-            if self.is_last_transient
-                && next.is_complete
-                && let Some(replaced) = retention.backups.pop()
+            // A backup for an fsync gives way to the next one, unless that lacks content.
+            let replaced = if self.is_last_transient && next.is_complete { retention.backups.pop() } else { None };
+            // Within one chain its object stays, because the next backup builds on it.
+            if let Some(replaced) = replaced
                 && replaced.chain_start == next.chain_start
             {
                 next.stored_bytes += replaced.stored_bytes;
@@ -205,6 +213,7 @@ impl History {
     ) {
         let oldest = retention.backups.first().map_or(0, |oldest| oldest.number);
         let has_expired = self.retention.backups.first().is_some_and(|before| before.number < oldest);
+        // `head` is still the previous backup here, which is the last one that has these blobs.
         self.last_seen.extend(died.iter().map(|blob| (*blob, self.head)));
         self.retention = retention;
         self.head = number;
@@ -227,6 +236,7 @@ impl History {
         let before_newest = self.retention.backups.last().map_or(0, |last| last.number.saturating_sub(1));
         for id in unused {
             let seen = if *id <= BlobId::BEFORE_CONTENT { Some(self.head) } else { self.last_seen.remove(id) };
+            // Any backup whose blobs are unknown may need the object, but the newest one is known not to.
             let last_backup = seen.unwrap_or(0).max(self.last_unknown).min(before_newest);
             self.retired.entry(*id).or_insert(Retired { last_backup, len: lengths.get(id).copied().unwrap_or(0) });
         }

@@ -143,6 +143,7 @@ impl Backups {
     pub(crate) fn take_over(&self, first_id: u64, claim: &dyn Fn() -> Result<()>) -> Result<()> {
         // The backup in progress waits for uploads that only the claim can allow.
         let mut chain = self.take_chain()?;
+        // The other side may have stored backups of its own, so the next one is full.
         *chain = Chain::default();
         self.keep_earlier_backups()?;
         let inherit = || {
@@ -190,12 +191,14 @@ impl Backups {
         match self.setting() {
             Ok(Keep::Default) if occasion == Occasion::Collect => Keep::NEWEST,
             Ok(keep) => keep,
+            // No backup expires while the setting cannot be read, since it may ask for any time.
             Err(_) => Keep::Chosen(KeepPolicy::all_for(u32::MAX.into())),
         }
     }
 
     /// Locks earlier releases out, which would delete all but the newest backup.
     pub(super) fn keep_earlier_backups(&self) -> Result<()> {
+        // The setting is written first, because in the newer format a missing file stops all expiry.
         if self.keep(Occasion::Regular) == Keep::NEWEST {
             Keep::NEWEST.write(&self.parts.dir)?;
         }
@@ -218,6 +221,8 @@ impl Backups {
         };
         let mut listing = None;
         let mut next_ids = NextIds { blob: self.first_blob, copy: 0 };
+        // Each number is recorded before its backup is stored, so this tells without a request whether the record may
+        // be behind the store.
         if head < last_number(&Layout::of(&self.parts.dir).last_backup)? {
             listing = self.intact_listing()?;
             next_ids.copy = self.parts.repository.next_copy()?;
@@ -280,11 +285,13 @@ impl Backups {
         let mut history = self.history.lock();
         history.is_last_transient = false;
         history.moment = self.clock.estimate();
+        // The record is saved before anything is deleted because of it.
         if self.format.allows_earlier_backups() {
             history.save(&self.parts.dir)?;
         }
         let retention = history.retention.clone();
         drop(history);
+        // This takes the content out of `unneeded`, and leaves the copies, whose ids are lower.
         self.content.release_retained(unneeded.split_off(&BlobId::BEFORE_CONTENT));
         if let Some(zones) = self.shared() {
             zones.delete_copies(repository, &Vec::from_iter(unneeded.iter().map(|id| id.0)));

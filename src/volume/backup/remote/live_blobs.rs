@@ -41,6 +41,7 @@ impl LiveBlobs {
         let changes = if self.all.is_some() { changes } else { &everything };
         let mut found = BlobChanges { unfinished: self.unfinished.clone(), ..BlobChanges::default() };
         for (_, start, end) in changes.ranges().filter(|(table, ..)| *table == Table::Blob) {
+            // Each known blob in a changed range counts as dead, until the scan below finds it alive.
             let first = keys::parse_one(start).map_or(BlobId::NONE, BlobId);
             let before = self.all.iter().flat_map(|all| all.range(first..));
             for id in before.take_while(|id| keys::blob(**id).as_slice() < end) {

@@ -12,6 +12,18 @@
 //! - The services' database in a backup is no newer than the metadata. Its grants name inodes, and after a restore the
 //!   numbers of newer ones would go to other files.
 //! - The replicated zones in a backup are no older than the metadata, so each of its mount points has its zone.
+//!
+//! One backup takes these steps, in `make_once`, `back_up_metastore` and `store`:
+//!
+//! 1. Note which blobs are dead already, and copy the services' database.
+//! 2. Pin all content, and take the state of the metadata, and then those of the zones.
+//! 3. Write them to a temporary file, and release the pins of the content that they do not need.
+//! 4. Wait until the rest is uploaded.
+//! 5. Store the file, with the list of the backups that stay.
+//! 6. Delete the blobs of step 1, and the earlier backups, as far as no kept backup needs them.
+//!
+//! For example, a file is written, and is deleted during step 4. The pin still gets its content uploaded, so the backup
+//! is complete. The blob was not dead in step 1, so it stays in step 6, and a later backup retires it.
 
 pub(crate) mod checks;
 pub(crate) mod checksums;
@@ -122,7 +134,7 @@ pub struct Backups {
     mover: Reclaimer,
     format: Arc<FormatGate>,
     clock: Arc<BackupClock>,
-    /// Changed only while the chain is locked.
+    /// Apart from its findings, it is changed only while the chain is locked.
     history: Mutex<History>,
     /// Changed only while the chain is locked.
     live_blobs: Mutex<LiveBlobs>,
@@ -240,14 +252,13 @@ impl Backups {
             zones.connect(&parts.repository, &clock);
         }
         let last_stored = AtomicU64::new(parts.chain.newest.map_or(0, |(number, _)| number));
-        let (chain, layout) = (parts.chain, Layout::of(&parts.dir));
+        let chain = parts.chain;
+        let layout = Layout::of(&parts.dir);
         let newest = chain.newest.map(|(_, taken)| taken).or_else(|| recorded_time(&layout));
         let newest_number = chain.newest.map(|(number, _)| number);
         let checksums = ChecksumBackup::new(engine.content.clone(), &layout, newest_number);
         let database = DatabaseBackup::new(services, layout, newest_number);
         let is_newest = AtomicBool::new(parts.store.is_newest);
-        let (chain, newest, is_outdated) = (Mutex::new(chain), Mutex::new(newest), AtomicBool::new(false));
-        let (taken, stored, urgent, late, failure) = Default::default();
         Ok(Backups {
             parts,
             mover: engine.rewriter(),
@@ -272,18 +283,18 @@ impl Backups {
             checksums,
             users: engine.zones.clone(),
             shared,
-            chain,
-            newest,
+            chain: Mutex::new(chain),
+            newest: Mutex::new(newest),
             is_newest,
-            is_outdated,
+            is_outdated: AtomicBool::new(false),
             is_damaged: AtomicBool::new(false),
             has_old_key: AtomicBool::new(false),
-            taken,
-            stored,
+            taken: AtomicU64::new(0),
+            stored: AtomicU64::new(0),
             last_stored,
-            urgent,
-            late,
-            failure,
+            urgent: AtomicUsize::new(0),
+            late: Mutex::default(),
+            failure: Mutex::default(),
         })
     }
 
@@ -348,6 +359,7 @@ impl Backups {
         let stop = Stop::after(timeout);
         let made = self.hurry(|| {
             let mut chain = self.lock_chain(&stop)?;
+            // While this caller waited for the lock, another has stored a state that was taken after this call began.
             if self.stored.load(Ordering::SeqCst) > before {
                 return Ok(());
             }
@@ -361,9 +373,13 @@ impl Backups {
 
     fn make_next(&self, chain: &mut Chain, stop: &Stop, occasion: Occasion) -> Result<()> {
         loop {
-            match self.make_once(chain, stop, occasion) {
-                Err(_) if !stop.is_due() && self.free_full_store(chain, occasion)? => {}
-                made => return made,
+            let made = self.make_once(chain, stop, occasion);
+            if made.is_ok() || stop.is_due() {
+                return made;
+            }
+            // Another try is worthwhile only if a full store has been freed.
+            if !self.free_full_store(chain, occasion)? {
+                return made;
             }
         }
     }
@@ -382,6 +398,7 @@ impl Backups {
 
     fn make_once(&self, chain: &mut Chain, stop: &Stop, occasion: Occasion) -> Result<()> {
         self.prepare(chain)?;
+        // Bytes are left only if `stop` has fired.
         if self.move_local_content(stop)? > 0 {
             return Err(Error::Interrupted);
         }
@@ -389,8 +406,11 @@ impl Backups {
             let number = self.taken.fetch_add(1, Ordering::SeqCst) + 1;
             // No state taken from now on refers to these blobs.
             let free = self.content.retained();
+            // The database comes before the metadata, so that its grants name no inode that the backup lacks.
             let (delta, left_out) = self.capture_database(chain, occasion);
+            // Which blobs the state needs is known only after it is taken, so all are pinned before that.
             let pins = self.content.backup_pins().begin();
+            // A backup reads only the metastore, which gets the recent changes with a checkpoint.
             self.root.checkpoint()?;
             let attempt = self.back_up_metastore(chain, delta, stop, occasion)?;
             drop(pins);
@@ -413,6 +433,7 @@ impl Backups {
                 self.stored.store(number, Ordering::SeqCst);
                 // An fsync leaves this to the timer.
                 if occasion != Occasion::Fsync {
+                    // A zone that is held back stays as an earlier backup has it, and so may still need the dead blobs.
                     self.release(held_back.is_none().then_some(free))?;
                     self.keep_ballast();
                 }
@@ -420,6 +441,7 @@ impl Backups {
                     if self.failure.lock().replace(error.to_string()).is_none() {
                         tracing::warn!("the backup is incomplete (retrying): {error}");
                     }
+                    // An fsync needs only the volume's own metadata, which is stored.
                     return if occasion == Occasion::Fsync { Ok(()) } else { Err(error) };
                 }
                 *self.failure.lock() = None;
@@ -508,6 +530,7 @@ impl Backups {
                 Err(error) => self.warn_of_old_backup(&error.to_string()),
             }
         }
+        // The saved state must not let the next mount build on a damaged chain.
         if self.is_damaged.load(Ordering::Relaxed) {
             tracing::error!("the backup in the store is damaged: mount the volume and run `nexus-fuse flush`");
             *chain = Chain::default();
@@ -532,6 +555,7 @@ impl Backups {
         let has_news = self.has_news.swap(false, Ordering::Relaxed);
         let now = self.read_clock();
         let make = || {
+            // The zones come after the metadata, so that each of its mount points has its zone.
             let mut zones = self.capture_zones(chain, occasion)?;
             // After a takeover, the history has to learn of every blob again.
             let everything = Changes::all();
@@ -558,12 +582,15 @@ impl Backups {
                 if !self.store(chain, parcel, &changes, &blobs, stop)? {
                     return Ok(Attempt::Discarded);
                 }
-                self.shared().inspect(|zones| zones.confirm(&self.parts.repository));
+                if let Some(shared) = self.shared() {
+                    shared.confirm(&self.parts.repository);
+                }
             }
             self.live_blobs.lock().apply(blobs);
             Ok(stored)
         };
         let made = make();
+        // No stored backup has what was taken above, so the next one must include it.
         if !matches!(made, Ok(Attempt::Stored { .. })) {
             self.parts.recorder.put_back(changes);
             self.has_news.fetch_or(has_news, Ordering::Relaxed);
@@ -577,9 +604,9 @@ impl Backups {
             Occasion::Fsync => CopyTimes { new: BRIEF_COPY_TIME, improve: None },
             Occasion::Close => CopyTimes { new: Duration::ZERO, improve: None },
         };
-        let capture =
-            |zones: Arc<dyn SharedZones>| zones.capture(chain.base().is_none(), &self.parts.repository, times);
-        self.shared().map_or_else(|| Ok(ZoneSections::default()), capture)
+        let Some(zones) = self.shared() else { return Ok(ZoneSections::default()) };
+        let is_full = chain.base().is_none();
+        zones.capture(is_full, &self.parts.repository, times)
     }
 
     /// Returns `false` if the parcel refers to content that will never be uploaded.
@@ -614,8 +641,12 @@ impl Backups {
         self.content.backup_pins().narrow(blobs.iter().map(|(blob, _)| *blob).collect());
         // The read transaction keeps the metastore from reusing space, and the wait below may be long.
         drop(state);
-        let mut sections = database.iter().map(|delta| &delta.section).chain(&zones.file);
-        sections.try_for_each(|section| append_section(&file, section))?;
+        if let Some(delta) = &database {
+            append_section(&file, &delta.section)?;
+        }
+        if let Some(sections) = &zones.file {
+            append_section(&file, sections)?;
+        }
         if !self.await_content(&blobs, stop)? {
             return Ok(false);
         }
@@ -628,7 +659,9 @@ impl Backups {
             zones.incomplete.is_none() && self.late.lock().is_empty() && !self.content.missing().iter().any(is_needed);
         if !is_complete && !Index::follows(&header) {
             // The last complete backup stays, so this one needs the newer format.
-            return self.keep_earlier_backups().map(|()| false);
+            // The header has the old format already, so the caller has to take another state.
+            self.keep_earlier_backups()?;
+            return Ok(false);
         }
         let has_entry = is_changed || is_full;
         let keep = if Index::follows(&header) { self.keep(occasion) } else { Keep::NEWEST };
@@ -657,6 +690,7 @@ impl Backups {
         self.is_index_outdated.store(false, Ordering::Relaxed);
         self.checksums.record(covered);
         *chain = chain.with((number, header.taken), bytes, files_hash, !is_full);
+        // Only a backup without a base ends the dependence on a damaged chain.
         self.is_damaged.fetch_and(base.is_some(), Ordering::Relaxed);
         self.last_stored.store(number, Ordering::SeqCst);
         self.database.record(database, is_full);
@@ -689,10 +723,13 @@ impl Backups {
             }
         };
         loop {
+            // The number is recorded first. After a crash, a higher one in the store would make this data directory
+            // look like an outdated copy.
             record_last_number(&last_number_path, number)?;
             let retention = plan(number, len);
             if Index::follows(header) {
                 let section = Index::of(&retention, &self.parts.store.origin).to_section()?;
+                // The index names this backup's number, so each attempt replaces that of the one before.
                 file.set_len(len).and_then(|()| file.write_all_at(&section, len)).map_err(failed)?;
             }
             let again = file.try_clone().map_err(failed)?;

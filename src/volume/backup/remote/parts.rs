@@ -67,7 +67,8 @@ impl Parts {
         metastore: &mut Arc<dyn Metastore>,
         warnings: &mut Vec<String>,
     ) -> Result<Option<Parts>> {
-        let (path, layout) = (dir.path(), Layout::of(dir.path()));
+        let path = dir.path();
+        let layout = Layout::of(dir.path());
         let failed = |error| Error::kernel(path, format!("load the state of the backups in {}", path.display()), error);
         match config.keep_backups().and_then(KeepPolicy::decode).map(Keep::Chosen) {
             Some(keep) if Keep::read(path).ok().flatten().as_ref() != Some(&keep) => {
@@ -79,6 +80,7 @@ impl Parts {
             _ => {}
         }
         if config.store_backup == BackupTimes::Never {
+            // This may refuse, so it comes before the saved state is taken, which deletes it.
             warnings.extend(check_deletion(path)?);
         }
         let (chain, changes) = take_state(&layout.backup, &**metastore).map_err(failed)?;

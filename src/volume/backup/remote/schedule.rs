@@ -94,6 +94,7 @@ impl Schedule {
             self.backups.free_full_store(&mut *self.backups.lock_chain(stop)?, Occasion::Regular)?;
         }
         self.backups.note_live_damage()?;
+        // The position is read before the backup, so that a change during the backup makes another one due.
         let now = Position {
             applied: self.backups.root.stats().map(|stats| stats.last).ok(),
             files: self.backups.files().ok(),

@@ -65,6 +65,7 @@ pub(crate) fn next_section(backup: &mut dyn Read) -> Result<Option<Section<'_>>>
     if magic == index::MAGIC {
         return Ok(Some(Section::Index(backup)));
     }
+    // Anything else is left to the reader of the database, which checks the magic itself.
     if magic != ZONE_MAGIC {
         return Ok(Some(Section::Database(Cursor::new(magic).chain(backup))));
     }

@@ -76,7 +76,8 @@ impl Backups {
 
     /// Waits until `blobs` are in their stores. Returns `false` if one was deleted before its upload.
     pub(super) fn await_content(&self, blobs: &[(BlobId, u64)], stop: &Stop) -> Result<bool> {
-        let (mut has_requested_upload, mut skipped) = (false, BTreeSet::new());
+        let mut has_requested_upload = false;
+        let mut skipped = BTreeSet::new();
         for (blob, len) in blobs {
             let store = blob.store();
             while !skipped.contains(&store) {
@@ -100,6 +101,7 @@ impl Backups {
                             || self.can_free_store(Occasion::Regular)
                             || !stop.sleep(POLL_INTERVAL)
                         {
+                            // The wait holds the chain, which a waiting command or the freeing of a full store needs.
                             return Err(Error::Interrupted);
                         }
                     }
