@@ -82,7 +82,7 @@ impl Copier<'_> {
     /// Copies what has no copy of the present quality, until the time `until`.
     pub fn improve(&mut self, extents: &BTreeMap<BlobId, Extents>, until: Instant) -> Result<()> {
         let mut blobs = Vec::from_iter(extents);
-        // Blobs that keep failing must not use up the time of the others.
+        // Blobs that keep failing must not use up the time of the others. Those without a failure sort first.
         blobs.sort_by_key(|(blob, _)| self.failures.0.get(*blob).map(|failure| failure.last_tried));
         for (blob, extents) in blobs {
             let pieces = pieces_outside(extents, self.copies.copied(*blob, self.quality));

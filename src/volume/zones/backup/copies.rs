@@ -149,6 +149,7 @@ impl Copies {
                 continue;
             }
             let copied = self.copied(blob, better);
+            // The bytes that files use and that no better copy has. An object is replaced if it has none of them.
             let mut left = Ranges::default();
             for (start, end) in extents.iter().flat_map(|extent| copied.missing(extent.start, extent.end)) {
                 left.add(start, end);
@@ -203,6 +204,7 @@ impl Copies {
     pub fn retain(&mut self, repository: &BackupRepository, needed: &Needed) -> Result<()> {
         let earlier = std::mem::take(&mut self.unused);
         let mut unused = self.listed(repository)?.clone();
+        // An object that the index does not know may have what a zone lacks, so it does not become unused now.
         if needed.is_incomplete {
             unused = &earlier | &self.numbers();
         }

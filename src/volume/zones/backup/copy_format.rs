@@ -121,6 +121,7 @@ pub(super) struct StoredPiece {
 pub(super) fn examine(object: &[u8]) -> Option<Contents> {
     let first = first_header(object);
     let last = last_header(object);
+    // Either header will do. Both have the same length, so the pieces are found even if the first is damaged.
     let Some(encoded) = first.or(last) else { return examine_released(object) };
     let header: Header = decode("copy", encoded).ok()?;
     let mut position = MAGIC.len() + STAMP_BYTES + encoded.len();
@@ -167,6 +168,7 @@ fn examine_released(object: &[u8]) -> Option<Contents> {
         position = position.checked_add(usize::try_from(end.checked_sub(start)?).ok()?)?;
     }
     let is_whole = position == object.len() && xxh3_64(data) == header.hash;
+    // This format has one hash for all pieces, so none of them can be trusted.
     if !is_whole {
         for piece in &mut pieces {
             piece.position = None;

@@ -94,6 +94,7 @@ impl CopyReader {
 
     fn load(&self, number: u64) -> Result<Vec<u8>> {
         let object = self.repository.salvage(number)?.bytes;
+        // The pieces were verified in `open`, which holds only for the same bytes.
         if self.hashes.get(&number) == Some(&xxh3_64(&object)) {
             Ok(object)
         } else {
@@ -199,6 +200,7 @@ impl ContentStore for CopyReader {
         let mut last = self.last.lock();
         let mut at = offset;
         for (start, part) in self.parts_in(blob, &wanted) {
+            // A part that starts after `at` leaves a gap, for which there is no copy.
             let position = part.position + at.checked_sub(start).ok_or_else(lacking)? as usize;
             if last.0 != part.object {
                 *last = (part.object, self.load(part.object)?);

@@ -28,6 +28,7 @@ struct Record {
 fn records(joined: &JoinedZone) -> Result<Vec<Record>> {
     read(&**joined.zone(), |state| {
         let mut found = Vec::new();
+        // `0` follows `/` in ASCII, so this is the first key after those with the prefix.
         let end = PREFIX.replace('/', "0");
         state.scan(Table::Sys, PREFIX.as_bytes(), end.as_bytes(), &mut |_, value| {
             found.extend(model::decode::<Record>("backup record", value).ok());
@@ -93,6 +94,7 @@ pub(super) fn condition(joined: &JoinedZone, report: &ZoneReport) -> Result<Opti
                 may_return = true;
                 "is unreachable"
             }
+            // Another member still backs the zone up.
             Some(_) => return Ok(None),
         };
         causes.push(format!("{} ({}) {cause}", record.name, record.member));

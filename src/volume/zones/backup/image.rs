@@ -73,7 +73,8 @@ impl Image {
         let mut files = BTreeSet::new();
         self.state.try_scan(Table::Extent, &[], &[0xff; 9], &mut |key, value| {
             let extent: Extent = model::decode("extent", value)?;
-            let (start, end) = (extent.blob_offset, extent.blob_offset.saturating_add(extent.len));
+            let start = extent.blob_offset;
+            let end = extent.blob_offset.saturating_add(extent.len);
             if extent.blob == blob && ranges.missing(start, end) != [(start, end)] {
                 files.insert(Ino(keys::parse_pair(key)?.0));
             }

@@ -218,6 +218,7 @@ impl KeptBackups {
             record.object = Some(number);
             record.about.taken = Some(header.taken.sec);
         }
+        // The list changes last, so that it never names an object that has not been stored.
         self.change(|records| {
             records.retain(|other| !other.is_for(zone, reason));
             if record.object.is_some() {
@@ -237,6 +238,7 @@ impl KeptBackups {
             repository.read(number, |object| {
                 let mut object = BufReader::new(object);
                 backup::verify(&mut object)?;
+                // A backup without a section for the zone drops it. One that holds it back keeps the earlier header.
                 let mut earlier = found.take();
                 while let Some(section) = next_section(&mut object)? {
                     match section {

@@ -4,6 +4,11 @@
 //! is in the store anyway. That of other members is copied there ([`copier`]), and until all of it has been tried, the
 //! section stays empty, which leaves the zone as the previous backup has it. Content that cannot be read is left out, and
 //! tried again with each backup. The zone's last complete backup is [`kept`] meanwhile, as is that of a destroyed zone.
+//!
+//! For example, another member writes two files, and goes offline when only the first has been copied. The first backup
+//! that has tried both sets the zone's previous state aside, and then has both files, with content only for the first.
+//! A restore from it marks the second as lost. When the member returns, a later backup copies the rest, and the state
+//! that was set aside is dropped.
 
 mod copier;
 mod copies;
@@ -282,6 +287,7 @@ impl ZoneBackups {
             && !tracked.has_kept_last_complete
             && let Some(problem) = tracked.problem()
         {
+            // Somebody waits for this backup, so the zone is held back, and a regular backup sets the last one aside.
             if round.improve_until.is_none() {
                 return Err(Error::Io(problem));
             }
@@ -323,6 +329,7 @@ fn write_section(out: &mut dyn Write, header: &Header, changes: &Changes, state:
     nexus_zone::backup::write(out, header, changes, state).map(drop)
 }
 
+/// The header of a section. It has no time yet, which is how a reader recognises a zone that is held back.
 fn header_of(zone: ZoneId, name: &str) -> Header {
     Header { volume: zone.0, files: vec![(NAME_ENTRY.to_owned(), name.as_bytes().to_vec())], ..Header::default() }
 }
@@ -355,7 +362,10 @@ impl SharedZones for ZoneBackups {
         let ids: BTreeSet<ZoneId> = zones.keys().copied().collect();
         let is_changed = stored.as_ref().map_or(self.list_path().exists(), |stored| *stored != ids);
         let mut sections = ZoneSections { is_changed, ..ZoneSections::default() };
+        // This is set again only at the end, so that `confirm` releases no copy after a capture that failed or held a
+        // zone back.
         *last_needed = None;
+        // This node has never backed a zone up.
         if !self.list_path().exists() && !self.kept.is_in_use() {
             return Ok(sections);
         }
@@ -405,6 +415,8 @@ impl SharedZones for ZoneBackups {
         }
         *self.warnings.lock() = warnings;
         self.expire(zones)?;
+        // The state of a destroyed zone is set aside now. If that fails, an empty section keeps it in the chain, since
+        // a zone without a section would be dropped.
         for record in self.kept.records()? {
             let id = ZoneId(record.zone);
             if record.object.is_none()
@@ -428,6 +440,7 @@ impl SharedZones for ZoneBackups {
 
     fn confirm(&self, repository: &BackupRepository) {
         let mut state = self.state.lock();
+        // A zone that was held back keeps its changes for the next backup.
         for tracked in state.zones.values_mut().filter(|tracked| tracked.is_captured) {
             tracked.pending = Changes::default();
         }

@@ -202,6 +202,7 @@ fn create(
     copies: &Arc<CopyReader>,
 ) -> Result<Option<RestoredZone>> {
     let failed = |error| zones.engine.error("restore a zone of", error);
+    // This comes before the state is read, because `fill` fails on content that it cannot rewrite.
     let doubtful = mark_lost(&zones.engine, image, copies).map_err(failed)?;
     let state = image.snapshot().map_err(failed)?;
     let Some(zone) = begin(zones, name, &*state)? else { return Ok(None) };
@@ -285,6 +286,7 @@ impl OwnBlobs<'_> {
             let len = match self.engine.content.stored_len(blob) {
                 Ok(len) => len,
                 Err(KernelError::NotFound | KernelError::NoStore) => 0,
+                // A store that cannot be reached may still have the blob, so nothing in it is marked as lost.
                 Err(KernelError::Unavailable(_)) => {
                     self.unreachable.insert(blob.store());
                     return false;

@@ -1,4 +1,8 @@
 //! [`Tracked`]: what the backups lack of one zone, and the work that prepares its next section.
+//!
+//! A backup normally looks only at the extents that have changed. A *survey* looks at all of them, and so finds what
+//! earlier backups lack. For example, a file cannot be copied because its writer is offline. Its extent does not change
+//! again, so each regular backup is a survey until the copy has succeeded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -129,6 +133,7 @@ impl Tracked {
     pub fn prepare(&mut self, round: &mut Round<'_>) -> Result<Prepared> {
         let was_incomplete = self.is_incomplete();
         let prepared = self.prepare_once(round)?;
+        // A second try is made only if content has just become unreadable, and nobody waits for this backup.
         if was_incomplete || !self.is_incomplete() || round.improve_until.is_none() {
             return Ok(prepared);
         }
@@ -155,6 +160,7 @@ impl Tracked {
             zone.replica().take_changes()?
         };
         let everything = Changes::all();
+        // The zone reports each change only once, so they are saved before any step that can fail.
         self.pending.add(if round.is_full { everything.clone() } else { changes });
         let image = Image { state, zone, checks_grants: true };
         let is_survey = self.pending == everything || self.needs_survey && round.improve_until.is_some();
@@ -169,6 +175,7 @@ impl Tracked {
             copier.improve(extents, until)?;
         }
         let uncopied = missing(round.copies, extents, Quality::Doubtful);
+        // Only a survey can tell that a known gap has closed.
         if is_survey || self.uncopied.is_none() {
             self.uncopied = self.describe(&image, &uncopied)?;
         }
