@@ -41,6 +41,7 @@ pub fn check_chains(store: &ZoneStore, depth: Depth) -> Result<Option<String>> {
     let problem = findings.describe_newest(newest).filter(|_| findings.is_broken(newest));
     // While a key is rotated, members differ in theirs, and only the maintainer's counts.
     let needs_full = problem.is_some() || checked.has_old_key && store.is_maintainer()?;
+    // Nothing is left to do if a new chain has begun during the check.
     if needs_full
         && History::read(store, u64::MAX)?.retention.backups.last().is_some_and(|last| last.chain_start <= newest)
     {
@@ -83,6 +84,7 @@ fn check_keys(store: &ZoneStore, generation: Generation) -> Result<bool> {
             findings.set(id, Loss::of_content(retention, id, last_backup, Flaw::LacksKey));
         }
     })?;
+    // A key stays on record while objects need it, so that a later check looks for them again.
     let needed = if lacking.is_empty() { present.clone() } else { &recorded | &present };
     if needed != recorded {
         store.update(&KEYS, |_| Ok(needed.clone()))?;

@@ -48,6 +48,7 @@ pub fn free(store: &ZoneStore, expiry: Expiry) -> Result<u64> {
     }
     let mut freed_bytes = 0;
     bucket.client.use_ballast(&mut || {
+        // Nothing is deleted unless the note that names the expiries is in the store.
         if has_expired && !store_note(store, &mut history, base)? {
             return Ok(());
         }
@@ -84,6 +85,7 @@ fn plan(store: &ZoneStore, history: &mut History, expiry: Expiry) -> Result<u64>
     history.expire(&keep.policy, history::elapsed_ms(store)?, |retention, protected| {
         let count_before = retention.backups.len();
         match expiry {
+            // Backups that the user has asked to keep are never dropped early.
             _ if !keep.is_default => {}
             Expiry::Oldest => retention.make_room(wanted_bytes, protected, &retired),
             Expiry::All => retention.backups.retain(|backup| protected.contains(&backup.number)),

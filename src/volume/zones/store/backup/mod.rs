@@ -5,6 +5,11 @@
 //!
 //! A backup is recorded as begun *before* its state is taken. Every object that it needs is therefore retired with at
 //! least its number, and stays until that has expired.
+//!
+//! For example, backup 100 begins, and takes a state with a file in object A. The file is deleted while the backup is
+//! being written, and A is retired with 100. The backup is stored and recorded as such, and A stays while 100 is kept.
+//! Had the member crashed instead, 100 would have stayed begun. No backup builds on such an *abandoned* one, so the
+//! next is full.
 
 pub mod checks;
 pub mod full_store;
@@ -85,8 +90,8 @@ pub fn is_current(store: &ZoneStore) -> Result<bool> {
 
 /// Whether a member waits for a backup.
 pub fn is_wanted(store: &ZoneStore) -> Result<bool> {
-    let after = store.read(|state| BACKUP_WANTED.get(state))?;
-    Ok(after.is_some() && newest(store)? <= after)
+    let Some(after) = store.read(|state| BACKUP_WANTED.get(state))? else { return Ok(false) };
+    Ok(newest(store)?.is_none_or(|number| number <= after))
 }
 
 /// Asks the maintainer for a backup. Returns a number that is lower than that of any backup which begins from now on.
@@ -107,6 +112,7 @@ pub fn is_due(store: &ZoneStore) -> Result<bool> {
         let unneeded = collect::unneeded(store, &history.retention, last)?.len();
         let next = details(store, history::now(store)?, missing_bytes(store, last)?)?;
         history.add(last + 1, next, &history::keep(store)?.policy);
+        // Nothing has changed, so a backup is due only if it would let more objects go.
         return Ok(collect::unneeded(store, &history.retention, last)?.len() > unneeded);
     }
     let pending_bytes: u64 = store.pending()?.values().sum();
@@ -133,10 +139,12 @@ fn details(store: &ZoneStore, moment: Moment, missing_bytes: u64) -> Result<Deta
 
 /// Makes a backup. Returns `false` if it has to be tried again, because of what other members did meanwhile.
 pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
+    // This comes before the backup begins, so that it does not count as needing the objects that are dead already.
     collect::retire_dead(store)?;
     let moment = history::now(store)?;
     let taken = from_ms(moment.time_ms);
     let number = u64::try_from(taken.sec).unwrap_or(0).max(store.read(records::last_backup)?.saturating_add(1));
+    // This fails if another member has taken the number.
     if !store.try_commit(&BACKUPS.swap(number, None, Some(&Backup::Begun))?)? {
         return Ok(false);
     }
@@ -147,6 +155,8 @@ pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
     }
     let previous = store.read(|state| BACKUPS.last(state, number, |_| true))?;
     let key = access::with_bucket(store, generation, |bucket| Ok(bucket.backups.current_key()))?;
+    // The chain is taken out, and is put back only on success. A failed attempt loses the changes that it has taken, so
+    // the next backup must be full.
     let base = chain.take().filter(|chain| {
         Some(chain.last) == previous
             && chain.generation == generation
@@ -159,6 +169,7 @@ pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
     // Until the first backup, the changes belong to the volume's backups.
     let (changes, state) =
         if old_horizon.is_some() { replica.take_changes()? } else { (Changes::all(), replica.snapshot(true)?.1) };
+    // The manifest and the choice of the store follow `setting`, so the state must have the same.
     if SETTING.get(&*state)?.as_ref() != Some(&setting) {
         return Ok(false);
     }
@@ -206,6 +217,7 @@ pub fn make(store: &ZoneStore, chain: &mut Option<Chain>) -> Result<bool> {
         history::update_findings(store, |_, _| {})?;
     }
     *chain = match base {
+        // This backup has not taken the zone's changes, so the next cannot build on it.
         _ if old_horizon.is_none() => None,
         Some(base) => Some(Chain {
             last: number,
