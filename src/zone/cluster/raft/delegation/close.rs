@@ -40,6 +40,7 @@ impl CommitOnClose {
             return Ok(());
         }
         self.delegate.flush()?;
+        // The flush also succeeds if a shutdown has left the commands uncommitted in the journal.
         if self.delegate.shared.state.lock().keeps_journal {
             return Err(outcome_unknown("this node is shutting down"));
         }
@@ -72,6 +73,7 @@ impl WriteBehind for CommitOnClose {
             let _ = self.buffer.settle(ino);
         }
         let committed = self.buffer.flush(ino, handle).and_then(|()| self.commit());
+        // The close is recorded after the wait, so that a rejection of this very round counts as reported.
         self.writers().close(ino, handle);
         self.writers().check(ino, handle).and(committed)
     }

@@ -18,6 +18,9 @@
 //! | | encoded command |
 //!
 //! Each round overwrites its file from the start, so the round ends at the first record that does not continue it.
+//!
+//! For example, round 3 has four commands and round 4 has one, whose record says that four came before it. If a power
+//! cut leaves only two commands of round 3, those two are replayed. Round 4 is not, because it would follow a gap.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -85,7 +88,10 @@ impl Journal {
 
     /// Starts the next round.
     pub fn begin(&mut self, round: u64) {
-        (self.round, self.before, self.count, self.at) = (round, self.count, 0, 0);
+        self.round = round;
+        self.before = self.count;
+        self.count = 0;
+        self.at = 0;
     }
 
     /// Appends an encoded command to the current round.
@@ -94,14 +100,16 @@ impl Journal {
         let mut record = Vec::with_capacity(HEADER_BYTES + command.len());
         record.extend([0; 4]);
         record.extend(len.to_le_bytes());
-        [self.session, self.round, self.count, self.before]
-            .iter()
-            .for_each(|number| record.extend(number.to_le_bytes()));
+        for number in [self.session, self.round, self.count, self.before] {
+            record.extend(number.to_le_bytes());
+        }
         record.extend(command);
         let crc = record.get(4..).map_or(0, crc32c::crc32c);
         record.splice(..4, crc.to_le_bytes());
         self.file().write_all_at(&record, self.at).map_err(failed(&self.dir))?;
-        (self.count, self.at) = (self.count + 1, self.at + record.len() as u64);
+        // The position advances only after a whole record, so the next one overwrites a write that has failed.
+        self.count += 1;
+        self.at += record.len() as u64;
         Ok(())
     }
 
@@ -130,6 +138,7 @@ fn round(mut bytes: &[u8]) -> Result<Option<JournalRound>> {
     let mut found: Option<JournalRound> = None;
     while let Some(([session, round, count, before], command, rest)) = record(bytes) {
         let entry = found.get_or_insert(JournalRound { session, round, before, commands: Vec::new() });
+        // An intact record that does not continue the round is left over from an earlier use of the file.
         if (session, round, count) != (entry.session, entry.round, entry.commands.len() as u64) {
             break;
         }

@@ -17,6 +17,11 @@
 //!
 //! With `zone_commit=close`, the same rounds carry the changes, but only those to open files return early
 //! ([`writers`]), and close waits for them ([`close`]).
+//!
+//! For example, member A extracts an archive. Its first changes commit one by one, until it has made enough to request
+//! a delegation. From then on, each create and write returns at once (`routing.rs`), and a thread commits them in
+//! rounds (`worker.rs`). When member B lists one of the new directories, it recalls the delegation. A commits what it
+//! has queued and releases the delegation, and B sees every file. If A does not respond, B revokes the delegation.
 
 mod close;
 mod journal;
@@ -102,6 +107,7 @@ impl Delegate {
         };
         let delegate = Delegate { shared: Arc::new(shared), thread: Mutex::new(None) };
         if !left.is_empty() {
+            // New changes wait until the earlier process's changes have been replayed.
             delegate.shared.set_mode(&mut delegate.shared.state.lock(), Mode::Switching);
             delegate.wake(left);
             if delegate.thread.lock().is_none() {
@@ -219,6 +225,7 @@ impl Delegate {
         if left.is_empty() {
             return Ok(());
         }
+        // The journal has the only copy of these commands, so they are kept elsewhere before it is emptied.
         self.shared.reject_journal(&left);
         Journal::open(dir, self.shared.replica.session())?.clear()
     }

@@ -45,14 +45,17 @@ impl Shared {
         mut commands: Vec<Command>,
     ) -> std::result::Result<Vec<Command>, CutOff> {
         let mut conflicts = 0;
+        // Only an eventual zone keeps this state. There, either all commands commit or the member goes offline.
         let mut before = self.replica.revocation.state_at(revoked);
         while conflicts < MAX_ATTEMPTS {
             let mut results = match self.replica.revocation.changes_since(revoked) {
                 Some(_) if before.is_some() => self.commit_unaffected(revoked, &commands, commands.len()),
                 Some(_) => self.commit_unaffected(revoked, &commands, 1),
+                // Anything may have changed, so no command is known to be free of conflicts.
                 None => Ok(Vec::new()),
             };
-            if !results.as_ref().is_ok_and(|results| !results.is_empty() && !is_refused(results))
+            let is_accepted = results.as_ref().is_ok_and(|results| !results.is_empty() && !is_refused(results));
+            if !is_accepted
                 && !self.is_shutting_down()
                 && let Some(before) = before.take()
             {
@@ -66,6 +69,7 @@ impl Shared {
                     if self.is_shutting_down() && results.iter().any(is_unknown) {
                         return Err(CutOff);
                     }
+                    // The results are for a prefix of the commands. Those that failed or were not proposed remain.
                     let mut results = results.iter();
                     commands.retain(|_| !matches!(results.next(), Some(Ok(_))));
                     break;
@@ -96,6 +100,7 @@ impl Shared {
             self.proposals.recall(&AccessSet::Everything)?;
             self.compare(self.replica.held.by(self.replica.me()).as_ref(), Some(&holder))?;
         }
+        // The changes are read only now, when other members can add no more.
         let count = match self.replica.revocation.changes_since(revoked) {
             Some(changes) => self.count_unaffected(&changes, commands)?,
             None => 0,
@@ -140,6 +145,7 @@ impl Shared {
                 entry.session == record.session && (record.round..=record.round + 1).contains(&entry.round)
             })
         };
+        // A Raft snapshot or a metadata checkpoint can hide the revocation, and with it the last committed round.
         let Some(revoked) = self.replica.revocation.record().filter(is_of_journal) else {
             self.reject_journal(left);
             return Ok(());

@@ -103,6 +103,7 @@ impl LaterChanges {
         let named = command.inodes();
         let is_write = changes_content(command);
         let is_append = matches!(command.unfenced(), Command::Append { .. });
+        // An append overwrites nothing, so it may follow another member's write.
         if is_write && !is_append && named.iter().any(|ino| self.written.contains(ino)) {
             return true;
         }
@@ -111,6 +112,7 @@ impl LaterChanges {
             Some(inode) if is_write => inode.nlink == 0,
             // A directory changes with each of its entries. Those that the command concerns are checked themselves.
             Some(inode) => !(inode.is_dir() && named.contains(ino)),
+            // The command would delete an inode that has changed since.
             None => true,
         })
     }

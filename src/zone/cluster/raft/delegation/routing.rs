@@ -1,4 +1,11 @@
 //! Decides for each change whether it is executed speculatively or committed first, and waits for its result.
+//!
+//! `step` chooses how to handle a change, and `execute` acts on that. Whenever `execute` has waited, it asks again,
+//! because the delegation may have changed or ended in the meantime.
+//!
+//! For example, the delegation covers the directory `a` but not `b`. A create in `a` is speculated and returns at once.
+//! A create in `b` waits for the speculative commands before it, and then commits through Raft. A rename from `a` to
+//! `b` touches both sides, so it also keeps all other changes on this node waiting until it has committed.
 
 use std::time::Instant;
 
@@ -64,7 +71,9 @@ impl Delegate {
         let shared = &self.shared;
         let until = Instant::now() + shared.proposals.timeout();
         let fail = |error: Error| commands.iter().map(|_| Err(error.clone())).collect();
-        let (mut state, mut behind) = (shared.state.lock(), None);
+        let mut state = shared.state.lock();
+        // How many speculative commands must settle first. It is set only once, so that later ones cannot starve these.
+        let mut behind = None;
         loop {
             match shared.step(&mut state, commands) {
                 step @ (Step::Commit | Step::CommitAfterFlush) => {
@@ -122,6 +131,7 @@ impl Delegate {
                     return shared.commit_exclusive(state, until, commit).unwrap_or_else(fail);
                 }
                 Step::Renew => {
+                    // A member that has gone offline meanwhile needs no leader.
                     if MutexGuard::unlocked(&mut state, || shared.renew(until)).is_err()
                         && !shared.proposals.is_diverted()
                     {
@@ -220,6 +230,7 @@ impl Shared {
         commands: &[&Command],
         mut results: Vec<Result<Outcome>>,
     ) -> Vec<Result<Outcome>> {
+        // A command that has failed was not queued, so there is no round to wait for.
         if results.iter().all(Result::is_err) {
             return results;
         }
@@ -243,6 +254,7 @@ impl Shared {
     }
 
     fn step(&self, state: &mut State, commands: &[&Command]) -> Step {
+        // Commands now go to a local branch, which must get the acknowledged ones first.
         if self.proposals.is_diverted() {
             return if state.settled < state.speculated { Step::Wait } else { Step::Commit };
         }
@@ -257,11 +269,14 @@ impl Shared {
             self.signal.notify();
             return Step::Wait;
         }
-        let named = commands.iter().flat_map(|command| command.inodes());
-        let (is_any, is_all) = named.fold((false, true), |(any, all), ino| {
+        let mut is_any = false;
+        let mut is_all = true;
+        for ino in commands.iter().flat_map(|command| command.inodes()) {
             let has = state.scope.has(ino);
-            (any || has, all && has)
-        });
+            is_any |= has;
+            is_all &= has;
+        }
+        // Even commands outside the scope wait, so that other members see a prefix of this node's changes.
         if !is_any {
             return Step::CommitAfterFlush;
         }
@@ -316,7 +331,9 @@ impl Shared {
                 continue;
             }
             state.made = state.made.saturating_add(1);
-            command.inodes().into_iter().for_each(|ino| *state.recent.entry(ino).or_default() += 1);
+            for ino in command.inodes() {
+                *state.recent.entry(ino).or_default() += 1;
+            }
         }
         state.wants_more = state.made >= ACQUIRE_THRESHOLD && state.times.may_ask();
         state.wants_more

@@ -32,6 +32,7 @@ impl Shared {
 
     fn note(&self, state: &mut State, command: &Command, applied: Applied) -> Result<Outcome> {
         let encoded = command.encode()?;
+        // The journal comes first, so that a command that cannot be recorded fails without any effect.
         if let Some(journal) = &mut state.journal {
             journal.add(&encoded)?;
         }

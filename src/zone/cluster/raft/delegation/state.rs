@@ -143,7 +143,9 @@ impl Shared {
 
     /// Waits until all commands acknowledged so far have committed or failed.
     pub(super) fn settle<'a>(&self, mut state: MutexGuard<'a, State>, until: Instant) -> Result<MutexGuard<'a, State>> {
-        let (wanted, mut in_time) = (state.speculated, true);
+        let wanted = state.speculated;
+        let mut in_time = true;
+        // While a caller waits, the worker starts the round without its usual delay.
         state.waiting += 1;
         self.signal.notify();
         while state.settled < wanted && in_time {

@@ -184,10 +184,14 @@ impl DelegationTable {
 
     /// Reloads the records from the state.
     pub fn reload(&self, state: &State) -> Result<()> {
-        let (mut found, end) = (BTreeMap::new(), HOLDER.replace('/', "0"));
+        let mut found = BTreeMap::new();
+        // '0' is the byte after '/', so this is the first key past the prefix.
+        let end = HOLDER.replace('/', "0");
         state.read(&mut |state| {
             state.try_scan(Table::Sys, &keys::sys(HOLDER), &keys::sys(&end), &mut |key, value| {
-                found.extend(member_of(key).map(|member| Ok((member, DelegationRecord::decode(value)?))).transpose()?);
+                if let Some(member) = member_of(key) {
+                    found.insert(member, DelegationRecord::decode(value)?);
+                }
                 Ok(ControlFlow::Continue(()))
             })
         })?;
@@ -238,7 +242,8 @@ impl DelegationTable {
         if !respects_delegations(command) {
             return Ok(());
         }
-        let (access, holders) = (AccessSet::of(command), self.holders.read());
+        let access = AccessSet::of(command);
+        let holders = self.holders.read();
         let has = |scope: &DelegationScope| access.overlaps(scope) || changed.iter().any(|(ino, _)| scope.has(*ino));
         let mut others = holders.iter().filter(|(holder, _)| **holder != member);
         if others.any(|(_, holder)| has(&holder.scope)) { Err(Error::Paused) } else { Ok(()) }

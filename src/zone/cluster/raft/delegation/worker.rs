@@ -1,5 +1,13 @@
 //! The worker thread of a [`super::Delegate`]: acquires delegations, commits speculative rounds, and releases
 //! delegations.
+//!
+//! The thread is a loop: `next_action` chooses one step from the shared state, and `run` takes it. Rounds commit one at
+//! a time. Each advances the counter in the delegation record, which is how a restarted process tells what has
+//! committed.
+//!
+//! For example, the record says round 6, and three commands are queued for round 7. The worker proposes them behind a
+//! compare-and-swap from 6 to 7, and commands that arrive meanwhile join round 8. If the process dies now, the next one
+//! reads the record. At 6 it replays both rounds from the intent journal, and at 7 only round 8.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -118,6 +126,7 @@ impl Times {
     /// Backs off from whatever the recall marker `mark` names.
     fn recalled(&mut self, mark: Option<&Bytes>, now: Instant) {
         self.everything.recalled(now);
+        // The marker starts with the inode that the other member wants, or with 0 if it wants the whole zone.
         let wanted = mark.and_then(|mark| mark.first_chunk()).map_or(0, |ino| u64::from_be_bytes(*ino));
         if wanted == 0 {
             self.not_before = self.everything.until;
@@ -170,6 +179,7 @@ impl Shared {
             self.restore(left);
         }
         loop {
+            // The count is read before the decision, so that a notification in between ends the wait below.
             let seen = self.signal.count();
             match self.next_action() {
                 Action::CommitRound => self.commit_round(),
@@ -194,7 +204,8 @@ impl Shared {
     }
 
     fn next_action(&self) -> Action {
-        let (now, is_ours) = (Instant::now(), self.held().is_some());
+        let now = Instant::now();
+        let is_ours = self.held().is_some();
         let policy = self.policy();
         let is_allowed = policy != Policy::Sync;
         let recall = if is_ours { self.recall_mark().unwrap_or_default() } else { None };
@@ -256,6 +267,7 @@ impl Shared {
             tracing::debug!("the replay of the intent journal is waiting for the zone: {error}");
             std::thread::sleep(RETRY_DELAY);
         }
+        // A shutdown has cut the replay short. The journal must not be emptied, since the next process needs it.
         if self.commit_journal(left).is_err() {
             return;
         }
@@ -274,11 +286,13 @@ impl Shared {
             left.iter().any(|entry| holder.session == entry.session && holder.round <= entry.round)
         };
         let held_by_it = || self.replica.held.by(self.replica.me()).filter(is_left);
+        // The number of commands in the round that was replayed last, which the next round must agree with.
         let mut last = None;
         while let Some(holder) = held_by_it() {
             let next = JournalRound::next(left, (holder.session, holder.round), last);
             let commands = next.map_or(&[][..], |next| &next.commands);
             let intact = commands.get(..self.count_intact(commands)).unwrap_or_default();
+            // Nothing is left that may be replayed, so the earlier process's delegation is released.
             if intact.is_empty() {
                 while let Err(error) = self.compare(Some(&holder), None) {
                     if error == Error::Conflict || self.is_shutting_down() {
@@ -290,6 +304,7 @@ impl Shared {
             }
             match self.proposals.commit_round(&holder, intact) {
                 Ok(results) if self.is_cut_off(&results) => return Err(CutOff),
+                // The delegation was revoked meanwhile, so the rest must be checked for conflicts.
                 Ok(results) if is_refused(&results) && held_by_it().is_none() => break,
                 Ok(results) => {
                     if let Some((failed, cause)) = failures(intact, &results) {
@@ -347,7 +362,8 @@ impl Shared {
     /// Requests a delegation: for the whole zone if no other member has changed anything recently, and otherwise for
     /// the current scope plus what this node is changing.
     fn acquire(&self) {
-        let (now, me) = (Instant::now(), self.replica.me());
+        let now = Instant::now();
+        let me = self.replica.me();
         let others = self.replica.change_counts().iter().filter(|(id, _)| **id != me).map(|(_, made)| made).sum();
         let held = self.replica.held.by(me);
         let may_take =
@@ -358,7 +374,8 @@ impl Shared {
             (inos.start.saturating_sub(UNUSED).max(inos.end.saturating_sub(INO_BLOCK)), inos.end)
         };
         let mut state = self.state.lock();
-        (state.made, state.wants_more) = (0, false);
+        state.made = 0;
+        state.wants_more = false;
         // Let waiting callers continue in case no request is made.
         self.changed.notify_all();
         let recent = std::mem::take(&mut state.recent);
@@ -383,6 +400,7 @@ impl Shared {
             return;
         }
         self.set_mode(&mut state, Mode::Switching);
+        // Proposals in flight finish first, or they would change the state underneath the speculative changes.
         let until = now + state.times.take_in_flight_timeout();
         while state.committing > 0 {
             if self.changed.wait_until(&mut state, until).timed_out() {
@@ -392,8 +410,13 @@ impl Shared {
             }
         }
         let begun = if was == Mode::Replicated { self.begin_journal(&mut state) } else { Ok(()) };
+        // The record names the last applied round, and `state.round` is the one that new commands join.
         let round = state.round - 1;
-        let began = held.as_ref().filter(|_| was == Mode::Delegated).map_or(round, |held| held.began);
+        let began = match &held {
+            // A recall identifies a delegation by `began`, so it stays the same when the scope grows.
+            Some(held) if was == Mode::Delegated => held.began,
+            _ => round,
+        };
         let ours = DelegationRecord { session: self.replica.session(), began, round, scope };
         // Started first, so that the delegation is confirmed by the time it is granted.
         let renewal = self.proposals.proposer().keep_renewing();
@@ -410,8 +433,10 @@ impl Shared {
             Ok(recall) => {
                 state.times.used = now;
                 state.renewal.get_or_insert(renewal);
+                // A delegation that only grows keeps its marker, so that a recall in the meantime is still noticed.
                 if was == Mode::Replicated {
-                    (state.times.recall, state.must_release) = (recall, false);
+                    state.times.recall = recall;
+                    state.must_release = false;
                 }
                 tracing::debug!("acquired a write delegation: {:?}", ours.scope);
                 state.scope = ours.scope;
@@ -429,9 +454,11 @@ impl Shared {
     fn commit_round(&self) {
         let (commands, holder) = {
             let mut state = self.state.lock();
+            // The layer, the journal file and the queue switch under one lock, so all three hold the same commands.
             self.speculative.start_round();
             // Use the stored record. If the delegation was revoked, use a placeholder that makes the condition fail.
-            let (session, round) = (self.replica.session(), state.round - 1);
+            let session = self.replica.session();
+            let round = state.round - 1;
             let holder = self.held().filter(|holder| holder.round == round);
             let holder =
                 holder.unwrap_or(DelegationRecord { session, began: round, round, scope: DelegationScope::default() });
@@ -440,13 +467,16 @@ impl Shared {
             if let Some(journal) = &mut state.journal {
                 journal.begin(round);
             }
-            (state.bytes, state.content) = (0, 0);
+            state.bytes = 0;
+            state.content = 0;
             (std::mem::take(&mut state.queue), holder)
         };
         self.changed.notify_all();
+        // An error means that nothing was proposed. The commands are acknowledged, so only a shutdown ends the retries.
         let results = loop {
             match self.proposals.commit_round(&holder, &commands) {
                 Ok(results) => break results,
+                // A round without results counts as cut off below.
                 Err(_) if self.is_shutting_down() => break Vec::new(),
                 Err(error) => {
                     self.state.lock().stuck = Some(error);
@@ -484,7 +514,10 @@ impl Shared {
     fn recover(&self, mut commands: Vec<Command>, revoked: Option<DelegationRecord>, cause: &str) {
         let queued = {
             let mut state = self.state.lock();
-            (state.bytes, state.content, state.must_release) = (0, 0, true);
+            state.bytes = 0;
+            state.content = 0;
+            // This makes new changes wait, so none is built on the speculative state that is discarded below.
+            state.must_release = true;
             std::mem::take(&mut state.queue)
         };
         let queued_count = queued.len() as u64;
@@ -512,7 +545,9 @@ impl Shared {
         }
         self.speculative.discard();
         // The speculative state has hidden other members' changes to these inodes, even if all commands have committed.
-        speculated.into_iter().for_each(|ino| self.proposals.lost(ino));
+        for ino in speculated {
+            self.proposals.lost(ino);
+        }
         self.state.lock().settled += queued_count;
     }
 
@@ -535,10 +570,12 @@ impl Shared {
             self.set_mode(&mut state, Mode::Switching);
             state.renewal = None;
         }
+        // The marker tells which inode is wanted. It is read now, because the progress signals overwrite it.
         let mark = self.recall_mark().unwrap_or_default();
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let signal_progress = recalled.then(|| scope.spawn(|| self.signal_progress(&done)));
+            // The record goes last, because other members take its removal to mean that they see all changes.
             while !self.state.lock().queue.is_empty() {
                 self.commit_round();
             }
@@ -557,10 +594,12 @@ impl Shared {
                 signal_progress.thread().unpark();
             }
         });
-        let (now, mut state) = (Instant::now(), self.state.lock());
+        let now = Instant::now();
+        let mut state = self.state.lock();
         if recalled {
             state.times.recalled(mark.as_ref(), now);
         }
+        // If a shutdown has interrupted a round or the release, the next process finishes it from the journal.
         if self.held().is_none()
             && !state.keeps_journal
             && let Some(Err(error)) = state.journal.as_mut().map(Journal::clear)
@@ -568,7 +607,9 @@ impl Shared {
             tracing::warn!("{error}");
         }
         self.replica.revocation.end();
-        (state.must_release, state.wants_more, state.made) = (false, false, 0);
+        state.must_release = false;
+        state.wants_more = false;
+        state.made = 0;
         state.scope = DelegationScope::default();
         state.recent.clear();
         tracing::debug!("released the write delegation{}", if recalled { " after a recall" } else { "" });
