@@ -1,4 +1,10 @@
 //! The calls that a delegation answers locally. Each returns `None` if the server has to answer instead.
+//!
+//! A call tries to answer from the tree. If an obstacle stops it, `locally` removes that obstacle and tries again from
+//! the start, since the state may have changed while it waited.
+//!
+//! For example, a first `mkdir a/b` finds that the tree has no listing of `a`, and waits for `describe`. Its second try
+//! finds no reservation, and waits for `reserve`. The third predicts the change and returns.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::{Duration, Instant};
@@ -71,6 +77,7 @@ impl RemoteFs {
                     self.link.await_progress(ctx, &mut state, start)?;
                     continue;
                 }
+                // Each of the remaining obstacles costs a request, and uses up one step.
                 Err(_) if steps.next().is_none() => return Ok(None),
                 Err(Obstacle::Unknown(file)) => describe(&mut state, file, false),
                 Err(Obstacle::Unlisted(dir)) => describe(&mut state, dir, true),
@@ -280,7 +287,10 @@ impl RemoteFs {
             let mut entry = entry.clone();
             {
                 let state = self.link.state();
-                if let Some(listing) = state.listing(dir).ok().filter(|_| entry.cookie >= FIRST_COOKIE) {
+                // A listing has no entries for `.` and `..`.
+                if let Ok(listing) = state.listing(dir)
+                    && entry.cookie >= FIRST_COOKIE
+                {
                     let Some(now) = listing.entries.get(&entry.name) else { continue };
                     entry.node = now.file;
                     entry.kind = now.kind;

@@ -26,6 +26,7 @@ impl Contents {
 
     /// Follows a write to a file that had `old_size` bytes.
     pub fn write(&mut self, file: FileId, old_size: u64, offset: u64, data: &[u8]) {
+        // Only a file that is followed from size 0 is known whole. Writes to other files that are not kept do nothing.
         if old_size == 0 && self.files.get(&file).is_none_or(|content| !content.is_empty()) {
             self.remove(file);
             self.files.insert(file, Vec::new());

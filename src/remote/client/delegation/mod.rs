@@ -236,12 +236,14 @@ impl State {
 
     /// A file's attributes, if the tree has them.
     pub fn delegated_attr(&self, file: FileId) -> Option<Attr> {
-        self.delegation.tree.nodes.get(&file).filter(|_| self.is_delegated(file)).map(|node| node.attr)
+        let node = self.delegation.tree.nodes.get(&file)?;
+        self.is_delegated(file).then_some(node.attr)
     }
 
     /// Reads what the client has written or prefetched, if it has kept that.
     pub fn read_kept(&mut self, file: FileId, offset: u64, out: &mut [u8]) -> Option<usize> {
         self.delegation.note_read(file);
+        // The kept content lacks the buffered writes of a dirty file.
         if !self.is_delegated(file) || self.writes.is_dirty(file) {
             return None;
         }
@@ -283,6 +285,7 @@ impl State {
         if terms.is_some() || !is_due || failure.is_some() || self.outage.is_some() || !self.delegation.is_wanted() {
             return None;
         }
+        // Concurrent calls share one request.
         if asking.is_none() {
             self.delegation.asking = Some(self.submit_own(Operation::Delegate(pb::Empty {})));
         }
@@ -319,6 +322,7 @@ impl State {
     /// Updates the tree for the reply to a request that was not predicted.
     pub(super) fn follow_in_tree(&mut self, request: &pb::Request, reply: &pb::Reply, grants: &[pb::Grant]) {
         let delegation = &mut self.delegation;
+        // A predicted change was applied to the tree when it was made.
         if delegation.terms.is_none() || request.prediction.is_some() {
             return;
         }
@@ -344,6 +348,7 @@ impl State {
                     if matches!(request.operation, Some(Operation::Open(_) | Operation::Create(_))) {
                         self.handles.lose(request.handle, error);
                     }
+                    // The branch loses nothing with a change to a deleted file that ended with the server's process.
                     if is_change && !self.handles.is_gone(request.handle) {
                         self.lose_changes(error.clone());
                     }
@@ -424,6 +429,7 @@ impl State {
             is_fresh: true,
         };
         self.delegation.phase = Phase::Changing(reservation);
+        // The delegation has ended while the request was in flight, so only `finish` is left to send.
         if self.delegation.terms.is_none() {
             self.finish_changes();
         }
@@ -452,6 +458,7 @@ impl State {
     pub(super) fn obey(&mut self, message: &pb::ServerMessage) {
         if message.recall {
             self.end_delegation();
+            // Linux still answers from what the tree had, so the delegation is returned only once that has expired.
             let cached_until = self.delegation.cached_until.map_or_else(Instant::now, |until| until + TTL_MARGIN);
             self.delegation.return_at.get_or_insert(cached_until);
         }
@@ -485,6 +492,7 @@ impl State {
         };
         self.lost_change.get_or_insert_with(|| error.clone());
         self.delegation.failure = Some(error);
+        // The unsent writes come after the lost change, so they must not reach the branch.
         self.delegation.batch = None;
         self.delegation.phase = Phase::Draining;
         self.end_delegation();

@@ -1,6 +1,14 @@
 //! Predicts changes: applies them to the tree exactly as the server will, and sends them without waiting.
 //!
 //! Each function covers only the plain case, in which the change cannot fail. Everything else is for the server to decide.
+//!
+//! All of them take the same steps: check the preconditions, call `stamp`, and then update the tree and send the
+//! request. An obstacle makes the caller try again or ask the server, so the tree must not change before `stamp` has
+//! succeeded.
+//!
+//! For example, `mkdir d` checks that the parent is writable and has no entry `d`. It takes an inode number and a time
+//! from the reservation, and adds the directory with an empty listing. The request carries both values, so the server
+//! creates the same inode that the program has already seen.
 
 use std::collections::HashMap;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -101,7 +109,10 @@ impl State {
         let entry = self.listing(dir)?.entries.get(name).copied();
         require(self.writable(dir)?.attr.inode.nlink > 0 && self.writable(dir)?.attr.inode.nlink < MAX_LINKS)?;
         require(Name::new(name).is_ok() && name != SNAPSHOTS_NAME && !self.delegation.is_ruled(name))?;
-        entry.map(|entry| self.writable(entry.file)).transpose().map(|_| entry)
+        if let Some(entry) = entry {
+            self.writable(entry.file)?;
+        }
+        Ok(entry)
     }
 
     pub(super) fn has_room_for_handle(&self) -> bool {
@@ -112,6 +123,7 @@ impl State {
     /// Takes what a change needs from the reservation. It is the last step that can fail.
     fn stamp(&mut self, demand: Demand) -> Local<Stamp> {
         let delegation = &mut self.delegation;
+        // The tree lacks the effect of a change that is not predicted until its reply has arrived.
         if delegation.unpredicted > 0 || delegation.is_congested() {
             return Err(Obstacle::Busy);
         }
@@ -131,8 +143,9 @@ impl State {
         reservation.is_fresh = false;
         reservation.last_used = Instant::now();
         let estimate = after(reservation.clock, reservation.last_used - reservation.received);
+        // The estimate of the server's clock is a little slow, but each change must be later than all before it.
         delegation.latest = estimate.max(after(delegation.latest, std::time::Duration::from_nanos(1)));
-        let ino = demand.creates.then(|| reservation.inos.pop_front()).flatten().unwrap_or(0);
+        let ino = if demand.creates { reservation.inos.pop_front().unwrap_or(0) } else { 0 };
         // It has files as they were before this change.
         self.cache.clear();
         Ok(Stamp { time: self.delegation.latest, ino })
@@ -242,7 +255,9 @@ impl State {
         let target = mknod.target.clone();
         let tree = &mut self.delegation.tree;
         tree.insert(Node { attr, target, parent: Some(dir), depth: parent.depth + 1, ..parent });
-        tree.listings.extend(is_dir.then(|| (file, Listing { parent: dir, entries: HashMap::new(), unused: 0 })));
+        if is_dir {
+            tree.listings.insert(file, Listing { parent: dir, entries: HashMap::new(), unused: 0 });
+        }
         self.add_name(dir, &mknod.name, Entry { file, kind }, stamp.time)?;
         let operation = match flags {
             Some(flags) => {
@@ -256,6 +271,7 @@ impl State {
             None => Operation::Mknod(mknod.clone()),
         };
         self.send_predicted(request, stamp, operation);
+        // This comes last, because `add_name` needs the parent's node.
         if self.delegation.tree.is_full() {
             self.delegation.drop_tree();
         }
@@ -405,6 +421,7 @@ impl State {
             self.send_predicted_batch();
         }
         self.handles.changed(file);
+        // The kept content lacks the buffered writes of a dirty file, so it cannot be brought up to date.
         match self.writes.is_dirty(file) {
             true => self.delegation.contents.remove(file),
             false => self.delegation.contents.write(file, size, offset, data),

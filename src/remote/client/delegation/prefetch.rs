@@ -161,6 +161,7 @@ impl RemoteFs {
             neighbours.into_iter().partition(|other| self.has_cached_start(*other));
         let mut state = self.link.state();
         let delegation = &mut state.delegation;
+        // While the lock was released, the tree may have been dropped, or another call may have started a batch.
         if delegation.epoch != epoch || delegation.prefetching.pending.is_some() {
             return delegation.prefetching.pending.clone();
         }

@@ -1,4 +1,11 @@
 //! [`Tree`]: what the holder of a delegation knows of its branch. Nobody else changes the branch, so it never expires.
+//!
+//! The tree is filled on demand, by the replies to `describe`. Where it cannot work out the effect of a change, it
+//! forgets the files concerned, and the next call that needs them asks the server again.
+//!
+//! For example, the server has executed `mv a/d b/`. The tree moves the entry from the listing of `a` to that of `b`,
+//! and takes the attributes of both from the reply. It forgets `d` and everything below it, since their rights may
+//! differ in the new place. If it has no listing of `a` or `b`, the whole tree is dropped.
 
 use std::collections::{HashMap, HashSet};
 
@@ -138,7 +145,9 @@ impl Tree {
         let described: HashMap<u64, &pb::Description> =
             reply.descriptions.iter().filter_map(|description| Some((description.attr?.file, description))).collect();
         let Some(first) = request.files.first().copied().map(FileId) else { return };
-        described.get(&first.0).into_iter().for_each(|description| self.add_node(description, None));
+        if let Some(description) = described.get(&first.0) {
+            self.add_node(description, None);
+        }
         for listing in &reply.listings {
             let dir = FileId(listing.dir);
             if !self.nodes.contains_key(&dir) || self.listings.contains_key(&dir) {
@@ -146,13 +155,18 @@ impl Tree {
             }
             let Some(entries) = entries_of(listing) else { continue };
             for entry in entries.values() {
-                described.get(&entry.file.0).into_iter().for_each(|description| self.add_node(description, Some(dir)));
-                self.frontier.extend((entry.kind == FileKind::Directory).then_some(entry.file));
+                if let Some(description) = described.get(&entry.file.0) {
+                    self.add_node(description, Some(dir));
+                }
+                if entry.kind == FileKind::Directory {
+                    self.frontier.push(entry.file);
+                }
             }
             self.fetched += entries.len();
             self.single_lookups.remove(&dir);
             self.listings.insert(dir, Listing { parent: FileId(listing.parent), unused: entries.len(), entries });
         }
+        // The listing was asked for and has not come. Without this mark, each call would ask for it again.
         if request.budget > 0 && !self.listings.contains_key(&first) {
             self.unlistable.insert(first);
         }
@@ -224,7 +238,10 @@ impl Tree {
                 let Some(to) = &rename.to else { return false };
                 let to_dir = FileId(to.dir);
                 let is_plain = rename.mode() != pb::rename::Mode::Exchange && !rename.whiteout;
-                let Some(moved) = self.entry(file, &rename.name).filter(|_| is_plain) else { return false };
+                if !is_plain {
+                    return false;
+                }
+                let Some(moved) = self.entry(file, &rename.name) else { return false };
                 // Two names of one file both stay.
                 if self.entry(to_dir, &to.name) != Some(moved) {
                     if !self.listings.contains_key(&to_dir) {
@@ -244,6 +261,7 @@ impl Tree {
 
     /// Removes an entry, and forgets all that it led to: their link counts or rights have changed.
     fn unname(&mut self, dir: FileId, name: &[u8]) {
+        // Without a listing, the name may have belonged to any of the loose files.
         if !self.listings.contains_key(&dir) {
             for file in std::mem::take(&mut self.loose) {
                 self.nodes.remove(&file);
@@ -265,6 +283,7 @@ impl Tree {
         let mut granted = grants.iter().rev().filter_map(|grant| wire::attr_from_wire(grant.attr.as_ref()).ok());
         match (granted.find(|attr| attr.node == file), self.nodes.get_mut(&file)) {
             (Some(attr), Some(node)) => node.attr = attr,
+            // The old attributes are out of date, so the next call has to ask the server.
             _ => drop(self.nodes.remove(&file)),
         }
     }
