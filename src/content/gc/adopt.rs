@@ -20,7 +20,9 @@ impl Reclaimer {
     /// no file refers to that writer's blobs. Unreadable data is reported after everything else has been copied.
     pub fn adopt(&self, zone: &Arc<dyn Zone>, writer: u32) -> Result<u64> {
         let _pass = self.store.gc_lock.lock();
-        let (mut copied, mut lost, mut failed) = (0, BTreeSet::new(), None);
+        let mut copied = 0;
+        let mut lost = BTreeSet::new();
+        let mut failed = None;
         for _ in 0..PASSES {
             let mut blobs = member_blobs(&**zone)?;
             blobs.retain(|id, blob| is_own(writer, *id) && blob.live > 0 && !lost.contains(id));
@@ -51,7 +53,9 @@ impl Reclaimer {
         let mut copied = 0;
         for blob in blobs {
             let (bytes, unread) = self.copy_foreign_blob(zone, *blob, &mut batch)?;
-            unread.map_or(Ok(()), Err)?;
+            if let Some(error) = unread {
+                return Err(error);
+            }
             copied += bytes;
         }
         self.commit(&mut batch, &mut Progress::default())?;
@@ -76,6 +80,7 @@ impl Reclaimer {
         let mut progress = Progress::default();
         self.copy_out(zone, blob, extents, &mut batch, &mut budget, &mut state, &mut progress)?;
         self.commit(&mut batch, &mut progress)?;
+        // `copy_out` excludes a blob if it could not read all of it.
         if !state.excluded.contains(&blob) {
             return Ok(progress.copied_bytes);
         }
@@ -93,7 +98,9 @@ impl Reclaimer {
     /// Copies the live data out of another node's blob. Returns the bytes copied, and an error if some could not be
     /// read.
     fn copy_foreign_blob(&self, zone: &Arc<dyn Zone>, blob: BlobId, batch: &mut Batch) -> Result<(u64, Option<Error>)> {
-        let (mut budget, mut state, mut progress) = (u64::MAX, GcState::default(), Progress::default());
+        let mut budget = u64::MAX;
+        let mut state = GcState::default();
+        let mut progress = Progress::default();
         self.compact_blob(zone, blob, batch, &mut budget, &mut state, &mut progress)?;
         let unread = state.excluded.contains(&blob).then(|| {
             let lost = format!("cannot read blob {:016x} of another node", blob.0);

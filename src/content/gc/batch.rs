@@ -81,6 +81,7 @@ impl Reclaimer {
             if let Some(piece) = output.append(&self.store, data)? {
                 return Ok(piece);
             }
+            // The segment is full. A batch has only one, so it is uploaded before the next is begun.
             self.commit(batch, progress)?;
         }
         let output = batch.output.insert(CompactionWriter::new(&self.store, batch.target, data.len() as u64)?);
@@ -100,7 +101,8 @@ impl Reclaimer {
     /// Uploads the copies if necessary, commits the relocations and unpins the copies. On failure the data stays where
     /// it was.
     pub(super) fn commit(&self, batch: &mut Batch, progress: &mut Progress) -> Result<()> {
-        let (moves, staged) = (std::mem::take(&mut batch.moves), std::mem::take(&mut batch.staged));
+        let moves = std::mem::take(&mut batch.moves);
+        let staged = std::mem::take(&mut batch.staged);
         let output = batch.output.take();
         batch.bytes = 0;
         if let Some(output) = &output {
@@ -108,9 +110,12 @@ impl Reclaimer {
             output.upload(&self.store)?;
             progress.sent += 1;
         }
+        // A `Relocate` names one source blob in one zone, so each run of such moves becomes one command.
         let mut waiting = moves.into_iter().peekable();
         while let Some(first) = waiting.next() {
-            let (zone, from, mut moves) = (first.zone, first.from, vec![first.relocation]);
+            let zone = first.zone;
+            let from = first.from;
+            let mut moves = vec![first.relocation];
             while moves.len() < self.config.moves_per_command.max(1)
                 && let Some(next) = waiting.next_if(|next| next.from == from && Arc::ptr_eq(&next.zone, &zone))
             {
@@ -127,6 +132,7 @@ impl Reclaimer {
             progress.moved_bytes += outcome.count.min(copied);
             progress.missed_bytes += copied.saturating_sub(outcome.count);
         }
+        // The copies stay pinned up to here, because without a record they would be taken for garbage.
         drop(staged);
         match output {
             // All of it was deleted or overwritten in the meantime.

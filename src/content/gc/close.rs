@@ -36,6 +36,7 @@ impl Reclaimer {
             let frees_space = urgency == Urgency::LowSpace && open.bytes > 0 && self.store.stores.is_remote(open.id);
             let is_usual = worth_sealing && (idle || live == 0) || sparse || frees_space;
             let is_needed = live > 0 || self.store.backup_pins().needs(open.id);
+            // `is_due` comes last, because it may use up a token for an early upload.
             is_usual || is_needed && self.is_due(&open, now, state)
         });
         Ok(())
@@ -57,6 +58,7 @@ impl Reclaimer {
     pub(crate) fn until_due(&self, max: u64) -> u64 {
         let (now, config) = (self.now_ms(), &self.config);
         let mut next = now.saturating_add(max);
+        // This only visits the open segments. The closure returns false, so none is closed.
         self.store.stores.close_segments(|open| {
             if open.bytes > 0 && self.store.stores.is_remote(open.id) {
                 let quiet = open.last_write_ms.saturating_add(config.early_seal_ms);

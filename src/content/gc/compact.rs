@@ -2,6 +2,10 @@
 //!
 //! Shared data stays shared. Files may change at any time: `Relocate` skips an extent that has changed, and the next
 //! pass finds it again.
+//!
+//! The unit of copying is a *chunk*: a range of the blob without dead bytes. For example, one file refers to bytes
+//! 0..100 of a blob, its clone to 50..150, and a third file to 400..500. That gives the chunks 0..150 and 400..500.
+//! Each is copied once, and the first two files are relocated to overlapping parts of the same copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -68,8 +72,14 @@ impl Reclaimer {
             }
             return Ok(());
         }
-        let (mut left, mut fitting) = (headroom, local.clone());
-        fitting.retain(|id| left.checked_sub(live(id)).inspect(|rest| left = *rest).is_some());
+        let mut left = headroom;
+        let mut fitting = Vec::new();
+        for id in &local {
+            if let Some(rest) = left.checked_sub(live(id)) {
+                left = rest;
+                fitting.push(*id);
+            }
+        }
         let before = progress.copied_bytes;
         self.compact_blobs(&fitting, budget, state, progress)?;
         progress.more |= fitting.len() < local.len() && progress.copied_bytes > before;
@@ -181,6 +191,7 @@ impl Reclaimer {
                     batches.entry((store, SecurityDomain::of(&**zone))).or_insert_with(|| Batch::new(store, &**zone));
                 let compacted = match listed.blobs.remove(id) {
                     Some(extents) => self.copy_out(zone, *id, extents, batch, budget, state, progress),
+                    // The common listing stops at the budget, and is empty if there are too many extents.
                     None => self.compact_blob(zone, *id, batch, budget, state, progress),
                 };
                 match compacted {
@@ -254,6 +265,7 @@ impl Reclaimer {
             if *budget == 0 || self.store.signal.is_stopped() {
                 break;
             }
+            // An extent is no proof that its zone may read the bytes, because other nodes can create extents too.
             if !zone.is_entitled(blob, chunk.start, chunk.end - chunk.start) {
                 tracing::error!("a file refers to a range of blob {:016x} that its zone may not read", blob.0);
                 state.excluded.insert(blob);
@@ -267,6 +279,7 @@ impl Reclaimer {
                     state.excluded.insert(blob);
                     return Ok(());
                 }
+                // An outage says nothing about the blob, so it is not excluded.
                 if matches!(error, Error::Unavailable(_)) {
                     return Err(error);
                 }

@@ -3,6 +3,10 @@
 //! Data is stored in write order, so such a file has many small extents and needs one read for each. Once a reader
 //! reports this, the extents are copied into file order. Extents stay where they are if other files, pins or backups
 //! refer to their bytes, since each copy would add to the space that those hold.
+//!
+//! For example, a database has written its 4 KiB pages in random order, and a backup program now reads the file from
+//! the start. Each *run* of up to 256 adjacent pages is read page by page and written as one copy. The relocated
+//! extents then follow one another in the new blob, and the metadata merges them.
 
 use std::collections::HashMap;
 use std::ops::{ControlFlow, Range};
@@ -48,10 +52,13 @@ impl Reclaimer {
             && !self.zones.holds_everything()
             && let Some((ino, range)) = self.store.fragmented.take()
         {
-            let (end, mut batch) = (range.end, None);
+            let end = range.end;
+            let mut batch = None;
             let done = self.defragment_file(zone, ino, range, &mut batch, budget, state, progress);
             let result = done.and_then(|done| {
-                batch.iter_mut().try_for_each(|batch| self.commit(batch, progress))?;
+                if let Some(batch) = &mut batch {
+                    self.commit(batch, progress)?;
+                }
                 Ok(done)
             });
             match (result, batch) {
@@ -67,7 +74,10 @@ impl Reclaimer {
         }
         // Work held back by the rate limit does not justify an immediate next pass.
         progress.more |= *budget == 0 && !left.is_empty();
-        left.into_iter().for_each(|(ino, range)| self.store.fragmented.note(ino, range));
+        // Unfinished ranges are put back only now, or the loop above would take them again.
+        for (ino, range) in left {
+            self.store.fragmented.note(ino, range);
+        }
         Ok(())
     }
 
@@ -88,12 +98,14 @@ impl Reclaimer {
             Some((_, last)) if pieces.len() >= MAX_EXTENTS => last.offset + last.len,
             _ => range.end,
         };
-        let (now, max) = (self.now_ms(), MAX_RUN_BYTES.min(self.store.writer.max_slice_bytes()));
+        let now = self.now_ms();
+        let max = MAX_RUN_BYTES.min(self.store.writer.max_slice_bytes());
         let mut others =
             SharedRanges { zones: self.zones.all(), zone, ino, used: HashMap::new(), left: MAX_SHARED_SCAN };
         let mut may = |blob, piece: &BlobExtent| self.may_defragment(blob, state) && !others.is_shared(blob, piece);
         for run in fragmented_runs(&pieces, max, &mut may) {
-            let (Some((first, start)), len) = (run.first(), total(run)) else { continue };
+            let Some((first, start)) = run.first() else { continue };
+            let len = total(run);
             let batch = batch.get_or_insert_with(|| Batch::new(first.store(), &**zone));
             let is_remote = self.store.stores.is_remote_store(batch.target());
             let mut allowed = || state.copy_tokens.left(now, self.config.far_copy_bytes_per_s, self.config.pass_bytes);
@@ -230,13 +242,15 @@ fn fragmented_runs<'a>(
     let mut rest = pieces;
     while let Some(((blob, first), _)) = rest.split_first() {
         let store: StoreId = blob.store();
-        let (mut count, mut end) = (0, first.offset);
+        let mut count = 0;
+        let mut end = first.offset;
         for (blob, piece) in rest {
             let fits = piece.offset == end && piece.offset + piece.len - first.offset <= max;
             if !fits || !blob.is_some() || blob.store() != store || !may(*blob, piece) {
                 break;
             }
-            (count, end) = (count + 1, piece.offset + piece.len);
+            count += 1;
+            end = piece.offset + piece.len;
         }
         let (run, after) = rest.split_at(count.max(1).min(rest.len()));
         if count > 1 && (end - first.offset) / (count as u64) < LONG_EXTENT_BYTES {

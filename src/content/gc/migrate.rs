@@ -52,7 +52,9 @@ impl Reclaimer {
         target: StoreId,
         budget: u64,
     ) -> Result<(Migrated, bool)> {
-        let (mut by_blob, mut listed, mut more) = (BTreeMap::<BlobId, Vec<BlobExtent>>::new(), 0, false);
+        let mut by_blob = BTreeMap::<BlobId, Vec<BlobExtent>>::new();
+        let mut listed = 0;
+        let mut more = false;
         for ino in inos {
             let (extents, complete) =
                 file_extents(&**zone, (*ino, 0), |blob| blob.store() != target, EXTENTS - listed)?;
@@ -65,7 +67,9 @@ impl Reclaimer {
                 break;
             }
         }
-        let (mut left, mut state, mut progress) = (budget, GcState::default(), Progress::default());
+        let mut left = budget;
+        let mut state = GcState::default();
+        let mut progress = Progress::default();
         let mut batch = Batch::new(target, &**zone);
         let mut is_full = false;
         for (blob, extents) in by_blob {

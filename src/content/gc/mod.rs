@@ -12,6 +12,11 @@
 //! | many small remote blobs | written by frequent fsyncs | copy into one blob, then `Relocate` |
 //! | fragmented file that is read sequentially | written at random | copy in file order, then `Relocate` |
 //! | compaction output without a record | `Relocate` was not committed | delete at the next start |
+//!
+//! For example, a sealed blob holds ten files of equal size, and eight are deleted. A pass copies the other two to a
+//! new segment and commits `Relocate`, which leaves the blob without live bytes. After the grace period, a pass commits
+//! `DropBlob` and *condemns* the blob, which queues it for deletion. The file goes last, after a GC barrier, because
+//! until then a recovery may still read it.
 
 mod adopt;
 mod batch;
@@ -219,6 +224,7 @@ impl Reclaimer {
     fn run_steps(&self, urgency: Urgency, progress: &mut Progress) -> Result<()> {
         let _pass = self.store.gc_lock.lock();
         let mut state = self.state.lock();
+        // A pass that has returned early with an error leaves its unreachable stores and skipped error behind.
         state.end_pass();
         let mut budget = match urgency {
             Urgency::Routine => self.config.pass_bytes,
@@ -285,11 +291,14 @@ impl Reclaimer {
             if urgency == Urgency::Routine && woken > ZONES_PER_PASS {
                 return Ok(());
             }
+            // A write of the earlier process may be in the leader's log uncommitted, which a read barrier does not
+            // cover.
             let caught_up = if self.store.deletions.has_leftover_blobs() {
                 catch_up_with_earlier_process(&*zone)
             } else {
                 zone.be_current(ReadSet::Anything)
             };
+            // This zone may yet apply a command that names a leftover, so all of them stay until a later pass.
             if caught_up.is_err() {
                 return Ok(());
             }
@@ -388,6 +397,7 @@ impl Reclaimer {
                     Some(Err(Error::Conflict | Error::NotFound)) => continue,
                     Some(Err(error)) => return Err(error),
                 };
+                // Another zone, open or closed, may still refer to the blob.
                 if self.records(id)?.is_empty() && !self.zones.holds(id) {
                     self.store.deletions.condemn([id]);
                 }
@@ -410,6 +420,7 @@ impl Reclaimer {
         if condemned.is_empty() || self.zones.holds_everything() {
             return Ok(());
         }
+        // This is the GC barrier. It follows the listing above, so it covers the `DropBlob` of every listed blob.
         for zone in &self.zones.all() {
             zone.settle()?;
         }

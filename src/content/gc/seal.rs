@@ -178,6 +178,8 @@ impl Reclaimer {
     /// Whether a settled segment with these records has no data that a zone or a backup may need.
     pub(super) fn is_dead(&self, id: BlobId, records: &[(Arc<dyn Zone>, Blob)]) -> bool {
         let is_open = records.iter().any(|(_, blob)| blob.state == BlobState::Open);
+        // After a crash, a zone that is behind can show a leftover segment as dead although writes to it have
+        // committed.
         let is_pinned = is_open
             && self.store.stores.is_remote(id)
             && (self.store.backup_pins().may_need(id) || self.store.deletions.is_open_leftover(id));
@@ -191,6 +193,7 @@ impl Reclaimer {
         // The segment settled before the records are read, so they reflect all of its writes.
         let records = self.records(id)?;
         if records.is_empty() {
+            // A zone that is still catching up, or is closed, may have a record that cannot be seen here.
             if !self.store.deletions.has_leftovers() && !self.zones.holds(id) {
                 self.store.deletions.condemn([id]);
             }
@@ -205,6 +208,7 @@ impl Reclaimer {
                 // An fsync has uploaded it since it was listed. `finish_seals` records that.
                 Err(Error::NotFound) if !self.store.segments.contains(id) => return Ok(Outcome::Skipped),
                 Err(error) => {
+                    // While the store takes no uploads, deleting files must still free this disk.
                     self.store.backup_pins().release_store(id.store());
                     return Ok(Outcome::Failed(error));
                 }

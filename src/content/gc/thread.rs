@@ -69,7 +69,8 @@ impl Reclaimer {
 
     /// Frees space for waiting writers: what is cheap first, and only if there is none of that, what is expensive.
     fn serve_writers(&self, signal: &GcSignal) -> Result<Progress> {
-        let (changes, mut progress) = (self.store.space.waiter.changes(), Progress::default());
+        let changes = self.store.space.waiter.changes();
+        let mut progress = Progress::default();
         let mut result = self.pass_into(Urgency::LowSpace, &mut progress);
         let squeezed = !progress.leads_to_space() && signal.has_waiters();
         if squeezed {

@@ -49,7 +49,8 @@ pub struct Unsealed {
 impl Unsealed {
     /// Examines the segments that are numbered up to `mark`, and waits a while for an obstacle to go.
     pub fn of(gc: &Reclaimer, mark: u64) -> Result<Unsealed> {
-        let (began, mut has_asked_zones) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut has_asked_zones = false;
         loop {
             let found = Unsealed::examine(gc, mark)?;
             match found.obstacle {
@@ -66,12 +67,14 @@ impl Unsealed {
     }
 
     fn examine(gc: &Reclaimer, mark: u64) -> Result<Unsealed> {
-        let (store, mut needless) = (&gc.store, BTreeSet::new());
+        let store = &gc.store;
+        let mut needless = BTreeSet::new();
         let mut obstacles: BTreeMap<BlobId, SealObstacle> =
             store.damaged().iter().map(|piece| (piece.blob, SealObstacle::Damaged)).collect();
         for (id, _) in store.segments.settled() {
             // These come first: a zone that opens or catches up in between then shows in the records.
-            let (is_held, is_leftover) = (gc.zones.holds(id), store.deletions.is_open_leftover(id));
+            let is_held = gc.zones.holds(id);
+            let is_leftover = store.deletions.is_open_leftover(id);
             let records = gc.records(id)?;
             if !gc.is_dead(id, &records) {
                 continue;
