@@ -59,6 +59,7 @@ pub(crate) fn is_pinned(zone: &RaftZone, blob: BlobId) -> Result<bool> {
         let pins = stored(zone, *member)?;
         if pins.blobs.contains(&blob) {
             let spare = host.content().space()?.available.saturating_sub(pins.bytes.saturating_mul(2));
+            // An object in the zone's store takes no space on this node's disk.
             return Ok(blob.is_zone_object() || spare >= SPARE_BYTES);
         }
     }

@@ -1,4 +1,9 @@
 //! [`Recovery`]: cleans up after failed calls, once it is known what became of their commands.
+//!
+//! A command that has timed out may still commit, so the present state alone does not say what to do. For example, a
+//! truncation times out while the file still has its text. Once there is a quorum, `decide_commands` commits an entry
+//! after which the truncation can no longer be applied. If the file has its text even then, the record is dropped.
+//! Otherwise the text is kept with the rejected changes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -61,6 +66,7 @@ impl Recovery<'_> {
             }
             has_work = true;
         }
+        // One failing step must not hold up the others, so errors are returned only at the end.
         let mut result = Ok(());
         let all = unfinished.failed.lock().clone();
         for failed in &all {
@@ -78,6 +84,7 @@ impl Recovery<'_> {
             Ok(has_more) => has_work |= has_more,
             Err(error) => result = Err(error),
         }
+        // The pins come last, so that they leave out the saves that have just been finished.
         pins::publish(self.zone).and(result).map(|()| has_work)
     }
 
@@ -91,6 +98,7 @@ impl Recovery<'_> {
 
     /// Makes the outcome of this member's commands below `next_seq` final. Returns `false` if that is not possible yet.
     fn decide_commands(&self, next_seq: u64) -> Result<bool> {
+        // While the floor is lower, one of those commands is still pending.
         if !self.has_quorum() || self.zone.replica().pending.floor() < next_seq {
             return Ok(false);
         }
@@ -116,6 +124,7 @@ impl Recovery<'_> {
     /// Returns whether nothing is left to do.
     fn clean_up(&self, failed: &Failed) -> Result<bool> {
         if !self.has_taken_effect(failed)? {
+            // The command may only be delayed, so the state is checked again once its outcome is final.
             if !self.decide_commands(failed.next_seq)? {
                 return Ok(false);
             }
@@ -144,6 +153,7 @@ impl Recovery<'_> {
     fn keep(&self, failed: &Failed, text: &OldText, cause: &str) -> Result<()> {
         let Some(host) = self.zone.unfinished.host.get() else { return Ok(()) };
         let Err(error) = host.keep_text(text, cause) else { return Ok(()) };
+        // Without a quorum, the blobs may merely be on a member that is away.
         if text.needs_blobs() && self.has_quorum() {
             let waited = failed.stuck_since.get_or_init(Instant::now).elapsed();
             if waited >= MAX_TEXT_WAIT || matches!(error, Error::NotFound | Error::Corrupt(_)) {
@@ -178,6 +188,7 @@ impl Recovery<'_> {
             }
         }
         let command = Command::Unlink { parent, name: SmallBytes::from_slice(name), keep: true, now: zone.now() };
+        // Another member may have used the file since the check above, so the command carries the condition too.
         let outcome = match zone.propose_if(&command, Some(&condition)) {
             Err(Error::Stale | Error::NotFound | Error::NotPermitted) => return Ok(true),
             outcome => outcome?,

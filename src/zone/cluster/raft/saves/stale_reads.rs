@@ -2,6 +2,14 @@
 //!
 //! A mark follows the path as well as the inode: when another member takes a file's name away, the mark waits at that name
 //! for the next file.
+//!
+//! | Step | The mark of `notes` | Result |
+//! |---|---|---|
+//! | Bob's editor opens it without a quorum | `Seen` | |
+//! | His member applies Alice's edit while it catches up | `Missed` | |
+//! | The editor saves | `Missed` | The save fails with ESTALE |
+//! | The editor reads it again | `Doubtful` | Another program may still have the old version |
+//! | The editor saves | None | The save succeeds, and Alice's text is kept |
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -163,6 +171,7 @@ impl StaleReads {
 
     /// Records that a barrier has passed, which began after that many were skipped.
     pub fn caught_up(&self, skipped_barriers: u64, now: Instant) {
+        // This barrier does not cover a read that has skipped its own barrier since this one began.
         let Some(mut marks) = self.marks().filter(|marks| marks.skipped_barriers == skipped_barriers) else { return };
         marks.is_behind = false;
         marks.has_overflowed = false;
@@ -173,6 +182,7 @@ impl StaleReads {
     pub(super) fn read(&self, ino: Ino) {
         let Some(mut marks) = self.marks() else { return };
         match marks.files.get(&ino).copied() {
+            // This reader has the change now, but another program may still have the version from before.
             Some(mark) if mark.is_missed() => marks.files.insert(ino, Mark::Doubtful),
             Some(_) if marks.is_behind => marks.files.insert(ino, Mark::Seen),
             _ => marks.files.remove(&ino),
@@ -200,6 +210,7 @@ impl StaleReads {
             (Command::History(op), _) if op.changes_files() => {
                 inodes.iter().for_each(|ino| marks.write(*ino));
                 if let Some(patch) = op.patch() {
+                    // Unlinking leaves a mark at the name, where linking finds it.
                     patch.unlink.iter().for_each(|entry| marks.unlink(entry.parent, &entry.name, entry.ino));
                     patch.link.iter().for_each(|entry| marks.link(entry.parent, &entry.name, entry.ino));
                 }
@@ -207,11 +218,13 @@ impl StaleReads {
             _ if changes_content(command) => inodes.iter().for_each(|ino| marks.write(*ino)),
             _ => {}
         }
-        // A program that still has it open would write to a file without a name.
-        if let Some(removed) = outcome.removed.filter(|removed| removed.orphaned && marks.is_behind) {
-            marks.write(removed.ino);
-        } else if let Some(removed) = outcome.removed.filter(|removed| removed.orphaned) {
-            marks.files.remove(&removed.ino);
+        if let Some(removed) = outcome.removed.filter(|removed| removed.orphaned) {
+            if marks.is_behind {
+                // A program that still has it open would write to a file without a name.
+                marks.write(removed.ino);
+            } else {
+                marks.files.remove(&removed.ino);
+            }
         }
     }
 

@@ -1,4 +1,8 @@
 //! [`SaveGuard`]: what happens before and after each call of a save.
+//!
+//! `run` wraps the calls on one file, and `propose` wraps the commands that calls make. A truncation passes through
+//! both: `run` records the old text and leaves its ctime in `expected_ctimes`, from where `propose` takes it as the
+//! command's condition.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -63,19 +67,21 @@ impl SaveGuard<'_> {
             }
             SaveStep::Resize(size) => self.resize(ino, size, call),
             SaveStep::Overwrite if self.is_suspect(ino) => self.continue_save(ino, &mut || {
+                // The verdict is valid only once this member has caught up.
                 self.confirm(ino)?;
                 self.admit(ino)?;
                 stale_reads.forget(ino);
                 call()
             }),
             SaveStep::Overwrite => {
+                // While these guards live, the review does not drop the held text.
                 let _displacements = self.begin_overwrite(ino)?;
                 self.continue_save(ino, call)
             }
             SaveStep::Write => self.continue_save(ino, call),
             SaveStep::Commit => {
                 self.continue_save(ino, call)?;
-                // A shell closes one descriptor before its command writes.
+                // A shell closes one descriptor before its command writes, so the record stays until there is new text.
                 if let Some(save) = self.save_of(ino).filter(|save| self.has_new_text(save)) {
                     save.file.remove();
                 }
@@ -126,6 +132,7 @@ impl SaveGuard<'_> {
 
     /// Waits until a quorum has responded afresh, and this member has all changes of `ino`.
     fn confirm(&self, ino: Ino) -> Result<()> {
+        // No other member can change a file while it is delegated to this one.
         if self.is_delegated(ino) {
             return Ok(());
         }
@@ -144,7 +151,11 @@ impl SaveGuard<'_> {
         if has_given_up() {
             return Err(Error::Interrupted);
         }
-        let result = call().and_then(|()| if has_given_up() { Err(Error::Interrupted) } else { Ok(()) });
+        let mut result = call();
+        // A caller that has given up never learns that it has created the file, and so will not remove it.
+        if result.is_ok() && has_given_up() {
+            result = Err(Error::Interrupted);
+        }
         if result.as_ref().is_err_and(is_undecided) {
             self.schedule(Cleanup::Remove(file));
         } else if result.is_ok() && is_lock {
@@ -166,6 +177,7 @@ impl SaveGuard<'_> {
             let result = self.record_and_resize(ino, size, &mut |ctime| {
                 expected.lock().insert(ino, ctime);
                 let result = call();
+                // The entry is gone if `take_condition` has attached it to a command.
                 let was_conditional = expected.lock().remove(&ino).is_none();
                 was_outdated = was_conditional && result == Err(Error::Stale);
                 result
@@ -180,6 +192,7 @@ impl SaveGuard<'_> {
     /// `call` gets the ctime of the version that was seen.
     fn record_and_resize(&self, ino: Ino, size: u64, call: &mut dyn FnMut(Timestamp) -> Result<()>) -> Result<()> {
         let seen = self.served.inode(ino)?.ok_or(Error::Stale)?;
+        // A file that does not shrink loses no text.
         if seen.size <= size {
             return self.continue_save(ino, &mut || call(seen.ctime));
         }
@@ -189,6 +202,7 @@ impl SaveGuard<'_> {
             Err(error) if size > 0 && error.is_indeterminate() => return Err(error),
             _ => self.confirm(ino)?,
         }
+        // A program that has been told to end may never write the new text.
         if interrupt::is_terminating() {
             return Err(Error::Interrupted);
         }
@@ -199,7 +213,8 @@ impl SaveGuard<'_> {
             return call(ctime);
         }
         let unfinished = &self.zone.unfinished;
-        let (Some(handle), Some(host)) = (writer, unfinished.host.get()) else { return call(ctime) };
+        let Some(handle) = writer else { return call(ctime) };
+        let Some(host) = unfinished.host.get() else { return call(ctime) };
         let mut text = OldText::of(self.served, ino)?;
         // The new text would find no room. A larger file is emptied all the same, because that frees some.
         if text.size <= COPY_BYTES {
@@ -208,6 +223,7 @@ impl SaveGuard<'_> {
         if unfinished.saves().len() < MAX_COPIES {
             text.copy_if_cheap(&*host.content());
         }
+        // The record and the pins come before the truncation, after which nothing else refers to the old text.
         let save = unfinished.begin(text, handle);
         // Under a write delegation, no call waits for a commit. The pins follow in the background.
         if save.text.needs_blobs()
@@ -248,6 +264,7 @@ impl SaveGuard<'_> {
     fn release(&self, save: &Arc<Save>) {
         match self.zone.behind.settle(save.text.ino) {
             Err(error) if is_fault(&error) => self.fail(save, &error),
+            // `record_and_resize` fails or releases the save when its truncation returns.
             _ if save.is_truncating.load(Ordering::SeqCst) => {}
             _ if save.is_signalled.load(Ordering::SeqCst) && !self.has_new_text(save) => {
                 self.fail(save, &Error::Interrupted)
@@ -258,11 +275,13 @@ impl SaveGuard<'_> {
 
     /// Keeps the old text of a save: at once if that needs no waiting, and otherwise in the background.
     fn fail(&self, save: &Arc<Save>, error: &Error) {
+        // Several calls of one save can fail, but its text is kept only once.
         if save.has_failed.swap(true, Ordering::Relaxed) {
             return;
         }
         let unfinished = &self.zone.unfinished;
         let cause = format!("a save failed after it had emptied its file: {error}");
+        // If the file still has its text, the truncation may yet commit. `Recovery` then waits for the outcome.
         let is_destroyed = matches!(self.served.inode(save.text.ino), Ok(Some(now)) if !save.text.is_in(&now));
         let is_kept = is_destroyed
             && !save.text.needs_blobs()
@@ -270,6 +289,7 @@ impl SaveGuard<'_> {
         if !is_kept {
             self.schedule(Cleanup::Keep { save: save.clone(), cause, is_certain: is_destroyed });
         }
+        // This comes last because it removes the save's record, which `schedule` takes over.
         unfinished.end(save);
     }
 
@@ -289,6 +309,7 @@ impl SaveGuard<'_> {
             {
                 self.confirm(*new_parent)?;
                 let Some(ino) = self.file_at(*new_parent, new_name)? else {
+                    // Another member may create a file under this name before the rename commits.
                     let absent = Condition::Absent { parent: *new_parent, name: Bytes::copy_from_slice(new_name) };
                     return self.served.propose_if(command, Some(&absent));
                 };
@@ -334,10 +355,12 @@ impl SaveGuard<'_> {
             _ => return self.served.propose_if(command, None),
         }
         let mut displacements = self.displace(replaced.clone())?;
-        // Removing a tree must not cost a sync for each file.
-        displacements
-            .extend(vacated.clone().map(|name| Displacement::begin(self.zone, self.served, name)).transpose()?);
+        // Unlike `displace`, this does not sync the held text. Removing a tree must not cost a sync for each file.
+        if let Some(name) = &vacated {
+            displacements.push(Displacement::begin(self.zone, self.served, name.clone())?);
+        }
         let result = self.served.propose_if(command, self.take_condition(command).as_ref());
+        // The review skips a held text while a call on it is in progress, so the displacements end first.
         drop(displacements);
         self.review(&replaced);
         // Its directory may have been renamed away, and replaced already.
@@ -423,8 +446,9 @@ impl SaveGuard<'_> {
     }
 
     fn overwrite(&self, ino: Ino, command: &Command) -> Result<Outcome> {
-        // Read before the verdict, so that the condition catches every change that the verdict has missed.
+        // Buffered writes change the ctime, so they go first. If they fail, the error goes to their writers.
         let _ = self.zone.behind.settle(ino);
+        // Read before the verdict, so that the condition catches every change that the verdict has missed.
         let ctime = self.zone.replica().between_entries(|| self.zone.inode(ino))?.ok_or(Error::Stale)?.ctime;
         self.admit(ino)?;
         let outcome = self.served.propose_if(command, Some(&Condition::Unchanged { ino, ctime }))?;
@@ -460,6 +484,7 @@ impl SaveGuard<'_> {
         text.copy_if_cheap(&*host.content());
         // Neither a full disk nor lost content may keep a file from being replaced.
         if host.keep_text(&text, cause).is_err() {
+            // As a failed save, the text has a record and pins, and `Recovery` tries again to keep it.
             let save = self.zone.unfinished.begin(text, 0);
             let cleanup = Cleanup::Keep { save: save.clone(), cause: cause.into(), is_certain: true };
             self.schedule(cleanup);

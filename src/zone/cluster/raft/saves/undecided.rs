@@ -31,6 +31,7 @@ impl UndecidedContent {
     /// number that is not yet allocated.
     pub(super) fn oldest(&self, next_seq: impl FnOnce() -> u64) -> Option<u64> {
         let mut pins = self.pins.lock();
+        // Read under the lock, so that no pin of a later command can be added and get this number.
         let next_seq = next_seq();
         pins.iter_mut().map(|pin| *pin.next_seq.get_or_insert(next_seq)).min()
     }

@@ -58,6 +58,7 @@ impl RecordFile {
 
     /// Makes the file survive a power failure, unless it is gone.
     pub fn sync(&self) {
+        // These are the file, its directory, and the parent in which `reserve_space` has created that directory.
         for path in self.0.iter().flat_map(|path| path.ancestors().take(3)) {
             if let Err(error) = File::open(path).and_then(|file| file.sync_all()) {
                 return tracing::debug!("cannot sync {}: {error}", path.display());
@@ -81,8 +82,16 @@ pub(super) struct Save {
 
 impl Save {
     fn new(text: OldText, handle: u64, file: RecordFile) -> Arc<Save> {
-        let (is_synced, is_truncating, is_signalled, has_failed) = Default::default();
-        Arc::new(Save { text, handle, began: Instant::now(), file, is_synced, is_truncating, is_signalled, has_failed })
+        Arc::new(Save {
+            text,
+            handle,
+            began: Instant::now(),
+            file,
+            is_synced: AtomicBool::new(false),
+            is_truncating: AtomicBool::new(false),
+            is_signalled: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
+        })
     }
 }
 
@@ -99,7 +108,7 @@ pub(super) enum Cleanup {
 /// A failed call, whose commands may still be applied.
 pub(super) struct Failed {
     pub cleanup: Cleanup,
-    /// Its commands have lower sequence numbers.
+    /// Its commands have lower sequence numbers. It is 0 for a call of an earlier process.
     pub next_seq: u64,
     /// When an attempt to clean up first failed although there was a quorum.
     pub stuck_since: OnceLock<Instant>,
@@ -156,6 +165,7 @@ impl Unfinished {
                 );
                 continue;
             };
+            // The extension is the handle of a save in progress, and `failed` or `held` for the other records.
             let handle = path.extension().and_then(|handle| handle.to_str()?.parse().ok());
             let file = RecordFile(Some(path));
             let cleanup = match (record, handle) {

@@ -72,6 +72,7 @@ impl Lateness {
 
     /// Runs a read barrier, if one is needed to end a doubt.
     pub(super) fn settle(&self, barrier: impl FnOnce() -> Result<()>) -> Result<()> {
+        // Read before the barrier, which does not cover a doubt that arises while it runs.
         let doubts = self.doubts.load(Ordering::SeqCst);
         if self.settled_doubts.load(Ordering::SeqCst) < doubts {
             barrier()?;
@@ -90,6 +91,7 @@ impl Lateness {
         if !is_patch && !can_speculate(command.unfenced()) {
             return false;
         }
+        // This notes the former holder's first entry, so it must run even while this member is offline.
         let is_replay = self.is_replay(by, index);
         if self.is_offline() {
             return false;
@@ -193,6 +195,7 @@ impl Marks {
         let mut marker = Marker::new(self);
         for ino in model::decode::<Vec<Ino>>("late commits", list)?.into_iter().take(MAX_LATE_COMMITS) {
             for name in names_of(state, ino)? {
+                // The list does not have the earlier version, so all lines count as late.
                 marker.mark(state, name, None)?;
             }
         }
@@ -240,7 +243,10 @@ impl RaftZone {
                     continue;
                 }
                 let is_marked = read(self, |state| marker.mark(state, name.clone(), before.clone()))?;
-                if let Some(old_ino) = old_ino.filter(|ino| is_marked && late_commits.contains(ino)) {
+                if let Some(old_ino) = old_ino
+                    && is_marked
+                    && late_commits.contains(&old_ino)
+                {
                     hold_displaced(self, &name, OldText::of(branch, old_ino)?, None);
                 }
             }

@@ -49,6 +49,7 @@ impl Held {
 
     /// Counts the displacing calls so far. Returns `None` while one is in progress.
     pub fn finished_calls(&self) -> Option<u64> {
+        // Both counters only grow. With `ended` read first, they are equal only if no call was in progress in between.
         let ended = self.ended.load(Ordering::SeqCst);
         (self.begun.load(Ordering::SeqCst) == ended).then_some(ended)
     }
@@ -146,6 +147,7 @@ impl Holds {
 
     /// Drops a text, unless a call has begun to rely on it since it had `finished_calls`.
     pub(super) fn release(&self, held: &Arc<Held>, finished_calls: u64) {
+        // `join` takes this lock too, so no call can begin between the check and the removal.
         let mut state = self.0.lock();
         if held.finished_calls() == Some(finished_calls) {
             state.remove(held);

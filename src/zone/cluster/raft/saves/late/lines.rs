@@ -1,4 +1,8 @@
 //! [`LateLines`]: what has arrived in a file, and whether a later text still has it.
+//!
+//! Only the number of times that each line occurs matters, not where it is. For example, a late change turns the lines
+//! `a b` into `a c`. From then on `c` must occur at least once, and `b` not at all. A save that replaces `a c` by `d c`
+//! retains the change. One that writes `a d` or `a b c` does not.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -80,6 +84,7 @@ impl LateLines {
         };
         lines.iter().all(|(hash, occurrences)| {
             let in_old = old.get(hash).copied().unwrap_or(0);
+            // The bounds widen to what `old` has, because a save cannot lose what was undone before it.
             (occurrences.at_least.min(in_old)..=occurrences.at_most.max(in_old)).contains(&in_new(hash))
         })
     }

@@ -222,6 +222,7 @@ impl Marks {
         }
         let mut stored = Vec::new();
         for (InodeName { parent, name }, mark) in &state.marks {
+            // Arrivals are not stored, so the next process could not find out which lines they have brought.
             let lines = if mark.arrivals.is_empty() { mark.lines.clone() } else { LateLines::All };
             stored.push(StoredMark {
                 parent: *parent,
@@ -254,6 +255,7 @@ impl Marks {
             mark.since = since;
             mark.lines.add(lines);
         }
+        // The file already has the marks that were just added.
         state.is_dirty = was_dirty;
         drop(state);
         self.expire();

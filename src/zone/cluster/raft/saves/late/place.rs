@@ -40,6 +40,8 @@ impl Places {
     /// Returns `None` in a git directory, whose files the merge and git's own locks protect.
     pub fn outside_git(&mut self, state: &dyn MetaRead, mut dir: Ino) -> Result<Option<Place>> {
         let mut passed = Vec::new();
+        // Walks up to a directory whose place is known. The root and a git directory end the walk: they are added to
+        // the map, where the next round finds them.
         let mut place = loop {
             if let Some(known) = self.0.get(&dir) {
                 break known.clone();

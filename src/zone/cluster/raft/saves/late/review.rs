@@ -31,10 +31,14 @@ pub(in crate::cluster::raft::saves) fn review(zone: &Arc<RaftZone>) -> Result<bo
 
     let names = replica.marks.uncompared(STEP);
     for name in &names {
+        // Read first, so that `remove` spares a mark that gets another arrival during the comparison.
         let serial = replica.marks.serial(name);
         let lines = replica.marks.lines(name, |arrival| review.lines_of(arrival));
         // A held text without a mark would count as late in all its lines.
-        if let Some(serial) = serial.filter(|_| lines == LateLines::NONE && !holds.has(name)) {
+        if let Some(serial) = serial
+            && lines == LateLines::NONE
+            && !holds.has(name)
+        {
             replica.marks.remove(name, serial);
         }
     }
@@ -108,6 +112,7 @@ impl Review<'_> {
             self.zone.unfinished.holds.release(held, finished_calls);
             return Ok(());
         }
+        // If another save has begun during the comparison, `new` is not the name's final content.
         if is_being_written() || held.finished_calls() != Some(finished_calls) {
             return Ok(());
         }
@@ -123,6 +128,7 @@ impl Review<'_> {
         if let Some(serial) = held.serial {
             marks.remove(&name, serial);
         }
+        // The held text goes only now that its copy is durable.
         self.zone.unfinished.holds.remove(held);
         Ok(())
     }
@@ -134,6 +140,7 @@ impl Review<'_> {
         if old.size.max(new.size) <= COPY_BYTES {
             return Ok(lines.are_retained(&self.bytes_of(old)?, &self.bytes_of(new)?));
         }
+        // A large text is compared as a whole, so only appending to it retains it.
         self.begins_with(new, old)
     }
 
