@@ -2,6 +2,11 @@
 //!
 //! The volume creates and merges the local branch. This module sends reads and changes to it, and hands it the changes
 //! that were in flight when the quorum was lost.
+//!
+//! For example, the quorum goes away while `mv a b` waits for its commit. `Switch::go_offline` captures the applied
+//! state and the pending rename. The volume builds a branch from both, and `mv` gets the result that the rename has
+//! there. A leader may still commit it, so on its return the member withdraws the rename, and then asks
+//! `Switch::has_committed` whether the merge must leave it out.
 
 mod disconnection;
 mod route;
@@ -109,6 +114,7 @@ impl<'a> Switch<'a> {
     pub fn is_connected(&self, timeout: Duration) -> bool {
         let Some(entries) = self.probe(timeout) else { return false };
         let is_current = || entries == 0 || self.replica.wait_applied(entries - 1, timeout);
+        // `is_current` can wait for the whole timeout, and the leader may be heard from meanwhile.
         self.is_in_contact() || is_current() || self.is_in_contact()
     }
 
@@ -122,24 +128,36 @@ impl<'a> Switch<'a> {
     ) -> Result<()> {
         self.check_open()?;
         self.route.set(Phase::Building);
+        // Nothing can be proposed while this lock is held, so `capture` finds every change in flight.
         let mut diversion = self.proposals.diversion.write();
         let built =
             self.capture(&mut capture).and_then(|(state, in_flight, seqs)| Ok((build(state, &in_flight)?, seqs)));
-        let ((branch, results), seqs) = built.inspect_err(|_| self.route.set(Phase::Online))?;
+        if built.is_err() {
+            self.route.set(Phase::Online);
+        }
+        let ((branch, results), seqs) = built?;
         self.replica.lateness.set_offline(true);
         self.route.set(Phase::Draining(branch.clone()));
+        // Changes that have passed the route already reach the branch through the proposal queue.
         *diversion = Some(branch.clone());
         self.replica.disconnection.set(true);
-        seqs.into_iter().zip(results).for_each(|(seq, result)| self.replica.pending.answer(seq, result));
+        // The changes that the branch has taken are answered first, so that only the other proposals fail.
+        for (seq, result) in seqs.into_iter().zip(results) {
+            self.replica.pending.answer(seq, result);
+        }
         self.replica.pending.fail_all(&offline_error());
+        // The changes that `drain` waits for need this lock.
         drop(diversion);
         self.replica.locks.notify();
 
         let handed_over = self.route.drain();
         *self.proposals.diversion.write() = None;
         self.route.set(Phase::Offline(branch.clone()));
-        // A shutdown cuts the hand-over short, and leaves the rest in the journal.
-        handed_over.and_then(|()| branch.sync()).and_then(|()| self.check_open())?;
+        // The journal may be cleared only once the branch has all of it durably. A shutdown cuts the hand-over short,
+        // and leaves the rest in the journal.
+        handed_over?;
+        branch.sync()?;
+        self.check_open()?;
         self.route.delegate.clear_journal()
     }
 
@@ -151,6 +169,8 @@ impl<'a> Switch<'a> {
     fn capture<T>(&self, capture: &mut impl FnMut(&dyn MetaRead) -> Result<T>) -> Result<(T, Vec<InFlight>, Vec<u64>)> {
         let mut captured = None;
         let groups = self.replica.between_entries(|| {
+            // After a revoked write delegation, the branch starts from the state before the revocation, so that the
+            // merge sees what the others have changed since.
             if let Some(view) = &*self.proposals.branch_point.lock() {
                 captured = Some(capture(&Reader { view, caches: &Caches::new(0) })?);
                 return Ok(self.replica.pending.groups());
@@ -163,7 +183,8 @@ impl<'a> Switch<'a> {
             self.replica.state().read(&mut |state| capture(state).map(|state| captured = Some(state)))?;
             Ok::<_, Error>(self.replica.pending.groups())
         })?;
-        let (mut in_flight, mut seqs) = (Vec::new(), Vec::new());
+        let mut in_flight = Vec::new();
+        let mut seqs = Vec::new();
         for group in groups {
             let mut changes = InFlight { id: 0, commands: Vec::new() };
             for (seq, encoded) in group {
@@ -178,7 +199,9 @@ impl<'a> Switch<'a> {
                     _ => {}
                 }
             }
-            in_flight.extend((!changes.commands.is_empty()).then_some(changes));
+            if !changes.commands.is_empty() {
+                in_flight.push(changes);
+            }
         }
         Ok((captured.ok_or(Error::Stale)?, in_flight, seqs))
     }
@@ -279,8 +302,9 @@ pub(super) fn nested_zones_error() -> Error {
 
 /// Fails if other zones are mounted in a zone. A branch would show their mount points as plain directories.
 pub fn check_no_nested_zones(state: &dyn MetaRead) -> Result<()> {
-    let (mut end, mut found) = (keys::sys(MOUNT_PREFIX), false);
+    let mut end = keys::sys(MOUNT_PREFIX);
     end.push(u8::MAX);
+    let mut found = false;
     state.scan(Table::Sys, &keys::sys(MOUNT_PREFIX), &end, &mut |_, _| {
         found = true;
         ControlFlow::Break(())

@@ -1,4 +1,15 @@
 //! [`Route`]: decides whether a program's call goes to the zone or to the local branch.
+//!
+//! One absence takes a member through these phases, and then back to `Online`. A failed attempt returns from `Building`
+//! to `Online`, or from `Merging` to `Offline`.
+//!
+//! | Phase | Reads | New changes |
+//! |---|---|---|
+//! | `Online` | Go to the zone | Go to the zone |
+//! | `Building` | Go to the zone | Wait |
+//! | `Draining` | Wait, for a limited time | Wait |
+//! | `Offline` | Go to the branch | Go to the branch |
+//! | `Merging` | Go to the branch | Wait |
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -64,8 +75,14 @@ impl Drop for Change<'_> {
 
 impl Route {
     pub fn new(delegate: Arc<Delegate>) -> Route {
-        let (state, changed, has_branch, started, returned) = Default::default();
-        Route { delegate, state, changed, has_branch, started, returned }
+        Route {
+            delegate,
+            state: Mutex::default(),
+            changed: Condvar::new(),
+            has_branch: AtomicBool::new(false),
+            started: AtomicU64::new(0),
+            returned: AtomicU64::new(0),
+        }
     }
 
     pub fn is_offline(&self) -> bool {
@@ -117,6 +134,7 @@ impl Route {
             self.changed.wait_while_for(&mut state, |state| matches!(state.phase, Phase::Draining(_)), DRAIN_WAIT);
             match &state.phase {
                 Phase::Online | Phase::Building => return Ok(None),
+                // A read of the branch would miss changes that have been acknowledged, so it waits again.
                 Phase::Draining(_) if self.delegate.has_uncommitted() => {}
                 Phase::Draining(branch) | Phase::Offline(branch) | Phase::Merging(branch) => {
                     return Ok(Some(branch.clone()));

@@ -47,6 +47,7 @@ impl ServedZone {
         let route = &self.0.route;
         let is_local = changes_files(command);
         let without_zone = || match command {
+            // A branch has no journal, which must not fail the write that this entry announces.
             Command::Journal(op) if matches!(**op, JournalOp::Written { .. }) => Ok(Outcome::default()),
             _ => Err(offline_error()),
         };
@@ -59,7 +60,9 @@ impl ServedZone {
         let change = || {
             route.change(|branch| match branch {
                 None => route.delegate.propose_if(command, condition),
+                // No other member changes the branch, so it needs no condition.
                 Some(branch) if is_local => branch.propose(command.unfenced()),
+                // The member has gone offline since the check above.
                 Some(_) => without_zone(),
             })
         };
@@ -71,6 +74,7 @@ impl ServedZone {
     /// Makes the changes below the write-behind buffer durable, wherever they have ended up.
     fn sync_proposed(&self) -> Result<()> {
         self.while_online((), || self.0.flush())?;
+        // The branch comes second, because going offline during the flush moves the changes there.
         self.0.route.change(|branch| branch.map_or(Ok(()), |branch| branch.sync()))
     }
 }
@@ -137,12 +141,14 @@ impl Zone for ServedZone {
 
     fn catch_up(&self, read_set: ReadSet<'_>) -> Result<bool> {
         let stale_reads = &self.0.replica().stale_reads;
+        // Read before the barrier, which does not cover the reads that skip theirs while it runs.
         let skipped = stale_reads.skipped_barriers();
         let passage = self.while_online(Passage::NotNeeded, || self.0.try_barrier(read_set))?;
         if let (Passage::Passed, Some(skipped)) = (passage, skipped) {
             stale_reads.caught_up(skipped, Instant::now());
         }
         if passage == Passage::Skipped && self.may_go_offline() {
+            // An eventual zone refuses no save. It treats what arrives from now on as late text instead.
             self.0.replica().lateness.doubt();
             self.0.unfinished.wake.notify_one();
         } else if passage == Passage::Skipped {
@@ -224,6 +230,7 @@ impl Zone for ServedZone {
         let allocate =
             || self.0.route.change(|branch| branch.map_or_else(|| self.0.allocate_ino(), |b| b.allocate_ino()));
         match allocate() {
+            // The member has gone offline during the call, so the second attempt gets a number from the branch.
             Err(Error::NoMajority(_)) if self.is_offline() => allocate(),
             allocated => allocated,
         }
@@ -255,6 +262,7 @@ struct OfflineState<'a> {
 impl OfflineState<'_> {
     fn source(&self, table: Table, key: &[u8]) -> &dyn MetaRead {
         match table {
+            // The index of names is in the `sys` table, but belongs to the files.
             Table::Sys if key.first() != Some(&NAME) => self.shared,
             Table::Blob | Table::BlobRef => self.shared,
             _ => self.files,
