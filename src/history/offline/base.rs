@@ -58,6 +58,7 @@ impl Member {
 
     /// Returns the base that this member would go offline on.
     pub fn base(&self, state: &dyn MetaRead) -> Result<Option<Snapshot>> {
+        // The branch needs the index of names to find the paths of the files that it copies.
         let has_index = head(state)?.is_some_and(|head| head.names == NameIndex::Complete);
         Ok(all(state)?.into_iter().rfind(|base| has_index && base.holds.contains(&self.hold())))
     }
@@ -78,6 +79,7 @@ impl Member {
 
     /// Takes a new base, unless another member does so at the same time.
     pub fn take_base(&self) -> Result<()> {
+        // Members that do this at the same time choose the same name, so all but one get `Exists`.
         let number = read(&*self.shared, head)?.map_or(0, |head| head.epoch.0) + 1;
         let new = NewSnapshot {
             dir: Ino::ROOT,
@@ -98,10 +100,11 @@ impl Member {
     pub fn prepare(&self) -> Result<()> {
         let inos = self.reserved_inos()?;
         if inos.end - inos.start < RESERVED_INOS / 2 {
-            // The number is unknown if the result came with a Raft snapshot.
             let skipped = nexus_zone::numbering::numbers_to_skip(&*self.shared)?;
             let first = self.shared.propose(&Command::ReserveInos { count: skipped + RESERVED_INOS })?.count;
             let start = first + skipped;
+            // `first` is 0 if the result came with a Raft snapshot. The new range is then unknown, so the old one
+            // stays.
             self.set_reserved_inos(if first == 0 { inos } else { start..start + RESERVED_INOS })?;
             self.host.sync()?;
         }
@@ -110,6 +113,7 @@ impl Member {
         }
         let mut bases = read(&*self.shared, all)?;
         let Some(newest) = bases.pop() else { return Ok(()) };
+        // If the newest base has been removed meanwhile, this member must keep its older ones.
         if !newest.holds.contains(&self.hold()) && !self.set_hold(&newest, true)? {
             return Ok(());
         }
@@ -120,8 +124,12 @@ impl Member {
 
     /// Releases this member's holds on some bases.
     pub fn release(&self, bases: &[Snapshot]) -> Result<()> {
-        let mut held = bases.iter().filter(|base| base.holds.contains(&self.hold()));
-        held.try_for_each(|base| self.set_hold(base, false).map(drop))
+        for base in bases {
+            if base.holds.contains(&self.hold()) {
+                self.set_hold(base, false)?;
+            }
+        }
+        Ok(())
     }
 
     /// Releases the holds of former members on all but the newest base. They can merge nothing any more.

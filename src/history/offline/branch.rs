@@ -2,6 +2,10 @@
 //!
 //! Its changes must outlive its base, which the zone keeps only for a while. So before a file changes, the branch copies
 //! the records of the file, its path and its unit, and before a partial write, its content.
+//!
+//! For example, `chmod +x src/run` copies the records of `run`, `src` and the root, but no content. A later append to
+//! `run` also copies its content, so that the whole file can be merged even if the zone has freed the old version. The
+//! first change in `.git` copies the records of everything in `.git`, because a repository is a unit.
 
 use std::collections::{BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -102,11 +106,13 @@ impl OfflineBranch {
         };
         member.host.propose(&HistoryOp::PutBranch(record.clone()).into())?;
         write_overlay(&*member.host, id, &seed.records)?;
+        // This is a placeholder, because the branch must be open before it can take the snapshot.
         let base = SnapshotId(0);
         let recent_blobs = seed.blobs()?;
         let absence = Absence { branch: id, since, by_hand, base, session, in_flight: Vec::new(), recent_blobs };
         let branch = OfflineBranch::new(member, record, absence)?;
         branch.copy_records(&mut branch.copied.lock(), vec![Ino::ROOT])?;
+        // The merge base excludes the changes in flight, until `resolve_in_flight` knows which of them have committed.
         let base = branch.snapshot()?.id;
         let mut results = Vec::new();
         let mut snapshots = Vec::new();
@@ -119,7 +125,11 @@ impl OfflineBranch {
                 snapshots.push((changes.id, branch.snapshot()?.id));
             }
         }
-        branch.update(|absence| (absence.base, absence.in_flight) = (base, snapshots))?;
+        // The absence is stored last, so that a crash before this point leaves only a leftover.
+        branch.update(|absence| {
+            absence.base = base;
+            absence.in_flight = snapshots;
+        })?;
         Ok((branch, results))
     }
 
@@ -127,6 +137,7 @@ impl OfflineBranch {
     pub fn open(member: &Member) -> Result<Option<OfflineBranch>> {
         let Some(absence) = load::<Absence>(&*member.host, &member.host_key("absence"))? else { return Ok(None) };
         let record = read(&*member.host, |state| history::branch(state, absence.branch))?;
+        // An interrupted `remove` can leave the absence of a branch that is removed already.
         let record = record.filter(|record| record.role == BranchRole::Offline);
         record.map(|record| OfflineBranch::new(member, record, absence)).transpose()
     }
@@ -171,13 +182,18 @@ impl OfflineBranch {
         }
         let mut previous = base;
         for (id, snapshot) in in_flight {
+            // A snapshot includes all earlier groups, so a group's outcome counts only if the base has passed those.
+            let is_committed = base == previous && has_committed(session, id)?;
             // The first proposal of a restarted process erases the outcomes, but the files may still tell.
-            if base == previous && has_committed(session, id)? || self.zone_has(base, previous, snapshot)? {
+            if is_committed || self.zone_has(base, previous, snapshot)? {
                 base = snapshot;
             }
             previous = snapshot;
         }
-        self.update(|absence| (absence.base, absence.in_flight) = (base, Vec::new()))
+        self.update(|absence| {
+            absence.base = base;
+            absence.in_flight = Vec::new();
+        })
     }
 
     /// Returns whether the zone evidently has the branch's changes from `base` to `snapshot`: their files have the
@@ -338,6 +354,7 @@ impl OfflineBranch {
                     continue;
                 }
                 for ((table, key), value) in records_of(state, ino, Ino(ino.0 + 1))? {
+                    // An inode's `sys` records are its names, each of which leads to an entry and a parent to copy.
                     if table == Table::Sys {
                         let [_, parent, position] = history_keys::numbers(&key)?;
                         let entry = keys::pair(parent, position);
@@ -384,6 +401,7 @@ impl OfflineBranch {
     /// Copies the content of the files that changes in flight have written to. That can take long, so it is not
     /// part of going offline.
     pub fn copy_adopted_content(&self) {
+        // The closure releases the lock before the loop's body takes it again.
         let next = || self.copied.lock().adopted.pop_first();
         while let Some(ino) = next() {
             if let Err(error) = self.copy_content_below(&mut self.copied.lock(), ino, u64::MAX) {
@@ -403,6 +421,7 @@ impl OfflineBranch {
                 self.member.write(&*self.zone, ino, offset + skip, &bytes, inode.mtime)?;
             }
         }
+        // Only a complete copy is remembered. After a partial one, the extents from `end` on are still inherited.
         remember(&mut copied.content, (end == u64::MAX).then_some(ino));
         Ok(())
     }
@@ -453,6 +472,7 @@ impl LocalBranch for OfflineBranch {
         let mut copied = self.copied.lock();
         self.prepare(&mut copied, command)?;
         if let Command::Clone { to, .. } = command {
+            // The clone can bring inherited extents into a file whose content was copied before.
             copied.content.remove(to);
         }
         if command.pieces().next().is_some() {

@@ -2,6 +2,14 @@
 //!
 //! The zone has a `Mark` for each member. An attempt first replaces it, which makes every earlier patch that is still
 //! in flight fail. Its own patch then moves the mark's base, so the next attempt knows what is already merged.
+//!
+//! For example, a member merges its branch from the snapshot S1. Its patch would move the mark to S2, but the
+//! connection breaks before the reply. The next attempt finds one of two marks:
+//!
+//! | The mark's base | The first patch | The next attempt |
+//! |---|---|---|
+//! | S1 | Has not been applied, and fails once the mark is replaced | Merges all changes since S1 |
+//! | S2 | Has been applied | Merges only the changes since S2 |
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
@@ -57,9 +65,7 @@ pub fn merge(upload: &mut Upload, is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bo
             let sides: [Arc<dyn Zone>; 3] =
                 [Arc::new(branch.open_snapshot(mark.base)?), branch.zone.clone(), shared.clone()];
             let mut plan = Reconciliation::plan(&upload.fs, sides, &changed, member.id, &label(&member.name, now))?;
-            if let Some((ino, path)) =
-                plan.displaced().find(|(ino, ctime, _)| is_busy(*ino, *ctime)).map(|f| (f.0, f.2))
-            {
+            if let Some((ino, _, path)) = plan.displaced().find(|(ino, ctime, _)| is_busy(*ino, *ctime)) {
                 return Ok(Merged::Postponed(ino, path));
             }
             let conflicts: Vec<_> = (plan.conflicts().iter())
@@ -81,8 +87,13 @@ pub fn merge(upload: &mut Upload, is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bo
             let own_files = plan.own_files();
             let mut records = plan.unchanged_locks();
             drop(plan);
+            // Making the patch can add content to the staging file, so that is finished only now.
             let patch = Patch { staging: upload.finish()?, reason: "offline merge".into(), ..patch };
-            let base = snapshot.map_or_else(|| branch.snapshot().map(|point| point.id), Ok)?;
+            // Nobody changes the branch meanwhile, so one snapshot serves all attempts.
+            let base = match snapshot {
+                Some(id) => id,
+                None => branch.snapshot()?.id,
+            };
             snapshot = Some(base);
             // The zone must never name a snapshot that a power loss could take away.
             branch.sync()?;
@@ -95,6 +106,7 @@ pub fn merge(upload: &mut Upload, is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bo
             }
             shared.propose_large(&HistoryOp::PatchWithRecords { patch, records }.into())?;
             upload.own_files.extend(own_files);
+            // The caller removes the branch next, so the patch must be durable first.
             shared.sync().map(|()| Merged::Done(conflicts))
         };
         match attempt() {
@@ -111,11 +123,13 @@ fn fence(upload: &Upload, key: &str) -> Result<Mark> {
     let absence = upload.branch.absence();
     shared.be_current(ReadSet::Anything)?;
     let old = load::<Mark>(shared, key)?;
+    // A mark of another branch is left from an earlier absence, and says nothing about this one.
     let base = old.filter(|old| old.branch == absence.branch).map_or(absence.base, |old| old.base);
     let mark = Mark { branch: absence.branch, base, nonce: RandomState::new().hash_one(0) };
     let expect = old.as_ref().map(encode).transpose()?;
     let value = Some(encode(&mark)?);
     shared.propose(&Command::CompareSys { key: key.to_owned(), expect, value })?;
+    // The two differ if an earlier patch from this branch has been applied.
     if base != absence.base {
         upload.branch.update(|absence| absence.base = base)?;
     }
@@ -128,8 +142,10 @@ pub fn carry_open_orphans(upload: &Upload) -> Result<()> {
     let member = &upload.member;
     let shared = &*upload.member.shared;
     for ino in scan::orphans(&**branch, Ino(1), usize::MAX)? {
-        let inode = branch.inode(ino)?.filter(|inode| inode.kind == FileKind::Regular);
-        let Some(inode) = inode.filter(|_| upload.fs.is_open(FileId::new(upload.index, ino))) else { continue };
+        let Some(inode) = branch.inode(ino)? else { continue };
+        if inode.kind != FileKind::Regular || !upload.fs.is_open(FileId::new(upload.index, ino)) {
+            continue;
+        }
         let mode = inode.mode;
         let uid = inode.uid;
         let gid = inode.gid;

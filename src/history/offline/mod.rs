@@ -2,6 +2,11 @@
 //!
 //! A member holds a [`base`] snapshot. Going offline [`seed`]s a [`branch`] of it, and coming back [`merge`]s that, after
 //! an [`upload`] of its content.
+//!
+//! For example, Bob's base has the file `a`. Alice creates `b`, and then Bob loses the quorum. His seed has the records
+//! of `b`, so his branch starts with both files. He edits `a`, while Alice removes `b`. On his return he uploads the
+//! new content of `a`. The merge compares the branch as it started, the branch now, and the zone. Its patch changes
+//! only `a`, so `b` stays removed.
 
 pub mod base;
 pub mod branch;
@@ -58,6 +63,7 @@ impl Member {
         let pieces = staged.pieces;
         let store = staged.store;
         let written = zone.propose(&Command::Write { ino, offset, pieces, store, kill_privileges: false, now });
+        // The command may still commit, so its content must stay pinned until that is decided.
         if zone.is_replicated() && written.as_ref().is_err_and(Error::is_indeterminate) {
             zone.keep_until_decided(staged.pin);
         }

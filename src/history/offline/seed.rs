@@ -1,4 +1,9 @@
 //! [`Seed`]: the overlay that makes a branch of a member's base equal to its last applied state.
+//!
+//! The base's history says which of its inodes and directory entries have changed, and the seed has their differences.
+//! Inodes that are numbered after the base have no history, so the seed has all their records. For example, after `rm
+//! a; echo text > b` it has the absence of the entry `a`, the entry `b`, the changed records of their directory and of
+//! the inode of `a`, and every record of the inode of `b`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
@@ -60,6 +65,7 @@ impl Seed {
                     records.push((table, key, Some(value)));
                 }
             }
+            // The records that are left in `before` have been deleted since the base.
             records.extend(before.into_keys().map(|(table, key)| (table, key, None)));
         }
         let mut new = records_of(live, first_new, Ino(u64::MAX))?;

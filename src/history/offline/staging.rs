@@ -69,6 +69,7 @@ impl Staging {
 
     /// Adds up to `len` bytes of one of the zone's files without sending them, and returns where they are.
     pub fn append_clone(&mut self, from: Ino, len: u64) -> Result<Range<u64>> {
+        // The buffered bytes have been promised the offsets from `written` on, so they go before the clone.
         self.flush()?;
         let to = self.file()?;
         let zone = self.member.shared.clone();
@@ -77,7 +78,9 @@ impl Staging {
         self.written += len;
         let mut cloned = 0;
         while cloned < len {
-            let (from_offset, to_offset, step) = (cloned, start + cloned, CLONE_BYTES.min(len - cloned));
+            let from_offset = cloned;
+            let to_offset = start + cloned;
+            let step = CLONE_BYTES.min(len - cloned);
             let now = zone.now();
             let command = Command::Clone { from, from_offset, to, to_offset, len: step, kill_privileges: false, now };
             match zone.propose(&command) {
@@ -113,6 +116,7 @@ impl Staging {
         }
         let zone = &*self.member.shared;
         let ino = zone.allocate_ino()?;
+        // The file counts as open before it exists, because one without a name is freed if nobody has it open.
         let open = self.fs.keep_open(FileId::new(self.index, ino));
         let parent = Ino::ROOT;
         let now = zone.now();
@@ -140,6 +144,7 @@ impl Staging {
         let zone = &*self.member.shared;
         self.member.write(zone, ino, self.written, &self.buffer, zone.now())?;
         self.note_allocated(ino)?;
+        // Only a success moves on, so that the next flush repeats a failed write at the same offset.
         self.written += self.buffer.len() as u64;
         self.buffer.clear();
         Ok(())

@@ -188,6 +188,8 @@ impl Upload {
     fn own(&mut self, extent: Extent, position: Option<Position>) -> std::result::Result<Vec<Piece>, Failure> {
         let mut pieces = Vec::new();
         let mut skip = 0;
+        // A round either takes a piece that is uploaded already, or uploads the gap at `skip`. In the second case
+        // `skip` stays, and the next round finds the gap in `uploaded`.
         while skip < extent.len && extent.blob.is_some() && !extent.is_inherited() {
             let rest = extent.len - skip;
             let address = (extent.blob, extent.blob_offset + skip);
@@ -197,6 +199,7 @@ impl Upload {
                 skip += len;
                 continue;
             }
+            // The gap ends where the next uploaded range of this blob begins, so that nothing is sent twice.
             let next = self.uploaded.range(address..).next().filter(|((blob, _), _)| *blob == extent.blob);
             let gap = next.map_or(rest, |((_, start), _)| rest.min(start - address.1));
             let part = extent.part(skip, gap.min(self.staging.step_bytes));
