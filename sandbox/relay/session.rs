@@ -171,14 +171,14 @@ impl Session {
         )?;
         let head = loop {
             let head = Head::read(server).map_err(|_| Refusal::Failed("there was no answer in HTTP".to_owned()))?;
-            match head.status() {
-                Some(100..=199) => {}
-                // A proxy's error page may quote the request, with the proxy's password.
-                Some(status) if status == 407 || head.get("x-squid-error").is_some() => {
-                    return Err(refused_by_proxy(status));
-                }
-                _ => break head.encode_as_last(),
+            if (100..=199).contains(&head.status) {
+                continue;
             }
+            // A proxy's error page may quote the request, with the proxy's password.
+            if head.status == 407 || head.has("x-squid-error") {
+                return Err(refused_by_proxy(head.status));
+            }
+            break head.encode_as_last();
         };
         client.write_all(&head)?;
         self.traffic.received_bytes.fetch_add(head.len() as u64, Ordering::Relaxed);

@@ -35,63 +35,89 @@ fn read_line(stream: &mut impl Read, max_bytes: usize) -> io::Result<Vec<u8>> {
     Ok(line)
 }
 
+/// Reads the lines of a head, up to and including the empty one, for `httparse`.
+fn read_head(mut stream: impl Read) -> io::Result<Vec<u8>> {
+    let mut head = Vec::new();
+    loop {
+        let line = read_line(&mut stream, MAX_HEAD_BYTES.saturating_sub(head.len()))?;
+        head.extend(&line);
+        head.extend(b"\r\n");
+        if line.is_empty() {
+            return Ok(head);
+        }
+    }
+}
+
+/// Room for as many headers as a head has lines.
+fn room_for_headers(head: &[u8]) -> Vec<httparse::Header<'_>> {
+    vec![httparse::EMPTY_HEADER; head.split(|byte| *byte == b'\n').count()]
+}
+
 struct Header {
     name: String,
     value: Vec<u8>,
 }
 
-/// The first line and the headers of a request or response.
-pub(crate) struct Head {
-    first_line: String,
-    headers: Vec<Header>,
-}
+/// The headers of a request or response.
+struct Headers(Vec<Header>);
 
-impl Head {
-    pub fn read(mut stream: impl Read) -> io::Result<Self> {
-        let first_line = String::from_utf8_lossy(&read_line(&mut stream, MAX_HEAD_BYTES)?).into_owned();
-        let mut headers = Vec::new();
-        let mut left_bytes = MAX_HEAD_BYTES;
-        loop {
-            let line = read_line(&mut stream, left_bytes)?;
-            if line.is_empty() {
-                return Ok(Self { first_line, headers });
-            }
-            left_bytes -= line.len();
-            let mut parts = line.splitn(2, |byte| *byte == b':');
-            let (Some(name), Some(value)) = (parts.next(), parts.next()) else { return Err(malformed()) };
-            if name.is_empty() || !name.iter().all(u8::is_ascii_graphic) {
-                return Err(malformed());
-            }
-            headers
-                .push(Header { name: String::from_utf8_lossy(name).into_owned(), value: value.trim_ascii().to_vec() });
-        }
-    }
-
-    /// The status of a response.
-    pub fn status(&self) -> Option<u16> {
-        self.first_line.strip_prefix("HTTP/")?.split_whitespace().nth(1)?.parse().ok()
+impl Headers {
+    fn of(parsed: &[httparse::Header<'_>]) -> Self {
+        Self(
+            parsed.iter().map(|header| Header { name: header.name.to_owned(), value: header.value.to_vec() }).collect(),
+        )
     }
 
     /// The value of a header, in lower case.
-    pub fn get(&self, name: &str) -> Option<String> {
-        let header = self.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
+    fn get(&self, name: &str) -> Option<String> {
+        let header = self.0.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
         Some(String::from_utf8_lossy(&header.value).to_ascii_lowercase())
-    }
-
-    /// Encodes it as the last message of its connection.
-    pub fn encode_as_last(&self) -> Vec<u8> {
-        self.encode(format!("{}\r\n", self.first_line), &[])
     }
 
     fn encode(&self, start: String, left_out: &[&str]) -> Vec<u8> {
         let mut bytes = start.into_bytes();
-        for Header { name, value } in &self.headers {
+        for Header { name, value } in &self.0 {
             if !HOP_HEADERS.iter().chain(left_out).any(|other| name.eq_ignore_ascii_case(other)) {
                 bytes.extend([name.as_bytes(), b": ", value, b"\r\n"].concat());
             }
         }
         bytes.extend(b"Connection: close\r\n\r\n");
         bytes
+    }
+}
+
+/// The status line and the headers of a response.
+pub(crate) struct Head {
+    pub status: u16,
+    status_line: String,
+    headers: Headers,
+}
+
+impl Head {
+    pub fn read(stream: impl Read) -> io::Result<Self> {
+        let bytes = read_head(stream)?;
+        let mut headers = room_for_headers(&bytes);
+        let mut response = httparse::Response::new(&mut headers);
+        // Some proxies pad their status line.
+        let parsed = httparse::ParserConfig::default()
+            .allow_multiple_spaces_in_response_status_delimiters(true)
+            .parse_response(&mut response, &bytes);
+        if !parsed.is_ok_and(|parsed| parsed.is_complete()) {
+            return Err(malformed());
+        }
+        let minor_version = response.version.ok_or_else(malformed)?;
+        let status = response.code.ok_or_else(malformed)?;
+        let status_line = format!("HTTP/1.{minor_version} {status} {}\r\n", response.reason.unwrap_or_default());
+        Ok(Self { status, status_line, headers: Headers::of(response.headers) })
+    }
+
+    pub fn has(&self, header: &str) -> bool {
+        self.headers.get(header).is_some()
+    }
+
+    /// Encodes it as the last message of its connection.
+    pub fn encode_as_last(&self) -> Vec<u8> {
+        self.headers.encode(self.status_line.clone(), &[])
     }
 }
 
@@ -109,17 +135,24 @@ pub(crate) struct Request {
     /// Without the leading slash.
     path: String,
     version: String,
-    head: Head,
+    headers: Headers,
     body: Body,
 }
 
 impl Request {
     pub fn read(stream: impl Read) -> io::Result<Self> {
-        let head = Head::read(stream)?;
-        let words: Vec<_> = head.first_line.split(' ').collect();
-        let &[method, url, version @ ("HTTP/1.0" | "HTTP/1.1")] = words.as_slice() else { return Err(malformed()) };
+        let bytes = read_head(stream)?;
+        let mut headers = room_for_headers(&bytes);
+        let mut request = httparse::Request::new(&mut headers);
+        if !request.parse(&bytes).is_ok_and(|parsed| parsed.is_complete()) {
+            return Err(malformed());
+        }
+        let method = request.method.ok_or_else(malformed)?;
+        let url = request.path.ok_or_else(malformed)?;
+        let version = format!("HTTP/1.{}", request.version.ok_or_else(malformed)?);
+        let headers = Headers::of(request.headers);
         // The reply to TRACE would show the proxy's password.
-        let is_method = !matches!(method, "" | "TRACE") && method.bytes().all(|byte| byte.is_ascii_uppercase());
+        let is_method = method != "TRACE" && method.bytes().all(|byte| byte.is_ascii_uppercase());
         if !is_method || !url.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(malformed());
         }
@@ -131,7 +164,7 @@ impl Request {
         } else {
             (None, url.strip_prefix('/').ok_or_else(malformed)?)
         };
-        let body = match (head.get("transfer-encoding").as_deref(), head.get("content-length")) {
+        let body = match (headers.get("transfer-encoding").as_deref(), headers.get("content-length")) {
             (None, None) => Body::None,
             (None, Some(length)) => Body::Bytes(length.parse().map_err(|_| malformed())?),
             (Some("chunked"), None) if version == "HTTP/1.1" => Body::Chunked,
@@ -141,7 +174,7 @@ impl Request {
         if matches!(method, "GET" | "HEAD") && !matches!(body, Body::None | Body::Bytes(0)) {
             return Err(malformed());
         }
-        Ok(Self { method: method.to_owned(), target, path: path.to_owned(), version: version.to_owned(), head, body })
+        Ok(Self { method: method.to_owned(), target, path: path.to_owned(), version, headers, body })
     }
 
     pub fn is_for_tunnel(&self) -> bool {
@@ -149,7 +182,7 @@ impl Request {
     }
 
     pub fn expects_continue(&self) -> bool {
-        self.head.get("expect").is_some()
+        self.headers.get("expect").is_some()
     }
 
     /// Sends it to `target`, whatever it names itself. `proxy_headers` are given if
@@ -176,7 +209,7 @@ impl Request {
             Body::Bytes(length) => start += &format!("Content-Length: {length}\r\n"),
             Body::Chunked => start += "Transfer-Encoding: chunked\r\n",
         }
-        server.write_all(&self.head.encode(start, &OWN_HEADERS))?;
+        server.write_all(&self.headers.encode(start, &OWN_HEADERS))?;
         match self.body {
             Body::None => Ok(()),
             Body::Bytes(length) => copy_exactly(&mut client, &mut server, length),
@@ -241,6 +274,8 @@ mod tests {
             "GET / HTTP/1.1\r\nA: b\rHost: b.test",
             "GET / HTTP/1.1\r\nContent-Length: 1",
             "PUT / HTTP/1.1\r\nContent-Length : 1",
+            "PUT / HTTP/1.1\r\nA: b\r\n Content-Length: 1",
+            "PUT / HTTP/1.1\r\nContent(Length): 1",
             "PUT / HTTP/1.1\r\nContent-Length: 1\r\nTransfer-Encoding: chunked",
         ] {
             assert!(for_proxy(&format!("{head}\r\n\r\n0\r\n\r\n")).is_err(), "{head}");
@@ -250,7 +285,7 @@ mod tests {
     #[test]
     fn the_bytes_after_a_head_are_left_for_the_tunnel() {
         let mut stream = &b"HTTP/1.1 200 OK\r\nA: b\r\n\r\nSSH"[..];
-        assert_eq!(Head::read(&mut stream).unwrap().status(), Some(200));
+        assert_eq!(Head::read(&mut stream).unwrap().status, 200);
         assert_eq!(stream, b"SSH");
     }
 }

@@ -172,7 +172,7 @@ impl Proxy {
             Protocol::Http => {
                 let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{}\r\n", self.headers());
                 stream.write_all(request.as_bytes())?;
-                match Head::read(stream).ok().and_then(|head| head.status()) {
+                match Head::read(stream).ok().map(|head| head.status) {
                     Some(200..=299) => {}
                     Some(status) => return Ok(Tunnel::Refused(status)),
                     None => return Err(Refusal::Failed("the proxy did not answer in HTTP".to_owned())),
