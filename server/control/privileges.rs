@@ -98,6 +98,7 @@ impl Request {
             ),
             Quota { .. } | Backups { .. } => false,
             Runs { ask: RunRequest::SetProcesses { .. } } => true,
+            Runs { ask: RunRequest::StartPlainBuilds { .. } | RunRequest::AdmitPlain { .. } } => true,
             Runs { ask: RunRequest::Start { run } } => run.project.is_some(),
             Runs { ask } => matches!(ask, RunRequest::Limit { .. } | RunRequest::DropVersions { .. }),
             Snapshots { ask } => matches!(

@@ -57,7 +57,7 @@ END
     lacks 'leaves out' "$(cat /tmp/said)"
     has 'changes in build directories are not shown' "$(nexus-fuse diff 2>&1)"
     lacks tool "$(nexus-fuse log --run 1)"
-    nexus-fuse undo
+    has 'install or build again' "$(nexus-fuse undo 2>&1)"
     [ -z "$(git status --porcelain)" ]
     holds node_modules/.bin/tool 'echo tool'
 
@@ -68,7 +68,13 @@ END
     nexus-fuse exec box -- bash -ec 'test ! -e node_modules; mkdir node_modules; echo again >node_modules/file'
     lacks fuse "$(nexus-fuse exec box -- stat -f -c %T node_modules)"
     holds node_modules/file again
-    nexus-fuse stop box
+
+    # The owner gives it another purpose.
+    mv node_modules site
+    put site/.env secret
+    wait_until nexus-fuse exec box -- sh -c 'stat -f -c %T site | grep fuse'
+    fails 'No such file' nexus-fuse exec box -- cat site/.env
+    has 'which was renamed outside the run' "$(nexus-fuse stop box 2>&1)"
 }
 
 tracked_plain_builds_expose_nothing() {
@@ -123,11 +129,13 @@ fails '' ln README node_modules/link
 ln -s ../.env node_modules/link
 fails 'No such file' cat node_modules/link
 fails 'No such file' cat node_modules/../.env
-fails '' mkdir .git/hooks/target /target
+fails Read-only mkdir /target
+mkdir .git/hooks/target
 END
     has 'leaves out 2 other folders' "$(cat /tmp/said)"
     has "leaves out .next: the project's .gitignore files did not ignore it" "$(cat /tmp/said)"
-    has 'leaves out .venv: the run has moved src' "$(cat /tmp/said)"
+    has 'leaves out target: the run has moved config there' "$(cat /tmp/said)"
+    [ ! -e .git/hooks/target ]
     nexus-fuse undo
     holds config/.env secret
     holds src/auth.rs $'one\ntwo\nthree\nfour\nfive'

@@ -14,28 +14,32 @@
 //! directory that the server has admitted.
 
 mod call;
+mod mounted;
 
-use std::collections::HashSet;
 use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use nix::unistd::Pid;
-use rustix::event::{PollFd, PollFlags};
+use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, RenameFlags, ResolveFlags};
 use rustix::io::{Errno, Result};
 use rustix::mount::MoveMountFlags;
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
 use self::call::{Call, Change, PathArgument};
+use self::mounted::Mounted;
 use crate::namespaces::{FileNumber, Namespaces, attach, c_string, clone_from_host, open};
 use crate::sys::{self, Answer};
 
 /// A child returns this if a path does not lead into the FUSE mount.
 const ELSEWHERE: Errno = Errno::CANCELED;
+/// How often the mounted directories are reviewed where inotify says nothing, as on NFS.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Decides which directories bypass the FUSE mount. They have the same paths on the host.
 pub trait BuildDirectories: Send + Sync {
@@ -70,7 +74,7 @@ pub struct Mounter<'a> {
     top: &'a Path,
     init: Pid,
     /// `None` if no directory will be admitted.
-    mounted: Option<HashSet<FileNumber>>,
+    mounted: Option<Mounted>,
 }
 
 /// A name in a directory of the sandbox, prepared for a child.
@@ -106,7 +110,7 @@ impl<'a> Mounter<'a> {
         sys::wake_listener_on_same_cpu(&calls.listener);
         let mut mounter = Mounter { directories, namespaces, calls, top, init, mounted: None };
         if let Some(existing) = directories.at_start() {
-            mounter.mounted = Some(HashSet::new());
+            mounter.mounted = Some(Mounted::new());
             for directory in existing {
                 mounter.mount(&directory);
             }
@@ -116,17 +120,37 @@ impl<'a> Mounter<'a> {
 
     /// Answers the command's calls until `ended` is readable, or the sandbox has no process left.
     pub fn serve(mut self, ended: BorrowedFd<'_>) {
+        let timeout = Timespec::try_from(REVIEW_INTERVAL).ok();
+        let mut reviewed = Instant::now();
         loop {
-            let mut polled = [PollFd::new(&self.calls.listener, PollFlags::IN), PollFd::new(&ended, PollFlags::IN)];
-            let waited = rustix::io::retry_on_intr(|| rustix::event::poll(&mut polled, None));
-            let [calls, _] = polled;
-            if waited.is_err() || !calls.revents().contains(PollFlags::IN) {
+            let inotify = self.mounted.as_ref().and_then(|mounted| mounted.inotify.as_ref());
+            let fds = [self.calls.listener.as_fd(), ended, inotify.map_or(ended, AsFd::as_fd)];
+            let mut polled = fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
+            let waited = rustix::io::retry_on_intr(|| rustix::event::poll(&mut polled, timeout.as_ref()));
+            let [calls, end, renames] = polled.map(|one| one.revents());
+            let has_call = calls.contains(PollFlags::IN);
+            let has_ended = waited.is_err() || !has_call && !(calls | end).is_empty();
+            if has_ended || !renames.is_empty() || reviewed.elapsed() >= REVIEW_INTERVAL {
+                reviewed = Instant::now();
+                self.review();
+            }
+            if has_ended {
                 return;
+            }
+            if !has_call {
+                continue;
             }
             // This and the answer fail if a signal has taken the call back.
             let Ok(stopped) = sys::receive_call(self.calls.listener.as_fd()) else { continue };
             let answer = Call::decode(&stopped).and_then(|call| self.handle(&call)).unwrap_or(Answer::Continue);
             let _ = sys::answer_call(self.calls.listener.as_fd(), stopped.id, answer);
+        }
+    }
+
+    fn review(&mut self) {
+        let Some(mounted) = &mut self.mounted else { return };
+        for notice in mounted.review(self.namespaces) {
+            self.directories.report(notice);
         }
     }
 
@@ -165,7 +189,7 @@ impl<'a> Mounter<'a> {
             rustix::fs::unlinkat(place.open_in_view(root, view)?, &*place.name, AtFlags::REMOVEDIR)
         })?;
         if result.is_ok() {
-            self.mounted.as_mut()?.remove(&number);
+            self.mounted.as_mut()?.remove(number);
         }
         Some(Answer::Return(result))
     }
@@ -214,7 +238,8 @@ impl<'a> Mounter<'a> {
 
     fn mounted_at(&self, on_host: &Path) -> Option<FileNumber> {
         let metadata = on_host.symlink_metadata().ok()?;
-        self.mounted.as_ref()?.get(&FileNumber { device: metadata.dev(), inode: metadata.ino() }).copied()
+        let number = FileNumber { device: metadata.dev(), inode: metadata.ino() };
+        self.mounted.as_ref()?.contains(number).then_some(number)
     }
 
     /// Makes a call in place of the command. `work` gets the caller's root directory, and the device of the FUSE mount.
@@ -245,7 +270,8 @@ impl<'a> Mounter<'a> {
 
     fn mount(&mut self, directory: &Admitted) {
         let Some(path) = c_string(&directory.path) else { return };
-        let result = sys::in_child(|| {
+        let Some(mounted) = &mut self.mounted else { return };
+        let mount = || {
             self.namespaces.enter_user()?;
             let tree = clone_from_host(&path, directory.number)?;
             self.namespaces.enter_mount()?;
@@ -254,13 +280,14 @@ impl<'a> Mounter<'a> {
                 return Err(ELSEWHERE);
             }
             attach(&tree, &place, MoveMountFlags::empty())
-        });
+        };
+        let result = mounted.add(directory).and_then(|()| sys::in_child(mount));
+        if result.is_err() {
+            mounted.remove(directory.number);
+        }
         match result {
-            Ok(()) => {
-                self.mounted.get_or_insert_default().insert(directory.number);
-            }
-            // It has a mount already, as with `--plain`.
-            Err(ELSEWHERE) => {}
+            // With the error, it has a mount already, as with `--plain`.
+            Ok(()) | Err(ELSEWHERE) => {}
             Err(errno) => {
                 let error = io::Error::from(errno);
                 let path = directory.path.display();

@@ -551,6 +551,12 @@ fn report(run: &RunStatus, outcome: UndoOutcome, named: &[Vec<u8>], picker: Opti
             notes.push(format!("run {} has no change to undo at {}", run.number, printable(&path)));
         }
     }
+    if !run.plain_notes.is_empty() {
+        notes.push(format!(
+            "run {} had --plain-builds, so install or build again if you need its build directories",
+            run.number
+        ));
+    }
     notes.extend(run.branch.iter().map(|branch| {
         format!("run {} worked on the branch {branch}, so its paths here are those of that branch", run.number)
     }));
