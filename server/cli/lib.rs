@@ -177,9 +177,13 @@ fn definition_for_help(args: &[OsString], columns: usize) -> clap::Command {
     if !wants_all {
         // clap adds the global flags later, unless the subcommand has them.
         let globals: Vec<_> = definition.get_arguments().filter(|arg| arg.get_id() != "mount").cloned().collect();
-        definition = definition.mut_subcommand("run", |run| {
-            help::shortened(run.args(globals), commands::run::COMMON_FLAGS).after_help(commands::run::SHORT_HELP)
-        });
+        for (name, flags, examples) in [
+            ("mount", commands::mount::COMMON_FLAGS, commands::mount::SHORT_HELP),
+            ("run", commands::run::COMMON_FLAGS, commands::run::SHORT_HELP),
+        ] {
+            definition = definition
+                .mut_subcommand(name, |command| help::shortened(command.args(&globals), flags).after_help(examples));
+        }
     }
     definition.mut_subcommand("zone", |zone| help::grouped(zone, commands::zone::GROUPS, columns))
 }

@@ -71,7 +71,7 @@ fn check_output(name: &str, script: &str) {
 #[test]
 #[ignore = "needs root"]
 fn the_help_is_as_expected() {
-    check_output("help.txt", "show; show --help; show run -h");
+    check_output("help.txt", "show; show --help; show run -h; show mount -h");
 }
 
 #[test]

@@ -32,6 +32,17 @@ pub use remote::daemon_plan as remote_plan;
 /// The daemon applies new options immediately, so this is generous.
 const REMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The flags that `mount -h` lists.
+pub const COMMON_FLAGS: &[&str] =
+    &["volume", "data", "options", "foreground", "store", "endpoint", "region", "store-key", "server", "token-file"];
+pub const SHORT_HELP: &str = "\
+Examples:
+  nexus-fuse mount /mnt/nexus                     # the default volume
+  nexus-fuse mount /mnt/far --volume far --store s3://bucket/prefix --region eu-west-1
+  nexus-fuse mount /mnt/team --server hub:7421 --token-file bob.token
+
+`nexus-fuse mount --help` lists all flags.";
+
 /// Runs the command.
 pub fn run(args: &MountArgs) -> CommandResult {
     if let Some(url) = &args.remote.backup.from {
