@@ -15,7 +15,7 @@ use crate::workload::absolute;
 const FILES: u32 = 20;
 
 pub fn all() -> Vec<Scenario> {
-    vec![Scenario::new("new-file-takes-as-many-round-trips-at-any-distance", sweep)]
+    vec![Scenario::new("new-file-takes-two-round-trips-up-to-200-ms", sweep)]
 }
 
 /// An extracted file needs two commits: its creation, and its content. The reads in between must find a lease.
@@ -29,8 +29,10 @@ fn sweep(_: u64) {
         }
         sleep(5.0);
         let trips = extract(&cluster.members[0], round_trip_ms).div_duration_f64(round_trip);
-        eprintln!("TRIPS {round_trip_ms} {trips:.2}");
-        require!(Scenario, trips <= 92.3, "a file takes {trips:.2} round trips of {round_trip_ms} ms");
+        // A lease that takes most of its length to arrive saves nothing, so each read then costs a round trip.
+        let most = if round_trip_ms <= 200 { 2.3 } else { 4.2 };
+        let is_quick = trips <= most;
+        require!(Scenario, is_quick, "a file takes {trips:.2} round trips of {round_trip_ms} ms");
     }
 }
 

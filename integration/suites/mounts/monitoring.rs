@@ -28,6 +28,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("promtool accepts the metrics and the alert rules", promtool)
             .requires(|_| needs_feature("promtool", "command -v promtool")),
         Case::new(STORE_METRICS, store_metrics),
+        Case::new("a shell's append takes one request, and no sync", appends),
         Case::new(
             "a store is added to the test's volume, even if the machine has a default one",
             beside_default_volume,
@@ -116,6 +117,30 @@ fn endpoint(lab: &Lab) -> Check {
     let printed = mount.program().arg("metrics").arg(&first).ok()?;
     ensure!(value(&printed, "nexus_gc_passes_total", "")? >= 2.0, "no pass was counted: {printed}");
     ensure!(value(&printed, "nexus_operation_duration_seconds_count", "mkdir")? == 2.0, "{printed}");
+    mount.stop()?;
+    mount.check_log()
+}
+
+fn appends(lab: &Lab) -> Check {
+    const LINES: f64 = 500.0;
+    let scratch = Scratch::new(&lab.scratch, "appends")?;
+    let mut mount = lab.mount_on(&scratch.subdir("volume")?.join("data"), &scratch)?;
+    mount.start()?;
+    let metrics = || mount.program().arg("metrics").arg(mount.point()).ok();
+    let before = metrics()?;
+    Tool::shell(&format!("for line in $(seq {LINES}); do echo $line >>log; done")).within(mount.point()).ok()?;
+    let after = metrics()?;
+    let added = |name: &str| {
+        let sum = |metrics: &str| -> f64 {
+            let lines = metrics.lines().filter(|line| line.starts_with(name));
+            lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+        };
+        sum(&after) - sum(&before)
+    };
+    let requests = added("nexus_operation_duration_seconds_count");
+    ensure!((LINES..1.1 * LINES).contains(&requests), "{requests} requests for {LINES} lines");
+    let syncs = added("nexus_wal_syncs_total");
+    ensure!(syncs < 0.1 * LINES, "{syncs} syncs for {LINES} lines");
     mount.stop()?;
     mount.check_log()
 }

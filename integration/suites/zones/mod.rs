@@ -86,6 +86,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a write is visible locally at once, and soon everywhere", write_behind::seen),
         Case::new("writes and other changes of a file keep their order", write_behind::in_order),
         Case::new("untar takes one log entry per call that must be durable", write_behind::untar),
+        Case::new("an editor's save takes three log entries", write_behind::editor_save),
         Case::new("lost writes are reported", write_behind::lost),
         Case::new("delegated changes are visible to all members", delegation::seen),
         Case::new("a delegation holder that is killed loses nothing", delegation::killed),

@@ -27,6 +27,7 @@ pub enum SaveStep<'a> {
 
 /// Keeps saves from destroying text.
 pub trait Saves: Send + Sync {
-    /// Makes `call` at most once, and succeeds only if that has. Reads, commits and releases are never refused.
+    /// Makes `call`, and succeeds only if that has. It is repeated only after a failed condition has kept it from taking
+    /// effect. Reads, commits and releases are never refused.
     fn run(&self, ino: Ino, step: SaveStep<'_>, call: &mut dyn FnMut() -> Result<()>) -> Result<()>;
 }

@@ -99,7 +99,7 @@ fn exclusive_create(lab: &Lab) -> Check {
     let mut quickest = Duration::MAX;
     for number in 0..3 {
         let began = Instant::now();
-        far.run(&format!("os.open('new{number}', os.O_CREAT | os.O_EXCL | os.O_WRONLY)"))?;
+        far.run(&format!("kept = os.open('new{number}', os.O_CREAT | os.O_EXCL | os.O_WRONLY)"))?;
         quickest = quickest.min(began.elapsed());
     }
     ensure!(quickest < 2 * LONG_TRIP, "an exclusive create takes {quickest:?}");

@@ -234,3 +234,23 @@ fn close_after_write(path: &Path, marker: &Path) -> Check<String> {
                  except OSError as error:\n    print(errno.errorcode[error.errno])\n";
     Tool::python(lines).arg(path).arg(marker).ok()
 }
+
+/// A save commits the creation of its temporary file, the text at fsync, and the rename.
+pub fn editor_save(lab: &Lab) -> Check {
+    const SAVES: u64 = 30;
+    let cluster = Cluster::new(lab, 2)?;
+    let editor = cluster.at(0)?;
+    let before = entries(editor)?;
+    for number in 0..SAVES {
+        let mut file = File::create(editor.path("text.tmp"))?;
+        file.write_all(&content(number..number + 16))?;
+        file.sync_all()?;
+        drop(file);
+        fs::rename(editor.path("text.tmp"), editor.path("text"))?;
+    }
+    let used = entries(editor)? - before;
+    // The replaced files are freed in entries of their own.
+    ensure!((3 * SAVES..5 * SAVES).contains(&used), "{used} entries for {SAVES} saves");
+    expect(&cluster.at(1)?.path("text"), &content(SAVES - 1..SAVES + 15))?;
+    cluster.finish()
+}
