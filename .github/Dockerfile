@@ -1,12 +1,12 @@
 # The machine of the workflows. The scripts expect Debian 12, whose glibc the packages are built for.
 # Clippy's lints change with Rust's version, so that is fixed.
-FROM rust:1.95-bookworm
+FROM rust:1.100-bookworm
 RUN rustup component add clippy rustfmt && rustup target add aarch64-unknown-linux-gnu
 
 COPY --from=mambaorg/micromamba:2.9.0 /bin/micromamba /usr/local/bin/
 # Debian's Node.js is too old for eslint and the agents.
-COPY --from=node:20-bookworm-slim /usr/local/bin/node /usr/bin/
-COPY --from=node:20-bookworm-slim /usr/local/lib/node_modules/npm /usr/lib/node_modules/npm
+COPY --from=node:26-bookworm-slim /usr/local/bin/node /usr/bin/
+COPY --from=node:26-bookworm-slim /usr/local/lib/node_modules/npm /usr/lib/node_modules/npm
 RUN ln -s ../lib/node_modules/npm/bin/npm-cli.js /usr/bin/npm && ln -s ../lib/node_modules/npm/bin/npx-cli.js /usr/bin/npx
 
 # What scripts/package needs, and what a Debian machine has but its image lacks. scripts/test installs the rest.

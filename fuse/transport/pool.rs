@@ -107,7 +107,7 @@ impl WorkerPool {
     /// Reserves a slot for another thread. Returns the previous number of threads, or `None` at the limit.
     pub fn join(&self) -> Option<usize> {
         let more = |threads| (threads < self.limit.load(Ordering::Acquire)).then_some(threads + 1);
-        self.threads.fetch_update(Ordering::AcqRel, Ordering::Acquire, more).ok()
+        self.threads.try_update(Ordering::AcqRel, Ordering::Acquire, more).ok()
     }
 
     /// Releases a thread's slot.
@@ -119,7 +119,7 @@ impl WorkerPool {
     /// remain idle even at the recent peak load.
     pub fn leave_if_idle(&self, keep: usize, now: Instant) -> bool {
         let fewer = |threads: usize| (threads > self.limit.load(Ordering::Acquire)).then(|| threads - 1);
-        if self.threads.fetch_update(Ordering::AcqRel, Ordering::Acquire, fewer).is_ok() {
+        if self.threads.try_update(Ordering::AcqRel, Ordering::Acquire, fewer).is_ok() {
             return true;
         }
         let busy = self.busy.load(Ordering::Acquire);
@@ -128,7 +128,7 @@ impl WorkerPool {
         }
         let needed = busy.max(self.recent_peak(busy, now));
         let fewer = |threads: usize| (threads.saturating_sub(needed) > keep).then(|| threads - 1);
-        self.threads.fetch_update(Ordering::AcqRel, Ordering::Acquire, fewer).is_ok()
+        self.threads.try_update(Ordering::AcqRel, Ordering::Acquire, fewer).is_ok()
     }
 
     /// The peak number of busy threads over the current and the previous window.

@@ -135,7 +135,7 @@ impl Pages {
         let another = |count| (count < MAX_HUGE_BUFFERS).then_some(count + 1);
         if self.uses_huge_pages
             || self.mapping.1 == self.len
-            || HUGE_BUFFERS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, another).is_err()
+            || HUGE_BUFFERS.try_update(Ordering::Relaxed, Ordering::Relaxed, another).is_err()
         {
             return;
         }

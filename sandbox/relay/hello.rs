@@ -69,6 +69,7 @@ mod tests {
     use super::*;
 
     fn hello(name: &'static str) -> Vec<u8> {
+        #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
         let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()

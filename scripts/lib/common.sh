@@ -7,13 +7,13 @@ set -euo pipefail
 PJDFSTEST_VERSION=0.2.2
 FSX_VERSION=0.3.2
 # The server of Azure's blobs, from npm.
-AZURITE_VERSION=3.37.0
+AZURITE_VERSION=3.38.0
 # The official client of the Model Context Protocol and its reference filesystem server, from npm.
 MCP_SDK_VERSION=1.32.3
 MCP_FILESYSTEM_VERSION=2026.8.31
 # Drives Chromium in the dashboard's tests.
-CHOKIDAR_VERSION=4.0.3
-PLAYWRIGHT_VERSION=1.64.1
+CHOKIDAR_VERSION=6.0.1
+PLAYWRIGHT_VERSION=1.66.1
 # The coding agents that run under their presets, from their makers' npm packages.
 AGENT_PACKAGES=(@anthropic-ai/claude-code@2.1.358 @openai/codex@0.177.3 @google/gemini-cli@0.72.0)
 # PostgreSQL's vector extension, from conda-forge.
@@ -34,7 +34,7 @@ NEXTEST_VERSION=0.9.143
 # Checks the dependencies against deny.toml, from conda-forge or else from crates.io.
 CARGO_DENY_VERSION=0.19.0
 # Builds for ARM64, from conda-forge, where rustup cannot add that target.
-ARM64_RUST_VERSION=1.94.0
+ARM64_RUST_VERSION=1.100.1
 # The releases that this build must work with.
 RELEASED_COMMITS=(de83ad5 cdc5c94e 4ab2dbd9 b860cc86 20214b5f)
 # What every cargo command of the tests gets, so that they share one build.

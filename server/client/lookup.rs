@@ -52,7 +52,7 @@ fn within(path: &Path, accepts_zones: bool) -> CodedResult<(Volume, PathBuf)> {
     }
     // In a mount with a mount table, the inode number tells zones and buckets from the volume's own files.
     let id = |path: &Path| path.symlink_metadata().map_or(FileId::ROOT, |metadata| FileId(metadata.ino()));
-    let (is_zone, top) = match Some(&path).filter(|_| entry.is_nexus()).map(|path| id(path)) {
+    let (is_zone, top) = match entry.is_nexus().then(|| id(&path)) {
         None => (entry.is_zone(), Some(entry.target.as_path())),
         Some(file) if file.zone() == ZoneIndex(0) => (false, None),
         Some(file) => (!is_attached(file), path.ancestors().take_while(|dir| id(dir).zone() == file.zone()).last()),

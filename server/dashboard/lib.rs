@@ -136,6 +136,7 @@ fn acceptor(identity: &TlsIdentity) -> CodedResult<TlsAcceptor> {
         .ok_or_else(|| error!(InvalidInput, "--tls-cert has no certificate in PEM format"))?;
     let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes());
     let key = key.map_err(|_| error!(InvalidInput, "--tls-key has no unencrypted private key in PEM format"))?;
+    #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
     ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))

@@ -42,6 +42,7 @@ pub struct CertificateStatus {
 }
 
 pub(crate) fn provider() -> Arc<CryptoProvider> {
+    #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

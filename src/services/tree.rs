@@ -315,7 +315,7 @@ impl Tree {
         }
         let mut file = found.node;
         let live = self.live_mount_point(file);
-        let mount_point = live.or(Some(file).filter(|_| found.inode.flags.has(InodeFlags::MOUNT)));
+        let mount_point = live.or(found.inode.flags.has(InodeFlags::MOUNT).then_some(file));
         if let Some(target) = mount_point.map(|dir| self.fs().mounted_at(dir)).transpose()?.flatten() {
             let index = self.zone_index(&target.zone);
             file = FileId::new(index.ok_or(KernelError::Remote)?, Ino::ROOT);

@@ -6,13 +6,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::time::SystemTime;
 
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, INodeNo, IoctlFlags, KernelConfig,
-    LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
-    ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask, TimeOrNow, WriteFlags,
+    AccessFlags, CopyFileRangeFlags, FallocateFlags, FileHandle, FileType, Filesystem, INodeNo, IoctlFlags,
+    KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, PollEvents, PollNotifier, RenameFlags, ReplyAttr,
+    ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl,
+    ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId,
+    SecurityContext, StatxMask, TimeOrNow, Whence, WriteFlags, XattrFlags,
 };
 
 use super::queue::JobQueue;
@@ -84,6 +84,32 @@ fn set_time(time: TimeOrNow) -> SetTime {
     }
 }
 
+fn permissions(mode: Mode) -> u32 {
+    mode.bits().into()
+}
+
+/// Joins again what fuser has taken apart.
+fn full_mode(kind: FileType, mode: Mode) -> u32 {
+    let type_bits = match kind {
+        FileType::Directory => libc::S_IFDIR,
+        FileType::Symlink => libc::S_IFLNK,
+        FileType::NamedPipe => libc::S_IFIFO,
+        FileType::CharDevice => libc::S_IFCHR,
+        FileType::BlockDevice => libc::S_IFBLK,
+        FileType::Socket => libc::S_IFSOCK,
+        FileType::RegularFile => libc::S_IFREG,
+    };
+    type_bits | permissions(mode)
+}
+
+fn lock_kind(kind: LockType) -> u32 {
+    match kind {
+        LockType::Read => libc::F_RDLCK as u32,
+        LockType::Write => libc::F_WRLCK as u32,
+        LockType::Unlock => libc::F_UNLCK as u32,
+    }
+}
+
 impl Filesystem for Bridge {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let outcome = negotiate(&self.settings, config);
@@ -120,7 +146,7 @@ impl Filesystem for Bridge {
         self.call(header(req, opcode::GETATTR, ino), reply, Operation::Getattr { handle: fh.map(|fh| fh.0) });
     }
 
-    fn statx(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, _: u32, mask: StatxMask, reply: ReplyStatx) {
+    fn statx(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, mask: StatxMask, reply: ReplyStatx) {
         let operation = Operation::Statx { handle: fh.map(|fh| fh.0), mask: mask.bits() };
         self.call(header(req, opcode::STATX, ino), reply, operation);
     }
@@ -129,23 +155,21 @@ impl Filesystem for Bridge {
         &self,
         req: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: fuser::SetAttr,
         fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         kill_privileges: bool,
         reply: ReplyAttr,
     ) {
-        let (atime, mtime, handle) = (atime.map(set_time), mtime.map(set_time), fh.map(|fh| fh.0));
-        let set = SetAttr { mode, uid, gid, size, atime, mtime, handle, kill_privileges };
+        let set = SetAttr {
+            mode: changes.mode.map(permissions),
+            uid: changes.uid,
+            gid: changes.gid,
+            size: changes.size,
+            atime: changes.atime.map(set_time),
+            mtime: changes.mtime.map(set_time),
+            handle: fh.map(|fh| fh.0),
+            kill_privileges,
+        };
         self.call(header(req, opcode::SETATTR, ino), reply, Operation::Setattr(set));
     }
 
@@ -158,27 +182,39 @@ impl Filesystem for Bridge {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         self.call_with(header(req, opcode::MKNOD, parent), reply, [name.as_bytes()], move |[name]| Operation::Mknod {
             name,
-            mode,
+            mode: full_mode(kind, mode),
             rdev,
-            umask,
+            umask: permissions(umask),
             groups: None,
         });
     }
 
-    fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, _: Owner, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        umask: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let header = header(req, opcode::MKDIR, parent);
         self.call_with(header, reply, [name.as_bytes()], move |[name]| Operation::Mkdir {
             name,
-            mode,
-            umask,
+            mode: permissions(mode),
+            umask: permissions(umask),
             groups: None,
         });
     }
@@ -193,7 +229,16 @@ impl Filesystem for Bridge {
         self.call_with(header, reply, [name.as_bytes()], |[name]| Operation::Rmdir { name });
     }
 
-    fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, _: Owner, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let (header, names) = (header(req, opcode::SYMLINK, parent), [name.as_bytes(), target.as_os_str().as_bytes()]);
         self.call_with(header, reply, names, |[name, target]| Operation::Symlink { name, target, groups: None });
     }
@@ -229,15 +274,18 @@ impl Filesystem for Bridge {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         kill_privileges: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
+        let mode = full_mode(FileType::RegularFile, mode);
+        let umask = permissions(umask);
         self.call_with(header(req, opcode::CREATE, parent), reply, [name.as_bytes()], move |[name]| {
-            Operation::Create { name, mode, umask, flags: flags as u32, kill_privileges, groups: None }
+            Operation::Create { name, mode, umask, flags: flags.0 as u32, kill_privileges, groups: None }
         });
     }
 
@@ -245,14 +293,17 @@ impl Filesystem for Bridge {
         &self,
         req: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_privileges: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let operation = Operation::Tmpfile { mode, umask, flags: flags as u32, groups: None };
+        let mode = full_mode(FileType::RegularFile, mode);
+        let umask = permissions(umask);
+        let operation = Operation::Tmpfile { mode, umask, flags: flags.0 as u32, groups: None };
         self.call(header(req, opcode::TMPFILE, parent), reply, operation);
     }
 
@@ -356,10 +407,19 @@ impl Filesystem for Bridge {
         self.call(header(req, opcode::SYNCFS, ino), reply, Operation::Syncfs);
     }
 
-    fn setxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, value: &[u8], flags: i32, _: u32, reply: ReplyEmpty) {
-        // fuser itself rejects a request that would set `kill_setgid`.
+    fn setxattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: XattrFlags,
+        _: u32,
+        kill_setgid: bool,
+        reply: ReplyEmpty,
+    ) {
         self.call_with(header(req, opcode::SETXATTR, ino), reply, [name.as_bytes(), value], move |[name, value]| {
-            Operation::Setxattr(XattrSet { name, value, flags: flags as u32, kill_setgid: false })
+            Operation::Setxattr(XattrSet { name, value, flags: flags.bits() as u32, kill_setgid })
         });
     }
 
@@ -389,11 +449,10 @@ impl Filesystem for Bridge {
         owner: LockOwner,
         start: u64,
         end: u64,
-        kind: i32,
-        pid: u32,
+        kind: LockType,
         reply: ReplyLock,
     ) {
-        let lock = FileLock { start, end, kind: kind as u32, pid };
+        let lock = FileLock { start, end, kind: lock_kind(kind), pid: 0 };
         let request = LockRequest { handle: fh.0, owner: owner.0, lock, flock: false };
         self.call(header(req, opcode::GETLK, ino), reply, Operation::Getlk(request));
     }
@@ -406,12 +465,12 @@ impl Filesystem for Bridge {
         owner: LockOwner,
         start: u64,
         end: u64,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         wait: bool,
         reply: ReplyEmpty,
     ) {
-        let lock = FileLock { start, end, kind: kind as u32, pid };
+        let lock = FileLock { start, end, kind: lock_kind(kind), pid };
         self.set_lock(req, ino, LockRequest { handle: fh.0, owner: owner.0, lock, flock: false }, wait, reply);
     }
 
@@ -421,13 +480,13 @@ impl Filesystem for Bridge {
         ino: INodeNo,
         fh: FileHandle,
         owner: LockOwner,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         wait: bool,
         reply: ReplyEmpty,
     ) {
         // Linux describes a flock(2) lock as the range from 0 to OFFSET_MAX.
-        let lock = FileLock { start: 0, end: i64::MAX as u64, kind: kind as u32, pid };
+        let lock = FileLock { start: 0, end: i64::MAX as u64, kind: lock_kind(kind), pid };
         self.set_lock(req, ino, LockRequest { handle: fh.0, owner: owner.0, lock, flock: true }, wait, reply);
     }
 
@@ -449,16 +508,7 @@ impl Filesystem for Bridge {
     }
 
     /// Handlers have no POLL operation. fuser's default method would log a warning.
-    fn poll(
-        &self,
-        _: &Request,
-        _: INodeNo,
-        _: FileHandle,
-        _: PollNotifier,
-        _: PollEvents,
-        _: PollFlags,
-        reply: ReplyPoll,
-    ) {
+    fn poll(&self, _: &Request, _: INodeNo, _: FileHandle, _: PollEvents, _: Option<PollNotifier>, reply: ReplyPoll) {
         reply.error(fuser::Errno::ENOSYS);
     }
 
@@ -469,15 +519,19 @@ impl Filesystem for Bridge {
         fh: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        let operation = Operation::Fallocate(Fallocate { handle: fh.0, offset, length, mode: mode as u32 });
+        let operation = Operation::Fallocate(Fallocate { handle: fh.0, offset, length, mode: mode.bits() as u32 });
         self.call(header(req, opcode::FALLOCATE, ino), reply, operation);
     }
 
-    fn lseek(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
-        let operation = Operation::Lseek { handle: fh.0, offset: offset as u64, whence: whence as u32 };
+    fn lseek(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, whence: Whence, reply: ReplyLseek) {
+        let whence = match whence {
+            Whence::Data => libc::SEEK_DATA,
+            Whence::Hole => libc::SEEK_HOLE,
+        };
+        let operation = Operation::Lseek { handle: fh.0, offset, whence: whence as u32 };
         self.call(header(req, opcode::LSEEK, ino), reply, operation);
     }
 
@@ -492,10 +546,11 @@ impl Filesystem for Bridge {
         offset_out: u64,
         len: u64,
         flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         let flags = flags.bits();
-        let copy = CopyRange { handle_in, offset_in, node_out, handle_out, offset_out, len, flags, wide: false };
+        // fuser replies in the form of the request.
+        let copy = CopyRange { handle_in, offset_in, node_out, handle_out, offset_out, len, flags, wide: true };
         self.call(header(req, opcode::COPY_FILE_RANGE, ino_in), reply, Operation::CopyFileRange(copy));
     }
 }

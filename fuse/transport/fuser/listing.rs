@@ -9,13 +9,11 @@ use std::os::unix::ffi::OsStrExt;
 use fuser::{INodeNo, ReplyDirectory, ReplyDirectoryPlus};
 
 use super::reply::{GENERATION, entry_attr, errno, file_type};
-use crate::abi::opcode;
 use crate::dispatch;
 use crate::handler::{Errno, Handler};
 use crate::protocol::attr::Entry;
 use crate::protocol::listing::{ListingEntry, decode};
-use crate::protocol::operation::{Bulk, Operation};
-use crate::protocol::reply::Reply;
+use crate::protocol::operation::Bulk;
 use crate::protocol::request::Header;
 
 /// Serves READDIR.
@@ -42,9 +40,13 @@ pub fn readdirplus(handler: &dyn Handler, header: &Header, handle: u64, offset: 
     match list(handler, header, bulk, &mut buffer) {
         Ok(entries) => {
             for (entry, node) in entries {
-                let node = with_node_id(handler, header, &entry, node);
-                let ((attr, attr_ttl), name) = (entry_attr(&node), OsStr::from_bytes(entry.name));
-                let is_full = reply.add_with_ttls(attr.ino, entry.next, name, &attr_ttl, &node.ttl, &attr, GENERATION);
+                let name = OsStr::from_bytes(entry.name);
+                let is_full = if node.node == 0 {
+                    reply.add_without_attr(INodeNo(entry.ino), entry.next, file_type(entry.mode), name)
+                } else {
+                    let (attr, attr_ttl) = entry_attr(&node);
+                    reply.add_with_ttls(entry.next, name, &attr_ttl, &node.ttl, &attr, GENERATION)
+                };
                 debug_assert!(!is_full);
             }
             reply.ok();
@@ -64,23 +66,4 @@ fn list<'a>(
         tracing::error!("the handler returned a malformed listing of inode {}: {error}", header.node);
         Errno::EIO
     })
-}
-
-/// Finds a node id for an entry that was listed without attributes.
-///
-/// fuser sends the node id as `d_ino`, and the C library may skip an entry whose `d_ino` is 0. That is acceptable only
-/// for a name that cannot be looked up.
-fn with_node_id(handler: &dyn Handler, header: &Header, entry: &ListingEntry<'_>, node: Entry) -> Entry {
-    let unknown = Entry::unknown(entry.ino, entry.mode);
-    match entry.name {
-        // Linux ignores the node id of these entries, and counts no lookup for them.
-        b"." | b".." => Entry { node: entry.ino, ..unknown },
-        _ if node.node != 0 => node,
-        name => {
-            match dispatch::call(handler, &Header { opcode: opcode::LOOKUP, ..*header }, Operation::Lookup { name }) {
-                Reply::Entry(found) if found.node != 0 => found,
-                _ => unknown,
-            }
-        }
-    }
 }

@@ -6,15 +6,11 @@
 //!
 //! Where fuser cannot express something, this transport degrades as follows:
 //!
-//! - Notifications are encoded by [`Notifier`](crate::Notifier), as on the other transports. fuser cannot prune an
-//!   inode, and does not report whether Linux had an invalidated inode cached.
-//! - Requests carry no supplementary groups, because fuser cannot negotiate `CREATE_SUPP_GROUP`.
-//! - Setting an ACL fails with `EOPNOTSUPP` if the caller is neither privileged nor in the file's group. Linux
-//!   then requires setgid to be cleared, and fuser cannot pass that on.
+//! - Notifications are encoded by [`Notifier`](crate::Notifier), as on the other transports. fuser does not report
+//!   whether Linux had an invalidated inode cached.
+//! - Requests carry no supplementary groups.
 //! - fuser uses one field for the node id and the inode number. If they differ, Linux fetches the attributes again
 //!   before `stat` shows them, and READDIRPLUS reports the node id as `d_ino`.
-//! - A READDIRPLUS entry without attributes costs an extra lookup.
-//! - COPY_FILE_RANGE copies less than 4 GiB per request.
 
 mod filesystem;
 mod listing;
@@ -79,6 +75,12 @@ fn negotiate(settings: &Settings, config: &mut KernelConfig) -> Result<Negotiate
     let max_readahead = config.set_max_readahead(u32::MAX).unwrap_or_else(|limit| limit);
     let offer = Offer { major, minor, max_readahead, flags: config.capabilities().bits() };
     let mut negotiated = Negotiated::new(settings, &offer, false);
+    // The bridge does not pass the groups on.
+    negotiated.flags &= !abi::init::CREATE_SUPP_GROUP;
+    // fuser asks for this one by itself.
+    if negotiated.flags & InitFlags::FUSE_ASYNC_DIO.bits() == 0 {
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
+    }
     if let Err(refused) = config.add_capabilities(InitFlags::from_bits_retain(negotiated.flags)) {
         tracing::debug!("fuser does not support the capabilities {refused:?}");
         negotiated.flags &= !refused.bits();

@@ -3,8 +3,9 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{
-    FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty, ReplyEntry,
-    ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, StatxAttr,
+    FileHandle, FileType, FopenFlags, Generation, INodeNo, LockType, ReplyAttr, ReplyCopyFileRange, ReplyCreate,
+    ReplyData, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx,
+    ReplyWrite, ReplyXattr, StatxAttr,
 };
 
 use crate::handler::Errno;
@@ -93,6 +94,15 @@ impl SendReply for ReplyWrite {
     }
 }
 
+impl SendReply for ReplyCopyFileRange {
+    fn send(self, reply: Reply) {
+        match reply {
+            Reply::Copied(bytes) => self.copied(bytes),
+            other => self.error(failure(other)),
+        }
+    }
+}
+
 impl SendReply for ReplyData {
     fn send(self, reply: Reply) {
         match reply {
@@ -128,7 +138,7 @@ impl SendReply for ReplyStatfs {
 impl SendReply for ReplyLseek {
     fn send(self, reply: Reply) {
         match reply {
-            Reply::Offset(offset) => self.offset(offset as i64),
+            Reply::Offset(offset) => self.offset(offset),
             other => self.error(failure(other)),
         }
     }
@@ -137,7 +147,7 @@ impl SendReply for ReplyLseek {
 impl SendReply for ReplyLock {
     fn send(self, reply: Reply) {
         match reply {
-            Reply::Lock(lock) => self.locked(lock.start, lock.end, lock.kind as i32, lock.pid),
+            Reply::Lock(lock) => self.locked(lock.start, lock.end, lock_type(lock.kind), lock.pid),
             other => self.error(failure(other)),
         }
     }
@@ -164,6 +174,14 @@ fn failure(reply: Reply) -> fuser::Errno {
             tracing::error!("the handler returned the wrong kind of reply for a FUSE request: {other:?}");
             fuser::Errno::EIO
         }
+    }
+}
+
+fn lock_type(kind: u32) -> LockType {
+    match kind as i32 {
+        libc::F_RDLCK => LockType::Read,
+        libc::F_WRLCK => LockType::Write,
+        _ => LockType::Unlock,
     }
 }
 

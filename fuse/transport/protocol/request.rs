@@ -222,7 +222,7 @@ pub struct Groups<'a>(&'a [u8]);
 impl Groups<'_> {
     /// Whether `gid` is among them.
     pub fn contains(&self, gid: u32) -> bool {
-        self.0.chunks_exact(4).any(|id| id == gid.to_ne_bytes())
+        self.0.as_chunks().0.contains(&gid.to_ne_bytes())
     }
 }
 

@@ -36,6 +36,7 @@ macro_rules! interpose {
     ($($name:ident($($argument:ident),*) = $number:ident($($passed:expr),*);)*) => {$(
         #[unsafe(no_mangle)]
         #[inline(never)]
+        #[allow(suspicious_runtime_symbol_definitions, reason = "whole registers suit every signature")]
         unsafe extern "C" fn $name($($argument: usize),*) -> isize {
             let passed: &[usize] = &[$($passed),*];
             let mut arguments = [0; 6];

@@ -13,7 +13,7 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/agents");
 const CONVERSATIONS: [(&str, &str); 5] =
     [("claude", "stream"), ("claude", "shell"), ("codex", "shell"), ("gemini", "shell"), ("gemini", "editor")];
 /// Succeeds if the ordinary user's Node.js is recent enough for Gemini CLI.
-const NODE_PROBE: &str = "PATH=/usr/local/bin:/usr/bin node -e 'process.exit(+(parseInt(process.versions.node) < 20))'";
+const NODE_PROBE: &str = "PATH=/usr/local/bin:/usr/bin node -e 'process.exit(+(parseInt(process.versions.node) < 26))'";
 
 /// The cases of this suite.
 pub fn cases() -> Vec<Case> {
@@ -32,7 +32,7 @@ pub fn cases() -> Vec<Case> {
         }
     }
     let with_needs = |case: Case| {
-        case.requires(|lab| lab.needs_tool("agents/installed")).requires(|_| needs_feature("Node.js 20", NODE_PROBE))
+        case.requires(|lab| lab.needs_tool("agents/installed")).requires(|_| needs_feature("Node.js 26", NODE_PROBE))
     };
     cases.into_iter().map(with_needs).collect()
 }

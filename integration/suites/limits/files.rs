@@ -174,7 +174,7 @@ pub fn sparse(lab: &Lab) -> Check {
 /// One MiB of content for offset `at`. Each page encodes its own offset.
 fn block(at: u64) -> Vec<u8> {
     let mut block = vec![0xa5; MIB as usize];
-    for (page, bytes) in block.chunks_exact_mut(4096).enumerate() {
+    for (page, bytes) in block.as_chunks_mut::<4096>().0.iter_mut().enumerate() {
         let stamp = (at + page as u64 * 4096).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes();
         for (byte, value) in bytes.iter_mut().step_by(512).zip(stamp) {
             *byte = value;

@@ -18,7 +18,6 @@ use nexus_harness::case::Tally;
 use nexus_harness::failure::{Check, Stop};
 use nexus_harness::lab::{Lab, Target};
 use nexus_harness::scratch::Scratch;
-use nexus_harness::transport::Transport;
 use nexus_harness::tree;
 use op::{Call, Node, Op, User};
 
@@ -163,14 +162,6 @@ fn one_seed(lab: &Lab, fixture: &mut Option<Fixture>, seed: u64, for_root: bool)
     let mut ops = generate::sequence(seed, LENGTH);
     if for_root {
         ops.iter_mut().for_each(|op| op.user = User::Root);
-    }
-    if lab.transport == Some(Transport::Fuser) {
-        // With this transport, Linux takes an ACL only from root or a member of the file's group.
-        for op in &mut ops {
-            if matches!(&op.call, Call::SetXattr { name, .. } if name.starts_with("system.posix_acl")) {
-                op.user = User::Root;
-            }
-        }
     }
     if lab.zone_spread || lab.further_mount {
         // Linux cannot tell that a file on two mounts is the same one, and each mount has its own FIFOs.

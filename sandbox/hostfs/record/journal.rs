@@ -150,7 +150,7 @@ impl Journal {
 }
 
 fn encode(entry: &Entry) -> Result<Vec<u8>> {
-    let body = postcard::to_allocvec(entry).map_err(|error| Error::Io(format!("encode an entry: {error}")))?;
+    let body = postcard::to_vec(entry).map_err(|error| Error::Io(format!("encode an entry: {error}")))?;
     Ok([&(body.len() as u32).to_le_bytes()[..], &crc32c::crc32c(&body).to_le_bytes(), &body].concat())
 }
 

@@ -393,7 +393,7 @@ impl Store {
 
     fn refund(&self, bytes: u64) {
         let subtract = |used: u64| Some(used.saturating_sub(bytes));
-        let before = self.used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract).unwrap_or(0);
+        let before = self.used_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, subtract).unwrap_or(0);
         self.budget.give_back(bytes.min(before));
     }
 }

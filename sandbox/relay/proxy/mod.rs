@@ -189,7 +189,7 @@ pub(crate) fn percent_decode(text: &str) -> Vec<u8> {
     for part in parts {
         match part.split_at_checked(2).map(|(digits, rest)| (u8::from_str_radix(digits, 16), rest)) {
             Some((Ok(byte), rest)) => bytes.extend([byte].into_iter().chain(rest.bytes())),
-            _ => bytes.extend([b'%'].into_iter().chain(part.bytes())),
+            _ => bytes.extend(std::iter::once(b'%').chain(part.bytes())),
         }
     }
     bytes

@@ -272,6 +272,7 @@ fn a_self_signed_server_needs_trust_its_name_and_valid_dates() {
     let trusted = self_signed();
     let mut store = rustls::RootCertStore::empty();
     store.add(trusted.clone()).unwrap();
+    #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
     let provider = rustls::crypto::ring::default_provider();
     let usual = rustls::client::WebPkiServerVerifier::builder_with_provider(store.into(), provider.into());
     let verifier = super::verifier::Verifier { usual: usual.build().unwrap(), roots: [trusted.to_vec()].into() };

@@ -61,6 +61,7 @@ pub(super) struct Tls {
 impl Tls {
     pub fn new(names: Vec<String>, roots: &Roots) -> io::Result<Tls> {
         let Issued { authority, certificate, key } = issue(names).map_err(io::Error::other)?;
+        #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut inside = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()

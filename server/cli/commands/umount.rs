@@ -313,7 +313,7 @@ fn unmount_one_of_several(
     how: Unmount,
     has_bind_mounts: bool,
 ) -> CodedResult<()> {
-    let suspended = suspend(Some(volume).filter(|_| is_oldest), how);
+    let suspended = suspend(is_oldest.then_some(volume), how);
     let unmounted = mount::unmount(target, how);
     // Once the daemon has seen the mount end, it has released the mount's files and locks.
     let deadline = Instant::now() + REQUEST_TIMEOUT;

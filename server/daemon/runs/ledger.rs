@@ -495,7 +495,7 @@ impl Ledger {
 
     fn give_back(&self, bytes: u64) {
         let _ =
-            self.used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| Some(used.saturating_sub(bytes)));
+            self.used_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, |used| Some(used.saturating_sub(bytes)));
     }
 }
 

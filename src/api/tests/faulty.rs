@@ -46,7 +46,7 @@ impl FileSystem for Faulty {
         getxattr, setxattr, listxattr, removexattr, test_lock, lock, unlock, errno, cache);
 
     fn lookup(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<Attr> {
-        match self.stale_lookups.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)) {
+        match self.stale_lookups.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)) {
             Ok(_) => Err(Error::Stale),
             Err(_) => self.counted(self.inner.lookup(ctx, dir, name)),
         }

@@ -73,8 +73,7 @@ impl ChecksumFiles {
     pub fn remove(&self, blob: BlobId) -> Result<()> {
         match self.disk.remove(&self.layout.sum(blob)) {
             Ok(()) => {
-                let _ =
-                    self.flat_files.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(1));
+                let _ = self.flat_files.try_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(1));
                 Ok(())
             }
             Err(Error::NotFound) if self.is_nested() => match self.disk.remove(&self.layout.nested_sum(blob)) {

@@ -47,7 +47,8 @@ impl Command {
     pub fn encode(&self) -> Result<Vec<u8>> {
         let mut out = Vec::with_capacity(128);
         out.push(self.version());
-        postcard::to_extend(self, out).map_err(|error| Error::Io(format!("cannot encode a command: {error}")))
+        postcard::to_extend(self, &mut out).map_err(|error| Error::Io(format!("cannot encode a command: {error}")))?;
+        Ok(out)
     }
 
     /// Returns the version that introduced this command.

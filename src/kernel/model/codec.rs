@@ -23,9 +23,8 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Bytes> {
     }
     let mut out = Vec::with_capacity(2 * STACK_BUFFER_BYTES);
     out.push(VALUE_FORMAT);
-    postcard::to_extend(value, out)
-        .map(Bytes::from)
-        .map_err(|error| Error::Io(format!("cannot encode a value: {error}")))
+    postcard::to_extend(value, &mut out).map_err(|error| Error::Io(format!("cannot encode a value: {error}")))?;
+    Ok(out.into())
 }
 
 /// Decodes exactly one value of a known format. `what` names the value in error messages.

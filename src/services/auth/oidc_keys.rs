@@ -124,6 +124,7 @@ fn parse_key(published: &Value) -> Option<Key> {
 fn fetch(url: &str) -> Result<Value> {
     let failed =
         |error: &dyn std::fmt::Display| refused!(Unavailable, "cannot get the provider's keys from {url:?}: {error}");
+    #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let (address, is_loopback) = checked_url(url)?;
     let origin = address.origin();

@@ -181,7 +181,7 @@ impl Batches {
 fn encode(event: &Batched<&JournalEntry>) -> io::Result<Vec<u8>> {
     let mut frame = Vec::with_capacity(event.entry.path.len() + 128);
     frame.extend([0; HEADER_BYTES]);
-    let mut frame = postcard::to_extend(event, frame).map_err(|error| io::Error::other(error.to_string()))?;
+    postcard::to_extend(event, &mut frame).map_err(|error| io::Error::other(error.to_string()))?;
     let (header, body) = frame.split_at_mut(HEADER_BYTES);
     header.copy_from_slice([body.len() as u32, crc32c::crc32c(body)].map(u32::to_le_bytes).as_flattened());
     Ok(frame)

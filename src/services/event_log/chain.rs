@@ -112,7 +112,8 @@ impl Stored {
     }
 
     fn hash_after(&self, previous: &[u8]) -> Result<Vec<u8>> {
-        let bytes = postcard::to_extend(self, previous.to_vec()).map_err(|error| invalid!("{error}"))?;
+        let mut bytes = previous.to_vec();
+        postcard::to_extend(self, &mut bytes).map_err(|error| invalid!("{error}"))?;
         Ok(digest::digest(&digest::SHA256, &bytes).as_ref().to_vec())
     }
 }

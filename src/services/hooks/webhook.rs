@@ -141,6 +141,7 @@ fn client(shared: &Mutex<Option<Client>>) -> Result<Client, Veto> {
     if let Some(client) = &*shared {
         return Ok(client.clone());
     }
+    #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     // An idle connection that the server closes at the wrong moment would cause a veto.
     let builder = Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).pool_max_idle_per_host(0);

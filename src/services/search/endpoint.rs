@@ -159,6 +159,7 @@ fn request(endpoint: &Endpoint, texts: &[&str], may_continue: &dyn Fn() -> bool)
 }
 
 fn post(endpoint: &Endpoint, body: String) -> Result<Vec<u8>, Failure> {
+    #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let url = Url::parse(&endpoint.url).map_err(|error| error.to_string())?;
     let failed =

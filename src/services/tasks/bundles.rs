@@ -65,7 +65,7 @@ impl Bundle {
         let mut encoded = Vec::new();
         for BundleFile { path, executable, content } in files {
             let head = (path.0.as_os_str().as_bytes(), executable, content.0.len());
-            encoded = postcard::to_extend(&head, encoded).map_err(|error| invalid!("{error}"))?;
+            postcard::to_extend(&head, &mut encoded).map_err(|error| invalid!("{error}"))?;
             encoded.extend_from_slice(&content.0);
         }
         Ok(encoded)

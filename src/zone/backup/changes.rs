@@ -91,7 +91,7 @@ impl Changes {
     pub fn encode(&self) -> Result<Vec<u8>> {
         let ranges = self.ranges.iter();
         let stored = Stored(ranges.map(|((table, start), end)| (*table as u8, start.clone(), end.clone())).collect());
-        postcard::to_allocvec(&stored)
+        postcard::to_vec(&stored)
             .map_err(|error| Error::Corrupt(format!("cannot encode the changed key ranges: {error}")))
     }
 

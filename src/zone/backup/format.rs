@@ -56,7 +56,7 @@ pub struct Header {
 pub fn write(out: &mut dyn Write, header: &Header, changes: &Changes, state: &dyn MetaRead) -> Result<u64> {
     let mut out = Checksummed { inner: out, crc: 0 };
     let failed = |error: io::Error| Error::from_io("write a backup of the metadata", &error);
-    let encoded = postcard::to_allocvec(header)
+    let encoded = postcard::to_vec(header)
         .map_err(|error| Error::Corrupt(format!("cannot encode the header of a backup: {error}")))?;
     let mut begin = || {
         out.write_all(MAGIC)?;

@@ -135,7 +135,7 @@ impl Paths {
             return place.clone();
         }
         let place = self.find_in_zone(file).ok().flatten().or_else(|| {
-            let pid = Some(event.process.pid).filter(|_| !event.origin.is_sandboxed)?;
+            let pid = (!event.origin.is_sandboxed).then_some(event.process.pid)?;
             open_path(pid, file, &event.origin.target, &mut self.descriptors_left).map(Place::Path)
         });
         let place = place.unwrap_or(Place::Unknown);

@@ -145,7 +145,7 @@ impl TestFs {
             Operation::Setlk { request, wait } => {
                 Operation::Setlk { request: LockRequest { owner: 0, ..request }, wait }
             }
-            // fuser has only the narrow form.
+            // fuser does not say which form Linux has used.
             Operation::CopyFileRange(copy) => Operation::CopyFileRange(CopyRange { wide: false, ..copy }),
             operation => operation,
         };

@@ -121,7 +121,7 @@ pub fn apply(
         }
     }
     let encoded =
-        postcard::to_allocvec(&(&actions, &order)).map_err(|error| Error::Io(format!("encode the intent: {error}")))?;
+        postcard::to_vec(&(&actions, &order)).map_err(|error| Error::Io(format!("encode the intent: {error}")))?;
     let partial = staged.join(INTENT);
     AtomicFile::new(&home.join(INTENT)).temporary(&partial).write(&encoded, SyncScope::Content).or_error()?;
     // The intent and the staged files must be durable before the first change, so that the next daemon can go on.

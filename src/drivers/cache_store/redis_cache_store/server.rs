@@ -45,6 +45,7 @@ impl Server {
     /// Prepares connections to `url`.
     pub fn new(name: String, url: &ServerUrl) -> CodedResult<Server> {
         // The client uses the process's default provider. This fails only if there is one already.
+        #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let client = match parse(url)? {
             (info, None) => Client::open(info),

@@ -144,15 +144,15 @@ impl FileStatus {
         let _ = self.lock((Bound::Unbounded, Bound::Unbounded), FlockOperation::Unlock);
     }
 
-    fn done<T>(&self, operation: Operation, result: Result<T, Error>) -> io::Result<T> {
+    fn done<T>(&self, operation: Operation, result: Result<T, Error>) -> Result<T, BackendError> {
         result.map_err(|error| {
             self.failure.lock().get_or_insert(Failure { operation, error: error.clone() });
-            io::Error::other(error)
+            BackendError::Io(io::Error::other(error))
         })
     }
 
     /// Runs a write of `bytes`, and repeats it with space from the reserve for as long as the disk is full.
-    fn write(&self, bytes: usize, write: impl Fn() -> Result<(), Error>) -> io::Result<()> {
+    fn write(&self, bytes: usize, write: impl Fn() -> Result<(), Error>) -> Result<(), BackendError> {
         loop {
             let written = write();
             let is_full = matches!(written, Err(Error::NoSpace | Error::QuotaExceeded));
@@ -177,16 +177,16 @@ impl fmt::Debug for RedbBackend {
 }
 
 impl StorageBackend for RedbBackend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.0.done(Operation::Read, self.0.file.len())
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.0.moved(out.len());
         self.0.done(Operation::Read, self.0.file.read_at(out, offset))
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let before = self.0.file.allocated_bytes().unwrap_or(0);
         self.0.write(0, || self.0.file.set_len(len))?;
         if let Some(reserve) = &*self.0.reserve.lock()
@@ -198,19 +198,19 @@ impl StorageBackend for RedbBackend {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.0.done(Operation::Sync, self.0.file.sync_data())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.0.moved(data.len());
         self.0.write(data.len(), || self.0.file.write_at(data, offset))
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         match self.0.lock((Bound::Unbounded, Bound::Unbounded), FlockOperation::Unlock) {
             Ok(_) | Err(BackendError::Unsupported) => Ok(()),
-            Err(error) => Err(io::Error::other(error.to_string())),
+            Err(error) => Err(error),
         }
     }
 

@@ -18,8 +18,8 @@ use nexus_kernel::ports::disk::{Disk, DiskFile};
 use nexus_kernel::ports::metastore::{Durability, Table, Visitor, WriteBatch};
 use nexus_kernel::util::work;
 use redb::{
-    CommitError, CompactionError, Database, DatabaseError, ReadOnlyTable, ReadTransaction, ReadableDatabase,
-    ReadableTable, StorageError, TableDefinition, TableError, TransactionError,
+    CommitError, CompactionError, CompactionMode, Database, DatabaseError, ReadOnlyTable, ReadTransaction,
+    ReadableDatabase, ReadableTable, StorageError, TableDefinition, TableError, TransactionError,
 };
 
 use super::backend::{Failure, FileStatus, RedbBackend, damaged};
@@ -168,7 +168,7 @@ impl RedbDatabase {
     /// Moves the pages to the start of the file, and truncates it. There must be no read transaction.
     pub fn compact(&mut self) -> Result<()> {
         let Some(database) = &mut self.database else { return Ok(()) };
-        match catch_unwind(AssertUnwindSafe(|| database.compact())) {
+        match catch_unwind(AssertUnwindSafe(|| database.compact(CompactionMode::Balanced))) {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(CompactionError::Storage(error))) => Err(self.status.error(error)),
             Ok(Err(error)) => Err(self.status.io(&error)),
@@ -377,7 +377,7 @@ impl Tables {
         let table = self.table(table)?;
         let mut visiting = false;
         let done = catch_unwind(AssertUnwindSafe(|| -> std::result::Result<(), StorageError> {
-            let mut range = ReadableTable::range::<&[u8]>(table, start..end)?;
+            let mut range = table.range(start..end)?;
             loop {
                 let pair = match order {
                     Order::Ascending => range.next(),

@@ -132,6 +132,7 @@ pub fn connect(url: &StoreUrl, options: &CloudOptions, attempts: &Arc<Attempts>)
 /// Builds all the clients of a bucket, without sending a request.
 pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, attempts: &Arc<Attempts>) -> Result<Parts> {
     // This only fails if a provider is already installed.
+    #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let environment = Environment::of_process();
     let connector = Connector::new(options, attempts);

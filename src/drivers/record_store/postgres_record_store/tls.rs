@@ -103,6 +103,7 @@ impl TlsOptions {
 
     /// Reads the certificates, and creates a connector.
     pub fn connector(&self) -> CodedResult<MakeRustlsConnect> {
+        #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots =
             self.root_file.as_deref().map_or(Ok(Vec::new()), |file| read_certificates("sslrootcert", file))?;

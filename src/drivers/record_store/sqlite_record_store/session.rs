@@ -7,7 +7,7 @@ use std::time::Duration;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ports::record_store::{Row, Value};
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, Statement, ffi, params_from_iter};
 
 /// How long a statement waits for another process that uses the database.
@@ -32,7 +32,7 @@ pub struct Session {
 impl Session {
     /// Sets up a connection that was just opened. `name` appears in every error message.
     pub fn new(name: String, opened: rusqlite::Result<Connection>) -> Result<Session> {
-        let connection = opened.map_err(|error| translate(&name, error))?;
+        let mut connection = opened.map_err(|error| translate(&name, error))?;
         let own = Arc::new(AtomicBool::new(false));
         let seen = own.clone();
         connection.authorizer(Some(move |context: AuthContext<'_>| match seen.load(Ordering::Relaxed) {
@@ -154,14 +154,14 @@ fn permit(context: &AuthContext<'_>) -> Authorization {
     }
 }
 
-fn bound(value: &Value) -> ToSqlOutput<'_> {
-    ToSqlOutput::Borrowed(match value {
+fn bound(value: &Value) -> ValueRef<'_> {
+    match value {
         Value::Null => ValueRef::Null,
         Value::Integer(integer) => ValueRef::Integer(*integer),
         Value::Real(real) => ValueRef::Real(*real),
         Value::Text(text) => ValueRef::Text(text.as_bytes()),
         Value::Blob(bytes) => ValueRef::Blob(bytes),
-    })
+    }
 }
 
 /// Translates a SQLite error.
@@ -177,7 +177,7 @@ fn translate(name: &str, error: rusqlite::Error) -> Error {
         ErrorCode::TooBig => Error::TooLong,
         ErrorCode::ConstraintViolation
             if matches!(
-                cause.extended_code,
+                cause.extended_code.get(),
                 ffi::SQLITE_CONSTRAINT_UNIQUE | ffi::SQLITE_CONSTRAINT_PRIMARYKEY | ffi::SQLITE_CONSTRAINT_ROWID
             ) =>
         {

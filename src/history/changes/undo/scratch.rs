@@ -75,7 +75,7 @@ impl<'a> Scratch<'a> {
                 }
                 None => {}
             }
-            let new = self.new_inode(&dir, Some(&source).filter(|_| is_last), &mut staging)?;
+            let new = self.new_inode(&dir, is_last.then_some(&source), &mut staging)?;
             patch.link.push(at(new.ino));
             parent = new.ino;
             patch.inodes.push(new);

@@ -189,7 +189,7 @@ impl Unclosed {
 
     /// Sets or deletes a mark. The caller holds the lock, which orders the two.
     fn store(&self, key: FileKey, mark: Option<&Mark>) {
-        let value = mark.and_then(|mark| postcard::to_extend(mark, Vec::new()).ok());
+        let value = mark.and_then(|mark| postcard::to_vec(mark).ok());
         let command = Command::SetSys { key: format!("{}{key}", MARKS.0), value };
         if let Err(error) = self.tree.zone(ZoneIndex(0)).and_then(|root| Ok(root.propose(&command)?)) {
             tracing::debug!("cannot update the mark of an unclosed file: {error}");

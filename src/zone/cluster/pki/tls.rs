@@ -87,6 +87,7 @@ fn finish(mut config: ClientConfig) -> ClientConfig {
 }
 
 fn provider() -> Arc<CryptoProvider> {
+    #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

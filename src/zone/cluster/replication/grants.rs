@@ -59,7 +59,7 @@ impl BlobGrants {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             other => Some(other.map_err(|error| failed(&path, &error))?),
         };
-        let granted: Option<Vec<Grant>> = bytes.and_then(|bytes| bytes.chunks_exact(RECORD_SIZE).map(decode).collect());
+        let granted: Option<Vec<Grant>> = bytes.and_then(|bytes| bytes.as_chunks().0.iter().map(decode).collect());
         let grants = BlobGrants { dir: dir.to_owned(), writer, granted: RwLock::default(), records: Mutex::new(0) };
         match granted {
             Some(granted) => {
@@ -186,10 +186,10 @@ fn encode((blob, start, end): &Grant) -> Vec<u8> {
     record
 }
 
-fn decode(record: &[u8]) -> Option<Grant> {
+fn decode(record: &[u8; RECORD_SIZE]) -> Option<Grant> {
     let ([blob, start, end, _], []) = record.as_chunks::<8>() else { return None };
     let grant = (BlobId(u64::from_be_bytes(*blob)), u64::from_be_bytes(*start), u64::from_be_bytes(*end));
-    (encode(&grant) == record).then_some(grant)
+    (encode(&grant) == *record).then_some(grant)
 }
 
 fn failed(path: &Path, error: &io::Error) -> Error {

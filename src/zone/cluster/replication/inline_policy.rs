@@ -54,7 +54,7 @@ impl InlinePolicy {
         if self.log.bytes() > MAX_LOG_BYTES || self.is_space_short.load(Ordering::Acquire) {
             return false;
         }
-        self.credit_bytes.fetch_update(Ordering::AcqRel, Ordering::Acquire, |credit| credit.checked_sub(bytes)).is_ok()
+        self.credit_bytes.try_update(Ordering::AcqRel, Ordering::Acquire, |credit| credit.checked_sub(bytes)).is_ok()
     }
 }
 

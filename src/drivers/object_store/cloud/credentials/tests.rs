@@ -23,6 +23,7 @@ struct Setup {
 
 impl Setup {
     fn new() -> Setup {
+        #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let setup = Setup { home: tempfile::tempdir().unwrap(), variables: Vec::new(), options: Default::default() };
         fs::create_dir(setup.home.path().join(".aws")).unwrap();

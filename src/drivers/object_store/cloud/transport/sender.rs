@@ -161,6 +161,7 @@ mod tests {
 
     #[test]
     fn a_stalled_upload_times_out() {
+        #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let mut request = HttpRequest::new(vec![0; 8 << 20].into());
@@ -177,6 +178,7 @@ mod tests {
     #[test]
     fn a_retry_waits_for_buffers_to_drain_and_may_break_once() {
         const SILENCE: Duration = Duration::from_millis(500);
+        #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let mut request = HttpRequest::new(vec![0; PIECE + 1].into());

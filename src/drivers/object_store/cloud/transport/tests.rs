@@ -41,6 +41,7 @@ impl Service {
     }
 
     fn with_deadline(provider: Provider, deadline: Duration) -> Service {
+        #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());

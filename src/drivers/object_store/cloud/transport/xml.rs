@@ -41,7 +41,7 @@ impl<'a> Element<'a> {
                 Event::Start(_) | Event::Eof => return None,
                 _ => continue,
             };
-            let name = String::from_utf8_lossy(name.as_ref()).into_owned();
+            let name = name.as_ref().to_owned();
             let element = Element { name, outer: text.get(start..after)?, inner: text.get(content..before)?, children };
             match open.last_mut() {
                 Some((_, _, siblings)) => siblings.push(element),

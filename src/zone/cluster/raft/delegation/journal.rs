@@ -160,7 +160,7 @@ fn record(bytes: &[u8]) -> Option<Record<'_>> {
         return None;
     }
     let (numbers, command) = covered.get(4..)?.split_at_checked(HEADER_BYTES - 8)?;
-    let mut numbers = numbers.chunks_exact(8).filter_map(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
+    let mut numbers = numbers.as_chunks().0.iter().copied().map(u64::from_le_bytes);
     Some(([numbers.next()?, numbers.next()?, numbers.next()?, numbers.next()?], command, after))
 }
 

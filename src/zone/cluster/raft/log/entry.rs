@@ -145,7 +145,8 @@ impl Vote {
 pub(crate) fn encode<T: Serialize>(what: &str, value: &T) -> Result<Vec<u8>> {
     let mut out = Vec::with_capacity(128);
     out.push(ENTRY_VERSION);
-    postcard::to_extend(value, out).map_err(|error| Error::Io(format!("cannot encode a {what}: {error}")))
+    postcard::to_extend(value, &mut out).map_err(|error| Error::Io(format!("cannot encode a {what}: {error}")))?;
+    Ok(out)
 }
 
 /// Decodes the output of [`encode`]. Rejects other versions and trailing bytes.

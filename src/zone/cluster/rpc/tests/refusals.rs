@@ -104,6 +104,7 @@ fn a_certificate_of_another_zone_or_ca_is_refused() {
         let identity = member(&other, CLIENT, &fixture.clock);
         // This client trusts the server's CA, so it is the server that rejects the handshake.
         let clock: Arc<dyn Clock> = fixture.clock.clone();
+        #[expect(deprecated, reason = "Cargo.toml says why TLS stays on ring")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = rustls::RootCertStore::empty();
         roots.add(fixture.identity.ca_der().clone()).unwrap();
