@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nexus_control::format::count;
 use nexus_control::{
     AtomicUndo, PathArgument, RawPath, RevertScope, RunPart, RunSelector, SnapshotReply, SnapshotRequest, calls,
@@ -19,7 +19,7 @@ use super::pages::Query;
 const MAX_NAMED: usize = 20;
 
 /// Performs an action, and describes its result.
-pub fn perform(client: &Client, action: &str, query: &Query) -> CodedResult<Markup> {
+pub fn perform(client: &Client, action: &str, query: &Query) -> CodedResult<Html> {
     match action {
         _ if client.read_only => Err(error!(PermissionDenied, "this login is read-only")),
         "merge" => merge(client, query),
@@ -33,7 +33,7 @@ pub fn perform(client: &Client, action: &str, query: &Query) -> CodedResult<Mark
     }
 }
 
-fn merge(client: &Client, query: &Query) -> CodedResult<Markup> {
+fn merge(client: &Client, query: &Query) -> CodedResult<Html> {
     let (report, name) = (client.merge(&query.name, query.prefer, false)?, text(&query.name));
     match report.conflicts.len() as u64 {
         0 => Ok(html! { "Merged " (count(report.changes.len() as u64, "change")) " from " (name) "."
@@ -44,12 +44,12 @@ fn merge(client: &Client, query: &Query) -> CodedResult<Markup> {
     }
 }
 
-fn discard(client: &Client, query: &Query) -> CodedResult<Markup> {
+fn discard(client: &Client, query: &Query) -> CodedResult<Html> {
     client.snapshots(SnapshotRequest::RemoveBranches { names: vec![query.name.clone()] })?;
     Ok(html! { "Discarded the branch " (text(&query.name)) "." })
 }
 
-fn restore(client: &Client, query: &Query) -> CodedResult<Markup> {
+fn restore(client: &Client, query: &Query) -> CodedResult<Html> {
     match client.snapshots(SnapshotRequest::Restore { snapshot: query.name_ref(), path: None })? {
         SnapshotReply::Restored { undo: Some(saved), changed } => Ok(html! {
             "Restored " (text(&query.name)) " with " (count(changed, "change")) ". " (previous_state(client, &saved, &query.dir))
@@ -59,7 +59,7 @@ fn restore(client: &Client, query: &Query) -> CodedResult<Markup> {
     }
 }
 
-fn undo(client: &Client, query: &Query) -> CodedResult<Markup> {
+fn undo(client: &Client, query: &Query) -> CodedResult<Html> {
     let undone = client.undo(&query.name, query.last, false)?;
     Ok(html! {
         "Restored " (count(undone.restored_count, "path")) " from " (count(undone.runs, "run")) ". "
@@ -70,7 +70,7 @@ fn undo(client: &Client, query: &Query) -> CodedResult<Markup> {
 }
 
 /// Takes back a step, or what it did to one file.
-fn revert(client: &Client, query: &Query) -> CodedResult<Markup> {
+fn revert(client: &Client, query: &Query) -> CodedResult<Html> {
     let step = query.step.ok_or_else(|| error!(InvalidInput, "the step is missing"))?;
     let mut scope = RevertScope {
         part: RunPart::Step(step),
@@ -87,7 +87,7 @@ fn revert(client: &Client, query: &Query) -> CodedResult<Markup> {
     take_back(client, query, &format!("step {step}"), &|runs, dry_run| calls::revert(runs, scope.clone(), dry_run))
 }
 
-fn rewind(client: &Client, query: &Query) -> CodedResult<Markup> {
+fn rewind(client: &Client, query: &Query) -> CodedResult<Html> {
     let step = query.step.ok_or_else(|| error!(InvalidInput, "the step is missing"))?;
     take_back(client, query, &format!("step {step} and later"), &|runs, dry_run| calls::rewind(runs, step, dry_run))
 }
@@ -98,7 +98,7 @@ fn take_back(
     query: &Query,
     subject: &str,
     call: &dyn Fn(RunSelector, bool) -> calls::Call<calls::Undone>,
-) -> CodedResult<Markup> {
+) -> CodedResult<Html> {
     let result =
         AtomicUndo::perform(RunSelector::Number(query.run), false, &|runs, dry_run| client.call(call(runs, dry_run)))?;
     let undone = result.undone.info;
@@ -121,7 +121,7 @@ fn take_back(
     Ok(html! { (said) @for saved in &undone.snapshots { (previous_state(client, saved, "")) } })
 }
 
-fn previous_state(client: &Client, snapshot: &str, dir: &str) -> Markup {
+fn previous_state(client: &Client, snapshot: &str, dir: &str) -> Html {
     let page = client.is_operator().then(|| link("snapshot", &[("name", snapshot), ("dir", dir)]));
     html! { "The previous state is saved in " a href=[page] { (text(snapshot)) } ". " }
 }

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 
 use chrono::{DateTime, SecondsFormat};
-use maud::{Markup, Render, html};
+use maud::{Html, Output, ToHtml, html};
 use nexus_kernel::util::text::{Printable, printable};
 
 /// The most rows of a table.
@@ -11,7 +11,7 @@ const MAX_ROWS: usize = 500;
 
 /// The cells of a table row, from anything that can be rendered.
 macro_rules! cells {
-    ($($cell:expr),* $(,)?) => { [$(maud::Render::render(&$cell)),*] };
+    ($($cell:expr),* $(,)?) => { [$(maud::ToHtml::to_html(&$cell)),*] };
 }
 pub(super) use cells;
 
@@ -24,9 +24,9 @@ pub enum Tone {
     Bad,
 }
 
-impl Render for Tone {
-    fn render_to(&self, class: &mut String) {
-        class.push_str(match self {
+impl ToHtml for Tone {
+    fn append_html_to(&self, class: &mut Output) {
+        class.push(match self {
             Tone::Plain => "plain",
             Tone::Good => "good",
             Tone::Warning => "warning",
@@ -45,16 +45,16 @@ pub fn line(bytes: &[u8]) -> String {
     bytes.split(|byte| *byte == b'\t').map(|field| Printable(field).to_string()).collect::<Vec<_>>().join("\t")
 }
 
-pub fn code(name: &(impl AsRef<OsStr> + ?Sized)) -> Markup {
+pub fn code(name: &(impl AsRef<OsStr> + ?Sized)) -> Html {
     html! { code { (text(name)) } }
 }
 
-pub fn badge(tone: Tone, keyword: impl ToString) -> Markup {
+pub fn badge(tone: Tone, keyword: impl ToString) -> Html {
     html! { span.badge.(tone) { (keyword.to_string().replace('_', " ")) } }
 }
 
 /// A message, with the commands that it quotes in backticks set as code.
-pub fn note(tone: Tone, message: &str) -> Markup {
+pub fn note(tone: Tone, message: &str) -> Html {
     let (mut rest, mut parts) = (message, Vec::new());
     while let Some((before, after)) = rest.split_once("`nexus-fuse ")
         && let Some((arguments, after)) = after.split_once('`')
@@ -66,7 +66,7 @@ pub fn note(tone: Tone, message: &str) -> Markup {
 }
 
 /// A time in seconds since 1970. The script converts it to the browser's time zone.
-pub fn time(sec: i64) -> Markup {
+pub fn time(sec: i64) -> Html {
     let utc = DateTime::from_timestamp(sec, 0).unwrap_or_default().to_rfc3339_opts(SecondsFormat::Secs, true);
     html! { time datetime=(utc) { (utc) } }
 }
@@ -81,29 +81,29 @@ pub fn link(page: &str, query: &[(&str, &str)]) -> String {
 }
 
 /// A button that asks for confirmation, and then posts to the [`address`] of an action.
-pub fn button(class: &str, label: &str, action: &str, question: &str) -> Markup {
+pub fn button(class: &str, label: &str, action: &str, question: &str) -> Html {
     html! { button.(class) type="button" data-action=(action) data-confirm=(text(question)) { (label) } }
 }
 
-pub fn heading(title: &str, summary: impl Render) -> Markup {
+pub fn heading(title: &str, summary: impl ToHtml) -> Html {
     html! { hgroup { h1 tabindex="-1" { (text(title)) } p { (summary) } } }
 }
 
-pub fn card(title: &str, content: Markup) -> Markup {
+pub fn card(title: &str, content: Html) -> Html {
     html! { section.card { h2 { (text(title)) } (content) } }
 }
 
 /// Says why there is nothing to show, and which command changes that, if any does.
-pub fn empty(explanation: &str, command: Option<&str>) -> Markup {
+pub fn empty(explanation: &str, command: Option<&str>) -> Html {
     html! { div.empty { p { (explanation) } @if let Some(command) = command { code { "nexus-fuse " (command) } } } }
 }
 
-pub fn facts<const N: usize>(labels: [&str; N], values: [Markup; N]) -> Markup {
+pub fn facts<const N: usize>(labels: [&str; N], values: [Html; N]) -> Html {
     html! { dl.facts { @for (label, value) in labels.iter().zip(values) { div { dt { (label) } dd { (value) } } } } }
 }
 
 /// A table, or `None` if it has no rows. On a narrow screen, each cell shows its own label.
-pub fn table<const N: usize>(labels: [&str; N], rows: impl ExactSizeIterator<Item = [Markup; N]>) -> Option<Markup> {
+pub fn table<const N: usize>(labels: [&str; N], rows: impl ExactSizeIterator<Item = [Html; N]>) -> Option<Html> {
     let total = rows.len();
     (total > 0).then(|| {
         html! {

@@ -1,6 +1,6 @@
 //! Renders a patch as one table for each file, with line numbers.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::html::{Tone, line, note};
 
@@ -8,7 +8,7 @@ use super::html::{Tone, line, note};
 pub const MAX_BYTES: usize = 256 << 10;
 const MAX_LINES: usize = 5000;
 
-pub fn render(patch: &[u8]) -> Markup {
+pub fn render(patch: &[u8]) -> Html {
     let mut all = patch.get(..MAX_BYTES).unwrap_or(patch).split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
     let lines: Vec<_> = all.by_ref().take(MAX_LINES).map(line).collect();
     html! {
@@ -27,7 +27,7 @@ pub fn render(patch: &[u8]) -> Markup {
     }
 }
 
-fn file(names: &str, lines: &[String]) -> Markup {
+fn file(names: &str, lines: &[String]) -> Html {
     let start = lines.iter().position(|line| line.starts_with("@@")).unwrap_or(lines.len());
     let (header, hunks) = lines.split_at(start);
     // Unless the file was renamed, both names have the same length.
@@ -65,7 +65,7 @@ fn unquote(name: &str) -> String {
 }
 
 /// Renders a line, and advances the numbers of the next old and new line.
-fn row(line: &str, (old, new): &mut (u64, u64)) -> Markup {
+fn row(line: &str, (old, new): &mut (u64, u64)) -> Html {
     if let Some(ranges) = line.strip_prefix("@@ ") {
         let mut starts = ranges.split(' ').filter_map(|range| range.get(1..)?.split(',').next()?.parse().ok());
         (*old, *new) = starts.next().zip(starts.next()).unwrap_or_default();

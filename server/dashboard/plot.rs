@@ -1,6 +1,6 @@
 //! Draws the history as line plots in SVG. The labels are HTML, so they keep their size when a plot is stretched.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::history::Point;
 
@@ -32,7 +32,7 @@ impl Unit {
 }
 
 /// Plots the last hour, or less if the daemon is younger.
-pub fn plot(title: &str, points: &[Point], unit: &Unit, series: &[Series]) -> Markup {
+pub fn plot(title: &str, points: &[Point], unit: &Unit, series: &[Series]) -> Html {
     let oldest = points.first().map_or(0.0, |point| point.age_sec.0);
     let minutes = (oldest / 120.0).ceil().clamp(1.0, 30.0) * 2.0;
     let peak = series.iter().flat_map(|(_, value)| points.iter().filter_map(*value)).fold(0.0, f64::max);

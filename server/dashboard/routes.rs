@@ -9,9 +9,9 @@ use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, ORIGIN, WWW_AUTHENTI
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use axum::middleware::{Next, from_fn_with_state};
-use axum::response::{Html, IntoResponse, Response};
+use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use maud::Markup;
+use maud::Html;
 use nexus_errors::{CodedError, CodedResult};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
@@ -38,7 +38,7 @@ const HEADERS: [(&str, &str); 6] = [
 ];
 
 type Refusal = (StatusCode, String);
-type Render = fn(&Client, &str, &Query) -> CodedResult<Markup>;
+type Render = fn(&Client, &str, &Query) -> CodedResult<Html>;
 
 /// The state of one listener.
 pub struct App {
@@ -141,7 +141,7 @@ async fn respond(
     uri: Uri,
     headers: HeaderMap,
     render: Render,
-) -> Result<Html<String>, Refusal> {
+) -> Result<axum::response::Html<String>, Refusal> {
     let login = app.login(&headers)?;
     let query = serde_urlencoded::from_str::<Query>(uri.query().unwrap_or_default());
     let query = query.map_err(|error| (StatusCode::BAD_REQUEST, format!("invalid address: {error}")))?;
@@ -158,7 +158,7 @@ async fn respond(
     // Stopping the runtime waits for its own blocking threads, and this thread can be the one that drops the backend.
     let spawned = std::thread::Builder::new().name("dashboard".to_owned()).spawn(work);
     spawned.map_err(|error| unavailable(&format!("cannot start a thread: {error}")))?;
-    answer.await.map_err(|_| unavailable(STOPPING))?.map(|markup| Html(markup.into_string()))
+    answer.await.map_err(|_| unavailable(STOPPING))?.map(|markup| axum::response::Html(markup.into_string()))
 }
 
 fn bearer(headers: &HeaderMap) -> &str {

@@ -52,7 +52,7 @@ impl StatCache {
         for object in page.objects.iter().filter(|object| object.key != dir) {
             let key = &object.key;
             // Skip an object that a directory of the same name on the next page could hide.
-            if page.next.is_none() || last.is_some_and(|last| last.bytes().gt(key.bytes().chain([b'/']))) {
+            if page.next.is_none() || last.is_some_and(|last| last.bytes().gt(key.bytes().chain(*b"/"))) {
                 self.seen.insert(key.clone(), (Target::File(object.clone()), requested));
             }
         }

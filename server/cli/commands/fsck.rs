@@ -69,7 +69,7 @@ pub fn run(args: &FsckArgs) -> CommandResult {
     }
     let phase = if args.deep { "checking metadata and reading all content" } else { "checking metadata" };
     let check = Progress::during(phase, || check(&volume, args))?;
-    args.format.print(&check.lines(&volume.name()), &check)?;
+    let _ = args.format.print(&check.lines(&volume.name()), &check)?;
     Ok(check_status(check.ok))
 }
 
@@ -139,7 +139,9 @@ fn repair(volume: &find::Volume, args: &FsckArgs) -> CommandResult {
             "{name}: {} would be made; nothing was changed",
             count(report.repairs.len() as u64, "repair")
         ));
-        args.format.print(&lines, &json!({ "ok": ok, "repairs": report.repairs, "incomplete_files": report.lossy }))?;
+        let _ = args
+            .format
+            .print(&lines, &json!({ "ok": ok, "repairs": report.repairs, "incomplete_files": report.lossy }))?;
         return Ok(check_status(ok));
     }
     let (report, after) =
@@ -167,7 +169,7 @@ fn repair(volume: &find::Volume, args: &FsckArgs) -> CommandResult {
         "findings": after.findings,
         "checked": after.checked,
     });
-    args.format.print(&lines, &json)?;
+    let _ = args.format.print(&lines, &json)?;
     Ok(check_status(ok))
 }
 

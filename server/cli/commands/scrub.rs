@@ -69,6 +69,6 @@ pub fn run(args: &ScrubArgs) -> CommandResult {
         }
     };
     let json = json!({ "ok": damaged.is_empty(), "blobs": total_blobs, "bytes": total_bytes, "damage": damaged });
-    args.format.print(&[summary], &json)?;
+    let _ = args.format.print(&[summary], &json)?;
     Ok(check_status(damaged.is_empty()))
 }

@@ -62,7 +62,7 @@ pub fn run(args: &StatusArgs) -> CommandResult {
     if let Some(data) = private.map(|folder| folder.data()).filter(|data| data.exists()) {
         lines.extend([String::new(), super::runs::describe_space(&nexus_server::runs::saved_space(&data))]);
     }
-    args.format.print(&lines, &volumes)?;
+    let _ = args.format.print(&lines, &volumes)?;
     Ok(check_status(volumes.iter().all(|state| match state {
         VolumeState::Running { status, .. } => status.health.ok,
         VolumeState::NotMounted { .. } | VolumeState::Foreign { .. } => true,

@@ -1,6 +1,6 @@
 //! The page of agents, and the preview of an undo.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use nexus_control::format::count;
 use nexus_errors::CodedResult;
 use nexus_services::api::{AgentInfo, RawPath, Request, Response};
@@ -9,7 +9,7 @@ use super::{Query, feed};
 use crate::client::{Client, unexpected};
 use crate::html::{Tone, address, badge, button, card, cells, code, empty, heading, link, note, table, text, time};
 
-pub fn list(client: &Client, query: &Query) -> CodedResult<Markup> {
+pub fn list(client: &Client, query: &Query) -> CodedResult<Html> {
     let agents =
         match client.is_loaded("agents")?.then(|| client.services(Request::ListAgents { name: None })).transpose()? {
             Some(Response::Agents(agents)) => agents,
@@ -27,7 +27,7 @@ pub fn list(client: &Client, query: &Query) -> CodedResult<Markup> {
     })
 }
 
-fn row(client: &Client, agent: &AgentInfo) -> [Markup; 6] {
+fn row(client: &Client, agent: &AgentInfo) -> [Html; 6] {
     let tone = match agent.state.as_str() {
         "running" => Tone::Good,
         "idle" => Tone::Plain,
@@ -45,7 +45,7 @@ fn row(client: &Client, agent: &AgentInfo) -> [Markup; 6] {
     ]
 }
 
-pub fn undo(client: &Client, query: &Query) -> CodedResult<Markup> {
+pub fn undo(client: &Client, query: &Query) -> CodedResult<Html> {
     let (name, plan) = (query.name.as_str(), client.undo(&query.name, query.last, true)?);
     let runs = count(plan.runs, "run");
     let question = format!(
@@ -67,7 +67,7 @@ pub fn undo(client: &Client, query: &Query) -> CodedResult<Markup> {
     })
 }
 
-fn paths(first: &[RawPath], total: u64) -> Markup {
+fn paths(first: &[RawPath], total: u64) -> Html {
     let listed = table(["Path"], first.iter().map(|path| [code(&path.0)]));
     html! {
         (listed.unwrap_or_else(|| empty("This agent has no changes to undo.", None)))

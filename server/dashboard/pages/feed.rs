@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use nexus_errors::CodedResult;
 use nexus_services::api::{AgentInfo, Event, EventPage, LogFilter, Request, Response};
 
@@ -14,7 +14,7 @@ const MAX_EVENTS: usize = 100;
 /// How far back from the log's end each attempt to fill the feed starts. The log can only be read forwards.
 const WINDOWS: [u64; 3] = [200, 2_000, 10_000];
 
-pub fn render(client: &Client, query: &Query, agents: &[AgentInfo]) -> CodedResult<Markup> {
+pub fn render(client: &Client, query: &Query, agents: &[AgentInfo]) -> CodedResult<Html> {
     if !client.is_loaded("event-log")? {
         let explanation = "The audit log is off. It starts with the first agent, or with this command.";
         return Ok(card("Activity", empty(explanation, Some("service load event-log"))));
@@ -80,7 +80,7 @@ fn read(client: &Client, request: Request) -> CodedResult<EventPage> {
     Ok(page)
 }
 
-fn row(event: &Event) -> [Markup; 5] {
+fn row(event: &Event) -> [Html; 5] {
     let tone = match event.op.as_str() {
         "denied" | "login-failed" => Tone::Bad,
         "gap" | "dropped" | "conflict" => Tone::Warning,

@@ -1,6 +1,6 @@
 //! The pages of jobs, with their attempts and output.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use nexus_control::format::{command_line, duration, size};
 use nexus_errors::{CodedResult, error};
 use nexus_services::api::jobs::{AttemptInfo, JobInfo, JobRequest, JobResponse, JobState, Outcome};
@@ -15,7 +15,7 @@ const JOBS_PER_PAGE: usize = 50;
 const MAX_OUTPUT_BYTES: usize = 64 << 10;
 const NO_JOBS: &str = "No jobs. A job runs a command on a branch, which is merged if the command succeeds.";
 
-pub fn list(client: &Client, query: &Query) -> CodedResult<Markup> {
+pub fn list(client: &Client, query: &Query) -> CodedResult<Html> {
     let request = JobRequest::List { state: None, before: query.before, limit: JOBS_PER_PAGE as u64 + 1 };
     let jobs = match ask(client, request)? {
         Some(JobResponse::Jobs(jobs)) => jobs,
@@ -35,7 +35,7 @@ pub fn list(client: &Client, query: &Query) -> CodedResult<Markup> {
     })
 }
 
-pub fn job(client: &Client, query: &Query) -> CodedResult<Markup> {
+pub fn job(client: &Client, query: &Query) -> CodedResult<Html> {
     let Some(JobResponse::Job(job)) = ask(client, JobRequest::Show { id: query.job, wait_ms: 0 })? else {
         return Err(error!(NotFound, "there is no job {}", query.job));
     };
@@ -61,7 +61,7 @@ pub fn job(client: &Client, query: &Query) -> CodedResult<Markup> {
     })
 }
 
-fn output(client: &Client, query: &Query) -> CodedResult<Markup> {
+fn output(client: &Client, query: &Query) -> CodedResult<Html> {
     let request = JobRequest::Output { id: query.job, attempt: query.attempt, offset: 0 };
     let Some(JobResponse::Output { attempt, offset, bytes, .. }) = ask(client, request)? else {
         return Err(unexpected());
@@ -87,7 +87,7 @@ fn ask(client: &Client, request: JobRequest) -> CodedResult<Option<JobResponse>>
     }
 }
 
-fn state(job: &JobInfo) -> Markup {
+fn state(job: &JobInfo) -> Html {
     let tone = match job.state {
         JobState::Succeeded => Tone::Good,
         JobState::Running => Tone::Warning,
@@ -97,7 +97,7 @@ fn state(job: &JobInfo) -> Markup {
     badge(tone, job.state)
 }
 
-fn job_row(job: &JobInfo) -> [Markup; 6] {
+fn job_row(job: &JobInfo) -> [Html; 6] {
     cells![
         html! { a href=(link("job", &[("job", &job.id.to_string())])) { "Job\u{a0}" (job.id) } },
         state(job),
@@ -108,7 +108,7 @@ fn job_row(job: &JobInfo) -> [Markup; 6] {
     ]
 }
 
-fn attempt_row(job: u64, attempt: &AttemptInfo) -> [Markup; 5] {
+fn attempt_row(job: u64, attempt: &AttemptInfo) -> [Html; 5] {
     let outcome = match attempt.outcome {
         None => badge(Tone::Warning, "running"),
         Some(outcome @ (Outcome::Merged | Outcome::Finished)) => badge(Tone::Good, outcome),

@@ -10,7 +10,7 @@ mod storage;
 
 use std::path::Path;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use nexus_control::{FileRef, MergeSide, NameRef};
 use nexus_errors::{CodedResult, error};
 use serde::Deserialize;
@@ -58,10 +58,10 @@ impl Query {
     }
 }
 
-type Page = fn(&Client, &Query) -> CodedResult<Markup>;
+type Page = fn(&Client, &Query) -> CodedResult<Html>;
 
 /// Renders the parts of the document that the script replaces.
-pub fn render(client: &Client, name: &str, query: &Query) -> CodedResult<Markup> {
+pub fn render(client: &Client, name: &str, query: &Query) -> CodedResult<Html> {
     // Previews do not refresh: they are expensive, and must not change while somebody reviews them.
     let (section, page, refresh_sec): (_, Page, Option<u32>) = match name {
         "home" => return render(client, if client.is_operator() { "overview" } else { "agents" }, query),

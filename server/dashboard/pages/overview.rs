@@ -1,6 +1,6 @@
 //! The overview: health, space, and the plots of the last hour.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use nexus_control::format::{count, duration, size};
 use nexus_control::{Health, MountStatus};
 use nexus_errors::CodedResult;
@@ -15,7 +15,7 @@ const THROUGHPUT: [Series; 2] =
 const LATENCY: [Series; 2] = [("Mean", |point| point.mean_us), ("p99", |point| point.p99_us)];
 const REQUESTS: [Series; 1] = [("All", |point| Some(point.requests_per_sec))];
 
-pub fn page(client: &Client, _: &Query) -> CodedResult<Markup> {
+pub fn page(client: &Client, _: &Query) -> CodedResult<Html> {
     let (status, points) = (client.status()?, client.history.points());
     let total = status.space.total_bytes;
     let used = total.saturating_sub(status.space.available_bytes);
@@ -44,7 +44,7 @@ pub fn page(client: &Client, _: &Query) -> CodedResult<Markup> {
     })
 }
 
-fn health(health: &Health) -> Markup {
+fn health(health: &Health) -> Html {
     let (tone, state, detail) = match (health.problems.len() as u64, health.conditions.len() as u64) {
         (0, 0) => (Tone::Good, "Healthy", "no errors or warnings".to_owned()),
         (0, warnings) => (Tone::Warning, "Working", format!("with {}", count(warnings, "warning"))),
@@ -53,7 +53,7 @@ fn health(health: &Health) -> Markup {
     card("Health", html! { strong.(tone) { (state) } p { (detail) } })
 }
 
-fn tile(title: &str, bytes: u64, detail: &str, usage: Option<(u64, u64)>) -> Markup {
+fn tile(title: &str, bytes: u64, detail: &str, usage: Option<(u64, u64)>) -> Html {
     let content = html! {
         strong { (size(bytes)) }
         p { (detail) }
@@ -62,7 +62,7 @@ fn tile(title: &str, bytes: u64, detail: &str, usage: Option<(u64, u64)>) -> Mar
     card(title, content)
 }
 
-fn mount(mount: &MountStatus) -> [Markup; 4] {
+fn mount(mount: &MountStatus) -> [Html; 4] {
     let access = if mount.read_only { "read-only" } else { "read and write" };
     let options = if mount.options.is_empty() { "defaults" } else { &mount.options };
     cells![code(&mount.target), access, mount.transport, text(options)]

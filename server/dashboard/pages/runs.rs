@@ -3,7 +3,7 @@
 use std::os::unix::ffi::OsStrExt;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nexus_control::format::count;
 use nexus_control::{
     DiffDetail, PathSelection, RunKind, RunRequest, RunSelector, RunState, RunStatus, StepFile, StepStatus, calls,
@@ -19,7 +19,7 @@ use crate::patch;
 /// How many steps on each side of the chosen one are listed above its diff.
 const NEIGHBOURS: u32 = 3;
 
-pub fn list(client: &Client, _: &Query) -> CodedResult<Markup> {
+pub fn list(client: &Client, _: &Query) -> CodedResult<Html> {
     let mut runs = client.call(calls::list_runs())?;
     runs.retain(|run| run.kind == RunKind::Run);
     let rows = table(["Run", "Started", "State", "Agent", "Directory", "Changes"], runs.iter().rev().map(run_row));
@@ -31,7 +31,7 @@ pub fn list(client: &Client, _: &Query) -> CodedResult<Markup> {
     })
 }
 
-fn run_row(run: &RunStatus) -> [Markup; 6] {
+fn run_row(run: &RunStatus) -> [Html; 6] {
     let state = match run.state {
         RunState::Running => badge(Tone::Good, "running"),
         RunState::Finished => badge(Tone::Plain, "finished"),
@@ -44,7 +44,7 @@ fn run_row(run: &RunStatus) -> [Markup; 6] {
     cells![name, time(run.started), state, text(&run.agent), code(&run.directory.0), changes]
 }
 
-pub fn timeline(client: &Client, query: &Query) -> CodedResult<Markup> {
+pub fn timeline(client: &Client, query: &Query) -> CodedResult<Html> {
     let selector = RunSelector::Number(query.run);
     let run = client.call(calls::find_runs(selector.clone()))?.pop().ok_or_else(unexpected)?;
     let timeline = client.call(calls::timeline(selector, None))?;
@@ -69,7 +69,7 @@ pub fn timeline(client: &Client, query: &Query) -> CodedResult<Markup> {
     })
 }
 
-fn step_row(query: &Query, step: &StepStatus) -> [Markup; 5] {
+fn step_row(query: &Query, step: &StepStatus) -> [Html; 5] {
     let page = link("run", &[("run", &query.run.to_string()), ("step", &step.step.to_string())]);
     cells![
         html! { a href=(page) aria-current=[(query.step == Some(step.step)).then_some("step")] { "Step " (step.step) } },
@@ -83,7 +83,7 @@ fn step_row(query: &Query, step: &StepStatus) -> [Markup; 5] {
     ]
 }
 
-fn details(client: &Client, run: &RunStatus, step: u32) -> CodedResult<Markup> {
+fn details(client: &Client, run: &RunStatus, step: u32) -> CodedResult<Html> {
     let runs = RunSelector::Number(run.number);
     let timeline = client.call(calls::timeline(runs.clone(), Some(step)))?;
     let diff = RunRequest::DiffStep { runs, step, selection: PathSelection::default(), detail: DiffDetail::Patch };

@@ -1,6 +1,6 @@
 //! The pages of snapshots and branches: their lists, and the changes of each.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use nexus_control::format::count;
 use nexus_control::own_snapshots;
 use nexus_control::{
@@ -16,7 +16,7 @@ use crate::patch;
 const NO_BRANCHES: &str = "No branches. A branch is a writable copy of a directory, to merge or discard later.";
 const NO_SNAPSHOTS: &str = "No snapshots. A snapshot keeps a directory as it is now, so that you can restore it.";
 
-pub fn list(client: &Client, _: &Query) -> CodedResult<Markup> {
+pub fn list(client: &Client, _: &Query) -> CodedResult<Html> {
     let prefix = if client.is_operator() { String::new() } else { own_snapshots::prefix(client.principal()) };
     let create = format!("snapshot create DIR {prefix}NAME");
     let snapshots = snapshots(client, prefix)?;
@@ -32,7 +32,7 @@ pub fn list(client: &Client, _: &Query) -> CodedResult<Markup> {
     })
 }
 
-pub fn snapshot(client: &Client, query: &Query) -> CodedResult<Markup> {
+pub fn snapshot(client: &Client, query: &Query) -> CodedResult<Html> {
     let (name, all) = (query.name.as_str(), snapshots(client, query.name.clone())?);
     let found = all.iter().find(|one| one.name == name && (query.dir.is_empty() || live_path(&one.of) == query.dir));
     let found = found.ok_or_else(|| error!(NotFound, "there is no snapshot named {name}"))?;
@@ -52,7 +52,7 @@ pub fn snapshot(client: &Client, query: &Query) -> CodedResult<Markup> {
     })
 }
 
-pub fn branch(client: &Client, query: &Query) -> CodedResult<Markup> {
+pub fn branch(client: &Client, query: &Query) -> CodedResult<Html> {
     let (name, all) = (query.name.as_str(), branches(client)?);
     let found =
         all.iter().find(|one| one.name == name).ok_or_else(|| error!(NotFound, "there is no branch named {name}"))?;
@@ -75,7 +75,7 @@ pub fn branch(client: &Client, query: &Query) -> CodedResult<Markup> {
     })
 }
 
-fn merge_buttons(name: &str, plan: &ChangeReport) -> Markup {
+fn merge_buttons(name: &str, plan: &ChangeReport) -> Html {
     let resolve = |side, winner| {
         let question = format!("Merge {name}? In each conflict, the {winner}'s version replaces the other.");
         button(
@@ -92,7 +92,7 @@ fn merge_buttons(name: &str, plan: &ChangeReport) -> Markup {
     }
 }
 
-fn merge_plan(plan: &ChangeReport) -> Markup {
+fn merge_plan(plan: &ChangeReport) -> Html {
     let conflicts = plan.conflicts.iter().map(|found| [code(&found.path.0), badge(Tone::Bad, &found.message)]);
     html! {
         @match table(["Path", "Conflict"], conflicts) {
@@ -103,11 +103,11 @@ fn merge_plan(plan: &ChangeReport) -> Markup {
     }
 }
 
-fn changes(report: &ChangeReport, if_none: &str) -> Markup {
+fn changes(report: &ChangeReport, if_none: &str) -> Html {
     table(["Path", "Change"], report.changes.iter().map(change_row)).unwrap_or_else(|| empty(if_none, None))
 }
 
-fn left_out(report: &ChangeReport, title: &str) -> Markup {
+fn left_out(report: &ChangeReport, title: &str) -> Html {
     let paths = table(["Path"], report.left_out.iter().map(|path| [code(&path.0)]));
     paths.map(|paths| card(title, paths)).unwrap_or_default()
 }
@@ -128,7 +128,7 @@ fn branches(client: &Client) -> CodedResult<Vec<BranchStatus>> {
     Ok(all)
 }
 
-fn snapshot_row(snapshot: &SnapshotStatus) -> [Markup; 5] {
+fn snapshot_row(snapshot: &SnapshotStatus) -> [Html; 5] {
     let page = link("snapshot", &[("name", &snapshot.name), ("dir", live_path(&snapshot.of))]);
     [
         html! { a href=(page) { (text(&snapshot.name)) } },
@@ -139,12 +139,12 @@ fn snapshot_row(snapshot: &SnapshotStatus) -> [Markup; 5] {
     ]
 }
 
-fn branch_row(branch: &BranchStatus) -> [Markup; 4] {
+fn branch_row(branch: &BranchStatus) -> [Html; 4] {
     let name = html! { a href=(link("branch", &[("name", &branch.name)])) { (text(&branch.name)) } };
     cells![name, parent(branch), if branch.mounted { "mounted" } else { "not mounted" }, time(branch.created)]
 }
 
-pub fn change_row(change: &ChangedPath) -> [Markup; 2] {
+pub fn change_row(change: &ChangedPath) -> [Html; 2] {
     let tone = match change.status.as_str() {
         "added" => Tone::Good,
         "deleted" => Tone::Bad,
@@ -162,11 +162,11 @@ fn live_path(dir: &DirectoryStatus) -> &str {
     dir.directory.0.to_str().filter(|path| path.starts_with('/') && !dir.directory_deleted).unwrap_or_default()
 }
 
-fn parent(branch: &BranchStatus) -> Markup {
+fn parent(branch: &BranchStatus) -> Html {
     branch.parent.as_ref().map_or_else(|| html! { "a zone that is not open" }, directory)
 }
 
-fn directory(dir: &DirectoryStatus) -> Markup {
+fn directory(dir: &DirectoryStatus) -> Html {
     html! {
         (code(&dir.directory.0))
         @if let Some(branch) = &dir.in_branch { " in branch " (text(branch)) }

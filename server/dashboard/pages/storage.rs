@@ -1,6 +1,6 @@
 //! The page of stores, zones and quotas.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use nexus_control::format::{count, size};
 use nexus_control::{QuotaStatus, SharedZoneStatus, StoreStatus, ZoneMember};
 use nexus_errors::CodedResult;
@@ -13,7 +13,7 @@ const NO_STORES: &str = "All content is on the local disk. Add a store to keep s
 const NO_ZONES: &str = "No zones to show. Share a directory to replicate it to other machines.";
 const NO_QUOTAS: &str = "No quotas to show. Set one to stop a directory from filling the disk.";
 
-pub fn page(client: &Client, _: &Query) -> CodedResult<Markup> {
+pub fn page(client: &Client, _: &Query) -> CodedResult<Html> {
     let status = client.status()?;
     let conditions = status.health.conditions.iter().filter(|found| found.store.is_some() || found.zone.is_some());
     Ok(html! {
@@ -33,7 +33,7 @@ pub fn page(client: &Client, _: &Query) -> CodedResult<Markup> {
 }
 
 /// A failure stays within the card, since this page is needed most when a zone has failed.
-fn quotas(client: &Client) -> Markup {
+fn quotas(client: &Client) -> Html {
     match client.quotas() {
         Ok(all) => table(["Directory or branch", "Size", "Inodes"], all.iter().map(quota))
             .unwrap_or_else(|| empty(NO_QUOTAS, Some("quota set DIR --size 10G"))),
@@ -41,7 +41,7 @@ fn quotas(client: &Client) -> Markup {
     }
 }
 
-fn quota(quota: &QuotaStatus) -> [Markup; 3] {
+fn quota(quota: &QuotaStatus) -> [Html; 3] {
     let usage = |used: u64, limit: Option<u64>, show: fn(u64) -> String| {
         html! {
             (show(used))
@@ -59,7 +59,7 @@ fn quota(quota: &QuotaStatus) -> [Markup; 3] {
     ]
 }
 
-fn store(store: &StoreStatus) -> Markup {
+fn store(store: &StoreStatus) -> Html {
     let failures = badge(if store.failures > 0 { Tone::Bad } else { Tone::Plain }, store.failures);
     let requests = cells![store.gets, store.puts, store.heads, store.lists, store.deletes, store.throttled, failures];
     let requests = table(["GET", "PUT", "HEAD", "LIST", "DELETE", "Throttled", "Failed"], [requests].into_iter());
@@ -70,7 +70,7 @@ fn store(store: &StoreStatus) -> Markup {
     card(&format!("Store {}", store.name), html! { (facts) (requests.unwrap_or_default()) })
 }
 
-fn zone(zone: &SharedZoneStatus) -> Markup {
+fn zone(zone: &SharedZoneStatus) -> Html {
     let state = match &zone.offline {
         _ if zone.removed => badge(Tone::Bad, "removed"),
         _ if zone.trashed_since.is_some() => badge(Tone::Warning, "in the trash"),
@@ -87,7 +87,7 @@ fn zone(zone: &SharedZoneStatus) -> Markup {
     card(&format!("Zone {}", zone.name), html! { (facts) (members.unwrap_or_default()) })
 }
 
-fn member(member: &ZoneMember) -> [Markup; 5] {
+fn member(member: &ZoneMember) -> [Html; 5] {
     let role = match member {
         ZoneMember { leads: true, .. } => "leader",
         ZoneMember { witness: true, .. } => "witness",

@@ -55,7 +55,7 @@ pub fn run(args: &RmArgs) -> CommandResult {
     };
     let names = if removed { names } else { Vec::new() };
     let lines: Vec<_> = names.iter().map(|name| format!("removed branch {name}")).collect();
-    args.common.format.print(&lines, &json!({ "removed": names, "unmerged": unmerged }))?;
+    let _ = args.common.format.print(&lines, &json!({ "removed": names, "unmerged": unmerged }))?;
     unmerged.iter().for_each(|status| warn_of_unmerged(status, removed));
     if removed {
         for run in holding {

@@ -48,7 +48,7 @@ pub fn run(args: &DoctorArgs) -> CommandResult {
     findings.extend(volume::check(args.volume.name())?);
     let tolerated = if args.strict { Level::Note } else { Level::Warning };
     let ok = findings.iter().all(|finding| finding.level <= tolerated);
-    args.format.print(&describe(&findings), &json!({ "ok": ok, "findings": findings }))?;
+    let _ = args.format.print(&describe(&findings), &json!({ "ok": ok, "findings": findings }))?;
     Ok(check_status(ok))
 }
 

@@ -76,7 +76,8 @@ pub fn ls(args: &LsArgs) -> CommandResult {
         }
         _ => found.iter().map(|file| printable(&file.label).to_string()).collect(),
     };
-    args.format.print(&lines, &found.iter().filter(|_| args.format.json).map(Listed::json).collect::<Value>())?;
+    let _ =
+        args.format.print(&lines, &found.iter().filter(|_| args.format.json).map(Listed::json).collect::<Value>())?;
     failures.status()
 }
 

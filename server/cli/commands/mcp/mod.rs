@@ -127,7 +127,7 @@ fn listen(address: SocketAddr) -> CodedResult<TcpListener> {
     if !address.ip().is_loopback() {
         warn("HTTP is not encrypted, so tokens and files are exposed to the network: put a TLS proxy in front");
     }
-    print_line(&format!("listening on http://{}/mcp", listener.local_addr().map_err(failed)?))?;
+    let _ = print_line(&format!("listening on http://{}/mcp", listener.local_addr().map_err(failed)?))?;
     Ok(listener)
 }
 

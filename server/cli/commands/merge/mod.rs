@@ -109,7 +109,7 @@ pub fn run(args: &MergeArgs) -> CommandResult {
             "marked": marked, "conflict_lines": conflict_lines, "undo": undo, "notes": notes,
             "commits": report.commits,
         });
-        args.common.format.print(&[], &json)?;
+        let _ = args.common.format.print(&[], &json)?;
     } else {
         print(args, &report);
         commits::warn_of_commits(

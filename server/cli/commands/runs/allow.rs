@@ -246,15 +246,15 @@ fn grant(run: &Located, grants: &Grants) -> CommandResult {
         let hosts: Vec<_> = grants.allow_host.iter().map(|host| host.0.clone()).collect();
         let done = format!("run {number} may reach {}", hosts.join(", "));
         run.volume.send(RunRequest::Allow { number, hosts }).map_err(explain_old_daemon)?;
-        print_line(&done)?;
+        let _ = print_line(&done)?;
     }
     for port in &grants.allow_local {
         grant_port(run, PortGrant::Local(*port))?;
-        print_line(&format!("run {number} may reach localhost:{port}"))?;
+        let _ = print_line(&format!("run {number} may reach localhost:{port}"))?;
     }
     for port in &grants.publish {
         grant_port(run, PortGrant::Publish(*port))?;
-        print_line(&format!("localhost:{port} leads to run {number}"))?;
+        let _ = print_line(&format!("localhost:{port} leads to run {number}"))?;
     }
     if !grants.lift.is_empty() {
         lift_in_run(run, &grants.lift)?;

@@ -86,7 +86,7 @@ pub fn run(args: &ServiceArgs) -> CommandResult {
 /// Loads or unloads each of `services`, and reports all that changed with it.
 fn switch(volume: &Volume, services: &[String], call: fn(String) -> Call<Vec<String>>, state: &str) -> CommandResult {
     for service in services {
-        match volume.call(call(service.clone()))?.as_slice() {
+        let _ = match volume.call(call(service.clone()))?.as_slice() {
             [] => print_line(&format!("{service} is {state} already"))?,
             changed => print_line(&format!("{state} {}", changed.join(", ")))?,
         };

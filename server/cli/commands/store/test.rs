@@ -46,7 +46,8 @@ pub fn run(args: &TestArgs) -> CommandResult {
     }
     let steps =
         steps.iter().map(|step| json!({ "step": step.what, "ok": step.outcome.is_ok(), "detail": detail(step) }));
-    args.format.print(&lines, &json!({ "url": url.to_string(), "ok": ok, "steps": steps.collect::<Value>() }))?;
+    let _ =
+        args.format.print(&lines, &json!({ "url": url.to_string(), "ok": ok, "steps": steps.collect::<Value>() }))?;
     if ok {
         Ok(ExitCode::SUCCESS)
     } else {

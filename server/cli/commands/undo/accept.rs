@@ -90,7 +90,7 @@ pub fn run(args: &AcceptArgs) -> CommandResult {
             lines.extend(list.iter().map(|outcome| describe(outcome)));
         }
     }
-    args.format.print(&lines, &json!({ "changes": done, "left": left, "dry_run": args.dry_run }))?;
+    let _ = args.format.print(&lines, &json!({ "changes": done, "left": left, "dry_run": args.dry_run }))?;
     for key in done.iter().filter_map(|outcome| outcome.key.as_deref()) {
         if !args.discard && (key == "core.hookspath" || key.starts_with("include")) {
             warn(&format!(

@@ -166,7 +166,7 @@ fn print(args: &UndoArgs, result: &AtomicUndo) -> CommandResult {
         lines.push("without --atomic, the other paths are undone".to_owned());
     }
     add_verdict(&mut lines, "undo", result, args.dry_run);
-    args.format.print(&lines, info)?;
+    let _ = args.format.print(&lines, info)?;
     Ok(check_status(!args.atomic || info.kept_count == 0))
 }
 

@@ -181,7 +181,7 @@ impl Flags {
 
     fn print(&self, command: &str, mut lines: Vec<String>, result: &AtomicUndo) -> CommandResult {
         add_verdict(&mut lines, command, result, self.dry_run);
-        self.format.print(&lines, &result.undone.info)?;
+        let _ = self.format.print(&lines, &result.undone.info)?;
         Ok(check_status(result.undone.info.kept_count == 0))
     }
 }

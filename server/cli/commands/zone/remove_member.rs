@@ -59,7 +59,7 @@ pub fn run(args: &RemoveMemberArgs) -> CommandResult {
         is_whole &= done.is_whole;
     }
     let json = removal.outcome.with("nested", nested.to_json()).json;
-    args.selector.common.format.print(&lines, &json)?;
+    let _ = args.selector.common.format.print(&lines, &json)?;
     nested.warn();
     if args.nested {
         nested.check_none_left()?;

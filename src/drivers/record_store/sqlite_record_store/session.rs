@@ -35,10 +35,11 @@ impl Session {
         let mut connection = opened.map_err(|error| translate(&name, error))?;
         let own = Arc::new(AtomicBool::new(false));
         let seen = own.clone();
-        connection.authorizer(Some(move |context: AuthContext<'_>| match seen.load(Ordering::Relaxed) {
+        let authorize = move |context: AuthContext<'_>| match seen.load(Ordering::Relaxed) {
             true => Authorization::Allow,
             false => permit(&context),
-        }));
+        };
+        connection.authorizer(Some(authorize)).map_err(|error| translate(&name, error))?;
         connection.set_prepared_statement_cache_capacity(MAX_CACHED_STATEMENTS);
         let session = Session { name, connection, own };
         session.own(|connection| {

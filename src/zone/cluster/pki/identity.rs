@@ -94,10 +94,8 @@ fn parse_hex<const N: usize>(text: &str) -> Result<[u8; N], ParseIdError> {
         return Err(invalid);
     }
     let mut out = [0; N];
-    for (byte, pair) in out.iter_mut().zip(text.as_bytes().as_chunks::<2>().0) {
-        if let [high, low] = pair {
-            *byte = (nibble(*high)? << 4) | nibble(*low)?;
-        }
+    for (byte, [high, low]) in out.iter_mut().zip(text.as_bytes().as_chunks::<2>().0) {
+        *byte = (nibble(*high)? << 4) | nibble(*low)?;
     }
     Ok(out)
 }

@@ -46,7 +46,7 @@ pub fn run(args: &LostArgs) -> CommandResult {
         "snapshot_bytes": lost.snapshot_bytes,
         "unreachable_members": lost.absent,
     });
-    args.selector.common.format.print(&lines, &json)?;
+    let _ = args.selector.common.format.print(&lines, &json)?;
     Ok(check_status(lost.is_empty()))
 }
 

@@ -48,6 +48,6 @@ pub fn run(args: &RepairArgs) -> CommandResult {
         "problems": report.problems,
         "saved": report.saved.as_ref().map(|path| path.0.to_string_lossy()),
     });
-    args.selector.common.format.print(&lines, &json)?;
+    let _ = args.selector.common.format.print(&lines, &json)?;
     Ok(check_status(report.problems.is_empty()))
 }

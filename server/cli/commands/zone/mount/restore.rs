@@ -88,7 +88,7 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
     if args.placement.second.is_none() {
         return Err(error!(InvalidInput, "give an empty directory after the store's URL, or --list"));
     }
-    restore(args, |inode| calls::restore_from_store(place, args.at, inode))?;
+    let _ = restore(args, |inode| calls::restore_from_store(place, args.at, inode))?;
     warn(&takeover_notice("zone", &url, "zone store ZONE --claim"));
     let target = Target::find(Some(args.placement.directory()), None)?;
     let problem = stores_of(&target.volume)?.remove(&target.zone.id).and_then(|store| store.problem);
