@@ -269,7 +269,7 @@ impl Exchange<'_> {
     }
 
     fn rewrite(&self, head: &mut Parts, host: &str, swaps: &[Swap<'_>]) -> io::Result<()> {
-        let value_of = |text: &str| HeaderValue::from_str(text).map_err(io::Error::other);
+        let value_of = |text: &str| HeaderValue::from_bytes(text.as_bytes()).map_err(io::Error::other);
         head.version = Version::HTTP_11;
         let headers = &mut head.headers;
         for swap in swaps {

@@ -105,7 +105,7 @@ impl Logins {
             let Some(Value::Object(headers)) = action.get_mut("header") else { continue };
             let found = headers.iter_mut().find(|(name, _)| name.eq_ignore_ascii_case(AUTHORIZATION.as_str()));
             let Some((_, Value::String(value))) = found else { continue };
-            let Ok(authorization) = HeaderValue::from_str(value) else { continue };
+            let Ok(authorization) = HeaderValue::from_bytes(value.as_bytes()) else { continue };
             LOGIN_STAND_IN.clone_into(value);
             if all.len() == MAX_LOGINS {
                 all.pop_front();

@@ -125,7 +125,9 @@ impl Inner {
 impl Amendment {
     /// One that only adds headers.
     pub fn with_headers(headers: impl IntoIterator<Item = (String, String)>) -> Result<Amendment> {
-        let parse = |(name, value): (String, String)| Some((name.try_into().ok()?, value.try_into().ok()?));
+        // As bytes, since a stored value may be UTF-8, and only ASCII is accepted as a string.
+        let parse =
+            |(name, value): (String, String)| Some((name.try_into().ok()?, value.into_bytes().try_into().ok()?));
         let headers = headers.into_iter().map(parse).collect::<Option<_>>().ok_or(Error::Invalid)?;
         Ok(Amendment { headers, ..Amendment::default() })
     }

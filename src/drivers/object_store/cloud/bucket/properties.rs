@@ -106,10 +106,13 @@ impl Properties {
 
     /// The content type for the client library, and all else as headers: most uploads then need no amendment.
     pub(super) fn for_upload(&self, provider: Provider) -> (Attributes, Vec<(String, String)>) {
-        let kind = self.headers.get(CONTENT_TYPE).map(|kind| (Attribute::ContentType, kind.clone()));
         let mut headers = self.to_headers(provider);
+        // The client library takes only ASCII.
+        let Some(kind) = self.headers.get(CONTENT_TYPE).filter(|kind| kind.is_ascii()) else {
+            return (Attributes::new(), headers);
+        };
         headers.retain(|(name, _)| name != CONTENT_TYPE && name != "x-ms-blob-content-type");
-        (kind.into_iter().collect(), headers)
+        (Attributes::from_iter([(Attribute::ContentType, kind.clone())]), headers)
     }
 
     /// The request headers that set all of these properties.
@@ -222,6 +225,8 @@ mod tests {
         let object = properties(Provider::S3, &[&stored[..], &[("etag", "\"e\""), ("content-length", "1")]].concat());
         assert_eq!(object.to_headers(Provider::S3), owned(&stored));
         assert_eq!(object.for_copy(Provider::S3), owned(&[stored[2], stored[5]]));
+        let named = [(CONTENT_TYPE, "text/plain; name=März")];
+        assert_eq!(properties(Provider::S3, &named).for_upload(Provider::S3), (Attributes::new(), owned(&named)));
         let defaults = [(ENCRYPTION, "AES256"), ("x-amz-storage-class", "STANDARD")];
         assert_eq!(properties(Provider::S3, &defaults), Properties::default());
         let blob = [("cache-control", "no-store"), ("x-ms-access-tier", "Hot"), ("x-ms-access-tier-inferred", "true")];
