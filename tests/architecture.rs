@@ -43,7 +43,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("nexus-relay", &[]),
     ("nexus-sandbox", &["nexus-mountinfo", "nexus-relay"]),
     ("nexus-control", &["nexus", "nexus-archive", "nexus-errors", "nexus-kernel", "nexus-remote", "nexus-services"]),
-    ("nexus-archive", &["nexus", "nexus-errors", "nexus-kernel"]),
+    ("nexus-archive", &["nexus-errors", "nexus-kernel"]),
     ("nexus-dashboard", &["nexus", "nexus-control", "nexus-errors", "nexus-kernel", "nexus-net", "nexus-services"]),
     // The server must not need FUSE.
     (

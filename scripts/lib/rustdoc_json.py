@@ -72,7 +72,10 @@ class Build:
         target = artifact["target"]
         library = metadata_file(artifact)
         command = ["rustdoc", target["src_path"], "--crate-type=lib", f"--crate-name={target['name']}"]
-        command += [f"--edition={target['edition']}", "--cap-lints=allow", f"-Ldependency={library.parent}"]
+        command += [f"--edition={target['edition']}", "--cap-lints=allow"]
+        # Cargo gives each library a directory of its own.
+        directories = {metadata_file(built).parent for builds in self.libraries.values() for built in builds}
+        command += [f"-Ldependency={directory}" for directory in sorted(directories)]
         command += ["-Zunstable-options", "--document-hidden-items", "--output-format=json", "--output=-"]
         command += [f'--cfg=feature="{feature}"' for feature in artifact["features"]]
         command += self.externs(package_id, library)

@@ -21,6 +21,7 @@ pub fn all() -> Vec<Scenario> {
 /// An extracted file needs two commits: its creation, and its content. The reads in between must find a lease.
 fn sweep(_: u64) {
     let cluster = start(Setup::of(Topology::Strong));
+    let writer = &cluster.members[0];
     for round_trip_ms in [20, 60, 80, 100, 150, 200, 250, 300, 400] {
         let round_trip = Duration::from_millis(round_trip_ms);
         // A packet passes the links of both hosts, in each direction.
@@ -28,7 +29,11 @@ fn sweep(_: u64) {
             cluster.begin(Fault::Delay { host, delay: round_trip / 4 });
         }
         sleep(5.0);
-        let trips = extract(&cluster.members[0], round_trip_ms).div_duration_f64(round_trip);
+        // A follower pays twice as much, until its work has made it the leader.
+        for round in 0..3 {
+            extract(writer, &format!("early-{round_trip_ms}-{round}"));
+        }
+        let trips = extract(writer, &format!("timed-{round_trip_ms}")).div_duration_f64(round_trip);
         // A lease that takes most of its length to arrive saves nothing, so each read then costs a round trip.
         let most = if round_trip_ms <= 200 { 2.3 } else { 4.2 };
         let is_quick = trips <= most;
@@ -37,10 +42,10 @@ fn sweep(_: u64) {
 }
 
 /// Creates files one after the other, as tar does. Returns the time for each.
-fn extract(member: &Member, batch: u64) -> Duration {
+fn extract(member: &Member, batch: &str) -> Duration {
     let began = nexus_sim_os::now();
     for number in 0..FILES {
-        let path = absolute(&format!("file-{batch}-{number}"));
+        let path = absolute(&format!("{batch}-{number}"));
         let created = member.run(move |daemon| {
             let mut file = File::create(&daemon.fs, &path)?;
             file.write_all(b"text")?;

@@ -159,9 +159,9 @@ END
 }
 
 plain_builds_are_off_in_a_volume() {
-    put $app/.gitignore target
-    put $app/target/out text
-    with_plain_builds --write $app 2>/tmp/said <<<'is_in_view $app/target'
+    put "$app"/.gitignore target
+    put "$app"/target/out text
+    with_plain_builds --write "$app" 2>/tmp/said <<<'is_in_view $app/target'
     has '--plain-builds is off, because it applies only to tracked directories' "$(cat /tmp/said)"
 }
 
