@@ -165,8 +165,9 @@ need_released() {
         mkdir -p "$dir/source"
         # With the commit's timestamps, cargo would take the previous release's crates for up to date.
         git archive "$commit" | tar -x --touch -C "$dir/source"
+        # A release cannot follow the lints of later compilers.
         env -C "$dir/source" CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=0 MALLOC_CONF="$HUGE_PAGES" \
-            cargo build --locked --target-dir "$build" -p nexus-fuse >"$LOGS/released.log" 2>&1 ||
+            RUSTFLAGS=--cap-lints=allow cargo build --locked --target-dir "$build" -p nexus-fuse >"$LOGS/released.log" 2>&1 ||
             { tail -20 "$LOGS/released.log" >&2; die "cannot build $commit"; }
         cp "$build/debug/nexus-fuse" "$dir/"
         rm -rf "$dir/source"
