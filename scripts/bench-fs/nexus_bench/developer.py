@@ -21,7 +21,8 @@ STEPS = {
     "`git status`, first": "git status --short",
     STATUS: "for _ in {1..5}; do git status --short; done",
     NPM: "cd npm; npm ci --offline --cache $cache/npm --no-audit --no-fund --ignore-scripts --no-update-notifier",
-    "`pnpm install`": "cd pnpm; $cache/tools/node_modules/.bin/pnpm install --offline --store-dir $cache/pnpm --ignore-scripts",
+    "`pnpm install`": "cd pnpm; $cache/tools/node_modules/.bin/pnpm install --offline --ignore-scripts "
+    "--store-dir $cache/pnpm --cache-dir $cache/pnpm-index",
     "venv and `pip install`": "cd pip; python3 -m venv .venv; .venv/bin/pip install --no-index -f $cache/wheels -r requirements.txt",
     CARGO: "cd rust; cargo build --offline --config 'source.crates-io.replace-with=\"own\"' --config \"source.own.directory='$cache/crates'\"",
 }
@@ -30,7 +31,7 @@ STEPS = {
 def measure(lab: Lab) -> list[Table]:
     account = Account(lab)
     project, cache = account.home / "project", account.home / "cache"
-    run("cp", "-r", PACKAGES / "project", PACKAGES / "cache", account.home)
+    run("cp", "-a", PACKAGES / "project", PACKAGES / "cache", account.home)
     Tree(lab, 20_000).extract(project)
     (project / ".gitignore").write_text("node_modules\n.venv\ntarget\n")
     run("chown", "-R", f"{USER}:", account.home)
