@@ -11,7 +11,8 @@ pub fn google(
     options: &CloudOptions,
     environment: &Environment,
 ) -> CodedResult<(GoogleCloudStorageBuilder, HttpSettings)> {
-    let mut builder = GoogleCloudStorageBuilder::new();
+    // Bulk deletion belongs to the JSON API. All else uses the XML API, which is all that some endpoints have.
+    let mut builder = GoogleCloudStorageBuilder::new().with_disable_bulk_delete(true);
     if let Some(file) = &options.credentials {
         builder = builder.with_service_account_key(text::read_credentials(&file.file)?);
     } else {
