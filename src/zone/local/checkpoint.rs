@@ -87,7 +87,11 @@ impl Inner {
         }
         self.log.sync_to(lsn)?;
         match self.commit(WriteBatch::default(), lsn) {
-            Ok(()) => self.log.checkpointed(self.zone, lsn),
+            Ok(()) => {
+                // A full disk may have ended the base's transaction, which cannot be replaced after a later commit.
+                self.state.renew_base()?;
+                self.log.checkpointed(self.zone, lsn)
+            }
             Err(error) if matches!(error, Error::NoSpace | Error::QuotaExceeded) => Err(error),
             Err(error) => {
                 self.fail(&error);

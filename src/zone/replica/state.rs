@@ -70,9 +70,15 @@ impl State {
     pub(crate) fn shrink(&self) -> Result<()> {
         let shrunk = self.metastore.shrink();
         // The base's transaction may have been ended, and each read would have to find that out.
+        self.renew_base()?;
+        shrunk
+    }
+
+    /// Moves to the metastore's newest state, which must have the same files. No flush may run meanwhile.
+    pub(crate) fn renew_base(&self) -> Result<()> {
         let base = Base::newest(self.metastore.clone())?;
         self.view.write().renew_base(base);
-        shrunk
+        Ok(())
     }
 
     /// Reads an inode.

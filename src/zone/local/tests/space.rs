@@ -159,3 +159,28 @@ fn checkpoints_release_segments() {
     assert!(zone.stats().unwrap().log_bytes <= 7 * (16 << 10), "{:?}", zone.stats().unwrap());
     assert!(zone.stats().unwrap().checkpoint.0 > 3000);
 }
+
+#[test]
+fn a_long_read_begins_after_the_checkpoint_of_an_idle_zone() {
+    use crate::local::checkpoint::read_applied;
+
+    let disk = SimDisk::new();
+    let log = open_log(&disk, FileContent::open(&disk)).unwrap();
+    let metastore = redb(&disk);
+    let idle = LocalZone::create(parts(log.clone(), metastore.clone()), zone_config(), &NEW).unwrap();
+    let other = ZoneParts { zone: ZoneIndex(1), ..parts(log, Arc::new(MemoryMetastore::default())) };
+    let busy = LocalZone::create(other, zone_config(), &NEW).unwrap();
+    idle.inner.checkpoint().unwrap();
+    let stored = || read_applied(&*metastore.snapshot().unwrap()).unwrap();
+    let before = stored();
+    for ino in 2..1000 {
+        busy.propose(&create(ino, &format!("file {ino}"))).unwrap();
+    }
+    idle.inner.checkpoint().unwrap();
+    assert!(stored() > before, "the checkpoint has not advanced");
+    idle.read_fixed(&mut |state| {
+        assert_eq!(read_applied(state)?, stored());
+        Ok(())
+    })
+    .unwrap();
+}
