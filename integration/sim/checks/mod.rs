@@ -32,6 +32,18 @@ const SENT_BYTES_BASE: u64 = 1 << 20;
 
 pub fn after_the_faults(world: &Arc<World>) {
     let World { cluster, oracle, .. } = &**world;
+    // A volume that was mounted on a disk without a free byte is read-only, and `status` asks to mount it again.
+    for member in &cluster.members {
+        let errors = member.run(Daemon::errors);
+        if errors.iter().any(|error| error.kind == ConditionKind::DiskFull && error.message.contains("mount it again"))
+        {
+            let mounted = member.unmount().and_then(|()| {
+                member.host.power_on();
+                member.boot()
+            });
+            mounted.unwrap_or_else(|error| end(Some(failure(Check::Available, member, "mount", error))));
+        }
+    }
     // The manual asks for a scrub once a lost object is back.
     if oracle.lock().timeline.has_had(|fault| matches!(fault, Fault::ObjectLost { .. })) {
         for member in cluster.full_members() {

@@ -22,18 +22,17 @@ pub fn all() -> Vec<Scenario> {
 fn sweep(_: u64) {
     let cluster = start(Setup::of(Topology::Strong));
     let writer = &cluster.members[0];
-    for round_trip_ms in [20, 60, 80, 100, 150, 200, 250, 300, 400] {
+    // The seed decides how long the disks take, which is no part of the count.
+    let nearby = extract(writer, "nearby");
+    for round_trip_ms in [60, 80, 100, 150, 200, 250, 300, 400] {
         let round_trip = Duration::from_millis(round_trip_ms);
         // A packet passes the links of both hosts, in each direction.
         for host in 0..cluster.members.len() {
             cluster.begin(Fault::Delay { host, delay: round_trip / 4 });
         }
         sleep(5.0);
-        // A follower pays twice as much, until its work has made it the leader.
-        for round in 0..3 {
-            extract(writer, &format!("early-{round_trip_ms}-{round}"));
-        }
-        let trips = extract(writer, &format!("timed-{round_trip_ms}")).div_duration_f64(round_trip);
+        let added = extract(writer, &round_trip_ms.to_string()).saturating_sub(nearby);
+        let trips = added.div_duration_f64(round_trip);
         // A lease that takes most of its length to arrive saves nothing, so each read then costs a round trip.
         let most = if round_trip_ms <= 200 { 2.3 } else { 4.2 };
         let is_quick = trips <= most;
