@@ -1,8 +1,12 @@
 //! [`Condition`]: makes the next command of a log entry depend on the version of a file.
 //!
-//! The variants of [`Command`] are frozen, so a condition travels as a `CompareSys` that always fails. Earlier releases
-//! therefore reach the same state as long as every condition has held. The first that does not makes the zone require
-//! [`SAVES_VERSION`].
+//! For example, a member records the text of `notes` and proposes the entry `[Unchanged, truncate]`. If another
+//! member's write commits first, the ctime differs, and every replica fails the truncation with `Stale`.
+//!
+//! The variants of [`Command`] are frozen, so a condition is encoded as a `CompareSys` that always fails, and so
+//! changes nothing. An earlier release sees only that, and applies the next command in any case. This gives the same
+//! state while conditions hold. The first one that does not hold makes the zone require [`SAVES_VERSION`], which
+//! excludes that release.
 
 use bytes::Bytes;
 use nexus_kernel::command::SAVES_VERSION;
@@ -52,7 +56,8 @@ impl Condition {
         }
     }
 
-    /// Returns what to apply in place of the command, if the condition does not hold.
+    /// If the condition does not hold, returns the write that excludes earlier releases. The replica applies that in
+    /// place of the command, which it fails.
     pub fn refusal(&self, state: &dyn MetaRead) -> Result<Option<Applied>> {
         if self.holds(state)? {
             return Ok(None);

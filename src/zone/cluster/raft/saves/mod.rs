@@ -1,9 +1,26 @@
-//! Keeps a save from destroying text when the quorum, the disk's space or the caller goes away in the middle of it.
-//! docs/internals/saves.md explains the design.
+//! Keeps a save in a replicated zone from destroying text. docs/internals/saves.md explains the design.
 //!
-//! For example, `cp new notes` opens, truncates, writes and closes. The truncation first waits for a quorum, so an outage
-//! that began earlier changes nothing. It then notes the [`OldText`]. If the close succeeds, that is forgotten. If any step
-//! fails, it is kept with the rejected changes.
+//! A save is several calls, and destroys the old content of a file, its *text*, before the new one is complete. To
+//! *keep* a text is to copy it to the rejected changes, a directory on this node from which the user can recover it.
+//! [`SaveGuard`] wraps each call, and guards against three dangers:
+//!
+//! | Danger | Response | Where |
+//! |---|---|---|
+//! | The quorum, the disk's space or the process goes away during the save | Keep the old text | `unfinished`, `recovery` |
+//! | The program has read the file without a quorum, and missed a change | Refuse the save, or keep that change | `stale_reads` |
+//! | In an eventual zone, a change has arrived after the program may have read | Keep it if the save drops it | `late` |
+//!
+//! For an example of the first, `cp new notes` takes these steps:
+//!
+//! | Step | If it fails, or the process stops |
+//! |---|---|
+//! | Wait for a quorum | Nothing has changed |
+//! | Write a record of the [`OldText`] | The file still has its text, so the record is dropped |
+//! | Truncate | A command that has timed out may still commit. [`Recovery`] finds out, and keeps the text if so |
+//! | Write | The text is kept |
+//! | Close, and then remove the record | The text is kept |
+//!
+//! If `cp` itself dies after the truncation has returned, nothing is kept, as on a local disk.
 
 mod condition;
 mod late;

@@ -1,4 +1,8 @@
-//! Keeps every member's collector from the blobs of an old text that was not copied.
+//! Keeps every member's garbage collector from the blobs of an old text that was not copied.
+//!
+//! For example, a save empties a file of 10 MiB, after which no file refers to its blobs. So the member first lists
+//! them under its key `saving/MEMBER`, and each member asks [`is_pinned`] before it proposes to drop a blob. Once the
+//! save has succeeded or its text is kept, the next [`publish`] takes them off the list.
 
 use std::collections::BTreeSet;
 
@@ -58,6 +62,7 @@ pub(crate) fn is_pinned(zone: &RaftZone, blob: BlobId) -> Result<bool> {
     for member in zone.group().status().membership.members.keys() {
         let pins = stored(zone, *member)?;
         if pins.blobs.contains(&blob) {
+            // Once for the copy of each old text, and once for the new text.
             let spare = host.content().space()?.available.saturating_sub(pins.bytes.saturating_mul(2));
             // An object in the zone's store takes no space on this node's disk.
             return Ok(blob.is_zone_object() || spare >= SPARE_BYTES);

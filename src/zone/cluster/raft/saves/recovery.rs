@@ -98,11 +98,12 @@ impl Recovery<'_> {
 
     /// Makes the outcome of this member's commands below `next_seq` final. Returns `false` if that is not possible yet.
     fn decide_commands(&self, next_seq: u64) -> Result<bool> {
-        // While the floor is lower, one of those commands is still pending.
+        // The floor is the lowest sequence number that this member still waits for. Each of its entries carries it.
         if !self.has_quorum() || self.zone.replica().pending.floor() < next_seq {
             return Ok(false);
         }
-        // The floor of this entry makes every member skip those commands, wherever they are delayed.
+        // The last command here changes nothing. The floor of its entry makes every member skip those commands,
+        // wherever they are delayed.
         self.zone.be_current(ReadSet::Anything)?;
         self.zone.flush()?;
         self.zone.propose(&Command::SetSys { key: SETTLED_KEY.into(), value: None })?;
@@ -121,7 +122,7 @@ impl Recovery<'_> {
         Ok(true)
     }
 
-    /// Returns whether nothing is left to do.
+    /// Cleans up after one failed call, if it has taken effect. Returns `false` if that must be tried again later.
     fn clean_up(&self, failed: &Failed) -> Result<bool> {
         if !self.has_taken_effect(failed)? {
             // The command may only be delayed, so the state is checked again once its outcome is final.
@@ -138,9 +139,11 @@ impl Recovery<'_> {
         }
     }
 
+    /// Whether the file has lost its old text, or the leftover exists. `false` is final only after `decide_commands`.
     fn has_taken_effect(&self, failed: &Failed) -> Result<bool> {
+        let is_of_earlier_process = failed.next_seq == 0;
         // A restarted node shows its last metadata checkpoint until it has caught up.
-        if failed.next_seq == 0 && !self.zone.switch().is_offline() {
+        if is_of_earlier_process && !self.zone.switch().is_offline() {
             self.zone.be_current(ReadSet::Anything)?;
         }
         Ok(match &failed.cleanup {
@@ -150,6 +153,7 @@ impl Recovery<'_> {
         })
     }
 
+    /// Keeps a text, or only a note of its loss if it will never be readable. After an error, the record stays.
     fn keep(&self, failed: &Failed, text: &OldText, cause: &str) -> Result<()> {
         let Some(host) = self.zone.unfinished.host.get() else { return Ok(()) };
         let Err(error) = host.keep_text(text, cause) else { return Ok(()) };
@@ -174,6 +178,7 @@ impl Recovery<'_> {
         let Some(inode) = zone.inode(ino)? else { return Ok(true) };
         let condition = Condition::Unused { ino, ctime: ctime.unwrap_or(inode.btime) };
         let has_name = zone.lookup(parent, Name::new(name)?)?.is_some_and(|(_, entry)| entry.ino == ino);
+        // A file that was renamed, changed or locked since the call is no leftover.
         if !has_name || !read(&zone, |state| condition.holds(state))? {
             return Ok(true);
         }

@@ -46,7 +46,7 @@ pub(super) enum Verdict {
 enum Mark {
     /// No other member has changed it.
     Seen,
-    /// Another member has changed it after this one had caught up.
+    /// Another member has changed it after this one had caught up. It ends with the next read, or with `WATCH_TIME`.
     Changed,
     /// Another member has changed it while this one was behind.
     Missed { first_refusal: Option<Instant> },
@@ -98,6 +98,7 @@ impl Marks {
         self.change(ino, self.files.get(&ino).copied());
     }
 
+    /// Leaves the mark of a file at a name that another member has taken from it.
     fn unlink(&mut self, parent: Ino, name: &[u8], ino: Ino) {
         if let Some(mark) = self.files.get(&ino).copied()
             && self.len() < 2 * MAX_SEEN
@@ -106,6 +107,7 @@ impl Marks {
         }
     }
 
+    /// Passes the mark at a name on to the file that another member has put there, as a change.
     fn link(&mut self, parent: Ino, name: &[u8], ino: Ino) {
         let before = self.names.remove(&(parent, Bytes::copy_from_slice(name)));
         if !self.files.get(&ino).is_some_and(|mark| mark.is_missed()) {
@@ -184,6 +186,7 @@ impl StaleReads {
         match marks.files.get(&ino).copied() {
             // This reader has the change now, but another program may still have the version from before.
             Some(mark) if mark.is_missed() => marks.files.insert(ino, Mark::Doubtful),
+            // What it has read may be outdated too.
             Some(_) if marks.is_behind => marks.files.insert(ino, Mark::Seen),
             _ => marks.files.remove(&ino),
         };

@@ -55,48 +55,50 @@ fn is_undecided(error: &Error) -> bool {
 }
 
 impl SaveGuard<'_> {
+    /// Makes `call`, which is the step `step` of a possible save of `ino`.
     pub fn run(&self, ino: Ino, step: SaveStep<'_>, call: Call<'_>) -> Result<()> {
         let stale_reads = &self.zone.replica().stale_reads;
         match step {
             SaveStep::CreateExclusive { parent, name } => {
-                self.create(Leftover { parent, name: Bytes::copy_from_slice(name), ino, ctime: None }, call)
+                self.create_exclusive(Leftover { parent, name: Bytes::copy_from_slice(name), ino, ctime: None }, call)
             }
             SaveStep::Read => {
                 stale_reads.read(ino);
                 call()
             }
             SaveStep::Resize(size) => self.resize(ino, size, call),
-            SaveStep::Overwrite if self.is_suspect(ino) => self.continue_save(ino, &mut || {
+            SaveStep::Overwrite if self.is_suspect(ino) => self.fail_save_on_fault(ino, &mut || {
                 // The verdict is valid only once this member has caught up.
-                self.confirm(ino)?;
-                self.admit(ino)?;
+                self.await_quorum(ino)?;
+                self.check_overwrite(ino)?;
                 stale_reads.forget(ino);
                 call()
             }),
             SaveStep::Overwrite => {
                 // While these guards live, the review does not drop the held text.
                 let _displacements = self.begin_overwrite(ino)?;
-                self.continue_save(ino, call)
+                self.fail_save_on_fault(ino, call)
             }
-            SaveStep::Write => self.continue_save(ino, call),
+            SaveStep::Write => self.fail_save_on_fault(ino, call),
             SaveStep::Commit => {
-                self.continue_save(ino, call)?;
+                self.fail_save_on_fault(ino, call)?;
                 // A shell closes one descriptor before its command writes, so the record stays until there is new text.
+                // The save itself lasts until the release, so that a later write that fails still keeps the old text.
                 if let Some(save) = self.save_of(ino).filter(|save| self.has_new_text(save)) {
                     save.file.remove();
                 }
                 Ok(())
             }
             SaveStep::Release(handle) => {
-                // The release may free the file.
+                // This comes first, because the release may free a file without a name.
                 if let Err(error) = self.keep_if_unnamed(ino) {
                     tracing::warn!("cannot keep what was written to inode {ino}, which has lost its name: {error}");
                 }
                 let released = call();
                 if let Some(save) = self.save_of(ino).filter(|save| save.handle == handle) {
-                    self.release(&save);
+                    self.close_save(&save);
                 }
-                self.review_file(ino);
+                self.request_review_of_file(ino);
                 released
             }
         }
@@ -131,7 +133,7 @@ impl SaveGuard<'_> {
     }
 
     /// Waits until a quorum has responded afresh, and this member has all changes of `ino`.
-    fn confirm(&self, ino: Ino) -> Result<()> {
+    fn await_quorum(&self, ino: Ino) -> Result<()> {
         // No other member can change a file while it is delegated to this one.
         if self.is_delegated(ino) {
             return Ok(());
@@ -144,9 +146,11 @@ impl SaveGuard<'_> {
         self.zone.route.delegate.knows(ReadSet::Inode(ino))
     }
 
-    fn create(&self, file: Leftover, call: Call<'_>) -> Result<()> {
+    /// Makes an `O_EXCL` create. If its caller cannot know that the file exists, has it removed in the background.
+    fn create_exclusive(&self, file: Leftover, call: Call<'_>) -> Result<()> {
         let is_lock = is_lock_name(&file.name);
-        // git's signal handler would run before git has noted the lock file as its own.
+        // For a lock file, even a signal that the caller catches counts. git's handler would run before git has noted
+        // the file as its own, and so would leave it behind.
         let has_given_up = || if is_lock { interrupt::is_terminating() } else { interrupt::has_given_up() };
         if has_given_up() {
             return Err(Error::Interrupted);
@@ -170,9 +174,11 @@ impl SaveGuard<'_> {
     /// that nobody has recorded. So emptying a file depends on the version that was seen, and starts again if that has
     /// changed. The last attempt has no condition, or a busy log could never be emptied.
     fn resize(&self, ino: Ino, size: u64, call: Call<'_>) -> Result<()> {
+        if size > 0 {
+            return self.record_and_resize(ino, size, &mut |_| call());
+        }
         let expected = &self.zone.unfinished.expected_ctimes;
-        let attempts = if size == 0 { CONDITIONAL_ATTEMPTS } else { 0 };
-        for _ in 0..attempts {
+        for _ in 0..CONDITIONAL_ATTEMPTS {
             let mut was_outdated = false;
             let result = self.record_and_resize(ino, size, &mut |ctime| {
                 expected.lock().insert(ino, ctime);
@@ -189,19 +195,27 @@ impl SaveGuard<'_> {
         self.record_and_resize(ino, size, &mut |_| call())
     }
 
-    /// `call` gets the ctime of the version that was seen.
+    /// Makes one attempt to resize a file, and begins a save if that empties it. `call` gets the ctime of the version
+    /// that was seen.
     fn record_and_resize(&self, ino: Ino, size: u64, call: &mut dyn FnMut(Timestamp) -> Result<()>) -> Result<()> {
         let seen = self.served.inode(ino)?.ok_or(Error::Stale)?;
         // A file that does not shrink loses no text.
         if seen.size <= size {
-            return self.continue_save(ino, &mut || call(seen.ctime));
+            return self.fail_save_on_fault(ino, &mut || call(seen.ctime));
         }
+        // The call does not name its handle, so the save belongs to the writer that was opened last.
         let writer = self.zone.on_close.writers_of(ino).into_iter().max();
-        // Some editors write first, and then cut off the rest. Without their writes, that would cut the old text.
-        match self.continue_save(ino, &mut || self.zone.behind.settle(ino)) {
-            Err(error) if size > 0 && error.is_indeterminate() => return Err(error),
-            _ => self.confirm(ino)?,
+        let written = self.fail_save_on_fault(ino, &mut || self.zone.behind.settle(ino));
+        // Some editors write first, and then cut off the rest. Without their writes, that would cut the old text. Any
+        // other failure of buffered writes is reported only to their writers.
+        if let Err(error) = written
+            && size > 0
+            && error.is_indeterminate()
+        {
+            return Err(error);
         }
+        // During an outage, the call fails here, while the file is still intact.
+        self.await_quorum(ino)?;
         // A program that has been told to end may never write the new text.
         if interrupt::is_terminating() {
             return Err(Error::Interrupted);
@@ -225,7 +239,8 @@ impl SaveGuard<'_> {
         }
         // The record and the pins come before the truncation, after which nothing else refers to the old text.
         let save = unfinished.begin(text, handle);
-        // Under a write delegation, no call waits for a commit. The pins follow in the background.
+        // Under a write delegation, no call waits for a commit, so the pins follow in the background. If they fail for
+        // another reason than an outage or an interruption, such as a full disk, the file must still be emptied.
         if save.text.needs_blobs()
             && !self.is_delegated(ino)
             && let Err(error) = self.served.while_online((), || pins::publish(self.zone))
@@ -241,14 +256,15 @@ impl SaveGuard<'_> {
         match &result {
             Err(error) if is_fault(error) => self.fail(&save, error),
             Err(_) => unfinished.end(&save),
-            // The caller was killed, and has had its reply.
-            Ok(()) if !self.zone.on_close.writers_of(ino).contains(&handle) => self.release(&save),
+            // The caller was killed meanwhile. The release of its handle has left it to this call to end the save.
+            Ok(()) if !self.zone.on_close.writers_of(ino).contains(&handle) => self.close_save(&save),
             Ok(()) => {}
         }
         result
     }
 
-    fn continue_save(&self, ino: Ino, call: Call<'_>) -> Result<()> {
+    /// Makes `call`. If that meets a fault while `ino` has a save in progress, the old text is kept.
+    fn fail_save_on_fault(&self, ino: Ino, call: Call<'_>) -> Result<()> {
         // Taken first, because the handle of a killed caller is released while its call still waits.
         let save = self.save_of(ino);
         let result = call();
@@ -261,11 +277,13 @@ impl SaveGuard<'_> {
         result
     }
 
-    fn release(&self, save: &Arc<Save>) {
+    /// Ends a save whose handle is released. Its last buffered writes decide whether it has succeeded.
+    fn close_save(&self, save: &Arc<Save>) {
         match self.zone.behind.settle(save.text.ino) {
             Err(error) if is_fault(&error) => self.fail(save, &error),
-            // `record_and_resize` fails or releases the save when its truncation returns.
+            // `record_and_resize` fails or closes the save when its truncation returns.
             _ if save.is_truncating.load(Ordering::SeqCst) => {}
+            // The program was told to end during the truncation, and has not written since.
             _ if save.is_signalled.load(Ordering::SeqCst) && !self.has_new_text(save) => {
                 self.fail(save, &Error::Interrupted)
             }
@@ -301,23 +319,23 @@ impl SaveGuard<'_> {
         let stale_reads = &self.zone.replica().stale_reads;
         match command.unfenced() {
             Command::SetAttr { ino, change, .. } if change.size.is_some() && self.is_suspect(*ino) => {
-                self.confirm(*ino)?;
-                self.overwrite(*ino, command)
+                self.await_quorum(*ino)?;
+                self.propose_overwrite(*ino, command)
             }
             Command::Rename { name, new_parent, new_name, mode: RenameMode::Replace, .. }
                 if self.is_suspect_name(*new_parent, new_name)? =>
             {
-                self.confirm(*new_parent)?;
+                self.await_quorum(*new_parent)?;
                 let Some(ino) = self.file_at(*new_parent, new_name)? else {
                     // Another member may create a file under this name before the rename commits.
                     let absent = Condition::Absent { parent: *new_parent, name: Bytes::copy_from_slice(new_name) };
                     return self.served.propose_if(command, Some(&absent));
                 };
-                // Whoever replaces a file by its lock file has read it under that lock.
+                // Whoever replaces a file by its lock file has read it under that lock, so no copy is needed.
                 if is_lock_name(name) && stale_reads.verdict(ino, Instant::now()) == Verdict::Keep {
                     stale_reads.forget(ino);
                 }
-                self.overwrite(ino, command)
+                self.propose_overwrite(ino, command)
             }
             Command::Unlink { parent, name, .. } => {
                 self.unlink(*parent, name, command).inspect_err(|error| self.unlock_later(*parent, name, error))
@@ -362,9 +380,9 @@ impl SaveGuard<'_> {
         let result = self.served.propose_if(command, self.take_condition(command).as_ref());
         // The review skips a held text while a call on it is in progress, so the displacements end first.
         drop(displacements);
-        self.review(&replaced);
+        self.request_review(&replaced);
         // Its directory may have been renamed away, and replaced already.
-        self.review(vacated.as_slice());
+        self.request_review(vacated.as_slice());
         if let Command::Rename { .. } = command.unfenced()
             && self.may_bring_successors(&replaced)
         {
@@ -389,6 +407,7 @@ impl SaveGuard<'_> {
         read(self.served, |state| names_of(state, ino))
     }
 
+    /// Durably holds the text under each of these names that is marked as late.
     fn displace(&self, names: Vec<InodeName>) -> Result<Vec<Displacement<'_>>> {
         let mut displacements = Vec::new();
         for name in names {
@@ -399,7 +418,8 @@ impl SaveGuard<'_> {
         Ok(displacements)
     }
 
-    /// Some editors write over the old text before they cut off the rest. Larger files are changed in place on purpose.
+    /// Holds the late text of a small file before a write in place, because some editors write over the old text before
+    /// they cut off the rest. Larger files are changed in place on purpose.
     fn begin_overwrite(&self, ino: Ino) -> Result<Vec<Displacement<'_>>> {
         if !self.zone.replica().marks.is_active()
             || !self.served.inode(ino)?.is_some_and(|inode| (1..=COPY_BYTES).contains(&inode.size))
@@ -410,7 +430,7 @@ impl SaveGuard<'_> {
     }
 
     /// Has the texts that were held for these names compared with their present contents.
-    fn review(&self, names: &[InodeName]) {
+    fn request_review(&self, names: &[InodeName]) {
         for name in names {
             if self.zone.unfinished.holds.make_due(name) {
                 self.zone.unfinished.wake.notify_one();
@@ -418,12 +438,12 @@ impl SaveGuard<'_> {
         }
     }
 
-    fn review_file(&self, ino: Ino) {
+    fn request_review_of_file(&self, ino: Ino) {
         if self.zone.unfinished.holds.is_empty() {
             return;
         }
         match self.names_of(ino) {
-            Ok(names) => self.review(&names),
+            Ok(names) => self.request_review(&names),
             Err(_) => self.zone.review_late_text(),
         }
     }
@@ -445,19 +465,20 @@ impl SaveGuard<'_> {
         Ok(stale_reads.has_name(parent, name) || self.file_at(parent, name)?.is_some_and(|ino| self.is_suspect(ino)))
     }
 
-    fn overwrite(&self, ino: Ino, command: &Command) -> Result<Outcome> {
+    /// Proposes a command that destroys the text of a suspect file, on the condition that this is the version checked.
+    fn propose_overwrite(&self, ino: Ino, command: &Command) -> Result<Outcome> {
         // Buffered writes change the ctime, so they go first. If they fail, the error goes to their writers.
         let _ = self.zone.behind.settle(ino);
         // Read before the verdict, so that the condition catches every change that the verdict has missed.
         let ctime = self.zone.replica().between_entries(|| self.zone.inode(ino))?.ok_or(Error::Stale)?.ctime;
-        self.admit(ino)?;
+        self.check_overwrite(ino)?;
         let outcome = self.served.propose_if(command, Some(&Condition::Unchanged { ino, ctime }))?;
         self.zone.replica().stale_reads.forget(ino);
         Ok(outcome)
     }
 
     /// Fails if a file must not be overwritten, and keeps its text if that is in doubt.
-    fn admit(&self, ino: Ino) -> Result<()> {
+    fn check_overwrite(&self, ino: Ino) -> Result<()> {
         match self.zone.replica().stale_reads.verdict(ino, Instant::now()) {
             Verdict::Allow => Ok(()),
             Verdict::Keep => self.keep_displaced(ino),
@@ -479,6 +500,7 @@ impl SaveGuard<'_> {
         Ok(())
     }
 
+    /// Keeps a text that no save of this node has recorded, at once or else in the background.
     fn keep(&self, mut text: OldText, cause: &str) {
         let Some(host) = self.zone.unfinished.host.get() else { return };
         text.copy_if_cheap(&*host.content());
@@ -492,11 +514,12 @@ impl SaveGuard<'_> {
         }
     }
 
-    /// Removing a file is never refused, but some editors save by removing it, or a backup that they have renamed it to.
+    /// Removing a file is never refused, but a missed change in it is kept first. Some editors save by removing the
+    /// file, or a backup that they have renamed it to.
     fn unlink(&self, parent: Ino, name: &[u8], command: &Command) -> Result<Outcome> {
         let stale_reads = &self.zone.replica().stale_reads;
         if self.is_suspect_name(parent, name)? {
-            self.confirm(parent)?;
+            self.await_quorum(parent)?;
             if let Some(ino) = self.file_at(parent, name)?.filter(|ino| stale_reads.has_missed_change(*ino)) {
                 self.keep_displaced(ino)?;
                 stale_reads.forget(ino);

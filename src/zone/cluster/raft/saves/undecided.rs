@@ -42,7 +42,7 @@ impl UndecidedContent {
     }
 }
 
-/// The content store can outlive the zone, while the commands stay undecided.
+/// Leaks the pins on purpose: the content store can outlive the zone, and the commands may still commit.
 impl Drop for UndecidedContent {
     fn drop(&mut self) {
         std::mem::forget(std::mem::take(self.pins.get_mut()));

@@ -1,4 +1,8 @@
 //! [`Unfinished`]: the saves in progress, and the failed calls that need cleaning up. Each has a file, to outlast the process.
+//!
+//! For example, a save through the handle 7 begins with the file `ID.7`, and removes it if it succeeds. If it fails,
+//! the file is renamed to `ID.failed` and synced, and stays until [`Recovery`](super::Recovery) has kept the text. A
+//! crash just before that removal keeps the text a second time, but does not lose it.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::{self, DirBuilder, File};
@@ -41,6 +45,17 @@ enum Record {
     Save(OldText),
     Leftover(Leftover),
     Held(HeldRecord),
+}
+
+impl Record {
+    /// Returns `None` unless the bytes are a whole record, followed by its checksum.
+    fn from_file(bytes: &[u8]) -> Option<Record> {
+        let (body, crc) = bytes.split_last_chunk::<4>()?;
+        if crc32c::crc32c(body).to_le_bytes() != *crc {
+            return None;
+        }
+        model::decode("save", body).ok()
+    }
 }
 
 /// The file of a [`Record`], if it could be written.
@@ -142,7 +157,8 @@ impl Unfinished {
         Unfinished { dir, wake: undecided.wake.clone(), undecided, ..Unfinished::default() }
     }
 
-    /// Takes over what an earlier process has left. Its saves have failed, unless this process has their handles.
+    /// Takes over what an earlier process has left. Its saves have failed, unless this process has taken over its open
+    /// files too, which `has_handles` says.
     pub fn load(&self, has_handles: bool) -> Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
         let unreadable = |error| Error::from_io(format_args!("read {}", dir.display()), &error);
@@ -155,10 +171,7 @@ impl Unfinished {
         for entry in entries {
             let path = entry.map_err(unreadable)?.path();
             let bytes = fs::read(&path).map_err(unreadable)?;
-            let is_intact = |(body, crc): &(&[u8], &[u8; 4])| crc32c::crc32c(body).to_le_bytes() == **crc;
-            let Some(Ok(record)) =
-                bytes.split_last_chunk().filter(is_intact).map(|(body, _)| model::decode("save", body))
-            else {
+            let Some(record) = Record::from_file(&bytes) else {
                 tracing::warn!(
                     "{} is incomplete; it may have part of a file's text from before a crash",
                     path.display()
@@ -213,6 +226,7 @@ impl Unfinished {
         }
     }
 
+    /// Writes a record on a full disk, by overwriting the blocks that the reserve has already.
     fn write_into_reserve(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         fs::rename(self.reserve_path().ok_or(io::ErrorKind::NotFound)?, path)?;
         let mut file = File::options().write(true).open(path)?;

@@ -59,6 +59,7 @@ impl Lateness {
         self.is_offline.load(Ordering::SeqCst)
     }
 
+    /// Notes which of the entries from the leader were committed before they were sent.
     pub fn received(&self, append: &Append) {
         if let (Some(committed), Some(last)) = (append.committed, append.entries.last()) {
             self.missed_below.fetch_max(committed.index.min(last.position.index) + 1, Ordering::SeqCst);

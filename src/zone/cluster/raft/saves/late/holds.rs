@@ -1,4 +1,10 @@
 //! [`Holds`]: the texts that calls have displaced from marked names, until the names' next contents are known.
+//!
+//! For example, an editor renames `notes` to `notes~`, and writes a new `notes`. The rename is a [`Displacement`],
+//! which holds the text. The close of the new file makes the name *due*, and the review then drops or keeps that text.
+//! Until then, further calls on the name join this hold, unless more late text has arrived.
+//!
+//! Unlike the old text of a save, a held text that was not copied does not pin its blobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,7 +40,7 @@ pub(in crate::cluster::raft::saves) struct HeldRecord {
 
 pub(super) struct Held {
     pub record: HeldRecord,
-    /// The serial of the mark at the time, unless that is unknown.
+    /// The serial of the mark at the time. `None` after a restart, and for this member's own version of a late commit.
     pub serial: Option<u64>,
     file: RecordFile,
     /// How many calls that displace the name's text have begun and ended since.
@@ -146,7 +152,7 @@ impl Holds {
     }
 
     /// Drops a text, unless a call has begun to rely on it since it had `finished_calls`.
-    pub(super) fn release(&self, held: &Arc<Held>, finished_calls: u64) {
+    pub(super) fn remove_unless_joined(&self, held: &Arc<Held>, finished_calls: u64) {
         // `join` takes this lock too, so no call can begin between the check and the removal.
         let mut state = self.0.lock();
         if held.finished_calls() == Some(finished_calls) {

@@ -179,7 +179,7 @@ impl Marks {
 
     /// Has `compare` turn the arrivals of a name into lines, without the lock. Returns the name's late lines, which are
     /// all of them if its mark has been dropped.
-    pub(super) fn lines(&self, name: &InodeName, compare: impl Fn(&Arrival) -> LateLines) -> LateLines {
+    pub(super) fn compare_arrivals(&self, name: &InodeName, compare: impl Fn(&Arrival) -> LateLines) -> LateLines {
         let mut state = self.state.lock();
         state.uncompared.remove(name);
         let Some(mark) = state.marks.get_mut(name) else { return LateLines::All };

@@ -33,8 +33,8 @@ pub(in crate::cluster::raft::saves) fn review(zone: &Arc<RaftZone>) -> Result<bo
     for name in &names {
         // Read first, so that `remove` spares a mark that gets another arrival during the comparison.
         let serial = replica.marks.serial(name);
-        let lines = replica.marks.lines(name, |arrival| review.lines_of(arrival));
-        // A held text without a mark would count as late in all its lines.
+        let lines = replica.marks.compare_arrivals(name, |arrival| review.lines_of(arrival));
+        // A mark without late lines ends, unless a text is held: without the mark, all its lines would count as late.
         if let Some(serial) = serial
             && lines == LateLines::NONE
             && !holds.has(name)
@@ -99,17 +99,21 @@ impl Review<'_> {
             // A restarted node shows its last metadata checkpoint until it has caught up.
             self.served.be_current(ReadSet::Anything)?;
         }
+        // Without a successor, the text waits for one until it expires.
         let Some(new) = self.served.successor(&name, held.record.place.as_ref())? else { return Ok(()) };
         let is_being_written = || !self.zone.on_close.writers_of(new.ino).is_empty();
         if is_being_written() {
             return Ok(());
         }
         let marks = &self.zone.replica().marks;
-        let lines =
-            if held.record.is_whole { LateLines::All } else { marks.lines(&name, |arrival| self.lines_of(arrival)) };
+        let lines = if held.record.is_whole {
+            LateLines::All
+        } else {
+            marks.compare_arrivals(&name, |arrival| self.lines_of(arrival))
+        };
         // What cannot be compared is kept.
         if self.is_retained(&lines, old, &new).unwrap_or(false) {
-            self.zone.unfinished.holds.release(held, finished_calls);
+            self.zone.unfinished.holds.remove_unless_joined(held, finished_calls);
             return Ok(());
         }
         // If another save has begun during the comparison, `new` is not the name's final content.
