@@ -1,4 +1,8 @@
 //! What a member prepares while it is online: a hold on a recent snapshot, its *base*, and a range of inode numbers.
+//!
+//! Neither can be had without a quorum. For example, Bob holds the base B1 when Alice takes B2. His next
+//! [`Member::prepare`] holds B2, checkpoints his replica, and only then releases B1. So wherever he stops, the state
+//! that he restarts from has a base that he holds.
 
 use std::ops::{ControlFlow, Range};
 use std::time::Duration;

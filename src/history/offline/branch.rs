@@ -1,7 +1,11 @@
 //! [`OfflineBranch`]: the branch in which a member works while it is offline.
 //!
+//! The branch is an *overlay* of records on the member's base, stored in a local zone, its *host*. An extent is
+//! *inherited* if only the zone has its content.
+//!
 //! Its changes must outlive its base, which the zone keeps only for a while. So before a file changes, the branch copies
-//! the records of the file, its path and its unit, and before a partial write, its content.
+//! the records of the file, its path and its *unit*, the files that are merged only together with it. Before a partial
+//! write, it also copies the content.
 //!
 //! For example, `chmod +x src/run` copies the records of `run`, `src` and the root, but no content. A later append to
 //! `run` also copies its content, so that the whole file can be merged even if the zone has freed the old version. The
@@ -52,7 +56,7 @@ pub struct Absence {
     pub since: Timestamp,
     /// Whether the member stays offline until it is told otherwise.
     pub by_hand: bool,
-    /// The snapshot of the branch whose files the zone is known to have had.
+    /// The merge base: the snapshot of the branch whose files the zone is known to have had.
     pub base: SnapshotId,
     /// The process that had changes in flight.
     pub session: u64,
@@ -174,7 +178,11 @@ impl OfflineBranch {
         self.member.host.sync()
     }
 
-    /// Moves the base past the changes in flight that the zone has committed. `has_committed` gets a session and an id.
+    /// Moves the merge base past the changes in flight that the zone has committed. `has_committed` gets a session and
+    /// an id.
+    ///
+    /// For example, three groups were in flight, and the branch has the snapshots S1 to S3 after them. If the zone has
+    /// committed the first two, the merge starts from S2, and so brings only the third group and the later changes.
     pub fn resolve_in_flight(&self, has_committed: impl Fn(u64, u64) -> Result<bool>) -> Result<()> {
         let Absence { mut base, session, in_flight, .. } = self.absence();
         if in_flight.is_empty() {
@@ -215,12 +223,12 @@ impl OfflineBranch {
         Ok(is_evident)
     }
 
-    /// Returns the inodes that have changed since the base.
+    /// Returns the inodes that have changed since the merge base.
     pub fn changed_inodes(&self) -> Result<BTreeSet<Ino>> {
         changed_inodes(&*self.zone, self.absence.lock().base, None)
     }
 
-    /// Returns the inodes that have changed between an earlier base and the present one.
+    /// Returns the inodes that have changed between an earlier merge base and the present one.
     #[doc(hidden)]
     pub fn changed_inodes_since(&self, earlier_base: SnapshotId) -> Result<BTreeSet<Ino>> {
         changed_inodes(&*self.zone, earlier_base, Some(self.absence().base))
@@ -382,16 +390,17 @@ impl OfflineBranch {
         Ok(inherited.map(|(offset, extent)| (offset, extent.part(0, extent.len.min(end - offset)))).collect())
     }
 
-    /// Copies the content that a command leaves in a file that it writes to.
+    /// Copies the inherited content that will remain in a file after a command has written to it.
     fn copy_content(&self, copied: &mut Copied, command: &Command) -> Result<()> {
         let (ino, end) = match *command {
-            // The caller falls back to reading and writing.
+            // A clone would spread inherited extents. With this error, the caller reads and writes instead.
             Command::Clone { from, .. } if !self.inherited(from, u64::MAX)?.is_empty() => return Err(Error::CrossZone),
             Command::Write { ino, .. }
             | Command::WriteMany { ino, .. }
             | Command::Append { ino, .. }
             | Command::Range { ino, .. }
             | Command::Clone { to: ino, .. } => (ino, u64::MAX),
+            // A truncation leaves the content below the new size. Other attributes need no content.
             Command::SetAttr { ino, change, .. } => (ino, change.size.unwrap_or(0)),
             _ => return Ok(()),
         };
@@ -414,6 +423,7 @@ impl OfflineBranch {
         if end == 0 || copied.content.contains(&ino) {
             return Ok(());
         }
+        // An immutable or append-only file would refuse the writes of the copy.
         let Some(inode) = self.zone.inode(ino)?.filter(|inode| !inode.protection().is_set()) else { return Ok(()) };
         for (offset, extent) in self.inherited(ino, end.min(inode.size))? {
             for skip in (0..extent.len).step_by(COPY_BYTES as usize) {
@@ -428,6 +438,7 @@ impl OfflineBranch {
 
     fn apply(&self, copied: &mut Copied, command: &Command) -> Result<Outcome> {
         let outcome = self.zone.propose(command)?;
+        // The records of a new inode are in the overlay from the start.
         if let Command::Create { ino, .. } = command {
             remember(&mut copied.records, [*ino]);
         }
@@ -435,6 +446,7 @@ impl OfflineBranch {
     }
 }
 
+/// Adds to a set of bounded size. To forget an inode only costs copying it again.
 fn remember(set: &mut HashSet<Ino>, inodes: impl IntoIterator<Item = Ino>) {
     if set.len() >= MAX_REMEMBERED {
         set.clear();

@@ -35,8 +35,9 @@ const MAX_LABEL_BYTES: usize = 32;
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Mark {
     branch: BranchId,
-    /// The snapshot of the branch that the zone has.
+    /// The merge base: the snapshot of the branch that the zone has.
     base: SnapshotId,
+    /// Differs for each attempt, so that the patch of an earlier one no longer finds the mark that it expects.
     nonce: u64,
 }
 
@@ -51,65 +52,11 @@ pub enum Merged {
 /// Merges the branch of `upload`, which nobody may change meanwhile. `is_busy` is asked about each file that would
 /// not stay as this member sees it: it gets the inode, and its ctime if the file is part of a unit.
 pub fn merge(upload: &mut Upload, is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bool) -> Result<Merged> {
-    let member = upload.member.clone();
-    let branch = upload.branch.clone();
-    let shared = &member.shared;
-    let key = format!("offline/merged/{}", member.id);
     let mut failure = Error::Conflict;
     let mut snapshot = None;
     for _ in 0..MAX_ATTEMPTS {
-        let mut attempt = || {
-            let mark = fence(upload, &key)?;
-            let changed = branch.changed_inodes()?;
-            let now = shared.now();
-            let sides: [Arc<dyn Zone>; 3] =
-                [Arc::new(branch.open_snapshot(mark.base)?), branch.zone.clone(), shared.clone()];
-            let mut plan = Reconciliation::plan(&upload.fs, sides, &changed, member.id, &label(&member.name, now))?;
-            if let Some((ino, _, path)) = plan.displaced().find(|(ino, ctime, _)| is_busy(*ino, *ctime)) {
-                return Ok(Merged::Postponed(ino, path));
-            }
-            let conflicts: Vec<_> = (plan.conflicts().iter())
-                .map(|(slot, copy, kind)| ConflictRecord {
-                    dir: slot.parent,
-                    name: slot.name.to_vec(),
-                    copy: copy.as_ref().map(|copy| copy.to_vec()),
-                    kind: *kind,
-                    member: member.id,
-                    member_name: member.name.clone(),
-                    time: now,
-                })
-                .collect();
-            if plan.is_empty() {
-                return Ok(Merged::Done(conflicts));
-            }
-            plan.stamp(&changed, &branch.zone_changes()?, now)?;
-            let patch = plan.patch(upload, now)?;
-            let own_files = plan.own_files();
-            let mut records = plan.unchanged_locks();
-            drop(plan);
-            // Making the patch can add content to the staging file, so that is finished only now.
-            let patch = Patch { staging: upload.finish()?, reason: "offline merge".into(), ..patch };
-            // Nobody changes the branch meanwhile, so one snapshot serves all attempts.
-            let base = match snapshot {
-                Some(id) => id,
-                None => branch.snapshot()?.id,
-            };
-            snapshot = Some(base);
-            // The zone must never name a snapshot that a power loss could take away.
-            branch.sync()?;
-            let expect = Some(encode(&mark)?);
-            let value = Some(encode(&Mark { base, ..mark })?);
-            records.push(RecordChange { key: key.clone(), expect, value });
-            for (number, conflict) in (0..).zip(&conflicts) {
-                let key = format!("{}{:016x}", conflict::PREFIX, mark.nonce.wrapping_add(number));
-                records.push(RecordChange { key, expect: None, value: Some(encode(conflict)?) });
-            }
-            shared.propose_large(&HistoryOp::PatchWithRecords { patch, records }.into())?;
-            upload.own_files.extend(own_files);
-            // The caller removes the branch next, so the patch must be durable first.
-            shared.sync().map(|()| Merged::Done(conflicts))
-        };
-        match attempt() {
+        match attempt(upload, is_busy, &mut snapshot) {
+            // Something that the attempt relied on has changed in the zone.
             Err(error @ (Error::Conflict | Error::Stale)) => failure = error,
             merged => return merged,
         }
@@ -117,7 +64,72 @@ pub fn merge(upload: &mut Upload, is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bo
     Err(Error::Unavailable(format!("other members keep changing the same files ({failure})")))
 }
 
-/// Replaces the member's mark, and moves the branch's base to what the zone has got.
+/// Plans a patch and proposes it. `snapshot` is the next merge base, once an attempt has taken it.
+fn attempt(
+    upload: &mut Upload,
+    is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bool,
+    snapshot: &mut Option<SnapshotId>,
+) -> Result<Merged> {
+    let member = upload.member.clone();
+    let branch = upload.branch.clone();
+    let shared = &member.shared;
+    let key = format!("offline/merged/{}", member.id);
+    // This comes first, because it decides the merge base.
+    let mark = fence(upload, &key)?;
+    let changed = branch.changed_inodes()?;
+    let now = shared.now();
+    let sides: [Arc<dyn Zone>; 3] = [Arc::new(branch.open_snapshot(mark.base)?), branch.zone.clone(), shared.clone()];
+    let mut plan = Reconciliation::plan(&upload.fs, sides, &changed, member.id, &label(&member.name, now))?;
+    if let Some((ino, _, path)) = plan.displaced().find(|(ino, ctime, _)| is_busy(*ino, *ctime)) {
+        return Ok(Merged::Postponed(ino, path));
+    }
+    let conflicts: Vec<_> = (plan.conflicts().iter())
+        .map(|(slot, copy, kind)| ConflictRecord {
+            dir: slot.parent,
+            name: slot.name.to_vec(),
+            copy: copy.as_ref().map(|copy| copy.to_vec()),
+            kind: *kind,
+            member: member.id,
+            member_name: member.name.clone(),
+            time: now,
+        })
+        .collect();
+    // The zone needs nothing from the branch, for example because an earlier patch was applied but its reply lost.
+    if plan.is_empty() {
+        return Ok(Merged::Done(conflicts));
+    }
+    plan.stamp(&changed, &branch.zone_changes()?, now)?;
+    let patch = plan.patch(upload, now)?;
+    let own_files = plan.own_files();
+    // The patch fails as a whole unless each of `records` has its expected value.
+    let mut records = plan.unchanged_locks();
+    drop(plan);
+    // Making the patch can add content to the staging file, so that is finished only now.
+    let patch = Patch { staging: upload.finish()?, reason: "offline merge".into(), ..patch };
+    // Nobody changes the branch meanwhile, so one snapshot serves all attempts.
+    let base = match *snapshot {
+        Some(id) => id,
+        None => branch.snapshot()?.id,
+    };
+    *snapshot = Some(base);
+    // The zone must never name a snapshot that a power loss could take away.
+    branch.sync()?;
+    // The mark moves in the same command as the files, so it always tells whether they have changed.
+    let expect = Some(encode(&mark)?);
+    let value = Some(encode(&Mark { base, ..mark })?);
+    records.push(RecordChange { key: key.clone(), expect, value });
+    for (number, conflict) in (0..).zip(&conflicts) {
+        let key = format!("{}{:016x}", conflict::PREFIX, mark.nonce.wrapping_add(number));
+        records.push(RecordChange { key, expect: None, value: Some(encode(conflict)?) });
+    }
+    shared.propose_large(&HistoryOp::PatchWithRecords { patch, records }.into())?;
+    upload.own_files.extend(own_files);
+    // The caller removes the branch next, so the patch must be durable first.
+    shared.sync()?;
+    Ok(Merged::Done(conflicts))
+}
+
+/// Replaces the member's mark, so that no earlier patch can still apply, and moves the merge base to what the zone has.
 fn fence(upload: &Upload, key: &str) -> Result<Mark> {
     let shared = &*upload.member.shared;
     let absence = upload.branch.absence();
@@ -151,6 +163,7 @@ pub fn carry_open_orphans(upload: &Upload) -> Result<()> {
         let gid = inode.gid;
         let now = inode.mtime;
         match shared.inode(ino)? {
+            // It still has a name in the zone, so it stays usable, and must not be overwritten.
             Some(existing) if existing.nlink > 0 => continue,
             Some(_) => {}
             None => {

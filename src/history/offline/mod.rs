@@ -7,6 +7,20 @@
 //! of `b`, so his branch starts with both files. He edits `a`, while Alice removes `b`. On his return he uploads the
 //! new content of `a`. The merge compares the branch as it started, the branch now, and the zone. Its patch changes
 //! only `a`, so `b` stays removed.
+//!
+//! Two different snapshots are called a base:
+//!
+//! - The member's *base* is a snapshot of the zone. The branch reads from it whatever it has not stored itself.
+//! - The *merge base* is a snapshot of the branch, whose changes the zone is known to have. It moves forward whenever
+//!   more of them turn out to have arrived.
+//!
+//! The caller takes a member back in this order. After an error or a crash, it can start again from the top.
+//!
+//! 1. [`branch::OfflineBranch::resolve_in_flight`], before any other proposal erases the outcomes that it needs.
+//! 2. [`upload::Upload::send_ahead`], while programs go on working, so that the pause is short.
+//! 3. Pause changes to the branch, and [`merge::merge`]. If that is repeated, it leaves out what the zone has got.
+//! 4. [`merge::carry_open_orphans`], while the branch still has their content.
+//! 5. [`branch::OfflineBranch::remove`], before programs change the zone, or a restart would bring the branch back.
 
 pub mod base;
 pub mod branch;

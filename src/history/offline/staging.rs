@@ -58,7 +58,7 @@ impl Staging {
     /// Adds bytes, and returns their offset. After an error, they have not been added.
     pub fn append(&mut self, bytes: &[u8]) -> Result<u64> {
         if (self.buffer.len() + bytes.len()) as u64 > self.step_bytes {
-            // More than one write is worth resuming.
+            // An upload of more than one write is worth resuming after an outage, so the leader is asked to keep it.
             self.flush()?;
             self.announce()?;
         }

@@ -132,6 +132,7 @@ impl Upload {
                 self.send_file(ino, step_bytes)?;
             }
             self.finish()?;
+            // Programs have written so little since the last pass that the merge can send the rest.
             if self.sent_bytes - sent_before < self.staging.step_bytes {
                 break;
             }
@@ -163,8 +164,9 @@ impl Upload {
             for skip in (0..extent.len).step_by(COPY_BYTES as usize) {
                 self.staging.step_bytes = step_bytes().min(COPY_BYTES);
                 let position = replaced.map(|replaced| Position { replaced, offset: offset + skip });
-                match self.own(extent.part(skip, COPY_BYTES.min(extent.len - skip)), position) {
-                    // It has been overwritten since, or the merge will report the error.
+                match self.upload_extent(extent.part(skip, COPY_BYTES.min(extent.len - skip)), position) {
+                    // A program may have overwritten unreadable content since. If not, the merge reads it again and
+                    // fails.
                     Ok(_) | Err(Failure::Read(_)) => {}
                     Err(Failure::Write(error)) => return Err(error),
                 }
@@ -184,13 +186,21 @@ impl Upload {
         Ok(entry.filter(|(_, entry)| entry.kind == FileKind::Regular).map(|(_, entry)| entry.ino))
     }
 
-    /// Returns the pieces of an extent that the branch has written, and none for other extents.
-    fn own(&mut self, extent: Extent, position: Option<Position>) -> std::result::Result<Vec<Piece>, Failure> {
+    /// Uploads what the staging file lacks of an extent, and returns the extent's pieces in that file.
+    fn upload_extent(
+        &mut self,
+        extent: Extent,
+        position: Option<Position>,
+    ) -> std::result::Result<Vec<Piece>, Failure> {
+        // Only content that the branch has written needs to be sent.
+        if !extent.blob.is_some() || extent.is_inherited() {
+            return Ok(Vec::new());
+        }
         let mut pieces = Vec::new();
         let mut skip = 0;
         // A round either takes a piece that is uploaded already, or uploads the gap at `skip`. In the second case
         // `skip` stays, and the next round finds the gap in `uploaded`.
-        while skip < extent.len && extent.blob.is_some() && !extent.is_inherited() {
+        while skip < extent.len {
             let rest = extent.len - skip;
             let address = (extent.blob, extent.blob_offset + skip);
             if let Some(range) = self.find_uploaded(extent.blob, extent.blob_offset + skip) {
@@ -223,7 +233,10 @@ impl Upload {
 
     /// Returns the consecutive ranges of the staging file that have `bytes`, after sending those that it lacks.
     fn stage(&mut self, bytes: &[u8], position: Option<Position>) -> Result<Vec<Range<u64>>> {
-        let (old_start, old) = position.map_or(Ok((0, Vec::new())), |at| self.old_bytes(at, bytes.len() as u64))?;
+        let (old_start, old) = match position {
+            Some(position) => self.old_bytes(position, bytes.len() as u64)?,
+            None => (0, Vec::new()),
+        };
         let mut ranges = Vec::new();
         let mut sent_bytes = 0;
         for Run { range, is_equal } in compare(&old, bytes) {
@@ -267,12 +280,13 @@ impl Upload {
     }
 
     /// Returns whether the zone still has the content of an inherited extent.
-    fn is_kept(&self, extent: Extent) -> Result<bool> {
+    fn zone_still_has(&self, extent: Extent) -> Result<bool> {
         for part in read(&*self.member.shared, |state| follow_pins(state, extent))? {
             if part.blob.is_some() && find_blob(&*self.member.shared, part.blob)?.is_none() {
                 return Ok(false);
             }
-            // After an upload, a blob's record can outlast its replicas.
+            // If all of this part is forwarded, it has moved to the zone's store. The blob's record can then outlast
+            // its replicas, so a patch must not refer to it.
             let forwards = read(&*self.member.shared, |state| Forwards::read(state, part.blob, &|_| Ok(true)))?;
             if forwards.follow(part.blob_offset, part.len).iter().all(|forward| forward.to.blob.is_some()) {
                 return Ok(false);
@@ -283,7 +297,9 @@ impl Upload {
 }
 
 enum Failure {
+    /// The branch's content could not be read.
     Read(Error),
+    /// The staging file could not be written.
     Write(Error),
 }
 
@@ -297,12 +313,13 @@ impl ContentSource for Upload {
 
     fn extent(&mut self, extent: Extent) -> Result<Vec<Piece>> {
         if extent.blob.is_some() && !extent.is_inherited() {
-            return self.own(extent, None).map_err(|(Failure::Read(error) | Failure::Write(error))| error);
+            return self.upload_extent(extent, None).map_err(|(Failure::Read(error) | Failure::Write(error))| error);
         }
-        if self.is_kept(extent)? {
+        if self.zone_still_has(extent)? {
             return Ok(vec![Piece::Extent(extent)]);
         }
-        // Others have replaced or uploaded this content, and this member never wrote to it. A replica may be left.
+        // The branch has no copy of this content, and the zone has freed it or moved it to its store. What can still be
+        // read is sent again.
         let mut pieces = Vec::new();
         for skip in (0..extent.len).step_by(COPY_BYTES as usize) {
             let part = extent.part(skip, COPY_BYTES.min(extent.len - skip));

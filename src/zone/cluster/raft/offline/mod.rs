@@ -120,7 +120,8 @@ impl<'a> Switch<'a> {
 
     /// Goes offline. `capture` reads the applied state, and `build` makes a branch of it that is durable and includes
     /// the changes in flight. It returns their results, which their callers then get. If either fails, the member
-    /// stays online.
+    /// stays online. After any later error it is offline, and a write delegation's changes remain in the intent
+    /// journal.
     pub fn go_offline<T>(
         &self,
         mut capture: impl FnMut(&dyn MetaRead) -> Result<T>,
@@ -130,12 +131,16 @@ impl<'a> Switch<'a> {
         self.route.set(Phase::Building);
         // Nothing can be proposed while this lock is held, so `capture` finds every change in flight.
         let mut diversion = self.proposals.diversion.write();
-        let built =
-            self.capture(&mut capture).and_then(|(state, in_flight, seqs)| Ok((build(state, &in_flight)?, seqs)));
-        if built.is_err() {
-            self.route.set(Phase::Online);
-        }
-        let ((branch, results), seqs) = built?;
+        let built = self
+            .capture_with_in_flight(&mut capture)
+            .and_then(|(state, in_flight, seqs)| Ok((build(state, &in_flight)?, seqs)));
+        let ((branch, results), seqs) = match built {
+            Ok(built) => built,
+            Err(error) => {
+                self.route.set(Phase::Online);
+                return Err(error);
+            }
+        };
         self.replica.lateness.set_offline(true);
         self.route.set(Phase::Draining(branch.clone()));
         // Changes that have passed the route already reach the branch through the proposal queue.
@@ -150,6 +155,7 @@ impl<'a> Switch<'a> {
         drop(diversion);
         self.replica.locks.notify();
 
+        // Callers have had results from the branch, so the member goes offline even if this fails.
         let handed_over = self.route.drain();
         *self.proposals.diversion.write() = None;
         self.route.set(Phase::Offline(branch.clone()));
@@ -166,7 +172,10 @@ impl<'a> Switch<'a> {
     }
 
     /// Returns the result of `capture`, the changes that the state does not include, and their sequence numbers.
-    fn capture<T>(&self, capture: &mut impl FnMut(&dyn MetaRead) -> Result<T>) -> Result<(T, Vec<InFlight>, Vec<u64>)> {
+    fn capture_with_in_flight<T>(
+        &self,
+        capture: &mut impl FnMut(&dyn MetaRead) -> Result<T>,
+    ) -> Result<(T, Vec<InFlight>, Vec<u64>)> {
         let mut captured = None;
         let groups = self.replica.between_entries(|| {
             // After a revoked write delegation, the branch starts from the state before the revocation, so that the
@@ -194,7 +203,8 @@ impl<'a> Switch<'a> {
                         changes.commands.push(command.unfenced().clone());
                         seqs.push(seq);
                     }
-                    // Failing it would undo the rest of a delegation's round.
+                    // A branch has no change journal, but failing this entry would undo the rest of a delegation's
+                    // round.
                     Command::Journal(op) if op.is_entry() => self.replica.pending.answer(seq, Ok(Outcome::default())),
                     _ => {}
                 }
@@ -233,6 +243,7 @@ impl<'a> Switch<'a> {
         if undecided.is_empty() {
             return Ok(true);
         }
+        // A failing command takes each sequence number. Whichever of the two the log has second is skipped.
         let failing = Batch::withdrawal()?;
         let commands = undecided.into_iter().map(|seq| (seq, failing.clone())).collect();
         // A higher floor would erase the outcomes.

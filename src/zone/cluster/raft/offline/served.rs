@@ -35,7 +35,11 @@ impl ServedZone {
         if self.is_offline() {
             return Ok(offline);
         }
-        self.0.route.counted(call).or_else(|error| if self.is_offline() { Ok(offline) } else { Err(error) })
+        match self.0.route.counted(call) {
+            // Going offline fails every wait for other members.
+            Err(_) if self.is_offline() => Ok(offline),
+            result => result,
+        }
     }
 
     fn guard(&self) -> SaveGuard<'_> {
