@@ -34,6 +34,7 @@ impl CommitOnClose {
         self.writers().handles(ino)
     }
 
+    /// Waits until the deferred changes have committed or are rejected. `Writers::check` tells which.
     fn commit(&self) -> Result<()> {
         // A remount from `close` to `sync` can leave deferred changes, so both wait.
         if self.delegate.shared.policy() == Policy::Async {

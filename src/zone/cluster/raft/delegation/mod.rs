@@ -89,7 +89,7 @@ impl Delegate {
         journal_dir: Option<PathBuf>,
         inos: Arc<Mutex<Range<u64>>>,
     ) -> Result<Delegate> {
-        let left = journal_dir.as_deref().map(Journal::read_rounds).transpose()?.unwrap_or_default();
+        let rounds = journal_dir.as_deref().map(Journal::read_rounds).transpose()?.unwrap_or_default();
         let shared = Shared {
             proposals,
             signal: replica.held.changed.clone(),
@@ -103,13 +103,13 @@ impl Delegate {
             journal_dir,
             inos,
             is_delegated: AtomicBool::new(false),
-            is_restoring: AtomicBool::new(!left.is_empty()),
+            is_restoring: AtomicBool::new(!rounds.is_empty()),
         };
         let delegate = Delegate { shared: Arc::new(shared), thread: Mutex::new(None) };
-        if !left.is_empty() {
+        if !rounds.is_empty() {
             // New changes wait until the earlier process's changes have been replayed.
             delegate.shared.set_mode(&mut delegate.shared.state.lock(), Mode::Switching);
-            delegate.wake(left);
+            delegate.wake(rounds);
             if delegate.thread.lock().is_none() {
                 return Err(Error::Unavailable(
                     "cannot start the thread that replays the intent journal: too many threads".into(),
@@ -119,7 +119,7 @@ impl Delegate {
         Ok(delegate)
     }
 
-    /// Waits until the replay of an earlier process's journal has finished, successfully or not.
+    /// Waits until the commands in an earlier process's journal have committed or are rejected.
     pub fn await_restored(&self, until: Instant) -> Result<()> {
         if !self.shared.is_restoring.load(Ordering::Acquire) {
             return Ok(());
@@ -172,19 +172,21 @@ impl Delegate {
     }
 
     /// Wakes the worker thread, or starts it with the journal rounds to replay.
-    fn wake(&self, left: Vec<JournalRound>) {
+    fn wake(&self, rounds: Vec<JournalRound>) {
         let mut thread = self.thread.lock();
         let mut state = self.shared.state.lock();
         if !state.has_worker && !state.stopping {
             let shared = self.shared.clone();
-            let spawned = std::thread::Builder::new().name("nexus-delegate".into()).spawn(move || shared.run(&left));
+            let spawned = std::thread::Builder::new().name("nexus-delegate".into()).spawn(move || shared.run(&rounds));
             *thread = spawned.map_err(|error| tracing::warn!("cannot start the write delegation thread: {error}")).ok();
             state.has_worker = thread.is_some();
         }
         self.shared.signal.notify();
     }
 
-    /// Waits until all commands acknowledged so far have committed or failed.
+    /// Waits until all commands acknowledged so far have committed or failed. `Ok` does not tell which: rejected
+    /// commands are reported to the replica's listener, and those that a shutdown leaves in the journal set
+    /// `State::keeps_journal`.
     pub fn flush(&self) -> Result<()> {
         if self.shared.speculative.is_clean() {
             return Ok(());
@@ -221,12 +223,12 @@ impl Delegate {
     /// Keeps the commands in the intent journal as rejected, and empties it. Call it only after [`Delegate::stop`].
     pub fn reject_journal(&self) -> Result<()> {
         let Some(dir) = &self.shared.journal_dir else { return Ok(()) };
-        let left = Journal::read_rounds(dir)?;
-        if left.is_empty() {
+        let rounds = Journal::read_rounds(dir)?;
+        if rounds.is_empty() {
             return Ok(());
         }
         // The journal has the only copy of these commands, so they are kept elsewhere before it is emptied.
-        self.shared.reject_journal(&left);
+        self.shared.reject_journal(&rounds);
         Journal::open(dir, self.shared.replica.session())?.clear()
     }
 

@@ -9,7 +9,8 @@
 //! written to it, that version stays, and the rejected text is kept outside the zone.
 //!
 //! An eventual zone rejects nothing. Unless all commands can commit, the member goes offline on the state at the
-//! revocation, and merges like any member that was away.
+//! revocation, and merges like any member that was away. Only the process that held the delegation has that state.
+//! After a restart, the journal is replayed as in any other zone.
 
 use nexus_kernel::{Command, Error, MetaRead, Outcome, Result, machine};
 
@@ -39,17 +40,17 @@ pub fn is_refused(results: &[Result<Outcome>]) -> bool {
 impl Shared {
     /// Commits as many as possible of the commands that follow the last round of the `revoked` delegation. Returns the
     /// others. May leave a delegation behind, which the caller must release.
-    pub(super) fn replay(
+    pub(super) fn replay_revoked(
         &self,
         revoked: &DelegationRecord,
         mut commands: Vec<Command>,
     ) -> std::result::Result<Vec<Command>, CutOff> {
         let mut conflicts = 0;
         // Only an eventual zone keeps this state. There, either all commands commit or the member goes offline.
-        let mut before = self.replica.revocation.state_at(revoked);
+        let mut branch_point = self.replica.revocation.state_at(revoked);
         while conflicts < MAX_ATTEMPTS {
             let mut results = match self.replica.revocation.changes_since(revoked) {
-                Some(_) if before.is_some() => self.commit_unaffected(revoked, &commands, commands.len()),
+                Some(_) if branch_point.is_some() => self.commit_unaffected(revoked, &commands, commands.len()),
                 Some(_) => self.commit_unaffected(revoked, &commands, 1),
                 // Anything may have changed, so no command is known to be free of conflicts.
                 None => Ok(Vec::new()),
@@ -57,10 +58,11 @@ impl Shared {
             let is_accepted = results.as_ref().is_ok_and(|results| !results.is_empty() && !is_refused(results));
             if !is_accepted
                 && !self.is_shutting_down()
-                && let Some(before) = before.take()
+                && let Some(branch_point) = branch_point.take()
             {
                 tracing::info!("going offline to merge {} changes of a revoked write delegation", commands.len());
-                let Ok(Some(diverted)) = self.proposals.divert(before, &commands) else { continue };
+                // If the member stays online, the next attempt has no branch point, and so commits as much as it can.
+                let Ok(Some(diverted)) = self.proposals.divert(branch_point, &commands) else { continue };
                 results = Ok(diverted);
             }
             match results {
@@ -84,8 +86,8 @@ impl Shared {
         Ok(commands)
     }
 
-    /// Commits the commands before the first conflict, if they are `at_least` that many, and returns their results. An
-    /// error means that none was proposed.
+    /// Commits the commands before the first conflict, and returns their results. If there are fewer than `at_least`,
+    /// it proposes none and returns no results. An error also means that none was proposed.
     fn commit_unaffected(
         &self,
         revoked: &DelegationRecord,
@@ -98,7 +100,7 @@ impl Shared {
         // A member that is going offline puts the commands into its branch, where nobody else changes anything.
         if !self.proposals.is_diverted() {
             self.proposals.recall(&AccessSet::Everything)?;
-            self.compare(self.replica.held.by(self.replica.me()).as_ref(), Some(&holder))?;
+            self.swap_record(self.replica.held.by(self.replica.me()).as_ref(), Some(&holder))?;
         }
         // The changes are read only now, when other members can add no more.
         let count = match self.replica.revocation.changes_since(revoked) {
@@ -138,34 +140,35 @@ impl Shared {
         Ok(commands.len())
     }
 
-    /// Deals with the journal of an earlier process whose delegation no longer exists.
-    pub(super) fn replay_journal(&self, left: &[JournalRound]) -> std::result::Result<(), CutOff> {
+    /// Replays the journal of an earlier process whose delegation no longer exists. This process has seen its removal
+    /// in the log, and with it the last committed round. After an orderly release, no round follows that one.
+    pub(super) fn replay_revoked_journal(&self, rounds: &[JournalRound]) -> std::result::Result<(), CutOff> {
         let is_of_journal = |record: &DelegationRecord| {
-            left.iter().any(|entry| {
+            rounds.iter().any(|entry| {
                 entry.session == record.session && (record.round..=record.round + 1).contains(&entry.round)
             })
         };
         // A Raft snapshot or a metadata checkpoint can hide the revocation, and with it the last committed round.
         let Some(revoked) = self.replica.revocation.record().filter(is_of_journal) else {
-            self.reject_journal(left);
+            self.reject_journal(rounds);
             return Ok(());
         };
         let mut commands = Vec::new();
-        let mut next = JournalRound::next(left, (revoked.session, revoked.round), None);
+        let mut next = JournalRound::next(rounds, (revoked.session, revoked.round), None);
         while let Some(entry) = next {
             commands.extend_from_slice(&entry.commands);
-            next = JournalRound::next(left, (entry.session, entry.round), Some(entry.commands.len() as u64));
+            next = JournalRound::next(rounds, (entry.session, entry.round), Some(entry.commands.len() as u64));
         }
         commands.truncate(self.count_intact(&commands));
         if !commands.is_empty() {
-            self.replica.reject(&self.replay(&revoked, commands)?, REVOKED);
+            self.replica.reject(&self.replay_revoked(&revoked, commands)?, REVOKED);
         }
         Ok(())
     }
 
     /// Keeps all commands of a journal, for lack of a way to tell which of them have committed.
-    pub(super) fn reject_journal(&self, left: &[JournalRound]) {
-        let commands: Vec<Command> = left.iter().flat_map(|entry| entry.commands.iter().cloned()).collect();
+    pub(super) fn reject_journal(&self, rounds: &[JournalRound]) {
+        let commands: Vec<Command> = rounds.iter().flat_map(|entry| entry.commands.iter().cloned()).collect();
         self.replica.reject(&commands, UNDECIDED);
     }
 

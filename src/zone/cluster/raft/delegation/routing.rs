@@ -73,11 +73,12 @@ impl Delegate {
         let fail = |error: Error| commands.iter().map(|_| Err(error.clone())).collect();
         let mut state = shared.state.lock();
         // How many speculative commands must settle first. It is set only once, so that later ones cannot starve these.
-        let mut behind = None;
+        let mut must_settle = None;
         loop {
             match shared.step(&mut state, commands) {
                 step @ (Step::Commit | Step::CommitAfterFlush) => {
-                    if matches!(step, Step::CommitAfterFlush) && state.settled < *behind.get_or_insert(state.speculated)
+                    if matches!(step, Step::CommitAfterFlush)
+                        && state.settled < *must_settle.get_or_insert(state.speculated)
                     {
                         match shared.settle(state, until) {
                             Ok(settled) => state = settled,
@@ -87,7 +88,7 @@ impl Delegate {
                         continue;
                     }
                     state.committing += 1;
-                    let is_due = shared.count(&mut state, commands);
+                    let is_due = shared.count_toward_request(&mut state, commands);
                     drop(state);
                     if is_due {
                         self.wake(Vec::new());
@@ -102,6 +103,7 @@ impl Delegate {
                     return results;
                 }
                 Step::Speculate => {
+                    // With `zone_commit=close`, a command returns early only if a close will wait for it.
                     let must_wait = shared.policy() != Policy::Async
                         && !commands.iter().all(|command| shared.writers.defers(command));
                     let speculated = commands.iter().map(|command| shared.speculate(&mut state, command));
@@ -115,19 +117,20 @@ impl Delegate {
                         Some(results) => return results,
                         // The delegated range of inode numbers is used up.
                         None if state.times.may_ask()
-                            && commands.iter().any(|command| shared.is_new(&state, command)) =>
+                            && commands.iter().any(|command| shared.creates_outside_scope(&state, command)) =>
                         {
                             state.wants_more = true;
                             shared.signal.notify();
                         }
+                        // Its result depends on an inode outside the scope, which it does not name.
                         None => {
-                            shared.count(&mut state, commands);
+                            shared.count_toward_request(&mut state, commands);
                             return shared.commit_exclusive(state, until, commit).unwrap_or_else(fail);
                         }
                     }
                 }
                 Step::CommitExclusive => {
-                    shared.count(&mut state, commands);
+                    shared.count_toward_request(&mut state, commands);
                     return shared.commit_exclusive(state, until, commit).unwrap_or_else(fail);
                 }
                 Step::Renew => {
@@ -241,11 +244,11 @@ impl Shared {
             Err(error) => error,
         };
         for (command, result) in commands.iter().zip(&mut results) {
-            // Linux takes the call for one without effect, although it may still commit.
+            // Invalidate caches: Linux assumes that a failed call has changed nothing, but this one may still commit.
             for ino in command.inodes() {
                 self.proposals.lost(ino);
             }
-            // A write shares the fate of its round, which keeps it if it is rejected.
+            // A write keeps its result, since it is now up to the round to commit it, or to keep it as rejected.
             if command.pieces().next().is_none() {
                 *result = Err(error.clone());
             }
@@ -283,6 +286,7 @@ impl Shared {
         // A view must find out whether its change ends in an offline branch, which has no journal.
         let is_authored = commands.iter().any(|command| matches!(command, Command::Authored { .. }));
         let needs_quorum = is_authored && self.replica.settings().mode == ZoneMode::Eventual;
+        // The commit changes delegated inodes, so nothing may be speculated on their old state meanwhile.
         if !is_all
             || needs_quorum
             || !commands.iter().all(|command| can_speculate(command))
@@ -313,12 +317,12 @@ impl Shared {
     }
 
     /// Whether a command creates an inode whose number is outside the delegation.
-    fn is_new(&self, state: &State, command: &Command) -> bool {
+    fn creates_outside_scope(&self, state: &State, command: &Command) -> bool {
         created(command).is_some_and(|ino| !state.scope.has(ino))
     }
 
-    /// Counts changes that could not be speculated. Returns whether requesting a delegation is now worthwhile.
-    fn count(&self, state: &mut State, commands: &[&Command]) -> bool {
+    /// Counts changes that could not be speculated. Sets and returns `wants_more`: whether to request a delegation now.
+    fn count_toward_request(&self, state: &mut State, commands: &[&Command]) -> bool {
         if !self.is_allowed() {
             return false;
         }

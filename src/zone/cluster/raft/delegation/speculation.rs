@@ -26,11 +26,13 @@ impl Shared {
             Err(Error::NotEmpty) if !state.scope.everything => None,
             Err(error) => Some(Err(error)),
             Ok(applied) if applied.inodes.iter().any(|(ino, _)| !state.scope.has(*ino)) => None,
-            Ok(applied) => Some(self.note(state, command, applied)),
+            Ok(applied) => Some(self.acknowledge(state, command, applied)),
         }
     }
 
-    fn note(&self, state: &mut State, command: &Command, applied: Applied) -> Result<Outcome> {
+    /// Adds an executed command to the journal, the speculative state and the queue. From here on, it must not be
+    /// dropped.
+    fn acknowledge(&self, state: &mut State, command: &Command, applied: Applied) -> Result<Outcome> {
         let encoded = command.encode()?;
         // The journal comes first, so that a command that cannot be recorded fails without any effect.
         if let Some(journal) = &mut state.journal {
@@ -45,7 +47,7 @@ impl Shared {
         state.speculated += 1;
         state.times.used(is_first);
         // A deferred round is due long after the worker's next poll.
-        if is_first && self.policy() != Policy::Close || self.is_full(state) {
+        if (is_first && self.policy() != Policy::Close) || self.is_full(state) {
             self.signal.notify();
         }
         Ok(outcome)

@@ -83,7 +83,8 @@ pub(super) struct State {
     /// Non-speculative changes since the last request for a delegation, in total and per inode.
     pub made: u32,
     pub recent: HashMap<Ino, u32>,
-    /// The worker should request a larger delegation. New changes wait, or they could starve the worker.
+    /// The worker should request a delegation, or a larger one. A holder's new changes wait, or they could starve the
+    /// worker.
     pub wants_more: bool,
     /// Commands that are acknowledged but not yet proposed.
     pub queue: Vec<Command>,
@@ -99,7 +100,7 @@ pub(super) struct State {
     pub failed_rounds: u64,
     /// The error that currently prevents proposing.
     pub stuck: Option<Error>,
-    /// The delegation must be released.
+    /// The delegation must be released. New changes wait until then.
     pub must_release: bool,
     /// The round that new commands join; 0 before the first delegation.
     pub round: u64,

@@ -8,6 +8,14 @@
 //! For example, the record says round 6, and three commands are queued for round 7. The worker proposes them behind a
 //! compare-and-swap from 6 to 7, and commands that arrive meanwhile join round 8. If the process dies now, the next one
 //! reads the record. At 6 it replays both rounds from the intent journal, and at 7 only round 8.
+//!
+//! | If a round | Its commands | Function |
+//! |---|---|---|
+//! | cannot be proposed | are retried, and new speculative changes fail meanwhile | `commit_round` |
+//! | is refused, after a revocation | commit up to the first conflict, unless `zone_commit=close` | `replay_revoked` |
+//! | has commands that fail | are rejected if they failed, as are all queued ones | `handle_failed_round` |
+//! | is cut off by a shutdown | stay in the intent journal | `leave_in_journal` |
+//! | is cut off by a crash | are replayed by the next process, unless they have committed | `restore` |
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -48,7 +56,7 @@ const MAX_INODES: usize = 64;
 const HOT_THRESHOLD: u32 = 4;
 const MAX_RANGES: usize = 16;
 /// How many recently allocated inode numbers a requested range includes, since their creates may still be on the way.
-const UNUSED: u64 = 64;
+const PENDING_INOS: u64 = 64;
 /// The most inodes that are remembered as contested.
 const MAX_CONTESTED: usize = 4096;
 /// How often the holder signals progress while it releases a recalled delegation.
@@ -90,11 +98,11 @@ pub struct Times {
     /// The longest that a commit has taken since the last request for a delegation.
     slowest_commit: Duration,
     /// When the oldest queued command was acknowledged.
-    first: Option<Instant>,
+    first_queued: Option<Instant>,
     /// The backoffs for the whole zone and for individual inodes.
     everything: Backoff,
     contested: HashMap<Ino, Backoff>,
-    /// The recall marker from before the delegation was acquired.
+    /// The recall marker from before the delegation was acquired. Any other value means that it has been recalled.
     pub recall: Option<Bytes>,
 }
 
@@ -108,7 +116,7 @@ impl Times {
     pub fn used(&mut self, is_first: bool) {
         self.used = Some(Instant::now());
         if is_first {
-            self.first = self.used;
+            self.first_queued = self.used;
         }
     }
 
@@ -139,14 +147,14 @@ impl Times {
     }
 
     /// The scope to request: `scope`, plus the uncontested inodes that changed often recently, plus the range `new`.
-    fn wanted(
+    fn scope_to_request(
         &self,
         scope: &DelegationScope,
         recent: &HashMap<Ino, u32>,
         new: (u64, u64),
         now: Instant,
     ) -> DelegationScope {
-        let is_free = |ino: &Ino| self.contested.get(ino).is_none_or(|left| left.is_over(now));
+        let is_free = |ino: &Ino| self.contested.get(ino).is_none_or(|backoff| backoff.is_over(now));
         let mut often: Vec<(u32, Ino)> = recent
             .iter()
             .filter(|(ino, count)| **count >= HOT_THRESHOLD && is_free(ino))
@@ -167,16 +175,20 @@ impl Times {
 enum Action {
     CommitRound,
     Acquire,
-    Release { recalled: bool },
+    Release {
+        recalled: bool,
+    },
     Wait(Duration),
+    /// Exit unless work arrives soon. `Delegate::wake` starts a new thread.
     Idle,
+    /// Exit for a shutdown.
     End,
 }
 
 impl Shared {
-    pub(super) fn run(&self, left: &[JournalRound]) {
-        if !left.is_empty() {
-            self.restore(left);
+    pub(super) fn run(&self, rounds: &[JournalRound]) {
+        if !rounds.is_empty() {
+            self.restore(rounds);
         }
         loop {
             // The count is read before the decision, so that a notification in between ends the wait below.
@@ -214,7 +226,7 @@ impl Shared {
         let since = |at: Option<Instant>| at.map_or(IDLE_SLEEP, |at| now.duration_since(at));
         let is_deferring = policy == Policy::Close && !state.queue.is_empty();
         let delay = if is_deferring { CLOSE_DELAY } else { BATCH_DELAY };
-        let is_due = state.waiting > 0 || state.stopping || self.is_full(&state) || since(times.first) >= delay;
+        let is_due = state.waiting > 0 || state.stopping || self.is_full(&state) || since(times.first_queued) >= delay;
         if state.mode == Mode::Delegated {
             let recalled = !is_ours || recall != times.recall;
             let is_idle = !is_deferring && since(times.used) >= IDLE_TIMEOUT;
@@ -233,7 +245,7 @@ impl Shared {
             return if is_due {
                 Action::CommitRound
             } else {
-                Action::Wait((delay - since(times.first)).min(POLL_INTERVAL))
+                Action::Wait((delay - since(times.first_queued)).min(POLL_INTERVAL))
             };
         }
         match state.mode {
@@ -258,8 +270,10 @@ impl Shared {
         self.replica.held.by(self.replica.me()).filter(|holder| holder.session == self.replica.session())
     }
 
-    /// Replays an earlier process's intent journal.
-    fn restore(&self, left: &[JournalRound]) {
+    /// Replays an earlier process's intent journal, empties it, and only then admits new changes. If a shutdown
+    /// interrupts it, the mode stays [`Mode::Switching`], so that no new change overtakes the journal or overwrites it.
+    fn restore(&self, rounds: &[JournalRound]) {
+        // Only a current record tells which rounds have committed.
         while let Err(error) = self.replica_is_current() {
             if self.is_shutting_down() {
                 return;
@@ -268,7 +282,7 @@ impl Shared {
             std::thread::sleep(RETRY_DELAY);
         }
         // A shutdown has cut the replay short. The journal must not be emptied, since the next process needs it.
-        if self.commit_journal(left).is_err() {
+        if self.replay_journal(rounds).is_err() {
             return;
         }
         self.replica.revocation.end();
@@ -280,21 +294,22 @@ impl Shared {
         self.set_mode(&mut state, Mode::Replicated);
     }
 
-    /// Commits the journal's rounds under the delegation that they were written under, and then releases it.
-    fn commit_journal(&self, left: &[JournalRound]) -> std::result::Result<(), CutOff> {
-        let is_left = |holder: &DelegationRecord| {
-            left.iter().any(|entry| holder.session == entry.session && holder.round <= entry.round)
+    /// Commits the journal's rounds under the delegation that they were written under, and then releases it. If that
+    /// delegation is gone, the rounds need a check for conflicts, which `replay_revoked_journal` makes.
+    fn replay_journal(&self, rounds: &[JournalRound]) -> std::result::Result<(), CutOff> {
+        let is_of_journal = |holder: &DelegationRecord| {
+            rounds.iter().any(|entry| holder.session == entry.session && holder.round <= entry.round)
         };
-        let held_by_it = || self.replica.held.by(self.replica.me()).filter(is_left);
+        let inherited = || self.replica.held.by(self.replica.me()).filter(is_of_journal);
         // The number of commands in the round that was replayed last, which the next round must agree with.
-        let mut last = None;
-        while let Some(holder) = held_by_it() {
-            let next = JournalRound::next(left, (holder.session, holder.round), last);
+        let mut previous_count = None;
+        while let Some(holder) = inherited() {
+            let next = JournalRound::next(rounds, (holder.session, holder.round), previous_count);
             let commands = next.map_or(&[][..], |next| &next.commands);
             let intact = commands.get(..self.count_intact(commands)).unwrap_or_default();
             // Nothing is left that may be replayed, so the earlier process's delegation is released.
             if intact.is_empty() {
-                while let Err(error) = self.compare(Some(&holder), None) {
+                while let Err(error) = self.swap_record(Some(&holder), None) {
                     if error == Error::Conflict || self.is_shutting_down() {
                         break;
                     }
@@ -305,15 +320,15 @@ impl Shared {
             match self.proposals.commit_round(&holder, intact) {
                 Ok(results) if self.is_cut_off(&results) => return Err(CutOff),
                 // The delegation was revoked meanwhile, so the rest must be checked for conflicts.
-                Ok(results) if is_refused(&results) && held_by_it().is_none() => break,
+                Ok(results) if is_refused(&results) && inherited().is_none() => break,
                 Ok(results) => {
                     if let Some((failed, cause)) = failures(intact, &results) {
                         self.replica.reject(&failed, &cause);
                     }
                     tracing::info!("replayed {} changes from the intent journal", intact.len());
-                    last = Some(intact.len() as u64);
+                    previous_count = Some(intact.len() as u64);
                     // No later round may follow one that a power failure has cut short.
-                    if intact.len() < commands.len() && held_by_it().is_none() {
+                    if intact.len() < commands.len() && inherited().is_none() {
                         return Ok(());
                     }
                 }
@@ -321,7 +336,7 @@ impl Shared {
                 Err(_) => std::thread::sleep(RETRY_DELAY),
             }
         }
-        self.replay_journal(left)
+        self.replay_revoked_journal(rounds)
     }
 
     /// Whether a shutdown has kept a round from getting its results.
@@ -352,7 +367,12 @@ impl Shared {
         Ok(())
     }
 
-    pub(super) fn compare(&self, expect: Option<&DelegationRecord>, value: Option<&DelegationRecord>) -> Result<()> {
+    /// Commits a compare-and-swap of this member's delegation record. `None` stands for no record.
+    pub(super) fn swap_record(
+        &self,
+        expect: Option<&DelegationRecord>,
+        value: Option<&DelegationRecord>,
+    ) -> Result<()> {
         let encode = |holder: Option<&DelegationRecord>| holder.map(DelegationRecord::encode).transpose();
         let key = holder_key(self.replica.me());
         let command = Command::CompareSys { key, expect: encode(expect)?, value: encode(value)? };
@@ -370,8 +390,7 @@ impl Shared {
             self.replica.command_version() >= DELEGATION_VERSION && matches!(self.replica.paused(), Ok(None));
         let new = {
             let inos = self.inos.lock();
-            // Include numbers that are allocated but whose creates have not arrived yet.
-            (inos.start.saturating_sub(UNUSED).max(inos.end.saturating_sub(INO_BLOCK)), inos.end)
+            (inos.start.saturating_sub(PENDING_INOS).max(inos.end.saturating_sub(INO_BLOCK)), inos.end)
         };
         let mut state = self.state.lock();
         state.made = 0;
@@ -384,11 +403,12 @@ impl Shared {
         let is_quiet = now.duration_since(quiet) >= QUIET_PERIOD && !self.replica.held.is_held_by_others(me);
         let scope = match is_quiet && state.times.everything.is_over(now) {
             true => DelegationScope { everything: true, ..DelegationScope::default() },
-            false => state.times.wanted(&state.scope, &recent, new, now),
+            false => state.times.scope_to_request(&state.scope, &recent, new, now),
         };
         let was = state.mode;
         // After a revocation, a new record would let the queued commands commit without a check for conflicts.
         let is_revoked = was == Mode::Delegated && held.is_none();
+        // A request would also empty a journal that must be kept, or end the `Switching` of an exclusive commit.
         if !may_take
             || state.keeps_journal
             || is_revoked
@@ -424,7 +444,7 @@ impl Shared {
             begun?;
             // Read the marker before the delegation becomes visible, so that any recall of it changes the marker.
             let recall = self.recall_mark()?;
-            self.compare(held.as_ref(), Some(&ours))?;
+            self.swap_record(held.as_ref(), Some(&ours))?;
             Ok::<_, Error>(recall)
         });
         let now = Some(Instant::now());
@@ -493,8 +513,10 @@ impl Shared {
             let is_this_round =
                 |record: &DelegationRecord| (record.session, record.round) == (holder.session, holder.round);
             match is_refused(&results) {
-                true => self.recover(failed, self.replica.revocation.record().filter(is_this_round), REVOKED),
-                false => self.recover(failed, None, &cause),
+                true => {
+                    self.handle_failed_round(failed, self.replica.revocation.record().filter(is_this_round), REVOKED)
+                }
+                false => self.handle_failed_round(failed, None, &cause),
             }
         } else {
             self.speculative.finish_round();
@@ -509,9 +531,9 @@ impl Shared {
         self.changed.notify_all();
     }
 
-    /// Handles acknowledged commands that failed to commit, and the queued ones, which may depend on them. If they are
-    /// all that followed the delegation `revoked`, they are proposed again.
-    fn recover(&self, mut commands: Vec<Command>, revoked: Option<DelegationRecord>, cause: &str) {
+    /// Rejects acknowledged commands that failed to commit, and the queued ones, which may depend on them. `revoked` is
+    /// given if they are all that followed that delegation. Those before the first conflict are then committed instead.
+    fn handle_failed_round(&self, mut commands: Vec<Command>, revoked: Option<DelegationRecord>, cause: &str) {
         let queued = {
             let mut state = self.state.lock();
             state.bytes = 0;
@@ -527,7 +549,7 @@ impl Shared {
         let rejected = match revoked {
             // The programs behind deferred changes have yet to close their files, so they can be told. An exclusive
             // create, for one, has excluded nobody since the revocation.
-            Some(revoked) if self.policy() != Policy::Close => self.replay(&revoked, commands),
+            Some(revoked) if self.policy() != Policy::Close => self.replay_revoked(&revoked, commands),
             _ => Ok(commands),
         };
         match rejected {
@@ -538,16 +560,21 @@ impl Shared {
                 if self.policy() != Policy::Async {
                     self.writers.reject(&inodes);
                 }
+                // This makes fsync fail, so it must precede the update of `settled`, which ends the wait of an fsync.
                 self.replica.listener().undone(&inodes);
-                self.state.lock().failed_rounds += u64::from(!rejected.is_empty());
+                if !rejected.is_empty() {
+                    self.state.lock().failed_rounds += 1;
+                }
             }
             Err(CutOff) => self.leave_in_journal(count),
         }
         self.speculative.discard();
-        // The speculative state has hidden other members' changes to these inodes, even if all commands have committed.
+        // Invalidate caches even if all commands have committed: the speculative state has hidden other members'
+        // changes.
         for ino in speculated {
             self.proposals.lost(ino);
         }
+        // The caller counts the round's own commands.
         self.state.lock().settled += queued_count;
     }
 
@@ -580,7 +607,7 @@ impl Shared {
                 self.commit_round();
             }
             while let Some(held) = self.held() {
-                match self.compare(Some(&held), None) {
+                match self.swap_record(Some(&held), None) {
                     Ok(()) | Err(Error::Conflict) => break,
                     Err(error) if self.is_shutting_down() => {
                         tracing::debug!("cannot release a write delegation: {error}");

@@ -108,6 +108,7 @@ impl Writers {
 
     /// Fails if a command may continue changes that were rejected.
     pub fn admit(&self, command: &Command) -> Result<()> {
+        // The last inode is the one that is written: a clone names its source first.
         if changes_content(command)
             && let Some(ino) = command.inodes().last()
             && self.any(*ino, |writer| matches!(writer.phase, Phase::Rejected | Phase::Reported))
