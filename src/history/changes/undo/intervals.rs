@@ -39,14 +39,17 @@ impl Authors {
         let inodes = [change.entry.ino].into_iter().chain(change.entry.replaced);
         let created = matches!(&*change.entry.op, "create" | "mkdir" | "symlink").then_some(change.entry.ino);
         if change.party == Party::Run {
-            // A version could not be kept, and the file that replaces it may hold its content.
+            // No boundary separates this from a change by others. A file that replaces theirs may hold its content, as
+            // after `sed -i`, so it counts as theirs too.
             if inodes.clone().any(|ino| self.others.inodes.contains(&ino)) {
                 self.others.inodes.insert(change.entry.ino);
             }
             self.agent.inodes.extend(inodes);
             self.agent.created.extend(created);
         } else {
-            self.others_later.extend(inodes.clone().filter(|_| !self.agent.inodes.is_empty()));
+            if !self.agent.inodes.is_empty() {
+                self.others_later.extend(inodes.clone());
+            }
             self.others.inodes.extend(inodes);
             self.others.created.extend(created);
         }

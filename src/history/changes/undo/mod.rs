@@ -1,5 +1,15 @@
-//! Decides who caused each difference between the live directory and a snapshot, so that an undo restores only the
-//! agent's. In the delta, the live directory is the old side. docs/internals/undo.md explains the whole.
+//! Undoes an agent's run in one zone of a volume, and keeps what others have changed since the run began.
+//!
+//! An undo compares the live directory with the run's snapshot, and looks up in the change journal who caused each
+//! difference. This file has that decision, the [`Verdict`]. If the agent shares no file, repository or database with
+//! others, its differences are restored from the snapshot (`selection.rs`). Otherwise its changes are merged out in a
+//! hidden branch (`three_way.rs`). Either way, the result reaches the live directory as one patch (`run.rs`).
+//!
+//! For example, the agent edits `a.txt` and creates `new/b.txt`, and the owner creates `new/c.txt`. The undo restores
+//! `a.txt`, removes `b.txt` and ignores `c.txt`. It reports `new` as *kept*: a change of the agent's that has to stay.
+//!
+//! Deltas lead backwards in time: their *old* side is the live directory, so `Change::Added` is a file that the undo
+//! brings back. "Others" include later runs and all undos. See also docs/internals/undo.md.
 
 mod git;
 mod intervals;
@@ -33,13 +43,13 @@ use crate::units::stem;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Restore,
-    /// The agent had a part in it, but it stays.
+    /// The agent had a part in it, but it stays, and is reported.
     Keep,
-    /// It is not the agent's.
+    /// It stays without a report: it is not the agent's, or not among the paths to undo.
     Ignore,
 }
 
-/// The two trees, and who touched what.
+/// The two trees, and who touched what. In a three-way undo, `live` is the end of an interval and `saved` its start.
 struct Undo<'a> {
     pub live: &'a Tree,
     pub saved: &'a Tree,
@@ -124,12 +134,16 @@ impl Undo<'_> {
             by_agent |= carriers.iter().any(|dir| self.agent.has_inode(*dir));
             by_others |= carriers.iter().any(|dir| self.others.has_inode(*dir));
         }
+        if by_others {
+            return Ok(if by_agent || has_path(&self.agent) { Verdict::Keep } else { Verdict::Ignore });
+        }
+        if !by_agent {
+            // A change of an entry does not count as touching its directory, so a directory's time has no author.
+            return if is_directory_time(change) { self.judge_directory_time(live) } else { Ok(Verdict::Ignore) };
+        }
         Ok(match live {
-            _ if by_others && (by_agent || has_path(&self.agent)) => Verdict::Keep,
-            _ if by_others => Verdict::Ignore,
-            _ if !by_agent && is_directory_time(change) => self.judge_directory_time(live)?,
-            _ if !by_agent => Verdict::Ignore,
             Some(live) if is_replaced && !self.is_disposable(live)? => Verdict::Keep,
+            // The top directory stays deleted, so there is nowhere to put the file.
             None if self.live.view.is_empty && !self.restores_top() => Verdict::Keep,
             _ => Verdict::Restore,
         })
@@ -149,7 +163,8 @@ impl Undo<'_> {
         self.paths.is_empty() || self.paths.iter().any(|named| path::is_within(path, named))
     }
 
-    /// Below a directory that others have renamed, the journal may have their changes under any path.
+    /// Restores a directory's time unless others have touched it or one above it. Below a directory that they have
+    /// renamed, the journal may have their changes under any path.
     fn judge_directory_time(&self, dir: Option<&Entry>) -> Result<Verdict> {
         let mut at = dir.cloned();
         while let Some(dir) = at.filter(|dir| !dir.path.is_empty()) {
@@ -226,7 +241,7 @@ impl Undo<'_> {
     /// Returns whether a live entry can be removed or overwritten without losing somebody else's data. A file that the
     /// agent moved in from outside is in no snapshot, so it must keep a name.
     fn is_disposable(&self, live: &Entry) -> Result<bool> {
-        // It comes back under the name that it had.
+        // The agent has only renamed a directory above it, so it comes back under the name that it had.
         if self.unfollowed_dirs_above(Some(live), None)?.iter().any(|dir| self.agent.has_inode(*dir))
             && self
                 .saved
@@ -239,13 +254,15 @@ impl Undo<'_> {
         if !self.agent.has_inode(live.ino) {
             return Ok(false);
         }
+        // A new file is the agent's own, unless it may have replaced one that came from outside.
         if live.inode.btime >= self.since {
             return Ok(!self.is_in_moved_in_dir(live)? || !self.has_removed_unsaved_file()?);
         }
-        // The undo of a later run has brought it back.
+        // The agent's file can have an old birth time if the undo of a later run has brought it back.
         if self.agent.has_created(live.ino) && !self.has_removed_unsaved_file()? {
             return Ok(true);
         }
+        // An old file must keep a name: one that the snapshot has, or a hard link outside the tree.
         Ok(!live.is_dir()
             && (self.saved.entries_of(live.ino)?.iter().any(|name| name.scope.is_selected())
                 || self.live.entries_of(live.ino)?.len() < live.inode.nlink as usize))
@@ -279,7 +296,7 @@ impl Undo<'_> {
     }
 
     /// Returns whether others have touched a live directory or, as far as paths tell, one of its entries.
-    fn is_shared(&self, dir: &Entry) -> Result<bool> {
+    fn is_shared_dir(&self, dir: &Entry) -> Result<bool> {
         let saved = self.matchers.new_of(dir)?;
         let is_touched = |dir: &Entry| self.others.has_inode(dir.ino) || self.others.has_path_in(&dir.path);
         Ok(Some(dir.ino) != self.new_home && (is_touched(dir) || saved.as_ref().is_some_and(is_touched)))

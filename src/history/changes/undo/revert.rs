@@ -1,4 +1,5 @@
-//! What the undo of a step or of some hunks adds to a three-way undo.
+//! What a *revert*, the undo of one step or of some hunks, adds to a three-way undo. Also the boundaries around any
+//! undo.
 
 use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
@@ -108,6 +109,7 @@ pub fn join_intervals(boundaries: &mut Vec<Boundary>, authors: &[Authors]) {
     let mut others = HashSet::<Ino>::new();
     let mut following = authors.iter().enumerate();
     boundaries.retain(|_| {
+        // Each boundary is paired with the interval that it begins. The last one begins none, and always stays.
         let Some((index, next)) = following.next() else { return true };
         let is_needed =
             index == 0 || !agent.is_disjoint(&next.others.inodes) || !others.is_disjoint(&next.agent.inodes);
@@ -121,7 +123,8 @@ pub fn join_intervals(boundaries: &mut Vec<Boundary>, authors: &[Authors]) {
     });
 }
 
-/// Leaves the texts that have a conflict as they were `before`. Half undone, one could have a reverted change again.
+/// Leaves the texts that have a conflict as they were `before`. Undoing a revert brings a change of the agent's back,
+/// and the conflict may have kept an older interval from removing it again.
 pub fn keep_whole(scratch: &Scratch<'_>, before: &Tree, kept: &BTreeSet<Vec<u8>>) -> Result<()> {
     for path in kept.iter().filter(|path| path::names(path).all(|name| name != units::GIT)) {
         if let Some(file) = before.view.find(before.root.ino, path)?

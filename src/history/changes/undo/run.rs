@@ -1,4 +1,12 @@
 //! One attempt to undo a run in one zone: chooses between a plain restore and a three-way undo, and applies the result.
+//!
+//! The live files change only at the end, by one patch, so an error or a crash before it leaves them as they were. The
+//! one exception is a deleted top directory, which is first created again, empty.
+//!
+//! `Conflict` and `Stale` mean "start again" to `Catalog::retry`. An attempt fails with them if files have changed
+//! under it, and also if its plan turns out to be unsafe. It then records in [`RunUndo`] what the next attempt must
+//! leave out. For example, the first plan would damage a repository. The second leaves that out, undoes the rest, and
+//! reports it as kept.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -53,7 +61,7 @@ pub struct RunDetails<'a> {
     pub read_log: Option<ReadLog<'a>>,
 }
 
-/// The undo of one run in one zone.
+/// The undo of one run in one zone, and what its earlier attempts have found out.
 pub struct RunUndo<'a> {
     pub manager: &'a SnapshotManager,
     pub request: &'a UndoRequest<'a>,
@@ -138,8 +146,9 @@ impl RunUndo<'_> {
             return Err(Error::refused("cannot undo a part of the run", problem).into());
         }
         let delta = Delta::new(&live, &saved, comparison.changed, Purpose::Undo)?;
-        // In this order, a change is either among the touched, or later than the ctime that the patch expects. A buffered
-        // write shows in the ctime before it reaches the journal.
+        // The files are read before the journal, so a concurrent change is either in the journal or fails the patch's
+        // check of ctimes. The flush between them is for buffered writes, which show in the ctime before they reach the
+        // journal.
         make_current(&timeline, !dry_run)?;
         let (agent, others) = self.touched()?;
         let sides = Sides::new(Goal::Undo, &live, &live, &saved);
@@ -158,6 +167,7 @@ impl RunUndo<'_> {
         };
         if live.view.is_empty && !dry_run && undo.restores_top() {
             self.new_home = Some(manager.restore_home(&timeline, &snapshot)?);
+            // Start again, with a directory to restore into.
             return Err(KernelError::Stale.into());
         }
         let mut report = if !live.view.is_empty
@@ -165,10 +175,10 @@ impl RunUndo<'_> {
                 || self.part.is_some()
                 || !self.worktrees.is_empty()
                 || self.may_split_checkout(&context, &undo)
-                || self.is_shared(&context, &undo, &agent)?)
+                || self.shares_files(&context, &undo, &agent)?)
         {
             drop(delta);
-            self.revert(&context)?
+            self.undo_three_way(&context)?
         } else {
             let selection = Selection::new(&undo, delta)?;
             let plan = Plan::new(&sides, &selection.delta, Some(Side::Ours))?;
@@ -274,7 +284,7 @@ impl RunUndo<'_> {
     }
 
     /// Returns whether others have changed a file or a unit that the agent has changed.
-    fn is_shared(&self, context: &Context<'_>, undo: &Undo<'_>, agent: &Touched) -> Attempt<bool> {
+    fn shares_files(&self, context: &Context<'_>, undo: &Undo<'_>, agent: &Touched) -> Attempt<bool> {
         if undo.agent.shares_database_with(&undo.others) {
             return Ok(true);
         }
@@ -298,7 +308,7 @@ impl RunUndo<'_> {
     }
 
     /// Prepares a three-way undo in a hidden branch, and applies what that ends with.
-    fn revert(&mut self, context: &Context<'_>) -> Attempt<UndoReport> {
+    fn undo_three_way(&mut self, context: &Context<'_>) -> Attempt<UndoReport> {
         let Context { timeline, saved, live, .. } = *context;
         let scratch = Scratch::new(&self.manager.catalog, timeline, live.root.ino)?;
         let end = match self.part.and_then(|part| part.to) {
@@ -354,19 +364,22 @@ impl RunUndo<'_> {
             if let [from, to] = ends
                 && !authors.agent.inodes.is_empty()
             {
-                reverter.revert(from, to, authors)?;
+                reverter.revert_interval(from, to, authors)?;
             }
         }
         let mut outcome = reverter.finish()?;
         if !self.force {
             let is_kept = |path: &[u8]| outcome.kept.contains(path);
             let is_split = |one: &Checkouts| one.is_split(&before.view, &scratch.view, &is_kept);
+            // Some files of a checkout had to stay although its commits went. Start again, and keep the commits too.
             if !self.pins_checkouts && !outcome.kept.is_empty() && checkouts.iter().any(is_split) {
                 self.pins_checkouts = true;
                 return Err(KernelError::Conflict.into());
             }
             let mut corrections = Corrections { intervals, scratch: &scratch, before: &before, outcome: &mut outcome };
-            checkouts.iter().try_for_each(|one| corrections.keep_checked_out(one))?;
+            for one in &checkouts {
+                corrections.keep_checked_out(one)?;
+            }
             corrections.keep_rebuilt(&saved.view, &mut self.generated(context)?)?;
         }
         if has_reverts {
@@ -380,7 +393,8 @@ impl RunUndo<'_> {
         let delta = Delta::new(&before, &after, scratch.changed_inodes()?, Purpose::Restore)?;
         let sides = Sides::new(Goal::Revert, &before, &now, &after);
         let plan = Plan::new(&sides, &delta, None)?;
-        // The result refers to the content of these snapshots.
+        // Start again if live files have changed in conflict with the result, or a snapshot is gone whose content it
+        // uses.
         let exists = |at: &Boundary| read(&*timeline.zone, |state| snapshot(state, at.snapshot.point.id));
         if !plan.conflicts().is_empty() || boundaries.iter().any(|at| !matches!(exists(at), Ok(Some(_)))) {
             return Err(KernelError::Conflict.into());
@@ -426,6 +440,7 @@ impl RunUndo<'_> {
         check_mount_points(&plan)?;
         let broken =
             worktrees::broken_by(&context.live.view, &report.changes, &report.kept, &in_zone(context.top, b""))?;
+        // Start again without the worktrees that this plan would break.
         if !self.force && !broken.is_subset(&self.worktrees) {
             self.worktrees.extend(broken);
             return Err(KernelError::Conflict.into());
@@ -434,7 +449,7 @@ impl RunUndo<'_> {
             return Ok(report);
         }
         let home = context.live.root.ino;
-        let separate = || {
+        let mark_boundary = || {
             // A redo needs the undo's changes apart from the owner's.
             if self.details.read_log.is_some() {
                 let suffix = if self.part.is_some() { REVERT_SUFFIX } else { UNDO_SUFFIX };
@@ -442,14 +457,15 @@ impl RunUndo<'_> {
             }
         };
         // Before the patch gets its time, by which the diff of a step finds this snapshot.
-        separate();
+        mark_boundary();
         let mut staging = Staging::new(&context.live.view.fs, Some(FileId::new(context.timeline.index, home)));
         let patch = Patch { reason: self.request.reason.clone(), ..plan.patch(&mut staging)? };
         let successors = plan.renumbered(&patch);
+        // Held across the patch, so that neither a reader nor a crash finds a replaced file without its grants.
         let _grants = CarriedGrants::new(self.manager, context.timeline, &plan.replacements(&patch))?;
         drop(plan);
         let undo = Some(self.manager.apply_restore(context.timeline, context.snapshot, home, patch)?);
-        separate();
+        mark_boundary();
         Ok(UndoReport { undo, successors, ..report })
     }
 }

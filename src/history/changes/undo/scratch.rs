@@ -96,7 +96,8 @@ impl<'a> Scratch<'a> {
         self.commit(Patch { unlink, ..Patch::default() }).map(|()| true)
     }
 
-    /// Makes all at and below a path as `source` has it.
+    /// Makes everything at and below `top` as `source` has it. Creates nothing if a file is in the place of a directory
+    /// above.
     pub fn mirror(&self, source: &View, top: &[u8]) -> Result<()> {
         let root = self.view.root;
         let mut paths = vec![top.to_vec()];
@@ -106,6 +107,7 @@ impl<'a> Scratch<'a> {
             paths.extend(entries);
             next += 1;
         }
+        // `paths` has each directory before its entries, so removal goes backwards and creation forwards.
         for path in paths.iter().rev() {
             let stays = match (self.view.find(root, path)?, source.find(source.root, path)?) {
                 (Some(now), Some(old)) if old.inode.is_dir() => now.inode.is_dir(),

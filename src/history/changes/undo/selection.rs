@@ -20,6 +20,8 @@ pub(super) struct Selection {
 }
 
 impl Selection {
+    /// Judges each change, and then holds back those that depend on one that stays. That takes two passes, because any
+    /// name of a file can hold back all its others.
     pub fn new(undo: &Undo<'_>, mut delta: Delta) -> Result<Selection> {
         // The saved directories that do not come back, and the live files that stay as they are under all their names.
         let mut absent = HashSet::new();
@@ -27,6 +29,7 @@ impl Selection {
         let mut judged = Vec::with_capacity(delta.changes.len());
         for change in std::mem::take(&mut delta.changes) {
             let mut verdict = undo.judge(&change)?;
+            // A file cannot come back without its directory.
             if verdict == Verdict::Restore
                 && entries(&change).1.is_some_and(|saved| absent.contains(&saved.slot.parent))
             {
@@ -47,8 +50,11 @@ impl Selection {
             let (live, saved) = entries(&change);
             let is_restored =
                 verdict == Verdict::Restore && !live.iter().chain(&saved).any(|entry| held.contains(&entry.ino));
-            for dir in renamed_in(undo, &change)? {
-                delta.shared_dirs.extend((!is_restored).then_some(dir.ino));
+            for dir in dirs_changed_by(undo, &change)? {
+                // A directory whose entries do not all go back keeps its modification time.
+                if !is_restored {
+                    delta.shared_dirs.insert(dir.ino);
+                }
                 dirs.insert(dir.ino, dir);
             }
             dirs.extend(live.filter(|live| live.is_dir()).map(|dir| (dir.ino, dir.clone())));
@@ -59,7 +65,9 @@ impl Selection {
             }
         }
         for (ino, dir) in dirs {
-            delta.shared_dirs.extend(undo.is_shared(&dir)?.then_some(ino));
+            if undo.is_shared_dir(&dir)? {
+                delta.shared_dirs.insert(ino);
+            }
         }
         Ok(Selection { delta, kept })
     }
@@ -70,7 +78,7 @@ impl Selection {
             Change::Paired(Pair { old, new, moved: true, .. }) if plan.removes(old) => Some((&old.slot, new)),
             _ => None,
         });
-        let outcome = Outcome { undo, moves: moves.collect() };
+        let planned_tree = PlannedTree { undo, moves: moves.collect() };
         let planned = self.delta.changes.iter().map(|change| match change {
             Change::Paired(pair) => (change, !pair.moved || plan.removes(&pair.old)),
             _ => (change, plan.applies(change)),
@@ -81,7 +89,7 @@ impl Selection {
             if is_directory_time(change) {
                 continue;
             }
-            let path = in_zone(top, &outcome.path(change)?);
+            let path = in_zone(top, &planned_tree.path(change)?);
             if is_restored {
                 changes.insert(UndoChange { path, action: action_of(change, top) });
             } else {
@@ -99,7 +107,7 @@ impl Selection {
 }
 
 /// Returns the live directories whose entries differ because of a change.
-fn renamed_in(undo: &Undo<'_>, change: &Change) -> Result<Vec<Entry>> {
+fn dirs_changed_by(undo: &Undo<'_>, change: &Change) -> Result<Vec<Entry>> {
     if matches!(change, Change::Paired(pair) if pair.old.path.is_empty() || !pair.moved && pair.old.ino == pair.new.ino)
     {
         return Ok(Vec::new());
@@ -111,13 +119,13 @@ fn renamed_in(undo: &Undo<'_>, change: &Change) -> Result<Vec<Entry>> {
 }
 
 /// The live tree as it is after a plan.
-struct Outcome<'a> {
+struct PlannedTree<'a> {
     undo: &'a Undo<'a>,
     /// The saved entry whose place each moving live entry takes.
     moves: HashMap<&'a Slot, &'a Entry>,
 }
 
-impl Outcome<'_> {
+impl PlannedTree<'_> {
     /// Returns where the file of a change is, or would be.
     fn path(&self, change: &Change) -> Result<Vec<u8>> {
         let (mut at, mut is_live) =

@@ -78,8 +78,8 @@ impl Reverter<'_> {
         Tree::new(view.clone(), self.filter.clone())
     }
 
-    /// Reverts the agent's changes between two boundaries.
-    pub fn revert(&mut self, from: &Boundary, to: &Boundary, authors: &Authors) -> Result<()> {
+    /// Reverts the agent's changes between two boundaries, in the hidden branch. Call it for the newest interval first.
+    pub fn revert_interval(&mut self, from: &Boundary, to: &Boundary, authors: &Authors) -> Result<()> {
         let found = self.tree(&from.view)?;
         let left = self.tree(&to.view)?;
         let now = self.tree(&self.scratch.view)?;
@@ -120,6 +120,7 @@ impl Reverter<'_> {
             repositories: HashMap::new(),
             revertible: HashMap::new(),
         };
+        // The paths at which a conflict is not reported.
         let mut quiet = HashSet::new();
         let mut conflicting = Vec::new();
         let selected = std::mem::take(&mut delta.changes).into_iter().map(|change| (change, true));
@@ -137,6 +138,7 @@ impl Reverter<'_> {
             }
         }
 
+        // At a conflict, the result so far wins. The plan calls that resolved, but for the undo the change is kept.
         let plan = Plan::new(&sides, &delta, Some(Side::Ours))?;
         let conflicts: BTreeSet<_> =
             plan.resolved().into_iter().map(|conflict| conflict.path.into_os_string().into_encoded_bytes()).collect();
@@ -147,7 +149,7 @@ impl Reverter<'_> {
         }
         let mut forced = BTreeSet::new();
         for change in &conflicting {
-            self.keep(change, &sides)?;
+            self.report_kept(change, &sides)?;
             if self.force {
                 forced.extend(units.forced_paths(change)?);
             }
@@ -155,17 +157,25 @@ impl Reverter<'_> {
         if !plan.is_empty() {
             self.outcome.renumbered.extend(self.scratch.apply(&plan)?);
         }
+        // After the plan, so that forced paths overwrite what it has left.
         for top in forced {
             self.scratch.mirror(&found.view, &top)?;
             self.outcome.kept.retain(|path| !path::is_within(path, &top));
         }
         for ino in authors.others.created.intersection(&authors.agent.inodes) {
-            self.outcome.lost += usize::from(left.entries_of(*ino)?.is_empty());
+            // Created and deleted within one interval, the file is in neither snapshot.
+            if left.entries_of(*ino)?.is_empty() {
+                self.outcome.lost += 1;
+            }
         }
-        units.git_dirs.values().try_for_each(|dirs| self.revert_repository(&units, dirs))
+        for dirs in units.git_dirs.values() {
+            self.revert_repository(&units, dirs)?;
+        }
+        Ok(())
     }
 
-    fn keep(&mut self, change: &Change, sides: &Sides<'_>) -> Result<()> {
+    /// Records that a change stays, under the path that its file has in the result so far.
+    fn report_kept(&mut self, change: &Change, sides: &Sides<'_>) -> Result<()> {
         let mut now = entries(change).0.map_or(Ok(None), |left| sides.to_ours.new_of(left))?;
         // `--force` knows a renamed file only by the name that it had in its step.
         if self.follows_content
@@ -195,6 +205,7 @@ impl Reverter<'_> {
         };
         let found_main = dirs.found.as_ref().map_or(Ok(None), |found| main_repository(units.found, found))?;
         let main = main_repository(&now, &dir)?.map_or(dir.ino, |main| main.ino);
+        // Objects come back before the refs that lead to them. Those of a linked worktree are in its main repository.
         interval_of(&found_main.filter(|_| main != dir.ino).or(dirs.found.clone()))
             .restore_objects(self.scratch, main)?;
         let main = self.scratch.draft(main);
@@ -212,6 +223,7 @@ impl Reverter<'_> {
         };
         let outcome = self.outcome.repositories.entry(dir.ino).or_default();
         let Err(error) = git.revert_refs(outcome).and_then(|()| git.revert_index(outcome)) else { return Ok(()) };
+        // Unreadable refs make the undo keep this repository. Any other error fails it.
         let Some(problem) = refs::describe_unreadable(&error) else { return Err(error) };
         self.outcome.kept.insert(dir.path.clone());
         self.outcome.notes.insert((dir.path.clone(), problem.into()));

@@ -1,5 +1,9 @@
 //! Sorts the agent's changes of one interval by the unit that they belong to, and holds back those that the planner
 //! must not apply file by file.
+//!
+//! A *unit* is a set of files that are valid only together: a repository, or a database with its journals. For example,
+//! the agent writes to `app.db`, and the owner's next transaction goes to `app.db-wal`. Only the agent has touched
+//! `app.db`, but its old version would not fit that log, so the whole database is kept.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -80,12 +84,13 @@ impl Units<'_> {
         if kind == RepositoryKind::Other {
             return self.treat_whole(&top.path, &dirs, &[b""]);
         }
+        // Without a `HEAD` at its start, the repository was created in this interval.
         if dirs.found.as_ref().map_or(Ok(None), |dir| self.found.lookup(dir, b"HEAD"))?.is_none() && dirs.left.is_some()
         {
             let is_made_by_agent =
                 dirs.found.iter().chain(&dirs.left).any(|dir| self.authors.agent.created.contains(&dir.ino));
             if is_made_by_agent {
-                // Others have used it, and need all of it.
+                // Others have used it, and need all of it. Only its top directory is reported.
                 return Ok(if rest.is_empty() { Treatment::Keep } else { Treatment::Skip });
             }
         }
@@ -172,10 +177,12 @@ impl Units<'_> {
         let names: Vec<_> = database_files(&entry.slot.name).collect();
         let mut has_journal = false;
         for (tree, dir) in [(self.found, &dirs.found), (self.left, &dirs.left), (self.now, &dirs.now)] {
+            // The first name is that of the main file.
             for name in names.iter().skip(1) {
                 has_journal |= dir.as_ref().map_or(Ok(None), |dir| tree.view.lookup(dir.ino, name))?.is_some();
             }
         }
+        // Without a journal on any side, it is an ordinary file.
         if !has_journal {
             return Ok(Treatment::Revert);
         }

@@ -11,6 +11,9 @@ use super::version::Version;
 use crate::rules::git::checkouts::{Committed, Update};
 use crate::rules::text::merge_with_markers;
 
+/// What a step leads to once an update is left in place. `None` stands for no file.
+type NewTarget<V> = Option<V>;
+
 impl Committed {
     /// Whether a version of the working file is what the commit has at its path.
     fn is<V: Version>(&self, version: Option<&V>) -> bool {
@@ -44,8 +47,8 @@ impl Update {
 
     /// Chooses among some numbered steps, newest first, the one that has brought this update. Returns its number and its
     /// new target. The better evidence comes first, since a step that has written some of the update's lines fits it in part.
-    fn best_fit<V: Version>(&self, steps: &[(usize, &Step<V>)]) -> Option<(usize, Option<V>)> {
-        let oldest = |fit: &dyn Fn(&Step<V>) -> Option<Option<V>>| {
+    fn best_fit<V: Version>(&self, steps: &[(usize, &Step<V>)]) -> Option<(usize, NewTarget<V>)> {
+        let oldest = |fit: &dyn Fn(&Step<V>) -> Option<NewTarget<V>>| {
             steps.iter().rev().find_map(|(at, step)| Some((*at, fit(step)?)))
         };
         oldest(&|step| self.target_in(step).filter(|_| self.is_new_in(step)))
@@ -64,7 +67,7 @@ impl Update {
     }
 
     /// If a step has visibly brought this update, returns the target that leaves it in place.
-    fn target_in<V: Version>(&self, step: &Step<V>) -> Option<Option<V>> {
+    fn target_in<V: Version>(&self, step: &Step<V>) -> Option<NewTarget<V>> {
         let is_result = self.after.is(step.base.as_ref());
         // With a filter such as Git LFS, the bytes differ from the commit's, so only git's index identifies the file.
         let is_filtered = !is_result && step.base.as_ref().is_some_and(|left| Some(left.stat()) == self.indexed);
@@ -82,7 +85,7 @@ impl Update {
 
     /// Like [`Update::target_in`], if the step has also committed an edit of the update's lines before it, or has changed them
     /// again. The target keeps what was uncommitted when the step began.
-    fn target_among_commits<V: Version>(&self, step: &Step<V>) -> Option<Option<V>> {
+    fn target_among_commits<V: Version>(&self, step: &Step<V>) -> Option<NewTarget<V>> {
         let found = step.target.as_ref().filter(|_| self.is_certain && step.point == self.point)?;
         let old = found.text()?;
         let mut starts = std::iter::once(&self.before).chain(&self.earlier);
@@ -92,7 +95,7 @@ impl Update {
 
     /// If a step began where this update did, returns the target that leaves the update in place. The agent has gone on to
     /// change the same lines, or a file that is no text.
-    fn target_from_start<V: Version>(&self, step: &Step<V>) -> Option<Option<V>> {
+    fn target_from_start<V: Version>(&self, step: &Step<V>) -> Option<NewTarget<V>> {
         if !self.is_certain || !self.before.is(step.target.as_ref()) {
             return None;
         }

@@ -48,7 +48,7 @@ pub struct EditedFile<'a> {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Loss {
     pub path: Vec<u8>,
-    /// That of the edit which has destroyed it.
+    /// The point of the edit that has destroyed it.
     pub point: u32,
     /// `None` for a file that is no text.
     pub lines: Option<usize>,
@@ -74,7 +74,8 @@ struct Recent<'a> {
     commits: Commits<'a>,
     /// Their top directories, newest first.
     trees: Vec<TreeEntry>,
-    /// The same without the commits that were made here during the run. A file that equals one of those was not set back.
+    /// `trees` without the commits that were made here during the run. A file that equals one of those was not set
+    /// back.
     earlier_trees: Vec<TreeEntry>,
 }
 

@@ -3,6 +3,8 @@
 //! A back end lists the [`Step`]s of a path, newest first, each from the [`Version`] that the run left to the one that it
 //! found. [`carry`] applies them to the path's current version, by three-way merges. The back end then writes the
 //! [`Outcome`]. A redo is the undo of an undo, and a rewind that of several steps, so they need nothing else.
+//! A volume uses this planner only for what was checked out or generated. It undoes the rest by inode
+//! (`changes/undo/`).
 //!
 //! What happens to a change depends on its *origin*:
 //!

@@ -25,7 +25,8 @@ pub struct Step<V> {
     pub point: u32,
     /// The file was written, and not replaced.
     pub is_in_place: bool,
-    /// It takes back a revert, and so brings back what a further step removes.
+    /// It takes back a revert (the undo of one step or of some hunks). That brings back a change of the agent's, which
+    /// an older step then removes again.
     pub is_of_revert: bool,
 }
 
@@ -79,7 +80,7 @@ impl Policy {
 pub struct Outcome<V> {
     pub now: Option<V>,
     pub result: Option<V>,
-    /// How many of its steps are part of the result.
+    /// How many of its steps are part of the result. `usize::MAX` stands for all.
     pub taken: usize,
     pub conflict: Option<ConflictKind>,
     /// The policy has settled the conflict.
@@ -127,7 +128,7 @@ impl<V: Version> Outcome<V> {
         self.conflict.is_some() && !self.is_resolved && !self.is_quiet
     }
 
-    /// Whether all steps were taken, and the path was as their base.
+    /// Whether the result took neither a conflict nor a merge with the changes of others.
     pub fn is_clean(&self) -> bool {
         self.conflict.is_none() && !self.is_combined
     }
@@ -153,7 +154,11 @@ impl<V: Version> Outcome<V> {
     }
 }
 
-/// Takes the steps in order, up to the first conflict.
+/// Takes the steps in order, up to the first conflict. With `force`, it stops only at a target whose content is lost.
+///
+/// A *chain* is a series of steps with no change of others between them. It is first tried as one step, so that its
+/// intermediate states cause no conflict. If the agent changes a line and changes it back, and the owner then edits
+/// that line, each step would conflict, but the chain changes nothing.
 pub fn carry<V: Version>(now: Option<V>, steps: &[Step<V>], policy: Policy) -> Outcome<V> {
     let mut outcome = Outcome::unchanged(now);
     // The end of the chain of steps that was last tried as one. If that has failed, its steps are taken one by one.
@@ -161,7 +166,6 @@ pub fn carry<V: Version>(now: Option<V>, steps: &[Step<V>], policy: Policy) -> O
     // The outcome before the first chain that takes back a revert. A conflict falls back to it.
     let mut before_revert = None;
     while let Some((step, later)) = steps.get(outcome.taken..).and_then(<[Step<V>]>::split_first) {
-        // Steps with no change of others between them are tried as one, so that their passing states cause no conflict.
         if outcome.taken >= chain_end {
             let chain =
                 steps.get(outcome.taken..).and_then(|rest| rest.chunk_by(is_unbroken).next()).unwrap_or_default();
@@ -171,18 +175,19 @@ pub fn carry<V: Version>(now: Option<V>, steps: &[Step<V>], policy: Policy) -> O
                 before_revert =
                     Some(Outcome { result: outcome.result.clone(), taken, is_combined, ..Outcome::default() });
             }
+            // A chain that ends without a file is taken step by step if more follow, to detect a replacement below.
             if let [_, .., last] = chain
                 && (last.target.is_some() || chain_end == steps.len())
-                && take(&mut outcome, &Step { target: last.target.clone(), ..step.clone() }, policy).is_ok()
+                && apply_step(&mut outcome, &Step { target: last.target.clone(), ..step.clone() }, policy).is_ok()
             {
                 outcome.taken = chain_end;
                 continue;
             }
         }
-        // A file that goes and comes again has been replaced, which can be merged with an edit.
+        // A file that goes and comes again has been replaced. As one step, that can be merged with an edit.
         let next = later.first().filter(|next| step.target.is_none() && next.base.is_none() && next.doubt.is_none());
         let step = &Step { target: next.unwrap_or(step).target.clone(), ..step.clone() };
-        if let Err(kind) = take(&mut outcome, step, policy) {
+        if let Err(kind) = apply_step(&mut outcome, step, policy) {
             outcome.is_lost = step.target.as_ref().is_some_and(|target| !target.is_complete());
             // No policy can take a target whose content is not known any more.
             if policy.takes_theirs() && !outcome.is_lost {
@@ -190,7 +195,7 @@ pub fn carry<V: Version>(now: Option<V>, steps: &[Step<V>], policy: Policy) -> O
                 outcome.is_combined = false;
             }
             if !policy.force || outcome.is_lost {
-                // Stopping here could leave a change that the user has reverted.
+                // The steps so far may have brought back a change that the user had reverted, so they are dropped too.
                 if let Some(earlier) = before_revert {
                     outcome = Outcome { now: outcome.now, is_lost: outcome.is_lost, ..earlier };
                 }
@@ -209,7 +214,7 @@ fn is_unbroken<V: Version>(step: &Step<V>, next: &Step<V>) -> bool {
 }
 
 /// Applies one step to `outcome.result`, which a conflict leaves as it is.
-fn take<V: Version>(outcome: &mut Outcome<V>, step: &Step<V>, policy: Policy) -> Result<(), ConflictKind> {
+fn apply_step<V: Version>(outcome: &mut Outcome<V>, step: &Step<V>, policy: Policy) -> Result<(), ConflictKind> {
     if !step.is_change() {
         return Ok(());
     }
@@ -290,6 +295,7 @@ fn combine<V: Version>(
     Ok(result)
 }
 
+/// Merges the texts `[ours, base, theirs]`. Stores a conflict in `outcome.marked`, whether or not it fails.
 fn merge_lines<V: Version>(outcome: &mut Outcome<V>, sides: [&V; 3], policy: Policy) -> Result<Vec<u8>, ConflictKind> {
     let [Some(ours), Some(old), Some(theirs)] = sides.map(V::text) else { return Err(ConflictKind::BothChanged) };
     let merged = merge_with_markers(&old, &ours, &theirs);
