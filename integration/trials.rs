@@ -15,12 +15,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
+use nexus_harness::case::Tier;
 use nexus_harness::failure::Stop;
 use nexus_harness::janitor::Janitor;
 use nexus_harness::lab::Lab;
 use nexus_harness::namespace;
 use nexus_suites::matrix::{self, Entry};
-use nexus_suites::tiers::Tier;
 
 fn main() -> ExitCode {
     // Cases need a process each to run in parallel: some change process-wide state.

@@ -71,7 +71,7 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
     let pairs = seeds.flat_map(|seed| PROFILES.map(|profile| (profile, seed)));
     pairs
         .map(|(profile, seed)| Case::new(format!("{} seed={seed}", profile.name), move |lab| run(lab, profile, seed)))
-        .map(|case| case.requires(|lab| lab.needs_tool("bin/fsx")))
+        .map(|case| case.basic().requires(|lab| lab.needs_tool("bin/fsx")))
         .collect()
 }
 

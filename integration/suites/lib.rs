@@ -31,7 +31,6 @@ mod snapshots;
 mod soak;
 mod store;
 mod storm;
-pub mod tiers;
 mod zones;
 
 use std::fmt;

@@ -1,11 +1,10 @@
 //! Which suites run in which configurations, and which part of that runs without `--full`.
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Tier};
 use nexus_harness::lab::Lab;
 use nexus_harness::transport::Transport;
 
 use crate::Suite;
-use crate::tiers::{self, Tier};
 use Variant::{
     Branch, Delegated, Disturbed, FurtherMount, Plain, Remote, Servers, Snapshots, Store, Via, View, Writeback, Zone,
     ZoneAsync, ZoneClose, ZoneEventual, ZoneOffline, ZoneSpread, ZoneStore, ZoneStoreAsync,
@@ -133,7 +132,7 @@ const BRIEF_TIME_DIVISOR: u64 = 3;
 
 /// One case in one configuration.
 pub struct Entry {
-    /// `SUITE[::VARIANT][::alone]::CASE`. The nextest configuration schedules tests by these parts.
+    /// `SUITE[::VARIANT][::TAG...]::CASE`. The nextest configuration schedules tests by these parts.
     pub name: String,
     /// The case.
     pub case: Case,
@@ -146,21 +145,14 @@ pub struct Entry {
 /// Lists the whole matrix. `base` holds the paths and the seed, and `full` selects the long durations.
 pub fn entries(base: &Lab, full: bool) -> Vec<Entry> {
     let base = Lab { seconds: base.seconds.or((!full).then_some(SHORT_SECONDS)), brief: !full, ..base.clone() };
-    let basic_cases = tiers::basic_cases();
     let mut entries = Vec::new();
     for (suite, variants) in MATRIX {
         for (variant, by_default) in *variants {
             let (label, lab) = variant.apply(base.clone());
             for (index, case) in suite.cases(&lab).into_iter().enumerate() {
-                let alone = if case.is_alone { "::alone" } else { "" };
-                let name = format!("{suite}{label}{alone}::{}", case.name);
-                let tier = if index >= *by_default || case.is_long {
-                    Tier::Full
-                } else if basic_cases.iter().any(|start| name.starts_with(start)) {
-                    Tier::Basic
-                } else {
-                    Tier::Further
-                };
+                let case = case.heavy_if(lab.zone);
+                let name = format!("{suite}{label}::{}", case.tagged_name());
+                let tier = if index < *by_default { case.tier() } else { Tier::Full };
                 entries.push(Entry { name, case, lab: lab.clone(), tier });
             }
         }
@@ -211,6 +203,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use clap::ValueEnum;
+    use nexus_harness::case::Invariant;
 
     use super::*;
 
@@ -230,5 +223,30 @@ mod tests {
                 entries.iter().any(|entry| entry.tier != Tier::Full && entry.name.starts_with(&format!("{suite}::")));
             assert_eq!(runs, !matches!(suite, Suite::Soak | Suite::Upgrade | Suite::Guest | Suite::Agents), "{suite}");
         }
+    }
+
+    /// The invariants that begin a row in the tables of a page.
+    fn invariants_in(page: &str) -> BTreeSet<Invariant> {
+        let rows = page.lines().filter_map(|line| line.strip_prefix("| I")?.split_once(" | "));
+        rows.filter_map(|(number, _)| number.parse().ok()).map(Invariant).collect()
+    }
+
+    #[test]
+    fn every_invariant_has_a_fault_case_that_runs_without_full() {
+        let invariants = invariants_in(include_str!("../../ARCHITECTURE.md"));
+        assert!(!invariants.is_empty());
+        let mut proven = BTreeSet::new();
+        for entry in entries(&Lab { seed: 1, ..Lab::default() }, false) {
+            for invariant in entry.case.invariants {
+                assert!(invariants.contains(&invariant), "{}: ARCHITECTURE.md has no {invariant}", entry.name);
+                if entry.tier != Tier::Full {
+                    proven.insert(invariant);
+                }
+            }
+        }
+        let missing: Vec<_> = invariants.difference(&proven).collect();
+        assert!(missing.is_empty(), "tag a case that runs without --full with `proves` for each of {missing:?}");
+        let described = invariants_in(include_str!("../../docs/internals/testing.md"));
+        assert_eq!(described, invariants, "testing.md must name the faults of each invariant");
     }
 }

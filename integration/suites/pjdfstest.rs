@@ -25,7 +25,7 @@ fn can_remount(lab: &Lab) -> bool {
 pub fn cases(lab: &Lab) -> Vec<Case> {
     let names = ["writable", "read-only"].into_iter().take(if can_remount(lab) { 2 } else { 1 });
     let case = |name: &'static str| Case::new(name, move |lab| run(lab, &[name.to_owned()]).check());
-    names.map(|name| case(name).requires(|lab| lab.needs_tool("bin/pjdfstest"))).collect()
+    names.map(|name| case(name).basic().requires(|lab| lab.needs_tool("bin/pjdfstest"))).collect()
 }
 
 /// Runs pjdfstest and counts each of its tests.

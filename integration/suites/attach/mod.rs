@@ -34,7 +34,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("external changes become visible", elsewhere),
         Case::new("trees and large files are copied intact", copies).long(),
         Case::new("invalid attachments are rejected", refusals),
-        Case::new("the server is down for a while", away),
+        Case::new("the server is down for a while", away).idle(),
         Case::new("the server does not respond", silent),
         Case::new("rate limits are enforced and persisted", limits).alone(),
         Case::new("an attachment may have credentials of its own", credentials),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant, Tier};
 use nexus_harness::cluster::{Cluster, Event, Fault};
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
@@ -23,11 +23,13 @@ const SCRIPT: &str =
 
 pub fn cases(lab: &Lab) -> Vec<Case> {
     let cases = [
-        Case::new("jobs on three daemons have one result each, whatever fails", |lab| run(lab, 24, "1.5", 9)),
+        Case::new("jobs on three daemons have one result each, whatever fails", |lab| run(lab, 24, "1.5", 9))
+            .proves(Invariant(14))
+            .not_basic(),
         Case::new("1,000 jobs on three daemons have one result each", |lab| run(lab, 1000, "0.3", 120)).long(),
     ];
     // With `servers`, they also have a cache store.
-    cases.into_iter().filter(|case| !lab.servers || !case.is_long).collect()
+    cases.into_iter().filter(|case| !lab.servers || case.tier() != Tier::Full).map(Case::heavy).collect()
 }
 
 fn run(lab: &Lab, count: usize, pause: &str, seconds: u64) -> Check {

@@ -19,7 +19,7 @@ pub fn cases(_: &Lab) -> Vec<Case> {
         Case::new("a manifest's sources are resolved, truncated and locked, or refused with their position", sources),
         Case::new("a context has only what its agent may read", rights),
         Case::new("runs and jobs get their context, and a job keeps it", runs_and_jobs),
-        Case::new("members of a zone resolve a snapshot to the same context", members),
+        Case::new("members of a zone resolve a snapshot to the same context", members).heavy(),
         Case::new("a context cannot reach into an attached bucket", bucket).long(),
         Case::new("a context has at most 10,000 files", many_files).long(),
     ]

@@ -16,8 +16,8 @@ pub fn cases(_: &Lab) -> Vec<Case> {
     vec![
         Case::new("a job's changes land together, once, and only if it succeeds", results),
         Case::new("a job can be cancelled, time out, conflict and be retried", endings),
-        Case::new("a job conflicts if its files have moved, or have become a zone", displaced),
-        Case::new("a job reads the zones and buckets below its directory", mounted_below),
+        Case::new("a job conflicts if its files have moved, or have become a zone", displaced).heavy(),
+        Case::new("a job reads the zones and buckets below its directory", mounted_below).heavy(),
         Case::new("the queue follows priorities, keys and its limits", queue),
         Case::new("a job has no more rights than its agent and its owner", rights),
     ]

@@ -27,7 +27,7 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
         Case::new("observers get a merge of thousands of files as one event", large_merge).long(),
     ];
     if !lab.servers {
-        cases.push(Case::new("observers of a zone are served by one member at a time", members).long());
+        cases.push(Case::new("observers of a zone are served by one member at a time", members).heavy().long());
     }
     cases
 }

@@ -28,9 +28,11 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
     if !lab.servers {
         cases.push(Case::new("a trigger's jobs that append to one list all get through", one_list));
         cases.push(Case::new("a trigger fires for the files of remote clients", clients));
-        cases.push(Case::new("a trigger fires for a member that has no services", member_without_services));
-        cases.push(Case::new("a trigger fires once across the members of a zone", |lab| members(lab, "")).long());
-        cases.push(Case::new("a trigger fires once with zone_commit=async", |lab| members(lab, ASYNC)).long());
+        cases.push(Case::new("a trigger fires for a member that has no services", member_without_services).heavy());
+        cases.push(
+            Case::new("a trigger fires once across the members of a zone", |lab| members(lab, "")).heavy().long(),
+        );
+        cases.push(Case::new("a trigger fires once with zone_commit=async", |lab| members(lab, ASYNC)).heavy().long());
     }
     cases
 }

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::cluster::Cluster;
 use nexus_harness::failure::{Check, During, Stop, ensure, fail};
 use nexus_harness::lab::{ASYNC, CLOSE, Lab};
@@ -40,6 +40,10 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
         for crash in [Crash::Kill, Crash::Power, Crash::AllPower] {
             let name = format!("{} seed={} {options}", crash.name(), lab.seed).trim_end().to_owned();
             let case = Case::new(name, move |lab| member(lab, options, crash, lab.seed, (rounds / 3).max(2)));
+            let case = case.proves(match crash {
+                Crash::Kill => Invariant(1),
+                Crash::Power | Crash::AllPower => Invariant(2),
+            });
             let is_default = matches!((options, crash), ("", Crash::Power) | (ASYNC, Crash::Kill));
             cases.push(if is_default { case } else { case.long() });
         }
@@ -50,13 +54,15 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
         let name = format!("sigkill seed={seed} {transport}");
         cases.push(
             Case::new(name, move |lab| sigkill(&lab.or_transport(transport), seed, rounds))
+                .proves(Invariant(1))
                 .requires(move |_| transport.needed()),
         );
-        for (index, kind) in (0..).zip([ImageKind::Ext4, ImageKind::Xfs]) {
+        for (index, kind, invariant) in [(0, ImageKind::Ext4, Invariant(2)), (1, ImageKind::Xfs, Invariant(3))] {
             let transport = lab.transport.unwrap_or(by_turns(index));
             let name = format!("power-loss-{} seed={seed} {transport}", kind.name());
             cases.push(
                 Case::new(name, move |lab| power_loss(&lab.or_transport(transport), kind, seed, rounds / 2))
+                    .proves(invariant)
                     .requires(move |_| transport.needed()),
             );
         }

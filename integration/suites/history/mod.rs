@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use client::{Client, Order, Shared};
-use nexus_harness::case::{Case, Tally};
+use nexus_harness::case::{Case, Invariant, Tally};
 use nexus_harness::cluster::Cluster;
 use nexus_harness::failure::{Check, Stop, ensure};
 use nexus_harness::lab::{ASYNC, Lab};
@@ -46,6 +46,7 @@ pub struct Amount {
 pub fn cases(lab: &Lab) -> Vec<Case> {
     let case = |seed: u64| {
         Case::new(format!("seed={seed}"), move |lab| run(lab, Amount::default(), &[seed.to_string()]).check())
+            .proves(Invariant(4))
             .alone()
             .long_if(nodes_behind_nat(seed) > 1)
     };

@@ -52,6 +52,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("the chart works on a kubelet", move |lab| {
             run(lab, script("cluster.sh").arg(Path::new(HERE).join("pods.sh")).timeout_s(1800))
         })
+        .slow()
         .requires(|lab| {
             lab.needs_tool("kubernetes/installed")?;
             needs_feature("cgroup v1 on x86-64", "test -w /sys/fs/cgroup/memory -a $(uname -m) = x86_64")

@@ -34,7 +34,7 @@ mod zone;
 
 use std::time::{Duration, Instant};
 
-use nexus_harness::case::{self, Case, Tally};
+use nexus_harness::case::{self, Case, Invariant, Tally};
 use nexus_harness::failure::{Check, During};
 use nexus_harness::lab::Lab;
 
@@ -52,14 +52,17 @@ const LONG_RUNS: u64 = 6;
 /// The cases of this suite.
 pub fn cases(lab: &Lab) -> Vec<Case> {
     let mut cases = Vec::new();
-    cases.extend((lab.seed..).take(SHORT_RUNS as usize).map(|seed| seeded(seed, Length::Short, Kind::WithoutStore)));
+    for seed in (lab.seed..).take(SHORT_RUNS as usize) {
+        cases.push(seeded(seed, Length::Short, Kind::WithoutStore).proves(Invariant(22)).proves(Invariant(23)));
+    }
     cases.push(seeded(lab.seed, Length::Short, Kind::WithStore));
     for kind in [Kind::WithoutStore, Kind::WithStore] {
         cases.extend((lab.seed..).take(LONG_RUNS as usize).map(|seed| seeded(seed, Length::Long, kind).long()));
     }
     cases.push(volume::seeded(lab.seed, Length::Short));
     cases.extend((lab.seed..).take(LONG_RUNS as usize).map(|seed| volume::seeded(seed, Length::Long).long()));
-    let real_tree = Case::new("a real tree is shared, loses a member, and is restored", real_tree::run).long().alone();
+    let real_tree =
+        Case::new("a real tree is shared, loses a member, and is restored", real_tree::run).slow().long().alone();
     cases.push(real_tree);
     cases
 }
@@ -95,7 +98,7 @@ fn seeded(seed: u64, length: Length, kind: Kind) -> Case {
     };
     let name = format!("{title} in a zone that is {}", Mode::of_seed(seed));
     let repeat = format!("nexus-suite lifecycle --seed {seed} '{title} '");
-    let case = Case::new(name, move |lab| live(lab, &Plan::new(seed, length, kind)?).during(&repeat));
+    let case = Case::new(name, move |lab| live(lab, &Plan::new(seed, length, kind)?).during(&repeat)).heavy();
     if kind == Kind::WithStore { case.requires(|lab| Cloud::Minio.needs_server(lab)) } else { case }
 }
 

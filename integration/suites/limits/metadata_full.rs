@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
@@ -20,10 +20,11 @@ const FILES_PER_DIRECTORY: usize = 500;
 
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("metadata-fills-the-disk", |lab| floods(lab, Place::Volume)),
-        Case::new("metadata-fills-the-disk-beside-a-snapshot", |lab| floods(lab, Place::BesideSnapshot)),
-        Case::new("metadata-fills-the-disk-in-a-zone", |lab| floods(lab, Place::Zone)),
-        Case::new("disk-full-without-a-reserve", opens_read_only),
+        Case::new("metadata-fills-the-disk", |lab| floods(lab, Place::Volume)).proves(Invariant(30)),
+        Case::new("metadata-fills-the-disk-beside-a-snapshot", |lab| floods(lab, Place::BesideSnapshot))
+            .proves(Invariant(30)),
+        Case::new("metadata-fills-the-disk-in-a-zone", |lab| floods(lab, Place::Zone)).proves(Invariant(30)).heavy(),
+        Case::new("disk-full-without-a-reserve", opens_read_only).proves(Invariant(30)),
         Case::new("disk-full-of-xfs", commands_reach_the_daemon),
     ]
 }

@@ -8,7 +8,7 @@ mod metadata_full;
 mod objects;
 mod space;
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Target;
 use nexus_harness::tool::needs_feature;
@@ -23,11 +23,11 @@ pub fn cases() -> Vec<Case> {
             .requires(|_| needs_feature("a limit of 10200 open files", "ulimit -n 10200")),
         Case::new("large-write", files::large_write).long(),
         Case::new("written-at-random", files::written_at_random),
-        Case::new("many-objects", objects::many_objects),
+        Case::new("many-objects", objects::many_objects).proves(Invariant(31)),
         Case::new("sparse-8-tib", files::sparse),
         Case::new("disk-full", disk_full::run),
         Case::new("disk-full-beside-a-store", disk_full::beside_a_store).long(),
-        Case::new("disk-full-with-snapshots", disk_full::with_snapshots),
+        Case::new("disk-full-with-snapshots", disk_full::with_snapshots).proves(Invariant(9)),
         Case::new("overwrite-on-a-small-disk", space::overwrite),
         Case::new("fallocate-holds-space", space::fallocate),
         Case::new("full-xfs-after-a-reflink-copy", space::reflink_copy),

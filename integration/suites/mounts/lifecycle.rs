@@ -24,7 +24,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a further mount outlives the first one", |lab| survivor(lab, false)),
         Case::new("a directory above a nested mount cannot be renamed elsewhere", pinned),
         Case::new("SIGTERM unmounts every mount", terminated),
-        Case::new("SIGKILL under load leaves no process behind", killed),
+        Case::new("SIGKILL under load leaves no process behind", killed).heavy(),
     ]
 }
 

@@ -16,7 +16,7 @@ pub fn cases() -> Vec<Case> {
     vec![
         Case::new("ro and remount apply to one mount", read_only),
         Case::new("noatime applies to one mount", access_times),
-        Case::new("subdir applies to one mount, also within a zone", subdir),
+        Case::new("subdir applies to one mount, also within a zone", subdir).heavy(),
         Case::new("invalid further mounts are rejected", bad_input),
     ]
 }

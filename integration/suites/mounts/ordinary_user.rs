@@ -30,12 +30,12 @@ exec setpriv --reuid 65534 --regid 65534 --clear-groups "$@"
 "#;
 
 pub fn cases() -> Vec<Case> {
-    let tests = [
-        ("an ordinary user shares and joins a zone", "zones"),
-        ("an ordinary user attaches a bucket", "buckets"),
-        ("an ordinary user locks files and mounts twice", "local_files"),
-    ];
-    tests.map(|(name, test)| Case::new(name, move |lab| run(lab, test))).into()
+    let case = |name: &str, test: &'static str| Case::new(name, move |lab| run(lab, test));
+    vec![
+        case("an ordinary user shares and joins a zone", "zones").heavy(),
+        case("an ordinary user attaches a bucket", "buckets"),
+        case("an ordinary user locks files and mounts twice", "local_files"),
+    ]
 }
 
 /// A tool that runs its arguments as an ordinary user, in a home directory below `scratch`. `nexus-fuse` is in `PATH`.

@@ -17,7 +17,7 @@ mod site;
 mod slow;
 mod unreachable;
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 
 use crate::clouds::emulator::Cloud;
 use site::Owner;
@@ -33,7 +33,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("unmounting while the store is unreachable", unreachable::at_unmount),
         Case::new("killed during slow uploads", crash::killed_during_uploads).long(),
         Case::new("killed during gc", crash::killed_during_gc).long(),
-        Case::new("corrupted responses", corruption::wrong_bytes),
+        Case::new("corrupted responses", corruption::wrong_bytes).proves(Invariant(8)),
         Case::new("truncated responses", corruption::truncated),
         Case::new("provider with unquoted ETags", providers::unquoted_etags),
         Case::new("provider without conditional writes", providers::no_conditional_writes),
@@ -43,14 +43,14 @@ pub fn cases() -> Vec<Case> {
         Case::new("provider with archived and compressed objects", providers::archived_gzip),
         Case::new("provider attached in a slim container", providers::in_container),
         Case::new("a slow uplink is waited for despite a broken connection", slow::broken_connection).long(),
-        Case::new("a slow uplink is waited for by members with and without access", slow::members).long(),
+        Case::new("a slow uplink is waited for by members with and without access", slow::members).heavy().long(),
         Case::new("a short outage that a check has noticed fails no write", slow::short_outage).long(),
-        Case::new("one member scrubs a zone's bucket", bills::one_scrubber),
+        Case::new("one member scrubs a zone's bucket", bills::one_scrubber).heavy(),
         Case::new("PostgreSQL outlasts an outage, and loses no commit with its machine", database::without_loss),
         Case::new("PostgreSQL commits locally, and is restored to an earlier commit", database::local_commits).long(),
     ];
     for owner in [Owner::Volume, Owner::Zone] {
-        cases.extend([
+        let of_owner = [
             Case::new(format!("{owner}: refused deletions stop no upload"), move |lab| {
                 bills::refused_deletions(lab, owner)
             }),
@@ -63,7 +63,8 @@ pub fn cases() -> Vec<Case> {
                 slow::full_objects(lab, owner)
             })
             .long(),
-        ]);
+        ];
+        cases.extend(of_owner.map(|case| case.heavy_if(owner == Owner::Zone)));
     }
     cases
 }

@@ -27,7 +27,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("mmap", scripts::mmap),
         Case::new("mapped-copy", scripts::mapped_copy),
         Case::new("chattr", chattr::plain),
-        Case::new("chattr-zone", chattr::zone),
+        Case::new("chattr-zone", chattr::zone).heavy(),
         Case::new("chattr-share", chattr::shared),
         Case::new("readdir32", readdir32::run),
         Case::new("locks", scripts::locks),

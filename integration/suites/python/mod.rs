@@ -57,6 +57,7 @@ pub fn cases() -> Vec<Case> {
             .requires(|_| needs_commit("20214b5f"))
             .long(),
         case("cargo and pip compile it from a git URL", 7200, &["packaging", "-k", "from_a_git_url", NO_PLUGINS])
+            .slow()
             .long(),
     ]
 }

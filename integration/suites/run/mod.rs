@@ -1,6 +1,6 @@
 //! `nexus-fuse run` on real mounts. Each case is a function of one of the shell scripts here.
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, Stop};
 use nexus_harness::lab::Lab;
 use nexus_harness::scratch::Scratch;
@@ -329,6 +329,31 @@ const FORGE_CLIENTS: &str = "tracked secrets work in git lfs and gh";
 const JAVA: &str = "tracked secrets work in java and maven";
 const DENIALS: &str = "what is denied fails at once and sends no packet";
 const LIMITS: &str = "a command that hits a limit suffers alone";
+/// The functions that are fault cases, for whichever user runs them.
+const FAULT_CASES: &[(&str, Invariant)] = &[
+    ("tracked directories follow the model", Invariant(17)),
+    ("a machine that cannot confine is refused", Invariant(19)),
+    (DENIALS, Invariant(20)),
+    ("tracked undo cuts no file on a full disk", Invariant(24)),
+    ("tracked build output makes room first and expiry is reported", Invariant(24)),
+    ("tracked writes to home last and are named", Invariant(25)),
+    ("tracked held changes follow checkpoints and survive a crash", Invariant(25)),
+    ("tracked secrets are used but never seen", Invariant(26)),
+    ("tracked secrets follow their sources and refuse exposed ones", Invariant(26)),
+    (SECRETS_IN_MEMORY, Invariant(26)),
+    ("tracked runs and branches with unreadable records are listed and not passed over", Invariant(28)),
+    ("tracked records are damaged in turn", Invariant(28)),
+    ("records are damaged in turn in a volume with a zone", Invariant(28)),
+];
+/// The functions that start a zone.
+const HEAVY_CASES: &[&str] = &[
+    "records are damaged in turn in a volume with a zone",
+    "an undo lists what one zone or run has not saved",
+    "an open run outlasts its keep time in a zone",
+    "steps work in a strong zone",
+    "steps work in a fast zone",
+    "steps work in an eventual zone",
+];
 /// `cases.sh` comes last, because it runs the case.
 const FUNCTIONS: &str = concat!(
     include_str!("../../polling/polling.sh"),
@@ -408,6 +433,7 @@ pub fn cases() -> Vec<Case> {
     });
     let as_user = as_user.chain(reftables).chain([case(format!("tracked {LOST_REFS}").leak(), NOBODY)]);
     let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
+        .early()
         .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));
     let held = held.chain([case("a new branch inherits no held changes", NOBODY)]);
     as_root.chain(as_user).chain(held).chain([posix, case(LIMITS, ROOT).requires(|_| needs_cgroups())]).collect()
@@ -415,7 +441,12 @@ pub fn cases() -> Vec<Case> {
 
 fn case(name: &'static str, uid: u32) -> Case {
     let user = if uid == ROOT { "root" } else { "an ordinary user" };
-    Case::new(format!("{name}, as {user}"), move |lab| run(lab, name, uid))
+    let case = Case::new(format!("{name}, as {user}"), move |lab| run(lab, name, uid));
+    let case = case.heavy_if(HEAVY_CASES.contains(&name));
+    match FAULT_CASES.iter().find(|(function, _)| *function == name) {
+        Some(&(_, invariant)) => case.proves(invariant),
+        None => case,
+    }
 }
 
 fn needs_cgroups() -> Check {
@@ -470,4 +501,18 @@ fn run(lab: &Lab, name: &str, uid: u32) -> Check {
         .timeout_s(lab.scale(240, 1800))
         .run()?
         .check()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_tagged_function_is_a_case() {
+        let cases = cases();
+        for function in FAULT_CASES.iter().map(|(function, _)| function).chain(HEAVY_CASES) {
+            let start = format!("{function}, as ");
+            assert!(cases.iter().any(|case| case.name.starts_with(&start)), "no case runs {function:?}");
+        }
+    }
 }

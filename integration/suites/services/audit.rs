@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
@@ -22,7 +22,7 @@ use super::fixture::Volume;
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("each change and each written file is one event", one_each),
-        Case::new("the log matches the tree after the daemon is killed", killed),
+        Case::new("the log matches the tree after the daemon is killed", killed).proves(Invariant(13)),
         Case::new("a subscriber follows, resumes, and is told what it missed", follow),
         Case::new("verify notices an edited, a deleted and a truncated record", tampered),
     ]

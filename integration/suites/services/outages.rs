@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::Write;
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::servers::{Postgres, Valkey};
@@ -20,7 +20,9 @@ pub fn cases() -> Vec<Case> {
     vec![
         Case::new("while PostgreSQL is stopped, views deny and the owner goes on", |lab| {
             outage(lab, Postgres::stop, Postgres::restart)
-        }),
+        })
+        .proves(Invariant(11))
+        .not_basic(),
         Case::new("while PostgreSQL is paused, views deny and the owner goes on", |lab| {
             outage(lab, |server| server.pause(), |server| server.resume())
         }),

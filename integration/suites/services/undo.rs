@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::ports;
@@ -21,11 +21,12 @@ const UNDO: &str = "undo --agent fixer";
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("undo restores bytes, modes, links and attributes after random workloads", random_workloads),
-        Case::new("undo restores everything after the command or the daemon is killed", killed_run),
-        Case::new("an undo is all or nothing when the daemon is killed", killed_undo),
+        Case::new("undo restores everything after the command or the daemon is killed", killed_run)
+            .proves(Invariant(17)),
+        Case::new("an undo is all or nothing when the daemon is killed", killed_undo).proves(Invariant(17)),
         Case::new("undo takes back the last of several runs, or all", several_runs),
         Case::new("undo keeps what others changed too", shared_files),
-        Case::new("undo covers a zone below the directory", with_zone),
+        Case::new("undo covers a zone below the directory", with_zone).heavy(),
     ]
 }
 

@@ -23,7 +23,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a revocation stops opens and writes on open files", revoked),
         Case::new("a listing skips thousands of hidden entries", long_listing),
         Case::new("a view and the owner's mount are coherent and share locks", coherent),
-        Case::new("a zone inherits rights, and share carries grants and scopes into it", zone),
+        Case::new("a zone inherits rights, and share carries grants and scopes into it", zone).heavy(),
         Case::new("the owner's commands work on what a view hides or denies", owners_commands),
         Case::new("an attached bucket inherits rights and rules", bucket),
         Case::new("an ordinary user mounts a view", ordinary_user),

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::time::Duration;
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::{is_mount_point, signal, wait_until_disconnected};
@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("a branch survives a restart and SIGKILL", survives),
+        Case::new("a branch survives a restart and SIGKILL", survives).proves(Invariant(9)),
         Case::new("make finds its output fresh in a branch", fresh_output),
         Case::new("umount takes idle branches along and refuses if one is busy", with_volume),
         Case::new("mounting a branch warns about what points back at the original", references),

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Instant;
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, During, Stop, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::signal;
@@ -20,7 +20,11 @@ const FILES: u32 = 600;
 const KILLS: u32 = 2;
 
 pub fn cases() -> Vec<Case> {
-    vec![Case::new("a merge or restore is all or nothing when the daemon is killed", kills)]
+    vec![
+        Case::new("a merge or restore is all or nothing when the daemon is killed", kills)
+            .proves(Invariant(10))
+            .early(),
+    ]
 }
 
 fn kills(lab: &Lab) -> Check {

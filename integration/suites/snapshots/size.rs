@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::Tool;
@@ -18,19 +18,21 @@ const FILES: u32 = 700;
 const FAILPOINT: &str = "NEXUS_FAILPOINT";
 
 pub fn cases() -> Vec<Case> {
-    vec![
+    let cases = [
         Case::new("large changes take linear time, show progress and can be interrupted", scale),
         Case::new("a crash before a large merge commits leaves nothing of it", |lab| {
             crash(lab, &Crash { failpoint: "patch.stored:2", is_into_branch: false, is_committed: false })
         }),
         Case::new("a crash between the batches of a merge is finished at the next mount", |lab| {
             crash(lab, &Crash { failpoint: "patch.applied:1", is_into_branch: false, is_committed: true })
-        }),
+        })
+        .proves(Invariant(18)),
         Case::new("a crash between the batches of a merge into a branch is finished too", |lab| {
             crash(lab, &Crash { failpoint: "patch.applied:2", is_into_branch: true, is_committed: true })
         })
         .long(),
-    ]
+    ];
+    cases.map(Case::early).into()
 }
 
 fn scale(lab: &Lab) -> Check {

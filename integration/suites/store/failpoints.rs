@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write;
 
 use super::{TIMEOUT, drop_pages};
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
@@ -16,7 +16,7 @@ use nexus_harness::tool::{Tool, wait_until};
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("the daemon crashes at every content failpoint", every_step),
+        Case::new("the daemon crashes at every content failpoint", every_step).proves(Invariant(5)),
         Case::new("uploaded content stays in the bucket across a crash during compaction", stays_uploaded).long(),
     ]
 }

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::{Mount, is_mount_point};
@@ -61,10 +61,10 @@ pub fn cases() -> Vec<Case> {
     cases.extend([
         Case::new("a volume is read back from its bucket", read_back),
         Case::new("small files share requests", requests).long(),
-        Case::new("the server is down for a while", away).long(),
+        Case::new("the server is down for a while", away).idle().long(),
         Case::new("the server does not respond", silent),
         Case::new("the daemon is killed during an upload", killed).long(),
-        Case::new("an object is damaged", damaged),
+        Case::new("an object is damaged", damaged).proves(Invariant(8)),
         Case::new("deleted content leaves the bucket", deleted),
         Case::new("an unusable store is rejected before anything is created", refusals),
         Case::new("a stale copy of the data directory is rejected", copied),

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{RemoteVolume, TIMEOUT};
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
@@ -19,8 +19,8 @@ use nexus_harness::tree;
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("a lost volume is restored from its bucket", restored),
-        Case::new("a volume that is lost under load restores to a consistent state", lost_under_load).long(),
-        Case::new("synced files survive the loss of the machine", synced),
+        Case::new("a volume that is lost under load restores to a consistent state", lost_under_load).heavy().long(),
+        Case::new("synced files survive the loss of the machine", synced).proves(Invariant(2)),
         Case::new("SIGTERM backs up what is still pending", shut_down),
     ]
 }

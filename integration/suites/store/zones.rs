@@ -20,10 +20,10 @@ const FILL: &str = "mkdir -p $0/sub && cd $0 && echo text > small && head -c 900
 
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
-    vec![
+    let cases = [
         Case::new("a shared zone is restored with what other members wrote", shared),
         Case::new("a joined zone is backed up on request", joined),
-        Case::new("a zone keeps its last backup while a member's content is out of reach", out_of_reach),
+        Case::new("a zone keeps its last backup while a member's content is out of reach", out_of_reach).idle(),
         Case::new("content that was out of reach is backed up when it is back", back_in_reach),
         Case::new("damaged and missing content costs a restore only its own files", damaged_copies),
         Case::new("scrub finds a damaged or missing copy, which is made again", scrubbed),
@@ -32,7 +32,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("a zone's last backup outlives its destruction", destroyed),
         Case::new("a damaged last backup of a zone is reported, and no later one builds on it", destroyed_and_damaged),
         Case::new("a zone that is larger than its memtables is restored whole", large),
-    ]
+    ];
+    cases.map(Case::heavy).into()
 }
 
 /// Starts a volume with a store, and a node without one. Both get the further `arguments`.

@@ -23,7 +23,7 @@ use rustix::process::Signal;
 use client::{ClientArgs, Workload};
 use clients::{Clients, Journals};
 use linux::{Connection, Connections, Dmesg};
-use nexus_harness::case::{Case, Tally};
+use nexus_harness::case::{Case, Invariant, Tally};
 use nexus_harness::failure::{Check, During, Stop, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::{Mount, is_mount_point, signal};
@@ -101,7 +101,7 @@ impl Teardown {
 pub fn cases() -> Vec<Case> {
     let needs_fusectl = |_: &Lab| needs_feature("fusectl", "unshare --mount mount -t fusectl fusectl /sys/fs/fuse");
     let cases = [
-        Case::new("teardown under load", |lab| run(lab, &[]).check()),
+        Case::new("teardown under load", |lab| run(lab, &[]).check()).proves(Invariant(7)),
         Case::new("a daemon that is killed during a write-back exits", write_back::killed),
     ];
     cases.map(|case| case.alone().requires(needs_fusectl)).into()

@@ -26,7 +26,7 @@ use consistency::{close_to_open, contention, delegation, invalidation, locks, un
 use content::{buckets, damage, fsck, isolation, missing, replication};
 pub use membership::released;
 use membership::{certificates, cloned, nested_removal, open_join, recover, upgrade, witness};
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::cluster::{Cluster, Node};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -64,13 +64,13 @@ pub fn cases() -> Vec<Case> {
         Case::new("a share stalls only its own directory", large::share_stalls_only_its_directory),
         Case::new("a slow join shows its progress, and can be repeated", large::join_is_repeated),
         Case::new("programs work across nodes", programs).long(),
-        Case::new("the leader is killed or unmounted under load", leader_gone).alone(),
+        Case::new("the leader is killed or unmounted under load", leader_gone).proves(Invariant(1)).alone(),
         Case::new("many idle zones need no threads, and little disk and memory", many::idle_cost),
         Case::new("dormant zones close their connections, wake and fail over", many::dormant).long(),
         Case::new("many zones find their quorums in turns", many::in_turns).long().alone(),
         Case::new("a quiescent zone uses no CPU, and wakes", quiescence::quiescent).long().alone(),
-        Case::new("without a quorum changes fail and nothing hangs", no_quorum),
-        Case::new("the quorum timeout and errno are mount options", options::without_quorum),
+        Case::new("without a quorum changes fail and nothing hangs", no_quorum).idle(),
+        Case::new("the quorum timeout and errno are mount options", options::without_quorum).idle(),
         Case::new("a zone is not mounted again once the mount around it is gone", lifecycle::outer_mount_gone),
         Case::new("mount options apply to zones", options::within),
         Case::new("members leave, and are removed", leaving),
@@ -87,11 +87,11 @@ pub fn cases() -> Vec<Case> {
         Case::new("writes and other changes of a file keep their order", write_behind::in_order),
         Case::new("untar takes one log entry per call that must be durable", write_behind::untar),
         Case::new("an editor's save takes three log entries", write_behind::editor_save),
-        Case::new("lost writes are reported", write_behind::lost),
+        Case::new("lost writes are reported", write_behind::lost).idle(),
         Case::new("delegated changes are visible to all members", delegation::seen),
         Case::new("a delegation holder that is killed loses nothing", delegation::killed),
-        Case::new("an unresponsive holder's delegation is revoked", delegation::replaced).alone(),
-        Case::new("a delegation holder without a quorum gets errors", delegation::without_quorum),
+        Case::new("an unresponsive holder's delegation is revoked", delegation::replaced).proves(Invariant(1)).alone(),
+        Case::new("a delegation holder without a quorum gets errors", delegation::without_quorum).idle(),
         Case::new("the only writer becomes the leader", delegation::leads).long(),
         Case::new("a file closed on another node is complete at open", close_to_open::closed),
         Case::new("a closed file is complete while its attributes change", close_to_open::while_attributes_change),
@@ -104,11 +104,13 @@ pub fn cases() -> Vec<Case> {
         Case::new("a failed node's locks are released after its lease", locks::lost).long().alone(),
         Case::new("a killed daemon's locks are released after a quick remount", locks::quick_remount),
         Case::new("a forced unmount releases its locks", locks::forced_unmount),
-        Case::new("a file unlinked on another node stays usable while open", unlinked::removed),
+        Case::new("a file unlinked on another node stays usable while open", unlinked::removed).idle(),
         Case::new("a failed node's unlinked files are freed after its lease", unlinked::lost).long().alone(),
         Case::new("two nodes write one SQLite database", locks::sqlite),
         Case::new("two members and a witness survive any one failure", witness::of_two).long().alone(),
-        Case::new("a witness forwards entries that only it has", witness::forwards_entries).alone(),
+        Case::new("a witness forwards entries that only it has", witness::forwards_entries)
+            .proves(Invariant(1))
+            .alone(),
         Case::new("a witness's log is bounded", witness::within_bounds).long(),
         Case::new("zone watch reports changes", watch::reports_changes),
         Case::new("invalid shares and joins are rejected", refusals),
@@ -121,7 +123,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("damage: deleted content and checksum files are restored", damage::deleted_files),
         Case::new("damage: an object in a bucket is replaced", damage::in_a_bucket),
         Case::new("damage: content without checksums is compared with its copy", damage::without_checksums),
-        Case::new("wiped and cloned nodes are not members", cloned::wiped_and_copied),
+        Case::new("wiped and cloned nodes are not members", cloned::wiped_and_copied).proves(Invariant(6)),
         Case::new("a rolling upgrade works under load", upgrade::rolling),
         Case::new("a released build joins until the zone uses chattr", upgrade::released_build_joins),
         Case::new("an interrupted share is atomic", failed::interrupted),

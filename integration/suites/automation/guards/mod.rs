@@ -24,7 +24,7 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
         Case::new("a guard's webhook is signed and follows no redirect", handlers::webhooks),
         Case::new("an operator's guard stays in its subtree, and lapses with its rights", callers::operators),
         Case::new("guards cover restores and the owner's sessions, but not its plain mount", callers::owner),
-        Case::new("guards cover a supervised mount with its zones and branches", callers::supervised),
+        Case::new("guards cover a supervised mount with its zones and branches", callers::supervised).heavy(),
     ];
     if !lab.servers {
         cases.push(Case::new("guards hold on another node, and deny without the record store", callers::nodes).long());

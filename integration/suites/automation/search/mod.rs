@@ -23,7 +23,9 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
     // These choose their own stores.
     if !lab.servers {
         cases.extend(semantic::cases());
-        cases.push(Case::new("search indexes a zone once for the nodes that share a database", keywords::nodes).long());
+        cases.push(
+            Case::new("search indexes a zone once for the nodes that share a database", keywords::nodes).heavy().long(),
+        );
     }
     cases
 }

@@ -19,12 +19,15 @@ const FILES: [(&str, &str); 3] = [
 /// The situations that are tried without `--full`.
 const DEFAULT_SITUATIONS: [&str; 7] =
     ["active_run", "branch", "in_bucket", "in_zone", "open_by_client", "tracked", "workspace"];
+/// The situations that start a zone.
+const HEAVY_SITUATIONS: [Situation; 4] =
+    [Situation::InZone, Situation::InEventualZone, Situation::Offline, Situation::ZoneBelow];
 
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
     let case = |&situation: &Situation| {
         let name = format!("features combine as the table says: {}", situation.key());
-        let case = Case::new(name, move |lab| run(lab, situation));
+        let case = Case::new(name, move |lab| run(lab, situation)).heavy_if(HEAVY_SITUATIONS.contains(&situation));
         if DEFAULT_SITUATIONS.contains(&situation.key()) { case } else { case.long() }
     };
     Situation::ALL.iter().map(case).collect()

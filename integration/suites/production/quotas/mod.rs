@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::remote::Server;
@@ -27,15 +27,15 @@ pub fn cases() -> Vec<Case> {
     vec![
         Case::new("quotas nest, refuse growth and show in df", local),
         Case::new("quotas are set, changed, listed and removed", commands),
-        Case::new("quotas stay exact when the daemon is killed", killed),
+        Case::new("quotas stay exact when the daemon is killed", killed).proves(Invariant(16)),
         Case::new("quotas limit the growth of a branch, and its merge", branch),
         Case::new("quotas report cached writes at close and fsync", writeback),
         Case::new("quotas limit what a run adds", run),
         Case::new("quotas hold through a remote mount, and only an admin sets them", remote),
         Case::new("quotas count a large tree in steps, and mv copies one", large).long(),
-        Case::new("quotas hold on every member of a zone, and move into a new one", zones::strong),
-        Case::new("quotas lose no acknowledged write in a fast zone", zones::fast),
-        Case::new("quotas do not refuse offline work", zones::offline),
+        Case::new("quotas hold on every member of a zone, and move into a new one", zones::strong).heavy(),
+        Case::new("quotas lose no acknowledged write in a fast zone", zones::fast).heavy(),
+        Case::new("quotas do not refuse offline work", zones::offline).heavy(),
     ]
 }
 

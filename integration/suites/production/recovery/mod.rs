@@ -53,7 +53,7 @@ pub fn cases() -> Vec<Case> {
         case(ROLLBACKS, "are stale after a volume in memory starts again"),
         case(ROLLBACKS, "stay valid across a restart"),
         case(ROLLBACKS, "give no rights after a power loss"),
-        case(ROLLBACKS, "are not reused after a recovery of the zone"),
+        case(ROLLBACKS, "are not reused after a recovery of the zone").heavy(),
         case(ROLLBACKS, "leave readdir32 with narrow numbers"),
         case(MAPPINGS, "do not overwrite the restore of a client"),
         case(MAPPINGS, "are in automatic snapshots"),

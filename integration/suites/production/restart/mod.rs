@@ -18,9 +18,8 @@ const FILES: [(&str, &str); 5] = [
     ("load.py", include_str!("load.py")),
 ];
 
-const CASES: [&str; 14] = [
+const CASES: [&str; 13] = [
     "keeps what programs hold in every local mount",
-    "keeps what programs hold in a zone",
     "keeps views and guards in force",
     "keeps a run with its rules and quota",
     "keeps what the programs of a client hold",
@@ -38,8 +37,9 @@ const CASES: [&str; 14] = [
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
     let case = |name: &'static str| Case::new(format!("restart {name}"), move |lab| run(lab, name));
-    let under_load = |name| case(name).requires(|lab| lab.needs_tool("bin/fsx"));
+    let under_load = |name| case(name).heavy().requires(|lab| lab.needs_tool("bin/fsx"));
     let special = [
+        case("keeps what programs hold in a zone").heavy(),
         case("works for an ordinary user"),
         case("is refused over io_uring").requires(|_| Transport::Ring.needed()),
         under_load("goes unnoticed under load"),

@@ -13,7 +13,7 @@ use nexus_harness::tool::Tool;
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("the README and the tutorial work as written", run),
+        Case::new("the README and the tutorial work as written", run).basic(),
         Case::new("the guide to three servers works as written", three_servers),
     ]
 }

@@ -20,13 +20,14 @@ pub fn cases() -> Vec<Case> {
     vec![
         Case::new("open files go on after the server is killed and restarted", restart),
         Case::new("calls wait for the server, can be killed, and time out", absence),
-        Case::new("a client fails over to another member of the zone", failover),
+        Case::new("a client fails over to another member of the zone", failover).heavy(),
         Case::new("changes in flight outlast an outage that is longer than the lease", long_outage),
         Case::new("a mount goes on with the new token in its file", renewal),
         Case::new(
             "a zone without a quorum delays no other files, and no server shows an empty view instead",
             lost_member,
-        ),
+        )
+        .heavy(),
     ]
 }
 

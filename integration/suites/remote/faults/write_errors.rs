@@ -1,6 +1,6 @@
 //! Writes that the server refuses after write(2) has returned, and rights that end while a client is mounted.
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::remote::{Link, Proxy, Server};
@@ -11,7 +11,7 @@ use super::{LONG_LEASE, Program, server_with_lease, stop_after_errors};
 
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("close and fsync report writes that a revoked grant refuses", revoked_grant),
+        Case::new("close and fsync report writes that a revoked grant refuses", revoked_grant).proves(Invariant(12)),
         Case::new("a revoked token stops opens and writes on a live mount", revoked_token),
         Case::new("a full disk on the server fails the writer", full_disk).long(),
     ]

@@ -29,7 +29,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("archives: paths and snapshots are found", |lab| scripted(lab, "sources")),
         Case::new("archives: other clients do not disturb them", |lab| scripted(lab, "beside_other_clients")),
         Case::new("archives: a path in a view has the rights of its principal", |lab| scripted(lab, "views")),
-        Case::new("archives: zones and buckets are exported or reported", mount_points),
+        Case::new("archives: zones and buckets are exported or reported", mount_points).heavy(),
         Case::new("archives: a server's client is confined to its rights", on_a_server),
     ]
 }

@@ -20,7 +20,7 @@ pub fn cases() -> Vec<Case> {
         true => Ok(()),
         false => Err(Stop::Skipped("needs a git checkout".to_owned())),
     };
-    vec![Case::new("library: a minimal build from git runs in 16 MiB", run).long().requires(is_checkout)]
+    vec![Case::new("library: a minimal build from git runs in 16 MiB", run).slow().long().requires(is_checkout)]
 }
 
 /// Builds against the last commit, not the working tree.

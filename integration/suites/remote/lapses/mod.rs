@@ -1,6 +1,6 @@
 //! No rule or credential lapses, or comes back, without a report (I33).
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::lab::Lab;
 
 use super::workspaces::run_script;
@@ -12,9 +12,9 @@ pub fn cases(_: &Lab) -> Vec<Case> {
         Case::new(format!("lapses: {name}"), move |lab| run_script(lab, &SCRIPTS, test))
     };
     vec![
-        case("an admin's guards outlast her, also across a crash", "departed_admin"),
+        case("an admin's guards outlast her, also across a crash", "departed_admin").proves(Invariant(33)),
         case("a restore brings grants back, and a move is reported", "restored_folder"),
-        case("rules and grants follow a restored zone", "restored_zone"),
+        case("rules and grants follow a restored zone", "restored_zone").heavy(),
         case("a hanging guard holds up only its own files", "hanging_guard"),
         case("a new user inherits nothing from a leaver", "reused_name"),
         case("the log finds grants, moves and agents", "related_events"),

@@ -14,7 +14,7 @@ use nexus_harness::{ports, s3};
 
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("mounting: a client sees its view, with a zone and a bucket inside", contents),
+        Case::new("mounting: a client sees its view, with a zone and a bucket inside", contents).heavy(),
         Case::new("mounting: subdir, ro, uid and gid apply to a remote mount", options),
         Case::new("mounting: ACLs, attributes and flags reach the server", attributes),
     ]

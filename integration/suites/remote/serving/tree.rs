@@ -15,7 +15,9 @@ use super::{Caller, contains, fails, sh};
 
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("servers without a mount share and join a zone, and serve it again after a restart", zones).long(),
+        Case::new("servers without a mount share and join a zone, and serve it again after a restart", zones)
+            .heavy()
+            .long(),
         Case::new("a server without a mount attaches a bucket, and keeps it while a client uses it", buckets),
         Case::new("locks, changes and read-only hold between a server's own mount and its clients", own_mount),
     ]

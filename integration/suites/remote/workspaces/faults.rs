@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::PathBuf;
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
@@ -38,12 +38,15 @@ print(count)";
 
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("workspaces: delegated changes survive kills of the server", killed_server),
+        Case::new("workspaces: delegated changes survive kills of the server", killed_server).proves(Invariant(21)),
         Case::new("workspaces: a server that stops collects its clients' changes", stopped_server),
-        Case::new("workspaces: a killed client leaves a branch that is not merged by accident", killed_client),
-        Case::new("workspaces: a failed change surfaces at fsync and unmount, and blocks the merge", failed_change),
+        Case::new("workspaces: a killed client leaves a branch that is not merged by accident", killed_client)
+            .proves(Invariant(21)),
+        Case::new("workspaces: a failed change surfaces at fsync and unmount, and blocks the merge", failed_change)
+            .proves(Invariant(21)),
         Case::new("workspaces: a client that is refused with a request in flight reports no loss", refused_client),
-        Case::new("workspaces: an absent client's late changes overwrite no newer ones", absent_client_and_writer),
+        Case::new("workspaces: an absent client's late changes overwrite no newer ones", absent_client_and_writer)
+            .proves(Invariant(21)),
         Case::new("workspaces: readers are warned of an absent client, and cost it nothing", absent_client_and_reader),
         Case::new("workspaces: a file that a dead client had open is not merged by accident", abandoned_file),
         Case::new("workspaces: a slow client keeps writers out until it has sent its changes", slow_client),

@@ -30,7 +30,7 @@ pub fn cases() -> Vec<Case> {
         case("views.py", "repeated reads are folded only on request"),
         case("model.py", "cached views agree with uncached ones"),
         case("watchers.py", "watchers hear of views merges and undo"),
-        case("watchers.py", "watchers hear of other members"),
+        case("watchers.py", "watchers hear of other members").heavy(),
         case("watchers.py", "watchers hear of new directories"),
         case("watchers.py", "watchers survive a flood that changes no file"),
         case("watchers.py", "chokidar notices an agent")

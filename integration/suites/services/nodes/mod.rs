@@ -8,7 +8,7 @@ use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::{ASYNC, Lab};
 use nexus_harness::mount::Mount;
@@ -29,10 +29,13 @@ const REVOCATION_BOUND: Duration = Duration::from_secs(1);
 
 pub fn cases() -> Vec<Case> {
     let mut cases = vec![
-        Case::new("nodes with one PostgreSQL and one Valkey share users, grants and the log", shared),
-        Case::new("without a cache store, a revocation reaches another node within a second", polled),
-        Case::new("members with a database each both log the zone's changes", |lab| separate(lab, "")),
-        Case::new("a view's changes are logged with zone_commit=async", |lab| separate(lab, ASYNC)),
+        Case::new("nodes with one PostgreSQL and one Valkey share users, grants and the log", shared).heavy(),
+        Case::new("without a cache store, a revocation reaches another node within a second", polled)
+            .heavy()
+            .proves(Invariant(12))
+            .not_basic(),
+        Case::new("members with a database each both log the zone's changes", |lab| separate(lab, "")).heavy(),
+        Case::new("a view's changes are logged with zone_commit=async", |lab| separate(lab, ASYNC)).heavy(),
     ];
     cases.extend(notices::cases());
     cases.extend(cache_store::cases());

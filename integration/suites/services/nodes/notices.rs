@@ -10,10 +10,11 @@ use super::cache_store::psql;
 use super::{RECORD_STORE, TIMEOUT, Volume, member_name, node};
 
 pub fn cases() -> Vec<Case> {
-    vec![
+    let cases = [
         Case::new("notices say that grants in SQLite do not follow a zone", sqlite),
         Case::new("notices name only the members with another database", postgres),
-    ]
+    ];
+    cases.map(Case::heavy).into()
 }
 
 /// Runs a command, checks that it gives this notice or none, and returns its output.

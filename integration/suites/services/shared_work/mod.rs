@@ -102,8 +102,9 @@ const TRACKED: Site = Site { kind: "tracked", ..VOLUME };
 
 /// The cases of this module. Without `--full`, the two kinds of directory take turns.
 pub fn cases() -> Vec<Case> {
-    let mut cases =
-        vec![Case::new("undo merges in a zone", |lab| run(lab, VOLUME, "cases.py", &["merges_in_a_zone".into()]))];
+    let mut cases = vec![
+        Case::new("undo merges in a zone", |lab| run(lab, VOLUME, "cases.py", &["merges_in_a_zone".into()])).heavy(),
+    ];
     for (site, place) in [(VOLUME, "in a volume"), (TRACKED, "in a tracked directory")] {
         for (subject, names) in [("undo", UNDO_CASES), ("a merge", MERGE_CASES)] {
             for (index, name) in names.iter().enumerate() {
@@ -128,11 +129,12 @@ pub fn cases() -> Vec<Case> {
             run(lab, site, "session.py", &[(lab.seed + offset).to_string(), steps.to_string()])
         };
         let name = format!("random sessions with merges and undos damage nothing, {place}");
-        cases.push(Case::new(name, move |lab| session(lab, 0, lab.shorten(50, 100))).long_if(site.kind == "volume"));
+        let random = Case::new(name, move |lab| session(lab, 0, lab.shorten(50, 100)));
+        cases.push(random.early().long_if(site.kind == "volume"));
         let with_reftable = Site { ref_format: "reftable", ..site };
         let check = move |lab: &Lab| run(lab, with_reftable, "session.py", &[lab.seed.to_string(), "100".into()]);
         let name = format!("random sessions damage nothing, {place} with a reftable");
-        cases.push(Case::new(name, check).long().requires(|_| needs_reftable()));
+        cases.push(Case::new(name, check).early().long().requires(|_| needs_reftable()));
         for offset in 0..10 {
             let name = format!("long random session {} damages nothing, {place}", offset + 1);
             cases.push(Case::new(name, move |lab| session(lab, offset, 300)).long());

@@ -7,7 +7,7 @@ mod remount;
 
 use std::fs;
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::signal;
@@ -29,14 +29,16 @@ pub fn cases() -> Vec<Case> {
     ] {
         // A volume and a zone with a store have code of their own for backups. The other two kinds use the volume's.
         let is_variant = matches!(kind, Kind::LocalVolume | Kind::ZoneInVolume);
+        let is_zone = matches!(kind, Kind::ZoneInVolume | Kind::ZoneWithStore);
         let on_every_kind = |name, body: fn(&Lab, Kind) -> Check| {
-            Case::new(format!("backups: {name}, of {of}"), move |lab| body(lab, kind))
+            Case::new(format!("backups: {name}, of {of}"), move |lab| body(lab, kind)).heavy_if(is_zone)
         };
         let case = |name, body| on_every_kind(name, body).long_if(is_variant);
         cases.extend([
-            on_every_kind("earlier ones survive a crash, and mounting them changes nothing", earlier),
+            on_every_kind("earlier ones survive a crash, and mounting them changes nothing", earlier)
+                .proves(Invariant(27)),
             case("one that expires while it is mounted says so", expiry),
-            case("a takeover is taken back, and both sides keep their files", takeover),
+            case("a takeover is taken back, and both sides keep their files", takeover).proves(Invariant(27)),
             case("an idle owner notices a takeover", damage::idle_takeover),
             case("restoring a copy leaves the original alone", copy),
             case("a wrong clock neither misdates nor expires them", wrong_clock),
@@ -53,7 +55,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(history::commit_cases());
     for (kind, of) in [(Kind::Volume, "a volume"), (Kind::ZoneWithStore, "a zone with a store")] {
         let name = format!("backups: the dead part of an object is accounted for, of {of}");
-        cases.push(Case::new(name, move |lab| partly_dead(lab, kind)));
+        cases.push(Case::new(name, move |lab| partly_dead(lab, kind)).heavy_if(kind == Kind::ZoneWithStore));
     }
     cases
 }

@@ -17,7 +17,7 @@ pub fn cases() -> Vec<Case> {
     vec![
         Case::new("backups: a copied bucket's endpoint is saved", new_provider),
         Case::new("backups: store keys says which keys are needed", keys),
-        Case::new("backups: a zone notices that a key is gone", zone_key),
+        Case::new("backups: a zone notices that a key is gone", zone_key).heavy(),
         Case::new("a mount warns of the settings that it has dropped", dropped_settings),
     ]
 }

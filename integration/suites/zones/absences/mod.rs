@@ -22,8 +22,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("absences: a member that is catching up serves no old text", links::catching_up)
             .requires(|_| needs_tbf()),
         Case::new("absences: reads are current as soon as a partition ends", links::healed).long(),
-        Case::new("absences: a leader that nobody can reach is replaced", links::incoming_blocked),
-        Case::new("absences: a leader that can reach nobody is not told to recover", links::outgoing_blocked),
+        Case::new("absences: a leader that nobody can reach is replaced", links::incoming_blocked).idle(),
+        Case::new("absences: a leader that can reach nobody is not told to recover", links::outgoing_blocked).idle(),
         Case::new("absences: a save survives sleep in an eventual zone", |lab| sleep::save(lab, "eventual")).long(),
         Case::new("absences: a save survives sleep in a fast zone", |lab| sleep::save(lab, "fast")),
         Case::new("absences: a conflict after sleep loses nothing in an eventual zone", sleep::eventual_conflict)

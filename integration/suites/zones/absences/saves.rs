@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use super::{await_error, await_late_text, await_rejected, error};
 use crate::zones::consistency::delegation::warm_up;
 use crate::zones::{Cluster, Node, TIMEOUT, errno, expect};
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
@@ -21,9 +21,9 @@ const GIT: &str = "export GIT_AUTHOR_NAME=a GIT_COMMITTER_NAME=a EMAIL=a@example
 
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("saves: cancelled calls change nothing when the peer returns", cancelled),
-        Case::new("saves: a failed save keeps the old text, and leaves no lock file", failed),
-        Case::new("saves: the old text outlasts a crash and other members' collectors", crashed),
+        Case::new("saves: cancelled calls change nothing when the peer returns", cancelled).proves(Invariant(29)),
+        Case::new("saves: a failed save keeps the old text, and leaves no lock file", failed).proves(Invariant(29)),
+        Case::new("saves: the old text outlasts a crash and other members' collectors", crashed).proves(Invariant(29)),
         Case::new("saves: a full disk destroys no text, and truncating frees space", full_disk),
         Case::new("saves: a read without a quorum never costs a colleague's edit", stale),
         Case::new("saves: a merge between a read and its save loses no text", across_merge),

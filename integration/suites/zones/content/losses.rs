@@ -25,7 +25,7 @@ pub fn cases() -> Vec<Case> {
             unnoticed_loss(lab, delete_segments)
         }),
         Case::new("a removed member keeps the last good copy of a damaged file", unnoticed_damage_after_removal),
-        Case::new("survivors replace the copies of a member that is gone", survivors_copy).long(),
+        Case::new("survivors replace the copies of a member that is gone", survivors_copy).idle().long(),
         Case::new("rewrites do not fill another member's disk", rewrites_are_freed),
     ]
 }

@@ -13,11 +13,12 @@ mod partitions;
 mod units;
 
 use super::conditions::bandwidth::needs_tbf;
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("eventual: writers continue through a partition", |lab| partitions::writers(lab, 1)),
+        Case::new("eventual: writers continue through a partition", |lab| partitions::writers(lab, 1))
+            .proves(Invariant(15)),
         Case::new("eventual: writers continue through many partitions", |lab| partitions::writers(lab, 6)).long(),
         Case::new("eventual: git, an editor and SQLite work on both sides of a partition", partitions::programs),
         Case::new("eventual: changes merge, and conflicts keep both versions", merges::conflicts),
@@ -38,7 +39,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("eventual: a member merges from a new address", membership::new_address),
         Case::new("eventual: locks are shared online and local offline", locks::across_switches),
         Case::new("eventual: offline changes survive a restart and SIGKILL", crashes::restarts),
-        Case::new("eventual: synced offline changes survive a power failure", crashes::power_failure),
+        Case::new("eventual: synced offline changes survive a power failure", crashes::power_failure)
+            .proves(Invariant(15)),
         Case::new("eventual: a merge that is killed is atomic", crashes::during_merge).long(),
         Case::new("eventual: absent content fails promptly, and pinned content is present", content::pins),
         Case::new("eventual: going offline warns of pinned content in flight", content::pins_on_slow_link)
@@ -50,7 +52,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("eventual: umount and destroy name the last copies", content::last_copies),
         Case::new("eventual: a pin says that the cache is too small for it", content::pins_beyond_cache),
         Case::new("eventual: flush does not wait for garbage while offline", content::flush_beside_garbage),
-        Case::new("eventual: a colleague's full disk fails no save", content::colleague_full),
+        Case::new("eventual: a colleague's full disk fails no save", content::colleague_full).proves(Invariant(32)),
         Case::new("eventual: a full disk loses no offline change", content::disk_full).long(),
         Case::new("eventual: a return after the retention time loses nothing", content::expired).long(),
         Case::new("eventual: a removed member keeps its changes", membership::removed),

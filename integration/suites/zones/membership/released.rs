@@ -72,13 +72,19 @@ pub fn cases() -> Vec<Case> {
         ("its daemon hands over to the current one", "restart", Released),
         ("its server serves the current client, and is upgraded", "remote", Released),
         ("its client uses the current server", "remote", Current),
+    ] {
+        for release in [CDC5C94E, V0_2_0, V0_3_0, V0_4_0] {
+            cases.push(release.case(name, move |lab| mixed_builds(lab, release, script, first)));
+        }
+    }
+    for (name, script, first) in [
         ("members merge, restore and undo in its zone", "history", Released),
         ("it merges, restores and undoes in a current zone", "history", Current),
         ("members work offline in its zone", "offline", Released),
         ("it works offline in a current zone", "offline", Current),
     ] {
         for release in [CDC5C94E, V0_2_0, V0_3_0, V0_4_0] {
-            cases.push(release.case(name, move |lab| mixed_builds(lab, release, script, first)));
+            cases.push(release.case(name, move |lab| mixed_builds(lab, release, script, first)).heavy());
         }
     }
     for release in [CDC5C94E, V0_2_0, V0_3_0, V0_4_0] {
@@ -89,7 +95,7 @@ pub fn cases() -> Vec<Case> {
         ("its daemon removes a member for the current command", "removal_by_older_daemon", Released),
         ("its member is removed from nested zones", "nested_removal", Current),
     ] {
-        cases.push(V0_2_0.case(name, move |lab| mixed_builds(lab, V0_2_0, script, first)));
+        cases.push(V0_2_0.case(name, move |lab| mixed_builds(lab, V0_2_0, script, first)).heavy());
     }
     for (name, script, first) in [
         ("it removes a current member from nested zones", "nested_removal", Released),
@@ -98,7 +104,7 @@ pub fn cases() -> Vec<Case> {
         ("it uses and restores the store of a current zone", "zone_store", Current),
     ] {
         for release in [V0_3_0, V0_4_0] {
-            cases.push(release.case(name, move |lab| mixed_builds(lab, release, script, first)));
+            cases.push(release.case(name, move |lab| mixed_builds(lab, release, script, first)).heavy());
         }
     }
     for release in [V0_2_0, V0_3_0, V0_4_0] {
@@ -107,7 +113,9 @@ pub fn cases() -> Vec<Case> {
         }));
     }
     cases.push(
-        V0_3_0.case("it shares a zone with a member behind NAT", |lab| nat::with_release(lab, &V0_3_0.binary(lab)?)),
+        V0_3_0
+            .case("it shares a zone with a member behind NAT", |lab| nat::with_release(lab, &V0_3_0.binary(lab)?))
+            .heavy(),
     );
     cases
 }

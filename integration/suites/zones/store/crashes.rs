@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use nexus_harness::case::Case;
+use nexus_harness::case::{Case, Invariant};
 use nexus_harness::failure::{Check, During};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
@@ -18,7 +18,8 @@ const STEPS: [&str; 6] = ["uploaded", "recorded", "retired", "backed-up", "delet
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
     let mut cases = vec![
-        Case::new("store: a member crashes at each step of uploads, backups and collection", every_step),
+        Case::new("store: a member crashes at each step of uploads, backups and collection", every_step)
+            .proves(Invariant(5)),
         Case::new("store: a move and a restore are completed after a crash", move_and_restore).long(),
     ];
     for step in STEPS {
