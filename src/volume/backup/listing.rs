@@ -102,6 +102,16 @@ impl Listing {
         Ok(Some(Listing { backups, numbers, header, index }))
     }
 
+    /// Reads the list like [`Listing::read`], but also returns `None` if every header is known to be damaged.
+    ///
+    /// The caller goes on to delete what no listed backup needs. So a failure to read, which may pass, stays an error.
+    pub fn read_if_intact(repository: &BackupRepository) -> Result<Option<Listing>> {
+        match Listing::read(repository) {
+            Err(error @ (Error::Corrupt(_) | Error::NotFound)) if is_damage(&error) => Ok(None),
+            listing => listing,
+        }
+    }
+
     /// The ascending numbers of the listed backups, and of the newest one.
     fn kept(&self) -> Vec<u64> {
         let mut kept = Vec::from_iter(self.backups.iter().map(|backup| backup.number));
@@ -200,7 +210,25 @@ pub fn put_times_in_order(backups: &mut [ListedBackup]) {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use nexus_drivers::disk::RealDisk;
+    use nexus_drivers::object_store::LocalDiskStore;
+
     use super::*;
+
+    #[test]
+    fn a_store_that_cannot_be_listed_is_not_taken_for_one_without_backups() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = LocalDiskStore::open(Arc::new(RealDisk::new()), &dir.path().join("blobs")).unwrap();
+        let repository = BackupRepository::new(Arc::new(store), true, &dir.path().join("scratch")).unwrap();
+        assert!(Listing::read_if_intact(&repository).unwrap().is_none());
+
+        let first_backups = dir.path().join("blobs/01");
+        let _ = std::fs::remove_dir(&first_backups);
+        std::os::unix::fs::symlink("01", &first_backups).unwrap();
+        assert!(matches!(Listing::read_if_intact(&repository), Err(Error::Io(_))));
+    }
 
     #[test]
     fn dates_that_are_out_of_order_get_those_of_their_neighbours() {

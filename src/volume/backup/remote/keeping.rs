@@ -16,7 +16,6 @@ use crate::volume::backup::chain_state::{last_number, record_last_number};
 use crate::volume::backup::clock::Moment;
 use crate::volume::backup::listing::{ListedBackup, Listing, put_times_in_order};
 use crate::volume::backup::policy::{KeepPolicy, KeepTier};
-use crate::volume::backup::repository::is_damage;
 use crate::volume::backup::retention::NextIds;
 use crate::volume::data_dir::Layout;
 
@@ -147,7 +146,7 @@ impl Backups {
         *chain = Chain::default();
         self.keep_earlier_backups()?;
         let inherit = || {
-            let listing = self.intact_listing()?;
+            let listing = Listing::read_if_intact(&self.parts.repository)?;
             let next_ids = NextIds { blob: first_id, copy: self.parts.repository.next_copy()? };
             let history = History::after_takeover(listing.as_ref(), next_ids, self.read_clock());
             history.save(&self.parts.dir)?;
@@ -224,19 +223,11 @@ impl Backups {
         // Each number is recorded before its backup is stored, so this tells without a request whether the record may
         // be behind the store.
         if head < last_number(&Layout::of(&self.parts.dir).last_backup)? {
-            listing = self.intact_listing()?;
+            listing = Listing::read_if_intact(&self.parts.repository)?;
             next_ids.copy = self.parts.repository.next_copy()?;
         }
         self.history.lock().catch_up(listing.as_ref(), next_ids, now);
         Ok(())
-    }
-
-    /// The store's listing, unless no backup has an intact header.
-    fn intact_listing(&self) -> Result<Option<Listing>> {
-        match Listing::read(&self.parts.repository) {
-            Err(error) if is_damage(&error) => Ok(None),
-            listing => listing,
-        }
     }
 
     /// Whether the store lists backups that have expired. Only another backup can say so.
