@@ -31,7 +31,7 @@ impl Reclaimer {
             }
             let mut batch = Batch::new(StoreId(0), &**zone);
             for id in blobs.into_keys() {
-                let (bytes, unread) = self.copy_foreign_blob(zone, id, &mut batch)?;
+                let (bytes, unread) = self.copy_live_data(zone, id, &mut batch)?;
                 copied += bytes;
                 // One call moves only so many extents, so the blob may have more that are readable.
                 if let Some(error) = unread
@@ -46,13 +46,14 @@ impl Reclaimer {
         Err(Error::Unavailable("the node being removed is still writing".into()))
     }
 
-    /// Copies a zone's data in these blobs of other nodes to blobs of this node, and returns the bytes copied.
+    /// Copies a zone's data in these blobs, of any node, to new blobs in this node's default store, and returns the bytes
+    /// copied. One call moves only so many extents of each blob.
     pub fn take_over(&self, zone: &Arc<dyn Zone>, blobs: &[BlobId]) -> Result<u64> {
         let _pass = self.store.gc_lock.lock();
         let mut batch = Batch::new(StoreId(0), &**zone);
         let mut copied = 0;
         for blob in blobs {
-            let (bytes, unread) = self.copy_foreign_blob(zone, *blob, &mut batch)?;
+            let (bytes, unread) = self.copy_live_data(zone, *blob, &mut batch)?;
             if let Some(error) = unread {
                 return Err(error);
             }
@@ -95,9 +96,8 @@ impl Reclaimer {
         Ok(progress.copied_bytes)
     }
 
-    /// Copies the live data out of another node's blob. Returns the bytes copied, and an error if some could not be
-    /// read.
-    fn copy_foreign_blob(&self, zone: &Arc<dyn Zone>, blob: BlobId, batch: &mut Batch) -> Result<(u64, Option<Error>)> {
+    /// Copies the live data out of a blob. Returns the bytes copied, and an error if some could not be read.
+    fn copy_live_data(&self, zone: &Arc<dyn Zone>, blob: BlobId, batch: &mut Batch) -> Result<(u64, Option<Error>)> {
         let mut budget = u64::MAX;
         let mut state = GcState::default();
         let mut progress = Progress::default();

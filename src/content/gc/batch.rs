@@ -33,7 +33,9 @@ pub(super) struct Batch {
     domain: SecurityDomain,
     moves: Vec<Move>,
     bytes: u64,
+    /// The pins of the copies, if the target is local.
     staged: Vec<Staged>,
+    /// The segment with the copies, if the target is remote.
     output: Option<CompactionWriter>,
 }
 
@@ -88,18 +90,23 @@ impl Reclaimer {
         output.append(&self.store, data)?.ok_or(Error::Invalid)
     }
 
-    /// Commits the batch if it is large enough. `blob_ends` means that the source blob is finished.
-    pub(super) fn commit_if_large(&self, batch: &mut Batch, blob_ends: bool, progress: &mut Progress) -> Result<()> {
+    /// Ends the copying from one source blob. Local copies are committed, so that a later error cannot waste them. A
+    /// batch for a remote store goes on, because each commit uploads an object.
+    pub(super) fn finish_source(&self, batch: &mut Batch, progress: &mut Progress) -> Result<()> {
+        if batch.output.is_some() { self.commit_if_large(batch, progress) } else { self.commit(batch, progress) }
+    }
+
+    pub(super) fn commit_if_large(&self, batch: &mut Batch, progress: &mut Progress) -> Result<()> {
         let max = self.config.moves_per_command.max(1);
         let is_large = match batch.output {
             Some(_) => batch.moves.len() >= MAX_MOVES,
-            None => blob_ends || batch.bytes >= COMMAND_BYTES || batch.moves.len() >= max || batch.staged.len() >= max,
+            None => batch.bytes >= COMMAND_BYTES || batch.moves.len() >= max || batch.staged.len() >= max,
         };
         if is_large { self.commit(batch, progress) } else { Ok(()) }
     }
 
-    /// Uploads the copies if necessary, commits the relocations and unpins the copies. On failure the data stays where
-    /// it was.
+    /// Uploads the copies if necessary, commits the relocations and unpins the copies. After an error, some of the
+    /// relocations may have been committed.
     pub(super) fn commit(&self, batch: &mut Batch, progress: &mut Progress) -> Result<()> {
         let moves = std::mem::take(&mut batch.moves);
         let staged = std::mem::take(&mut batch.staged);

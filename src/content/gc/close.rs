@@ -34,16 +34,16 @@ impl Reclaimer {
             };
             // Uploading a segment frees local disk space.
             let frees_space = urgency == Urgency::LowSpace && open.bytes > 0 && self.store.stores.is_remote(open.id);
-            let is_usual = worth_sealing && (idle || live == 0) || sparse || frees_space;
+            let is_ready = worth_sealing && (idle || live == 0) || sparse || frees_space;
             let is_needed = live > 0 || self.store.backup_pins().needs(open.id);
-            // `is_due` comes last, because it may use up a token for an early upload.
-            is_usual || is_needed && self.is_due(&open, now, state)
+            // `is_upload_due` comes last, because it may use up a token for an early upload.
+            is_ready || is_needed && self.is_upload_due(&open, now, state)
         });
         Ok(())
     }
 
     /// Whether a segment should be uploaded although it has not reached the idle timeout.
-    fn is_due(&self, open: &OpenSegment, now: u64, state: &mut GcState) -> bool {
+    fn is_upload_due(&self, open: &OpenSegment, now: u64, state: &mut GcState) -> bool {
         if open.bytes == 0 || !self.store.stores.is_remote(open.id) {
             return false;
         }

@@ -42,6 +42,7 @@ struct Chunk {
 }
 
 impl Reclaimer {
+    /// Compacts the sparse local blobs whose copies fit on this disk, and then the sparse and the small remote ones.
     pub(super) fn compact(
         &self,
         urgency: Urgency,
@@ -72,11 +73,11 @@ impl Reclaimer {
             }
             return Ok(());
         }
-        let mut left = headroom;
+        let mut headroom_left = headroom;
         let mut fitting = Vec::new();
         for id in &local {
-            if let Some(rest) = left.checked_sub(live(id)) {
-                left = rest;
+            if let Some(rest) = headroom_left.checked_sub(live(id)) {
+                headroom_left = rest;
                 fitting.push(*id);
             }
         }
@@ -87,10 +88,23 @@ impl Reclaimer {
         if urgency == Urgency::LowSpace {
             return Ok(());
         }
+        self.compact_remote(urgency, remote, &known, budget, state, progress)
+    }
+
+    /// Compacts the `sparse` remote blobs, and merges the small ones. A routine pass is rate-limited.
+    fn compact_remote(
+        &self,
+        urgency: Urgency,
+        sparse: Vec<BlobId>,
+        known: &BTreeMap<BlobId, KnownBlob>,
+        budget: &mut u64,
+        state: &mut GcState,
+        progress: &mut Progress,
+    ) -> Result<()> {
         let now = self.now_ms();
-        let mut remote = BTreeSet::from_iter(remote);
+        let mut remote = BTreeSet::from_iter(sparse);
         if urgency == Urgency::Full || !state.merge_pause.is_active(now) {
-            remote.extend(self.small(&known, state)?);
+            remote.extend(self.small(known, state)?);
         }
         let mut remote: Vec<_> = remote
             .into_iter()
@@ -107,12 +121,12 @@ impl Reclaimer {
             return Ok(());
         }
         let granted = left;
-        let mut mine = Progress::default();
-        let compacted = self.compact_blobs(&remote, &mut left, state, &mut mine);
+        let mut remote_progress = Progress::default();
+        let compacted = self.compact_blobs(&remote, &mut left, state, &mut remote_progress);
         state.copy_tokens.take(granted - left);
         *budget -= granted - left;
         // Do not request another pass at once: it would be rate-limited too.
-        progress.add(Progress { more: false, ..mine });
+        progress.add(Progress { more: false, ..remote_progress });
         compacted
     }
 
@@ -128,14 +142,15 @@ impl Reclaimer {
         let is_oversized = |id: BlobId, len: u64| headroom / OVERSIZED_HEADROOM < len && self.exceeds_segments(id, len);
         let percent =
             |id, len| if is_oversized(id, len) { LAST_RESORT_LIVE_PERCENT } else { self.compact_below(urgency) };
-        // A copy would look verified, so such a blob waits for its comparison unless space is wanted.
-        let waits = |id: BlobId| {
+        // A copy gets new checksums, which would hide any damage in unverified bytes. So unless space is wanted, such a
+        // blob stays until it has been compared with a replica.
+        let awaits_verification = |id: BlobId| {
             urgency == Urgency::Routine && self.store.segments.defects.affects(id, &[Defect::Unverified], &WHOLE_BLOB)
         };
         let mut sparse: Vec<_> = known
             .iter()
             .filter(|(id, blob)| blob.state == BlobState::Sealed && blob.live > 0 && self.may_compact(**id, state))
-            .filter(|(id, blob)| blob.is_below(percent(**id, blob.len)) && !waits(**id))
+            .filter(|(id, blob)| blob.is_below(percent(**id, blob.len)) && !awaits_verification(**id))
             .map(|(id, blob)| (u128::from(blob.live) * 1_000_000 / u128::from(blob.len.max(1)), *id))
             .collect();
         sparse.sort_unstable();
@@ -249,6 +264,9 @@ impl Reclaimer {
     }
 
     /// Copies extents out of `blob` into a batch.
+    ///
+    /// `Ok` does not mean that all were copied. It stops at the budget, and when the collector is stopped. A blob that
+    /// cannot be read is added to `state.excluded`, which callers must check: `state.failed` has only some of the causes.
     #[allow(clippy::too_many_arguments, reason = "a pass's state, budget and progress are borrowed separately")]
     pub(super) fn copy_out(
         &self,
@@ -273,7 +291,7 @@ impl Reclaimer {
             }
             let mut data = vec![0; usize::try_from(chunk.end - chunk.start).map_err(|_| Error::Invalid)?];
             if let Err(error) = self.source.read_to_copy(blob, chunk.start, &mut data) {
-                self.commit_if_large(batch, true, progress)?;
+                self.finish_source(batch, progress)?;
                 if is_archived(&error) {
                     // The store's own warning reports it, and the other blobs can be read.
                     state.excluded.insert(blob);
@@ -293,6 +311,7 @@ impl Reclaimer {
                 }
                 // Some ranges of another node's blob may have a replica even if this one has none.
                 if matches!(error, Error::NotFound | Error::Corrupt(_)) && !self.is_own(blob) {
+                    // So the chunk is tried again extent by extent.
                     if chunk.parts.len() > 1 && unreadable_bytes < MAX_UNREADABLE_BYTES {
                         for part in chunk.parts {
                             let copied_before = progress.copied_bytes;
@@ -308,13 +327,14 @@ impl Reclaimer {
                     }
                     continue;
                 }
+                // A missing blob does not fail the pass. Reads and fsck report it.
                 return if error == Error::NotFound { Ok(()) } else { state.skip_error(error) };
             }
             unreadable_bytes = 0;
             let piece = match self.store_copy(batch, &data, progress) {
                 Ok(piece) => piece,
                 Err(error) => {
-                    self.commit_if_large(batch, true, progress)?;
+                    self.finish_source(batch, progress)?;
                     return Err(error);
                 }
             };
@@ -323,9 +343,9 @@ impl Reclaimer {
             for part in &chunk.parts {
                 batch.add(zone, blob, relocation(&chunk, part, &piece, &data).ok_or(Error::Invalid)?);
             }
-            self.commit_if_large(batch, false, progress)?;
+            self.commit_if_large(batch, progress)?;
         }
-        self.commit_if_large(batch, true, progress)
+        self.finish_source(batch, progress)
     }
 }
 

@@ -46,7 +46,7 @@ impl Reclaimer {
     pub(super) fn defragment(&self, budget: &mut u64, state: &mut GcState, progress: &mut Progress) -> Result<()> {
         let zones = self.zones.all();
         let Some(zone) = zones.iter().find(|zone| !zone.is_replicated()) else { return Ok(()) };
-        let mut left = Vec::new();
+        let mut unfinished = Vec::new();
         while *budget > 0
             && !self.store.signal.is_stopped()
             && !self.zones.holds_everything()
@@ -62,7 +62,7 @@ impl Reclaimer {
                 Ok(done)
             });
             match (result, batch) {
-                (Ok(done), _) if done < end => left.push((ino, done..end)),
+                (Ok(done), _) if done < end => unfinished.push((ino, done..end)),
                 (Ok(_), _) => {}
                 (Err(error @ Error::Unavailable(_)), Some(batch)) => {
                     // The next read reports the file again.
@@ -73,9 +73,9 @@ impl Reclaimer {
             }
         }
         // Work held back by the rate limit does not justify an immediate next pass.
-        progress.more |= *budget == 0 && !left.is_empty();
+        progress.more |= *budget == 0 && !unfinished.is_empty();
         // Unfinished ranges are put back only now, or the loop above would take them again.
-        for (ino, range) in left {
+        for (ino, range) in unfinished {
             self.store.fragmented.note(ino, range);
         }
         Ok(())
@@ -160,7 +160,7 @@ impl Reclaimer {
             batch.add(zone, *blob, Relocation { ino, offset: piece.offset, from_offset: piece.blob_offset, to });
         }
         // Moves are committed in file order, so the metadata merges adjacent extents.
-        self.commit_if_large(batch, false, progress)
+        self.commit_if_large(batch, progress)
     }
 
     /// Whether this node may move data out of the blob now.

@@ -26,7 +26,7 @@ impl Reclaimer {
         blob.state == BlobState::Sealed && (1..below).contains(&blob.live) && self.store.stores.is_remote(id)
     }
 
-    /// The small blobs to merge now, grouped by store and in id order.
+    /// The small blobs to merge now. One that several zones use can be listed more than once.
     pub(super) fn small(&self, known: &BTreeMap<BlobId, KnownBlob>, state: &GcState) -> Result<Vec<BlobId>> {
         let mut small: BTreeMap<(StoreId, SecurityDomain, u32), Vec<BlobId>> = BTreeMap::new();
         for (id, blob) in known {

@@ -35,9 +35,9 @@ impl Reclaimer {
     pub fn migrate(&self, zone: &Arc<dyn Zone>, inos: &[Ino], target: StoreId, budget: u64) -> Result<Migrated> {
         let mut all = Migrated::default();
         for _ in 0..ROUNDS {
-            let (migrated, is_certain) = self.migrate_once(zone, inos, target, budget)?;
+            let (migrated, has_missed_nothing) = self.migrate_once(zone, inos, target, budget)?;
             all = Migrated { bytes: all.bytes + migrated.bytes, more: migrated.more };
-            if is_certain || all.more {
+            if has_missed_nothing || all.more {
                 break;
             }
         }

@@ -1,5 +1,18 @@
 //! Garbage collection: [`Reclaimer`] seals full or idle segments, deletes dead blobs and compacts sparse ones.
 //!
+//! Content is appended to a *segment*, a file on this disk, and is never changed in place. Each zone that refers to it
+//! has a *record*, which counts its live bytes. Passes take it through these stages:
+//!
+//! 1. *Closed*: it takes no new writes.
+//! 2. *Settled*: no write or copy pins it any more, so its records show all that was committed to it.
+//! 3. *Sealed*: it is a blob in its store.
+//! 4. *Dead*: it has no live bytes. Compaction brings this about by moving them elsewhere.
+//! 5. *Condemned*: it has no record, and is queued for deletion.
+//!
+//! A missing record does not prove that a blob is garbage. A zone that is not open *holds* the blobs that it may refer
+//! to ([`ZoneSet`]), a zone that is behind may yet apply a command that names a *leftover* of the previous process, and
+//! a backup may need the blob (`space/deletion.rs`).
+//!
 //! A crash can interrupt any step. The next pass infers the remaining work from the metadata and the files:
 //!
 //! | State | Meaning | Action |
@@ -7,7 +20,7 @@
 //! | settled segment, record open | not sealed yet | seal, then `SealBlob` |
 //! | sealed blob, record open | `SealBlob` was not committed | `SealBlob` |
 //! | record sealed, no live bytes | dead | `DropBlob` after a grace period |
-//! | file without a record | dropped, or never committed | delete after a GC barrier, unless a closed zone or the newest backup may refer to it |
+//! | file without a record | dropped, or never committed | delete after a GC barrier, unless a closed zone or a kept backup may refer to it |
 //! | record sealed, few live bytes | sparse | copy the live extents, then `Relocate` |
 //! | many small remote blobs | written by frequent fsyncs | copy into one blob, then `Relocate` |
 //! | fragmented file that is read sequentially | written at random | copy in file order, then `Relocate` |
@@ -15,8 +28,8 @@
 //!
 //! For example, a sealed blob holds ten files of equal size, and eight are deleted. A pass copies the other two to a
 //! new segment and commits `Relocate`, which leaves the blob without live bytes. After the grace period, a pass commits
-//! `DropBlob` and *condemns* the blob, which queues it for deletion. The file goes last, after a GC barrier, because
-//! until then a recovery may still read it.
+//! `DropBlob` and condemns the blob. The file goes last, after a *GC barrier* ([`Zone::settle`]), because until then a
+//! recovery may still read it to verify the WAL.
 
 mod adopt;
 mod batch;
@@ -179,20 +192,22 @@ impl Reclaimer {
     /// Seals pending segments within the budget and deletes dead blobs. It does not compact, so a caller that waits for
     /// uploads waits for nothing else.
     pub fn seal_once(&self) -> Result<Progress> {
-        // Close them before taking the lock, so that a pass in progress seals them too.
+        // Segments are closed before the wait for `gc_lock`, so that another collector's pass seals them meanwhile.
         self.close_segments(Urgency::Routine, &mut self.state.lock())?;
         let _pass = self.store.gc_lock.lock();
         let mut state = self.state.lock();
-        state.end_pass();
+        state.begin_pass();
         let mut progress = Progress::default();
         let mut budget = self.config.pass_bytes;
         self.close_segments(Urgency::Routine, &mut state)?;
         self.seal_settled(Urgency::Routine, &mut budget, &mut state, &mut progress)?;
+        // With `Routine`, the survey could miss the latest commands.
         self.finish_seals(Urgency::Full, &mut state)?;
-        // Dead segments are never uploaded. Drop them now, or they would appear to be pending.
+        // Dead segments are never uploaded, and would appear to be pending. `LowSpace` skips their grace period.
         self.drop_dead(Urgency::LowSpace, &mut state, &mut progress)?;
         self.delete_condemned(Urgency::Routine, &mut state, &mut progress)?;
-        state.end_pass().map_or(Ok(progress), Err)
+        state.end_pass()?;
+        Ok(progress)
     }
 
     /// Deletes the blobs that are queued for it, and uploads nothing.
@@ -200,9 +215,9 @@ impl Reclaimer {
     pub fn delete_released(&self) -> Result<()> {
         let _pass = self.store.gc_lock.lock();
         let mut state = self.state.lock();
-        state.end_pass();
+        state.begin_pass();
         self.delete_condemned(Urgency::Full, &mut state, &mut Progress::default())?;
-        state.end_pass().map_or(Ok(()), Err)
+        state.end_pass()
     }
 
     fn pass(&self, urgency: Urgency) -> Result<Progress> {
@@ -224,8 +239,7 @@ impl Reclaimer {
     fn run_steps(&self, urgency: Urgency, progress: &mut Progress) -> Result<()> {
         let _pass = self.store.gc_lock.lock();
         let mut state = self.state.lock();
-        // A pass that has returned early with an error leaves its unreachable stores and skipped error behind.
-        state.end_pass();
+        state.begin_pass();
         let mut budget = match urgency {
             Urgency::Routine => self.config.pass_bytes,
             Urgency::LowSpace | Urgency::LastResort | Urgency::Full => {
@@ -235,13 +249,14 @@ impl Reclaimer {
         self.resolve_leftovers(urgency, &mut state)?;
         self.condemn_discarded()?;
         match self.store.space.reservations.maintain() {
-            // What no placeholder holds is still counted.
+            // Reserved space is accounted for even if its placeholder file cannot grow.
             Ok(()) | Err(Error::NoSpace | Error::QuotaExceeded) => {}
             Err(error) => state.skip_error(error)?,
         }
         // Deleting dead blobs is cheap and frees space for the other steps.
         self.drop_dead(urgency, &mut state, progress)?;
         self.delete_condemned(urgency, &mut state, progress)?;
+        // Sealing precedes compaction, which takes only sealed blobs.
         self.close_segments(urgency, &mut state)?;
         self.seal_settled(urgency, &mut budget, &mut state, progress)?;
         self.finish_seals(urgency, &mut state)?;
@@ -254,12 +269,14 @@ impl Reclaimer {
             let again =
                 matches!(urgency, Urgency::LowSpace | Urgency::Full) && progress.freed_bytes > before && budget > 0;
             if !again || self.store.signal.is_stopped() {
-                if urgency == Urgency::Routine {
-                    self.defragment(&mut budget, &mut state, progress)?;
-                }
-                return state.end_pass().map_or(Ok(()), Err);
+                break;
             }
         }
+        // Defragmentation frees no space, so it gets only what is left of a routine pass's budget.
+        if urgency == Urgency::Routine {
+            self.defragment(&mut budget, &mut state, progress)?;
+        }
+        state.end_pass()
     }
 
     /// The percentage of live bytes below which a blob on this disk is compacted.
@@ -276,7 +293,7 @@ impl Reclaimer {
         is_own(self.store.config().writer, id)
     }
 
-    /// Resolves the previous process's leftovers, once every zone is up to date.
+    /// Condemns the previous process's leftovers that no zone refers to, once every zone is open and up to date.
     fn resolve_leftovers(&self, urgency: Urgency, state: &mut GcState) -> Result<()> {
         /// Catching up wakes a zone, and hundreds must not wake at once.
         const ZONES_PER_PASS: usize = 16;
@@ -359,6 +376,7 @@ impl Reclaimer {
                     Err(error) => return Err(error),
                 };
                 match self.propose(&*zone, &Command::SealBlob { blob: id, len }) {
+                    // The zone is unavailable, so its other blobs wait too.
                     None => break,
                     // Sealed, and maybe dropped, since it was listed.
                     Some(Ok(_) | Err(Error::NotFound | Error::Invalid)) => {}
@@ -379,7 +397,7 @@ impl Reclaimer {
                 if blob.state != BlobState::Sealed || blob.live != 0 {
                     continue;
                 }
-                // The backup has yet to see that it was uploaded.
+                // The backup in progress waits for this blob, and would take a condemned one for never uploaded.
                 if self.store.stores.is_remote(id) && self.store.backup_pins().needs(id) {
                     continue;
                 }
@@ -389,14 +407,15 @@ impl Reclaimer {
                     continue;
                 }
                 match self.propose(&*zone, &Command::DropBlob { blob: id }) {
+                    Some(Ok(_)) => {}
+                    // The zone is unavailable, so its other blobs wait too.
                     None => break,
-                    Some(Ok(_)) => {
-                        reach("drop.told");
-                        dropped.insert(id)
-                    }
+                    // It is still in use, or was dropped since the survey.
                     Some(Err(Error::Conflict | Error::NotFound)) => continue,
                     Some(Err(error)) => return Err(error),
-                };
+                }
+                reach("drop.told");
+                dropped.insert(id);
                 // Another zone, open or closed, may still refer to the blob.
                 if self.records(id)?.is_empty() && !self.zones.holds(id) {
                     self.store.deletions.condemn([id]);

@@ -23,8 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The result of sealing one segment.
 enum Outcome {
-    /// It is in its store. Holds its length and whether the store is remote.
-    Sealed(u64, bool),
+    /// It is in its store.
+    Sealed { len: u64, is_remote: bool },
     /// It did not need sealing.
     Skipped,
     /// It could not be read or stored. Other segments may still succeed.
@@ -33,7 +33,7 @@ enum Outcome {
 
 /// The work queue shared by the sealing threads.
 struct Round<'a> {
-    left: VecDeque<BlobId>,
+    queue: VecDeque<BlobId>,
     /// Every segment that has been queued.
     seen: BTreeSet<BlobId>,
     /// The number of seals in flight.
@@ -73,10 +73,10 @@ impl Reclaimer {
         let remote: Vec<_> = settled.iter().filter(|(id, _)| self.store.stores.is_remote(*id)).collect();
         // A large segment suggests that more will follow.
         let is_stream = remote.iter().any(|(id, bytes)| *bytes > self.store.stores.segment_bytes(id.store()) / 2);
-        let others = if remote.len() > 1 || is_stream { MAX_CONCURRENCY - 1 } else { 0 };
+        let extra_threads = if remote.len() > 1 || is_stream { MAX_CONCURRENCY - 1 } else { 0 };
         let round = Round {
             seen: settled.iter().map(|(id, _)| *id).collect(),
-            left: settled.into_iter().map(|(id, _)| id).collect(),
+            queue: settled.into_iter().map(|(id, _)| id).collect(),
             busy: 0,
             begun: false,
             over: false,
@@ -90,8 +90,9 @@ impl Reclaimer {
         let ended = thread::scope(|scope| {
             // If no thread can be spawned, segments are sealed one at a time.
             let name = |number| thread::Builder::new().name(format!("nexus-seal-{number}"));
-            let others: Vec<_> =
-                (0..others).filter_map(|i| name(i).spawn_scoped(scope, || self.seal_round(&shared)).ok()).collect();
+            let others: Vec<_> = (0..extra_threads)
+                .filter_map(|i| name(i).spawn_scoped(scope, || self.seal_round(&shared)).ok())
+                .collect();
             let ended = self.seal_round(&shared);
             let panicked = |_| Err(Error::Io("a sealing thread panicked".into()));
             others.into_iter().map(|other| other.join().unwrap_or_else(panicked)).fold(ended, Result::and)
@@ -110,9 +111,9 @@ impl Reclaimer {
             shared.ended.notify_all();
             let failed = match outcome {
                 Ok(Outcome::Skipped) => Ok(()),
-                Ok(Outcome::Sealed(len, remote)) => {
+                Ok(Outcome::Sealed { len, is_remote }) => {
                     round.progress.sealed += 1;
-                    if remote {
+                    if is_remote {
                         round.progress.sent += 1;
                     } else {
                         round.budget = round.budget.saturating_sub(len);
@@ -135,7 +136,7 @@ impl Reclaimer {
             let signal = &self.store.signal;
             let must_yield = round.yields && round.begun && signal.is_space_requested();
             let is_late = Instant::now() >= round.until || must_yield || signal.is_stopped();
-            if !round.over && !round.left.is_empty() && (is_late || round.budget == 0) {
+            if !round.over && !round.queue.is_empty() && (is_late || round.budget == 0) {
                 round.progress.more = true;
                 round.over = true;
             }
@@ -143,8 +144,8 @@ impl Reclaimer {
                 return None;
             }
             while let Some(at) =
-                round.left.iter().position(|id| round.busy < self.store.stores.upload_concurrency(id.store()))
-                && let Some(id) = round.left.remove(at)
+                round.queue.iter().position(|id| round.busy < self.store.stores.upload_concurrency(id.store()))
+                && let Some(id) = round.queue.remove(at)
             {
                 if !round.state.is_unreachable(id.store()) {
                     round.begun = true;
@@ -154,7 +155,7 @@ impl Reclaimer {
             if round.busy == 0 {
                 return None;
             }
-            if !round.left.is_empty() {
+            if !round.queue.is_empty() {
                 // The concurrency limit is reached. Wait for a seal to finish, as scanning all segments is expensive.
                 let _ = shared.ended.wait_for(round, ROUND_TIME);
                 continue;
@@ -169,7 +170,7 @@ impl Reclaimer {
                 .filter(|id| self.store.stores.is_remote(*id));
             for id in closed {
                 if round.seen.insert(id) {
-                    round.left.push_back(id);
+                    round.queue.push_back(id);
                 }
             }
         }
@@ -178,12 +179,12 @@ impl Reclaimer {
     /// Whether a settled segment with these records has no data that a zone or a backup may need.
     pub(super) fn is_dead(&self, id: BlobId, records: &[(Arc<dyn Zone>, Blob)]) -> bool {
         let is_open = records.iter().any(|(_, blob)| blob.state == BlobState::Open);
-        // After a crash, a zone that is behind can show a leftover segment as dead although writes to it have
-        // committed.
-        let is_pinned = is_open
+        // Without live bytes it must still be uploaded if the backup in progress may refer to it, or if it is a leftover:
+        // after a crash, a zone that is behind can show one as dead although writes to it have committed.
+        let needs_upload = is_open
             && self.store.stores.is_remote(id)
             && (self.store.backup_pins().may_need(id) || self.store.deletions.is_open_leftover(id));
-        !is_pinned && records.iter().all(|(_, blob)| blob.live == 0)
+        !needs_upload && records.iter().all(|(_, blob)| blob.live == 0)
     }
 
     fn seal_one(&self, id: BlobId) -> Result<Outcome> {
@@ -200,11 +201,11 @@ impl Reclaimer {
             return Ok(Outcome::Skipped);
         }
         let (len, outcome) = if self.is_dead(id, &records) {
-            // It has no live data, so it is dropped without being moved.
+            // Only its records are sealed, so that `drop_dead` takes it. Its bytes never reach the store.
             (records.iter().map(|(_, blob)| blob.len).max().unwrap_or(0), Outcome::Skipped)
         } else {
             match self.store.sealer.seal(id) {
-                Ok(len) => (len, Outcome::Sealed(len, self.store.stores.is_remote(id))),
+                Ok(len) => (len, Outcome::Sealed { len, is_remote: self.store.stores.is_remote(id) }),
                 // An fsync has uploaded it since it was listed. `finish_seals` records that.
                 Err(Error::NotFound) if !self.store.segments.contains(id) => return Ok(Outcome::Skipped),
                 Err(error) => {

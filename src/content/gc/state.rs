@@ -74,10 +74,19 @@ impl GcState {
         self.unreachable.contains(&store)
     }
 
-    /// Ends a pass and returns the first error that it skipped.
-    pub(super) fn end_pass(&mut self) -> Option<Error> {
+    /// Forgets the failures of the previous pass, which has not reached [`GcState::end_pass`] if it returned early.
+    pub(super) fn begin_pass(&mut self) {
         self.unreachable.clear();
-        self.failed.take()
+        self.failed = None;
+    }
+
+    /// Ends a pass, and fails with the first error that it skipped.
+    pub(super) fn end_pass(&mut self) -> Result<()> {
+        self.unreachable.clear();
+        match self.failed.take() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Starts a store's backoff after a failed copy, unless the cause was a lack of space.

@@ -68,7 +68,7 @@ impl Unsealed {
 
     fn examine(gc: &Reclaimer, mark: u64) -> Result<Unsealed> {
         let store = &gc.store;
-        let mut needless = BTreeSet::new();
+        let mut not_awaited = BTreeSet::new();
         let mut obstacles: BTreeMap<BlobId, SealObstacle> =
             store.damaged().iter().map(|piece| (piece.blob, SealObstacle::Damaged)).collect();
         for (id, _) in store.segments.settled() {
@@ -76,6 +76,7 @@ impl Unsealed {
             let is_held = gc.zones.holds(id);
             let is_leftover = store.deletions.is_open_leftover(id);
             let records = gc.records(id)?;
+            // A pass will seal it, so it is simply waited for.
             if !gc.is_dead(id, &records) {
                 continue;
             }
@@ -85,14 +86,14 @@ impl Unsealed {
             if may_have_owner && needs_seal && !store.deletions.is_condemned(id) {
                 obstacles.insert(id, SealObstacle::UnknownOwner);
             } else {
-                needless.insert(id);
+                not_awaited.insert(id);
             }
         }
-        let is_awaited = |id: BlobId| id.origin().1 <= mark && !needless.contains(&id);
+        let is_awaited = |id: BlobId| id.origin().1 <= mark && !not_awaited.contains(&id);
         obstacles.retain(|id, _| is_awaited(*id) && store.segments.contains(*id));
-        let can_go_on = store.segments.unsealed_bytes(|id| is_awaited(id) && !obstacles.contains_key(&id)) > 0;
+        let has_sealable = store.segments.unsealed_bytes(|id| is_awaited(id) && !obstacles.contains_key(&id)) > 0;
         let bytes = store.segments.unsealed_bytes(is_awaited);
-        let obstacle = if bytes == 0 || can_go_on { None } else { obstacles.into_values().next() };
+        let obstacle = if bytes == 0 || has_sealable { None } else { obstacles.into_values().next() };
         Ok(Unsealed { bytes, obstacle })
     }
 }
