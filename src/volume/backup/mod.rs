@@ -13,6 +13,21 @@
 //! For example, backup 1 is full, and 2 and 3 hold the changes since the one before. A file is deleted between 2 and 3.
 //! Its content stays in the store until 1 and 2 have expired, and a stored backup says so. The objects of 1 and 2
 //! themselves stay longer, because restoring 3 replays all three. They go once no kept backup builds on them.
+//!
+//! The code uses these terms:
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | kept | A backup that has not expired, and so can be restored |
+//! | retained | A blob that no zone refers to, and that the collector may not delete until it is released |
+//! | retired | An unused object for which the history has noted the last backup that may need it |
+//! | released | A blob that no kept backup needs, so that the collector deletes it |
+//! | copy | An object with content that another member of a zone wrote |
+//! | held back | A zone whose state a backup could not take, so that it stays as an earlier backup has it |
+//! | note | A backup without changes, which only records that others have expired |
+//!
+//! Backups, copies and content share one range of blob ids, in that order. Copies begin at
+//! [`FIRST_COPY`](repository::FIRST_COPY), and content after `BlobId::BEFORE_CONTENT`.
 
 #![cfg_attr(
     not(all(feature = "cloud", feature = "cluster")),

@@ -133,6 +133,7 @@ enum Part {
 /// Restores a backup, read from its first byte, into `metastore`, and returns its header. The metastore must be empty,
 /// or hold the state of the preceding backup. After an error it is unusable.
 pub fn apply(from: &mut dyn Read, metastore: &dyn Metastore) -> Result<Header> {
+    // Ranges do not overlap, so one snapshot has the old keys of each, whatever has been committed for the others.
     let before = metastore.snapshot()?;
     let mut batch = Batch { metastore, changes: WriteBatch::default(), bytes: 0 };
     let header = walk(from, &mut |part| match part {

@@ -132,7 +132,8 @@ impl LocalBackups {
         !self.is_whole.load(Ordering::Relaxed) || self.log.kept_segments() >= segments * self.spacing()
     }
 
-    /// How many segments count as one. Backups that copy everything get rarer as they grow, to keep their cost linear.
+    /// The factor by which more WAL segments must be retained before a backup is due. To save memory every backup is
+    /// full, so they get rarer as the volume grows, which keeps their cost linear.
     fn spacing(&self) -> u64 {
         let size = || self.root.usage().map_or(0, |usage| usage.inodes / QUICK_BACKUP_INODES);
         if self.parts.saves_memory { size().max(SMALL_SEGMENTS_PER_SEGMENT) } else { 1 }
@@ -155,6 +156,7 @@ impl LocalBackups {
         match self.store(chain, &changes, &*state) {
             Ok(applied) => {
                 drop(state);
+                // The WAL gives up its records only now that a stored backup covers them.
                 // If a full disk has ended the retention meanwhile, records after this backup may be gone already.
                 if self.log.keeps_more() {
                     self.log.keep_after(Some(applied));
@@ -272,8 +274,7 @@ pub(crate) fn verify(layout: &Layout) -> Result<()> {
 
 fn verify_all(repository: &BackupRepository) -> Result<()> {
     let Some(newest) = repository.numbers()?.last().copied() else { return Ok(()) };
-    let copies = chain_of(repository, &[], newest)?.numbers;
-    for number in copies {
+    for number in chain_of(repository, &[], newest)?.numbers {
         nexus_zone::backup::verify(&mut BufReader::new(repository.open(number)?))?;
     }
     Ok(())

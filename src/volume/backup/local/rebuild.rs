@@ -27,7 +27,8 @@ pub(crate) struct Damage {
     pub copied: Timestamp,
     /// Whether the WAL has all changes since that backup.
     pub is_whole: bool,
-    copies: Vec<u64>,
+    /// The numbers of the backups to apply, oldest first.
+    chain: Vec<u64>,
     applied: Lsn,
 }
 
@@ -51,11 +52,11 @@ pub(crate) fn damage(layout: &Layout) -> Result<Option<Damage>> {
     }
     let repository = open_repository(layout)?;
     let Some(newest) = repository.numbers()?.last().copied() else { return Err(error) };
-    let LoadedChain { numbers: copies, header, .. } = chain_of(&repository, &[], newest)?;
+    let LoadedChain { numbers: chain, header, .. } = chain_of(&repository, &[], newest)?;
     let Some(applied) = applied_of(&header) else { return Err(error) };
     let first = Wal::first_of(&RealDisk::new(), &layout.log)?;
     let is_whole = first.is_some_and(|first| first.0 <= applied.0 + 1);
-    Ok(Some(Damage { problem, copied: header.taken, is_whole, copies, applied }))
+    Ok(Some(Damage { problem, copied: header.taken, is_whole, chain, applied }))
 }
 
 /// Replaces a damaged metastore with one built from the backups. The damaged file is renamed to `aside`.
@@ -75,7 +76,7 @@ fn rebuild_in(work: &Path, layout: &Layout, damage: &Damage, aside: &Path) -> Re
     let made = work.join("root.redb");
     let metastore = RedbMetastore::create(disk, &made, RedbOptions::default())?;
     let repository = open_repository(layout)?;
-    for number in &damage.copies {
+    for number in &damage.chain {
         apply(&mut BufReader::with_capacity(1 << 20, repository.open(*number)?), &metastore)?;
     }
     // `apply` has set the WAL position to 0. The replay must begin after the last record that the backups cover.

@@ -2,7 +2,8 @@
 //!
 //! An expiry counts only once a backup that names it is in the store. The next real backup may be waiting for content that
 //! does not fit, so a *note* is stored instead: a backup without changes, on top of the newest one, with a shorter list of kept
-//! backups. It takes the space of the store's ballast. If it cannot be stored, nothing is deleted.
+//! backups. It takes the space of the store's *ballast*, an object that exists only to be deleted then. If the note cannot
+//! be stored, nothing else is deleted.
 //!
 //! For example, the store has backups 1 to 3, and only 1 needs the content of a deleted file. The ballast is deleted,
 //! and note 4 is stored, which builds on 3 and lists only 2 and 3. Then the file's content is deleted, and the ballast
@@ -96,7 +97,7 @@ impl Backups {
         occasion == Occasion::Collect && full.contains(&self.store_id()) && self.has_new_garbage()
     }
 
-    /// The backups that stay, unless those are all.
+    /// The backups that stay when the `full` stores are freed. Returns `None` if there is no expiry to record.
     fn plan_expiry(&self, full: &BTreeSet<StoreId>, occasion: Occasion) -> Option<Retention> {
         let keep = self.keep(occasion);
         let wanted_bytes = self.content.unsealed_bytes(u64::MAX) + SPARE_BYTES;
@@ -175,7 +176,8 @@ impl Backups {
         Ok(())
     }
 
-    /// Writes the newest backup's headers without any change. A zone that a backup has no section for would be dropped.
+    /// Writes a backup without changes on top of the newest one. It has an empty section for each zone, because a restore
+    /// drops a zone that has none.
     fn write_note(&self) -> Result<(Header, File)> {
         let failed = |error| Error::from_io("write a backup of the metadata", &error);
         let base = self.history.lock().head;

@@ -84,7 +84,8 @@ pub struct History {
     /// Whether the newest entry was made for an fsync, so that the next one replaces it.
     #[serde(skip)]
     pub is_last_transient: bool,
-    /// The last backup of this process that has a blob. For one that the volume's own zone still has, it is outdated.
+    /// For each blob, the last backup of this process that has it. An entry for a live blob of the volume's own zone may
+    /// be too low, and is corrected when the blob dies.
     #[serde(skip)]
     last_seen: BTreeMap<BlobId, u64>,
     /// The last backup whose blobs this process does not know.
@@ -202,8 +203,11 @@ impl History {
         retention
     }
 
-    /// Records a stored backup. The volume's own zone has lost the blobs `died` since the previous one. `blobs` are those
-    /// that it has changed, and all of the other zones'. They are unknown if it has left a zone as an earlier one has it.
+    /// Records a stored backup.
+    ///
+    /// `died` are the blobs that the volume's own zone has stopped using since the previous backup. `blobs` are that
+    /// zone's live blobs whose records have changed, and all blobs of the other zones. It is `None` if a zone was held
+    /// back, so that the backup may refer to any blob.
     pub fn record(
         &mut self,
         number: u64,
@@ -235,6 +239,7 @@ impl History {
     pub fn retire(&mut self, unused: &BTreeSet<BlobId>, lengths: &BTreeMap<BlobId, u64>) -> BTreeSet<BlobId> {
         let before_newest = self.retention.backups.last().map_or(0, |last| last.number.saturating_sub(1));
         for id in unused {
+            // Copies are not tracked in `last_seen`, so any earlier backup may have one.
             let seen = if *id <= BlobId::BEFORE_CONTENT { Some(self.head) } else { self.last_seen.remove(id) };
             // Any backup whose blobs are unknown may need the object, but the newest one is known not to.
             let last_backup = seen.unwrap_or(0).max(self.last_unknown).min(before_newest);

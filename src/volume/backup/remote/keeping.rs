@@ -1,4 +1,11 @@
 //! Keeps a volume's earlier backups: its settings, the deletion of what has expired, and taking its stores back.
+//!
+//! Content is deleted in two steps. After a backup, each dead blob is *retired* in the [`History`] with the last backup
+//! that may need it. Once no kept backup does, the history is saved, and the blob is *released* to the collector.
+//!
+//! For example, a file is in backups 4 and 5, and is deleted before 6. Its blob is retired with 5. A day later, backup
+//! 90 is the first that lists neither 4 nor 5, and when the store has it, the blob is released. A crash forgets the
+//! release, but the blob is then found dead again, and is released after another backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -126,6 +133,7 @@ impl Backups {
     /// `None` instead if the user has asked to keep them.
     pub(crate) fn expire_users_of(&self, store: StoreId) -> Result<Option<usize>> {
         let _chain = self.lock_chain(&Stop::after(REQUEST_TIMEOUT))?;
+        // This holds unless the user has set a time, because `Collect` overrides the default.
         let may_expire = self.keep(Occasion::Collect) == Keep::NEWEST;
         let mut history = self.history.lock();
         let there = history.retired.iter().filter(|(id, _)| **id > BlobId::BEFORE_CONTENT && id.store() == store);
@@ -144,7 +152,7 @@ impl Backups {
         let mut chain = self.take_chain()?;
         // The other side may have stored backups of its own, so the next one is full.
         *chain = Chain::default();
-        self.keep_earlier_backups()?;
+        self.raise_format()?;
         let inherit = || {
             let listing = Listing::read_if_intact(&self.parts.repository)?;
             let next_ids = NextIds { blob: first_id, copy: self.parts.repository.next_copy()? };
@@ -156,8 +164,9 @@ impl Backups {
             *self.history.lock() = history;
             Result::Ok(())
         };
-        // Before the claim in case of a crash, and after it for the other side's last backup.
+        // This precedes the claim, so that a crash cannot leave an owner whose history lacks the other side's backups.
         inherit()?;
+        // A claim that fails may have taken some of the stores, so the rest runs in either case.
         let claimed = claim();
         self.is_newest.store(true, Ordering::Relaxed);
         self.is_outdated.store(false, Ordering::Relaxed);
@@ -165,7 +174,10 @@ impl Backups {
             zones.forget_listing();
         }
         *self.checked.lock() = None;
-        claimed.and(inherit())
+        // The other side could store another backup until it was fenced.
+        let inherited = inherit();
+        claimed?;
+        inherited
     }
 
     /// Says why no backup expires, or that a clock is wrong.
@@ -186,6 +198,7 @@ impl Backups {
         }
     }
 
+    /// The setting that applies on this occasion.
     pub(super) fn keep(&self, occasion: Occasion) -> Keep {
         match self.setting() {
             Ok(Keep::Default) if occasion == Occasion::Collect => Keep::NEWEST,
@@ -195,8 +208,8 @@ impl Backups {
         }
     }
 
-    /// Locks earlier releases out, which would delete all but the newest backup.
-    pub(super) fn keep_earlier_backups(&self) -> Result<()> {
+    /// Raises the volume's format to lock out earlier releases, which would delete all but the newest backup.
+    pub(super) fn raise_format(&self) -> Result<()> {
         // The setting is written first, because in the newer format a missing file stops all expiry.
         if self.keep(Occasion::Regular) == Keep::NEWEST {
             Keep::NEWEST.write(&self.parts.dir)?;
@@ -212,7 +225,7 @@ impl Backups {
         self.clock.estimate().unwrap_or_default().elapsed_ms
     }
 
-    /// Completes the record from the store, once.
+    /// Adds the backups that only the store knows of to the history, unless that has been done.
     pub(super) fn catch_up(&self, now: Moment) -> Result<()> {
         let head = match &*self.history.lock() {
             History { is_current: true, .. } => return Ok(()),
@@ -220,7 +233,7 @@ impl Backups {
         };
         let mut listing = None;
         let mut next_ids = NextIds { blob: self.first_blob, copy: 0 };
-        // Each number is recorded before its backup is stored, so this tells without a request whether the record may
+        // Each number is recorded before its backup is stored, so this tells without a request whether the history may
         // be behind the store.
         if head < last_number(&Layout::of(&self.parts.dir).last_backup)? {
             listing = Listing::read_if_intact(&self.parts.repository)?;
@@ -231,7 +244,7 @@ impl Backups {
     }
 
     /// Whether the store lists backups that have expired. Only another backup can say so.
-    pub(super) fn has_expired(&self, occasion: Occasion) -> bool {
+    pub(super) fn lists_expired_backups(&self, occasion: Occasion) -> bool {
         let keep = self.keep(occasion);
         let history = self.history.lock();
         self.is_index_outdated.load(Ordering::Relaxed)
@@ -245,26 +258,30 @@ impl Backups {
 
     /// Whether any content has died since the last backup was made.
     pub(super) fn has_new_garbage(&self) -> bool {
-        let unused = self.not_kept(self.content.retained());
+        let unused = self.not_needed_by_zones(self.content.retained());
         let history = self.history.lock();
         unused.iter().any(|id| !history.retired.contains_key(id))
     }
 
-    /// Saves the record, and deletes what no kept backup needs. The newest one has none of the `dead` blobs; they are
-    /// unknown if it has left a zone as an earlier one has it.
+    /// Retires the `dead` blobs, saves the history, and deletes what no kept backup needs.
+    ///
+    /// The newest backup must refer to none of `dead`. If it has held a zone back, that cannot be known: pass `None`, and
+    /// only expired backups are deleted.
     pub(super) fn release(&self, dead: Option<BTreeSet<BlobId>>) -> Result<()> {
         let Some(dead) = dead else { return self.delete_unneeded(BTreeSet::new()) };
-        let mut unused = self.not_kept(dead);
+        let mut unused = self.not_needed_by_zones(dead);
         unused.extend(self.shared().iter().flat_map(|zones| zones.unused_copies()).map(BlobId));
         let lengths = self.lengths_of_new(&unused);
         let unneeded = self.history.lock().retire(&unused, &lengths);
         self.delete_unneeded(unneeded)
     }
 
-    /// Does as [`Backups::release`] after a backup that has no new state, and so retires nothing.
+    /// Saves the history after a note, and deletes what no kept backup needs. A note has no new state, so only objects
+    /// that are already retired can go.
     pub(super) fn release_expired(&self) -> Result<()> {
         let retired = self.history.lock().retired.keys().copied().collect();
-        let mut unused = self.not_kept(retired);
+        // A zone may have come to need a retired blob or copy again.
+        let mut unused = self.not_needed_by_zones(retired);
         let unused_copies = self.shared().map(|zones| zones.unused_copies()).unwrap_or_default();
         unused.retain(|id| *id > BlobId::BEFORE_CONTENT || unused_copies.contains(&id.0));
         let unneeded = self.history.lock().retire(&unused, &BTreeMap::new());
@@ -276,16 +293,17 @@ impl Backups {
         let mut history = self.history.lock();
         history.is_last_transient = false;
         history.moment = self.clock.estimate();
-        // The record is saved before anything is deleted because of it.
+        // The history is saved before anything is deleted because of it.
         if self.format.allows_earlier_backups() {
             history.save(&self.parts.dir)?;
         }
         let retention = history.retention.clone();
         drop(history);
-        // This takes the content out of `unneeded`, and leaves the copies, whose ids are lower.
-        self.content.release_retained(unneeded.split_off(&BlobId::BEFORE_CONTENT));
+        let content = unneeded.split_off(&BlobId::BEFORE_CONTENT);
+        let copies = unneeded;
+        self.content.release_retained(content);
         if let Some(zones) = self.shared() {
-            zones.delete_copies(repository, &Vec::from_iter(unneeded.iter().map(|id| id.0)));
+            zones.delete_copies(repository, &Vec::from_iter(copies.iter().map(|id| id.0)));
         }
         // A listing can be expensive, so it waits until a whole chain has expired.
         let chains: BTreeSet<u64> = retention.backups.iter().map(|backup| backup.chain_start).collect();
@@ -310,7 +328,7 @@ impl Backups {
     }
 
     /// Those of `blobs` that no kept backup of a zone needs.
-    fn not_kept(&self, blobs: BTreeSet<BlobId>) -> BTreeSet<BlobId> {
+    fn not_needed_by_zones(&self, blobs: BTreeSet<BlobId>) -> BTreeSet<BlobId> {
         match self.shared() {
             Some(zones) => &blobs - &zones.kept_blobs(),
             None => blobs,

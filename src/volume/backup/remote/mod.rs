@@ -24,6 +24,10 @@
 //!
 //! For example, a file is written, and is deleted during step 4. The pin still gets its content uploaded, so the backup
 //! is complete. The blob was not dead in step 1, so it stays in step 6, and a later backup retires it.
+//!
+//! After an error before step 5 has succeeded, nothing is deleted, and the next backup includes the same changes. A crash
+//! loses the list of changes, so the next backup is full. If the crash follows step 5, the history is behind the store,
+//! and catches up before that backup.
 
 pub(crate) mod checks;
 pub(crate) mod checksums;
@@ -145,6 +149,7 @@ pub struct Backups {
     are_keys_checked: Mutex<bool>,
     /// The findings have changed since the newest backup, which tells them to other machines.
     has_news: AtomicBool,
+    /// The store is known to have its ballast, an object that is deleted to make room when the store is full.
     has_ballast: AtomicBool,
     /// Locked while a full store is being freed.
     freeing: Mutex<()>,
@@ -168,9 +173,10 @@ pub struct Backups {
     is_damaged: AtomicBool,
     /// The chain depends on a key that no longer encrypts, so a full backup is due too.
     has_old_key: AtomicBool,
-    /// The number of states taken so far, and the number of the last one that was stored.
-    taken: AtomicU64,
-    stored: AtomicU64,
+    /// Counts the attempts of this process, each of which takes a state. These are not the numbers of backups.
+    attempts_begun: AtomicU64,
+    /// The last attempt whose state the store has.
+    last_stored_attempt: AtomicU64,
     /// The number in the store of the newest backup that this process knows of, or 0.
     last_stored: AtomicU64,
     /// The number of callers that wait for a backup. While there are any, content is uploaded at once.
@@ -202,7 +208,7 @@ struct Parcel {
     zones: ZoneSections,
     now: Moment,
     occasion: Occasion,
-    /// Otherwise it only records that backups have expired.
+    /// Whether anything differs from the previous backup. If not, this one only records that others have expired.
     is_changed: bool,
 }
 
@@ -216,14 +222,14 @@ struct StoredBackup {
 
 /// The result of an attempt to make a backup.
 enum Attempt {
-    /// The store has it.
+    /// The store has the state, in a new backup or, if nothing has changed, in the previous one.
     Stored {
         /// Why a zone was held back, if one was.
         held_back: Option<Error>,
         /// What another zone lacks.
         incomplete: Option<Error>,
     },
-    /// Its state refers to content that will never be uploaded.
+    /// Nothing was stored, and another state must be taken. See [`Backups::store`].
     Discarded,
 }
 
@@ -289,8 +295,8 @@ impl Backups {
             is_outdated: AtomicBool::new(false),
             is_damaged: AtomicBool::new(false),
             has_old_key: AtomicBool::new(false),
-            taken: AtomicU64::new(0),
-            stored: AtomicU64::new(0),
+            attempts_begun: AtomicU64::new(0),
+            last_stored_attempt: AtomicU64::new(0),
             last_stored,
             urgent: AtomicUsize::new(0),
             late: Mutex::default(),
@@ -333,7 +339,8 @@ impl Backups {
         self.make_next(&mut chain, stop, Occasion::Regular)
     }
 
-    /// Makes a backup that somebody waits for. Otherwise the last content of a busy volume waits for its segment to fill.
+    /// Runs `make` for a caller that waits. Meanwhile a backup uploads its content at once, and does not wait for
+    /// segments to fill.
     pub(super) fn hurry(&self, make: impl FnOnce() -> Result<()>) -> Result<()> {
         self.urgent.fetch_add(1, Ordering::SeqCst);
         let made = make();
@@ -355,12 +362,12 @@ impl Backups {
     }
 
     fn ensure_within(&self, timeout: Duration) -> Result<()> {
-        let before = self.taken.load(Ordering::SeqCst);
+        let before = self.attempts_begun.load(Ordering::SeqCst);
         let stop = Stop::after(timeout);
         let made = self.hurry(|| {
             let mut chain = self.lock_chain(&stop)?;
             // While this caller waited for the lock, another has stored a state that was taken after this call began.
-            if self.stored.load(Ordering::SeqCst) > before {
+            if self.last_stored_attempt.load(Ordering::SeqCst) > before {
                 return Ok(());
             }
             self.make_next(&mut chain, &stop, Occasion::Fsync)
@@ -371,6 +378,7 @@ impl Backups {
         })
     }
 
+    /// Makes a backup, and frees a full store if that is in its way.
     fn make_next(&self, chain: &mut Chain, stop: &Stop, occasion: Occasion) -> Result<()> {
         loop {
             let made = self.make_once(chain, stop, occasion);
@@ -396,6 +404,7 @@ impl Backups {
         Ok(())
     }
 
+    /// Takes states until one is stored, and then deletes what no kept backup needs.
     fn make_once(&self, chain: &mut Chain, stop: &Stop, occasion: Occasion) -> Result<()> {
         self.prepare(chain)?;
         // Bytes are left only if `stop` has fired.
@@ -403,9 +412,9 @@ impl Backups {
             return Err(Error::Interrupted);
         }
         for _ in 0..MAX_ATTEMPTS {
-            let number = self.taken.fetch_add(1, Ordering::SeqCst) + 1;
+            let attempt_number = self.attempts_begun.fetch_add(1, Ordering::SeqCst) + 1;
             // No state taken from now on refers to these blobs.
-            let free = self.content.retained();
+            let dead = self.content.retained();
             // The database comes before the metadata, so that its grants name no inode that the backup lacks.
             let (delta, left_out) = self.capture_database(chain, occasion);
             // Which blobs the state needs is known only after it is taken, so all are pinned before that.
@@ -427,14 +436,15 @@ impl Backups {
                     if self.newest_loss().is_none() {
                         self.check_chains(Depth::NewestChain)?;
                     }
+                    // Without a chain the next backup is full, and storing it clears `is_damaged`.
                     *chain = Chain::default();
                     return self.make_once(chain, stop, occasion);
                 }
-                self.stored.store(number, Ordering::SeqCst);
+                self.last_stored_attempt.store(attempt_number, Ordering::SeqCst);
                 // An fsync leaves this to the timer.
                 if occasion != Occasion::Fsync {
                     // A zone that is held back stays as an earlier backup has it, and so may still need the dead blobs.
-                    self.release(held_back.is_none().then_some(free))?;
+                    self.release(held_back.is_none().then_some(dead))?;
                     self.keep_ballast();
                 }
                 if let Some(error) = left_out.or(held_back).or(incomplete) {
@@ -514,6 +524,7 @@ impl Backups {
             // The collector has stopped, so waiting for an upload is of no use.
             match self.back_up_metastore(&mut chain, delta, &Stop::after(Duration::ZERO), Occasion::Close) {
                 Ok(Attempt::Stored { held_back, incomplete }) => {
+                    // Unlike in `make_once`, the dead blobs can be listed last, because none has died since the state.
                     if !self.is_damaged.load(Ordering::Relaxed)
                         && let Err(error) = self.release(held_back.is_none().then(|| self.content.retained()))
                     {
@@ -577,7 +588,7 @@ impl Backups {
                 || chain.newest.is_none()
                 || chain.files != hash_files(&files)
                 || self.history.lock().retention.backups.is_empty();
-            if is_changed || self.has_expired(occasion) {
+            if is_changed || self.lists_expired_backups(occasion) {
                 let parcel = Parcel { state, files, database, zones, now, occasion, is_changed };
                 if !self.store(chain, parcel, &changes, &blobs, stop)? {
                     return Ok(Attempt::Discarded);
@@ -609,7 +620,8 @@ impl Backups {
         zones.capture(is_full, &self.parts.repository, times)
     }
 
-    /// Returns `false` if the parcel refers to content that will never be uploaded.
+    /// Stores the parcel once its content is uploaded. Returns `false`, and stores nothing, if some of that content never
+    /// will be, or if the volume's format had to be raised first.
     fn store(
         &self,
         chain: &mut Chain,
@@ -620,10 +632,11 @@ impl Backups {
     ) -> Result<bool> {
         let Parcel { state, files, database, zones, now, occasion, is_changed } = parcel;
         let is_full = chain.base().is_none();
-        // The old chain goes on while it has the last state of a zone.
-        let base = match is_full && zones.held_back.is_some() {
-            true => self.parts.repository.numbers()?.last().copied(),
-            false => chain.base(),
+        // A zone that is held back has its last state in the old chain. So even a backup of all keys needs a base then.
+        let base = if is_full && zones.held_back.is_some() {
+            self.parts.repository.numbers()?.last().copied()
+        } else {
+            chain.base()
         };
         let usage = state.usage()?;
         let files_hash = hash_files(&files);
@@ -658,11 +671,12 @@ impl Backups {
         let is_complete =
             zones.incomplete.is_none() && self.late.lock().is_empty() && !self.content.missing().iter().any(is_needed);
         if !is_complete && !Index::follows(&header) {
-            // The last complete backup stays, so this one needs the newer format.
-            // The header has the old format already, so the caller has to take another state.
-            self.keep_earlier_backups()?;
+            // The last complete backup must stay beside this one, which only the newer format allows. The header is
+            // already written with the old one, so the caller has to take another state.
+            self.raise_format()?;
             return Ok(false);
         }
+        // A backup that only records an expiry is not listed among the kept ones.
         let has_entry = is_changed || is_full;
         let keep = if Index::follows(&header) { self.keep(occasion) } else { Keep::NEWEST };
         let plan = |number, stored_bytes| {
@@ -691,7 +705,9 @@ impl Backups {
         self.checksums.record(covered);
         *chain = chain.with((number, header.taken), bytes, files_hash, !is_full);
         // Only a backup without a base ends the dependence on a damaged chain.
-        self.is_damaged.fetch_and(base.is_some(), Ordering::Relaxed);
+        if base.is_none() {
+            self.is_damaged.store(false, Ordering::Relaxed);
+        }
         self.last_stored.store(number, Ordering::SeqCst);
         self.database.record(database, is_full);
         *self.newest.lock() = Some(header.taken);
@@ -734,8 +750,8 @@ impl Backups {
             }
             let again = file.try_clone().map_err(failed)?;
             match self.parts.repository.put(number, again) {
-                // An earlier attempt succeeded after all. That is harmless: a restore follows the chain of the newest
-                // backup.
+                // An earlier request that reported an error has stored its backup after all. That is harmless: this one
+                // includes the same changes, and its header names its own base.
                 Err(Error::Exists) => number += 1,
                 stored => return stored.map(|bytes| StoredBackup { number, bytes, retention }),
             }

@@ -104,7 +104,7 @@ impl Schedule {
             || self.needs_full_backup()
             || self.backups.has_news.load(Ordering::Relaxed)
             || self.backups.has_new_garbage()
-            || self.backups.has_expired(Occasion::Regular)
+            || self.backups.lists_expired_backups(Occasion::Regular)
             || self.backups.database.may_have_changed()
         {
             self.backups.make(stop)?;

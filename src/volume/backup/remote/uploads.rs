@@ -75,13 +75,17 @@ impl Backups {
     }
 
     /// Waits until `blobs` are in their stores. Returns `false` if one was deleted before its upload.
+    ///
+    /// `true` does not mean that all have arrived. It skips an added store that lags, which then stays in `self.late`,
+    /// and content that the live files have lost too.
     pub(super) fn await_content(&self, blobs: &[(BlobId, u64)], stop: &Stop) -> Result<bool> {
         let mut has_requested_upload = false;
         let mut skipped = BTreeSet::new();
         for (blob, len) in blobs {
             let store = blob.store();
             while !skipped.contains(&store) {
-                // Before `sent`, because an upload in between seals the record.
+                // This is read before `sent`. Otherwise an upload between the two could seal the record of a pinned blob,
+                // which would then look both pending and unwanted.
                 let was_wanted = self.is_wanted(*blob);
                 let (sent, is_unreachable) = match self.content.sent(*blob, *len) {
                     // In a restored volume, only the store knows whether it has the blob.
@@ -90,6 +94,7 @@ impl Backups {
                 };
                 match sent {
                     Sent::Yes => break,
+                    // Somebody waits for this backup, so it does not wait for the collector.
                     Sent::Waits if !has_requested_upload && self.urgent.load(Ordering::SeqCst) > 0 => {
                         has_requested_upload = true;
                         self.send(blobs)?;
