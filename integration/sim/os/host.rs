@@ -1,5 +1,6 @@
 //! [`Host`]: a simulated machine, and the faults that can befall it.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -218,7 +219,12 @@ impl Host {
 
     /// The bytes that it has sent to other hosts, without headers and retransmissions.
     pub fn sent_bytes(self) -> u64 {
-        kernel::with(|kernel| kernel.network.interface(self).sent_bytes)
+        self.sent_bytes_by_receiver().values().sum()
+    }
+
+    /// The parts of [`Host::sent_bytes`] that went to each host.
+    pub fn sent_bytes_by_receiver(self) -> BTreeMap<Host, u64> {
+        kernel::with(|kernel| kernel.network.interface(self).sent_bytes.clone())
     }
 
     /// Leaves only `free_bytes` on its disk, as if another program had taken the rest. `None` gives that space back.

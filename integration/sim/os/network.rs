@@ -61,7 +61,8 @@ pub struct Interface {
     pub is_down: bool,
     /// The hosts that its packets do not reach.
     pub cut_to: BTreeSet<Host>,
-    pub sent_bytes: u64,
+    /// For each receiver.
+    pub sent_bytes: BTreeMap<Host, u64>,
     /// When the uplink has sent all that is in its queue.
     free_at: Duration,
     /// The sockets that wait for the uplink.
@@ -473,7 +474,7 @@ impl Network {
             let far_delay = self.interface(to).link.delay;
             let interface = self.interface(from);
             let sending = Duration::from_secs_f64(size as f64 / interface.link.bytes_per_second as f64);
-            interface.sent_bytes += size as u64;
+            *interface.sent_bytes.entry(to).or_default() += size as u64;
             interface.free_at = interface.free_at.max(now) + sending;
             due = interface.free_at + interface.link.delay + far_delay;
         }

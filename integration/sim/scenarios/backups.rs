@@ -245,17 +245,24 @@ fn set_time_stays(topology: Topology) {
 
 /// The store has room for a probe, but not for the content that waits.
 fn nearly_full_store(topology: Topology) {
-    const MAX_ATTEMPTS: u64 = 70;
+    const WAITING_BYTES: usize = 4 << 20;
+    // A volume must send its whole blob at each attempt, but a zone can make smaller objects.
+    let max_copies = if topology == Topology::Lone { 16 } else { 6 };
     let cluster = start(Setup::of(topology));
     let alice = &cluster.members[0];
     keep_for_a_month(cluster);
     back_up_versions(cluster, 0..1);
     cluster.during(Fault::StoreFull { free_bytes: 50 << 10 }, || {
+        let sent_to_store = || -> u64 {
+            let senders = cluster.members.iter().map(|member| member.host.sent_bytes_by_receiver());
+            senders.filter_map(|sent| sent.get(&cluster.store().host).copied()).sum()
+        };
+        let before = sent_to_store();
         save_version(cluster, 1);
-        let before = alice.host.sent_bytes();
+        try_save(alice, Save::PLAIN, "video", random_bytes(2, WAITING_BYTES)).required("save");
         sleep(600.0);
-        let attempts = (alice.host.sent_bytes() - before) / FILE_BYTES as u64;
-        require!(Converges, attempts <= MAX_ATTEMPTS, "the content is sent {attempts} times in ten minutes");
+        let copies = (sent_to_store() - before) / WAITING_BYTES as u64;
+        require!(Converges, copies <= max_copies, "the content is sent {copies} times in ten minutes");
         require!(Unhealthy, !alice.run(flushes_and_is_healthy), "all is said to be well on a full store");
     });
     let began = os::now();

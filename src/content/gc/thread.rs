@@ -13,8 +13,10 @@ use crate::space::gc_signal::{FutilePass, GcSignal, WakeReason};
 const FUTILE_MS: u64 = 1_000;
 /// A pass looks at every zone, so routine passes are one more interval apart for every this many zones.
 const ZONES_PER_INTERVAL: u64 = 64;
-/// The pause after a full store has refused an upload. It refuses only once it has received the whole object.
-const FULL_STORE_RETRY_MS: u64 = 10_000;
+/// A full store refuses an object only once it has received all of it. So the pause after a refusal is as long as the store
+/// has been refusing, within these bounds.
+const MIN_FULL_STORE_PAUSE_MS: u64 = 10_000;
+const MAX_FULL_STORE_PAUSE_MS: u64 = 60_000;
 /// Maximum sleep between two busy passes.
 const MAX_REST_MS: u64 = 1_000;
 
@@ -36,11 +38,16 @@ impl Reclaimer {
     fn run(self) {
         let signal = Arc::clone(&self.store.signal);
         let mut last_error = None;
+        let mut refused_since_ms = None;
         loop {
             let intervals = 1 + self.zones.all().len() as u64 / ZONES_PER_INTERVAL;
             let mut timeout = self.until_due(self.config.interval_ms.saturating_mul(intervals));
             if last_error.is_some() && self.store.remote_stores().values().any(|store| store.observed().is_full) {
-                timeout = timeout.max(FULL_STORE_RETRY_MS);
+                let now_ms = self.now_ms();
+                let refused_for_ms = now_ms.saturating_sub(*refused_since_ms.get_or_insert(now_ms));
+                timeout = timeout.max(refused_for_ms.clamp(MIN_FULL_STORE_PAUSE_MS, MAX_FULL_STORE_PAUSE_MS));
+            } else {
+                refused_since_ms = None;
             }
             let urgency = match signal.next(Duration::from_millis(timeout)) {
                 WakeReason::Stop => break,

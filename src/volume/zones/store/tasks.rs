@@ -287,7 +287,7 @@ pub fn collect_now(store: &ZoneStore) -> Result<u64> {
         return Ok(0);
     }
     store.zone().be_current(ReadSet::Anything)?;
-    store.uploads.backoff.reset();
+    store.uploads.backoff.end_pause();
     let mut freed = 0;
     let mut may_retry = true;
     loop {
@@ -366,7 +366,7 @@ fn await_backup(store: &ZoneStore, depth: Depth) -> Result<()> {
     }
     store.zone().sync()?;
     store.zone().be_current(ReadSet::Anything)?;
-    store.uploads.backoff.reset();
+    store.uploads.backoff.end_pause();
     access::check(store)?;
     if access::is_usable(store)? && migration::remaining(store)?.is_empty() {
         checks::check_chains(store, depth)?;

@@ -66,7 +66,7 @@ pub fn free(store: &ZoneStore, expiry: Expiry) -> Result<u64> {
         Ok(())
     })?;
     if freed_bytes > 0 {
-        store.uploads.backoff.reset();
+        store.uploads.backoff.end_pause();
     }
     store.access.request_check();
     Ok(freed_bytes)

@@ -1,45 +1,73 @@
-//! [`FullStoreBackoff`]: spaces out the uploads that a full store refuses.
+//! [`FullStoreBackoff`]: keeps the uploads that a full store refuses few and small.
 //!
 //! A store refuses an object only once it has received all of it, and it may still have room for the small probe that checks
-//! it. So the pause after each refusal is as long as the store has been refusing, within bounds.
+//! it. It never says how much room it has. So each refusal halves the next object, and each success doubles it again. The
+//! pause after a refusal is as long as the store has been refusing, within bounds.
+//!
+//! For example, 8 MiB wait and 3 MiB are free. Objects of 8 and 4 MiB are refused, and one of 2 MiB is stored. The size
+//! settles at [`MIN_OBJECT_BYTES`] once the rest is used up, and that is all that a later attempt sends in vain.
 
 use std::time::{Duration, Instant};
 
 use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 
+use super::object_bytes;
+
 const MIN_PAUSE: Duration = Duration::from_secs(2);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// This is more than the ballast, whose room another member may be using to free the store.
+const MIN_OBJECT_BYTES: u64 = 256 << 10;
 
 #[derive(Default)]
-pub struct FullStoreBackoff(Mutex<Option<Refusals>>);
+pub struct FullStoreBackoff(Mutex<State>);
 
-/// The refusals since the last upload that succeeded.
-struct Refusals {
-    first: Instant,
-    pause_end: Instant,
-    error: Error,
+#[derive(Default)]
+struct State {
+    max_object_bytes: Option<u64>,
+    /// When the first upload was refused, of those since the last that succeeded.
+    first_refusal: Option<Instant>,
+    pause: Option<Pause>,
+}
+
+struct Pause {
+    end: Instant,
+    refusal: Error,
 }
 
 impl FullStoreBackoff {
     /// Repeats the last refusal during a pause.
     pub fn check(&self) -> Result<()> {
-        match &*self.0.lock() {
-            Some(refusals) if Instant::now() < refusals.pause_end => Err(refusals.error.clone()),
+        match &self.0.lock().pause {
+            Some(pause) if Instant::now() < pause.end => Err(pause.refusal.clone()),
             _ => Ok(()),
         }
     }
 
-    pub fn note_refusal(&self, error: &Error) {
-        let mut refusals = self.0.lock();
+    /// The largest object to try, while the store may still be short of room. Only one is then sent at a time.
+    pub fn max_object_bytes(&self) -> Option<u64> {
+        self.0.lock().max_object_bytes
+    }
+
+    pub fn note_refusal(&self, refused_bytes: u64, refusal: &Error) {
+        let mut state = self.0.lock();
         let now = Instant::now();
-        let first = refusals.as_ref().map_or(now, |earlier| earlier.first);
-        let pause_end = now + (now - first).clamp(MIN_PAUSE, MAX_PAUSE);
-        *refusals = Some(Refusals { first, pause_end, error: error.clone() });
+        let first = *state.first_refusal.get_or_insert(now);
+        state.pause = Some(Pause { end: now + (now - first).clamp(MIN_PAUSE, MAX_PAUSE), refusal: refusal.clone() });
+        let half = (refused_bytes / 2).max(MIN_OBJECT_BYTES);
+        state.max_object_bytes = Some(state.max_object_bytes.map_or(half, |earlier| earlier.min(half)));
+    }
+
+    pub fn note_success(&self) {
+        let mut state = self.0.lock();
+        let doubled = state.max_object_bytes.map(|bytes| bytes * 2).filter(|bytes| *bytes < object_bytes());
+        *state = State { max_object_bytes: doubled, first_refusal: None, pause: None };
     }
 
     /// Ends the pause, because there may be room now, or a user waits.
-    pub fn reset(&self) {
-        *self.0.lock() = None;
+    pub fn end_pause(&self) {
+        let mut state = self.0.lock();
+        state.first_refusal = None;
+        state.pause = None;
     }
 }

@@ -136,9 +136,14 @@ pub fn round(store: &ZoneStore) -> Result<bool> {
         return Ok(false);
     }
     let batches = batches_of(store, in_turn(&pending))?;
-    let mut packs = plan(&batches);
-    let has_more = batches.len() < pending.len();
-    if !is_late && (packs.len() > 1 || !has_more) {
+    let reduced_bytes = uploads.backoff.max_object_bytes();
+    let mut packs = plan(&batches, reduced_bytes.unwrap_or_else(object_bytes));
+    let mut has_more = batches.len() < pending.len();
+    if reduced_bytes.is_some() {
+        // The store's answer to this object decides the size of the next.
+        has_more |= packs.len() > 1;
+        packs.truncate(1);
+    } else if !is_late && (packs.len() > 1 || !has_more) {
         packs.pop_if(|last| last.bytes < object_bytes());
     }
     send_each(store, &packs, |pack| upload(store, pack))?;
@@ -189,14 +194,14 @@ pub fn batches_of(store: &ZoneStore, blobs: Vec<BlobId>) -> Result<Vec<Batch>> {
 
 /// Moves the extents into new objects. Those that cannot be read stay where they are.
 pub fn move_all(store: &ZoneStore, batches: &[Batch]) -> Result<()> {
-    send_each(store, &plan(batches), |pack| upload(store, pack))
+    send_each(store, &plan(batches, object_bytes()), |pack| upload(store, pack))
 }
 
 /// Moves the live content of objects into new ones, and counts it as copied.
 pub fn compact(store: &ZoneStore, objects: Vec<BlobId>) -> Result<()> {
     let batches = batches_of(store, objects)?;
     move_all(store, &batches)?;
-    let bytes: u64 = plan(&batches).iter().map(|pack| pack.bytes).sum();
+    let bytes: u64 = plan(&batches, object_bytes()).iter().map(|pack| pack.bytes).sum();
     store.uploads.copied_bytes.fetch_add(bytes, Ordering::Relaxed);
     Ok(())
 }
@@ -213,7 +218,7 @@ pub fn send_each<T: Sync>(store: &ZoneStore, mut items: &[T], send: impl Fn(&T) 
     store.resources.for_each_object(items, send)
 }
 
-fn plan(batches: &[Batch]) -> Vec<Pack<'_>> {
+fn plan(batches: &[Batch], full_bytes: u64) -> Vec<Pack<'_>> {
     let mut packs = Vec::new();
     let mut open = Pack::default();
     for batch in batches {
@@ -224,11 +229,11 @@ fn plan(batches: &[Batch]) -> Vec<Pack<'_>> {
         let mut ranges = Ranges::default();
         for (mut start, end) in live.iter() {
             while start < end {
-                let len = (end - start).min(object_bytes() - open.bytes);
+                let len = (end - start).min(full_bytes - open.bytes);
                 ranges.add(start, start + len);
                 start += len;
                 open.bytes += len;
-                if open.bytes == object_bytes() {
+                if open.bytes == full_bytes {
                     open.parts.push(Part { batch, ranges: std::mem::take(&mut ranges) });
                     packs.push(std::mem::take(&mut open));
                 }
@@ -267,11 +272,11 @@ fn upload(store: &ZoneStore, pack: &Pack<'_>) -> Result<()> {
     let object = Object::of(&bytes, store.setting()?.current.generation, sources);
     if let Err(error) = with_heartbeat(store, || put(store, id, bytes.into())) {
         if access::observed(store)?.is_full {
-            store.uploads.backoff.note_refusal(&error);
+            store.uploads.backoff.note_refusal(object.len, &error);
         }
         return Err(error);
     }
-    store.uploads.backoff.reset();
+    store.uploads.backoff.note_success();
     let stored = access::with_bucket(store, object.generation, |bucket| block_on(bucket.objects.head(id)))?;
     if stored.len != object.len {
         return Err(Error::Io(format!("the store has {} bytes of an upload of {}", stored.len, object.len)));
@@ -454,7 +459,7 @@ mod tests {
             Batch { blob: BlobId(2), extents: vec![extent(5, 0, full)] },
         ];
         let ranges = |pack: &Pack<'_>| pack.parts.iter().flat_map(|part| part.ranges.iter()).collect::<Vec<_>>();
-        let planned: Vec<_> = plan(&batches).iter().map(ranges).collect();
+        let planned: Vec<_> = plan(&batches, full).iter().map(ranges).collect();
         assert_eq!(planned, [vec![(100, 115), (500, 505), (0, full - 20)], vec![(full - 20, full)]]);
     }
 }
