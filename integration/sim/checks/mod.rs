@@ -29,6 +29,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const SENT_PER_WRITTEN_BYTE: u64 = 12;
 const SENT_BYTES_PER_SECOND: u64 = 60_000;
 const SENT_BYTES_BASE: u64 = 1 << 20;
+/// A scrub reads all objects, changed or not. For each it sends two signed requests: one for its length, one for its bytes.
+const SENT_BYTES_PER_SCRUBBED_OBJECT: u64 = 2 * 600;
 
 pub fn after_the_faults(world: &Arc<World>) {
     let World { cluster, oracle, .. } = &**world;
@@ -136,8 +138,14 @@ fn check_bytes_sent(world: &World) {
     let sent: u64 = world.cluster.members.iter().map(|member| member.host.sent_bytes()).sum();
     let written = world.oracle.lock().written_bytes;
     let seconds = os::now().as_secs();
-    tracing::info!("the members have sent {sent} bytes in {seconds} s, for {written} written");
-    let limit = written * SENT_PER_WRITTEN_BYTE + seconds * SENT_BYTES_PER_SECOND + SENT_BYTES_BASE;
+    for member in &world.cluster.members {
+        for (receiver, bytes) in member.host.sent_bytes_by_receiver() {
+            tracing::info!("{} has sent {bytes} bytes to {}", member.name, receiver.name());
+        }
+    }
+    let for_scrubs = world.oracle.lock().scrubbed_objects * SENT_BYTES_PER_SCRUBBED_OBJECT;
+    let limit = written * SENT_PER_WRITTEN_BYTE + seconds * SENT_BYTES_PER_SECOND + for_scrubs + SENT_BYTES_BASE;
+    tracing::info!("they may send {limit} bytes, {for_scrubs} of them for scrubs");
     require!(Converges, sent <= limit, "the members have sent {sent} bytes in {seconds} s, for {written} written");
 }
 

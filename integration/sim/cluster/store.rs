@@ -240,6 +240,7 @@ impl Object {
 #[async_trait::async_trait]
 impl S3Access for Store {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
+        tracing::debug!("{} {}", context.s3_op().name(), context.uri());
         let delay = self.state.lock().response_delay;
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;

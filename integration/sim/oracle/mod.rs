@@ -23,6 +23,8 @@ pub struct Oracle {
     pub lines: Lines,
     pub snapshots: BTreeMap<String, Snapshot>,
     pub written_bytes: u64,
+    /// The objects that scrubs were asked to read, each counted once for every scrub.
+    pub scrubbed_objects: u64,
     /// When the last scrub began that found nothing, and after which `status` was healthy.
     pub last_clean_scrub: Option<Duration>,
     serial: u64,
@@ -57,6 +59,7 @@ impl Oracle {
             lines: Lines::default(),
             snapshots: BTreeMap::new(),
             written_bytes: 0,
+            scrubbed_objects: 0,
             last_clean_scrub: None,
             serial: 0,
         }

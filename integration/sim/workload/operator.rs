@@ -47,6 +47,9 @@ impl Program<'_> {
 
     pub(super) fn scrub(&self) {
         let began = os::now();
+        if self.world.plan.setup.topology.has_store() {
+            self.world.oracle.lock().scrubbed_objects += self.world.cluster.store().keys().len() as u64;
+        }
         let Some(damage) = self.attempt("scrub", Need::Everything, || self.daemon.scrub()) else { return };
         let is_calm = self.world.oracle.lock().timeline.is_calm_since(began);
         require!(Unhealthy, damage.is_empty() || !is_calm, "scrub finds damage without a fault: {damage:?}");
