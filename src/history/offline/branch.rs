@@ -66,6 +66,13 @@ pub struct Absence {
     pub recent_blobs: BTreeSet<BlobId>,
 }
 
+/// The host's record of the commands in flight that have succeeded in a branch. Releases before 0.5.0 keep none.
+#[derive(Serialize, Deserialize)]
+struct Acknowledged {
+    branch: BranchId,
+    seqs: Vec<u64>,
+}
+
 /// What the branch need not copy again.
 #[derive(Default)]
 struct Copied {
@@ -161,6 +168,7 @@ impl OfflineBranch {
         self.member.host.propose(&HistoryOp::PutBranch(removed).into())?;
         self.zone.close();
         store::<Absence>(&*self.member.host, &self.member.host_key("absence"), None)?;
+        store::<Acknowledged>(&*self.member.host, &self.member.host_key("acknowledged"), None)?;
         self.member.host.sync()
     }
 
@@ -176,6 +184,22 @@ impl OfflineBranch {
         store(&*self.member.host, &self.member.host_key("absence"), Some(&changed))?;
         *absence = changed;
         self.member.host.sync()
+    }
+
+    /// Keeps the base from moving past a command that succeeded here, but failed in the zone, where a colleague may have
+    /// used up the quota. The rest of its group can succeed there, and would make the merge leave that command out.
+    ///
+    /// `first_failure` gets a session and ascending sequence numbers. Call this before [`Self::resolve_in_flight`].
+    #[doc(hidden)]
+    pub fn keep_failed_in_flight(&self, first_failure: impl Fn(u64, &[u64]) -> Result<Option<u64>>) -> Result<()> {
+        let Absence { branch, session, in_flight, .. } = self.absence();
+        if in_flight.is_empty() {
+            return Ok(());
+        }
+        let acknowledged = load::<Acknowledged>(&*self.member.host, &self.member.host_key("acknowledged"))?;
+        let Some(acknowledged) = acknowledged.filter(|record| record.branch == branch) else { return Ok(()) };
+        let Some(failed) = first_failure(session, &acknowledged.seqs)? else { return Ok(()) };
+        self.update(|absence| absence.in_flight.retain(|(last_seq, _)| *last_seq < failed))
     }
 
     /// Moves the merge base past the changes in flight that the zone has committed. `has_committed` gets a session and
@@ -298,6 +322,12 @@ impl OfflineBranch {
 
     /// Returns the bytes of a stored extent.
     pub(super) fn read_extent(&self, extent: Extent) -> Result<Vec<u8>> {
+        // `NotFound` would tell a program that the file does not exist.
+        self.read_if_stored(extent)?.ok_or_else(|| Error::Io(format!("blob {} is missing", extent.blob)))
+    }
+
+    /// Returns the bytes of an extent, or `None` if no source has them any more.
+    pub(super) fn read_if_stored(&self, extent: Extent) -> Result<Option<Vec<u8>>> {
         let mut bytes = Vec::new();
         for part in read(&*self.zone, |state| state.locate(extent))? {
             let start = bytes.len();
@@ -307,15 +337,25 @@ impl OfflineBranch {
                 part.blob_offset,
                 bytes.get_mut(start..).unwrap_or_default(),
             ) {
-                Err(Error::NotFound) => return Err(Error::Io(format!("blob {} is missing", part.blob))),
+                Err(Error::NotFound) => return Ok(None),
                 read => read?,
             }
         }
-        Ok(bytes)
+        Ok(Some(bytes))
     }
 
     /// Copies the records of the inodes that a command concerns.
     fn prepare(&self, copied: &mut Copied, command: &Command) -> Result<()> {
+        let prepared = self.copy_with_units(copied, command);
+        // A unit is found only while one of its files is copied, so the next attempt must copy those again.
+        if prepared.is_err() {
+            copied.records.clear();
+            copied.repositories.clear();
+        }
+        prepared
+    }
+
+    fn copy_with_units(&self, copied: &mut Copied, command: &Command) -> Result<()> {
         let names = match command {
             Command::Unlink { parent, name, .. } | Command::RemoveDir { parent, name, .. } => vec![(parent, name)],
             Command::Rename { parent, name, new_parent, new_name, .. } => vec![(parent, name), (new_parent, new_name)],
@@ -480,6 +520,14 @@ fn remove_branches(member: &Member) -> Result<()> {
 }
 
 impl LocalBranch for OfflineBranch {
+    fn record_acknowledged(&self, seqs: Vec<u64>) {
+        let record = Acknowledged { branch: self.record.id, seqs };
+        // The branch exists already, so the member goes offline all the same.
+        if let Err(error) = store(&*self.member.host, &self.member.host_key("acknowledged"), Some(&record)) {
+            tracing::warn!("cannot record which changes were in flight when this member went offline: {error}");
+        }
+    }
+
     fn adopt(&self, command: &Command) -> Result<Outcome> {
         let mut copied = self.copied.lock();
         self.prepare(&mut copied, command)?;

@@ -323,14 +323,14 @@ impl ContentSource for Upload {
         let mut pieces = Vec::new();
         for skip in (0..extent.len).step_by(COPY_BYTES as usize) {
             let part = extent.part(skip, COPY_BYTES.min(extent.len - skip));
-            pieces.push(match self.branch.read_extent(part) {
-                Ok(bytes) => Piece::Staged { offset: self.staging.append(&bytes)?, len: part.len },
-                // The zone's store may have it, so the merge waits.
-                Err(error @ Error::Unavailable(_)) => return Err(error),
-                Err(error) => {
-                    tracing::warn!("a file comes back without content that the zone has freed: {error}");
+            pieces.push(match self.branch.read_if_stored(part) {
+                Ok(Some(bytes)) => Piece::Staged { offset: self.staging.append(&bytes)?, len: part.len },
+                Ok(None) | Err(Error::Corrupt(_)) => {
+                    tracing::warn!("a file comes back without blob {}, which the zone has freed", part.blob);
                     Piece::Extent(Extent { len: part.len, blob: BlobId::LOST, blob_offset: 0 })
                 }
+                // A member or the zone's store may still have it, so the merge waits.
+                Err(error) => return Err(error),
             });
         }
         Ok(pieces)

@@ -38,6 +38,8 @@ pub fn new_zone(id: u8, content: &Arc<Blobs>, clock: Arc<SkewedClock>) -> Arc<Di
 #[derive(Default)]
 pub struct Blobs {
     pub stored: Mutex<BTreeMap<BlobId, Vec<u8>>>,
+    /// The error of all reads, while their sources do not respond.
+    pub outage: Mutex<Option<Error>>,
     made: AtomicU64,
 }
 
@@ -65,6 +67,9 @@ impl ContentStore for Blobs {
     }
 
     fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+        if let Some(error) = self.outage.lock().clone() {
+            return Err(error);
+        }
         let stored = self.stored.lock();
         buf.copy_from_slice(&stored.get(&blob).ok_or(Error::NotFound)?[offset as usize..][..buf.len()]);
         Ok(())

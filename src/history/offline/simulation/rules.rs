@@ -1,5 +1,7 @@
 //! Directed tests of the rules of a merge. Member 0 stays online, and member 1 leaves.
 
+use nexus_kernel::Error;
+
 use super::network::Fault;
 use super::world::World;
 use crate::ConflictKind::{self, BothChanged, ChangedAndDeleted, FileAndDirectory, RenameCycle, TwoRenames};
@@ -220,4 +222,39 @@ fn a_unit_stays_whole_when_its_base_expires() {
     check(late(git, "put f 3.", "put .git/g 4,"), ".git/ .git/f=1, .git/g=4, f=3.", &[]);
     let both = late(git, "put .git/h 3,", "put .git/g 4,");
     check(both, ".git/ .git#/ .git#/f=1, .git#/g=4, .git/f=1, .git/g=2, .git/h=3,", &[BothChanged]);
+}
+
+#[test]
+fn a_unit_stays_whole_if_its_first_copy_fails() {
+    for writes in [0, 1] {
+        let mut world = World::new(&[0, 1]);
+        world.run(0, "mkdir .git; put .git/f 1,; put .git/g 2,");
+        world.leave(1, &[], 0);
+        world.run(0, "put .git/h 3,");
+        world.run_with_retry(1, "put .git/g 4,", writes);
+        world.expire();
+        world.collect_garbage();
+        check(world, ".git/ .git#/ .git#/f=1, .git#/g=4, .git/f=1, .git/g=2, .git/h=3,", &[BothChanged]);
+    }
+}
+
+#[test]
+fn a_change_in_flight_that_only_the_zone_refuses_is_merged() {
+    for (script, files) in [("write f 2 3.; write g 2 4.", "f=1.3. g=2.4."), ("write f 2 3.; mv f h", "g=2. h=1.3.")] {
+        let mut world = World::new(&[0, 1]);
+        world.run(0, "put f 1.; put g 2.");
+        world.leave_with_refusal(1, script);
+        check(world, files, &[]);
+    }
+}
+
+#[test]
+fn a_merge_waits_for_content_whose_sources_do_not_respond() {
+    for error in [Error::Io("the writer is off".into()), Error::Remote, Error::Interrupted] {
+        let mut world = fork("mkdir d; put d/f 1,", "rm d", "mv d/f f");
+        world.expire();
+        world.drop_records_of_garbage();
+        assert!(!world.merge_during_outage(1, error), "the file is merged without its content");
+        check(world, "f=1,", &[ChangedAndDeleted]);
+    }
 }

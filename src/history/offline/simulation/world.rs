@@ -10,9 +10,9 @@ use nexus_kernel::fs::FsOptions;
 use nexus_kernel::ports::direct_zone::DirectZone;
 use nexus_kernel::query::history::{read, visit_saved_values};
 use nexus_kernel::query::scan;
-use nexus_kernel::{Command, Ino, NexusFs, SnapshotId, Zone, ZoneIndex};
+use nexus_kernel::{Command, Error, Ino, NexusFs, SnapshotId, Zone, ZoneIndex};
 use nexus_zone::BranchCache;
-use nexus_zone::cluster::raft::InFlight;
+use nexus_zone::cluster::raft::{InFlight, LocalBranch};
 
 use super::network::{Blobs, Fault, Link, SkewedClock, new_zone};
 use super::tree::{Editor, Tree, UNREADABLE, Unit, split, tokens};
@@ -28,6 +28,8 @@ const CACHE_BYTES: u64 = 64 << 10;
 struct Node {
     member: Member,
     link: Arc<Link>,
+    /// Stands for the member's own disk.
+    disk: Arc<Link>,
     away: Option<Away>,
 }
 
@@ -73,15 +75,16 @@ impl World {
         let node = |(id, skew): (u8, &i64)| {
             let clock = clock(*skew);
             let link = Arc::new(Link::new(zone.clone(), clock.clone()));
+            let disk = Arc::new(Link::new(new_zone(id, &blobs, clock.clone()), clock));
             let member = Member {
                 id: id.into(),
                 name: char::from(b'a' + id - 1).into(),
                 shared: link.clone(),
-                host: new_zone(id, &blobs, clock),
+                host: disk.clone(),
                 content: blobs.clone(),
                 cache: Arc::new(BranchCache::new(CACHE_BYTES)),
             };
-            Node { member, link, away: None }
+            Node { member, link, disk, away: None }
         };
         let nodes = (1..).zip(skews).map(node).collect();
         let (tree, written, erased, versions, has_expired, trace) = Default::default();
@@ -156,6 +159,19 @@ impl World {
         }
     }
 
+    /// Runs a script offline, whose first command fails once because the disk takes only `writes` more changes.
+    pub fn run_with_retry(&mut self, who: usize, script: &str, writes: usize) {
+        let mut tree = self.view(who).clone();
+        let branch = self.nodes[who].away.as_ref().unwrap().branch.clone();
+        let commands = self.commands(&mut tree, &*branch, script);
+        self.nodes[who].disk.state.lock().fault = Some((Fault::Lost, writes));
+        branch.propose(&commands[0]).unwrap_err();
+        for command in &commands {
+            branch.propose(command).unwrap();
+        }
+        self.nodes[who].away.as_mut().unwrap().tree = tree;
+    }
+
     /// Gives a member that is online the newest base, after taking one if `is_new`.
     pub fn renew(&mut self, who: usize, is_new: bool) {
         self.trace.push(format!("{who} renews, new base: {is_new}"));
@@ -203,6 +219,45 @@ impl World {
         });
     }
 
+    /// Takes a member offline with one group in flight, of which the zone refuses the first command and commits the rest.
+    pub fn leave_with_refusal(&mut self, who: usize, script: &str) {
+        self.renew(who, true);
+        let member = self.nodes[who].member.clone();
+        let mut tree = self.tree.clone();
+        let commands = self.commands(&mut tree, &*member.shared, script);
+        let last = commands.len() as u64 - 1;
+        let seed = read(&*member.shared, |state| Seed::read(&member, state)).unwrap();
+        let base = seed.base.id;
+        let in_flight = [InFlight { id: last, commands: commands.clone() }];
+        let (branch, _) = OfflineBranch::create(&member, seed, 1, &in_flight, false).unwrap();
+        branch.record_acknowledged((0..=last).collect());
+        for command in &commands[1..] {
+            self.zone.propose(command).unwrap();
+        }
+        self.observe(who);
+        branch.keep_failed_in_flight(|_, seqs| Ok(seqs.first().copied())).unwrap();
+        self.nodes[who].away = Some(Away {
+            branch: Arc::new(branch),
+            tree,
+            base,
+            committed: last + 1,
+            is_overtaken: true,
+            is_expired: false,
+            patch_limit: usize::MAX,
+            has_tried: false,
+        });
+    }
+
+    /// Tries to merge while all reads of content fail with `error`. Returns whether the merge succeeded.
+    pub fn merge_during_outage(&mut self, who: usize, error: Error) -> bool {
+        let Node { member, away, .. } = &self.nodes[who];
+        *self.blobs.outage.lock() = Some(error);
+        let mut upload = Upload::new(member, away.as_ref().unwrap().branch.clone(), self.fs.clone(), ZoneIndex(0));
+        let merged = upload.send_ahead().and_then(|()| merge::merge(&mut upload, &|_, _| false));
+        *self.blobs.outage.lock() = None;
+        merged.is_ok()
+    }
+
     /// Erases the zone's record of what became of a member's changes in flight, as a proposal after a restart does.
     pub fn erase_outcomes(&mut self, who: usize) {
         self.nodes[who].away.as_mut().unwrap().committed = 0;
@@ -234,7 +289,7 @@ impl World {
     /// Tries to merge a member's changes. With a fault, it stays offline even if the merge succeeds, as after a crash.
     pub fn merge(&mut self, who: usize, fault: Option<(Fault, usize)>) {
         self.trace.push(format!("{who} merges, fault: {fault:?}"));
-        let Node { member, link, away } = &mut self.nodes[who];
+        let Node { member, link, away, .. } = &mut self.nodes[who];
         let away = away.as_mut().unwrap();
         let link = link.clone();
         if !away.is_expired {
@@ -301,6 +356,13 @@ impl World {
             away.is_expired |= away.base == oldest.point.id;
             self.has_expired |= away.is_expired;
         }
+    }
+
+    /// Collects garbage, but leaves its content readable, as on a member that has not deleted it yet.
+    pub fn drop_records_of_garbage(&mut self) {
+        let stored = self.blobs.stored.lock().clone();
+        self.collect_garbage();
+        *self.blobs.stored.lock() = stored;
     }
 
     /// Frees the orphans, the history and the content that the zone does not need.

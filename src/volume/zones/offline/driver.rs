@@ -336,6 +336,7 @@ impl Driver {
         let _switching = self.switching.lock();
         if let Some(branch) = self.branch() {
             let earlier_base = branch.absence().base;
+            branch.keep_failed_in_flight(|session, seqs| zone.switch().first_failure(session, seqs))?;
             branch.resolve_in_flight(|session, id| zone.switch().has_committed(session, id))?;
             self.late_commits.lock().extend(branch.changed_inodes_since(earlier_base)?);
         }

@@ -36,6 +36,10 @@ pub use served::ServedZone;
 pub trait LocalBranch: Zone {
     /// Applies a change of files that may have been acknowledged already, and so must not fail for lack of content.
     fn adopt(&self, command: &Command) -> Result<Outcome>;
+
+    /// Records the sequence numbers of the changes in flight whose callers are about to be told of success.
+    #[doc(hidden)]
+    fn record_acknowledged(&self, _seqs: Vec<u64>) {}
 }
 
 /// Changes of files that were proposed together, and that the other members may or may not commit.
@@ -44,6 +48,14 @@ pub struct InFlight {
     pub id: u64,
     /// The changes, in order.
     pub commands: Vec<Command>,
+}
+
+/// The sequence numbers of the proposals that a branch answers.
+#[derive(Default)]
+struct PendingSeqs {
+    /// Those of the commands of all [`InFlight`] groups, in order.
+    changes: Vec<u64>,
+    journal_entries: Vec<u64>,
 }
 
 /// Takes a member offline and back; see [`RaftZone::switch`](super::RaftZone::switch). The caller must not make two
@@ -141,14 +153,20 @@ impl<'a> Switch<'a> {
                 return Err(error);
             }
         };
+        let succeeded = seqs.changes.iter().zip(&results).filter(|(_, result)| result.is_ok());
+        branch.record_acknowledged(succeeded.map(|(seq, _)| *seq).collect());
         self.replica.lateness.set_offline(true);
         self.route.set(Phase::Draining(branch.clone()));
         // Changes that have passed the route already reach the branch through the proposal queue.
         *diversion = Some(branch.clone());
         self.replica.disconnection.set(true);
         // The changes that the branch has taken are answered first, so that only the other proposals fail.
-        for (seq, result) in seqs.into_iter().zip(results) {
+        for (seq, result) in seqs.changes.into_iter().zip(results) {
             self.replica.pending.answer(seq, result);
+        }
+        // A branch has no change journal, but failing these entries would undo the rest of a delegation's round.
+        for seq in seqs.journal_entries {
+            self.replica.pending.answer(seq, Ok(Outcome::default()));
         }
         self.replica.pending.fail_all(&offline_error());
         // The changes that `drain` waits for need this lock.
@@ -175,7 +193,7 @@ impl<'a> Switch<'a> {
     fn capture_with_in_flight<T>(
         &self,
         capture: &mut impl FnMut(&dyn MetaRead) -> Result<T>,
-    ) -> Result<(T, Vec<InFlight>, Vec<u64>)> {
+    ) -> Result<(T, Vec<InFlight>, PendingSeqs)> {
         let mut captured = None;
         let groups = self.replica.between_entries(|| {
             // After a revoked write delegation, the branch starts from the state before the revocation, so that the
@@ -193,7 +211,7 @@ impl<'a> Switch<'a> {
             Ok::<_, Error>(self.replica.pending.groups())
         })?;
         let mut in_flight = Vec::new();
-        let mut seqs = Vec::new();
+        let mut seqs = PendingSeqs::default();
         for group in groups {
             let mut changes = InFlight { id: 0, commands: Vec::new() };
             for (seq, encoded) in group {
@@ -201,11 +219,9 @@ impl<'a> Switch<'a> {
                     command if changes_files(&command) => {
                         changes.id = seq;
                         changes.commands.push(command.unfenced().clone());
-                        seqs.push(seq);
+                        seqs.changes.push(seq);
                     }
-                    // A branch has no change journal, but failing this entry would undo the rest of a delegation's
-                    // round.
-                    Command::Journal(op) if op.is_entry() => self.replica.pending.answer(seq, Ok(Outcome::default())),
+                    Command::Journal(op) if op.is_entry() => seqs.journal_entries.push(seq),
                     _ => {}
                 }
             }
@@ -256,6 +272,13 @@ impl<'a> Switch<'a> {
     /// [`Switch::withdraw`] has succeeded, they may still do so later.
     pub fn has_committed(&self, session: u64, id: u64) -> Result<bool> {
         Ok(self.session_record()?.has_succeeded(session, id))
+    }
+
+    /// Returns the first of the commands `seqs` of the process `session` that is known to have failed or been withdrawn.
+    #[doc(hidden)]
+    pub fn first_failure(&self, session: u64, seqs: &[u64]) -> Result<Option<u64>> {
+        let record = self.session_record()?;
+        Ok(seqs.iter().copied().find(|seq| record.answer(session, *seq).is_some_and(|errno| errno != 0)))
     }
 
     fn session_record(&self) -> Result<Session> {
