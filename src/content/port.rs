@@ -60,7 +60,7 @@ impl ContentStore for SegmentStore {
         for piece in self.segments.damaged.all().iter().filter(|piece| piece.blob == blob) {
             let range = piece.blob_offset..piece.blob_offset.saturating_add(piece.len);
             for part in self.reader.without_checksums(blob, range) {
-                ranges.add(part);
+                ranges.insert(part);
             }
         }
         ranges.to_vec()

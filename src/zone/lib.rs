@@ -21,7 +21,6 @@ mod digest;
 mod export;
 mod local;
 pub mod numbering;
-mod ranges;
 mod replica;
 #[cfg(test)]
 mod testing;

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::{BlobId, ContentStore, Error, Result, StoreId, Zone};
 
 use super::batch::Batch;
 use super::{GcState, Progress, Reclaimer};
-use crate::integrity::{RangeSet, extents_within};
+use crate::integrity::extents_within;
 use crate::metadata::member_blobs;
 use crate::zones::is_own;
 
@@ -66,7 +67,7 @@ impl Reclaimer {
     /// Moves a zone's data in `ranges` of a damaged blob to a new blob, as far as the source can supply it before
     /// `deadline`. Returns the bytes copied.
     #[doc(hidden)]
-    pub fn rewrite(&self, zone: &Arc<dyn Zone>, blob: BlobId, ranges: &RangeSet, deadline: Instant) -> Result<u64> {
+    pub fn rewrite(&self, zone: &Arc<dyn Zone>, blob: BlobId, ranges: &Ranges, deadline: Instant) -> Result<u64> {
         let extents = extents_within(&**zone, blob, ranges)?;
         if extents.is_empty() {
             return Ok(0);

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use nexus_kernel::command::Relocation;
 use nexus_kernel::model::{self, BlobSlice, Extent, keys};
 use nexus_kernel::query::scan::{pages_between, pinned_extents};
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Table, Zone};
 
 use super::batch::Batch;
@@ -35,8 +36,8 @@ struct SharedRanges<'a> {
     zones: Vec<Arc<dyn Zone>>,
     zone: &'a Arc<dyn Zone>,
     ino: Ino,
-    /// Sorted, disjoint ranges for each blob; `None` if the scan limit was reached.
-    used: HashMap<BlobId, Option<Vec<Range<u64>>>>,
+    /// The ranges of each blob; `None` if the scan limit was reached.
+    used: HashMap<BlobId, Option<Ranges>>,
     left: usize,
 }
 
@@ -179,13 +180,10 @@ impl SharedRanges<'_> {
             self.used.insert(blob, used);
         }
         let end = piece.blob_offset + piece.len;
-        self.used.get(&blob).and_then(Option::as_ref).is_none_or(|used| {
-            let next = used.partition_point(|range| range.end <= piece.blob_offset);
-            used.get(next).is_some_and(|range| range.start < end)
-        })
+        self.used.get(&blob).and_then(Option::as_ref).is_none_or(|used| used.overlaps(&(piece.blob_offset..end)))
     }
 
-    fn find(&mut self, blob: BlobId) -> Result<Option<Vec<Range<u64>>>> {
+    fn find(&mut self, blob: BlobId) -> Result<Option<Ranges>> {
         let mut used = Vec::new();
         let (first, last) = (keys::blob_ref(blob, Ino(0)), keys::blob_ref(blob, Ino(u64::MAX)));
         for zone in &self.zones {
@@ -209,7 +207,7 @@ impl SharedRanges<'_> {
                 })?;
             }
         }
-        Ok((self.left > 0).then(|| merge_ranges(used)))
+        Ok((self.left > 0).then(|| Ranges::from_iter(used)))
     }
 }
 
@@ -265,23 +263,8 @@ fn total(run: &[(BlobId, BlobExtent)]) -> u64 {
     run.iter().map(|(_, piece)| piece.len).sum()
 }
 
-/// Sorts ranges and merges those that overlap or touch.
-fn merge_ranges(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
-    ranges.sort_unstable_by_key(|range| range.start);
-    let mut found: Vec<Range<u64>> = Vec::new();
-    for range in ranges {
-        match found.last_mut() {
-            Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
-            _ => found.push(range),
-        }
-    }
-    found
-}
-
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
 
     #[test]
@@ -296,21 +279,5 @@ mod tests {
         assert!(fragmented_runs(&long, 1 << 20, &mut |_, _| true).is_empty());
         let holes = [piece(0, 4096), piece(8192, 4096), piece(12_288, 4096)];
         assert_eq!(lens(fragmented_runs(&holes, 1 << 20, &mut |_, _| true)), [2], "not across a hole");
-    }
-
-    proptest! {
-        #![proptest_config(crate::tests::random::proptest_config())]
-
-        #[test]
-        fn merged_ranges_are_disjoint_and_cover_the_same_bytes(
-            ranges in prop::collection::vec((0..60u64, 1..=12u64).prop_map(|(start, len)| start..start + len), 0..12),
-        ) {
-            let found = merge_ranges(ranges.clone());
-            prop_assert!(found.windows(2).all(|pair| pair[0].end < pair[1].start), "{found:?}");
-            for at in 0..80 {
-                let covers = |ranges: &[Range<u64>]| ranges.iter().any(|range| range.contains(&at));
-                prop_assert_eq!(covers(&found), covers(&ranges), "byte {}", at);
-            }
-        }
     }
 }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_kernel::ports::object_store::BlobSource;
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::util::verified_read::{RangeChecksum, crc32c, indexes, overlap};
 use nexus_kernel::{BlobId, Error, ObjectStore, Result, block_on};
 
-use super::{Integrity, RangeSet, WHOLE_BLOB};
+use super::{Integrity, WHOLE_BLOB};
 
 /// What the cache has of a blob.
 struct CachedCopy {
@@ -105,13 +106,13 @@ impl Integrity {
     }
 
     /// The parts of `ranges` that the cache has intact.
-    pub fn intact_in_cache(&self, blob: BlobId, ranges: &RangeSet) -> Result<RangeSet> {
-        let mut intact = RangeSet::default();
+    pub fn intact_in_cache(&self, blob: BlobId, ranges: &Ranges) -> Result<Ranges> {
+        let mut intact = Ranges::default();
         let Some(copy) = self.cached_copy(blob)? else { return Ok(intact) };
         for range in ranges.to_vec() {
             for checksum in copy.overlapping(&range) {
                 if copy.has(checksum.range()) && copy.frame(&checksum).is_some() {
-                    intact.add(checksum.range());
+                    intact.insert(checksum.range());
                 }
             }
         }

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nexus_kernel::ports::disk::Disk;
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::{BlobId, Error, Result, model};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 
-use super::RangeSet;
 use crate::layout::replace_file;
 
 /// The range that covers any blob.
@@ -40,7 +40,7 @@ impl Defect {
     pub const DAMAGE: &[Defect] = &[Defect::Corrupt, Defect::Diverged, Defect::Missing];
 }
 
-type Entries = BTreeMap<(BlobId, Defect), RangeSet>;
+type Entries = BTreeMap<(BlobId, Defect), Ranges>;
 
 /// The persistent list of defects.
 pub struct DefectList {
@@ -107,9 +107,9 @@ impl DefectList {
     }
 
     /// The ranges of a blob that have one of these defects.
-    pub fn ranges(&self, blob: BlobId, defects: &[Defect]) -> RangeSet {
+    pub fn ranges(&self, blob: BlobId, defects: &[Defect]) -> Ranges {
         let entries = self.entries.read();
-        defects.iter().filter_map(|defect| entries.get(&(blob, *defect))).flat_map(RangeSet::to_vec).collect()
+        defects.iter().filter_map(|defect| entries.get(&(blob, *defect))).flat_map(Ranges::to_vec).collect()
     }
 
     /// The blobs that have a defect, in order.
@@ -119,7 +119,8 @@ impl DefectList {
 
     /// Records a defect of some ranges. Readers see it before it is durable.
     pub fn add(&self, blob: BlobId, defect: Defect, ranges: &[Range<u64>]) {
-        if !ranges.is_empty() && self.update(blob, defect, |set| ranges.iter().for_each(|range| set.add(range.clone())))
+        if !ranges.is_empty()
+            && self.update(blob, defect, |set| ranges.iter().for_each(|range| set.insert(range.clone())))
         {
             if Defect::WRONG.contains(&defect) {
                 tracing::error!("{}", describe_damage(blob, ranges));
@@ -132,7 +133,7 @@ impl DefectList {
     pub fn add_all(&self, defect: Defect, blobs: &[(BlobId, Vec<Range<u64>>)]) {
         let mut has_changed = false;
         for (blob, ranges) in blobs {
-            has_changed |= self.update(*blob, defect, |set| ranges.iter().for_each(|range| set.add(range.clone())));
+            has_changed |= self.update(*blob, defect, |set| ranges.iter().for_each(|range| set.insert(range.clone())));
         }
         if has_changed {
             self.save(defect);
@@ -141,7 +142,7 @@ impl DefectList {
 
     /// Records that a blob is missing from `offset` on.
     pub fn add_missing(&self, blob: BlobId, offset: u64) {
-        self.update(blob, Defect::Missing, |set| set.add(offset..u64::MAX));
+        self.update(blob, Defect::Missing, |set| set.insert(offset..u64::MAX));
     }
 
     /// Records that some ranges do not have a defect. Returns whether any had it.
@@ -162,7 +163,7 @@ impl DefectList {
     }
 
     /// Changes one entry in memory. Returns whether it is different now.
-    fn update(&self, blob: BlobId, defect: Defect, change: impl FnOnce(&mut RangeSet)) -> bool {
+    fn update(&self, blob: BlobId, defect: Defect, change: impl FnOnce(&mut Ranges)) -> bool {
         let mut entries = self.entries.write();
         let before = entries.remove(&(blob, defect)).unwrap_or_default();
         let mut after = before.clone();

@@ -11,7 +11,6 @@
 
 mod cached_copy;
 pub(crate) mod defects;
-mod range_set;
 mod scrub;
 
 use std::collections::BTreeSet;
@@ -20,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::util::verified_read::{RangeChecksum, crc32c, indexes, overlap, split_at_frames};
 use nexus_kernel::{BlobId, Error, Result, Zone};
 
@@ -30,7 +30,6 @@ use crate::zones::ZoneSet;
 use defects::Defect;
 
 pub use defects::{WHOLE_BLOB, describe_damage};
-pub use range_set::RangeSet;
 pub use scrub::{ScrubTarget, Scrubbable, StoredBlob, Verification, scrub_step, scrub_targets};
 
 /// Maximum number of a blob's extents that are listed.
@@ -51,14 +50,14 @@ pub struct Integrity {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LiveRanges {
     /// Those of the volume's own zone.
-    pub local: RangeSet,
+    pub local: Ranges,
     /// Those of replicated zones.
-    pub replicated: RangeSet,
+    pub replicated: Ranges,
 }
 
 impl LiveRanges {
     /// Those of any zone.
-    pub fn all(&self) -> RangeSet {
+    pub fn all(&self) -> Ranges {
         self.local.to_vec().into_iter().chain(self.replicated.to_vec()).collect()
     }
 }
@@ -86,12 +85,12 @@ impl Integrity {
     }
 
     /// The wrong bytes of a blob.
-    pub fn wrong_ranges(&self, blob: BlobId) -> RangeSet {
+    pub fn wrong_ranges(&self, blob: BlobId) -> Ranges {
         self.store.segments.defects.ranges(blob, Defect::WRONG)
     }
 
     /// The bytes that a missing or truncated blob lacks.
-    pub fn missing_ranges(&self, blob: BlobId) -> RangeSet {
+    pub fn missing_ranges(&self, blob: BlobId) -> Ranges {
         self.store.segments.defects.ranges(blob, &[Defect::Missing])
     }
 
@@ -112,12 +111,12 @@ impl Integrity {
     }
 
     /// The parts of `ranges` that the zones refer to.
-    pub fn live(&self, blob: BlobId, ranges: &RangeSet) -> Result<LiveRanges> {
+    pub fn live(&self, blob: BlobId, ranges: &Ranges) -> Result<LiveRanges> {
         let mut live = LiveRanges::default();
         for zone in self.zones.all() {
             let set = if zone.is_replicated() { &mut live.replicated } else { &mut live.local };
             for extent in extents_within(&*zone, blob, ranges)? {
-                set.add(blob_range(&extent));
+                set.insert(blob_range(&extent));
             }
         }
         Ok(live)
@@ -142,7 +141,7 @@ impl Integrity {
             return Ok(0);
         }
         let corrupt = self.store.segments.defects.ranges(blob, &[Defect::Corrupt]);
-        let granted: RangeSet = self.granted_extents(blob, &corrupt)?.iter().map(blob_range).collect();
+        let granted: Ranges = self.granted_extents(blob, &corrupt)?.iter().map(blob_range).collect();
         let mut bytes = 0;
         for step in corrupt.to_vec().into_iter().flat_map(|range| split_at_frames(range, STEP_BYTES)) {
             let mut repaired = Vec::new();
@@ -161,10 +160,10 @@ impl Integrity {
         &self,
         blob: BlobId,
         checksum: RangeChecksum,
-        granted: &RangeSet,
+        granted: &Ranges,
         copies: &ReadCopy<'_>,
     ) -> Result<Option<Repaired>> {
-        let parts = granted.within(&checksum.range());
+        let parts = granted.parts_in(&checksum.range());
         if parts.is_empty() {
             return Ok(None);
         }
@@ -194,7 +193,7 @@ impl Integrity {
         }
         file.sync_data()?;
         // Only reading them back ends the listing: a read may have found new damage there during the sync.
-        for range in repaired.iter().map(|range| range.checksum.range()).collect::<RangeSet>().to_vec() {
+        for range in repaired.iter().map(|range| range.checksum.range()).collect::<Ranges>().to_vec() {
             self.store.reader.scrub(blob, range)?;
         }
         Ok(repaired.iter().map(|range| range.bytes.len() as u64).sum())
@@ -208,7 +207,7 @@ impl Integrity {
         let defects = &self.store.segments.defects;
         let unverified = defects.ranges(blob, &[Defect::Unverified]);
         let extents = self.granted_extents(blob, &unverified)?;
-        let live: RangeSet = extents.iter().map(blob_range).collect();
+        let live: Ranges = extents.iter().map(blob_range).collect();
         let mut left = live.clone();
         for step in live.to_vec().into_iter().flat_map(|range| split_at_frames(range, STEP_BYTES)) {
             let mut theirs = vec![0; (step.end - step.start) as usize];
@@ -270,7 +269,7 @@ impl Integrity {
     }
 
     /// The replicated zones' extents within `ranges`. Other members can forge extents, so only granted ones count.
-    fn granted_extents(&self, blob: BlobId, ranges: &RangeSet) -> Result<Vec<BlobExtent>> {
+    fn granted_extents(&self, blob: BlobId, ranges: &Ranges) -> Result<Vec<BlobExtent>> {
         let mut granted = Vec::new();
         for zone in self.zones.all().iter().filter(|zone| zone.is_replicated()) {
             let extents = extents_within(&**zone, blob, ranges)?;
@@ -293,7 +292,7 @@ impl Integrity {
 
 /// The parts of a zone's extents and pins that lie within `ranges` of a blob. If the blob has too many to list, any may
 /// be affected, and some are returned whole.
-pub fn extents_within(zone: &dyn Zone, blob: BlobId, ranges: &RangeSet) -> Result<Vec<BlobExtent>> {
+pub fn extents_within(zone: &dyn Zone, blob: BlobId, ranges: &Ranges) -> Result<Vec<BlobExtent>> {
     if ranges.is_empty() {
         return Ok(Vec::new());
     }
@@ -303,7 +302,7 @@ pub fn extents_within(zone: &dyn Zone, blob: BlobId, ranges: &RangeSet) -> Resul
     }
     let mut parts = Vec::new();
     for extent in extents {
-        for range in ranges.within(&blob_range(&extent)) {
+        for range in ranges.parts_in(&blob_range(&extent)) {
             let offset = extent.offset + (range.start - extent.blob_offset);
             parts.push(BlobExtent { ino: extent.ino, offset, blob_offset: range.start, len: range.end - range.start });
         }

@@ -4,10 +4,11 @@ use std::ops::Range;
 
 use nexus_kernel::ports::object_store::is_archived;
 use nexus_kernel::util::cold::ColdSort;
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::{BlobId, Error, Result};
 
+use super::Integrity;
 use super::defects::{Defect, WHOLE_BLOB, describe_damage};
-use super::{Integrity, RangeSet};
 use crate::Scrubbed;
 use crate::metadata::known_blobs;
 use crate::zones::is_own;
@@ -126,7 +127,7 @@ impl Scrubbable for Integrity {
             defects.remove(blob, Defect::Missing, &[WHOLE_BLOB]);
         }
         // Damage that no file refers to has been repaired by moving the files' data, or never mattered.
-        let wrong: RangeSet = defects.ranges(blob, Defect::WRONG).within(&range).into_iter().collect();
+        let wrong: Ranges = defects.ranges(blob, Defect::WRONG).parts_in(&range).into_iter().collect();
         let is_damaged = !self.live(blob, &wrong)?.all().is_empty();
         Ok(Verification { bytes, damage: is_damaged.then(|| describe_damage(blob, &wrong.to_vec())) })
     }

@@ -16,6 +16,8 @@ pub mod id_map;
 pub mod interrupt;
 pub mod progress;
 #[doc(hidden)]
+pub mod ranges;
+#[doc(hidden)]
 pub mod state_file;
 pub mod stream_detector;
 pub mod text;

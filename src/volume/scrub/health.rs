@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use nexus_content::integrity::{Integrity, LiveRanges, RangeSet};
+use nexus_content::integrity::{Integrity, LiveRanges};
 use nexus_kernel::BlobId;
+use nexus_kernel::util::ranges::Ranges;
 
 use crate::config::ByteSize;
 use crate::volume::affected::{self, AffectedFiles};
@@ -109,7 +110,7 @@ fn local_advice(engine: &Engine, blobs: &[BlobId]) -> String {
 }
 
 impl Damage {
-    fn add(&mut self, integrity: &Integrity, blob: BlobId, ranges: RangeSet) {
+    fn add(&mut self, integrity: &Integrity, blob: BlobId, ranges: Ranges) {
         // If the metadata cannot be read, the damage may matter.
         let live = integrity.live(blob, &ranges).unwrap_or(LiveRanges { local: ranges, ..LiveRanges::default() });
         for (affected, ranges) in [(&mut self.local, live.local), (&mut self.replicated, live.replicated)] {

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use nexus_content::integrity::{RangeSet, WHOLE_BLOB};
+use nexus_content::integrity::WHOLE_BLOB;
 use nexus_content::{CheckSummary, Finding, Reading, Scope, Severity};
 use nexus_drivers::disk::RealDisk;
 use nexus_kernel::model::{Blob, Extent, decode, keys};
 use nexus_kernel::query::history::pins_in;
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::{BlobId, Error, Result, Table, Zone, ZoneIndex};
 use nexus_zone::cluster::node::{self, StoredZone, ZoneFiles, ZoneNode};
 use nexus_zone::cluster::replication::{ReplicaCheck, ReplicaStore};
@@ -159,11 +160,11 @@ fn check_replicas(
 
 /// Describes the damage to a replica that matters to the zone, with the inodes affected.
 fn describe_replica(blob: BlobId, check: &ReplicaCheck, reading: &mut Reading<'_>) -> Result<Option<String>> {
-    let damaged: RangeSet = check.damaged.iter().cloned().collect();
+    let damaged: Ranges = check.damaged.iter().cloned().collect();
     let mut live = Vec::new();
     let mut inodes = BTreeSet::new();
     if !damaged.is_empty() {
-        let parts = |offset: u64, len: u64| damaged.within(&(offset..offset.saturating_add(len)));
+        let parts = |offset: u64, len: u64| damaged.parts_in(&(offset..offset.saturating_add(len)));
         reading(&mut |state| {
             for (_, pin) in pins_in(state, blob)? {
                 live.extend(parts(pin.blob_offset, pin.len));

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nexus_content::catch_up_with_earlier_process;
-use nexus_content::integrity::{RangeSet, WHOLE_BLOB};
+use nexus_content::integrity::WHOLE_BLOB;
 use nexus_kernel::model::{BlobSlice, BlobState};
 use nexus_kernel::query::scan::{blob_extents, find_blob};
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::{BlobId, Command, ReadSet, Result as KernelResult, Zone};
 
 use super::ZoneManager;
@@ -145,7 +146,7 @@ impl ContentRepair<'_> {
             let Some(known) = find_blob(&*zone, blob)? else { continue };
             zone.be_current(ReadSet::Anything)?;
             if known.live > 0 {
-                let all = RangeSet::from_iter([WHOLE_BLOB]);
+                let all = Ranges::from_iter([WHOLE_BLOB]);
                 let bytes = self.engine.rewriter().rewrite(&zone, blob, &all, Instant::now() + ROUND_TIMEOUT)?;
                 if bytes > 0 {
                     tracing::info!("{bytes} bytes of zone {} were rewritten from other members' copies", joined.name());

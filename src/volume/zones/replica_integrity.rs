@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Instant;
 
-use nexus_content::integrity::{RangeSet, Scrubbable, StoredBlob, Verification, blob_range, extents_within};
+use nexus_content::integrity::{Scrubbable, StoredBlob, Verification, blob_range, extents_within};
 use nexus_kernel::query::scan::{find_blob, zone_blobs};
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::{BlobId, Error, Result};
 use nexus_zone::cluster::node::JoinedZone;
 use nexus_zone::cluster::replication::FileFault;
@@ -29,7 +30,7 @@ impl ReplicaIntegrity<'_> {
         let mut bytes = 0;
         for joined in self.zones.joined() {
             match self.damaged(&joined) {
-                Ok(damaged) => bytes += damaged.values().map(RangeSet::bytes).sum::<u64>(),
+                Ok(damaged) => bytes += damaged.values().map(Ranges::bytes).sum::<u64>(),
                 Err(error) => {
                     return Some(format!("cannot read this node's copies for zone {}: {error}", joined.name()));
                 }
@@ -63,7 +64,7 @@ impl ReplicaIntegrity<'_> {
     }
 
     /// The damaged ranges of a zone's replicas that its files refer to.
-    fn damaged(&self, joined: &JoinedZone) -> Result<BTreeMap<BlobId, RangeSet>> {
+    fn damaged(&self, joined: &JoinedZone) -> Result<BTreeMap<BlobId, Ranges>> {
         let mut found = BTreeMap::new();
         let Some(store) = self.zones.deps.shared.replica_store() else { return Ok(found) };
         for (blob, ranges) in store.damaged(joined.index())? {
@@ -112,7 +113,7 @@ impl Scrubbable for ReplicaIntegrity<'_> {
 }
 
 /// Says what is wrong with a replica, if anything.
-pub(super) fn describe(blob: BlobId, damaged: &RangeSet, fault: Option<FileFault>) -> Option<String> {
+pub(super) fn describe(blob: BlobId, damaged: &Ranges, fault: Option<FileFault>) -> Option<String> {
     let ranges = damaged.to_vec();
     let what = match (ranges.first().zip(ranges.last()), fault) {
         (Some((first, last)), _) => format!("is damaged between bytes {} and {}", first.start, last.end),
@@ -122,8 +123,8 @@ pub(super) fn describe(blob: BlobId, damaged: &RangeSet, fault: Option<FileFault
 }
 
 /// The parts of `ranges` that the zone's files refer to.
-fn live_parts(joined: &JoinedZone, blob: BlobId, ranges: Vec<Range<u64>>) -> Result<RangeSet> {
-    let ranges: RangeSet = ranges.into_iter().collect();
+fn live_parts(joined: &JoinedZone, blob: BlobId, ranges: Vec<Range<u64>>) -> Result<Ranges> {
+    let ranges: Ranges = ranges.into_iter().collect();
     let extents = extents_within(&**joined.zone(), blob, &ranges)?;
-    Ok(extents.iter().flat_map(|extent| ranges.within(&blob_range(extent))).collect())
+    Ok(extents.iter().flat_map(|extent| ranges.parts_in(&blob_range(extent))).collect())
 }

@@ -6,10 +6,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::{Command, Error, Ino, Result};
 use parking_lot::Mutex;
-
-use crate::ranges::Ranges;
 
 /// A directory that has become a zone.
 pub struct Subtree {

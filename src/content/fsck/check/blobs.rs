@@ -6,13 +6,14 @@ use nexus_kernel::model::{self, Blob, BlobState, Extent, keys};
 use nexus_kernel::ports::metastore::MetaRead;
 use nexus_kernel::query::history::pins_in;
 use nexus_kernel::query::scan::find_blob;
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::{BlobId, Error, Result, Table};
 
 use super::Checker;
 use crate::SegmentStore;
 use crate::fsck::holders::damage_of;
 use crate::integrity::defects::Defect;
-use crate::integrity::{RangeSet, WHOLE_BLOB, describe_damage};
+use crate::integrity::{WHOLE_BLOB, describe_damage};
 use crate::segment::table::BlobPhase;
 
 /// The suffix of a note about a blob that this zone does not refer to. If several zones share the store, the blob may
@@ -25,7 +26,7 @@ const MAX_LISTED_INODES: usize = 20;
 /// A blob that has failed verification.
 pub(super) struct DamagedBlob {
     text: String,
-    ranges: RangeSet,
+    ranges: Ranges,
     /// The files with data in `ranges`.
     inodes: BTreeSet<u64>,
     /// Whether the damage affects a file, a snapshot or a branch.
@@ -109,7 +110,7 @@ impl Checker<'_> {
                 (describe_damage(id, &ranges.to_vec()), ranges, false)
             }
             Err(Error::Corrupt(text)) => (text, defects.ranges(id, Defect::DAMAGE), true),
-            Err(Error::NotFound) => (format!("blob {:016x} is missing", id.0), RangeSet::from_iter([WHOLE_BLOB]), true),
+            Err(Error::NotFound) => (format!("blob {:016x} is missing", id.0), Ranges::from_iter([WHOLE_BLOB]), true),
             Err(Error::Io(text) | Error::UnknownVersion(text)) => {
                 self.damage(text);
                 return Ok(());

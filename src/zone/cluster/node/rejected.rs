@@ -20,6 +20,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use bytes::Bytes;
 use nexus_kernel::model::BlobSlice;
 use nexus_kernel::query::names::InodeName;
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::util::state_file;
 use nexus_kernel::util::text::Printable;
 use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Result, Zone};
@@ -30,7 +31,6 @@ use super::change_feed::ChangeFeed;
 use super::change_paths::{Link, paths_of};
 use crate::cluster::pki::ZoneId;
 use crate::cluster::raft::{MAX_KEPT_BYTES, OldText, RaftZone, RejectedChanges, SaveHost, ServedZone};
-use crate::ranges::Ranges;
 
 /// The name of the list of changes.
 const LIST: &str = "changes.txt";

@@ -13,13 +13,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use nexus_kernel::ports::disk::DiskFile;
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::util::verified_read::{RangeChecksum, indexes, overlap, read_verified, split_at_frames};
 use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 
 use super::damage::{DamageReporter, FileFault};
 use super::record::{HEADER_BYTES, Header, Kind, Record, Scan, frame_crcs, scan};
-use crate::ranges::Ranges;
 
 /// Read size when scrubbing.
 const SCRUB_BYTES: u64 = 1 << 20;

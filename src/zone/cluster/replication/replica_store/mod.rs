@@ -10,6 +10,6 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-pub use crate::ranges::Ranges;
 pub use damage::{FileFault, ReplicaCheck};
+pub use nexus_kernel::util::ranges::Ranges;
 pub use store::{Part, ReplicaStore};

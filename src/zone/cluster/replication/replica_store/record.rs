@@ -28,10 +28,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use nexus_kernel::ports::disk::DiskFile;
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::util::verified_read::{RangeChecksum, checksum_frames, crc32c, overlap, split_at_frames};
 use nexus_kernel::{BlobId, Error, Result};
-
-use crate::ranges::Ranges;
 
 pub const HEADER_BYTES: u64 = 32;
 /// The most that has to be read to verify one byte.

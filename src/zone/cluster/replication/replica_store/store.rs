@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use nexus_kernel::ports::disk::Disk;
+use nexus_kernel::util::ranges::Ranges;
 use nexus_kernel::util::verified_read::{indexes, overlap};
 use nexus_kernel::{BlobId, Error, Result, ZoneIndex};
 use parking_lot::Mutex;
@@ -15,7 +16,6 @@ use smallvec::SmallVec;
 
 use super::damage::{DamageLog, DamageReporter, FileFault, ReplicaCheck};
 use super::file::ReplicaFile;
-use crate::ranges::Ranges;
 
 /// Maximum number of idle files that are kept open.
 const MAX_OPEN_FILES: usize = 128;
