@@ -193,7 +193,7 @@ pub(super) fn request(joined: &JoinedZone) -> Result<()> {
 }
 
 fn hash_pending(joined: &JoinedZone) -> Result<()> {
-    let Some(state) = joined.zone().replica().to_check.lock().take() else { return Ok(()) };
+    let Some(state) = joined.zone().replica().checks.take() else { return Ok(()) };
     let digest = StateDigest { index: state.applied, hash: state.digest()? as u64 };
     if joined.integrity.digests.own().is_none_or(|own| own.index < digest.index) {
         joined.integrity.digests.set_own(digest);

@@ -184,13 +184,13 @@ impl Integrity {
 
     /// Whether content must stay although this node's state has no use for it.
     pub fn is_collection_suspended(&self) -> bool {
-        self.replica.keeps_blobs.load(Ordering::Acquire)
+        self.replica.dropped_blobs.is_suspended()
     }
 
     /// In a damaged zone, a blob that is dead on one member may be live on another.
     fn suspend_collection_if_damaged(&self) {
         let withheld = self.withheld.lock();
-        self.replica.keeps_blobs.store(!withheld.is_empty() || self.digests.is_diverged(), Ordering::Release);
+        self.replica.dropped_blobs.set_suspended(!withheld.is_empty() || self.digests.is_diverged());
     }
 
     /// Keeps the totals of a census, unless one that began later has ended already.

@@ -409,7 +409,7 @@ impl RaftZone {
 impl Zone for RaftZone {
     fn propose(&self, command: &Command) -> Result<Outcome> {
         if let Command::DropBlob { blob } = command
-            && (self.replica().keeps_blobs.load(Ordering::Acquire) || is_pinned(self, *blob)?)
+            && (self.replica().dropped_blobs.is_suspended() || is_pinned(self, *blob)?)
         {
             // The collector takes this for a blob that is still in use.
             return Err(Error::Conflict);

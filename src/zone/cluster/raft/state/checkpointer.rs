@@ -25,8 +25,8 @@ impl Checkpointer {
     pub fn start(replica: &Arc<Replica>, idle: Duration, runtime: &Handle) -> Checkpointer {
         let slot = Arc::new(Mutex::new(Some(replica.clone())));
         let task_slot = slot.clone();
-        let changed = replica.unflushed.clone();
-        let memory = replica.memory.clone();
+        let changed = replica.unflushed().clone();
+        let memory = replica.memory().clone();
         let task = runtime.spawn(async move {
             loop {
                 changed.notified().await;

@@ -19,6 +19,11 @@ pub struct AppliedState {
 }
 
 impl AppliedState {
+    /// One past the index of the last entry that the state includes.
+    pub(super) fn next_index(&self) -> u64 {
+        self.applied.map_or(0, |at| at.index + 1)
+    }
+
     /// Encodes the value for the network.
     pub fn encode(&self) -> Result<bytes::Bytes> {
         encode("applied state", self).map(bytes::Bytes::from)

@@ -1,25 +1,21 @@
 //! Applies committed entries to the memtable, each command exactly once, and tells the rest of the node what they changed.
 
-use std::sync::atomic::Ordering;
-
 use nexus_kernel::command::SAVES_VERSION;
 use nexus_kernel::machine::{self, Applied};
 use nexus_kernel::model::keys;
 use nexus_kernel::{Command, Error, Ino, Lsn, MetaRead, Outcome, Result, Table};
 use smallvec::SmallVec;
 
-use super::{Applying, Replica, pause_mark, read_settings};
+use super::Replica;
+use super::applying::Applying;
 use crate::cluster::raft::delegation::{self, is_delegation_guard, respects_delegations};
 use crate::cluster::raft::inline;
 use crate::cluster::raft::log::entry::{Entry, MemberId, Membership, Payload, Position};
 use crate::cluster::raft::proposal::batch::{Batch, DedupResult, Session, is_deterministic};
 use crate::cluster::raft::saves::{Condition, Marks};
-use crate::cluster::raft::state::check::{CHECK_KEY, CheckedState};
 use crate::cluster::raft::state::listener::Change;
-use crate::cluster::raft::state::settings::{IDS_KEY, MODE_KEY, ZoneMode};
-use crate::cluster::raft::state::versions::{VERSION_PREFIX, agreed_version};
+use crate::cluster::raft::state::settings::ZoneMode;
 use crate::cluster::raft::state::{proposers, witness};
-use crate::cluster::store::records::SETTING;
 use crate::cluster::store::rules;
 use crate::replica::{Reader, State};
 
@@ -28,7 +24,7 @@ impl Replica {
     pub fn apply(&self, entry: &Entry) -> Result<()> {
         self.room.retry(|| self.wait_for_memtable_space())?;
         let mut applying = self.applying.lock();
-        if let Some(error) = &applying.failed {
+        if let Some(error) = applying.failure() {
             return Err(error.clone());
         }
         let applied = self.apply_locked(&mut applying, entry);
@@ -37,20 +33,18 @@ impl Replica {
                 "cannot apply entry {} of a zone: {error}; this node stops taking part in the zone",
                 entry.position
             );
-            applying.failed = Some(error.clone());
+            applying.fail(error.clone());
             drop(applying);
             self.pending.fail_all(&Error::Unavailable(format!("this replica of the zone has failed: {error}")));
             return applied;
         }
-        applying.mark.applied = Some(entry.position);
-        if self.is_check.swap(false, Ordering::AcqRel) {
-            *self.to_check.lock() = Some(CheckedState::of(&self.state(), entry.position));
-        }
-        self.applied.store(entry.position.index + 1, Ordering::Release);
+        applying.set_applied(entry.position);
+        self.checks.end_entry(entry.position, || self.state());
+        self.progress.set_applied(entry.position.index + 1);
         self.listener.reached(entry.position.index + 1);
         drop(applying);
-        self.unflushed.notify_one();
-        self.notify_waiters();
+        self.flushes.unflushed().notify_one();
+        self.progress.notify_waiters();
         Ok(())
     }
 
@@ -58,23 +52,20 @@ impl Replica {
         match &entry.payload {
             Payload::Blank => Ok(()),
             Payload::Membership(membership) => {
-                applying.mark.membership_at = Some(entry.position);
-                applying.mark.membership = membership.clone();
-                self.memberships.fetch_add(1, Ordering::AcqRel);
-                self.commands.store(agreed_version(&self.state(), membership)?, Ordering::Release);
-                Ok(())
+                applying.set_membership(entry.position, membership);
+                self.counters.note_membership();
+                self.records.reload_command_version(&self.state(), membership)
             }
             Payload::Proposals(bytes) => {
                 let batch = Batch::decode(bytes)?;
                 if inline::count(&batch) > 0
                     && let Some(sink) = self.inline.get()
                 {
-                    sink.receive(entry.position.index, &batch, &applying.mark.membership);
+                    sink.receive(entry.position.index, &batch, applying.membership());
                 }
                 self.apply_batch(applying, entry.position, &batch)?;
-                if self.announced.swap(false, Ordering::AcqRel) {
-                    let agreed = agreed_version(&self.state(), &applying.mark.membership)?;
-                    self.commands.store(agreed, Ordering::Release);
+                if self.records.take_announcement() {
+                    self.records.reload_command_version(&self.state(), applying.membership())?;
                 }
                 Ok(())
             }
@@ -83,13 +74,7 @@ impl Replica {
 
     fn apply_batch(&self, applying: &mut Applying, at: Position, batch: &Batch) -> Result<()> {
         let state = self.state();
-        let mut session = match applying.sessions.remove(&batch.member) {
-            Some(session) => session,
-            None => match state.fetch(Table::Sys, &keys::sys(&Session::key(batch.member)))? {
-                Some(bytes) => Session::decode(&bytes)?,
-                None => Session::default(),
-            },
-        };
+        let mut session = applying.begin_batch(batch.member, &state)?;
         let current = session.begin(batch);
         let ours = batch.member == self.me && batch.session == self.session;
         let (mut results, mut made, mut is_refused) = (Vec::new(), 0, false);
@@ -110,14 +95,8 @@ impl Replica {
                 if let Some(condition) = std::mem::replace(&mut condition, Condition::of(&command)) {
                     self.check_condition(&state, at, &condition)?;
                 }
-                let result = self.apply_command(
-                    &state,
-                    at,
-                    &command,
-                    (batch.member, ours),
-                    &applying.mark.membership,
-                    is_delegated,
-                );
+                let result =
+                    self.apply_command(&state, at, &command, (batch.member, ours), applying.membership(), is_delegated);
                 // If a delegation's condition fails, the rest of the batch came from a member that no longer holds it.
                 is_refused |= result.is_err() && is_delegation_guard(&command);
                 is_delegated |= is_delegation_guard(&command);
@@ -136,8 +115,7 @@ impl Replica {
             let applied = Applied { outcome: Outcome::default(), writes: vec![note], inodes: Default::default() };
             state.view.write().apply(applied, lsn(at), &state.caches)?;
         }
-        applying.sessions.insert(batch.member, session);
-        *applying.made.entry(batch.member).or_default() += made;
+        applying.end_batch(batch.member, session, made);
         // Deliver results only after the whole batch is applied, because a caller may read straight away.
         if ours {
             results.into_iter().for_each(|(seq, result)| self.pending.answer(seq, result));
@@ -167,7 +145,7 @@ impl Replica {
         if self.is_witness && !witness::takes(command) {
             return Ok(Outcome::default());
         }
-        if self.paused.load(Ordering::Acquire) && !command.passes_pause() {
+        if self.records.is_paused() && !command.passes_pause() {
             return Err(Error::Paused);
         }
         // Check the named inodes first: executing the command could fail on state that the delegation's holder has
@@ -207,9 +185,7 @@ impl Replica {
             view.apply(applied, lsn(at), &state.caches)?;
             view.info()
         };
-        if matches!(command, Command::SetSys { .. } | Command::CompareSys { .. } | Command::Import { .. }) {
-            self.records.fetch_add(1, Ordering::AcqRel);
-        }
+        self.counters.note_command(command);
         match self.held.removed_by(command, self.me) {
             Some(_) if ours => self.revocation.end(),
             Some(record) => self.begin_revocation(record, state),
@@ -231,24 +207,14 @@ impl Replica {
         {
             note_late_text(state, |state| self.marks.after_late_commits(state, list));
         }
-        if let Command::SetSys { key, .. } | Command::CompareSys { key, .. } = command
-            && [MODE_KEY, IDS_KEY, SETTING.key].contains(&key.as_str())
-        {
-            *self.settings.write() = read_settings(state)?;
-        }
-        if matches!(command, Command::Pause { .. } | Command::MountFilled { .. }) {
-            self.paused.store(pause_mark(state)?.is_some(), Ordering::Release);
-        }
+        self.records.note_command(command, state)?;
         if let Some(info) = info
             && state.info.get().is_none()
         {
             let _ = state.info.set(info);
         }
-        if matches!(command, Command::SetSys { key, .. } if key.starts_with(VERSION_PREFIX)) {
-            self.announced.store(true, Ordering::Release);
-        }
-        if !self.is_witness && matches!(command, Command::SetSys { key, .. } if key == CHECK_KEY) {
-            self.is_check.store(true, Ordering::Release);
+        if !self.is_witness {
+            self.checks.note_command(command);
         }
         if matches!(command, Command::SetLock { .. } | Command::EndLocks { .. }) {
             self.locks.notify();

@@ -2,37 +2,54 @@
 //!
 //! This file opens it and answers questions about it. `apply` applies committed entries to a memtable, `flush` writes that to
 //! the metastore, and `install` replaces both. `room` keeps disk space for the flushes.
+//!
+//! Those files decide the order of the steps. The data belongs to these parts:
+//!
+//! | Part | Owns |
+//! |---|---|
+//! | `current_state` | The state that readers see, and its replacement |
+//! | `applying` | The applied and flushed positions and the members' sessions, under the apply lock |
+//! | `flush_state` | The flush lock, the frozen memtable's position and the flushed keys |
+//! | `progress` | The number of applied entries, and the waits for it |
+//! | `cached_records` | The settings, the pause flag and the command version |
+//! | `counters` | The counts of changes to records and membership |
 
 mod applied_state;
 mod apply;
+mod applying;
+mod cached_records;
+mod counters;
+mod current_state;
 mod flush;
+mod flush_state;
 mod install;
+mod progress;
 mod room;
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use nexus_kernel::model::keys;
 use nexus_kernel::ports::lock_sessions::LockSignal;
-use nexus_kernel::{Command, Error, Metastore, Result, Table, machine};
-use parking_lot::{Condvar, Mutex, RwLock};
-use tokio::sync::Notify;
+use nexus_kernel::{Command, Metastore, Result};
+use parking_lot::Mutex;
 
+use self::applying::Applying;
+use self::cached_records::{CachedRecords, pause_mark};
+use self::counters::ChangeCounters;
+use self::current_state::CurrentState;
+use self::flush_state::FlushState;
+use self::progress::Progress;
 use super::budget::SharedMemory;
-use super::check::CheckedState;
+use super::check::StateChecks;
 use super::dropped_blobs::DroppedBlobs;
 use super::listener::{Listener, RejectedChanges};
 use super::settings::{ZoneMode, ZoneSettings};
-use super::versions::agreed_version;
-use crate::backup::Changes;
 use crate::cluster::raft::delegation::{DelegationRecord, DelegationTable, RevocationWatch, SpeculativeState};
 use crate::cluster::raft::inline::InlineSink;
 use crate::cluster::raft::log::disk_full::DiskFullGate;
 use crate::cluster::raft::log::entry::MemberId;
 use crate::cluster::raft::offline::Disconnection;
-use crate::cluster::raft::proposal::batch::Session;
 use crate::cluster::raft::proposal::pending::Pending;
 use crate::cluster::raft::saves::{Lateness, Marks, StaleReads};
 use crate::replica::State;
@@ -64,11 +81,6 @@ pub struct Replica {
     /// Whether this is a witness, which keeps only the membership records.
     is_witness: bool,
     session: u64,
-    config: ReplicaConfig,
-    pub(super) memory: Arc<SharedMemory>,
-    /// Notified when an entry has been applied.
-    pub(super) unflushed: Arc<Notify>,
-    metastores: Arc<dyn Metastores>,
     listener: Arc<dyn Listener>,
     /// This node's proposals that await their results.
     pub pending: Pending,
@@ -91,56 +103,19 @@ pub struct Replica {
     pub room: Arc<DiskFullGate>,
     /// Ends all waits for other members while this one is offline.
     pub(crate) disconnection: Disconnection,
-    state: RwLock<Arc<State>>,
+    current: CurrentState,
+    /// The apply lock. It is taken after the flush lock.
     applying: Mutex<Applying>,
-    /// Held while the metastore is written. Taken before `applying`.
-    flush_lock: Mutex<()>,
-    /// The keys that were flushed since [`Replica::take_changes`], once that has been called.
-    changes: Mutex<Option<Changes>>,
-    /// The position that the frozen memtable reaches.
-    frozen: Mutex<Option<AppliedState>>,
-    /// One past the index of the last applied entry.
-    applied: AtomicU64,
-    changed: Condvar,
-    waiting: Mutex<()>,
-    closed: AtomicBool,
-    /// Whether the last flush has failed for lack of disk space.
-    is_flush_stuck: AtomicBool,
+    flushes: FlushState,
+    progress: Progress,
     /// What this member has acknowledged under a delegation, and will need room for.
     pub(crate) speculative: Arc<SpeculativeState>,
-    /// Whether the state has a pause marker at [`machine::PAUSED_KEY`].
-    paused: AtomicBool,
-    /// Counts the commands that changed `sys` records, such as members and settings.
-    records: AtomicU64,
-    /// Counts the membership entries and snapshots that were applied.
-    memberships: AtomicU64,
-    /// Counts the times that the whole state was replaced.
-    installs: AtomicU64,
-    /// The newest command version that all members support.
-    commands: AtomicU8,
-    /// Whether the entry being applied announces a member's command version.
-    announced: AtomicBool,
-    settings: RwLock<ZoneSettings>,
-    /// Whether the entry being applied asks for a comparison of the members' states.
-    is_check: AtomicBool,
-    /// The state after the last such entry, until it is taken to be hashed.
-    pub(crate) to_check: Mutex<Option<CheckedState>>,
-    /// Set while blobs must not be dropped, because the zone is damaged and may yet need them.
-    pub(crate) keeps_blobs: AtomicBool,
+    records: CachedRecords,
+    counters: ChangeCounters,
+    /// The states that all members hash and compare.
+    pub(crate) checks: StateChecks,
     /// The dropped blobs of which this node may still have copies.
     pub(crate) dropped_blobs: DroppedBlobs,
-}
-
-/// The state protected by the apply lock.
-#[derive(Default)]
-struct Applying {
-    mark: AppliedState,
-    /// The position that the metastore has reached.
-    flushed: AppliedState,
-    sessions: HashMap<MemberId, Session>,
-    /// The number of changes by each member since the replica was opened.
-    made: BTreeMap<MemberId, u64>,
-    failed: Option<Error>,
 }
 
 impl Replica {
@@ -168,22 +143,16 @@ impl Replica {
         config: ReplicaConfig,
     ) -> Result<Replica> {
         let mark = read_applied_state(&*metastore.snapshot()?)?;
-        let state = State::over(metastore, memory.caches())?;
-        let applied = AtomicU64::new(mark.applied.map_or(0, |at| at.index + 1));
-        let paused = AtomicBool::new(pause_mark(&state)?.is_some());
-        let commands = AtomicU8::new(agreed_version(&state, &mark.membership)?);
-        let applying = Applying { flushed: mark.clone(), mark, ..Applying::default() };
+        let current = CurrentState::open(metastore, metastores, memory)?;
+        let state = current.get();
+        let progress = Progress::new(mark.next_index());
+        let records = CachedRecords::read(&state, &mark.membership)?;
         let held = DelegationTable::default();
         held.reload(&state)?;
-        let settings = RwLock::new(read_settings(&state)?);
         Ok(Replica {
             me,
             is_witness: false,
             session,
-            config,
-            memory,
-            unflushed: Arc::default(),
-            metastores,
             listener,
             pending: Pending::default(),
             locks: Arc::default(),
@@ -196,27 +165,14 @@ impl Replica {
             inline: OnceLock::new(),
             room: Arc::default(),
             disconnection: Disconnection::default(),
-            state: RwLock::new(Arc::new(state)),
-            applying: Mutex::new(applying),
-            flush_lock: Mutex::new(()),
-            changes: Mutex::new(None),
-            frozen: Mutex::new(None),
-            applied,
-            changed: Condvar::new(),
-            waiting: Mutex::new(()),
-            closed: AtomicBool::new(false),
-            is_flush_stuck: AtomicBool::new(false),
+            current,
+            applying: Mutex::new(Applying::new(mark)),
+            flushes: FlushState::new(config.memtable_bytes),
+            progress,
             speculative: Arc::default(),
-            paused,
-            records: AtomicU64::new(0),
-            memberships: AtomicU64::new(0),
-            installs: AtomicU64::new(0),
-            commands,
-            announced: AtomicBool::new(false),
-            settings,
-            is_check: AtomicBool::new(false),
-            to_check: Mutex::new(None),
-            keeps_blobs: AtomicBool::new(false),
+            records,
+            counters: ChangeCounters::default(),
+            checks: StateChecks::default(),
             dropped_blobs: DroppedBlobs::default(),
         })
     }
@@ -233,32 +189,37 @@ impl Replica {
 
     /// The pause marker, if the zone is paused.
     pub fn paused(&self) -> Result<Option<bytes::Bytes>> {
-        if self.paused.load(Ordering::Acquire) { pause_mark(&self.state()) } else { Ok(None) }
+        if self.records.is_paused() { pause_mark(&self.state()) } else { Ok(None) }
     }
 
     /// A counter that increases after each change to `sys` records, such as members and settings.
     pub fn record_changes(&self) -> u64 {
-        self.records.load(Ordering::Acquire)
+        self.counters.records()
     }
 
     /// The newest command version that all members support.
     pub fn command_version(&self) -> u8 {
-        self.commands.load(Ordering::Acquire)
+        self.records.command_version()
     }
 
     /// A number that grows whenever the membership may have changed, even if it has changed back since.
     pub(crate) fn membership_changes(&self) -> u64 {
-        self.memberships.load(Ordering::Acquire)
+        self.counters.memberships()
     }
 
     /// The zone's settings, as of the last applied entry.
     pub fn settings(&self) -> ZoneSettings {
-        *self.settings.read()
+        self.records.settings()
     }
 
     /// The current state.
     pub fn state(&self) -> Arc<State> {
-        self.state.read().clone()
+        self.current.get()
+    }
+
+    /// The memory that this replica shares with others.
+    pub(super) fn memory(&self) -> &Arc<SharedMemory> {
+        self.current.memory()
     }
 
     /// This node's member id in the zone.
@@ -273,7 +234,7 @@ impl Replica {
 
     /// The last applied position, and the membership at that point.
     pub fn applied_state(&self) -> AppliedState {
-        self.applying.lock().mark.clone()
+        self.applying.lock().mark().clone()
     }
 
     /// Runs `work` between two entries, so that the state and the pending proposals agree.
@@ -284,46 +245,27 @@ impl Replica {
 
     /// The number of changes by each member since the replica was opened.
     pub fn change_counts(&self) -> BTreeMap<MemberId, u64> {
-        self.applying.lock().made.clone()
+        self.applying.lock().change_counts().clone()
     }
 
     /// One past the index of the last applied entry.
     pub fn applied(&self) -> u64 {
-        self.applied.load(Ordering::Acquire)
+        self.progress.applied()
     }
 
     /// Waits up to `at_most` for the entry at `index` to be applied. Returns whether it was.
     pub fn wait_applied(&self, index: u64, at_most: Duration) -> bool {
-        let until = std::time::Instant::now() + at_most;
-        let mut waiting = self.waiting.lock();
-        while self.applied() <= index {
-            if self.changed.wait_until(&mut waiting, until).timed_out() {
-                return self.applied() > index;
-            }
-        }
-        true
+        self.progress.wait_applied(index, at_most)
     }
 
     /// Waits up to `at_most` for [`Replica::applied`] to exceed `seen`, or for the replica to close.
     pub fn wait_change(&self, seen: u64, at_most: Duration) {
-        let until = std::time::Instant::now() + at_most;
-        let mut waiting = self.waiting.lock();
-        while self.applied() <= seen && !self.closed.load(Ordering::Acquire) {
-            if self.changed.wait_until(&mut waiting, until).timed_out() {
-                return;
-            }
-        }
+        self.progress.wait_change(seen, at_most);
     }
 
     /// Ends the waits for memtable space and those in [`Replica::wait_change`].
     pub fn close(&self) {
-        self.closed.store(true, Ordering::Release);
-        self.notify_waiters();
-    }
-
-    fn notify_waiters(&self) {
-        drop(self.waiting.lock());
-        self.changed.notify_all();
+        self.progress.close();
     }
 
     /// Records that this member has lost its delegation, under which `state` was the last.
@@ -347,14 +289,4 @@ impl Replica {
     pub fn listener(&self) -> &dyn Listener {
         &*self.listener
     }
-}
-
-fn read_settings(state: &State) -> Result<ZoneSettings> {
-    let mut settings = ZoneSettings::default();
-    state.read(&mut |state| ZoneSettings::read(state).map(|read| settings = read))?;
-    Ok(settings)
-}
-
-fn pause_mark(state: &State) -> Result<Option<bytes::Bytes>> {
-    state.fetch(Table::Sys, &keys::sys(machine::PAUSED_KEY))
 }

@@ -3,8 +3,6 @@
 //! The proposer decides that, because no member can refuse a committed entry. A member that applies the entries of
 //! others on a nearly full disk only flushes more often.
 
-use std::sync::atomic::Ordering;
-
 use nexus_kernel::ports::metastore::SpaceClaim;
 use nexus_kernel::{Command, Result, machine};
 
@@ -30,7 +28,7 @@ impl Replica {
         if claim == SpaceClaim::Essential || self.reserve(claim).is_ok() {
             return Ok(());
         }
-        if !self.is_flush_stuck.load(Ordering::Relaxed) {
+        if !self.flushes.is_stuck() {
             self.make_room()?;
         }
         self.reserve(claim)
@@ -49,6 +47,6 @@ impl Replica {
     /// Whether the memtables have outgrown the disk space that could be set aside for them. Once a flush has failed, only
     /// the checkpointer retries it.
     pub(super) fn needs_early_flush(&self) -> bool {
-        self.reserve(SpaceClaim::Essential).is_err() && !self.is_flush_stuck.load(Ordering::Relaxed)
+        self.reserve(SpaceClaim::Essential).is_err() && !self.flushes.is_stuck()
     }
 }
