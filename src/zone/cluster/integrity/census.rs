@@ -27,7 +27,7 @@ use crate::cluster::node::probe::probe_others;
 use crate::cluster::node::{JoinedZone, Probe};
 use crate::cluster::raft::{Member, MemberId};
 use crate::cluster::replication::sources::bucket_of;
-use crate::cluster::replication::{Ranges, room, serving};
+use crate::cluster::replication::{Ranges, room};
 use crate::cluster::rpc::{PeerClient, PeerHealth};
 use crate::cluster::store::records::DAMAGED;
 
@@ -175,7 +175,7 @@ pub(crate) fn take(joined: &JoinedZone, enough: usize, visit: &mut Visit<'_>) ->
     let mut counter = Counter::begin(joined, others)?;
     let mut blobs = live_blobs(joined)?;
     // The last copy may be in an entry that this node has only just applied. If it does not fit, it counts as missing.
-    let _ = joined.inline.store_unconfirmed(u64::MAX);
+    let _ = joined.local_content().inline().store_unconfirmed(u64::MAX);
     let live_bytes = blobs.iter().map(|(_, blob)| blob.live).sum::<u64>();
     blobs.retain(|(blob, _)| !joined.has_object(*blob));
     let mut missing = counter.count(&blobs, enough, visit)?;
@@ -326,7 +326,9 @@ impl Counter<'_> {
         let mut failed = BTreeSet::new();
         for holder in &self.holders {
             let held = match &holder.client {
-                None => Some(blobs.iter().map(|blob| serving::inventory(self.joined, *blob)).collect::<Result<_>>()?),
+                None => {
+                    Some(blobs.iter().map(|blob| self.joined.local_content().inventory(*blob)).collect::<Result<_>>()?)
+                }
                 Some(client) => self.ask(client, blobs),
             };
             let Some(held) = held else {

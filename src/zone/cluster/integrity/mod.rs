@@ -153,7 +153,7 @@ impl Integrity {
     /// A number that changes whenever this node's content does, other than by writes and their copies.
     pub fn inventory_version(&self, joined: &JoinedZone) -> u64 {
         // A Raft snapshot lacks the content of the entries that it replaces.
-        let events = damage_events(joined).wrapping_add(self.replica.install_count());
+        let events = joined.local_content().damage_events().wrapping_add(self.replica.install_count());
         self.inventory_changes.load(Ordering::Acquire).wrapping_add(events)
     }
 
@@ -200,10 +200,4 @@ impl Integrity {
             *last = Some(totals);
         }
     }
-}
-
-/// A counter that grows whenever this node finds or repairs damage in its blobs or replicas.
-pub(crate) fn damage_events(joined: &JoinedZone) -> u64 {
-    let in_replicas = joined.replica_store().damage_events().wrapping_add(joined.inline.losses());
-    joined.content().damage_events().wrapping_add(in_replicas)
 }

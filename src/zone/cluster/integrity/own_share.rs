@@ -4,7 +4,6 @@ use nexus_kernel::Result;
 
 use super::census;
 use crate::cluster::node::JoinedZone;
-use crate::cluster::replication::serving;
 
 /// Returns the live bytes that this member is meant to have, and has not got yet. That is known only if the zone has no
 /// store, and wants a replica on each full member. Otherwise a member is meant to have just what it has pinned.
@@ -18,7 +17,7 @@ pub fn missing_bytes(joined: &JoinedZone) -> Result<u64> {
         if id.origin().0 == joined.writer() {
             continue;
         }
-        let here = serving::inventory(joined, id)?;
+        let here = joined.local_content().inventory(id)?;
         if here.overlap(0..blob.len) < blob.len {
             missing += census::live_ranges(&**joined.zone(), id)?.without(&here).bytes();
         }

@@ -16,7 +16,7 @@ use crate::cluster::node::JoinedZone;
 use crate::cluster::raft::MemberId;
 use crate::cluster::replication::Ranges;
 use crate::cluster::replication::replica_repair::by_chunk;
-use crate::cluster::replication::serving::{self, Gaps};
+use crate::cluster::replication::serving::Gaps;
 use crate::cluster::rpc::{BlobRange, CallError, ContentCheck, RpcError};
 
 /// Timeout of a fetch. Longer than the holder's timeout for its own store.
@@ -114,7 +114,7 @@ fn read(joined: &JoinedZone, holder: &Holder, blob: BlobId, range: Range<u64>) -
         return Err(Error::Unavailable("the zone is closed".into()));
     }
     let reply = match &holder.client {
-        None => serving::read(joined, blob, range.clone(), Gaps::Pad).ok(),
+        None => joined.local_content().read(blob, range.clone(), Gaps::Pad).ok(),
         Some(client) => {
             let request = BlobRange { blob, offset: range.start, len: range.end - range.start, at_hand: false };
             match joined.block_on(client.fetch_range(request, true, FETCH_TIMEOUT)) {

@@ -38,9 +38,9 @@ impl ZoneNode {
         let (identity, target) = (joined.links().identity(), (member, vec![address.to_owned()]));
         let client = PeerClient::new(&identity, target, self.parts.clock.clone(), &self.handle, Timing::default());
         let client = client.map_err(|error| bad_identity(&error))?;
-        let why = match joined.block_on(client.greet(joined.incarnations(), &self.addresses(), ADMIN_TIMEOUT)) {
+        let why = match joined.block_on(client.greet(joined.incarnations().ids(), &self.addresses(), ADMIN_TIMEOUT)) {
             Ok(true) => {
-                joined.override_addresses(member, vec![address.to_owned()]);
+                override_addresses(joined, member, vec![address.to_owned()]);
                 return Ok(());
             }
             Ok(false) => "it rejects this data directory as a copy or an older state of another".to_owned(),
@@ -50,23 +50,21 @@ impl ZoneNode {
     }
 }
 
-impl JoinedZone {
-    /// Has the other members that can be reached try these addresses first for this one.
-    async fn greet_others(&self, addresses: &[String]) {
-        let members = self.zone().group().status().membership.members;
-        let others = members.iter().filter(|(id, _)| **id != self.member());
-        let greetings = others.map(|(id, other)| async move {
-            let client = self.links().client(*id, other).ok()?;
-            client.greet(self.incarnations(), addresses, GREETING_INTERVAL).await.ok()
-        });
-        join_all(greetings).await;
-    }
+/// Has the other members that can be reached try these addresses first for this one.
+async fn greet_others(joined: &JoinedZone, addresses: &[String]) {
+    let members = joined.zone().group().status().membership.members;
+    let others = members.iter().filter(|(id, _)| **id != joined.member());
+    let greetings = others.map(|(id, other)| async move {
+        let client = joined.links().client(*id, other).ok()?;
+        client.greet(joined.incarnations().ids(), addresses, GREETING_INTERVAL).await.ok()
+    });
+    join_all(greetings).await;
+}
 
-    /// Tries these addresses first for a member.
-    pub(crate) fn override_addresses(&self, member: MemberId, addresses: Vec<String>) {
-        if let Some(about) = self.zone().group().status().membership.members.get(&member) {
-            self.links().override_addresses(member, about, addresses);
-        }
+/// Tries these addresses first for a member.
+pub fn override_addresses(joined: &JoinedZone, member: MemberId, addresses: Vec<String>) {
+    if let Some(about) = joined.zone().group().status().membership.members.get(&member) {
+        joined.links().override_addresses(member, about, addresses);
     }
 }
 
@@ -89,7 +87,7 @@ pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
             continue;
         };
         // A member that is offline proposes nothing until it has caught up, for which the leader must reach it.
-        joined.greet_others(&addresses).await;
+        greet_others(&joined, &addresses).await;
         if joined.zone().switch().is_disconnected() || rest.is_paced() && !joined.zone().switch().is_in_contact() {
             pause = GREETING_INTERVAL;
             continue;

@@ -9,13 +9,13 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use nexus_kernel::{Command, Error, Result, Zone, model};
 use parking_lot::Mutex;
 
+use super::own_incarnations::OwnIncarnations;
 use super::records::{incarnation_key, read};
 use crate::cluster::latency::{MAX_ROUND_TRIP, REPLY_TIMEOUT};
 use crate::cluster::node::JoinedZone;
@@ -31,8 +31,6 @@ const GREET_TIMEOUT: Duration = MAX_ROUND_TRIP.saturating_mul(2).saturating_add(
 const SKIP_UNRESPONSIVE: Duration = Duration::from_secs(30);
 /// How long a peer's first Raft requests wait for its answer. It may be unable to receive the question.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before a peer that has not answered is asked again.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The polling interval of a check, and of the requests that wait for it.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -43,29 +41,6 @@ pub struct PeerIncarnations {
     silent: Mutex<HashMap<Vec<String>, Instant>>,
 }
 
-/// What the other members of one zone have said about this node's history.
-#[derive(Default)]
-pub struct PeerChecks {
-    checks: Mutex<HashMap<MemberId, Check>>,
-    is_outdated: AtomicBool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Check {
-    /// The peer is being asked for the first time.
-    Running,
-    /// It was last asked at this time.
-    Unanswered(Instant),
-    Answered,
-}
-
-impl PeerChecks {
-    /// Whether a peer or the zone's state has rejected the history.
-    pub fn is_outdated(&self) -> bool {
-        self.is_outdated.load(Ordering::Acquire)
-    }
-}
-
 /// Asks `peer` about this node's history, unless it has answered before. Fails if this node is outdated.
 pub async fn check_with(joined: &Arc<JoinedZone>, peer: MemberId) -> Result<()> {
     let mut asked = joined.zone().group().status().membership.members;
@@ -74,19 +49,14 @@ pub async fn check_with(joined: &Arc<JoinedZone>, peer: MemberId) -> Result<()> 
     if asked.contains_key(&peer) {
         asked.retain(|id, _| *id == peer);
     }
-    let checks = &joined.peer_checks.checks;
+    let own = joined.incarnations();
     for (id, about) in &asked {
-        let mut checks = checks.lock();
-        let next = match checks.get(id) {
-            None => Check::Running,
-            Some(Check::Unanswered(at)) if at.elapsed() >= CHECK_INTERVAL => Check::Unanswered(Instant::now()),
-            Some(_) => continue,
-        };
-        checks.insert(*id, next);
-        // Raft cancels its requests sooner than this may take.
-        tokio::spawn(ask(joined.clone(), *id, about.clone()));
+        own.ask_if_due(*id, || {
+            // Raft cancels its requests sooner than this may take.
+            tokio::spawn(ask(joined.clone(), *id, about.clone()));
+        });
     }
-    while asked.keys().any(|id| checks.lock().get(id) == Some(&Check::Running)) {
+    while asked.keys().any(|id| own.awaits_first_answer(*id)) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     if joined.is_outdated() { Err(clone_error()) } else { Ok(()) }
@@ -97,7 +67,7 @@ async fn ask(joined: Arc<JoinedZone>, peer: MemberId, about: Member) {
         let client = joined.links().client(peer, &about).ok()?;
         client.reset_backoff();
         loop {
-            match client.greet(joined.incarnations(), &[], CHECK_TIMEOUT).await {
+            match client.greet(joined.incarnations().ids(), &[], CHECK_TIMEOUT).await {
                 Ok(is_continuation) => return Some(is_continuation),
                 // The peer is from before 0.1.0 (de83ad5), without this RPC.
                 Err(CallError::Refused(RpcError::Invalid(_))) => return Some(true),
@@ -112,19 +82,15 @@ async fn ask(joined: Arc<JoinedZone>, peer: MemberId, about: Member) {
 /// Whether a peer has accepted this node's history. Asks it if it has not answered before. A failure leaves no trace,
 /// so the peer's first Raft request still waits for the answer.
 pub async fn is_accepted_by(joined: Arc<JoinedZone>, peer: &PeerClient) -> bool {
-    let has_answered = joined.peer_checks.checks.lock().get(&peer.member()) == Some(&Check::Answered);
-    if !has_answered {
-        let Ok(answer) = peer.greet(joined.incarnations(), &[], CHECK_TIMEOUT).await else { return false };
+    if !joined.incarnations().has_answered(peer.member()) {
+        let Ok(answer) = peer.greet(joined.incarnations().ids(), &[], CHECK_TIMEOUT).await else { return false };
         note_answer(joined.clone(), peer.member(), Some(answer));
     }
     !joined.is_outdated()
 }
 
 fn note_answer(joined: Arc<JoinedZone>, peer: MemberId, answer: Option<bool>) {
-    let is_news = answer == Some(false) && !joined.peer_checks.is_outdated.swap(true, Ordering::AcqRel);
-    let check = if answer.is_some() { Check::Answered } else { Check::Unanswered(Instant::now()) };
-    joined.peer_checks.checks.lock().insert(peer, check);
-    if is_news {
+    if joined.incarnations().note_answer(peer, answer) {
         tokio::task::spawn_blocking(move || retire(&joined));
     }
 }
@@ -132,7 +98,7 @@ fn note_answer(joined: Arc<JoinedZone>, peer: MemberId, answer: Option<bool>) {
 /// Ends an outdated node's part in the zone. Must not be called from an async task.
 pub fn retire(joined: &JoinedZone) {
     tracing::error!("zone {}: {}; this node takes no more part in it", joined.name(), clone_error());
-    joined.peer_checks.is_outdated.store(true, Ordering::Release);
+    joined.incarnations().set_outdated();
     if joined.zone().group().status().role != Role::Stopped {
         joined.block_on(joined.zone().group().shut_down());
     }
@@ -154,7 +120,7 @@ impl PeerIncarnations {
         let last = incarnations.last().copied().unwrap_or_default();
         if member == joined.member() {
             // The caller claims to be this member, which is true only if it is this very process.
-            return Ok(joined.incarnations().last() == Some(&last));
+            return Ok(joined.incarnations().ids().last() == Some(&last));
         }
         let recorded = recorded(joined, member)?;
         let mut newest = self.newest.lock();
@@ -175,7 +141,7 @@ impl PeerIncarnations {
         membership: &Membership,
         (me, about): (MemberId, &Member),
         (incarnations, addresses): (&[u64], &[String]),
-    ) -> PeerChecks {
+    ) -> OwnIncarnations {
         let others = membership.members.iter().filter(|(id, _)| **id != me).map(|(id, other)| (*id, other));
         let own = membership.members.get(&me).unwrap_or(about);
         let now = Instant::now();
@@ -192,12 +158,11 @@ impl PeerIncarnations {
             }
             Some((id, reply.ok()?))
         });
-        let checks = PeerChecks::default();
+        let checked = OwnIncarnations::new(incarnations.to_vec());
         for (id, is_continuation) in join_all(requests).await.into_iter().flatten() {
-            checks.checks.lock().insert(id, Check::Answered);
-            checks.is_outdated.fetch_or(!is_continuation, Ordering::AcqRel);
+            checked.note_answer(id, Some(is_continuation));
         }
-        checks
+        checked
     }
 }
 
@@ -213,7 +178,7 @@ fn recorded(joined: &JoinedZone, member: MemberId) -> Result<Option<u64>> {
 /// Records this node's incarnation id in the zone. If the zone has an id that is missing from the local history, shuts
 /// down the Raft group instead.
 pub fn record(joined: &JoinedZone) -> Result<()> {
-    let (incarnations, recorded) = (joined.incarnations(), recorded(joined, joined.member())?);
+    let (incarnations, recorded) = (joined.incarnations().ids(), recorded(joined, joined.member())?);
     let last = incarnations.last().copied().unwrap_or_default();
     match recorded {
         Some(recorded) if recorded == last => return Ok(()),

@@ -7,6 +7,7 @@ pub(crate) mod address_update;
 pub(crate) mod incarnation;
 pub(crate) mod leadership;
 mod open_join;
+pub(crate) mod own_incarnations;
 pub(crate) mod reconciler;
 pub(crate) mod records;
 mod recovery;

@@ -3,7 +3,6 @@
 //! The other members stop replicating to a removed node and reject its requests, so it can only find out by asking.
 
 use std::sync::Weak;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::cluster::node::JoinedZone;
@@ -28,9 +27,9 @@ pub async fn run(zone: Weak<JoinedZone>) {
             continue;
         }
         let checked = joined.clone();
-        if tokio::task::spawn_blocking(move || checked.confirm_removed()).await.unwrap_or(false) {
+        if tokio::task::spawn_blocking(move || confirm_removed(&checked)).await.unwrap_or(false) {
             tracing::warn!("this node was removed from zone {} by another member", joined.name());
-            joined.removed.store(true, Ordering::Release);
+            joined.ending().note_removed();
             // Its proposals can never commit.
             tokio::task::spawn_blocking(move || {
                 joined.zone().stop_waiting();
@@ -43,31 +42,23 @@ pub async fn run(zone: Weak<JoinedZone>) {
     }
 }
 
-impl JoinedZone {
-    /// Returns whether this node is known to have been removed.
-    pub fn is_removed(&self) -> bool {
-        self.removed.load(Ordering::Acquire)
-    }
+/// Returns whether to accept a peer that is missing from the local state, on the strength of its certificate and
+/// membership proof.
+///
+/// The peer may have joined while this node was down, and no member that this node knows may be left to say so.
+/// Raft still elects only a leader with an up-to-date log.
+pub fn accepts_unknown_peer(joined: &JoinedZone, id: MemberId) -> bool {
+    let status = joined.zone().group().status();
+    let is_leaderless =
+        status.role != Role::Leader && status.quorum_silent.is_some_and(|silent| silent >= LEADERLESS_THRESHOLD);
+    status.leader == Some(id) || is_leaderless
+}
 
-    /// Returns whether to accept a peer that is missing from the local state, on the strength of its certificate and
-    /// membership proof.
-    ///
-    /// The peer may have joined while this node was down, and no member that this node knows may be left to say so.
-    /// Raft still elects only a leader with an up-to-date log.
-    pub(crate) fn accepts_unknown_peer(&self, id: MemberId) -> bool {
-        let status = self.zone().group().status();
-        let is_leaderless =
-            status.role != Role::Leader && status.quorum_silent.is_some_and(|silent| silent >= LEADERLESS_THRESHOLD);
-        status.leader == Some(id) || is_leaderless
-    }
-
-    /// Asks the other members whether this node was removed. Returns `true` if at least one says so and none disagrees.
-    /// Must not be called from an async task.
-    #[doc(hidden)]
-    pub fn confirm_removed(&self) -> bool {
-        let members = self.zone().group().status().membership.members;
-        let others = members.iter().filter(|(id, _)| **id != self.member());
-        let replies: Vec<bool> = others.filter_map(|(id, about)| self.links().has_revoked_us(*id, about)).collect();
-        !replies.is_empty() && replies.iter().all(|revoked| *revoked)
-    }
+/// Asks the other members whether this node was removed. Returns `true` if at least one says so and none disagrees.
+/// Must not be called from an async task.
+pub fn confirm_removed(joined: &JoinedZone) -> bool {
+    let members = joined.zone().group().status().membership.members;
+    let others = members.iter().filter(|(id, _)| **id != joined.member());
+    let replies: Vec<bool> = others.filter_map(|(id, about)| joined.links().has_revoked_us(*id, about)).collect();
+    !replies.is_empty() && replies.iter().all(|revoked| *revoked)
 }

@@ -124,11 +124,7 @@ async fn offer(joined: Arc<JoinedZone>, client: PeerClient, evidence: Evidence) 
 /// The members. Until a joining node's log has come as far as its own entry, the reply to its join knows better.
 fn known_members(joined: &JoinedZone) -> BTreeMap<MemberId, Member> {
     let members = joined.zone().group().status().membership.members;
-    let mut at_join = joined.members_at_join.lock();
-    if members.contains_key(&joined.member()) {
-        *at_join = None;
-    }
-    at_join.clone().unwrap_or(members)
+    joined.joining().known_members(joined.member(), members)
 }
 
 /// The addresses for an invitation: this node's `own`, and those of the other members that can be reached. Any member

@@ -1,6 +1,5 @@
 //! Waits until a new member has a vote and the zone's state, for as long as it makes progress.
 
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use nexus_kernel::util::progress::{self, Progress};
@@ -77,7 +76,7 @@ pub(super) fn wait(joined: &JoinedZone, reached_within: Duration) -> Result<(), 
             return Err(NotCaughtUp::Stopped);
         }
         let position = Position {
-            snapshot_bytes: joined.snapshot_bytes.load(Ordering::Relaxed),
+            snapshot_bytes: joined.joining().snapshot_bytes(),
             logged: status.last.map_or(0, |last| last + 1),
             applied: zone.replica().applied(),
         };

@@ -270,64 +270,74 @@ impl Listener for FeedListener {
     }
 }
 
-impl JoinedZone {
-    /// Serves a linearizable query. Blocks, so it must not be called from an async task.
-    pub(crate) fn query(&self, at_least: u64, query: &Query) -> std::result::Result<QueryAnswer, rpc::RpcError> {
-        if self.is_witness() {
-            return Err(rpc::RpcError::Denied("a witness has none of the zone's files".into()));
-        }
-        let replica = self.zone().replica();
-        self.zone().be_current(ReadSet::Anything).map_err(|error| refused(&error))?;
-        if at_least > 0 && !replica.wait_applied(at_least - 1, CATCH_UP_TIMEOUT) {
-            return Err(rpc::RpcError::Unavailable("this member is behind".into()));
-        }
-        let (index, mut records) = (replica.applied(), Vec::new());
-        let read = self.zone().read(&mut |state| {
-            records = read(state, query)?;
-            Ok(())
-        });
-        match read {
-            Ok(()) => Ok(QueryAnswer { index, records }),
-            Err(Error::NotDirectory | Error::NotFound) => Ok(QueryAnswer { index, records: Vec::new() }),
-            Err(error) => Err(refused(&error)),
-        }
+/// Serves a linearizable query. Blocks, so it must not be called from an async task.
+pub(super) fn query(
+    joined: &JoinedZone,
+    at_least: u64,
+    query: &Query,
+) -> std::result::Result<QueryAnswer, rpc::RpcError> {
+    if joined.is_witness() {
+        return Err(rpc::RpcError::Denied("a witness has none of the zone's files".into()));
     }
-
-    /// Streams changes from the local feed.
-    pub(crate) fn watch(&self, from: Option<u64>) -> std::result::Result<BoxStream<WatchEvent>, rpc::RpcError> {
-        if self.is_witness() {
-            return Err(rpc::RpcError::Denied("a witness has none of the zone's files".into()));
-        }
-        self.feed().watch(from).ok_or_else(|| rpc::RpcError::Unavailable("too many watchers of this zone".into()))
+    let replica = joined.zone().replica();
+    joined.zone().be_current(ReadSet::Anything).map_err(|error| refused(&error))?;
+    if at_least > 0 && !replica.wait_applied(at_least - 1, CATCH_UP_TIMEOUT) {
+        return Err(rpc::RpcError::Unavailable("this member is behind".into()));
     }
+    let (index, mut records) = (replica.applied(), Vec::new());
+    let read = joined.zone().read(&mut |state| {
+        records = read(state, query)?;
+        Ok(())
+    });
+    match read {
+        Ok(()) => Ok(QueryAnswer { index, records }),
+        Err(Error::NotDirectory | Error::NotFound) => Ok(QueryAnswer { index, records: Vec::new() }),
+        Err(error) => Err(refused(&error)),
+    }
+}
 
-    /// Returns the next changes from the index `from`, or from now, as reported by the member `by` or else by this
-    /// node.
-    ///
-    /// The first event carries only the starting index. The call then waits up to `at_most` for a change. It must not
-    /// be made from an async task.
-    pub fn changes(&self, from: Option<u64>, by: Option<MemberId>, at_most: Duration) -> Result<Vec<WatchEvent>> {
-        let failed = |error: &dyn std::fmt::Display| Error::Unavailable(error.to_string());
-        self.block_on(async {
-            let mut events: BoxStream<Result<WatchEvent>> = match by.filter(|id| *id != self.member()) {
-                None => Box::pin(self.watch(from).map_err(|error| failed(&error))?.map(Ok)),
-                Some(id) => {
-                    let members = self.zone().group().status().membership.members;
-                    let client = self.links().client(id, members.get(&id).ok_or(Error::NotFound)?)?;
-                    let events = client.watch(from, ADMIN_TIMEOUT).await.map_err(|error| failed(&error))?;
-                    Box::pin(events.map(move |event| event.map_err(|error| failed(&error))))
-                }
-            };
-            let (mut found, mut limit) = (Vec::new(), at_most.max(ADMIN_TIMEOUT));
-            while found.len() < MAX_EVENTS
-                && let Ok(Some(event)) = tokio::time::timeout(limit, events.next()).await
-            {
-                found.push(event?);
-                limit = if found.len() == 1 { at_most } else { BATCH_DELAY };
+/// Streams changes from the local feed.
+pub(super) fn watch(
+    joined: &JoinedZone,
+    from: Option<u64>,
+) -> std::result::Result<BoxStream<WatchEvent>, rpc::RpcError> {
+    if joined.is_witness() {
+        return Err(rpc::RpcError::Denied("a witness has none of the zone's files".into()));
+    }
+    joined
+        .recent_changes()
+        .feed()
+        .watch(from)
+        .ok_or_else(|| rpc::RpcError::Unavailable("too many watchers of this zone".into()))
+}
+
+/// Implements [`JoinedZone::changes`].
+pub(super) fn next_changes(
+    joined: &JoinedZone,
+    from: Option<u64>,
+    by: Option<MemberId>,
+    at_most: Duration,
+) -> Result<Vec<WatchEvent>> {
+    let failed = |error: &dyn std::fmt::Display| Error::Unavailable(error.to_string());
+    joined.block_on(async {
+        let mut events: BoxStream<Result<WatchEvent>> = match by.filter(|id| *id != joined.member()) {
+            None => Box::pin(watch(joined, from).map_err(|error| failed(&error))?.map(Ok)),
+            Some(id) => {
+                let members = joined.zone().group().status().membership.members;
+                let client = joined.links().client(id, members.get(&id).ok_or(Error::NotFound)?)?;
+                let events = client.watch(from, ADMIN_TIMEOUT).await.map_err(|error| failed(&error))?;
+                Box::pin(events.map(move |event| event.map_err(|error| failed(&error))))
             }
-            Ok(found)
-        })
-    }
+        };
+        let (mut found, mut limit) = (Vec::new(), at_most.max(ADMIN_TIMEOUT));
+        while found.len() < MAX_EVENTS
+            && let Ok(Some(event)) = tokio::time::timeout(limit, events.next()).await
+        {
+            found.push(event?);
+            limit = if found.len() == 1 { at_most } else { BATCH_DELAY };
+        }
+        Ok(found)
+    })
 }
 
 /// Prefixes a record with a big-endian number.

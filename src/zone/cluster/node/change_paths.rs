@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -15,7 +16,8 @@ use nexus_kernel::query::tree::trace_path;
 use nexus_kernel::{Ino, Name, Result, Table, Zone};
 use parking_lot::Mutex;
 
-use super::joined::JoinedZone;
+use super::change_feed::ChangeFeed;
+use crate::cluster::raft::RaftZone;
 use crate::cluster::rpc::WatchEvent;
 
 /// Names in each of the cache's two generations.
@@ -47,10 +49,10 @@ pub struct PathChange {
 
 /// Recently used names by inode. When the newer generation is full, it replaces the older one.
 #[derive(Default)]
-pub(crate) struct NameCache(Mutex<[HashMap<Ino, Link>; 2]>);
+struct NameCache(Mutex<[HashMap<Ino, Link>; 2]>);
 
 impl NameCache {
-    pub(super) fn clear(&self) {
+    fn clear(&self) {
         *self.0.lock() = Default::default();
     }
 
@@ -75,13 +77,33 @@ impl NameCache {
     }
 }
 
-impl JoinedZone {
+/// A zone's feed of changes, with the names that turn its events into paths.
+pub(crate) struct RecentChanges {
+    feed: Arc<ChangeFeed>,
+    names: NameCache,
+}
+
+impl RecentChanges {
+    pub fn new(feed: Arc<ChangeFeed>) -> RecentChanges {
+        RecentChanges { feed, names: NameCache::default() }
+    }
+
+    pub fn feed(&self) -> &Arc<ChangeFeed> {
+        &self.feed
+    }
+
+    /// Frees the memory that a dormant zone does not need.
+    pub fn shrink(&self) {
+        self.feed.shrink();
+        self.names.clear();
+    }
+
     /// The changes in `events`, with paths. Changes of files that no longer have any name are left out. Blocks, so
     /// it must not be called from a task.
-    pub fn path_changes(&self, events: &[WatchEvent]) -> Result<Vec<PathChange>> {
+    pub fn with_paths(&self, zone: &RaftZone, events: &[WatchEvent]) -> Result<Vec<PathChange>> {
         let (Some(first), Some(last)) = (events.first(), events.last()) else { return Ok(Vec::new()) };
         if events.len() > 1 {
-            self.zone().replica().wait_applied(last.next.saturating_sub(1), APPLY_TIME);
+            zone.replica().wait_applied(last.next.saturating_sub(1), APPLY_TIME);
         }
         for named in events.iter().flat_map(|event| &event.names).filter(|named| !named.removed) {
             if let Some(ino) = named.inode {
@@ -89,7 +111,7 @@ impl JoinedZone {
             }
         }
         let mut resolver = Resolver {
-            zone: &**self.zone(),
+            zone,
             cache: &self.names,
             removed: HashMap::new(),
             current: HashMap::new(),
@@ -100,7 +122,7 @@ impl JoinedZone {
             // Read again in each round: a name that a round did not find may have been removed meanwhile.
             let own = events.iter().flat_map(|event| event.names.iter().map(|named| (event.next, named.clone())));
             resolver.removed.clear();
-            for (next, named) in own.chain(self.feed().removed_names(first.next)) {
+            for (next, named) in own.chain(self.feed.removed_names(first.next)) {
                 if let Some(ino) = named.inode.filter(|_| named.removed) {
                     resolver.removed.entry(ino).or_default().push((next, (named.parent, named.name)));
                 }

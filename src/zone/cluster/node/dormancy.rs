@@ -100,8 +100,7 @@ fn pass(node: &ZoneNode, were_dormant: &HashSet<ZoneId>) -> HashSet<ZoneId> {
         if until_turn(joined).is_some() {
             dormant.insert(joined.id());
             if !were_dormant.contains(&joined.id()) {
-                joined.feed().shrink();
-                joined.names.clear();
+                joined.recent_changes().shrink();
             }
         }
         if joined.log().pins_wal()

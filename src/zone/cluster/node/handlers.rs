@@ -1,7 +1,6 @@
 //! The node's RPC handlers: its implementations of [`Peer`] and [`PeerAuthorizer`].
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,13 +11,13 @@ use nexus_kernel::query::history;
 use nexus_kernel::{BlobId, Command, Error, Ino, ReadSet, Result, Table, Zone};
 
 use super::joined::JoinedZone;
-use super::{ZoneNode, orphans, probe};
+use super::{ZoneNode, change_feed, orphans, probe};
 use crate::cluster::integrity::{resync, verification};
-use crate::cluster::membership::incarnation;
 use crate::cluster::membership::reconciler::{Departure, JOINING, is_revoked, request_removal};
 use crate::cluster::membership::records::{
     CA_KEY, InviteRecord, MemberRecord, invite_key, is_known, is_member, member_key, pin_key, read, witness_invite_key,
 };
+use crate::cluster::membership::{address_update, incarnation, removal_detection};
 use crate::cluster::pki::proofs::Secrets;
 use crate::cluster::pki::{self, Fingerprint, Invite, ZoneCa, ZoneId};
 use crate::cluster::raft::{
@@ -95,7 +94,7 @@ impl PeerAuthorizer for ZoneNode {
             // Until this node has received the zone's state, it trusts the CA, which signs only for members.
             Ok(known || !any)
         });
-        match admitted || !was_member && has_proof && joined.accepts_unknown_peer(caller.member) {
+        match admitted || !was_member && has_proof && removal_detection::accepts_unknown_peer(&joined, caller.member) {
             true => Admission::Member,
             false if was_member => Admission::Revoked,
             false => Admission::Unknown,
@@ -185,7 +184,7 @@ impl Peer for ZoneNode {
                 // On a slow link, the heartbeats queue behind the snapshot.
                 joined.zone().group().rest().note_leader_contact(Instant::now());
                 let chunk = chunk.map_err(rpc::RpcError::Invalid)?;
-                joined.snapshot_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+                joined.joining().add_snapshot_bytes(chunk.len() as u64);
                 frames.feed(&chunk);
                 work(&mut || {
                     while let Some(piece) = frames.next()? {
@@ -239,7 +238,7 @@ impl Peer for ZoneNode {
         Box::pin(async move {
             let joined = self.find_zone(caller.zone)?;
             tokio::task::block_in_place(|| {
-                let kept = blobs.iter().map(|blob| serving::inventory(&joined, *blob));
+                let kept = blobs.iter().map(|blob| joined.local_content().inventory(*blob));
                 kept.collect::<Result<Vec<_>>>().map_err(|error| refused(&error))
             })
         })
@@ -272,7 +271,7 @@ impl Peer for ZoneNode {
                 .is_continuation(&joined, caller.member, &openings)
                 .map_err(|error| refused(&error))?;
             if is_continuation && caller.member != joined.member() && !addresses.is_empty() {
-                joined.override_addresses(caller.member, addresses);
+                address_update::override_addresses(&joined, caller.member, addresses);
             }
             Ok(is_continuation)
         })
@@ -376,7 +375,7 @@ impl Peer for ZoneNode {
     fn query(&self, caller: Caller, at_least: u64, query: rpc::Query) -> RpcFuture<'_, rpc::QueryAnswer> {
         Box::pin(async move {
             let joined = self.zone_for_caller(&caller)?;
-            tokio::task::block_in_place(|| joined.query(at_least, &query))
+            tokio::task::block_in_place(|| change_feed::query(&joined, at_least, &query))
         })
     }
 
@@ -386,7 +385,8 @@ impl Peer for ZoneNode {
         from: Option<u64>,
     ) -> RpcFuture<'_, BoxStream<std::result::Result<rpc::WatchEvent, rpc::RpcError>>> {
         Box::pin(async move {
-            let events = self.zone_for_caller(&caller)?.watch(from)?;
+            let joined = self.zone_for_caller(&caller)?;
+            let events = change_feed::watch(&joined, from)?;
             Ok(Box::pin(events.map(Ok)) as BoxStream<_>)
         })
     }

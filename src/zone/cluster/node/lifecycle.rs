@@ -1,11 +1,9 @@
 //! The end of a zone's life: moving it to the trash, deleting it locally, and destroying it on all members.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::model::keys;
-use nexus_kernel::{Command, Error, Result, Table, Zone, ZoneIndex};
+use nexus_kernel::{Command, Error, Result, Zone, ZoneIndex};
 
 use super::ZoneNode;
 use super::joined::JoinedZone;
@@ -98,42 +96,5 @@ impl ZoneNode {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
-    }
-}
-
-impl JoinedZone {
-    /// Returns whether a member has destroyed the zone.
-    pub fn is_ended(&self) -> bool {
-        // This is polled for every zone.
-        let replica = self.zone().replica();
-        let changes = replica.record_changes();
-        if self.not_ended_at.load(Ordering::Relaxed) == changes {
-            return false;
-        }
-        let Ok(record) = replica.state().fetch(Table::Sys, &keys::sys(ENDED_KEY)) else { return false };
-        if record.is_none() {
-            self.not_ended_at.store(changes, Ordering::Relaxed);
-        }
-        record.is_some()
-    }
-
-    fn has(&self, key: &str) -> bool {
-        matches!(self.zone().replica().state().fetch(Table::Sys, &keys::sys(key)), Ok(Some(_)))
-    }
-
-    /// Acknowledges the zone's destruction to the other members.
-    pub fn note_end(&self) -> Result<()> {
-        let key = format!("{ENDED_KEY}/{}", self.member());
-        if self.has(&key) {
-            return Ok(());
-        }
-        self.zone().propose(&Command::SetSys { key, value: Some(vec![1]) }).map(drop)
-    }
-
-    /// Returns the names of the members that have not acknowledged the zone's destruction.
-    pub fn unaware_of_end(&self) -> Vec<String> {
-        let members = self.zone().group().status().membership.members.into_iter();
-        let unaware = members.filter(|(id, _)| !self.has(&format!("{ENDED_KEY}/{id}")));
-        unaware.map(|(_, about)| about.name).collect()
     }
 }

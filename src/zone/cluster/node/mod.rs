@@ -542,7 +542,7 @@ impl ZoneNode {
         let index = self.zone_dirs.next_index()?;
         self.zone_dirs.add(index, &files, None)?;
         let joined = self.start(index, &files)?;
-        *joined.members_at_join.lock() = Some(membership.members);
+        joined.joining().set_members(membership.members);
         self.finish_join(&joined)?;
         Ok(joined)
     }

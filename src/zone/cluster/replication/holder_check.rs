@@ -24,7 +24,7 @@ const SILENCE_PENALTY: Duration = Duration::from_secs(5);
 
 /// Runs until the zone is closed.
 pub async fn run(zone: Weak<JoinedZone>) {
-    let Some(received) = zone.upgrade().map(|joined| joined.inline.received.clone()) else { return };
+    let Some(received) = zone.upgrade().map(|joined| joined.local_content().inline().received.clone()) else { return };
     loop {
         received.notified().await;
         // This includes the entry that is being applied.
@@ -40,8 +40,8 @@ pub async fn run(zone: Weak<JoinedZone>) {
 /// Stores the content of the entries up to `index` that its holders lack.
 fn check(joined: &JoinedZone, index: u64) {
     // An entry cannot be refused. But a shortage shows in this node's health, and then the writers send no further ones.
-    let room = joined.room.admit(joined.content(), 0, Urgency::Background);
-    if let Err(error) = joined.inline.store_unconfirmed(index).and(room) {
+    let room = joined.local_content().admit(0, Urgency::Background);
+    if let Err(error) = joined.local_content().inline().store_unconfirmed(index).and(room) {
         tracing::debug!("zone {} is short of space for replicas: {error}", joined.name());
     }
 }

@@ -12,6 +12,7 @@ pub(crate) mod grants;
 pub(crate) mod holder_check;
 pub(crate) mod inline_policy;
 pub(crate) mod inline_replicas;
+pub(crate) mod local_content;
 pub(crate) mod locators;
 mod range_cache;
 pub(crate) mod replica_cleanup;

@@ -19,7 +19,6 @@ use super::room::Urgency;
 use super::shortfall::Target;
 use super::sources::{RecentFailures, Sources};
 use crate::cluster::integrity::census::{self, BlobCopies, Holder};
-use crate::cluster::integrity::damage_events;
 use crate::cluster::node::probe::probe_others;
 use crate::cluster::node::{JoinedZone, heartbeat, pacing};
 use crate::cluster::raft::{Role, Span};
@@ -119,7 +118,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
             continue;
         }
         let written = shortfall.begin_pass();
-        let damage = damage_events(&joined);
+        let damage = joined.local_content().damage_events();
         let pass = Pass::new(joined.clone(), damage != damage_repaired);
         let result = tokio::task::spawn_blocking(move || pass.run()).await;
         let outcome = result.unwrap_or_else(|error| Err(Error::Io(error.to_string())));
@@ -317,7 +316,7 @@ impl Pass {
         let sources = Sources::in_zones(std::slice::from_ref(joined), blob, self.failures.clone())?;
         for (start, wanted) in by_chunk(ranges) {
             let len = wanted.iter().map(|range| range.end - range.start).sum();
-            joined.room.admit(joined.content(), len, Urgency::Background)?;
+            joined.local_content().admit(len, Urgency::Background)?;
             let needed = wanted.last().map_or(0, |last| last.end - start);
             let chunk = joined.block_on(sources.chunk(start, needed));
             let mut parts = Vec::new();

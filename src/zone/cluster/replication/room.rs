@@ -56,7 +56,19 @@ impl Room {
         Ok(content.space()?.available.saturating_sub(self.margin_bytes(content, Urgency::Background)?))
     }
 
-    fn check(&self, content: &dyn ContentStore, len: u64, urgency: Urgency) -> Result<()> {
+    /// Returns the most urgent kind of replica that was refused, and that still has no room.
+    pub(super) fn shortage(&self, content: &dyn ContentStore) -> Option<Urgency> {
+        let mut refused = self.refused.lock();
+        while let Some(urgency) = *refused
+            && self.check(content, RESUME_BYTES, urgency).is_ok()
+        {
+            *refused = (urgency == Urgency::NewWrite).then_some(Urgency::Background);
+        }
+        *refused
+    }
+
+    /// Fails with [`Error::NoSpace`] unless `len` bytes of replicas fit. A refusal is not recorded.
+    pub(super) fn check(&self, content: &dyn ContentStore, len: u64, urgency: Urgency) -> Result<()> {
         content.check_space(len.saturating_add(self.margin_bytes(content, urgency)?))
     }
 
@@ -78,21 +90,14 @@ impl Room {
 
 /// Returns the most urgent kind of replica that this node has refused, and still has no room for.
 pub fn shortage(joined: &JoinedZone) -> Option<Urgency> {
-    let room = &joined.room;
-    let mut refused = room.refused.lock();
-    while let Some(urgency) = *refused
-        && room.check(joined.content(), RESUME_BYTES, urgency).is_ok()
-    {
-        *refused = (urgency == Urgency::NewWrite).then_some(Urgency::Background);
-    }
-    *refused
+    joined.local_content().shortage()
 }
 
 /// Fails with [`Error::NoSpace`] unless the parts that their writer has sent may be stored.
 pub(crate) fn admit_parts(joined: &JoinedZone, parts: &[Part]) -> Result<()> {
-    let room = &joined.room;
+    let local = joined.local_content();
     let len = parts.iter().map(|part| part.bytes.len() as u64).sum();
-    if room.check(joined.content(), len, Urgency::Background).is_ok() {
+    if local.has_room(len, Urgency::Background) {
         return Ok(());
     }
     // A new write's bytes arrive before the command that makes them live. That also holds for older releases.
@@ -100,7 +105,7 @@ pub(crate) fn admit_parts(joined: &JoinedZone, parts: &[Part]) -> Result<()> {
         Some(part) if is_live(joined, part)? => Urgency::Background,
         _ => Urgency::NewWrite,
     };
-    room.admit(joined.content(), len, urgency)
+    local.admit(len, urgency)
 }
 
 fn is_live(joined: &JoinedZone, part: &Part) -> Result<bool> {

@@ -427,7 +427,7 @@ fn read_inline(
     }
     let mut found = Ranges::default();
     for joined in node.zones() {
-        found.add_all(&joined.inline.read(blob, offset, buf));
+        found.add_all(&joined.local_content().inline().read(blob, offset, buf));
     }
     missing.iter().flat_map(|range| found.missing(range.start, range.end)).map(|(start, end)| start..end).collect()
 }

@@ -12,7 +12,7 @@ use crate::cluster::node::JoinedZone;
 use crate::cluster::raft::{Member, MemberId};
 use crate::cluster::replication::Ranges;
 use crate::cluster::replication::replica_repair::by_chunk;
-use crate::cluster::replication::serving::{self, Gaps};
+use crate::cluster::replication::serving::Gaps;
 use crate::cluster::replication::sources::{RecentFailures, Sources};
 use crate::cluster::rpc::BlobRange;
 
@@ -80,7 +80,7 @@ impl Members {
             let needed = wanted.last().map_or(0, |last| last.end - start);
             let mut fetched = None;
             for range in wanted {
-                if let Ok(here) = serving::read(joined, blob, range.clone(), Gaps::Refuse) {
+                if let Ok(here) = joined.local_content().read(blob, range.clone(), Gaps::Refuse) {
                     visit(range.start, &here.bytes);
                     continue;
                 }

@@ -1,19 +1,23 @@
-//! One open replicated zone: its Raft group, its background tasks and its status report.
+//! [`JoinedZone`]: one open replicated zone. This file puts its parts together, starts them and closes them.
+
+mod ending;
+mod joining;
+mod report;
+mod tasks;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use nexus_kernel::ports::zone::ZoneStats;
 use nexus_kernel::query::scan::member_blobs;
 use nexus_kernel::{BlobId, Command, ContentStore, Error, Result, Zone, ZoneIndex};
-use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
 
-use super::change_feed::{ChangeFeed, FeedListener};
-use super::change_paths::NameCache;
+use self::ending::Ending;
+use self::joining::Joining;
+use self::tasks::Tasks;
+use super::change_feed::{self, ChangeFeed, FeedListener};
+use super::change_paths::{PathChange, RecentChanges};
 use super::dormancy::Dormancy;
 use super::probe::{Probe, Probes, probe_others};
 use super::rejected::ZoneRejections;
@@ -21,23 +25,25 @@ use super::zone_dirs::ZoneFiles;
 use super::{Listeners, ZoneNode, orphans, saves};
 use crate::cluster::integrity::{Integrity, digests, released_replicas};
 use crate::cluster::locks::{self, LockSessionDeps, LockSessionManager};
-use crate::cluster::membership::incarnation::{self, PeerChecks};
+use crate::cluster::membership::own_incarnations::OwnIncarnations;
 use crate::cluster::membership::records::REPLICAS_KEY;
-use crate::cluster::membership::{address_update, reconciler, removal_detection, standby, versions};
+use crate::cluster::membership::{address_update, incarnation, reconciler, removal_detection, standby, versions};
 use crate::cluster::pki::auth_cache::PeerAuthCache;
 use crate::cluster::pki::{NodeIdentity, NodeKey, ZoneId, renewal};
 use crate::cluster::raft::{
-    Consensus, Group, GroupLog, GroupStatus, LogStore, Member, MemberId, RaftParts, RaftZone, Replica, Role,
-    ServedZone, ZoneMode,
+    Consensus, Group, GroupLog, LogStore, MemberId, RaftParts, RaftZone, Replica, ServedZone, ZoneMode,
 };
 use crate::cluster::replication::grants::BlobGrants;
 use crate::cluster::replication::holder_check::{self, PeerInventories};
 use crate::cluster::replication::inline_policy::InlinePolicy;
 use crate::cluster::replication::inline_replicas::InlineReplicas;
+use crate::cluster::replication::local_content::{LocalContent, LocalContentDeps};
 use crate::cluster::replication::replicator::{Replicator, ReplicatorDeps, encode_replicas};
-use crate::cluster::replication::room::Room;
 use crate::cluster::replication::{ReplicaStore, locators, replica_cleanup, replica_repair};
+use crate::cluster::rpc::WatchEvent;
 use crate::cluster::rpc::links::ClientLinks;
+
+pub use report::{Delegation, MemberStatus, ZoneReport};
 
 /// An open zone that this node is a member of.
 pub struct JoinedZone {
@@ -50,102 +56,18 @@ pub struct JoinedZone {
     log: Arc<GroupLog>,
     links: Arc<ClientLinks>,
     copies: Arc<Replicator>,
-    grants: Arc<BlobGrants>,
     auth_cache: PeerAuthCache,
     lock_manager: Arc<LockSessionManager>,
-    incarnations: Vec<u64>,
-    feed: Arc<ChangeFeed>,
-    replica_store: Arc<ReplicaStore>,
-    content: Arc<dyn ContentStore>,
-    runtime: Handle,
+    incarnations: OwnIncarnations,
+    recent_changes: RecentChanges,
     listeners: Arc<dyn Listeners>,
-    writer: u32,
     pub(crate) integrity: Integrity,
-    pub(crate) inline: Arc<InlineReplicas>,
-    pub(crate) room: Arc<Room>,
+    local_content: LocalContent,
     pub(crate) probes: Probes,
     pub(crate) dormancy: Dormancy,
-    /// The [`Replica::record_changes`] at which the zone was last found not to be destroyed.
-    pub(crate) not_ended_at: AtomicU64,
-    pub(crate) names: NameCache,
-    /// Set once this node learns that another member has removed it.
-    pub(crate) removed: AtomicBool,
-    /// Which members have accepted this node's incarnation history.
-    pub(crate) peer_checks: PeerChecks,
-    /// The bytes of Raft snapshots that this node has received.
-    pub(crate) snapshot_bytes: AtomicU64,
-    /// The members according to the reply to this node's join, until its log has caught up.
-    pub(crate) members_at_join: Mutex<Option<BTreeMap<MemberId, Member>>>,
-    tasks: Mutex<Vec<JoinHandle<()>>>,
-}
-
-/// The extent of a member's write delegation.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Delegation {
-    /// The delegation covers the whole zone.
-    InAll,
-    /// The delegation covers some directories and files.
-    InPart,
-}
-
-/// The status of a member, as seen from this node.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct MemberStatus {
-    /// The member's id.
-    pub id: MemberId,
-    /// The member's entry in the membership.
-    pub about: Member,
-    /// Whether it is a voter.
-    pub votes: bool,
-    /// Whether it is the leader.
-    pub leads: bool,
-    /// Its Raft match index. Known only on the leader.
-    pub matched: Option<u64>,
-    /// The write delegation that it holds, if any.
-    pub alone: Option<Delegation>,
-    /// The result of a recent [`ZoneNode::probe_members`]. `None` for this node, or without a recent probe.
-    pub probe: Option<Probe>,
-    /// Log entries that it has yet to apply, according to that probe.
-    pub unapplied: Option<u64>,
-}
-
-/// The status of a zone, as seen from this node.
-#[derive(Clone, Debug)]
-pub struct ZoneReport {
-    /// The zone's index on this node.
-    pub index: ZoneIndex,
-    /// The zone's id.
-    pub id: ZoneId,
-    /// The zone's name.
-    pub name: String,
-    /// This node's member id.
-    pub member: MemberId,
-    /// The state of the Raft group.
-    pub group: GroupStatus,
-    /// The status of each member.
-    pub members: Vec<MemberStatus>,
-    /// Whether a quorum is known to be reachable: directly on the leader, through a known leader on a follower.
-    pub has_quorum: bool,
-    /// Whether another member has removed this node, in which case its data is stale.
-    pub removed: bool,
-    /// Statistics of the local WAL and metastore.
-    pub stats: ZoneStats,
-    /// Bytes of Raft log entries retained for other members.
-    pub log_bytes: u64,
-    /// The replica count: how many nodes must hold each byte of content.
-    pub replicas: u32,
-    /// The newest command version that all members support.
-    pub commands: u8,
-    /// Whether members of a parent zone may join without an invitation.
-    pub open: bool,
-    /// Under-replicated bytes written by this node or by a former member.
-    pub lacking_bytes: u64,
-    /// Bytes that this node's replica store holds for other members.
-    pub mirror_bytes: u64,
-    /// Number of blobs that members with access to the same bucket can read from it directly.
-    pub bucket_objects: u64,
-    /// Whether replication to this node is stalled because its disk is full.
-    pub lacks_room: bool,
+    joining: Joining,
+    ending: Ending,
+    tasks: Tasks,
 }
 
 impl JoinedZone {
@@ -188,14 +110,14 @@ impl JoinedZone {
         let identity = renewal::load_identity(node, index, files, &key, &replica).map_err(bad)?;
         let tunnels = node.served.add_tunnels(record.zone(), record.member);
         let links = Arc::new(ClientLinks::new(identity, parts.clock.clone(), node.handle.clone(), tunnels));
-        let incarnations = node.zone_dirs.add_incarnation(index, u64::from_be_bytes(super::random()?))?;
+        let history = node.zone_dirs.add_incarnation(index, u64::from_be_bytes(super::random()?))?;
         let membership = replica.applied_state().membership;
         links.set_members(&membership.members);
-        let greeting = (&*incarnations, &*node.addresses());
-        let peer_checks =
+        let greeting = (&*history, &*node.addresses());
+        let incarnations =
             node.peer_incarnations.greet(&links, &membership, (record.member, &record.about), greeting).await;
         // An eventual zone opens anyway, since offline changes can be read only on top of it.
-        if peer_checks.is_outdated() && replica.settings().mode != ZoneMode::Eventual {
+        if incarnations.is_outdated() && replica.settings().mode != ZoneMode::Eventual {
             return Err(incarnation::clone_error());
         }
         let rejections = Arc::new(ZoneRejections {
@@ -222,7 +144,7 @@ impl JoinedZone {
         .await?;
         let group: Arc<dyn Consensus> = Arc::new(group);
         let _ = inline.inventories.set(Box::new(PeerInventories::new(&group, &links, node.handle.clone())));
-        if peer_checks.is_outdated() {
+        if incarnations.is_outdated() {
             group.shut_down().await;
         }
         let copies = ReplicatorDeps {
@@ -275,28 +197,26 @@ impl JoinedZone {
             log,
             links,
             copies,
-            grants,
             auth_cache: PeerAuthCache::default(),
             lock_manager,
             incarnations,
-            feed,
-            replica_store: node.replica_store.clone(),
-            room: node.room.clone(),
-            content: parts.content.clone(),
-            integrity,
-            inline,
-            runtime: node.handle.clone(),
+            recent_changes: RecentChanges::new(feed),
             listeners: parts.listeners.clone(),
-            writer: parts.writer,
+            integrity,
+            local_content: LocalContent::new(LocalContentDeps {
+                index,
+                writer: parts.writer,
+                grants,
+                replicas: node.replica_store.clone(),
+                content: parts.content.clone(),
+                inline,
+                room: node.room.clone(),
+            }),
             probes: Probes::default(),
             dormancy: Dormancy::new(),
-            not_ended_at: AtomicU64::new(u64::MAX),
-            names: NameCache::default(),
-            removed: AtomicBool::new(false),
-            peer_checks,
-            snapshot_bytes: AtomicU64::new(0),
-            members_at_join: Mutex::default(),
-            tasks: Mutex::default(),
+            joining: Joining::default(),
+            ending: Ending::new(),
+            tasks: Tasks::new(node.handle.clone()),
         })
     }
 
@@ -305,15 +225,13 @@ impl JoinedZone {
         if self.is_outdated() {
             return incarnation::retire(self);
         }
-        // tokio compiles its task code again for each type of future.
-        let spawn = |task: futures_util::future::BoxFuture<'static, ()>| self.runtime.spawn(task);
-        self.tasks.lock().extend([
-            spawn(Box::pin(reconciler::run(Arc::downgrade(self)))),
-            spawn(Box::pin(renewal::run(Arc::downgrade(self), renewal::Renewal::new(node)))),
-            spawn(Box::pin(versions::run(Arc::downgrade(self)))),
-            spawn(Box::pin(removal_detection::run(Arc::downgrade(self)))),
-            spawn(Box::pin(address_update::run(Arc::downgrade(self), node.addresses.clone()))),
-            spawn(Box::pin(standby::run(Arc::downgrade(self), node.addresses.clone()))),
+        self.tasks.spawn_all(vec![
+            Box::pin(reconciler::run(Arc::downgrade(self))),
+            Box::pin(renewal::run(Arc::downgrade(self), renewal::Renewal::new(node))),
+            Box::pin(versions::run(Arc::downgrade(self))),
+            Box::pin(removal_detection::run(Arc::downgrade(self))),
+            Box::pin(address_update::run(Arc::downgrade(self), node.addresses.clone())),
+            Box::pin(standby::run(Arc::downgrade(self), node.addresses.clone())),
         ]);
         if self.is_witness {
             // A witness has no files, locks or content to maintain.
@@ -321,22 +239,79 @@ impl JoinedZone {
         }
         let lock_manager = locks::run(Arc::downgrade(self));
         let orphans = orphans::run(Arc::downgrade(self));
-        self.tasks.lock().extend([
-            spawn(Box::pin(replica_repair::run(Arc::downgrade(self)))),
-            spawn(Box::pin(replica_cleanup::run(Arc::downgrade(self)))),
-            spawn(Box::pin(holder_check::run(Arc::downgrade(self)))),
-            spawn(Box::pin(digests::run(Arc::downgrade(self)))),
-            spawn(Box::pin(released_replicas::run(Arc::downgrade(self)))),
-            spawn(Box::pin(locators::run(Arc::downgrade(self), node.parts.content.clone(), node.parts.writer))),
-            spawn(Box::pin(lock_manager)),
-            spawn(Box::pin(orphans)),
-            spawn(Box::pin(saves::run(Arc::downgrade(self)))),
+        self.tasks.spawn_all(vec![
+            Box::pin(replica_repair::run(Arc::downgrade(self))),
+            Box::pin(replica_cleanup::run(Arc::downgrade(self))),
+            Box::pin(holder_check::run(Arc::downgrade(self))),
+            Box::pin(digests::run(Arc::downgrade(self))),
+            Box::pin(released_replicas::run(Arc::downgrade(self))),
+            Box::pin(locators::run(Arc::downgrade(self), node.parts.content.clone(), node.parts.writer)),
+            Box::pin(lock_manager),
+            Box::pin(orphans),
+            Box::pin(saves::run(Arc::downgrade(self))),
         ]);
     }
 
     /// Returns the feed of recent changes.
-    pub(crate) fn feed(&self) -> &Arc<ChangeFeed> {
-        &self.feed
+    pub(super) fn recent_changes(&self) -> &RecentChanges {
+        &self.recent_changes
+    }
+
+    /// Returns the next changes from the index `from`, or from now, as reported by the member `by` or else by this
+    /// node.
+    ///
+    /// The first event carries only the starting index. The call then waits up to `at_most` for a change. It must not
+    /// be made from an async task.
+    pub fn changes(&self, from: Option<u64>, by: Option<MemberId>, at_most: Duration) -> Result<Vec<WatchEvent>> {
+        change_feed::next_changes(self, from, by, at_most)
+    }
+
+    /// The changes in `events`, with paths. Changes of files that no longer have any name are left out. Blocks, so
+    /// it must not be called from a task.
+    pub fn path_changes(&self, events: &[WatchEvent]) -> Result<Vec<PathChange>> {
+        self.recent_changes.with_paths(&self.zone, events)
+    }
+
+    /// Returns the state of this node's join.
+    pub(crate) fn joining(&self) -> &Joining {
+        &self.joining
+    }
+
+    /// Returns what this node knows about the end of its membership.
+    pub(crate) fn ending(&self) -> &Ending {
+        &self.ending
+    }
+
+    /// Returns whether this node is known to have been removed.
+    pub fn is_removed(&self) -> bool {
+        self.ending.is_removed()
+    }
+
+    /// Asks the other members whether this node was removed. Returns `true` if at least one says so and none disagrees.
+    /// Must not be called from an async task.
+    #[doc(hidden)]
+    pub fn confirm_removed(&self) -> bool {
+        removal_detection::confirm_removed(self)
+    }
+
+    /// Returns whether a member has destroyed the zone.
+    pub fn is_ended(&self) -> bool {
+        self.ending.is_ended(self.zone.replica())
+    }
+
+    /// Acknowledges the zone's destruction to the other members.
+    pub fn note_end(&self) -> Result<()> {
+        ending::acknowledge(&self.zone, self.member)
+    }
+
+    /// Returns the names of the members that have not acknowledged the zone's destruction.
+    pub fn unaware_of_end(&self) -> Vec<String> {
+        ending::unaware_members(&self.zone)
+    }
+
+    /// Returns the zone's content that is on this node.
+    pub(crate) fn local_content(&self) -> &LocalContent {
+        &self.local_content
     }
 
     /// Returns the content replicator.
@@ -346,38 +321,38 @@ impl JoinedZone {
 
     /// Returns this node's copies of other members' content.
     pub(crate) fn replica_store(&self) -> &Arc<ReplicaStore> {
-        &self.replica_store
+        self.local_content.replicas()
     }
 
     /// Returns the content that this node wrote.
     pub(crate) fn content(&self) -> &dyn ContentStore {
-        &*self.content
+        self.local_content.content()
     }
 
     /// Returns this node's writer id.
     pub(crate) fn writer(&self) -> u32 {
-        self.writer
+        self.local_content.writer()
     }
 
     /// Returns the blob ranges that this node has granted to the zone.
     pub(crate) fn grants(&self) -> &Arc<BlobGrants> {
-        &self.grants
+        self.local_content.grants()
     }
 
     /// Lets the members read the content that the zone imported from `parent`, its parent.
     pub fn grant_imported(&self, parent: &dyn Zone) -> Result<()> {
-        self.grants.grant_imported(&*self.zone, parent)
+        self.grants().grant_imported(&*self.zone, parent)
     }
 
-    /// Returns this node's incarnation history, oldest first.
-    pub(crate) fn incarnations(&self) -> &[u64] {
+    /// Returns this node's incarnation history, and which members have accepted it.
+    pub(crate) fn incarnations(&self) -> &OwnIncarnations {
         &self.incarnations
     }
 
     /// Returns whether this node has turned out to be a copy or an older state of a member that has run since.
     #[doc(hidden)]
     pub fn is_outdated(&self) -> bool {
-        self.peer_checks.is_outdated()
+        self.incarnations.is_outdated()
     }
 
     /// Returns the number of failed saves whose old text is not yet kept with the rejected changes.
@@ -398,7 +373,7 @@ impl JoinedZone {
 
     /// Returns the node's runtime.
     pub(crate) fn runtime(&self) -> &Handle {
-        &self.runtime
+        self.tasks.runtime()
     }
 
     /// Returns the writer id in the ids of the zone's objects, if the zone has a store.
@@ -415,7 +390,7 @@ impl JoinedZone {
 
     /// Runs a future on the node's runtime. Must not be called from an async task.
     pub(crate) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
-        self.runtime.block_on(future)
+        self.runtime().block_on(future)
     }
 
     /// Returns the replica count: how many nodes must hold each byte of content.
@@ -500,7 +475,7 @@ impl JoinedZone {
         if let Some(bytes) = self.copies.shortfall().own_bytes(&self.copies.target()) {
             return Ok(bytes);
         }
-        let own = member_blobs(&*self.zone)?.into_iter().filter(|(id, _)| id.origin().0 == self.writer);
+        let own = member_blobs(&*self.zone)?.into_iter().filter(|(id, _)| id.origin().0 == self.writer());
         Ok(own.map(|(_, blob)| blob.live).sum())
     }
 
@@ -545,53 +520,14 @@ impl JoinedZone {
 
     /// Reports the zone's status.
     pub fn report(&self) -> Result<ZoneReport> {
-        let (group, held) = (self.zone.group().status(), &self.zone.replica().held);
-        let round = self.probes.latest();
-        let applied = |id: &MemberId| match round.members.get(id) {
-            Some(Probe::Reachable(Some(health))) => Some(health.applied),
-            _ => None,
-        };
-        let unapplied = |id: &MemberId| match *id == self.member {
-            true => Some(round.members.keys().filter_map(applied).max()?.saturating_sub(self.zone.replica().applied())),
-            false => Some(round.applied.saturating_sub(applied(id)?)),
-        };
-        let members = group.membership.members.iter().map(|(id, about)| MemberStatus {
-            id: *id,
-            about: about.clone(),
-            votes: group.membership.voters.iter().any(|voters| voters.contains(id)),
-            leads: group.leader == Some(*id),
-            matched: group.matched.iter().find(|(other, _)| other == id).and_then(|(_, at)| at.map(|at| at.index)),
-            alone: held.by(*id).map(|held| if held.scope.everything { Delegation::InAll } else { Delegation::InPart }),
-            probe: round.members.get(id).cloned(),
-            unapplied: unapplied(id),
-        });
-        let silent = group.quorum_silent.is_some_and(|time| time > Duration::from_secs(3));
-        Ok(ZoneReport {
-            index: self.index,
-            id: self.id,
-            name: self.name.clone(),
-            member: self.member,
-            members: members.collect(),
-            has_quorum: group.leader.is_some() && !silent && group.role != Role::Candidate,
-            removed: self.is_removed(),
-            stats: self.zone.stats()?,
-            log_bytes: self.log.bytes() as u64,
-            replicas: self.replicas(),
-            open: self.is_open()?,
-            commands: self.zone.replica().command_version(),
-            lacking_bytes: self.under_replicated_bytes()? + self.copies.shortfall().inherited_bytes(),
-            lacks_room: self.zone.replica().room.is_stalled(),
-            mirror_bytes: self.replica_store.bytes(self.index),
-            bucket_objects: nexus_kernel::query::scan::blobs_with_locators(&*self.zone)?.len() as u64,
-            group,
-        })
+        ZoneReport::of(self)
     }
 
     /// Stops the background tasks and closes the zone.
     pub(crate) fn close(&self) -> Result<()> {
         self.lock_manager.end();
-        self.feed.close();
-        self.tasks.lock().drain(..).for_each(|task| task.abort());
+        self.recent_changes.feed().close();
+        self.tasks.abort_all();
         self.zone.close()
     }
 }

@@ -13,7 +13,7 @@ use super::*;
 use crate::cluster::node::probe::probe_others;
 use crate::cluster::raft::inline::{InlineContent, InlinePart, InlineSink};
 use crate::cluster::raft::{Batch, MemberId, Outgoing, Payload, inline, version_key};
-use crate::cluster::replication::serving::{self, Gaps};
+use crate::cluster::replication::serving::Gaps;
 
 const DISK_BYTES: u64 = 1 << 30;
 
@@ -187,9 +187,13 @@ fn content_that_is_only_in_memory_is_served_to_other_members() {
     let parts = vec![InlinePart::new(blob, 2, bytes::Bytes::from_static(b"text"))];
     let content = InlineContent { holders: vec![MemberId(99)], parts }.encode().unwrap();
     let batch = Batch { member: pair.writer.member(), session: 1, floor: 1, commands: vec![(0, content)] };
-    pair.holder.inline.receive(u64::MAX, &batch, &pair.holder.zone().replica().applied_state().membership);
-    assert_eq!(serving::read(&pair.holder, blob, 2..6, Gaps::Refuse).unwrap().bytes, "text");
-    assert_eq!(serving::read(&pair.holder, blob, 0..6, Gaps::Pad).unwrap().gaps.bytes(), 2);
+    pair.holder.local_content().inline().receive(
+        u64::MAX,
+        &batch,
+        &pair.holder.zone().replica().applied_state().membership,
+    );
+    assert_eq!(pair.holder.local_content().read(blob, 2..6, Gaps::Refuse).unwrap().bytes, "text");
+    assert_eq!(pair.holder.local_content().read(blob, 0..6, Gaps::Pad).unwrap().gaps.bytes(), 2);
     pair.close();
 }
 
