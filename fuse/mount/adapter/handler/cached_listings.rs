@@ -16,7 +16,7 @@ use nexus_kernel::{Error, FileId, RequestContext, Result};
 use parking_lot::Mutex;
 
 use super::{FuseHandler, names, owners};
-use crate::adapter::coherence::CachedName;
+use crate::adapter::coherence::{CachedName, NameCache};
 use crate::adapter::translate::context;
 use crate::adapter::view::FILE_TTL;
 
@@ -46,14 +46,11 @@ struct Reader {
 
 /// Stops OPENDIR for a connection that has had none yet, if its caches can be invalidated.
 pub(crate) fn cache_listings(handler: &FuseHandler, report_changes: impl Fn() + Send + Sync + 'static) {
-    if handler.caching.get().is_some() {
-        let report_changes = Box::new(report_changes);
-        let _ = handler.listings.set(CachedListings {
-            report_changes,
-            listed: Mutex::default(),
-            readers: Mutex::default(),
-        });
-    }
+    handler.view_cache.cache_listings(CachedListings {
+        report_changes: Box::new(report_changes),
+        listed: Mutex::default(),
+        readers: Mutex::default(),
+    });
 }
 
 fn listing_of(node: u64) -> CachedName {
@@ -92,7 +89,7 @@ impl CachedListings {
             matches!(handler.policy(dir), CachePolicy::Expires { ttl, .. } if !ttl.is_zero() && ttl <= FILE_TTL);
         if is_unwatched || !names::may_cache_listing(handler, dir) {
             // The queue repeats an invalidation within a second, by when Linux has stored this reply.
-            handler.names.queue(listing_of(header.node));
+            handler.view_cache.names().queue(listing_of(header.node));
         }
         listed
     }
@@ -135,10 +132,10 @@ impl CachedListings {
     }
 
     /// Queues the invalidation of every listing.
-    pub(super) fn invalidate_all(&self, handler: &FuseHandler) {
+    pub(super) fn invalidate_all(&self, names: &NameCache) {
         let listed = std::mem::take(&mut *self.listed.lock());
         for node in listed {
-            handler.names.queue(listing_of(node));
+            names.queue(listing_of(node));
         }
     }
 

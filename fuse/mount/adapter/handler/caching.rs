@@ -1,6 +1,5 @@
 //! What Linux may cache of each reply, and for how long.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use nexus_fuse_transport::abi::fopen;
@@ -15,10 +14,6 @@ use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::adapter::view::{FILE_TTL, LONG_TTL, NAME_TTL, View};
 
 impl FuseHandler {
-    pub(super) fn has_other_mounts(&self) -> bool {
-        self.has_other_mounts.load(Ordering::SeqCst)
-    }
-
     /// Whether Linux caches the names and pages of local files until they are invalidated.
     pub(super) fn caches_local_files(&self) -> bool {
         self.options.first_mount_root.is_none()
@@ -29,13 +24,13 @@ impl FuseHandler {
         let ino = View { root: self.options.first_mount_root.unwrap_or(self.view.root), ..*self.view }.fuse_id(file);
         let is_in_branch = self.options.is_branch && file.zone() == self.view.root.zone();
         match self.options.readdir32 {
-            _ if self.is_tracked => self.fs.cache().inode_number(file).unwrap_or(ino),
+            _ if self.kind.is_tracked() => self.fs.cache().inode_number(file).unwrap_or(ino),
             // A bucket that has a device to itself needs no index in its numbers.
-            _ if self.is_bucket => file.ino().0,
+            _ if self.kind.is_bucket() => file.ino().0,
             // Nor does a branch. Its files keep the numbers of the originals, which git compares with its index.
             true if is_in_branch => SUBSTITUTE_INOS.narrow(file.ino().0),
             false if is_in_branch => file.ino().0,
-            true if self.snapshot_view(file).is_some() => self.snapshot_inos.narrow(file),
+            true if self.snapshot_view(file).is_some() => self.narrowing.snapshot_ino(file),
             true => SUBSTITUTE_INOS.narrow(ino),
             false => match self.view.identity(file) {
                 Some(identity) if !matches!(self.snapshot_view(file), None | Some(router::View::Branch(_))) => {
@@ -72,11 +67,11 @@ impl FuseHandler {
         }
         let is_current = || self.invalidator.may_keep(node, since, is_sent);
         match self.policy(file) {
-            CachePolicy::Expires { ttl, .. } if self.is_tracked => tracked::ttl(self, attr, ttl, is_current),
+            CachePolicy::Expires { ttl, .. } if self.kind.is_tracked() => tracked::ttl(self, attr, ttl, is_current),
             CachePolicy::Expires { ttl, .. } => ttl,
             CachePolicy::Local if self.is_in_snapshot(file) => LONG_TTL,
             CachePolicy::Local if self.patches.may_have_changed(since) => Duration::ZERO,
-            CachePolicy::Local if self.names.is_overdue(node) => Duration::ZERO,
+            CachePolicy::Local if self.view_cache.names().is_overdue(node) => Duration::ZERO,
             CachePolicy::Local if names::may_cache(self, attr) => {
                 if is_current() {
                     CACHED_TTL
@@ -86,10 +81,10 @@ impl FuseHandler {
             }
             CachePolicy::Local if !self.caches_local_files() => {
                 // Granted first: a change from now on either finds the lease, or is found here.
-                let leases = self.leases.as_ref().filter(|_| is_sent && attr.inode.is_dir());
-                leases.map(|leases| leases.grant(node)).filter(|_| is_current()).unwrap_or_default()
+                let lease = if is_sent && attr.inode.is_dir() { self.view_cache.grant_lease(node) } else { None };
+                lease.filter(|_| is_current()).unwrap_or_default()
             }
-            CachePolicy::Local if !self.has_other_mounts() => LONG_TTL,
+            CachePolicy::Local if !self.sinks.has_other_mounts() => LONG_TTL,
             CachePolicy::Local if is_current() => FILE_TTL,
             CachePolicy::Local => Duration::ZERO,
             // Writes through another mount of this node count at once, but are reported only when they are committed.
@@ -99,7 +94,7 @@ impl FuseHandler {
             // Linux cannot be made to drop these names, nor that of an open file. It also cannot tell whether a listed
             // entry was invalidated while the listing was in flight.
             CachePolicy::Replicated { .. } if leads_on(attr) || !is_sent || !self.invalidator.can_prune() => NAME_TTL,
-            CachePolicy::Replicated { .. } if self.handles.is_open(file) => NAME_TTL,
+            CachePolicy::Replicated { .. } if self.open_files.is_open(file) => NAME_TTL,
             CachePolicy::Replicated { .. } => FILE_TTL,
         }
     }
@@ -107,7 +102,7 @@ impl FuseHandler {
     /// How long Linux may cache the absence of a name in `dir`, if at all. It was looked up after `since`.
     pub(super) fn negative_ttl(&self, dir: FileId, name: &[u8], since: Option<Since>) -> Option<Duration> {
         match self.policy(dir) {
-            CachePolicy::Expires { ttl, .. } if self.is_tracked && ttl > FILE_TTL => {
+            CachePolicy::Expires { ttl, .. } if self.kind.is_tracked() && ttl > FILE_TTL => {
                 Some(names::absent_ttl(self, dir, name, since).unwrap_or_default().min(ttl))
             }
             CachePolicy::Expires { negative_ttl, .. } => Some(negative_ttl),
@@ -116,7 +111,7 @@ impl FuseHandler {
             CachePolicy::Local if name == SNAPSHOTS_NAME => None,
             CachePolicy::Local if self.patches.may_have_changed(since) => None,
             CachePolicy::Local if !self.caches_local_files() => names::absent_ttl(self, dir, name, since),
-            CachePolicy::Local if self.has_other_mounts() => Some(FILE_TTL),
+            CachePolicy::Local if self.sinks.has_other_mounts() => Some(FILE_TTL),
             CachePolicy::Local => Some(LONG_TTL),
             CachePolicy::Replicated { .. } => None,
         }
@@ -125,13 +120,13 @@ impl FuseHandler {
     /// The flags of the reply to OPEN or CREATE. The handle is in the table already.
     pub(super) fn open_flags(&self, file: FileId, flags: OpenFlags, opened: Opened) -> u32 {
         let is_locked = || self.volume.as_ref().is_none_or(|volume| volume.local_locks().has_locks(file));
-        let flushes = self.needs_flush(file, flags) || self.readers_lock.load(Ordering::SeqCst) || is_locked();
+        let flushes = self.needs_flush(file, flags) || self.open_files.must_readers_flush() || is_locked();
         self.page_flags(file, flags, opened) | if flushes { 0 } else { fopen::NOFLUSH }
     }
 
     /// Whether closing a handle has more to do than to release locks.
     pub(super) fn needs_flush(&self, file: FileId, flags: OpenFlags) -> bool {
-        if self.is_tracked {
+        if self.kind.is_tracked() {
             // The recorder keeps an edit at its close, before others can change the file. A new file can wait for
             // RELEASE, unless it is opened as lock files and databases are.
             return flags.write && (flags.read || !flags.exclusive);
@@ -148,7 +143,7 @@ impl FuseHandler {
     /// Whether a view's new file bypasses the page cache, which would split unaligned writes and be dropped at the next
     /// open. A handle that cannot read cannot be mapped.
     fn writes_directly(&self, file: FileId, flags: OpenFlags) -> bool {
-        let is_local_view = self.is_tracked || self.options.is_view && self.policy(file) == CachePolicy::Local;
+        let is_local_view = self.kind.is_tracked() || self.options.is_view && self.policy(file) == CachePolicy::Local;
         is_local_view && flags.exclusive && !flags.read && !self.options.writeback
     }
 
@@ -167,12 +162,9 @@ impl FuseHandler {
             CachePolicy::Replicated { .. } => Some(!self.sink(file.zone()).is_shared()),
             CachePolicy::Local | CachePolicy::Expires { .. } => Some(!self.options.note_every_read),
         };
-        let mut pages = self.pages.lock();
-        // A writer's pages can hold data that the file system never accepts.
-        match opened.version.filter(|_| may_keep == Some(true) && !self.handles.is_open_for_writing(file)) {
-            Some(version) if pages.opened(node, opened.handle.0, version) => return fopen::KEEP_CACHE,
-            Some(_) => {}
-            None => pages.forget(node),
+        let version = opened.version.filter(|_| may_keep == Some(true));
+        if self.open_files.keeps_pages(file, node, opened.handle, version) {
+            return fopen::KEEP_CACHE;
         }
         if may_keep.is_some() { 0 } else { fopen::DIRECT_IO }
     }
@@ -180,14 +172,14 @@ impl FuseHandler {
     /// The flags of the reply to OPENDIR.
     pub(super) fn opendir_flags(&self, dir: FileId, handle: Handle) -> u32 {
         let version = match self.policy(dir) {
-            CachePolicy::Local => names::listings_version(self),
-            _ if self.is_tracked => tracked::listing_version(self, dir),
+            CachePolicy::Local => self.view_cache.listings_version(),
+            _ if self.kind.is_tracked() => tracked::listing_version(self, dir),
             _ => return 0,
         };
         let keeps = match version {
             _ if self.caches_local_files() || self.is_in_snapshot(dir) => true,
             Some(version) if names::may_cache_listing(self, dir) => {
-                self.pages.lock().opened(self.view.fuse_id(dir), handle.0, version)
+                self.open_files.keeps_listing(self.view.fuse_id(dir), handle, version)
             }
             _ => return 0,
         };

@@ -26,13 +26,11 @@ impl FuseHandler {
             return Err(Error::NotPermitted);
         }
         // A writer would go on filling the page cache, and learn only at close(2) that its writes are refused.
-        if let Some(cache) = self.writeback_cache.as_ref().filter(|_| wanted.is_set())
-            && !cache.await_no_writers(self.view.fuse_id(file))
-        {
+        if wanted.is_set() && !self.dirty_pages.await_no_cached_writers(self.view.fuse_id(file)) {
             return Err(Error::Busy);
         }
         // What programs have written through mappings would be refused afterwards.
-        if wanted.is_set() && !inode.is_dir() && !self.writeback.force(self.view.fuse_id(file), 0..inode.size) {
+        if wanted.is_set() && !inode.is_dir() && !self.dirty_pages.write_back(self.view.fuse_id(file), 0..inode.size) {
             return Err(Error::Busy);
         }
         self.fs.set_protection(ctx, file, wanted)?;

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use nexus_fuse_transport::{Entry, Header, Listing, ListingEntry};
 use nexus_kernel::Result;
 use nexus_kernel::fs::DirEntry;
-use nexus_kernel::vfs::{Handle, is_attached};
+use nexus_kernel::vfs::Handle;
 
 use super::{FuseHandler, names};
 use crate::adapter::coherence::{CACHED_TTL, CachedName};
@@ -35,13 +35,15 @@ impl FuseHandler {
                     if added {
                         self.lookups.add(node);
                         // A patch that has come since the TTL was chosen may not have seen this count.
-                        let is_kept = ttl == CACHED_TTL || self.is_tracked && !ttl.is_zero();
+                        let is_kept = ttl == CACHED_TTL || self.kind.is_tracked() && !ttl.is_zero();
                         if !ttl.is_zero() && self.patches.may_have_changed(since)
                             || is_kept && self.invalidator.has_changed(node, since)
                         {
                             self.invalidate_attributes(file);
                             if is_kept {
-                                self.names.queue(CachedName { dir: header.node, name: Box::from(&*entry.name) });
+                                self.view_cache
+                                    .names()
+                                    .queue(CachedName { dir: header.node, name: Box::from(&*entry.name) });
                             }
                         }
                     }
@@ -51,9 +53,7 @@ impl FuseHandler {
             };
             if added { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };
-        // The cookies of an attached bucket are small already.
-        let cookies32 = self.cookies32.as_ref().filter(|_| !is_attached(dir));
-        let Some(cookies) = cookies32 else {
+        let Some(cookies) = self.narrowing.cookies_of(dir) else {
             self.fs.readdir(ctx, dir, handle, cookie, with_attr, &mut |entry| add(&entry, entry.cookie))?;
             return Ok(listing.len());
         };

@@ -2,7 +2,6 @@
 //! rights change. docs/internals/vfs.md gives the guarantees.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use nexus_fuse_transport::abi::ROOT_ID;
@@ -11,7 +10,6 @@ use nexus_kernel::vfs::CachePolicy;
 use nexus_kernel::{Error, FileId, Result, fs};
 use nexus_server::gate;
 use nexus_services::ViewRights;
-use parking_lot::Mutex;
 
 use super::{BlockingInvalidator, FuseHandler};
 use crate::adapter::coherence::{CACHED_TTL, CachedName, NameCache, Outdated, Since};
@@ -24,30 +22,6 @@ const SWEEP_STEP: usize = 128;
 /// How long the helper process stays without work.
 const HELPER_IDLE: Duration = Duration::from_secs(10);
 
-/// The state of a connection that caches names.
-pub(super) struct Caching {
-    /// `None` for a mount of the owner.
-    rights: Option<ViewRights>,
-    /// The version of the rights under which Linux has filled its caches. `None` while they cannot be confirmed.
-    version: Mutex<Option<u64>>,
-    is_confirmed: AtomicBool,
-    /// A directory has moved, which may have changed the rights on everything below it.
-    has_moved: AtomicBool,
-    /// Linux may hold names that have become hidden.
-    must_sweep: AtomicBool,
-    /// Changes whenever a listing may have. A name in one directory can decide whether another one is shown.
-    listings: AtomicU64,
-}
-
-impl Caching {
-    fn outdate_listings(&self, handler: &FuseHandler) {
-        self.listings.fetch_add(1, Ordering::SeqCst);
-        if let Some(listings) = handler.listings.get() {
-            listings.invalidate_all(handler);
-        }
-    }
-}
-
 /// Starts caching, unless Linux would detach a directory that is in use when its name is invalidated, or would not ask
 /// for the attributes of the directories on a path.
 pub(crate) fn cache_names(handler: &Arc<FuseHandler>, rights: Option<ViewRights>) {
@@ -55,7 +29,7 @@ pub(crate) fn cache_names(handler: &Arc<FuseHandler>, rights: Option<ViewRights>
     if handler.caches_local_files() || !can_expire || handler.options.root_only {
         return;
     }
-    let (this, names) = (Arc::downgrade(handler), handler.names.clone());
+    let (this, names) = (Arc::downgrade(handler), handler.view_cache.names().clone());
     let run = move || {
         let (mut sender, mut unswept) = (Sender::default(), Vec::new());
         loop {
@@ -71,15 +45,7 @@ pub(crate) fn cache_names(handler: &Arc<FuseHandler>, rights: Option<ViewRights>
     if let Err(error) = std::thread::Builder::new().name("name-notices".into()).spawn(run) {
         return tracing::warn!("cannot start a thread, so a mount caches no names: {error}");
     }
-    let (is_confirmed, has_moved, must_sweep) = Default::default();
-    let _ = handler.caching.set(Caching {
-        rights,
-        version: None.into(),
-        is_confirmed,
-        has_moved,
-        must_sweep,
-        listings: 0.into(),
-    });
+    handler.view_cache.start(rights);
     follow_rights(handler);
 }
 
@@ -111,8 +77,8 @@ impl Sender {
 /// Takes the next step through the nodes that Linux holds, and invalidates those of their names that are hidden by now.
 /// A few calls, such as readlink(2), need no attributes.
 fn sweep(handler: &FuseHandler, unswept: &mut Vec<u64>) {
-    let Some(Caching { rights: Some(rights), must_sweep, .. }) = handler.caching.get() else { return };
-    if unswept.is_empty() && must_sweep.swap(false, Ordering::SeqCst) {
+    let Some(rights) = handler.view_cache.rights() else { return };
+    if unswept.is_empty() && handler.view_cache.take_sweep() {
         *unswept = handler.lookups.all();
     }
     let files = unswept.drain(unswept.len().saturating_sub(SWEEP_STEP)..).map(|node| handler.view.node(node));
@@ -121,19 +87,19 @@ fn sweep(handler: &FuseHandler, unswept: &mut Vec<u64>) {
             handler
                 .known(dir)
                 .into_iter()
-                .for_each(|dir| handler.names.queue(CachedName { dir, name: name[..].into() }));
+                .for_each(|dir| handler.view_cache.names().queue(CachedName { dir, name: name[..].into() }));
         }
     }
 }
 
 /// Whether Linux keeps what it knows of a file until that is invalidated.
 fn follows_rights(handler: &FuseHandler, file: FileId) -> bool {
-    handler.is_tracked || handler.policy(file) == CachePolicy::Local
+    handler.kind.is_tracked() || handler.policy(file) == CachePolicy::Local
 }
 
 /// Invalidates names. If that has to be finished later, path walks through their directories wait for it.
 pub(super) fn invalidate(handler: &FuseHandler, names: Vec<CachedName>) {
-    let overdue = handler.names.invalidate(names);
+    let overdue = handler.view_cache.names().invalidate(names);
     if !overdue.is_empty() {
         handler.invalidator.changed(overdue.into_iter(), false);
         handler.invalidator.deliver(ROOT_ID);
@@ -142,76 +108,52 @@ pub(super) fn invalidate(handler: &FuseHandler, names: Vec<CachedName>) {
 
 /// Confirms the view's rights now, and invalidates what they may no longer allow.
 pub(super) fn confirm_rights(handler: &FuseHandler) {
-    handler.caching.get().and_then(|caching| caching.rights.as_ref()).inspect(|rights| rights.confirm());
+    if let Some(rights) = handler.view_cache.rights() {
+        rights.confirm();
+    }
     follow_rights(handler);
 }
 
 /// Invalidates all attributes and listings if rights may have changed. Linux needs the attributes of each file on a
 /// path, and the view refuses those of a hidden one.
 fn follow_rights(handler: &FuseHandler) {
-    let Some(caching) = handler.caching.get() else { return };
-    let mut version = caching.version.lock();
-    let current = caching.rights.as_ref().map_or(Some(0), ViewRights::version);
-    if !caching.has_moved.swap(false, Ordering::SeqCst) && *version == current {
-        return;
-    }
-    if *version != current && current.is_some() {
-        caching.must_sweep.store(true, Ordering::SeqCst);
-    }
-    *version = current;
-    caching.is_confirmed.store(current.is_some(), Ordering::SeqCst);
-    caching.outdate_listings(handler);
-    handler.invalidator.changed_all(|node| follows_rights(handler, handler.view.node(node)));
-    handler.invalidator.deliver(ROOT_ID);
-    for (_, open) in handler.handles.all().into_iter().filter(|(_, open)| open.is_dir) {
-        handler.names.queue(CachedName { dir: handler.view.fuse_id(open.file), name: Box::default() });
-    }
-}
-
-/// Reports that a directory has moved, or a name in a replicated zone has gone. It does not block.
-pub(super) fn moved(handler: &FuseHandler, may_hide_names: bool) {
-    if let Some(caching) = handler.caching.get().filter(|caching| caching.rights.is_some()) {
-        caching.has_moved.store(true, Ordering::SeqCst);
-        caching.must_sweep.fetch_or(may_hide_names, Ordering::SeqCst);
-    }
+    handler.view_cache.follow_rights(|| {
+        handler.invalidator.changed_all(|node| follows_rights(handler, handler.view.node(node)));
+        handler.invalidator.deliver(ROOT_ID);
+        for (_, open) in handler.open_files.all().into_iter().filter(|(_, open)| open.is_dir) {
+            handler.view_cache.names().queue(CachedName { dir: handler.view.fuse_id(open.file), name: Box::default() });
+        }
+    });
 }
 
 /// Records that somebody else has changed a name, which referred to `previous`. Returns it if Linux may have cached it.
 pub(super) fn changed(handler: &FuseHandler, dir: FileId, name: &[u8], previous: Option<FileId>) -> Option<CachedName> {
-    handler.caching.get()?.outdate_listings(handler);
+    if !handler.view_cache.caches_names() {
+        return None;
+    }
+    handler.view_cache.outdate_listings();
     if handler.is_moved_directory(previous) {
-        moved(handler, previous.and_then(|dir| handler.known(dir)).is_some());
+        handler.view_cache.note_move(previous.and_then(|dir| handler.known(dir)).is_some());
     }
     let name = CachedName { dir: handler.known(dir)?, name: name.into() };
-    (handler.names.take_absent(&name) || previous.and_then(|file| handler.known(file)).is_some()).then_some(name)
+    (handler.view_cache.names().take_absent(&name) || previous.and_then(|file| handler.known(file)).is_some())
+        .then_some(name)
 }
 
 /// Whether Linux may keep the attributes of a local file until they are invalidated.
 pub(super) fn may_cache(handler: &FuseHandler, attr: &fs::Attr) -> bool {
     // A directory that only leads to readable files, and an open file, are shown without the right to read them.
-    may_cache_file(handler, attr.node, attr.inode.is_dir() || handler.handles.is_open(attr.node))
-}
-
-fn may_cache_file(handler: &FuseHandler, file: FileId, may_be_unreadable: bool) -> bool {
-    handler.caching.get().is_some_and(|caching| {
-        caching.is_confirmed.load(Ordering::SeqCst)
-            && caching.rights.as_ref().is_none_or(|rights| !may_be_unreadable || rights.may_read(file))
-    })
-}
-
-/// A number that changes whenever somebody else may have changed a listing.
-pub(super) fn listings_version(handler: &FuseHandler) -> Option<u64> {
-    handler.caching.get().map(|caching| caching.listings.load(Ordering::SeqCst))
+    handler.view_cache.may_cache(attr.node, attr.inode.is_dir() || handler.open_files.is_open(attr.node))
 }
 
 /// Whether Linux may keep the listing of a local directory.
 pub(super) fn may_cache_listing(handler: &FuseHandler, dir: FileId) -> bool {
-    may_cache_file(handler, dir, true)
+    handler.view_cache.may_cache(dir, true)
 }
 
 /// Limits the lifetime of a name whose changes would not be reported.
 pub(super) fn limit_ttl(handler: &FuseHandler, dir: FileId, name: &[u8], file: FileId, ttl: Duration) -> Duration {
-    if handler.is_tracked && ViewRights::may_cover(name) {
+    if handler.kind.is_tracked() && ViewRights::may_cover(name) {
         return ttl.min(NAME_TTL);
     }
     let is_reported = || file.zone() == dir.zone() && !ViewRights::may_cover(name);
@@ -226,15 +168,15 @@ fn has_raced(handler: &FuseHandler, dir: FileId, since: Option<Since>) -> bool {
 /// How long Linux may cache that a lookup in a local or tracked directory has found nothing.
 pub(super) fn absent_ttl(handler: &FuseHandler, dir: FileId, name: &[u8], since: Option<Since>) -> Option<Duration> {
     // Each attempt to reach a hidden file must be logged.
-    let is_absent = || match handler.caching.get() {
-        Some(Caching { rights: Some(rights), .. }) if handler.is_tracked => rights.reports_creation(dir, name),
+    let is_absent = || match handler.view_cache.rights() {
+        Some(rights) if handler.kind.is_tracked() => rights.reports_creation(dir, name),
         _ => handler.volume.as_ref().is_some_and(|fs| matches!(fs.lookup(dir, name), Err(Error::NotFound))),
     };
     let node = handler.view.fuse_id(dir);
-    let may_cache = may_cache_file(handler, dir, false)
+    let may_cache = handler.view_cache.may_cache(dir, false)
         && !ViewRights::may_cover(name)
         && is_absent()
-        && handler.names.add_absent(CachedName { dir: node, name: name.into() })
+        && handler.view_cache.names().add_absent(CachedName { dir: node, name: name.into() })
         && !has_raced(handler, dir, since);
     // The root outlives a crash of the daemon, whose successor does not know of these names.
     may_cache.then_some(if node == ROOT_ID { FILE_TTL } else { CACHED_TTL })
@@ -254,25 +196,26 @@ pub(super) fn dispatch(handler: &FuseHandler, header: &Header, operation: Operat
     let (is_open, thread) = (matches!(operation, Open { .. }), header.pid);
     let follows_name = is_open || matches!(operation, Getxattr { .. } | Readlink | Setattr(_));
     // Has Linux follow the path again, which it does only once, if the file was replaced after its name was looked up.
-    let may_retry = || thread != 0 && !handler.stale_names.is_retrying(thread) && is_unlinked(handler, file);
+    let may_retry = || thread != 0 && !handler.removed_names.is_retrying(thread) && is_unlinked(handler, file);
     let retry = || {
-        handler.stale_names.begin_retry(thread, Instant::now());
+        handler.removed_names.begin_retry(thread);
         Err(Error::Stale)
     };
     if is_open && may_retry() {
         return retry();
     }
     if matches!(operation, Getattr { .. } | Statx { .. }) {
-        handler.names.await_overdue(header.node);
+        handler.view_cache.names().await_overdue(header.node);
     }
     let target = if let Rename { new_parent, .. } = operation { Some(new_parent) } else { None };
-    let _changing = [is_change.then_some(header.node), target].map(|dir| Some(handler.names.begin_change(dir?)));
+    let _changing =
+        [is_change.then_some(header.node), target].map(|dir| Some(handler.view_cache.names().begin_change(dir?)));
     let mut reply = handler.dispatch(header, operation);
     match (&mut reply, name) {
         (Ok(Reply::Entry(entry) | Reply::Created(entry, _)), Some(name)) if entry.node != 0 => {
             // Most names are looked up just before they are created.
             if is_change {
-                handler.names.take_absent(&CachedName { dir: header.node, name: name.into() });
+                handler.view_cache.names().take_absent(&CachedName { dir: header.node, name: name.into() });
             }
             entry.ttl = limit_ttl(handler, file, name, handler.view.node(entry.node), entry.ttl);
         }
@@ -280,7 +223,7 @@ pub(super) fn dispatch(handler: &FuseHandler, header: &Header, operation: Operat
         _ => {}
     }
     if is_open {
-        handler.stale_names.end_retry(thread);
+        handler.removed_names.end_retry(thread);
     }
     reply
 }

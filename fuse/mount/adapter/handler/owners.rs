@@ -75,7 +75,7 @@ pub(super) fn present(handler: &FuseHandler, file: &fs::Attr, attr: Attr) -> Att
     let owned = fs::Attr { inode: handler.view.owned(file.inode), ..*file };
     let is_closed = attr.uid != account.uid
         && file.inode.is_dir()
-        && !handler.is_tracked
+        && !handler.kind.is_tracked()
         && !file.inode.flags.has(InodeFlags::ACL_ACCESS)
         && check_access(&*handler.fs, &account.context(), &owned, Access::EXECUTE).is_err();
     if is_closed { attr } else { Attr { uid: account.uid, gid: account.gid, ..attr } }
@@ -141,7 +141,7 @@ impl Caller<'_> {
         match operation {
             Lookup { .. } => self.require(file, Access::EXECUTE),
             // Where OPENDIR is refused, each READDIR is checked instead.
-            Opendir { .. } if self.handler.listings.get().is_none() => self.may_list(file),
+            Opendir { .. } if self.handler.view_cache.listings().is_none() => self.may_list(file),
             Open { flags, .. } => self.require(file, Access::to_open(open_flags(flags))),
             Create { .. } | Mknod { .. } | Mkdir { .. } | Symlink { .. } | Tmpfile { .. } => {
                 self.require(file, Access::CHANGE_ENTRIES)
@@ -204,7 +204,7 @@ impl Caller<'_> {
     fn require(&self, node: FileId, access: Access) -> Result<()> {
         let Some(mut inode) = self.foreign(node)? else { return Ok(()) };
         // The host's attributes do not tell whether there is an ACL.
-        if self.handler.is_tracked {
+        if self.handler.kind.is_tracked() {
             inode.flags.set(InodeFlags::ACL_ACCESS, true);
         }
         check_access(&*self.handler.fs, &self.ctx, &fs::Attr { node, inode }, access)

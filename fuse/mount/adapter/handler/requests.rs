@@ -1,13 +1,13 @@
 //! The translation of each FUSE request into a call, and of its result into a reply.
 
 use bytes::Bytes;
-use nexus_fuse_transport::abi::{ROOT_ID, fopen};
+use nexus_fuse_transport::abi::fopen;
 use nexus_fuse_transport::{CopyRange, Entry, Errno, FsStat, Header, LockRequest, Opened, Operation, Reply};
 use nexus_kernel::command::NewKind;
 use nexus_kernel::fs::{Attr, XattrFlags};
 use nexus_kernel::model::mode::{S_ISGID, S_ISUID};
 use nexus_kernel::model::{FileKind, MAX_FILE_BYTES, XATTR_ACL_ACCESS};
-use nexus_kernel::vfs::{self, Access, Barrier, CachePolicy, Handle, OpenFile, OpenFlags, Position, check_access};
+use nexus_kernel::vfs::{self, Access, Barrier, CachePolicy, Handle, OpenFlags, Position, check_access};
 use nexus_kernel::{Clock, Error, FileId, Name, RequestContext, Result, SystemClock};
 
 use super::caching::leads_on;
@@ -76,15 +76,15 @@ impl FuseHandler {
 
             // ENOSYS is permanent. Linux then creates files with MKNOD, opens them by itself and keeps locks itself.
             // FLUSH has nothing to add, as each write reports its own result. Listings stay in the page cache.
-            Operation::Create { .. } | Operation::Open { .. } if self.skips_open => Ok(Errno::ENOSYS.into()),
+            Operation::Create { .. } | Operation::Open { .. } if self.kind.skips_open() => Ok(Errno::ENOSYS.into()),
             Operation::Opendir { .. } | Operation::Flush { .. } | Operation::Getlk(_) | Operation::Setlk { .. }
-                if self.is_plain() =>
+                if self.kind.is_plain() =>
             {
                 Ok(Errno::ENOSYS.into())
             }
 
-            Operation::Opendir { .. } if self.listings.get().is_some() => Ok(Errno::ENOSYS.into()),
-            Operation::Fsyncdir { .. } if self.listings.get().is_some() => {
+            Operation::Opendir { .. } if self.view_cache.listings().is_some() => Ok(Errno::ENOSYS.into()),
+            Operation::Fsyncdir { .. } if self.view_cache.listings().is_some() => {
                 cached_listings::sync(self, ctx, file).map(done)
             }
 
@@ -98,7 +98,7 @@ impl FuseHandler {
             Operation::Tmpfile { mode, umask, .. } => {
                 let (attr, opened) = fs.tmpfile(&masking(umask), file, self.file_mode(mode))?;
                 let entry = self.entry(&attr, since);
-                if !self.skips_open {
+                if !self.kind.skips_open() {
                     return Ok(Reply::Created(entry, self.track(attr.node, OpenFlags::READ_WRITE, opened)?));
                 }
                 // No RELEASE will come. The lookup keeps the file until its FORGET.
@@ -112,7 +112,8 @@ impl FuseHandler {
             }
             Operation::Write { handle, offset, data, append, kill_privileges } => {
                 // Linux names no process in the requests that it makes by itself.
-                let _page_write = (self.skips_open && header.pid == 0).then(|| self.page_writes.begin());
+                let _page_write =
+                    (self.kind.skips_open() && header.pid == 0).then(|| self.dirty_pages.begin_page_write());
                 // The write-back of a mapping never asks for it.
                 let mut ctx = dropping(kill_privileges || self.options.drops_set_id);
                 ctx.is_writeback = header.is_writeback;
@@ -121,7 +122,7 @@ impl FuseHandler {
             Operation::Flush { handle, owner } => fs.flush(ctx, file, Handle(handle), owner).map(done),
             // The root may have been opened under a daemon that crashed, and its handle be another file's now.
             Operation::Releasedir { handle }
-                if self.handles.get(Handle(handle)).is_some_and(|open| open.file != file) =>
+                if self.open_files.get(Handle(handle)).is_some_and(|open| open.file != file) =>
             {
                 Ok(Reply::Done)
             }
@@ -141,16 +142,14 @@ impl FuseHandler {
                 let (what, size) = (translate::seek(whence)?, self.current_size(ctx, file, Handle(handle))?);
                 let seek = |from, what| fs.seek(ctx, file, Handle(handle), from, what);
                 // A writable mapping keeps its file open, which shows only if Linux reports opens.
-                let may_be_mapped = self.skips_open || self.handles.is_open_for_writing(file);
-                let write_back = |range| !may_be_mapped || self.writeback.force(header.node, range);
+                let may_be_mapped = self.kind.skips_open() || self.open_files.is_open_for_writing(file);
+                let write_back = |range| !may_be_mapped || self.dirty_pages.write_back(header.node, range);
                 seek_past_dirty_pages((offset, what), size, seek, write_back).map(Reply::Offset)
             }
             Operation::CopyFileRange(copy) => self.copy(&dropping(!ctx.is_root()), file, &copy),
             Operation::Opendir { .. } => {
                 let handle = fs.opendir(ctx, file)?;
-                if !self.handles.insert(handle, OpenFile { file, flags: OpenFlags::READ, is_dir: true }) {
-                    fs.releasedir(ctx, file, handle)?;
-                }
+                self.open_files.add_directory(fs, ctx, file, handle)?;
                 Ok(Reply::Opened(Opened { handle: handle.0, flags: self.opendir_flags(file, handle) }))
             }
             Operation::Statfs => self.statfs(ctx, file),
@@ -167,14 +166,14 @@ impl FuseHandler {
             // Every sandbox asks at its start, which must not wait for a server.
             Operation::Getxattr { name: nexus_sandbox::replay::BEGIN, .. } => Err(Error::NoAttribute),
             Operation::Getxattr { name: nexus_sandbox::replay::CATCH_UP, .. } => {
-                if let Some(listings) = self.listings.get() {
+                if let Some(listings) = self.view_cache.listings() {
                     listings.catch_up();
                 }
                 Err(Error::NoAttribute)
             }
             Operation::Getxattr { name, size } => fit(fs.getxattr(ctx, file, name)?, size),
             Operation::Listxattr { size } => fit(fs.listxattr(ctx, file)?.into(), size),
-            Operation::GetFileAttr(_) | Operation::SetFileAttr(_) if self.is_bucket => Ok(Errno::ENOTTY.into()),
+            Operation::GetFileAttr(_) | Operation::SetFileAttr(_) if self.kind.is_bucket() => Ok(Errno::ENOTTY.into()),
             Operation::GetFileAttr(format) => self.get_file_attr(ctx, file, format),
             Operation::SetFileAttr(attr) => self.set_file_attr(ctx, file, attr),
             Operation::Ioctl { .. } => Ok(Errno::ENOTTY.into()),
@@ -187,7 +186,7 @@ impl FuseHandler {
                 Ok(Reply::Lock(translate::lock_answer(&request.lock, found)))
             }
             Operation::Setlk { request, wait } => match self.set_lock(header, &request, wait) {
-                Err(Error::Interrupted) if wait && self.lock_waits.take_postponed(header.unique) => Ok(Reply::Silence),
+                Err(Error::Interrupted) if wait && self.interrupts.take_postponed(header) => Ok(Reply::Silence),
                 result => result.map(done),
             },
             Operation::Access { mask } if Access(mask & 2) == Access::WRITE && self.snapshot_view(file).is_some() => {
@@ -220,14 +219,14 @@ impl FuseHandler {
                 ..self.entry(&self.fs.lookup(ctx, file, b".")?, None)
             }));
         }
-        let is_retry = self.stale_names.has_missed(header.pid, header.node);
+        let is_retry = self.removed_names.must_catch_up(header);
         if is_retry {
             self.fs.cache().catch_up(dir, Barrier::All)?;
         }
         let found = self.view.lookup(&*self.fs, ctx, dir, name)?;
-        self.stale_names.looked_up(header.pid, header.node, found.as_ref().map(leads_on));
+        self.removed_names.looked_up(header, found.as_ref().map(leads_on));
         if let Some(found) = found.as_ref().filter(|found| found.inode.is_dir() && self.is_replicated(header.node)) {
-            self.stale_paths.confirm(self.view.fuse_id(found.node));
+            self.removed_names.confirm_directory(self.view.fuse_id(found.node));
         }
         let negative_ttl = found.is_none().then(|| self.negative_ttl(dir, name, since)).flatten();
         match (found, negative_ttl) {
@@ -245,22 +244,18 @@ impl FuseHandler {
 
     /// The file that a name with [`FuseHandler::alias_prefix`] stands for.
     fn aliased(&self, header: &Header, name: &[u8]) -> Option<FileId> {
-        let id = name.strip_prefix(self.alias_prefix.as_bytes()).filter(|_| header.node == ROOT_ID)?;
-        let file = FileId(std::str::from_utf8(id).ok()?.parse().ok()?);
-        let is_daemon = header.uid == rustix::process::geteuid().as_raw();
-        (is_daemon && self.fs.cache().peek(file)?.kind == FileKind::Regular).then_some(file)
+        let file = self.aliases.resolve(header, name)?;
+        (self.fs.cache().peek(file)?.kind == FileKind::Regular).then_some(file)
     }
 
     /// Records an open file, which stays open until its RELEASE or the end of the mount.
     pub(super) fn track(&self, file: FileId, flags: OpenFlags, opened: vfs::Opened) -> Result<Opened> {
-        if !self.handles.insert(opened.handle, OpenFile { file, flags, is_dir: false }) {
-            self.fs.release(&RequestContext::ROOT, file, opened.handle)?;
-        }
+        self.open_files.add_file(&*self.fs, file, opened.handle, flags)?;
         if self.bypasses_writeback_cache(file) {
             return Ok(Opened { handle: opened.handle.0, flags: fopen::DIRECT_IO });
         }
-        if let Some(cache) = self.writeback_cache.as_ref().filter(|_| flags.write) {
-            cache.add_writer(opened.handle, self.view.fuse_id(file));
+        if flags.write {
+            self.dirty_pages.add_writer(opened.handle, || self.view.fuse_id(file));
         }
         Ok(Opened { handle: opened.handle.0, flags: self.open_flags(file, flags, opened) })
     }
@@ -274,22 +269,16 @@ impl FuseHandler {
     /// The size of a file, after Linux has written back the cached writes that extend it.
     fn current_size(&self, ctx: &RequestContext, file: FileId, handle: Handle) -> Result<u64> {
         let size = || self.fs.getattr(ctx, file, Some(handle)).map(|attr| attr.size());
-        let may_be_dirty = self.options.writeback && self.handles.is_open_for_writing(file);
-        if may_be_dirty && !self.writeback.force(self.view.fuse_id(file), size()?..MAX_FILE_BYTES) {
+        let may_be_dirty = self.options.writeback && self.open_files.is_open_for_writing(file);
+        if may_be_dirty && !self.dirty_pages.write_back(self.view.fuse_id(file), size()?..MAX_FILE_BYTES) {
             return Err(Error::Busy);
         }
         size()
     }
 
     pub(super) fn release(&self, ctx: &RequestContext, handle: Handle) -> Result<()> {
-        if let Some(cache) = &self.writeback_cache {
-            cache.release(handle);
-        }
-        match self.handles.remove(handle) {
-            Some(OpenFile { file, is_dir: true, .. }) => self.fs.releasedir(ctx, file, handle),
-            Some(OpenFile { file, .. }) => self.fs.release(ctx, file, handle),
-            None => Ok(()),
-        }
+        self.dirty_pages.release(handle);
+        self.open_files.release(&*self.fs, ctx, handle)
     }
 
     fn write(
@@ -304,13 +293,13 @@ impl FuseHandler {
         let policy = (append && !self.options.writeback).then(|| self.policy(file));
         let is_contended = match policy {
             Some(CachePolicy::Local) => {
-                self.has_other_mounts() || !self.caches_local_files() || self.patches.may_have_changed(None)
+                self.sinks.has_other_mounts() || !self.caches_local_files() || self.patches.may_have_changed(None)
             }
             policy => policy.is_some(),
         };
         let is_cached = || {
             self.caches_local_files()
-                || self.handles.get(handle).is_some_and(|open| self.appends_to_pages(file, open.flags))
+                || self.open_files.get(handle).is_some_and(|open| self.appends_to_pages(file, open.flags))
         };
         let at = if is_contended { Position::End } else { Position::At(offset) };
         let write = || self.change_content(file, ctx.drops_privileges, || self.fs.write(ctx, file, handle, at, data));
@@ -322,9 +311,9 @@ impl FuseHandler {
         let is_cached_append = is_contended && policy == Some(CachePolicy::Local) && is_cached();
         // The cache must not keep data that was refused, or that went to another offset.
         if matches!(written, Err(Error::NotPermitted | Error::ReadOnly)) {
-            self.writeback.drop_refused(self.view.fuse_id(file), range);
+            self.dirty_pages.drop_refused(self.view.fuse_id(file), range);
         } else if is_cached_append && self.fs.cache().peek(file).is_some_and(|inode| inode.size != range.end) {
-            self.writeback.start(self.view.fuse_id(file), range);
+            self.dirty_pages.drop_misplaced(self.view.fuse_id(file), range);
         }
         u32::try_from(written?).map_err(|_| Error::Invalid)
     }
@@ -370,19 +359,21 @@ impl FuseHandler {
         let lock = translate::lock_request(request, exclusive);
         let take = |ctx: &RequestContext| self.fs.lock(ctx, file, Handle(request.handle), &lock, wait);
         match wait {
-            true => self.lock_waits.wait(header.unique, |token| take(&ctx.with_cancel(token)))?,
+            true => self.interrupts.wait_for_lock(header, ctx, take)?,
             false => take(ctx)?,
         }
         // Only RELEASE will tell of this close, after it has returned. This has conflicting locks allow for that.
-        if let Some(open) = self.handles.get(Handle(request.handle))
+        if let Some(open) = self.open_files.get(Handle(request.handle))
             && (open.flags.write || !lock.flock)
             && !self.needs_flush(file, open.flags)
         {
-            self.readers_lock.fetch_or(!lock.flock, std::sync::atomic::Ordering::SeqCst);
+            if !lock.flock {
+                self.open_files.note_reader_lock();
+            }
             self.fs.flush(ctx, file, Handle(request.handle), NO_LOCK_OWNER)?;
         }
         // The mount has ended meanwhile, so nobody would release the lock.
-        if self.handles.is_closed() { unlock() } else { Ok(()) }
+        if self.open_files.is_closed() { unlock() } else { Ok(()) }
     }
 }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::FuseHandler;
 use crate::adapter::coherence::SavedNames;
-use crate::adapter::readdir32::{Cookies, Table};
+use crate::adapter::readdir32::Table;
 use crate::adapter::{Outdated, patch};
 
 /// Where the ids of the files are that a view adds for skills.
@@ -51,7 +51,7 @@ struct SavedHandle {
 impl SavedHandler {
     /// Fails if an open file could not be restored as it is.
     pub fn check(handler: &FuseHandler) -> std::result::Result<(), &'static str> {
-        for (handle, OpenFile { file, flags, .. }) in handler.handles.all() {
+        for (handle, OpenFile { file, flags, .. }) in handler.open_files.all() {
             if file.zone() == SKILLS_INDEX {
                 return Err("a file of a skill is open");
             }
@@ -84,18 +84,18 @@ impl SavedHandler {
             append: flags.append,
         };
         SavedHandler {
-            alias_prefix: handler.alias_prefix.clone(),
-            skips_open: handler.skips_open,
+            alias_prefix: handler.aliases.prefix().to_owned(),
+            skips_open: handler.kind.skips_open(),
             node_salt: handler.view.salt(),
             node_key: handler.view.connection_key,
             lookups: handler.lookups.counts(),
-            handles: handler.handles.all().into_iter().map(save).collect(),
-            zones: handler.sinks.read().iter().map(|sink| sink.zone).collect(),
-            interrupts: handler.lock_waits.interrupts(),
-            cookies32: handler.cookies32.as_ref().map(Cookies::save),
-            snapshot_inos: handler.snapshot_inos.save(),
-            names: handler.names.save(),
-            replay_thread: handler.replay.thread.get().copied(),
+            handles: handler.open_files.all().into_iter().map(save).collect(),
+            zones: handler.sinks.zones(),
+            interrupts: handler.interrupts.save(),
+            cookies32: handler.narrowing.save_cookies(),
+            snapshot_inos: handler.narrowing.save_snapshot_inos(),
+            names: handler.view_cache.names().save(),
+            replay_thread: handler.replay.thread(),
         }
     }
 
@@ -103,19 +103,17 @@ impl SavedHandler {
     pub fn restore(self, handler: &FuseHandler) -> Result<()> {
         self.lookups.into_iter().for_each(|(node, count)| handler.lookups.set(node, count));
         self.zones.into_iter().for_each(|zone| drop(handler.sink(zone)));
-        self.interrupts.into_iter().for_each(|unique| handler.lock_waits.interrupt(unique));
-        handler.cookies32.iter().zip(self.cookies32).for_each(|(cookies, saved)| cookies.restore(saved));
-        handler.snapshot_inos.restore(self.snapshot_inos);
-        handler.names.restore(self.names);
+        handler.interrupts.restore(self.interrupts);
+        handler.narrowing.restore(self.cookies32, self.snapshot_inos);
+        handler.view_cache.names().restore(self.names);
         if let Some(thread) = self.replay_thread {
-            let _ = handler.replay.thread.set(thread);
+            handler.replay.set_thread(thread);
         }
         for SavedHandle { handle, file, is_dir, read, write, append } in self.handles {
             let (mut ctx, flags) = (RequestContext::ROOT, OpenFlags { read, write, append, ..OpenFlags::default() });
             ctx.reopens = Some(handle);
             if is_dir {
-                // Listings go by cookie, so the volume keeps nothing for a directory's handle.
-                let _ = handler.handles.insert(handle, OpenFile { file, flags, is_dir });
+                handler.open_files.restore_directory(file, handle, flags);
             } else {
                 handler.track(file, flags, handler.fs.open(&ctx, file, flags)?)?;
             }
@@ -125,13 +123,13 @@ impl SavedHandler {
 
     /// Invalidates what Linux has cached of replicated zones, whose changes no process has reported in between.
     pub fn invalidate_zones(handler: &Arc<FuseHandler>) {
-        if handler.is_plain() {
+        if handler.kind.is_plain() {
             return;
         }
         let mut nodes = handler.lookups.all();
         nodes.retain(|node| handler.is_replicated(*node));
         handler.invalidator.changed(nodes.iter().copied(), true);
-        nodes.retain(|node| handler.handles.is_open(handler.view.node(*node)));
+        nodes.retain(|node| handler.open_files.is_open(handler.view.node(*node)));
         if !nodes.is_empty() {
             patch::drop_pages(handler.clone(), nodes.into_iter().map(Outdated::Pages).collect());
         }

@@ -14,6 +14,7 @@ use nexus_kernel::vfs::{CachePolicy, Invalidation};
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 
 use super::paths::entry_path;
+use super::state::HelperFactory;
 use super::{FuseHandler, names, replay, watchers};
 use crate::adapter::coherence::{CachedName, Outdated, PatchChanges};
 use crate::adapter::patch::{self, Progress};
@@ -51,9 +52,6 @@ pub trait BlockingInvalidator: Send + Sync {
     fn announce(&self, _paths: &[PathBuf]) {}
 }
 
-/// Starts a [`BlockingInvalidator`], which ends when it is dropped.
-pub(super) type HelperFactory = Box<dyn Fn() -> Arc<dyn BlockingInvalidator> + Send + Sync>;
-
 /// The [`InvalidationSink`] of one zone in one connection.
 pub struct ZoneSink {
     handler: Weak<FuseHandler>,
@@ -77,7 +75,7 @@ impl ZoneSink {
     fn set_shared(&self, is_shared: bool) {
         self.is_shared.store(is_shared, Ordering::SeqCst);
         if self.is_local {
-            self.with(|handler| handler.has_other_mounts.store(is_shared, Ordering::SeqCst));
+            self.with(|handler| handler.sinks.set_has_other_mounts(is_shared));
         }
     }
 }
@@ -85,25 +83,19 @@ impl ZoneSink {
 impl FuseHandler {
     /// Returns the sink of a zone, and registers it on first use.
     pub(crate) fn sink(&self, zone: ZoneIndex) -> Arc<ZoneSink> {
-        let find = |sinks: &[Arc<ZoneSink>]| sinks.iter().find(|sink| sink.zone == zone).cloned();
-        if let Some(sink) = find(&self.sinks.read()) {
-            return sink;
-        }
-        let mut sinks = self.sinks.write();
-        find(&sinks).unwrap_or_else(|| {
+        self.sinks.get_or_register(zone, || {
             let is_local = self.policy(FileId::new(zone, Ino::ROOT)) == CachePolicy::Local;
             let sink = Arc::new(ZoneSink { handler: self.this.clone(), zone, is_local, is_shared: false.into() });
             if let Some(volume) = &self.volume {
                 volume.add_invalidation_sink(Arc::downgrade(&sink) as _);
             }
-            sinks.push(sink.clone());
             sink
         })
     }
 
     /// Sets who sends blocking invalidations. Without one, the thread that made the change does.
     pub fn set_blocking_invalidator(&self, invalidator: Option<Arc<dyn BlockingInvalidator>>) {
-        *self.blocking.write() = invalidator;
+        self.helpers.set_standing(invalidator);
     }
 
     /// Drops a cached name, because a zone or bucket was mounted on it or unmounted from it.
@@ -113,7 +105,7 @@ impl FuseHandler {
 
     /// Has a view or further mount look a name up again, although the name has not changed.
     pub(crate) fn invalidate_cached_name(&self, dir: FileId, name: &[u8]) {
-        if self.caching.get().is_some() {
+        if self.view_cache.caches_names() {
             self.invalidator.changed_all(|_| false);
             names::changed(self, dir, name, None);
             names::invalidate(self, Vec::from_iter(self.known(dir).map(|dir| CachedName { dir, name: name.into() })));
@@ -128,12 +120,12 @@ impl FuseHandler {
 
     /// Waits until a view has dropped the directories that it has cached.
     pub(crate) fn await_leases(&self) {
-        self.leases.iter().for_each(|leases| leases.wait(None));
+        self.view_cache.await_leases();
     }
 
     /// Whether Linux has seen files of a zone or branch through this connection.
     pub(crate) fn serves(&self, zone: ZoneIndex) -> bool {
-        self.sinks.read().iter().any(|sink| sink.zone == zone)
+        self.sinks.has(zone)
     }
 
     /// Collects the changes that the calling thread reports from now on, instead of invalidating them one by one.
@@ -204,17 +196,17 @@ impl FuseHandler {
     /// Sends the invalidations that a patch of a replicated zone has queued. Returns the progress of those that block.
     pub(in crate::adapter) fn finish_replicated_patch(&self) -> Option<Progress> {
         self.invalidator.send_queued();
-        self.dropping_pages.lock().take()
+        self.sinks.take_dropping_pages()
     }
 
     /// Sets how the sender of a patch's blocking invalidations is started.
     pub(crate) fn set_helper_factory(&self, factory: HelperFactory) {
-        let _ = self.helper_factory.set(factory);
+        self.helpers.set_factory(factory);
     }
 
     /// Starts a sender of blocking invalidations. There is none until the connection is mounted.
     pub(in crate::adapter) fn start_helper(&self) -> Option<Arc<dyn BlockingInvalidator>> {
-        self.helper_factory.get().map(|start| start())
+        self.helpers.start()
     }
 
     /// Whether Linux may know a directory that still exists by a name that referred to `previous`. Programs may be working
@@ -240,32 +232,32 @@ impl FuseHandler {
         if !self.caches_local_files() {
             // An unlinked file takes space until Linux drops its dentry.
             self.invalidator.changed(self.nodes(previous.as_slice()), true);
-            if self.caching.get().is_some() || self.leases.is_some() && !matches!(change, Invalidation::Content(..)) {
+            if self.view_cache.caches_names()
+                || self.view_cache.has_leases() && !matches!(change, Invalidation::Content(..))
+            {
                 self.invalidator.changed([node].into_iter(), false);
                 self.invalidator.deliver(node);
             }
-            let listing = self.listings.get().and_then(|listings| listings.take(node));
+            let listing = self.view_cache.take_listing(node);
             if let Invalidation::Entry { name, .. } = change {
                 let name = names::changed(self, file, name, previous);
                 names::invalidate(self, listing.into_iter().chain(name).collect());
             } else if let Some(listing) = listing {
-                self.names.queue(listing);
+                self.view_cache.names().queue(listing);
             }
-            if let Some(leases) = &self.leases {
-                let is_dir = |file: &FileId| self.fs.cache().peek(*file).is_none_or(|inode| inode.is_dir());
-                previous
-                    .filter(is_dir)
-                    .and_then(|dir| self.known(dir))
-                    .into_iter()
-                    .for_each(|dir| leases.wait(Some(dir)));
+            if self.view_cache.has_leases()
+                && let Some(file) = previous
+                && self.fs.cache().peek(file).is_none_or(|inode| inode.is_dir())
+                && let Some(dir) = self.known(file)
+            {
+                self.view_cache.await_lease(dir);
             }
             return;
         }
         self.invalidator.changed(self.nodes(previous.as_slice()).chain([node]), false);
         self.invalidator.deliver(node);
         let fallback = || self.invalidator.notifier().map(|notifier| Arc::new(notifier.clone()) as _);
-        let blocking = self.blocking.read().clone();
-        let Some(blocking) = blocking.or_else(fallback) else { return };
+        let Some(blocking) = self.helpers.standing().or_else(fallback) else { return };
         match change {
             Invalidation::Attributes(_) => {}
             Invalidation::Content(..) if !self.lookups.has(node) => {}
@@ -312,7 +304,7 @@ impl InvalidationSink for ZoneSink {
     }
 
     fn settle(&self, until: Instant) -> bool {
-        self.handler.upgrade().is_none_or(|handler| handler.in_flight.await_earlier(until))
+        self.handler.upgrade().is_none_or(|handler| handler.sinks.await_inode_replies(until))
     }
 
     fn changed(&self, files: &[FileId]) {
@@ -326,10 +318,9 @@ impl InvalidationSink for ZoneSink {
                 let named =
                     || files.iter().filter(|file| file.ino() != Ino::ROOT).map(|file| handler.view.fuse_id(*file));
                 let cached = || named().filter(|node| *node != ROOT_ID && handler.lookups.has(*node));
-                handler.stale_names.note(cached(), Instant::now());
-                handler.stale_paths.note(cached(), Instant::now());
+                handler.removed_names.note(cached);
                 if cached().next().is_some() {
-                    names::moved(handler, false);
+                    handler.view_cache.note_move(false);
                 }
             }
             handler.invalidator.changed(handler.nodes(files), true);
@@ -366,10 +357,10 @@ impl InvalidationSink for ZoneSink {
     fn rewritten(&self, files: &[FileId]) {
         let Some(handler) = self.handler.upgrade() else { return };
         // The next open of any other file finds a new version, and drops its pages.
-        let open = files.iter().filter(|file| handler.handles.is_open(**file));
+        let open = files.iter().filter(|file| handler.open_files.is_open(**file));
         let pages: Vec<_> = open.map(|file| Outdated::Pages(handler.view.fuse_id(*file))).collect();
         if !pages.is_empty() {
-            *handler.dropping_pages.lock() = Some(patch::drop_pages(handler.clone(), pages));
+            handler.sinks.set_dropping_pages(patch::drop_pages(handler.clone(), pages));
         }
     }
 

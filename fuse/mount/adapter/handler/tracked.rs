@@ -69,11 +69,10 @@ pub(super) fn ttl(
     offered: Duration,
     is_current: impl Fn() -> bool,
 ) -> Duration {
-    match handler.caching.get() {
-        None => offered.min(FILE_TTL),
-        Some(_) if names::may_cache(handler, attr) && is_current() => offered,
-        Some(_) => Duration::ZERO,
+    if !handler.view_cache.caches_names() {
+        return offered.min(FILE_TTL);
     }
+    if names::may_cache(handler, attr) && is_current() { offered } else { Duration::ZERO }
 }
 
 /// A number that changes whenever the listing of a directory that has just been opened may have, if there is one.
@@ -83,6 +82,6 @@ pub(super) fn listing_version(handler: &FuseHandler, dir: FileId) -> Option<u64>
     let changed = handler.fs.cache().peek(dir)?.ctime;
     let is_settled = ChangeClock::now().has_passed(changed);
     let mut hasher = DefaultHasher::new();
-    (names::listings_version(handler)?, changed.sec, changed.nsec).hash(&mut hasher);
+    (handler.view_cache.listings_version()?, changed.sec, changed.nsec).hash(&mut hasher);
     (is_watched && is_settled).then(|| hasher.finish())
 }

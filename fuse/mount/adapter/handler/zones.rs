@@ -19,18 +19,14 @@ const MAX_STORE_DELAY: Duration = Duration::from_millis(200);
 
 impl FuseHandler {
     pub(super) fn dispatch_in_zone(&self, header: &Header, operation: Operation<'_>) -> Result<Reply> {
-        let effect = Effect::of(header.node, &operation, || {
-            self.callers.may_lock(header.node) || self.fs.cache().has_replicated_locks(self.view.node(header.node))
-        });
-        let call = self.callers.begin(header, effect).ok_or(Error::Interrupted)?;
-        let _in_flight = returns_inode(&operation).then(|| self.in_flight.begin());
+        let has_locks = || self.fs.cache().has_replicated_locks(self.view.node(header.node));
+        let effect = self.interrupts.effect_of(header, &operation, has_locks);
+        let call = self.interrupts.begin_in_zone(header, effect).ok_or(Error::Interrupted)?;
+        let _in_flight = returns_inode(&operation).then(|| self.sinks.begin_inode_reply());
         super::watchers::note_own_directory(self, header, &operation);
         let reply = self.check_path(header, &operation).and_then(|()| self.dispatch(header, operation));
         if matches!(reply, Err(Error::Stale)) {
-            self.stale_paths.refuse(header.pid, matches!(operation, Operation::Open { .. }), Instant::now());
-            if matches!(operation, Operation::Open { .. } | Operation::Create { .. } | Operation::Lookup { .. }) {
-                self.stale_names.begin_retry(header.pid, Instant::now());
-            }
+            self.removed_names.refuse(header.pid, &operation);
         }
         let mut reply = reply?;
         self.follow_names(header, &operation, &mut reply);
@@ -55,9 +51,9 @@ impl FuseHandler {
         use Operation::*;
         match (operation, reply) {
             (Lookup { name } | Mknod { name, .. } | Link { name, .. }, Reply::Entry(entry)) => {
-                entry.ttl = self.name_leases.grant(header.node, name, entry.node, entry.ttl);
+                entry.ttl = self.removed_names.grant_lease(header.node, name, entry.node, entry.ttl);
             }
-            (Open { .. }, _) => self.name_leases.opened(header.node),
+            (Open { .. }, _) => self.removed_names.opened(header.node),
             (Setlk { request, .. }, Reply::Done)
                 if matches!(lock_kind(request.lock.kind), Ok(LockKind::Take { .. })) =>
             {
@@ -71,12 +67,13 @@ impl FuseHandler {
     fn await_removed_names(&self, locked: u64) {
         let now = Instant::now();
         let mut until = now;
-        for (node, lost) in self.stale_names.recent(now).into_iter().filter(|(node, _)| self.lookups.has(*node)) {
+        for (node, lost) in self.removed_names.recent(now).into_iter().filter(|(node, _)| self.lookups.has(*node)) {
             self.invalidator.prune(&[node]);
-            if self.handles.is_open(self.view.node(node)) || !self.is_regular(node) || !self.invalidator.can_prune() {
+            if self.open_files.is_open(self.view.node(node)) || !self.is_regular(node) || !self.invalidator.can_prune()
+            {
                 // The caller's thread may have stored the name of its own file some time after the removal.
                 let stored = if node == locked { now.min(lost + MAX_STORE_DELAY) } else { lost };
-                until = until.max(self.name_leases.recall(node, stored));
+                until = until.max(self.removed_names.recall_lease(node, stored));
             }
         }
         std::thread::sleep(until.saturating_duration_since(Instant::now()));
@@ -86,23 +83,19 @@ impl FuseHandler {
     pub(super) fn open(&self, header: &Header, ctx: &RequestContext, flags: OpenFlags) -> Result<Opened> {
         let file = self.view.node(header.node);
         let opened =
-            self.fs.open(ctx, file, OpenFlags { just_resolved: self.stale_names.is_retrying(header.pid), ..flags });
+            self.fs.open(ctx, file, OpenFlags { just_resolved: self.removed_names.is_retrying(header.pid), ..flags });
         // Checked afterwards, because the open waits for other nodes' earlier changes.
-        if self.is_replicated(header.node) && self.came_by_stale_name(header) {
+        if self.is_replicated(header.node) && self.removed_names.must_retry_open(header, |node| !self.is_regular(node))
+        {
             if let Ok(opened) = opened {
                 self.fs.release(ctx, file, opened.handle)?;
             }
             return Err(Error::Stale);
         }
-        if opened.is_ok() && (self.is_replicated(header.node) || self.caching.get().is_some()) {
+        if opened.is_ok() && (self.is_replicated(header.node) || self.view_cache.caches_names()) {
             self.invalidator.opened(header.node);
         }
         opened
-    }
-
-    fn came_by_stale_name(&self, header: &Header) -> bool {
-        let must_retry = self.must_retry_path(header, true, None) && !self.stale_names.is_retrying(header.pid);
-        self.stale_names.must_retry_open(header.node, header.pid, Instant::now()) || must_retry
     }
 
     /// Rejects a request whose path may lead elsewhere by now. This applies only to system calls that take a path,
@@ -119,37 +112,28 @@ impl FuseHandler {
                 Some(header.node)
             }
             // The file is not open, so this is not fchmod(2) or the like.
-            Operation::Setattr(_) if !self.handles.is_open(file) && self.is_regular(header.node) => Some(header.node),
+            Operation::Setattr(_) if !self.open_files.is_open(file) && self.is_regular(header.node) => {
+                Some(header.node)
+            }
             _ => return Ok(()),
         };
         // A call that creates a name has just looked it up, and waited then.
         if !matches!(operation, Operation::Create { .. } | Operation::Mkdir { .. } | Operation::Symlink { .. }) {
             self.fs.cache().catch_up(file, Barrier::Renames)?;
         }
-        self.stale_names.end_retry(header.pid);
-        if self.must_retry_path(header, false, last) { Err(Error::Stale) } else { Ok(()) }
-    }
-
-    /// Whether the calling thread must resolve its path again. `last` is the file that the path ends in, if any.
-    fn must_retry_path(&self, header: &Header, opens: bool, last: Option<u64>) -> bool {
-        if header.pid == 0 || self.stale_paths.is_second_try(header.pid, opens) {
-            return false;
-        }
-        let now = Instant::now();
-        last.is_some_and(|last| self.stale_names.has(last, now))
-            || self.stale_paths.is_any(now, |node| !self.is_regular(node))
+        let must_retry = self.removed_names.must_retry_path(header.pid, last, |node| !self.is_regular(node));
+        if must_retry { Err(Error::Stale) } else { Ok(()) }
     }
 
     /// Whether a thread that did not find a name may have been led to the wrong directory. Linux does not retry
     /// mkdir(2), mknod(2) or link(2) after the lookup of the new name, so this must rarely be wrong.
     pub(super) fn is_in_stale_tree(&self, header: &Header) -> bool {
-        let (stale, now) = (&self.stale_paths, Instant::now());
         let ancestors = std::iter::successors(Some(header.node), |dir| self.parent(*dir));
         header.pid != 0
             && self.is_replicated(header.node)
-            && stale.is_any(now, |node| !self.is_regular(node))
-            && !stale.was_refused(header.pid)
-            && ancestors.take(MAX_ANCESTORS).any(|dir| stale.has(dir, now))
+            && self
+                .removed_names
+                .is_in_stale_tree(header.pid, ancestors.take(MAX_ANCESTORS), |node| !self.is_regular(node))
     }
 
     fn parent(&self, node: u64) -> Option<u64> {

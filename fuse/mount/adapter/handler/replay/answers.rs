@@ -55,7 +55,7 @@ impl Scene {
         let file = handler.view.node(header.node);
         let scratch_dir = placeholder(header, SCRATCH_DIR, FileKind::Directory);
         match operation {
-            Lookup { name } if header.node == ROOT_ID && name == handler.alias_prefix.as_bytes() => {
+            Lookup { name } if header.node == ROOT_ID && name == handler.aliases.prefix().as_bytes() => {
                 Ok(uncounted_entry(handler, SCRATCH_DIR, scratch_dir))
             }
             Lookup { name } => self.look_up(handler, header, name),

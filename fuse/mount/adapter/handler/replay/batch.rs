@@ -213,7 +213,7 @@ impl View<'_> {
     }
 
     fn scratch_path(&self) -> OsString {
-        format!("{}/{SCRATCH_NAME}", self.handler.alias_prefix).into()
+        format!("{}/{SCRATCH_NAME}", self.handler.aliases.prefix()).into()
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) struct Replay {
     /// Set in the view of a run.
     names: OnceLock<ViewNames>,
     /// The id of the thread in its sandbox.
-    pub thread: OnceLock<u32>,
+    thread: OnceLock<u32>,
     pending: Mutex<Changes>,
     batch: Mutex<Batch>,
     scene: Mutex<Scene>,
@@ -40,6 +40,16 @@ pub(super) struct Replay {
 }
 
 impl Replay {
+    /// The id of the thread in its sandbox, once it has asked for changes.
+    pub fn thread(&self) -> Option<u32> {
+        self.thread.get().copied()
+    }
+
+    /// Sets the id of the thread. Only the first call counts.
+    pub fn set_thread(&self, thread: u32) {
+        let _ = self.thread.set(thread);
+    }
+
     /// Takes the lookups of a FORGET, and returns those that the file system has counted.
     pub fn forget(&self, node: u64, lookups: u64) -> u64 {
         if self.thread.get().is_none() {
@@ -95,7 +105,7 @@ pub(in crate::adapter) fn answer(handler: &FuseHandler, header: &Header, operati
     let names = replay.names.get()?;
     match operation {
         // The thread asks before the command starts.
-        Operation::Getxattr { name: BEGIN, .. } if header.pid != 0 => _ = replay.thread.set(header.pid),
+        Operation::Getxattr { name: BEGIN, .. } if header.pid != 0 => replay.set_thread(header.pid),
         // These may come from Linux itself, or from a child of init.
         Operation::Flush { handle: HANDLE, .. } | Operation::Release { handle: HANDLE, .. } => {
             return Some(Reply::Done);

@@ -30,7 +30,7 @@ pub(crate) const ANNOUNCE_REPLY: i32 = nix::libc::EINPROGRESS;
 pub(in crate::adapter) fn answer(handler: &FuseHandler, header: &Header, operation: Operation<'_>) -> Option<Reply> {
     let (Operation::Lookup { name } | Operation::Mkdir { name, .. }) = operation else { return None };
     let announcers = &handler.watchers.get()?.announcers;
-    if let Some(word) = name.strip_prefix(handler.alias_prefix.as_bytes()) {
+    if let Some(word) = name.strip_prefix(handler.aliases.prefix().as_bytes()) {
         // All processes of other pid namespaces have the id 0.
         if word == ANNOUNCE_BEGIN.as_bytes() && header.pid != 0 {
             announcers.write().insert(header.pid, header.node);

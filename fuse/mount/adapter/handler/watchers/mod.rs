@@ -286,7 +286,7 @@ fn take_batch(handler: &FuseHandler, watchers: &Watchers, watched: &HashSet<u64>
     if !unnamed.is_empty() {
         let found = find_names(handler, &unnamed, &is_watched);
         let alone = unnamed.into_iter().filter(|file| !found.contains_key(file) && is_watched(*file));
-        paths.extend(alone.take(BATCH).map(|file| PathBuf::from(format!("{}{file}", handler.alias_prefix))));
+        paths.extend(alone.take(BATCH).map(|file| handler.aliases.path_of(file)));
         links.extend(found.into_values());
     }
     let (mut dirs, mut links) = (dirs.into_iter(), links.into_iter());
