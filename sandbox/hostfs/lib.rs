@@ -18,9 +18,6 @@ mod ahead;
 mod branch;
 #[allow(missing_docs, reason = "`parts` is shared only with nexus-held")]
 mod changes;
-#[doc(hidden)]
-#[allow(missing_docs, reason = "shared only with nexus-run and nexus-held")]
-pub mod credentials;
 #[allow(missing_docs, reason = "`parts` is shared only with nexus-held")]
 mod disk;
 mod fs;

@@ -74,7 +74,7 @@ pub struct RunSecrets {
     /// The files that are hidden in the view, since they are masked or are sources.
     pub(crate) hidden: Vec<PathBuf>,
     /// What the masked files show as it is.
-    pub(crate) unmasked: Vec<nexus_services::dotenv::Assignment>,
+    pub(crate) unmasked: Vec<nexus_services::secrets::dotenv::Assignment>,
 }
 
 impl Options {

@@ -34,9 +34,6 @@ mod context;
 #[cfg(feature = "builtin")]
 mod db;
 #[cfg(feature = "builtin")]
-#[doc(hidden)]
-pub mod dotenv;
-#[cfg(feature = "builtin")]
 mod encoding;
 #[cfg(feature = "builtin")]
 mod error;
@@ -66,6 +63,9 @@ mod review;
 mod scheduler;
 #[cfg(feature = "builtin")]
 mod search;
+#[cfg(feature = "builtin")]
+#[doc(hidden)]
+pub mod secrets;
 #[cfg(feature = "builtin")]
 mod skills;
 #[doc(hidden)]

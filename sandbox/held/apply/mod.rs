@@ -9,11 +9,11 @@ use nexus_history::rules::Files;
 use nexus_history::rules::git::layout::{Part, common_dir};
 use nexus_history::rules::path::{ancestors, join, lineage};
 use nexus_history::rules::units::GIT;
-use nexus_hostfs::credentials::without_credentials;
 use nexus_hostfs::parts::{OwnerAccess, split};
 use nexus_kernel::util::cold::ColdSort;
 use nexus_kernel::{Clock, Error, SystemClock};
 use nexus_services::api::Holding;
+use nexus_services::secrets::credentials::without_credentials;
 
 use super::blobs::{Blobs, MAX_PARSED_BYTES};
 use super::change::{Change, Content, Edit, Original, Side, Version};

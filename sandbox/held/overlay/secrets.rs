@@ -16,15 +16,15 @@ use nexus_history::rules::Subtree;
 use nexus_history::rules::git::commits::Commits;
 use nexus_history::rules::git::index::{INDEX, Index};
 use nexus_history::rules::path::{ancestors, below, entries_within, file_name, join};
-use nexus_hostfs::credentials::{has_token, is_secret_setting, is_text, redaction, without_credentials};
 use nexus_hostfs::parts::split;
 use nexus_kernel::fs::Attr;
 use nexus_kernel::model::{FileKind, Inode};
 use nexus_kernel::vfs::{Handle, OpenFlags};
 use nexus_kernel::{Error, FileId, Result};
 use nexus_services::api::Redaction;
-use nexus_services::dotenv;
 use nexus_services::holding::PathRules;
+use nexus_services::secrets::credentials::{has_token, is_secret_setting, is_text, redaction, without_credentials};
+use nexus_services::secrets::dotenv;
 use serde_json::Value;
 
 use super::Project;

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use nexus_client::notice::shell_word;
 use nexus_errors::CodedResult;
 use nexus_hostfs::LINKED_GIT_DIR;
-use nexus_hostfs::credentials::without_credentials;
 use nexus_kernel::util::text::printable;
 use nexus_sandbox::{Bind, FileCopy, Sandbox};
 use nexus_services::api::DecodedScope;
 use nexus_services::escape_pattern;
+use nexus_services::secrets::credentials::without_credentials;
 
 use super::Inputs;
 use super::additions::{Additions, in_place};

@@ -12,8 +12,8 @@ use nexus_mount::confine::secrets::HostEnvironment;
 use nexus_remote::{ConnectOptions, Endpoint};
 use nexus_services::api::SecretRules;
 use nexus_services::api::jobs::JobSpec;
-use nexus_services::dotenv::{self, Assignment};
 use nexus_services::escape_pattern;
+use nexus_services::secrets::dotenv::{self, Assignment};
 
 use super::forges;
 use super::project::{ProjectFiles, ServerFiles};

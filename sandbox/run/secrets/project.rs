@@ -12,7 +12,7 @@ use nexus_client::notice::shell_word;
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::confine::secrets::HostEnvironment;
-use nexus_services::dotenv::{self, Assignment};
+use nexus_services::secrets::dotenv::{self, Assignment};
 use rustix::fs::MemfdFlags;
 
 use super::forges::{GitRemote, RemoteUrl};

@@ -9,7 +9,8 @@ use nexus_mount::confine::secrets::{HostEnvironment, SecretSource, shell_words};
 use nexus_remote::ConnectOptions;
 use nexus_sandbox::Extras;
 use nexus_services::api::SecretRules;
-use nexus_services::{dotenv, escape_pattern};
+use nexus_services::escape_pattern;
+use nexus_services::secrets::dotenv;
 
 use super::forges;
 use super::project::{DotenvFile, ProjectFiles, ServerFiles};

@@ -70,7 +70,7 @@ impl Advice<'_> {
 }
 
 fn is_dotenv_file(path: &Path) -> bool {
-    path.file_name().is_some_and(|name| nexus_services::dotenv::is_file_name(name.as_encoded_bytes()))
+    path.file_name().is_some_and(|name| nexus_services::secrets::dotenv::is_file_name(name.as_encoded_bytes()))
 }
 
 /// A program that lacks its variables goes on with defaults, and nothing else shows that.

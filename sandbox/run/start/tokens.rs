@@ -7,10 +7,10 @@ use std::path::Path;
 
 use nexus_client::notice::shell_word;
 use nexus_errors::CodedResult;
-use nexus_hostfs::credentials::{is_secret_setting, redaction};
 use nexus_mount::confine::secrets;
 use nexus_services::api::{RawPath, Redaction, RuleRole, SecretRules};
 use nexus_services::escape_pattern;
+use nexus_services::secrets::credentials::{is_secret_setting, redaction};
 use serde_json::Value;
 
 use crate::home::document;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use nexus_kernel::util::text::printable;
 use nexus_sandbox::relay::secrets::SecretValue;
 use nexus_services::api::SecretRules;
-use nexus_services::dotenv::{self, DotenvError};
+use nexus_services::secrets::dotenv::{self, DotenvError};
 use parking_lot::Mutex;
 use rustix::fs::MemfdFlags;
 

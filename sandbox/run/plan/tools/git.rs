@@ -5,8 +5,8 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use nexus_client::notice::shell_word;
-use nexus_hostfs::credentials::Syntax;
 use nexus_sandbox::FileCopy;
+use nexus_services::secrets::credentials::Syntax;
 
 use super::access::Access;
 use super::packages::{filtered, hosts, read_flag};

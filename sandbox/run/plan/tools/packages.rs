@@ -4,8 +4,8 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use nexus_client::notice::shell_word;
-use nexus_hostfs::credentials::{Syntax, Unwanted, without, without_credentials};
 use nexus_sandbox::{FileCopy, Sandbox};
+use nexus_services::secrets::credentials::{Syntax, Unwanted, without, without_credentials};
 
 use super::access::{Access, name_of};
 use super::{Tools, Variables, Withheld};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use nexus_hostfs::credentials::without_credentials;
+use nexus_services::secrets::credentials::without_credentials;
 
 use super::access::{Access, is_in};
 use super::{Tools, Variables};

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use nexus_services::api::{Redaction, SecretRules};
+use crate::api::{Redaction, SecretRules};
 
 /// `values` are by the name of the secret. Returns `None` if the text has none of them.
 pub fn find(text: &str, values: &BTreeMap<String, String>) -> Option<Redaction> {

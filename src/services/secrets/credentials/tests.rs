@@ -74,7 +74,7 @@ fn a_redaction_fits_only_its_own_version() {
     let values = [("A", "du/mmy"), ("B", "du/mmy-b")].map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     let text = r#"["é du/mmy-b", "du\/mmy"]"#;
     let found = redaction::find(text, &values).unwrap();
-    let [a, b] = ["A", "B"].map(nexus_services::api::SecretRules::stand_in);
+    let [a, b] = ["A", "B"].map(crate::api::SecretRules::stand_in);
     assert_eq!(redaction::apply(text, &found).unwrap(), format!(r#"["é {b}", "{a}"]"#));
     for edited in [format!("  {text}"), format!("{text} du/mmy"), String::new()] {
         assert_eq!(redaction::apply(&edited, &found), None);
