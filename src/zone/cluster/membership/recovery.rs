@@ -91,7 +91,7 @@ impl ZoneNode {
         // The saved vote must not be older than the last entry's term.
         wait(|flushed| log.save_vote(Vote { term, candidate: joined.member(), committed: false }, flushed))?;
         wait(|flushed| log.append(entries, flushed))?;
-        self.start_with(index, &files, log)
+        Ok(self.start_with(index, &files, log)?)
     }
 
     /// Revokes the lost members and their fencing token, and skips the inode numbers that they may have given out.

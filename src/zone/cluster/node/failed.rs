@@ -18,23 +18,55 @@ pub struct FailedZone {
     pub why: String,
 }
 
+/// Why a zone could not be opened.
+#[derive(Debug)]
+pub(crate) enum OpenError {
+    /// Another member knows a later state of this one: the data directory is a copy, or was rolled back.
+    Outdated(Error),
+    /// This node's key or certificate cannot be used.
+    Identity(Error),
+    Other(Error),
+}
+
+impl OpenError {
+    fn describe(&self) -> String {
+        let (error, advice) = match self {
+            OpenError::Outdated(error) => (
+                error,
+                "use a new data directory and join with an invitation; if the original member is permanently gone, \
+                 remove it first (`nexus-fuse zone remove-member`)",
+            ),
+            OpenError::Identity(error) => (
+                error,
+                "correct this machine's clock, or restore the zone's files in the data directory, then mount again",
+            ),
+            OpenError::Other(error @ Error::NoSpace) => {
+                (error, "free some space on the disk of the data directory, then mount again")
+            }
+            OpenError::Other(error) => (error, "restore the files in the data directory, then mount again"),
+        };
+        format!("{error}: {advice}")
+    }
+}
+
+impl From<Error> for OpenError {
+    fn from(error: Error) -> OpenError {
+        OpenError::Other(error)
+    }
+}
+
+impl From<OpenError> for Error {
+    fn from(error: OpenError) -> Error {
+        let (OpenError::Outdated(error) | OpenError::Identity(error) | OpenError::Other(error)) = error;
+        error
+    }
+}
+
 impl FailedZone {
     /// Describes the zone at `index`, which failed to open with `error`.
-    pub(crate) fn new(zone_dirs: &ZoneDirs, index: ZoneIndex, error: &Error) -> FailedZone {
+    pub(crate) fn new(zone_dirs: &ZoneDirs, index: ZoneIndex, error: &OpenError) -> FailedZone {
         let (id, name) = zone_dirs.hints(index);
-        let text = error.to_string();
-        let advice = if *error == Error::NoSpace {
-            "free some space on the disk of the data directory, then mount again"
-        } else if text.contains("copied") {
-            "use a new data directory and join with an invitation; if the original member is permanently gone, \
-             remove it first (`nexus-fuse zone remove-member`)"
-        } else if text.contains("certificate") || text.contains("private key") {
-            "correct this machine's clock, or restore the zone's files in the data directory, then mount \
-             again"
-        } else {
-            "restore the files in the data directory, then mount again"
-        };
-        FailedZone { index: Some(index), id, name, why: format!("{text}: {advice}") }
+        FailedZone { index: Some(index), id, name, why: error.describe() }
     }
 
     /// Stands for all zones when the `zones` directory cannot be read.
@@ -51,5 +83,19 @@ impl FailedZone {
             (None, None, Some(index)) => format!("number {index}"),
             (None, None, None) => "(all)".to_owned(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_follows_the_cause_and_not_the_wording() {
+        let error = || Error::Corrupt("/srv/copied/certificates/zones/1/zone is missing".into());
+        assert!(OpenError::Outdated(error()).describe().contains("join with an invitation"));
+        assert!(OpenError::Identity(error()).describe().contains("correct this machine's clock"));
+        assert!(OpenError::from(error()).describe().contains("restore the files in the data directory"));
+        assert!(OpenError::from(Error::NoSpace).describe().contains("free some space"));
     }
 }

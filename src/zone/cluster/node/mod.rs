@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use catch_up::{NotCaughtUp, STALL_TIMEOUT};
+use failed::OpenError;
 use nexus_kernel::command::known_version;
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Metastore, Result, Zone, ZoneIndex};
@@ -274,7 +275,7 @@ impl ZoneNode {
         let replayed = self.parts.log.activate().and_then(|()| GroupLog::open_all(&self.flusher, &indexes));
         let mut logs = replayed.unwrap_or_default();
         for (index, files) in listed {
-            let started = files.and_then(|files| match logs.remove(&index) {
+            let started = files.map_err(OpenError::Other).and_then(|files| match logs.remove(&index) {
                 Some(log) => self.register(index, &files, Arc::new(log)).inspect(|joined| {
                     if indexes.len() > pacing::MAX_AWAKE {
                         let rest = joined.zone().group().rest();
@@ -372,7 +373,7 @@ impl ZoneNode {
         self.zones.read().values().find(|joined| joined.id() == id).cloned()
     }
 
-    fn start(&self, index: ZoneIndex, files: &ZoneFiles) -> Result<Arc<JoinedZone>> {
+    fn start(&self, index: ZoneIndex, files: &ZoneFiles) -> std::result::Result<Arc<JoinedZone>, OpenError> {
         self.parts.log.activate()?;
         let log = GroupLog::open(self.flusher.clone(), index)?;
         self.start_with(index, files, Arc::new(log))
@@ -383,18 +384,23 @@ impl ZoneNode {
         index: ZoneIndex,
         files: &ZoneFiles,
         log: Arc<GroupLog>,
-    ) -> Result<Arc<JoinedZone>> {
+    ) -> std::result::Result<Arc<JoinedZone>, OpenError> {
         self.register(index, files, log).inspect(|joined| joined.start_tasks(self))
     }
 
     /// Opens a zone and adds it to the node, without its background tasks.
-    fn register(&self, index: ZoneIndex, files: &ZoneFiles, log: Arc<GroupLog>) -> Result<Arc<JoinedZone>> {
+    fn register(
+        &self,
+        index: ZoneIndex,
+        files: &ZoneFiles,
+        log: Arc<GroupLog>,
+    ) -> std::result::Result<Arc<JoinedZone>, OpenError> {
         let _opening = self.served.opening(files.record.zone());
         let joined = Arc::new(self.handle.block_on(JoinedZone::open(self, index, files, log))?);
         released_replicas::distrust_zeros(&joined);
         if let Err(error) = self.served.put(&joined.identity(), &self.parts.clock) {
             joined.close()?;
-            return Err(bad_identity(&error));
+            return Err(OpenError::Identity(bad_identity(&error)));
         }
         self.zones.write().insert(index, joined.clone());
         Ok(joined)

@@ -19,6 +19,7 @@ use self::tasks::Tasks;
 use super::change_feed::{self, ChangeFeed, FeedListener};
 use super::change_paths::{PathChange, RecentChanges};
 use super::dormancy::Dormancy;
+use super::failed::OpenError;
 use super::probe::{Probe, Probes, probe_others};
 use super::rejected::ZoneRejections;
 use super::zone_dirs::ZoneFiles;
@@ -77,11 +78,11 @@ impl JoinedZone {
         index: ZoneIndex,
         files: &ZoneFiles,
         log: Arc<GroupLog>,
-    ) -> Result<JoinedZone> {
+    ) -> std::result::Result<JoinedZone, OpenError> {
         let parts = &node.parts;
         let record = &files.record;
         let bad = |error: crate::cluster::pki::PkiError| {
-            Error::Corrupt(format!("cannot use the certificate for zone {}: {error}", record.name))
+            OpenError::Identity(Error::Corrupt(format!("cannot use the certificate for zone {}: {error}", record.name)))
         };
         let key = NodeKey::from_pem(&files.key).map_err(bad)?;
         let (metastore, metastores) = parts.metastores.open(index)?;
@@ -102,10 +103,10 @@ impl JoinedZone {
         let replica = Arc::new(if is_witness { replica.of_witness() } else { replica });
         feed.begin(replica.applied());
         if replica.applied_state().applied < log.state().purged {
-            return Err(Error::Corrupt(format!(
+            return Err(OpenError::Other(Error::Corrupt(format!(
                 "the metastore of zone {} (meta/zone-{index}-*.redb) is missing, or older than the log",
                 record.name
-            )));
+            ))));
         }
         let identity = renewal::load_identity(node, index, files, &key, &replica).map_err(bad)?;
         let tunnels = node.served.add_tunnels(record.zone(), record.member);
@@ -118,7 +119,7 @@ impl JoinedZone {
             node.peer_incarnations.greet(&links, &membership, (record.member, &record.about), greeting).await;
         // An eventual zone opens anyway, since offline changes can be read only on top of it.
         if incarnations.is_outdated() && replica.settings().mode != ZoneMode::Eventual {
-            return Err(incarnation::clone_error());
+            return Err(OpenError::Outdated(incarnation::clone_error()));
         }
         let rejections = Arc::new(ZoneRejections {
             last_created: Default::default(),
