@@ -65,7 +65,7 @@ pub(super) fn condition(engine: &Engine) -> Option<Condition> {
     } else {
         return None;
     };
-    Some(Condition::new(ConditionKind::DiskFull, message))
+    Some(Condition { opened_read_only: engine.is_out_of_space, ..Condition::new(ConditionKind::DiskFull, message) })
 }
 
 fn room_needed(root: &LocalZone) -> ByteSize {
@@ -104,4 +104,21 @@ fn describe_snapshots(engine: &Engine) -> Option<String> {
         advice += ". A branch holds deleted files until `nexus-fuse branch rm`, and an eventual zone for some minutes";
     }
     Some(advice)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_volume_that_was_opened_read_only_has_the_key_for_that() {
+        let released = json!({ "kind": "disk_full", "severity": "error", "message": "full" });
+        let condition = Condition::new(ConditionKind::DiskFull, "full");
+        assert_eq!(serde_json::to_value(&condition).unwrap(), released);
+        assert_eq!(serde_json::from_value::<Condition>(released).unwrap(), condition);
+        let read_only = serde_json::to_value(Condition { opened_read_only: true, ..condition }).unwrap();
+        assert_eq!(read_only.get("opened_read_only"), Some(&json!(true)));
+    }
 }

@@ -205,13 +205,27 @@ pub struct Condition {
     pub member_id: Option<String>,
     /// What is wrong, and what to do about it.
     pub message: String,
+    /// With `disk_full`: the volume was opened read-only, and stays so until it is mounted again.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub opened_read_only: bool,
 }
 
 impl Condition {
     /// An error that concerns the whole volume.
     pub fn new(kind: ConditionKind, message: impl Into<String>) -> Condition {
         let (store, zone, zone_id, member, member_id) = Default::default();
-        Condition { kind, severity: Severity::Error, store, zone, zone_id, member, member_id, message: message.into() }
+        Condition {
+            kind,
+            severity: Severity::Error,
+            store,
+            zone,
+            zone_id,
+            member,
+            member_id,
+            message: message.into(),
+            opened_read_only: false,
+        }
     }
 
     /// A file in the data directory cannot be read. `error` names it, and `effect` says why that matters.

@@ -37,8 +37,7 @@ pub fn after_the_faults(world: &Arc<World>) {
     // A volume that was mounted on a disk without a free byte is read-only, and `status` asks to mount it again.
     for member in &cluster.members {
         let errors = member.run(Daemon::errors);
-        if errors.iter().any(|error| error.kind == ConditionKind::DiskFull && error.message.contains("mount it again"))
-        {
+        if errors.iter().any(|error| error.kind == ConditionKind::DiskFull && error.opened_read_only) {
             let mounted = member.unmount().and_then(|()| {
                 member.host.power_on();
                 member.boot()

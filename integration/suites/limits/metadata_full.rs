@@ -214,6 +214,8 @@ fn opens_read_only(lab: &Lab) -> Check {
         status.contains("read-only") && status.contains("free or add 81 MiB"),
         "status does not say how much room is needed: {status}"
     );
+    let json = disk.mount.program().arg("status").arg("--json").arg(disk.mount.point()).run()?.out;
+    ensure!(json.contains("\"opened_read_only\""), "status --json does not say that the volume is read-only: {json}");
     disk.unmount()?;
     fs::remove_file(disk.ballast())?;
     disk.mount.start()?;

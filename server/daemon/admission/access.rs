@@ -280,8 +280,9 @@ fn names_paths(condition: &Condition) -> bool {
 
 /// Leaves only the kind and severity of a condition.
 fn redact(condition: &mut Condition) {
-    let Condition { kind, store, zone, zone_id, member, member_id, message, .. } = condition;
+    let Condition { kind, store, zone, zone_id, member, member_id, message, opened_read_only, .. } = condition;
     [store, zone, zone_id, member, member_id].into_iter().for_each(|subject| *subject = None);
+    *opened_read_only = false;
     *message = format!("{}: an admin can see the details", kind.as_str());
 }
 
