@@ -165,7 +165,7 @@ pub mod snapshots {
         Side, SnapshotInfo, SnapshotManager, SnapshotSpace, Touched, UndoReport, UndoRequest, UnmergedWork,
     };
     #[doc(hidden)]
-    pub use nexus_history::{ClientChanges, ClientSession, release_free_memory};
+    pub use nexus_history::{ClientChanges, ClientSession, NoteKind, TypedNote, release_free_memory};
 }
 
 /// The usage and health of an open volume.

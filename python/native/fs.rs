@@ -20,6 +20,9 @@ use crate::handle::{Handle, Resource};
 use crate::path::PathArgument;
 use crate::results;
 
+/// A note of a merge.
+type KindAndText = (&'static str, String);
+
 type Object<'py> = Bound<'py, PyAny>;
 
 impl Resource for Fs {
@@ -289,7 +292,7 @@ impl NativeFs {
         py: Python<'py>,
         name: String,
         arguments: MergeArguments,
-    ) -> PyResult<(Object<'py>, Vec<String>)> {
+    ) -> PyResult<(Object<'py>, Vec<String>, Vec<KindAndText>)> {
         let MergeArguments { filter, prefer, markers, dry_run, again } = arguments;
         let prefer = match prefer.as_deref() {
             None => None,
@@ -301,6 +304,7 @@ impl NativeFs {
         };
         let options = MergeOptions { filter: filter.into(), prefer, dry_run, again, markers };
         let merged = self.on_history(py, move |fs| fs.merge(&name, &options))?;
-        Ok((results::changes(py, &merged)?, merged.notes))
+        let typed_notes = merged.typed_notes.iter().map(|note| (note.kind.as_str(), note.text.clone())).collect();
+        Ok((results::changes(py, &merged)?, merged.notes, typed_notes))
     }
 }

@@ -6,22 +6,22 @@ import inspect
 import warnings
 from collections.abc import Iterable
 
+from nexusfs._notes import Note
 from nexusfs.errors import HalfWrittenWarning
 
-# Servers of all releases report them only among the notes of a diff or merge, with these words.
-_MARK = " may be half written: "
+_KINDS = ("open_on_client", "open_in_mount", "write_interrupted", "session_lost")
 # A merge refuses these, unless the caller has them open itself or has accepted them.
-_KNOWN_TO_CALLER = "open for writing on a client"
+_KNOWN_TO_CALLER = "open_on_client"
 
 
-def describe(notes: Iterable[str]) -> str | None:
+def describe(notes: Iterable[Note]) -> str | None:
     """Returns the notes that name such files."""
-    return "; ".join(note for note in notes if _MARK in note) or None
+    return "; ".join(note.text for note in notes if note.kind in _KINDS) or None
 
 
-def warn(branch: str, notes: Iterable[str]) -> None:
+def warn(branch: str, notes: Iterable[Note]) -> None:
     """Issues a warning for the line that has called this package, if a merge takes such files."""
-    if text := describe(note for note in notes if not note.endswith(_KNOWN_TO_CALLER)):
+    if text := describe(note for note in notes if note.kind != _KNOWN_TO_CALLER):
         frame = inspect.currentframe()
         level = 1
         while frame and frame.f_globals.get("__name__", "").startswith("nexusfs."):

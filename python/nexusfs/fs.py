@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal
 
-from nexusfs import _cached_branches, _half_written, _native
+from nexusfs import _cached_branches, _half_written, _native, _notes
 from nexusfs.errors import MergeConflictError, UnmergedBranchWarning, from_code
 from nexusfs.results import Changes, Restored, Saved
 from nexusfs.sandbox._command import Command, server_environment
@@ -199,7 +199,7 @@ class Fs(Tree):
         Raises:
             MergeConflictError: Conflicts remain, and nothing has been changed.
         """
-        result, notes = self._native.merge(
+        result, notes, typed_notes = self._native.merge(
             name,
             {
                 "filter": {"paths": _selected(paths), "exclude": exclude, "all": all},
@@ -210,7 +210,7 @@ class Fs(Tree):
             },
         )
         if not result.conflicts and not dry_run:
-            _half_written.warn(name, notes)
+            _half_written.warn(name, _notes.classify(notes, typed_notes))
         if result.conflicts and not dry_run:
             first, *others = result.conflicts
             where = f"{first.path!r} and {len(others)} more" if others else repr(first.path)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timezone
 from typing import Any, Literal
 
-from nexusfs import _cached_branches, _half_written
+from nexusfs import _cached_branches, _half_written, _notes
 from nexusfs.errors import from_code
 from nexusfs.sandbox import _review
 from nexusfs.sandbox._command import Command
@@ -20,7 +20,6 @@ __all__ = ["MergedRef", "Workspace", "WorkspaceStatus"]
 
 # The events that stand for events which the log lacks.
 _LOSSES = ("dropped", "gap", "missed")
-# The end of the warning of `diff`.
 _NO_ANSWER = "its client does not answer"
 
 
@@ -95,11 +94,12 @@ class Workspace:
     def status(self) -> WorkspaceStatus:
         """Returns when it expires, and what it may lack. It first asks the agent's client to send its changes."""
         # Only a comparison finds out that a client does not answer before its lease has ended.
-        reply = run_blocking(self._command.call("diff", "--name-status", self.name))
-        status = replace(self._listed(), half_written=_half_written.describe(reply.notes))
+        reply = run_blocking(self._command.call("diff", "--name-status", "--json", self.name))
+        notes = _notes.from_json(reply.json()) if reply.status == 0 else []
+        status = replace(self._listed(), half_written=_half_written.describe(notes))
         if status.incomplete is None and reply.status != 0:
             return replace(status, incomplete=f"it cannot be checked: {reply.error()}")
-        if status.incomplete is None and any(note.endswith(_NO_ANSWER) for note in reply.notes):
+        if status.incomplete is None and any(note.kind == "client_silent" for note in notes):
             return replace(status, incomplete=_NO_ANSWER)
         return status
 

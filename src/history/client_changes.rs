@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 
 use crate::branch_notes::Notes;
 use crate::catalog::{Catalog, Timeline};
-use crate::changes::{PathChange, half_written};
+use crate::changes::{PathChange, TypedNote, half_written};
 use crate::clients::BranchClients;
 use crate::clients::fence::{self, NO_ANSWER, Records, TRY_AGAIN};
 use crate::clients::ids::Owner;
@@ -347,9 +347,15 @@ impl Notes<'_> {
         Some(ClientSession { clients, branch, index: root.zone(), writer, slots: Mutex::default() })
     }
 
+    /// Whether a branch is incomplete because files were open when a client's session was lost.
+    #[doc(hidden)]
+    pub fn has_abandoned_files(&self, name: &str) -> bool {
+        self.0.record_named(name).is_ok_and(|record| self.0.catalog.abandoned_files(record.id).is_some())
+    }
+
     /// Names those of a branch's changes that may be half written.
     #[doc(hidden)]
-    pub fn open_files_warning(&self, name: &str, changes: &[PathChange]) -> Vec<String> {
+    pub fn open_files_warning(&self, name: &str, changes: &[PathChange]) -> Vec<TypedNote> {
         let Ok((branch, ..)) = self.0.find_branch(name) else { return Vec::new() };
         half_written::warnings(&self.0.catalog, &branch, changes)
     }

@@ -44,7 +44,7 @@ pub use changes::{
     RestorePreview, RestoreReport, RunDetails, Side, Touched, UndoReport, UndoRequest, UnmergedWork, merge_text,
 };
 #[doc(hidden)]
-pub use changes::{RevertOptions, release_free_memory};
+pub use changes::{NoteKind, RevertOptions, TypedNote, release_free_memory};
 #[cfg(feature = "cluster")]
 pub use changes::{WHOLE_ZONE, is_program};
 #[doc(hidden)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 
-from nexusfs import _half_written
+from nexusfs import _half_written, _notes
 from nexusfs.errors import MergeConflictError, UndoConflictError
 from nexusfs.sandbox._command import Command
 from nexusfs.sandbox._results import LogEvent, RunDiff, RunMerge, UndoResult
@@ -79,5 +79,5 @@ async def merge(command: Command, branch: str, arguments: Sequence[str], cwd: st
         error.result = merge
         raise error
     if not report["dry_run"]:
-        _half_written.warn(branch, merge.notes)
+        _half_written.warn(branch, _notes.from_json(report))
     return merge

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use nexus::remote::messages::{conflict_name, status_name};
 use nexus::snapshots::{
-    Conflict, ConflictLines, Diff, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin, MergeRights, PathChange,
-    PathFilter, Selector, Side,
+    Conflict, ConflictLines, Diff, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin, MergeRights, NoteKind,
+    PathChange, PathFilter, Selector, Side, TypedNote,
 };
 use nexus_control::{
     ChangeReport, ChangedPath, ConflictLinesStatus, ConflictStatus, DiffDetail, MergeSide, NameRef, OmittedPath, Parts,
@@ -78,7 +78,7 @@ pub fn unmerged(served: &Served, name: &str, excludes_file: Option<ExcludesFile>
                 changes: sample(work.paths),
                 refs: sample(work.refs),
                 ignored: sample(work.ignored),
-                error: missing_changes(served, name),
+                error: missing_changes(served, name).map(|note| note.text),
             },
             Err(error) => UnmergedStatus { branch, error: Some(error.to_string()), ..UnmergedStatus::default() },
         };
@@ -86,12 +86,20 @@ pub fn unmerged(served: &Served, name: &str, excludes_file: Option<ExcludesFile>
 }
 
 /// Warns if a branch that has just been compared may lack changes of a client.
-fn missing_changes(served: &Served, name: &str) -> Option<String> {
+fn missing_changes(served: &Served, name: &str) -> Option<TypedNote> {
     let notes = Places::new(served).notes(name);
-    match notes.incomplete {
-        Some(why) => Some(format!("{name} is incomplete: {why}. A merge will need --accept-incomplete")),
-        None => notes.is_behind_client.then(|| format!("{name} may lack changes: its client does not answer")),
+    if let Some(why) = notes.incomplete {
+        let has_abandoned_files = served.volume.snapshots().notes().has_abandoned_files(name);
+        let kind = if has_abandoned_files { NoteKind::SessionLost } else { NoteKind::Incomplete };
+        return Some(TypedNote::new(
+            kind,
+            format!("{name} is incomplete: {why}. A merge will need --accept-incomplete"),
+        ));
     }
+    if !notes.is_behind_client {
+        return None;
+    }
+    Some(TypedNote::new(NoteKind::ClientSilent, format!("{name} may lack changes: its client does not answer")))
 }
 
 pub fn diff(served: &Served, from: &NameRef, to: Option<&NameRef>, selection: &PathSelection) -> CodedResult<Diff> {
@@ -100,8 +108,8 @@ pub fn diff(served: &Served, from: &NameRef, to: Option<&NameRef>, selection: &P
     let filter = filter(served, &[&from].into_iter().chain(&to).collect::<Vec<_>>(), selection)?;
     let name = from.name.clone();
     let mut diff = served.volume.snapshots().diff(&DiffRequest { from, to, filter })?;
-    diff.notes.extend(missing_changes(served, &name));
-    diff.notes.extend(served.volume.snapshots().notes().open_files_warning(&name, &diff.changes));
+    diff.add_notes(missing_changes(served, &name));
+    diff.add_notes(served.volume.snapshots().notes().open_files_warning(&name, &diff.changes));
     Ok(diff)
 }
 
@@ -122,7 +130,7 @@ pub fn send_diff(diff: &Diff, detail: DiffDetail, parts: &mut Parts<'_>) -> Code
         let changes = diff.changes.iter().map(|change| changed_path(change, lines(change)));
         send(parts, changes, |report| &mut report.changes)?;
     }
-    send(parts, diff.notes.iter().cloned(), |report| &mut report.notes)?;
+    send_notes(parts, &diff.notes, &diff.typed_notes)?;
     send(parts, diff.left_out.iter().cloned().map(RawPath), |report| &mut report.left_out)?;
     Ok(SnapshotReply::Done)
 }
@@ -159,13 +167,17 @@ pub fn merge(
     let options = MergeOptions { filter: filter(served, &[&Selector::from(name)], selection)?, ..options };
     let origin = MergeOrigin { principal: caller.principal.clone(), job: None };
     let manager = served.volume.snapshots();
-    let merged = match caller.is_admin() {
+    let mut merged = match caller.is_admin() {
         true => manager.merge_for(name, &options, &origin)?,
         false => {
             let rights = ViewRights(served.volume.service_manager().write_rights(caller)?);
             manager.merge_within(name, &options, &origin, &rights)?
         }
     };
+    if options.dry_run {
+        merged.add_notes(missing_changes(served, name));
+        merged.add_notes(manager.notes().open_files_warning(name, &merged.changes));
+    }
     send(parts, merged.changes.iter().map(|change| changed_path(change, None)), |report| &mut report.changes)?;
     send(parts, merged.conflicts.into_iter().map(conflict_status), |report| &mut report.conflicts)?;
     send(parts, merged.resolved.into_iter().map(conflict_status), |report| &mut report.resolved)?;
@@ -173,10 +185,7 @@ pub fn merge(
     send(parts, merged.left_out.into_iter().map(RawPath), |report| &mut report.left_out)?;
     send(parts, merged.marked.into_iter().map(RawPath), |report| &mut report.marked)?;
     send(parts, merged.conflict_lines.into_iter().map(conflict_lines), |report| &mut report.conflict_lines)?;
-    let refusal = options.dry_run.then(|| missing_changes(served, name)).flatten();
-    let open_files =
-        if options.dry_run { manager.notes().open_files_warning(name, &merged.changes) } else { Vec::new() };
-    send(parts, merged.notes.into_iter().chain(refusal).chain(open_files), |report| &mut report.notes)?;
+    send_notes(parts, &merged.notes, &merged.typed_notes)?;
     if merged.undo.is_some() {
         let report = ChangeReport { undo: merged.undo, ..ChangeReport::default() };
         parts(Reply::Snapshots { answer: SnapshotReply::Report(report) })?;
@@ -223,6 +232,12 @@ pub fn send<T>(
         parts(Reply::Snapshots { answer: SnapshotReply::Report(report) })?;
     }
     Ok(())
+}
+
+/// Sends notes as text, which is all that clients up to release 0.4.0 read, and again with their kinds.
+fn send_notes(parts: &mut Parts<'_>, notes: &[String], known: &[TypedNote]) -> CodedResult<()> {
+    send(parts, notes.iter().cloned(), |report| &mut report.notes)?;
+    send(parts, TypedNote::of_all(notes, known).into_iter(), |report| &mut report.typed_notes)
 }
 
 /// Returns a writer for the parts of a patch.

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use nexus_history::{DiffRequest, MergeOptions, MergeReport, PathChange, PathFilter, RestoreReport};
+use nexus_history::{DiffRequest, MergeOptions, MergeReport, PathChange, PathFilter, RestoreReport, TypedNote};
 use nexus_kernel::Timestamp;
 use nexus_kernel::model::SnapshotKind;
 
@@ -55,9 +55,10 @@ impl History for Volume {
     }
 
     fn merge(&self, branch: &str, options: &MergeOptions) -> io::Result<Changes> {
-        let MergeReport { changes, conflicts, left_out, marked, undo, notes, .. } =
+        let MergeReport { changes, conflicts, left_out, marked, undo, notes, typed_notes, .. } =
             self.snapshots().merge(branch, options)?;
-        Ok(Changes { changes: convert(changes), conflicts, left_out, marked, undo, notes })
+        let typed_notes = TypedNote::of_all(&notes, &typed_notes);
+        Ok(Changes { changes: convert(changes), conflicts, left_out, marked, undo, notes, typed_notes })
     }
 }
 

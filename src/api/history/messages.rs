@@ -6,7 +6,7 @@ use nexus_kernel::model::Retention;
 pub use nexus_services::RawPath;
 use serde::{Deserialize, Serialize};
 
-use nexus_history::{ChangeStatus, ConflictKind, ExcludesFile, SnapshotSpace};
+use nexus_history::{ChangeStatus, ConflictKind, ExcludesFile, SnapshotSpace, TypedNote};
 
 /// A request about snapshots or branches.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -370,6 +370,10 @@ pub struct ChangeReport {
     /// Warnings about ignore rules that could not be read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// The notes of a diff or merge in a volume, with their kinds. Releases up to 0.4.0 send none.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub typed_notes: Vec<TypedNote>,
     /// The branch's git commits that a merge has left out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub commits: Vec<CommitStatus>,
@@ -387,6 +391,7 @@ impl ChangeReport {
         self.undo = self.undo.take().or(part.undo);
         self.omitted.extend(part.omitted);
         self.notes.extend(part.notes);
+        self.typed_notes.extend(part.typed_notes);
         self.commits.extend(part.commits);
     }
 }
@@ -513,6 +518,9 @@ pub struct PathSample {
 
 #[cfg(test)]
 mod tests {
+    use nexus_history::NoteKind;
+    use serde_json::{Value, json};
+
     use super::*;
 
     #[test]
@@ -523,5 +531,34 @@ mod tests {
             assert_eq!(serde_json::to_string(&path).unwrap(), json);
             assert_eq!(serde_json::from_str::<RawPath>(json).unwrap(), path);
         }
+    }
+
+    fn report_with(key: &str, value: Value) -> ChangeReport {
+        let report = json!({ "changes": [], "conflicts": [], "resolved": [], "left_out": [], key: value });
+        serde_json::from_value(report).unwrap()
+    }
+
+    #[test]
+    fn the_notes_of_an_earlier_release_have_no_kinds() {
+        let report = report_with("notes", json!(["text"]));
+        assert_eq!(report.notes, ["text"]);
+        assert!(report.typed_notes.is_empty());
+    }
+
+    #[test]
+    fn a_kind_of_a_later_release_is_read_as_other() {
+        let report = report_with("typed_notes", json!([{ "kind": "new", "text": "text" }]));
+        assert_eq!(report.typed_notes, [TypedNote::new(NoteKind::Other, "text")]);
+    }
+
+    #[test]
+    fn the_kinds_of_notes_survive_the_parts_of_a_report() {
+        use NoteKind::*;
+        let mut report = ChangeReport::default();
+        let kinds = [OpenOnClient, OpenInMount, WriteInterrupted, SessionLost, Incomplete, ClientSilent, Other];
+        for kind in kinds {
+            report.extend(report_with("typed_notes", json!([{ "kind": kind.as_str(), "text": "text" }])));
+        }
+        assert_eq!(report.typed_notes, kinds.map(|kind| TypedNote::new(kind, "text")));
     }
 }

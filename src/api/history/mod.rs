@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use nexus_history::{ChangeStatus, Conflict, MergeOptions, PathFilter, RestoreReport};
+use nexus_history::{ChangeStatus, Conflict, MergeOptions, PathFilter, RestoreReport, TypedNote};
 
 use super::Fs;
 
@@ -57,6 +57,9 @@ pub struct Changes {
     /// The warnings of a merge.
     #[doc(hidden)]
     pub notes: Vec<String>,
+    /// The warnings with their kinds. A server of release 0.4.0 or earlier sends none.
+    #[doc(hidden)]
+    pub typed_notes: Vec<TypedNote>,
 }
 
 /// Where the snapshots and branches are kept. The methods are those of [`Fs`], and `dir` is a path in `fs`.

@@ -177,6 +177,7 @@ fn changes(report: ChangeReport) -> io::Result<Changes> {
         marked: paths(report.marked),
         undo: report.undo,
         notes: report.notes,
+        typed_notes: report.typed_notes,
         ..Changes::default()
     };
     for change in report.changes {

@@ -10,6 +10,7 @@ use nexus_kernel::{Error, Ino, Result};
 use super::delta::{Change, Delta, Purpose};
 use super::patch_text::{self, BinaryFiles};
 use super::tree::{Entry, Tree};
+use super::typed_note::TypedNote;
 use super::types::{Omission, PathChange};
 use super::view::View;
 use super::{path, text};
@@ -24,6 +25,9 @@ pub struct Diff {
     pub left_out: Vec<PathBuf>,
     /// The sources of ignore rules that could not be read, in words for the user.
     pub notes: Vec<String>,
+    /// Those of `notes` that programs act on.
+    #[doc(hidden)]
+    pub typed_notes: Vec<TypedNote>,
     old: Tree,
     new: Tree,
     delta: Delta,
@@ -53,7 +57,16 @@ impl Diff {
             changes.extend(change.reported());
         }
         let left_out = delta.left_out.iter().map(|path| path::reported(path)).collect();
-        Ok(Diff { changes, left_out, notes: old.filter.notes(), old, new, delta, changed })
+        Ok(Diff { changes, left_out, notes: old.filter.notes(), typed_notes: Vec::new(), old, new, delta, changed })
+    }
+
+    /// Adds notes both as text and with their kinds.
+    #[doc(hidden)]
+    pub fn add_notes(&mut self, notes: impl IntoIterator<Item = TypedNote>) {
+        for note in notes {
+            self.notes.push(note.text.clone());
+            self.typed_notes.push(note);
+        }
     }
 
     /// Returns the changed files that were left out and that their owner may run, among the paths that are wanted.

@@ -9,6 +9,7 @@ use nexus_kernel::{FileId, Ino, Result};
 
 use super::path;
 use super::tree::Tree;
+use super::typed_note::{NoteKind, TypedNote};
 use super::types::PathChange;
 use super::view::View;
 use crate::catalog::{Catalog, Timeline};
@@ -45,8 +46,9 @@ fn list(paths: &Paths) -> Option<String> {
     (!paths.is_empty()).then_some(text)
 }
 
-fn being_written(paths: &Paths) -> Option<String> {
-    Some(format!("{} may be half written: open for writing on a client", list(paths)?))
+fn being_written(paths: &Paths) -> Option<TypedNote> {
+    let text = format!("{} may be half written: open for writing on a client", list(paths)?);
+    Some(TypedNote::new(NoteKind::OpenOnClient, text))
 }
 
 fn live_view(catalog: &Catalog, branch: &Timeline) -> View {
@@ -66,7 +68,7 @@ pub fn describe_abandoned(catalog: &Catalog, branch: &Timeline, mut files: BTree
 }
 
 /// Names those of `changes` that may be half written now.
-pub fn warnings(catalog: &Catalog, branch: &Timeline, changes: &[PathChange]) -> Vec<String> {
+pub fn warnings(catalog: &Catalog, branch: &Timeline, changes: &[PathChange]) -> Vec<TypedNote> {
     let Some((record, _)) = &branch.branch else { return Vec::new() };
     let table = &catalog.clients_of(record.id).open_files;
     let view = live_view(catalog, branch);
@@ -84,7 +86,7 @@ pub struct Suspects {
 
 /// The suspects among some changes.
 pub struct Taken {
-    pub warnings: Vec<String>,
+    pub warnings: Vec<TypedNote>,
     pub interrupted: BTreeSet<Ino>,
 }
 
@@ -104,10 +106,12 @@ impl Suspects {
         let local = changed_paths_of(view, &self.local, changes).unwrap_or_default();
         let mut warnings = Vec::new();
         if let Some(names) = list(&interrupted) {
-            warnings.push(format!("{names} may be half written: the writer was killed, or a write has failed"));
+            let text = format!("{names} may be half written: the writer was killed, or a write has failed");
+            warnings.push(TypedNote::new(NoteKind::WriteInterrupted, text));
         }
         if let Some(names) = list(&local) {
-            warnings.push(format!("{names} may be half written: open for writing in a mount or run"));
+            let text = format!("{names} may be half written: open for writing in a mount or run");
+            warnings.push(TypedNote::new(NoteKind::OpenInMount, text));
         }
         Taken { warnings, interrupted: interrupted.into_values().collect() }
     }
@@ -115,7 +119,7 @@ impl Suspects {
 
 /// The files of a merge that clients are writing.
 pub struct Unfinished {
-    pub description: String,
+    pub note: TypedNote,
     /// Only the principal that merges has them open.
     pub are_own: bool,
 }
@@ -141,6 +145,6 @@ impl OpenAtSnapshot<'_> {
             }
         }
         let are_own = unfinished.values().all(|ino| own.contains(ino));
-        Ok(being_written(&unfinished).map(|description| Unfinished { description, are_own }))
+        Ok(being_written(&unfinished).map(|note| Unfinished { note, are_own }))
     }
 }

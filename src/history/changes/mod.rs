@@ -20,6 +20,7 @@ mod plan;
 #[cfg(feature = "cluster")]
 mod reconcile;
 mod tree;
+mod typed_note;
 mod types;
 mod undo;
 mod unit;
@@ -31,6 +32,7 @@ pub use memory::release_free_memory;
 pub use operations::MergeRights;
 #[cfg(feature = "cluster")]
 pub use reconcile::{ContentSource, Reconciliation, WHOLE_ZONE, ZoneChanges, is_program};
+pub use typed_note::{NoteKind, TypedNote};
 pub use types::{
     ChangeStatus, Conflict, ConflictKind, ConflictLines, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin,
     MergeReport, Omission, PathChange, PathFilter, RestorePreview, RestoreReport, Side, UndoReport, UndoRequest,

@@ -7,6 +7,7 @@ use nexus_kernel::Ino;
 use nexus_kernel::model::FileKind;
 use nexus_services::{UndoChange, UndoNote};
 
+use super::typed_note::TypedNote;
 use super::undo::Touched;
 use crate::Selector;
 
@@ -167,6 +168,20 @@ pub struct MergeReport {
     pub undo: Option<String>,
     /// The sources of ignore rules that could not be read, in words for the user.
     pub notes: Vec<String>,
+    /// Those of `notes` that programs act on.
+    #[doc(hidden)]
+    pub typed_notes: Vec<TypedNote>,
+}
+
+impl MergeReport {
+    /// Adds notes both as text and with their kinds.
+    #[doc(hidden)]
+    pub fn add_notes(&mut self, notes: impl IntoIterator<Item = TypedNote>) {
+        for note in notes {
+            self.notes.push(note.text.clone());
+            self.typed_notes.push(note);
+        }
+    }
 }
 
 /// A place at which both sides have changed the lines of a file. A long line, and a long list of lines, ends with `...`.

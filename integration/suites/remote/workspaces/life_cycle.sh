@@ -12,6 +12,8 @@ test_open_files() {
         sync mnt/src/a
         prints "may be half written" hub diff task
         prints "may be half written" hub merge task --dry-run
+        prints open_on_client hub diff task --name-status --json
+        prints open_on_client hub merge task --dry-run --json
         refused src/a hub merge task
         hub merge task --exclude /src/a
         is "$(cat "$HUB/app/done")" $options
@@ -42,6 +44,7 @@ test_suspect_files() {
     hub restart
     exec 3>&-
     nexus-fuse umount mnt
+    prints write_interrupted hub diff task --json
     for command in diff merge; do prints ': "cut", "in-mount", "in-run", "timed-out" may be half written' hub $command task; done
 
     mkfifo go

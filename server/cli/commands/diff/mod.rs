@@ -86,7 +86,7 @@ pub struct DiffArgs {
     #[arg(long, conflicts_with_all = ["name_status", "json"])]
     stat: bool,
     /// Print each path and whether it was added, deleted, modified, renamed or changed in type (A, D, M, R, T)
-    #[arg(long, conflicts_with = "json")]
+    #[arg(long)]
     name_status: bool,
     #[command(flatten)]
     filter: FilterArgs,
@@ -198,7 +198,10 @@ pub fn run(args: &DiffArgs) -> CommandResult {
     }
     InnerZones::below(&volume, &directory).near(&selection.paths).warn_not_compared();
     if format.json {
-        let json = json!({ "changes": report.changes, "left_out": report.left_out, "notes": report.notes });
+        let json = json!({
+            "changes": report.changes, "left_out": report.left_out, "notes": report.notes,
+            "typed_notes": report.typed_notes,
+        });
         return format.print(&[], &json);
     }
     match detail {

@@ -107,7 +107,7 @@ pub fn run(args: &MergeArgs) -> CommandResult {
             "branch": args.name, "merged": conflicts.is_empty() && !args.dry_run, "dry_run": args.dry_run,
             "changes": changes, "conflicts": conflicts, "resolved": resolved, "left_out": left_out,
             "marked": marked, "conflict_lines": conflict_lines, "undo": undo, "notes": notes,
-            "commits": report.commits,
+            "typed_notes": report.typed_notes, "commits": report.commits,
         });
         let _ = args.common.format.print(&[], &json)?;
     } else {

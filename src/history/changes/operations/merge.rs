@@ -20,6 +20,7 @@ use crate::changes::delta::{Change, Delta, Purpose};
 use crate::changes::half_written::{OpenAtSnapshot, Suspects, Unfinished};
 use crate::changes::plan::{CarriedGrants, Goal, Plan, Sides, Staging};
 use crate::changes::tree::Tree;
+use crate::changes::typed_note::TypedNote;
 use crate::changes::types::{DiffRequest, MergeOptions, MergeOrigin, MergeReport, PathFilter, Side, UnmergedWork};
 use crate::changes::unit::check_open_databases;
 use crate::changes::{job_conflicts, path};
@@ -115,12 +116,12 @@ impl SnapshotManager {
         remove_snapshot();
         let mut report = report?;
         if let Some(taken) = taken {
-            report.notes.extend(taken.warnings);
+            report.add_notes(taken.warnings);
             if report.conflicts.is_empty() {
                 table.forget_interrupted(&taken.interrupted);
             }
         }
-        report.notes.extend(warning);
+        report.add_notes(warning);
         Ok(report)
     }
 
@@ -132,7 +133,7 @@ impl SnapshotManager {
         merge: &Merge<'_>,
         theirs: &Snapshot,
         open: &OpenAtSnapshot<'_>,
-    ) -> Result<Option<String>> {
+    ) -> Result<Option<TypedNote>> {
         let is_accepted = open.table.take_acceptance();
         if open.files.is_empty() {
             return Ok(None);
@@ -143,12 +144,13 @@ impl SnapshotManager {
             Ok(open.describe(&self.snapshot_view(&fork.branch, theirs)?, &planned.changes, principal)?)
         })?;
         match unfinished {
-            Some(Unfinished { description: why, are_own: false }) if !is_accepted => {
+            Some(Unfinished { note, are_own: false }) if !is_accepted => {
+                let why = note.text;
                 Err(merge.refusal(error!(Busy, "{why}").hint(
                     "try again later, leave that out with --exclude, or take it as it is with --accept-incomplete",
                 )))
             }
-            unfinished => Ok(unfinished.map(|files| files.description)),
+            unfinished => Ok(unfinished.map(|files| files.note)),
         }
     }
 
@@ -292,6 +294,7 @@ impl SnapshotManager {
             conflict_lines: plan.conflict_lines()?,
             undo: None,
             notes,
+            typed_notes: Vec::new(),
             left_out: delta.left_out.iter().map(|path| path::reported(path)).collect(),
         };
         if let Some(rights) = merge.rights {
