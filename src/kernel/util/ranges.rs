@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn the_encoding_is_a_map_from_start_to_end() {
         let ranges = Ranges::from_iter([7..9, 1..3]);
-        assert_eq!(postcard::to_extend(&ranges, Vec::<u8>::new()).unwrap(), [2, 1, 3, 7, 9]);
+        assert_eq!(crate::model::encode(&ranges).unwrap()[1..], [2, 1, 3, 7, 9]);
     }
 
     proptest! {
