@@ -10,7 +10,6 @@ use super::Delegate;
 use super::state::Policy;
 use super::writers::Writers;
 use crate::cluster::raft::outage_gate::OutageGate;
-use crate::cluster::raft::proposal::queue::outcome_unknown;
 use crate::cluster::raft::write_behind::WriteBehindBuffer;
 
 /// The write-behind buffer as the file system sees it. The buffer itself only passes writes on to the delegation.
@@ -40,12 +39,7 @@ impl CommitOnClose {
         if self.delegate.shared.policy() == Policy::Async {
             return Ok(());
         }
-        self.delegate.flush()?;
-        // The flush also succeeds if a shutdown has left the commands uncommitted in the journal.
-        if self.delegate.shared.state.lock().keeps_journal {
-            return Err(outcome_unknown("this node is shutting down"));
-        }
-        Ok(())
+        self.delegate.flush()
     }
 }
 

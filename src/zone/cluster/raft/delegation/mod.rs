@@ -184,15 +184,18 @@ impl Delegate {
         self.shared.signal.notify();
     }
 
-    /// Waits until all commands acknowledged so far have committed or failed. `Ok` does not tell which: rejected
-    /// commands are reported to the replica's listener, and those that a shutdown leaves in the journal set
-    /// `State::keeps_journal`.
+    /// Waits until all commands acknowledged so far have committed or are rejected. `Ok` does not tell which: rejected
+    /// commands are reported to the replica's listener. Fails once a shutdown has left commands in the journal.
     pub fn flush(&self) -> Result<()> {
-        if self.shared.speculative.is_clean() {
-            return Ok(());
+        let mut state = self.shared.state.lock();
+        if self.has_uncommitted() {
+            state = self.shared.settle(state, Instant::now() + self.shared.proposals.timeout())?;
         }
-        let state = self.shared.state.lock();
-        self.shared.settle(state, Instant::now() + self.shared.proposals.timeout()).map(drop)
+        // Such commands count as settled and are no longer speculative, but the journal is not synced.
+        if state.keeps_journal {
+            return Err(outcome_unknown("this node is shutting down"));
+        }
+        Ok(())
     }
 
     /// Whether any acknowledged command has neither committed nor failed yet.

@@ -14,7 +14,7 @@
 //! | cannot be proposed | are retried, and new speculative changes fail meanwhile | `commit_round` |
 //! | is refused, after a revocation | commit up to the first conflict, unless `zone_commit=close` | `replay_revoked` |
 //! | has commands that fail | are rejected if they failed, as are all queued ones | `handle_failed_round` |
-//! | is cut off by a shutdown | stay in the intent journal | `leave_in_journal` |
+//! | is cut off by a shutdown | stay in the intent journal, and fsync fails | `leave_in_journal` |
 //! | is cut off by a crash | are replayed by the next process, unless they have committed | `restore` |
 
 use std::collections::{BTreeSet, HashMap};

@@ -121,6 +121,25 @@ fn revocation_keeps_synced_changes_and_reports_lost_ones() {
 }
 
 #[test]
+fn fsync_fails_if_a_shutdown_leaves_its_changes_uncommitted() {
+    let cluster = Cluster::new();
+    let [leader, holder, other] = three(&cluster);
+    acquire(&holder, "early");
+    let (sender, _held_back) = std::sync::mpsc::channel();
+    *cluster.net.held_back.lock() = Some(sender);
+    let file = create(&holder, "uncommitted").unwrap();
+    std::thread::scope(|scope| {
+        let fsync = scope.spawn(|| holder.sync_file(file));
+        holder.stop_waiting();
+        assert!(fsync.join().unwrap().is_err());
+    });
+    // Nothing is speculative any more, but the file has still not committed.
+    assert!(holder.sync_file(file).is_err());
+    assert!(holder.sync().is_err());
+    [leader, holder, other].iter().for_each(|zone| zone.close().unwrap());
+}
+
+#[test]
 fn flushed_writes_under_a_delegation_are_visible_to_others() {
     let cluster = Cluster::new();
     let [a, b, c] = three(&cluster);
