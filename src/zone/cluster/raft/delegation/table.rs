@@ -53,6 +53,16 @@ impl DelegationScope {
         self.everything || self.inodes.binary_search(&ino).is_ok() || self.ranges.iter().any(is_within)
     }
 
+    /// Whether this scope keeps all inodes and ranges of `other`.
+    pub(super) fn includes(&self, other: &DelegationScope) -> bool {
+        if self.everything {
+            return true;
+        }
+        !other.everything
+            && other.inodes.iter().all(|ino| self.has(*ino))
+            && other.ranges.iter().all(|range| self.ranges.contains(range))
+    }
+
     /// Whether two scopes conflict.
     fn overlaps(&self, other: &DelegationScope) -> bool {
         self.everything

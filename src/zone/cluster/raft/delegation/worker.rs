@@ -147,6 +147,7 @@ impl Times {
     }
 
     /// The scope to request: `scope`, plus the uncontested inodes that changed often recently, plus the range `new`.
+    /// Beyond [`MAX_INODES`] and [`MAX_RANGES`], parts of `scope` are left out.
     fn scope_to_request(
         &self,
         scope: &DelegationScope,
@@ -393,18 +394,26 @@ impl Shared {
             (inos.start.saturating_sub(PENDING_INOS).max(inos.end.saturating_sub(INO_BLOCK)), inos.end)
         };
         let mut state = self.state.lock();
-        state.made = 0;
-        state.wants_more = false;
-        // Let waiting callers continue in case no request is made.
-        self.changed.notify_all();
-        let recent = std::mem::take(&mut state.recent);
         let quiet = state.times.others.filter(|(count, _)| *count == others).map_or(now, |(_, since)| since);
         state.times.others = Some((others, quiet));
         let is_quiet = now.duration_since(quiet) >= QUIET_PERIOD && !self.replica.held.is_held_by_others(me);
         let scope = match is_quiet && state.times.everything.is_over(now) {
             true => DelegationScope { everything: true, ..DelegationScope::default() },
-            false => state.times.scope_to_request(&state.scope, &recent, new, now),
+            false => state.times.scope_to_request(&state.scope, &state.recent, new, now),
         };
+        // Other members use an inode without a recall as soon as it leaves the scope, so its commands commit first.
+        // `wants_more` stays set, which keeps new commands out of the queue and repeats the request.
+        let drops_inodes = !scope.includes(&state.scope);
+        if drops_inodes && !state.queue.is_empty() {
+            drop(state);
+            self.commit_round();
+            return;
+        }
+        state.recent.clear();
+        state.made = 0;
+        state.wants_more = false;
+        // Let waiting callers continue in case no request is made.
+        self.changed.notify_all();
         let was = state.mode;
         // After a revocation, a new record would let the queued commands commit without a check for conflicts.
         let is_revoked = was == Mode::Delegated && held.is_none();
@@ -465,6 +474,10 @@ impl Shared {
             Err(error) => {
                 tracing::debug!("cannot acquire a write delegation: {error}");
                 state.times.not_before = now.map(|now| now + QUIET_PERIOD);
+                // The request may still commit, so nothing more may be speculated under the old scope.
+                if drops_inodes && state.is_request_in_doubt {
+                    state.must_release = true;
+                }
                 self.set_mode(&mut state, was);
             }
         }

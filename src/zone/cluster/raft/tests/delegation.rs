@@ -8,6 +8,7 @@ use nexus_kernel::model::{self, keys};
 use nexus_kernel::ports::direct_zone::DirectZone;
 use nexus_kernel::{MetaRead, Outcome, Table};
 
+use super::revocation::write;
 use super::*;
 use crate::testing::Ticks;
 
@@ -137,6 +138,48 @@ fn fsync_fails_if_a_shutdown_leaves_its_changes_uncommitted() {
     assert!(holder.sync_file(file).is_err());
     assert!(holder.sync().is_err());
     [leader, holder, other].iter().for_each(|zone| zone.close().unwrap());
+}
+
+#[test]
+fn an_inode_leaves_the_scope_only_after_its_changes_have_committed() {
+    let cluster = Cluster::new();
+    let [other, holder, third] = three(&cluster);
+    cluster.alone.store(false, Ordering::SeqCst);
+    let files: Vec<Ino> = (0..200).map(|n| create(&other, &format!("file {n}")).unwrap()).collect();
+    let dir = create_in(&holder, Ino::ROOT, "dir", NewKind::Directory).unwrap();
+    // Writes now stay queued until something waits for them.
+    cluster.commits_on_close.store(true, Ordering::SeqCst);
+    let scope = || holder.replica().held.by(MemberId(2)).map(|record| record.scope).unwrap_or_default();
+    let mut files = files.into_iter();
+    let mut make_next_file_hot = || {
+        let file = files.next().unwrap();
+        // While another member is active, the holder does not request the whole zone.
+        create(&other, &format!("beside {file}")).unwrap();
+        for _ in 0..4 {
+            holder.propose(&write(&holder, file, 1)).unwrap();
+        }
+    };
+    while scope().inodes.len() < 64 {
+        make_next_file_hot();
+    }
+    make_next_file_hot();
+    let evicted = *scope().inodes.last().unwrap();
+    holder.propose(&write(&holder, evicted, 10)).unwrap();
+
+    // A create beyond the delegated range requests a new scope, which also takes in the hot file.
+    let ino = std::iter::repeat_with(|| holder.allocate_ino().unwrap()).find(|ino| !scope().has(*ino)).unwrap();
+    holder.behind().unwrap().opened(ino, 1);
+    let name = SmallBytes::from_slice(b"new");
+    let kind = NewKind::Regular;
+    let now = holder.now();
+    holder
+        .propose(&Command::Create { parent: dir, name, ino, kind, mode: 0o644, umask: 0, uid: 0, gid: 0, now })
+        .unwrap();
+    assert!(!scope().has(evicted));
+
+    other.be_current(ReadSet::Inode(evicted)).unwrap();
+    assert_eq!(other.inode(evicted).unwrap().unwrap().size, 10);
+    [other, holder, third].iter().for_each(|zone| zone.close().unwrap());
 }
 
 #[test]

@@ -184,6 +184,8 @@ struct Cluster {
     groups: Mutex<HashMap<u64, Arc<Group>>>,
     /// Whether members may take write delegations.
     alone: Arc<AtomicBool>,
+    /// Whether members defer the changes to a file until it is closed.
+    commits_on_close: Arc<AtomicBool>,
     /// The intent journal directory for the next member to start.
     folder: Mutex<Option<std::path::PathBuf>>,
 }
@@ -204,6 +206,7 @@ impl Cluster {
             config,
             groups: Mutex::default(),
             alone: Arc::default(),
+            commits_on_close: Arc::default(),
             folder: Mutex::default(),
         }
     }
@@ -243,6 +246,7 @@ impl Cluster {
         let config = RaftZoneConfig {
             patience: Arc::new(QuorumTimeout::new(Duration::from_secs(10))),
             may_be_alone: self.alone.clone(),
+            commits_on_close: self.commits_on_close.clone(),
             ..RaftZoneConfig::default()
         };
         RaftZone::new(parts, config).unwrap()

@@ -14,7 +14,7 @@ impl RejectedChanges for Kept {
     }
 }
 
-fn write(zone: &RaftZone, ino: Ino, len: u64) -> Command {
+pub(super) fn write(zone: &RaftZone, ino: Ino, len: u64) -> Command {
     let pieces = [BlobSlice { len, blob: BlobId(len), blob_offset: 0, crc: 1 }].into_iter().collect();
     Command::Write { ino, offset: 0, pieces, store: StoreId(0), kill_privileges: false, now: zone.now() }
 }
