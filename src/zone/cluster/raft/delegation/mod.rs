@@ -51,11 +51,12 @@ use parking_lot::{Condvar, Mutex};
 
 use super::proposal::queue::{ProposalQueue, outcome_unknown};
 use super::state::replica::Replica;
-use journal::{Journal, JournalRound};
+use journal::JournalRound;
 use state::{Mode, Shared};
 use writers::Writers;
 
 pub(crate) use close::CommitOnClose;
+pub(super) use journal::Journal;
 pub(crate) use revocation::{RevocationWatch, changes_content};
 pub(crate) use speculative::SpeculativeState;
 pub use table::{

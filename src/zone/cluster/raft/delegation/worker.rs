@@ -250,6 +250,8 @@ impl Shared {
             };
         }
         match state.mode {
+            // A shutdown has interrupted `restore`, so the mode never changes again.
+            Mode::Switching if state.stopping && self.is_restoring.load(Ordering::Acquire) => Action::End,
             Mode::Switching => Action::Wait(RETRY_DELAY),
             Mode::Delegated => Action::Wait(POLL_INTERVAL.min(IDLE_TIMEOUT - since(times.used))),
             Mode::Replicated if state.stopping => Action::End,

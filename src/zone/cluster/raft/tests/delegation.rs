@@ -36,11 +36,16 @@ fn three_with_listener(cluster: &Cluster, listener: Arc<dyn Listener>) -> [RaftZ
     let a = cluster.found(1);
     *cluster.folder.lock() = journal;
     let (b, c) = (cluster.join_with_listener(&a, 2, listener), cluster.join(&a, 3));
+    announce_versions(&a);
+    [a, b, c]
+}
+
+/// Records that the members 1 to 3 support all commands.
+pub(super) fn announce_versions(zone: &RaftZone) {
     for id in 1..=3 {
         let value = Some(model::encode(&COMMAND_VERSION).unwrap().to_vec());
-        a.propose(&Command::SetSys { key: version_key(MemberId(id)), value }).unwrap();
+        zone.propose(&Command::SetSys { key: version_key(MemberId(id)), value }).unwrap();
     }
-    [a, b, c]
 }
 
 fn is_delegated(zone: &RaftZone) -> bool {

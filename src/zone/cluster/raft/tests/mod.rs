@@ -14,7 +14,7 @@ use nexus_harness::cluster::await_agreement;
 use nexus_harness::tool::wait_until;
 use nexus_kernel::command::{AttrChange, NewKind, SmallBytes};
 use nexus_kernel::model::BlobSlice;
-use nexus_kernel::ports::content::NoContent;
+use nexus_kernel::ports::content::{ContentSync, NoContent};
 use nexus_kernel::ports::metastore::MetaSnapshot;
 use nexus_kernel::ports::write_behind::FileWrite;
 use nexus_kernel::{BlobId, Command, Error, Ino, Metastore, ReadSet, Result, StoreId, SystemClock, Timestamp, Zone};
@@ -29,6 +29,7 @@ mod fuzz;
 mod history;
 mod offline;
 mod paused;
+mod restart;
 mod revocation;
 mod saves;
 mod sim;
@@ -177,6 +178,14 @@ impl Link for NetLink {
     }
 }
 
+/// What one process of a member starts with. Its metastore is empty, so it applies the whole log.
+struct Process {
+    session: u64,
+    log: MemoryLog,
+    content: Arc<dyn ContentSync>,
+    listener: Arc<dyn Listener>,
+}
+
 struct Cluster {
     runtime: Runtime,
     net: Arc<Net>,
@@ -221,14 +230,21 @@ impl Cluster {
     }
 
     fn start_with_listener(&self, id: u64, listener: Arc<dyn Listener>) -> RaftZone {
+        self.start_process(
+            id,
+            Process { session: 1, log: MemoryLog::default(), content: Arc::new(NoContent), listener },
+        )
+    }
+
+    fn start_process(&self, id: u64, process: Process) -> RaftZone {
+        let Process { session, log, content, listener } = process;
         let me = MemberId(id);
         let metastore: Arc<dyn Metastore> = Arc::new(MemoryMetastore::new());
         let config = ReplicaConfig { memtable_bytes: 200_000, cache_bytes: 1 << 20 };
-        let replica = Replica::open(me, 1, metastore, Arc::new(InMemory), listener, config).unwrap();
+        let replica = Replica::open(me, session, metastore, Arc::new(InMemory), listener, config).unwrap();
         let replica = Arc::new(replica);
         let links = Arc::new(NetLinks { net: self.net.clone(), from: me });
-        let group =
-            self.runtime.block_on(Group::start(replica.clone(), MemoryLog::default(), links.clone(), &self.config));
+        let group = self.runtime.block_on(Group::start(replica.clone(), log, links.clone(), &self.config));
         let group = Arc::new(group.unwrap());
         self.groups.lock().insert(id, group.clone());
         let group: Arc<dyn Consensus> = group;
@@ -237,7 +253,7 @@ impl Cluster {
             replica,
             group,
             links,
-            content: Arc::new(NoContent),
+            content,
             copies: Arc::new(NoCopies),
             clock: Arc::new(SystemClock),
             runtime: self.handle(),
