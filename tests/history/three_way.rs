@@ -15,6 +15,12 @@ fn start<'a>(fixture: &'a Fixture, script: &str) -> Run<'a> {
 }
 
 pub fn undo(fixture: &Fixture, run: &Run<'_>, dry_run: bool, meanwhile: &dyn Fn()) -> UndoReport {
+    undo_by(SnapshotManager::undo_run, fixture, run, dry_run, meanwhile)
+}
+
+type UndoFn = fn(&SnapshotManager, &UndoRequest<'_>, RunDetails<'_>) -> nexus::Result<UndoReport>;
+
+fn undo_by(undo: UndoFn, fixture: &Fixture, run: &Run<'_>, dry_run: bool, meanwhile: &dyn Fn()) -> UndoReport {
     let zone = run.owner.fs.router().zone(run.owner.id.zone()).unwrap();
     let read_log = |visit: &mut dyn FnMut(LoggedChange)| {
         meanwhile();
@@ -31,7 +37,7 @@ pub fn undo(fixture: &Fixture, run: &Run<'_>, dry_run: bool, meanwhile: &dyn Fn(
     };
     let request =
         UndoRequest { snapshot: &run.snapshot, reason: "undo".into(), dry_run, touched: &|| Ok(run.touched()) };
-    fixture.snapshots().undo_run(&request, RunDetails { read_log: Some(&read_log), ..RunDetails::default() }).unwrap()
+    undo(fixture.snapshots(), &request, RunDetails { read_log: Some(&read_log), ..RunDetails::default() }).unwrap()
 }
 
 fn versions(fixture: &Fixture) -> Vec<SnapshotInfo> {
@@ -99,6 +105,16 @@ fn an_undo_keeps_the_owners_lines_and_versions() {
         ["d/a=1", "mv d new/d; mv new pkg", "d/a=1", ""],
         ["a=1", "| n=O | mv n a", "a=1 n=O", ""],
     ]);
+}
+
+#[test]
+fn a_forced_undo_reports_a_file_whose_directory_is_now_a_file() {
+    let fixture = Fixture::new();
+    let run = start(&fixture, "a=1; d/f=1");
+    run.play("a=A; d/f=A | a=O; rm d; d=O");
+    let report = undo_by(SnapshotManager::force_undo_run, &fixture, &run, false, &|| ());
+    assert_eq!(run.owner.show(), "a=1 d=O");
+    assert_eq!(listed(&report.kept), "d/f");
 }
 
 #[test]

@@ -96,9 +96,9 @@ impl<'a> Scratch<'a> {
         self.commit(Patch { unlink, ..Patch::default() }).map(|()| true)
     }
 
-    /// Makes everything at and below `top` as `source` has it. Creates nothing if a file is in the place of a directory
-    /// above.
-    pub fn mirror(&self, source: &View, top: &[u8]) -> Result<()> {
+    /// Makes everything at and below `top` as `source` has it. Returns `false` if it cannot create that, because a
+    /// file is in the place of a directory above.
+    pub fn mirror(&self, source: &View, top: &[u8]) -> Result<bool> {
         let root = self.view.root;
         let mut paths = vec![top.to_vec()];
         let mut next = 0;
@@ -122,10 +122,13 @@ impl<'a> Scratch<'a> {
             if let Some(old) = source.find(source.root, path)?
                 && !self.view.exists(path)?
             {
-                self.put(root, path, Source::File(source, old))?;
+                let is_created = self.put(root, path, Source::File(source, old))?;
+                if !is_created {
+                    return Ok(false);
+                }
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Returns one of its directories, for the rules to edit.

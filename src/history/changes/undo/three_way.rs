@@ -159,8 +159,10 @@ impl Reverter<'_> {
         }
         // After the plan, so that forced paths overwrite what it has left.
         for top in forced {
-            self.scratch.mirror(&found.view, &top)?;
-            self.outcome.kept.retain(|path| !path::is_within(path, &top));
+            // Force does not remove a file that has replaced a directory above the path, so that change stays kept.
+            if self.scratch.mirror(&found.view, &top)? {
+                self.outcome.kept.retain(|path| !path::is_within(path, &top));
+            }
         }
         for ino in authors.others.created.intersection(&authors.agent.inodes) {
             // Created and deleted within one interval, the file is in neither snapshot.
