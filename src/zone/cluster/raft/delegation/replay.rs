@@ -37,6 +37,12 @@ pub fn is_refused(results: &[Result<Outcome>]) -> bool {
     !results.is_empty() && results.iter().all(|result| matches!(result, Err(Error::Paused)))
 }
 
+/// Whether a round has committed under `record`, which a replay has taken. A second replay would repeat its commands,
+/// and the check for conflicts does not stop an append.
+fn has_replayed(record: &DelegationRecord) -> bool {
+    record.round > record.began
+}
+
 impl Shared {
     /// Commits as many as possible of the commands that follow the last round of the `revoked` delegation. Returns the
     /// others. May leave a delegation behind, which the caller must release.
@@ -96,11 +102,16 @@ impl Shared {
     ) -> Result<Vec<Result<Outcome>>> {
         // This may take long, so it comes before other members have to wait.
         self.proposals.persist_content(commands.iter())?;
+        // The swap below expects this very record, so it fails if an earlier process's replay commits after the check.
+        let held = self.replica.held.by(self.replica.me());
+        if held.as_ref().is_some_and(has_replayed) {
+            return Ok(Vec::new());
+        }
         let holder = self.unused_record();
         // A member that is going offline puts the commands into its branch, where nobody else changes anything.
         if !self.proposals.is_diverted() {
             self.proposals.recall(&AccessSet::Everything)?;
-            self.swap_record(self.replica.held.by(self.replica.me()).as_ref(), Some(&holder))?;
+            self.swap_record(held.as_ref(), Some(&holder))?;
         }
         // The changes are read only now, when other members can add no more.
         let count = match self.replica.revocation.changes_since(revoked) {
@@ -160,9 +171,14 @@ impl Shared {
             next = JournalRound::next(rounds, (entry.session, entry.round), Some(entry.commands.len() as u64));
         }
         commands.truncate(self.count_intact(&commands));
-        if !commands.is_empty() {
-            self.replica.reject(&self.replay_revoked(&revoked, commands)?, REVOKED);
+        if commands.is_empty() {
+            return Ok(());
         }
+        let rejected = self.replay_revoked(&revoked, commands)?;
+        // An earlier process's record tells that its replay has committed, but not how many commands that included.
+        let held = self.replica.held.by(self.replica.me());
+        let was_replayed = held.is_some_and(|held| held.session != self.replica.session() && has_replayed(&held));
+        self.replica.reject(&rejected, if was_replayed { UNDECIDED } else { REVOKED });
         Ok(())
     }
 

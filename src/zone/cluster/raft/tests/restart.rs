@@ -1,5 +1,6 @@
 //! Tests of a member that stops or crashes while it replays the intent journal of an earlier process.
 
+use super::revocation::Kept;
 use super::*;
 use crate::cluster::raft::delegation::{DelegationRecord, Journal};
 
@@ -18,12 +19,26 @@ impl ContentSync for Content {
     }
 }
 
+/// Cuts a member off as soon as an append of its process has committed.
+struct CutAfterAppend(Arc<AtomicBool>);
+
+impl Listener for CutAfterAppend {
+    fn applied(&self, change: &Change<'_>) {
+        if change.ours && matches!(change.command, Command::Append { .. }) {
+            self.0.store(true, Ordering::SeqCst);
+        }
+    }
+
+    fn replaced(&self) {}
+}
+
 /// A zone whose member [`HOLDER`] has stopped in session 1, with a delegation under which no round has committed.
 struct Stopped {
     leader: RaftZone,
     other: RaftZone,
     cluster: Cluster,
     log: MemoryLog,
+    record: DelegationRecord,
     /// An empty file.
     file: Ino,
 }
@@ -45,7 +60,7 @@ impl Stopped {
         let value = Some(record.encode().unwrap());
         holder.propose(&Command::CompareSys { key: holder_key(HOLDER), expect: None, value }).unwrap();
         holder.close().unwrap();
-        Stopped { leader, other, cluster, log, file }
+        Stopped { leader, other, cluster, log, record, file }
     }
 
     fn append(&self, len: u64, blob: BlobId) -> Command {
@@ -53,7 +68,7 @@ impl Stopped {
         Command::Append { ino: self.file, pieces, store: StoreId(0), kill_privileges: false, now: self.leader.now() }
     }
 
-    /// Starts a process of the holder on a copy of `journal`. It is cut off.
+    /// Starts a process of the holder on a copy of `journal`. It is cut off until [`Stopped::connect`].
     fn start(&self, session: u64, journal: &JournalDir, listener: Arc<dyn Listener>) -> (RaftZone, JournalDir) {
         let copy = tempfile::tempdir().unwrap();
         for entry in std::fs::read_dir(journal).unwrap() {
@@ -64,6 +79,33 @@ impl Stopped {
         *self.cluster.folder.lock() = Some(copy.path().to_owned());
         let process = Process { session, log: self.log.clone(), content: Arc::new(Content), listener };
         (self.cluster.start_process(HOLDER.0, process), copy)
+    }
+
+    fn connect(&self) {
+        self.cluster.net.cut_of(HOLDER).store(false, Ordering::SeqCst);
+    }
+
+    /// Replays `journal` in a process that crashes after its first round, and then in another. Returns the size of the
+    /// file, and the commands that the second process keeps as rejected.
+    fn replay_twice(self, journal: &JournalDir) -> (u64, Vec<Command>) {
+        let cut = self.cluster.net.cut_of(HOLDER);
+        let (crashing, _dir) = self.start(2, journal, Arc::new(CutAfterAppend(cut.clone())));
+        self.connect();
+        wait_until("the first round is replayed", Duration::from_secs(30), || Ok(cut.load(Ordering::SeqCst))).unwrap();
+        crashing.close().unwrap();
+
+        let (holder, _dir) = self.start(3, journal, Arc::new(NoopListener));
+        let kept = Arc::new(Kept::default());
+        assert!(holder.replica().rejected.set(kept.clone()).is_ok());
+        self.connect();
+        wait_until("the journal is replayed", Duration::from_secs(30), || {
+            Ok(holder.release_inherited_delegation().is_ok())
+        })
+        .unwrap();
+        self.leader.be_current(ReadSet::Anything).unwrap();
+        let size = self.leader.inode(self.file).unwrap().unwrap().size;
+        [&self.leader, &holder, &self.other].iter().for_each(|zone| zone.close().unwrap());
+        (size, kept.0.lock().clone())
     }
 }
 
@@ -94,4 +136,14 @@ fn a_shutdown_during_the_replay_ends_the_worker_and_keeps_the_journal() {
     wait_until("the worker has exited", Duration::from_secs(10), || Ok(proposals.strong_count() == 0)).unwrap();
     assert_eq!(Journal::read_rounds(dir.path()).unwrap().len(), 1);
     [&zone.leader, &zone.other].iter().for_each(|zone| zone.close().unwrap());
+}
+
+#[test]
+fn a_revoked_append_commits_once_if_its_replay_crashes() {
+    let zone = Stopped::new();
+    let expect = Some(zone.record.encode().unwrap());
+    zone.leader.propose(&Command::CompareSys { key: holder_key(HOLDER), expect, value: None }).unwrap();
+    let appends = vec![zone.append(1, BlobId(1))];
+    let journal = journal_of(&[&appends]);
+    assert_eq!(zone.replay_twice(&journal), (1, appends));
 }

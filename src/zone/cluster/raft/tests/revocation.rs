@@ -6,7 +6,7 @@ use super::delegation::{acquire, three};
 use super::*;
 
 #[derive(Default)]
-struct Kept(Mutex<Vec<Command>>);
+pub(super) struct Kept(pub Mutex<Vec<Command>>);
 
 impl RejectedChanges for Kept {
     fn keep(&self, commands: &[Command], _: &str) {
