@@ -79,7 +79,7 @@ pub struct DelegationRecord {
     pub session: u64,
     /// The holder's last applied round before this delegation began.
     pub began: u64,
-    /// The holder's last applied round. Prevents a round from being applied twice.
+    /// The holder's last applied or skipped round. Prevents a round from being applied twice.
     pub round: u64,
     /// The inodes covered.
     pub scope: DelegationScope,

@@ -304,10 +304,8 @@ impl Shared {
             rounds.iter().any(|entry| holder.session == entry.session && holder.round <= entry.round)
         };
         let inherited = || self.replica.held.by(self.replica.me()).filter(is_of_journal);
-        // The number of commands in the round that was replayed last, which the next round must agree with.
-        let mut previous_count = None;
         while let Some(holder) = inherited() {
-            let next = JournalRound::next(rounds, (holder.session, holder.round), previous_count);
+            let next = JournalRound::next(rounds, (holder.session, holder.round), None);
             let commands = next.map_or(&[][..], |next| &next.commands);
             let intact = commands.get(..self.count_intact(commands)).unwrap_or_default();
             // Nothing is left that may be replayed, so the earlier process's delegation is released.
@@ -320,7 +318,14 @@ impl Shared {
                 }
                 return Ok(());
             }
-            match self.proposals.commit_round(&holder, intact) {
+            // No later round may follow one that a power failure has cut short. The record skips it in the same entry,
+            // so that this also holds for the next process.
+            let mut after = holder.next();
+            let later = JournalRound::next(rounds, (after.session, after.round), None);
+            if later.is_some_and(|later| later.before != intact.len() as u64) {
+                after = after.next();
+            }
+            match self.proposals.commit_round_to(&holder, &after, intact) {
                 Ok(results) if self.is_cut_off(&results) => return Err(CutOff),
                 // The delegation was revoked meanwhile, so the rest must be checked for conflicts.
                 Ok(results) if is_refused(&results) && inherited().is_none() => break,
@@ -329,11 +334,6 @@ impl Shared {
                         self.replica.reject(&failed, &cause);
                     }
                     tracing::info!("replayed {} changes from the intent journal", intact.len());
-                    previous_count = Some(intact.len() as u64);
-                    // No later round may follow one that a power failure has cut short.
-                    if intact.len() < commands.len() && inherited().is_none() {
-                        return Ok(());
-                    }
                 }
                 Err(_) if self.is_shutting_down() => return Err(CutOff),
                 Err(_) => std::thread::sleep(RETRY_DELAY),

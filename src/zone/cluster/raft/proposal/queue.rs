@@ -189,8 +189,19 @@ impl ProposalQueue {
     /// delegation record still equals `holder`. Waits for the results indefinitely. An outer error means that nothing
     /// was proposed.
     pub fn commit_round(&self, holder: &DelegationRecord, commands: &[Command]) -> Result<Vec<Result<Outcome>>> {
+        self.commit_round_to(holder, &holder.next(), commands)
+    }
+
+    /// Commits a round like [`ProposalQueue::commit_round`], and sets the delegation record to `after`.
+    pub(crate) fn commit_round_to(
+        &self,
+        holder: &DelegationRecord,
+        after: &DelegationRecord,
+        commands: &[Command],
+    ) -> Result<Vec<Result<Outcome>>> {
         let content = self.prepare_content(commands.iter())?;
-        let (expect, value) = (Some(holder.encode()?), Some(holder.next().encode()?));
+        let expect = Some(holder.encode()?);
+        let value = Some(after.encode()?);
         let condition = Command::CompareSys { key: holder_key(self.replica.me()), expect, value };
         let all: Vec<&Command> = std::iter::once(&condition).chain(commands).collect();
         let submitted = self.submit(&all, content.as_ref(), FOREVER)?;

@@ -6,16 +6,18 @@ use crate::cluster::raft::delegation::{DelegationRecord, Journal};
 
 const HOLDER: MemberId = MemberId(2);
 
-/// A store that has all content.
+/// A store that has all content, except that of [`LOST_BLOB`].
 struct Content;
+
+const LOST_BLOB: BlobId = BlobId(99);
 
 impl ContentSync for Content {
     fn sync(&self) -> Result<()> {
         Ok(())
     }
 
-    fn verify(&self, _piece: &BlobSlice) -> Result<bool> {
-        Ok(true)
+    fn verify(&self, piece: &BlobSlice) -> Result<bool> {
+        Ok(piece.blob != LOST_BLOB)
     }
 }
 
@@ -146,4 +148,29 @@ fn a_revoked_append_commits_once_if_its_replay_crashes() {
     let appends = vec![zone.append(1, BlobId(1))];
     let journal = journal_of(&[&appends]);
     assert_eq!(zone.replay_twice(&journal), (1, appends));
+}
+
+#[test]
+fn a_replay_that_crashes_between_two_rounds_continues_with_the_second() {
+    let zone = Stopped::new();
+    let journal = journal_of(&[&[zone.append(1, BlobId(1))], &[zone.append(100, BlobId(3))]]);
+    assert_eq!(zone.replay_twice(&journal), (101, Vec::new()));
+}
+
+#[test]
+fn no_round_follows_a_truncated_one_if_the_replay_crashes() {
+    let zone = Stopped::new();
+    let first = [zone.append(1, BlobId(1)), zone.append(10, BlobId(2))];
+    let journal = journal_of(&[&first, &[zone.append(100, BlobId(3))]]);
+    let file = std::fs::File::options().write(true).open(journal.path().join("answered.1")).unwrap();
+    file.set_len(file.metadata().unwrap().len() - 1).unwrap();
+    assert_eq!(zone.replay_twice(&journal), (1, Vec::new()));
+}
+
+#[test]
+fn no_round_follows_one_with_lost_content_if_the_replay_crashes() {
+    let zone = Stopped::new();
+    let first = [zone.append(1, BlobId(1)), zone.append(10, LOST_BLOB)];
+    let journal = journal_of(&[&first, &[zone.append(100, BlobId(3))]]);
+    assert_eq!(zone.replay_twice(&journal), (1, Vec::new()));
 }
