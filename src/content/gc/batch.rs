@@ -106,7 +106,7 @@ impl Reclaimer {
     }
 
     /// Uploads the copies if necessary, commits the relocations and unpins the copies. After an error, some of the
-    /// relocations may have been committed.
+    /// relocations may have been committed, or may yet commit.
     pub(super) fn commit(&self, batch: &mut Batch, progress: &mut Progress) -> Result<()> {
         let moves = std::mem::take(&mut batch.moves);
         let staged = std::mem::take(&mut batch.staged);
@@ -130,10 +130,18 @@ impl Reclaimer {
             }
             reach("relocate.copied");
             let copied: u64 = moves.iter().map(|relocation| relocation.to.len).sum();
-            let result = zone.propose(&Command::Relocate { from, store: batch.target, moves });
-            let outcome = result.inspect_err(|error| {
-                self.note_unavailable(&*zone, error);
-            })?;
+            let outcome = match zone.propose(&Command::Relocate { from, store: batch.target, moves }) {
+                Ok(outcome) => outcome,
+                Err(error) => {
+                    self.note_unavailable(&*zone, &error);
+                    // The command may still commit, so local copies stay pinned until that is decided. An uploaded copy
+                    // needs no pin: without a record it is deleted only after a restart, once the zones have caught up.
+                    if zone.is_replicated() && error.is_indeterminate() && !staged.is_empty() {
+                        zone.keep_until_decided(Box::new(staged));
+                    }
+                    return Err(error);
+                }
+            };
             reach("relocate.told");
             // The count includes the pins that moved along with the extents of files.
             progress.moved_bytes += outcome.count.min(copied);

@@ -192,6 +192,9 @@ impl Reclaimer {
         let now = self.now_ms();
         let mut zones = Vec::new();
         for zone in self.zones.all().into_iter().filter(|zone| !self.is_unavailable(&**zone)) {
+            if self.lacks_quorum_to_relocate(&*zone, blobs)? {
+                continue;
+            }
             let listed = list_extents(&*zone, blobs, *budget)?;
             // Only remote blobs are merged.
             if blobs.first().is_some_and(|id| self.store.stores.is_remote(*id)) {

@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 
-use nexus_kernel::{Command, Error, Outcome, Result, Zone};
+use nexus_kernel::{BlobId, Command, Error, Outcome, Result, Zone};
 use parking_lot::Mutex;
 
 use super::Reclaimer;
+use crate::metadata::find_blob;
 
 /// How long such a zone is skipped. Each proposal to it takes half a minute to fail.
 const BACKOFF_MS: u64 = 60_000;
@@ -23,6 +24,23 @@ impl Reclaimer {
         let result = zone.propose(command);
         let refused = result.as_ref().is_err_and(|error| self.note_unavailable(zone, error));
         if refused { None } else { Some(result) }
+    }
+
+    /// Whether the zone refers to any of `blobs` and has no quorum, which starts its backoff.
+    ///
+    /// Compaction checks this before it copies. A `Relocate` that times out leaves its copies pinned until the quorum is
+    /// back, so each attempt during an outage would take more disk space.
+    pub(super) fn lacks_quorum_to_relocate(&self, zone: &dyn Zone, blobs: &[BlobId]) -> Result<bool> {
+        if !zone.is_replicated() {
+            return Ok(false);
+        }
+        // Confirming the quorum wakes the zone, so one that has nothing to relocate is left alone.
+        for id in blobs {
+            if find_blob(zone, *id)?.is_some() {
+                return Ok(zone.confirm_quorum().is_err_and(|error| self.note_unavailable(zone, &error)));
+            }
+        }
+        Ok(false)
     }
 
     /// Whether the zone is in backoff.

@@ -14,6 +14,7 @@ use nexus_kernel::{
     BlobId, Clock, Command, ContentStore, Error, Ino, MetaRead, Name, Outcome, ReadSet, Result, StoreId, Timestamp,
     Zone,
 };
+use parking_lot::Mutex;
 
 use crate::tests::rig::{Metadata, ROOT, Rig, eager, small};
 use crate::{Reclaimer, SegmentStore, ZoneSet};
@@ -23,14 +24,44 @@ struct Shared {
     is_unreachable: AtomicBool,
     /// Its files refer to data that the zone may not read.
     is_forged: bool,
+    /// The other members become unreachable while the next `Relocate` is in flight.
+    delays_relocation: AtomicBool,
+    delayed: Mutex<Option<Command>>,
+    undecided_pins: Mutex<Vec<Box<dyn Send>>>,
+}
+
+impl Shared {
+    fn new(zone: DirectZone) -> Shared {
+        Shared {
+            zone,
+            is_unreachable: AtomicBool::new(false),
+            is_forged: false,
+            delays_relocation: AtomicBool::new(false),
+            delayed: Mutex::default(),
+            undecided_pins: Mutex::default(),
+        }
+    }
 }
 
 impl Zone for Shared {
     fn propose(&self, command: &Command) -> Result<Outcome> {
+        if matches!(command, Command::Relocate { .. }) && self.delays_relocation.swap(false, Ordering::SeqCst) {
+            *self.delayed.lock() = Some(command.clone());
+            self.is_unreachable.store(true, Ordering::SeqCst);
+        }
+        self.confirm_quorum()?;
+        self.zone.propose(command)
+    }
+
+    fn confirm_quorum(&self) -> Result<()> {
         match self.is_unreachable.load(Ordering::SeqCst) {
             true => Err(Error::NoMajority("the other members are unreachable".into())),
-            false => self.zone.propose(command),
+            false => Ok(()),
         }
+    }
+
+    fn keep_until_decided(&self, pin: Box<dyn Send>) {
+        self.undecided_pins.lock().push(pin);
     }
 
     fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
@@ -95,7 +126,7 @@ fn an_unavailable_zone_does_not_block_gc_of_other_zones() {
     let rig = Rig::new();
     let zone =
         DirectZone::open_or_format(Arc::new(MemoryMetastore::new()), rig.store.clone(), rig.clock.clone(), (0, 0));
-    let shared = Arc::new(Shared { zone: zone.unwrap(), is_unreachable: AtomicBool::new(false), is_forged: false });
+    let shared = Arc::new(Shared::new(zone.unwrap()));
     let zones: Vec<Arc<dyn Zone>> = vec![shared.clone(), rig.zone.clone()];
     let reclaimer = Arc::new(Reclaimer::new(rig.store.clone(), ZoneSet::new(zones), rig.clock.clone(), eager()));
     let over = |zone: Arc<dyn Zone>| Rig {
@@ -130,7 +161,7 @@ fn gc_copies_no_data_that_the_zone_may_not_read() {
         let rig = Rig::new();
         let (metastore, clock) = (Arc::new(MemoryMetastore::new()), rig.clock.clone());
         let zone = DirectZone::open_or_format(metastore, rig.store.clone(), clock.clone(), (0, 0)).unwrap();
-        let zone: Arc<dyn Zone> = Arc::new(Shared { zone, is_unreachable: AtomicBool::new(false), is_forged });
+        let zone: Arc<dyn Zone> = Arc::new(Shared { is_forged, ..Shared::new(zone) });
         let reclaimer = Arc::new(Reclaimer::new(rig.store.clone(), ZoneSet::new(vec![zone.clone()]), clock, eager()));
         let rig = Rig { zone, reclaimer, ..rig };
         let ino = rig.create().unwrap();
@@ -138,6 +169,53 @@ fn gc_copies_no_data_that_the_zone_may_not_read() {
         rig.truncate(ino, 1000).unwrap();
         assert_eq!(rig.collect().unwrap().copied_bytes, copied);
     }
+}
+
+/// A replicated zone with one file, whose 1,000 bytes are all that is live in a sealed blob.
+fn zone_with_sparse_blob() -> (Rig, Arc<Shared>, Ino) {
+    let rig = Rig::new();
+    let metastore = Arc::new(MemoryMetastore::new());
+    let zone = DirectZone::open_or_format(metastore, rig.store.clone(), rig.clock.clone(), (0, 0)).unwrap();
+    let shared = Arc::new(Shared::new(zone));
+    let zone: Arc<dyn Zone> = shared.clone();
+    let reclaimer = Reclaimer::new(rig.store.clone(), ZoneSet::new(vec![zone.clone()]), rig.clock.clone(), eager());
+    let rig = Rig { zone, reclaimer: Arc::new(reclaimer), ..rig };
+    let ino = rig.create().unwrap();
+    rig.write(ino, 0, &[7; 8000]).unwrap();
+    rig.collect().unwrap();
+    rig.truncate(ino, 1000).unwrap();
+    (rig, shared, ino)
+}
+
+#[test]
+fn a_relocation_that_commits_after_its_timeout_loses_no_data() {
+    let (rig, shared, ino) = zone_with_sparse_blob();
+    let source = rig.extents(ino).unwrap()[0].1.blob;
+    shared.delays_relocation.store(true, Ordering::SeqCst);
+    assert!(matches!(rig.collect(), Err(Error::NoMajority(_))));
+    for _ in 0..3 {
+        // Whether these passes fail does not matter here.
+        let _ = rig.collect();
+    }
+
+    shared.is_unreachable.store(false, Ordering::SeqCst);
+    let relocation = shared.delayed.lock().take().unwrap();
+    shared.propose(&relocation).unwrap();
+    shared.undecided_pins.lock().clear();
+    assert_eq!(rig.read(ino), Ok(vec![7; 1000]));
+    rig.collect().unwrap();
+    assert!(!rig.blobs().contains_key(&source));
+    assert_eq!(rig.read(ino), Ok(vec![7; 1000]));
+}
+
+#[test]
+fn nothing_is_copied_or_pinned_for_a_zone_without_a_quorum() {
+    let (rig, shared, _) = zone_with_sparse_blob();
+    shared.is_unreachable.store(true, Ordering::SeqCst);
+    assert_eq!(rig.collect().unwrap().copied_bytes, 0);
+    assert!(shared.undecided_pins.lock().is_empty());
+    shared.is_unreachable.store(false, Ordering::SeqCst);
+    assert_eq!(rig.collect().unwrap().moved_bytes, 1000);
 }
 
 /// Restarts `rig`'s volume after a power failure, with a second, replicated zone in `metadata` whose other members are
@@ -151,7 +229,7 @@ fn start_without_others(rig: &Rig, metadata: &MemoryMetastore) -> (Rig, Rig, Arc
         DirectZone::open_or_format(Arc::new(metastore.clone()), store.clone(), clock.clone(), (0, 0)).unwrap()
     };
     let Metadata::Memory(local) = &rig.metadata else { panic!("the metadata must be in memory") };
-    let shared = Arc::new(Shared { zone: open(metadata), is_unreachable: AtomicBool::new(true), is_forged: false });
+    let shared = Arc::new(Shared { is_unreachable: AtomicBool::new(true), ..Shared::new(open(metadata)) });
     let zones: [Arc<dyn Zone>; 2] = [Arc::new(open(local)), shared.clone()];
     store.recover(&zones).unwrap();
     let reclaimer = Arc::new(Reclaimer::new(store.clone(), ZoneSet::new(zones.to_vec()), clock.clone(), eager()));
