@@ -94,14 +94,17 @@ pub struct History {
 }
 
 impl History {
+    /// Reads the saved record, which is empty if there is none.
+    pub fn read(data: &Path) -> std::io::Result<History> {
+        Ok(state_file::read(&data.join(FILE), decode_hashed)?.unwrap_or_default())
+    }
+
+    /// Reads the saved record. One that is unreadable is empty until [`History::catch_up`] has rebuilt it.
     pub fn load(data: &Path) -> History {
-        match state_file::read(&data.join(FILE), decode_hashed) {
-            Ok(saved) => saved.unwrap_or_default(),
-            Err(error) => {
-                tracing::warn!("{error}; rebuilding it from the store");
-                History::default()
-            }
-        }
+        History::read(data).unwrap_or_else(|error| {
+            tracing::warn!("{error}; rebuilding it from the store");
+            History::default()
+        })
     }
 
     pub fn save(&self, data: &Path) -> Result<()> {

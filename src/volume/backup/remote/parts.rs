@@ -99,9 +99,15 @@ impl Parts {
 
 /// Refuses to delete backups that the user has asked to keep. Otherwise returns warnings about what is deleted.
 fn check_deletion(data: &std::path::Path) -> Result<Vec<String>> {
-    let retention = History::load(data).retention;
+    let (may_have_backups, takeover) = match History::read(data) {
+        Ok(history) => (!history.retention.backups.is_empty(), history.retention.takeover),
+        Err(error) => {
+            tracing::warn!("{error}; assuming that the store has backups");
+            (true, None)
+        }
+    };
     let mut warnings = Vec::new();
-    if !retention.backups.is_empty() {
+    if may_have_backups {
         if !Keep::read(data).is_ok_and(|keep| keep.is_none_or(|keep| keep == Keep::Default || keep == Keep::NEWEST)) {
             let why =
                 "`none` would delete the backups that are kept for a set time: add `--keep-backups 0s` to allow that";
@@ -109,7 +115,7 @@ fn check_deletion(data: &std::path::Path) -> Result<Vec<String>> {
         }
         warnings.push("--store-backup none deletes all of the volume's backups".to_owned());
     }
-    if retention.takeover.is_some_and(|takeover| takeover.is_reversible) {
+    if takeover.is_some_and(|takeover| takeover.is_reversible) {
         warnings.push("without backups, nothing is kept for the store's previous owner any more".to_owned());
     }
     Ok(warnings)

@@ -69,6 +69,25 @@ fn a_lost_or_damaged_record_expires_nothing() {
 }
 
 #[test]
+fn a_damaged_record_does_not_allow_turning_off_backups_that_are_kept_for_a_set_time() {
+    let fixture = Fixture::new();
+    let volume = fixture.open("first");
+    volume.backups().unwrap().set_keep_time(Duration::from_secs(3600)).unwrap();
+    let number = fixture.back_up_and_remove(&volume, "file");
+    drop(volume);
+    let config = Config { store_backup: BackupTimes::Never, ..fixture.config("first") };
+    std::fs::write(config.data.join(history::FILE), "1").unwrap();
+    let error = fixture.try_open(&config).err().expect("the mount is refused").to_string();
+    assert!(error.contains("--keep-backups 0s"), "{error}");
+    assert_eq!(fixture.read_at(number, "file").unwrap(), b"file");
+
+    Keep::NEWEST.write(&config.data).unwrap();
+    let volume = fixture.try_open(&config).unwrap();
+    let warnings = volume.store_manager().startup_warnings().join("\n");
+    assert!(warnings.contains("deletes all of the volume's backups"), "{warnings}");
+}
+
+#[test]
 fn a_volume_of_an_earlier_release_keeps_its_format_until_it_keeps_backups() {
     let fixture = Fixture::new();
     let config = Config { store_backup: BackupTimes::Never, ..fixture.config("first") };
