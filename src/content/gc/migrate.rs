@@ -1,6 +1,6 @@
 //! Migration: moves the data of files to another store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use nexus_kernel::query::history::{head, read};
@@ -31,7 +31,8 @@ impl Reclaimer {
     ///
     /// The files may change concurrently; new writes follow each file's placement. An interrupted migration loses
     /// nothing, and calling again resumes it. On a full disk it moves what fits, and fails with [`Error::NoSpace`] if
-    /// nothing does: GC must first free the data moved earlier.
+    /// nothing does: GC must first free the data moved earlier. Data that is missing or archived is reported with
+    /// [`Error::Io`], after the rest has been moved.
     pub fn migrate(&self, zone: &Arc<dyn Zone>, inos: &[Ino], target: StoreId, budget: u64) -> Result<Migrated> {
         let mut all = Migrated::default();
         for _ in 0..ROUNDS {
@@ -88,10 +89,32 @@ impl Reclaimer {
             None if is_full && progress.moved_bytes == 0 => Err(Error::NoSpace),
             None => {
                 let migrated = Migrated { bytes: progress.moved_bytes, more: more || is_full || left == 0 };
+                // Unreadable data must not hold up the rest, so it is reported by the last step that can move anything.
+                if !migrated.more || progress.copied_bytes == 0 {
+                    check_none_left(&**zone, inos, &state.excluded)?;
+                }
                 // Pins that moved along can make up for missed extents in the count.
                 let may_hide_misses = listed > 0 && read(&**zone, head)?.is_some();
                 Ok((migrated, progress.missed_bytes == 0 && !may_hide_misses))
             }
         }
     }
+}
+
+/// Fails if one of the files still has data in an `unreadable` blob.
+fn check_none_left(zone: &dyn Zone, inos: &[Ino], unreadable: &HashSet<BlobId>) -> Result<()> {
+    if unreadable.is_empty() {
+        return Ok(());
+    }
+    for ino in inos {
+        let (extents, _) = file_extents(zone, (*ino, 0), |blob| unreadable.contains(&blob), 1)?;
+        if let Some((blob, _)) = extents.first() {
+            return Err(Error::Io(format!(
+                "inode {} was not moved, because blob {:016x} is missing, archived or unreadable: run `nexus-fuse scrub`, \
+                 and restore or delete what it reports",
+                ino.0, blob.0
+            )));
+        }
+    }
+    Ok(())
 }

@@ -11,7 +11,7 @@ use nexus_drivers::object_store::MemoryStore;
 use nexus_kernel::conformance::object_store::Memory;
 use nexus_kernel::ports::content::{SecurityDomain, WriteHint};
 use nexus_kernel::ports::disk::Disk;
-use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
+use nexus_kernel::ports::object_store::{ARCHIVED, BlobInfo, BlobSource, BoxFuture, Listed};
 use nexus_kernel::{BlobId, Clock, Command, ContentStore, Error, Ino, ObjectStore, Result, StoreId, block_on};
 use parking_lot::Mutex;
 
@@ -36,6 +36,8 @@ struct Bucket {
     /// Whether puts fail.
     refuses: Mutex<bool>,
     puts: Mutex<usize>,
+    /// An object whose reads fail, and their error.
+    unreadable: Mutex<Option<(BlobId, Error)>>,
     /// A hook that runs before the next put.
     meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
@@ -49,6 +51,7 @@ impl Bucket {
             watching: Mutex::default(),
             refuses: Mutex::default(),
             puts: Mutex::default(),
+            unreadable: Mutex::default(),
             meanwhile: Mutex::default(),
         })
     }
@@ -80,7 +83,10 @@ impl ObjectStore for Bucket {
     }
 
     fn get<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
-        self.blobs.get(id, range)
+        match self.unreadable.lock().clone() {
+            Some((unreadable, error)) if unreadable == id => Box::pin(std::future::ready(Err(error))),
+            _ => self.blobs.get(id, range),
+        }
     }
 
     fn head<'a>(&'a self, id: BlobId) -> BoxFuture<'a, Result<BlobInfo>> {
@@ -238,6 +244,26 @@ fn migration_uploads_to_the_target_before_deleting_the_source() {
     rig.collect().unwrap();
     assert!(bucket.all().is_empty());
     model.assert_same(&rig, "moved");
+}
+
+#[test]
+fn migration_moves_the_other_files_and_fails_if_a_blob_is_missing_or_archived() {
+    for cause in [Error::NotFound, Error::Unavailable(ARCHIVED.to_owned())] {
+        let (rig, bucket) = volume();
+        let target = StoreId(1);
+        rig.store.mount_store(target, Bucket::new(&rig.disk), remote_shape()).unwrap();
+        let mut model = Model::default();
+        let inos: Vec<_> = (0..4).map(|seed| write_and_sync(&rig, &mut model, seed, 9_000)).collect();
+        let blob_of = |ino: &Ino| rig.extents(*ino).unwrap()[0].1.blob;
+        let unreadable = blob_of(&inos[0]);
+        *bucket.unreadable.lock() = Some((unreadable, cause));
+        // Each step moves one file.
+        let mut steps = (0..10).map(|_| rig.reclaimer.migrate(&rig.zone, &inos, target, 9_000));
+        let last = steps.find(|step| !step.as_ref().is_ok_and(|migrated| migrated.more)).unwrap();
+        let error = last.unwrap_err().to_string();
+        assert!(error.contains(&format!("{:016x}", unreadable.0)), "{error}");
+        assert!(inos[1..].iter().all(|ino| blob_of(ino).store() == target));
+    }
 }
 
 /// GC can move data during a migration, for example by defragmenting it.
