@@ -40,6 +40,8 @@ struct Stored {
     hashes: Vec<u8>,
     /// The version of the live database that is known to be the same.
     version: Option<u64>,
+    /// The volume has a database, and the chain has no copy of it, not even an outdated one.
+    is_missing: bool,
 }
 
 /// What the next backup must contain of the database.
@@ -56,7 +58,13 @@ impl DatabaseBackup {
         let saved = std::fs::read(layout.database_hashes()).unwrap_or_default();
         // The file begins with the number of a backup, and is of no use for any other.
         let hashes = newest.and_then(|number| saved.strip_prefix(&number.to_be_bytes())).unwrap_or_default().to_vec();
-        DatabaseBackup { stores, layout, stored: Mutex::new(Stored { hashes, version: None }) }
+        let is_missing = hashes.is_empty() && layout.records().exists();
+        DatabaseBackup { stores, layout, stored: Mutex::new(Stored { hashes, version: None, is_missing }) }
+    }
+
+    /// Whether a backup without a [`Delta`] would be restored without the volume's database.
+    pub fn is_missing(&self) -> bool {
+        self.stored.lock().is_missing
     }
 
     /// Whether the database may have changed since it was last backed up.
@@ -72,6 +80,8 @@ impl DatabaseBackup {
         // The version is read before the copy, so that a change during the copy makes another one due.
         let version = Some(self.stores.embedded_version());
         let mut stored = self.stored.lock();
+        // A full backup begins a chain, which has no database if one of the next steps fails.
+        stored.is_missing |= is_full;
         let section = temporary_file(&self.layout.backup.with_extension("new"))?;
         let known = if is_full { &[] } else { &*stored.hashes };
         let hashes = self.stores.copy_embedded(|database| {
@@ -80,15 +90,19 @@ impl DatabaseBackup {
         let is_changed = hashes != stored.hashes;
         if !is_changed {
             stored.version = version;
+            stored.is_missing = false;
         }
         let is_needed = is_changed || (is_full && !hashes.is_empty());
-        Ok(is_needed.then_some(Delta { section, state: Stored { hashes, version }, is_changed }))
+        Ok(is_needed.then_some(Delta { section, state: Stored { hashes, version, is_missing: false }, is_changed }))
     }
 
     /// Records that a backup with `delta` is in the store.
     pub fn record(&self, delta: Option<Delta>, is_full: bool) {
-        if delta.is_some() || is_full {
-            *self.stored.lock() = delta.map(|delta| delta.state).unwrap_or_default();
+        let mut stored = self.stored.lock();
+        if let Some(delta) = delta {
+            *stored = delta.state;
+        } else if is_full {
+            *stored = Stored { is_missing: stored.is_missing, ..Stored::default() };
         }
     }
 

@@ -668,8 +668,11 @@ impl Backups {
         let mut seen = own_blobs.live.clone();
         seen.extend(zones.blobs.iter().map(|(id, _)| *id));
         let is_needed = |id: &BlobId| seen.contains(id) || self.live_blobs.lock().has(own_blobs, *id);
-        let is_complete =
-            zones.incomplete.is_none() && self.late.lock().is_empty() && !self.content.missing().iter().any(is_needed);
+        let lacks_database = database.is_none() && self.database.is_missing();
+        let is_complete = !lacks_database
+            && zones.incomplete.is_none()
+            && self.late.lock().is_empty()
+            && !self.content.missing().iter().any(is_needed);
         if !is_complete && !Index::follows(&header) {
             // The last complete backup must stay beside this one, which only the newer format allows. The header is
             // already written with the old one, so the caller has to take another state.

@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use nexus_kernel::ports::record_store::Value;
 
 use super::*;
+use crate::backup::{BackupChoice, RestoreOptions, restore_with};
 
 const SECRET: &[u8] = b"a record that an encrypted store must not show";
 
@@ -123,4 +124,65 @@ fn a_damaged_database_is_reported_and_does_not_hold_up_the_metadata() {
     assert!(error.contains("records.db") && !error.contains("fsck"), "{error}");
     assert_eq!(fixture.backups(), 1);
     volume.backups().unwrap().ensure().unwrap();
+}
+
+/// Backs a database up, damages it, and makes a full backup. Returns the volume, which keeps no earlier backups, the
+/// number of the last backup with the database, and its rows.
+fn back_up_with_damaged_database(fixture: &Fixture) -> (Volume, u64, Vec<Vec<Value>>) {
+    let volume = fixture.open("first");
+    volume.backups().unwrap().set_keep_time(Duration::ZERO).unwrap();
+    insert(&volume, 1);
+    let expected = rows(&volume);
+    volume.back_up().unwrap();
+    volume.close().unwrap();
+    let number = volume.backups().unwrap().list().pop().unwrap().number;
+    let layout = Layout::of(volume.path());
+    drop(volume);
+    // A crash leaves no saved chain, so the next backup is full.
+    std::fs::remove_file(&layout.backup).unwrap();
+    std::fs::remove_dir_all(layout.services()).unwrap();
+    std::fs::create_dir(layout.services()).unwrap();
+    std::fs::write(layout.records(), [b'x'; 8192]).unwrap();
+    let volume = fixture.open("first");
+    volume.back_up().unwrap_err();
+    (volume, number, expected)
+}
+
+fn completeness(volume: &Volume) -> Vec<bool> {
+    volume.backups().unwrap().list().iter().map(|backup| backup.is_complete).collect()
+}
+
+#[test]
+fn the_last_backup_with_the_database_stays_while_later_ones_lack_it() {
+    let fixture = Fixture::new();
+    let (mut volume, number, expected) = back_up_with_damaged_database(&fixture);
+    assert_eq!(completeness(&volume), [true, false]);
+    // A backup for an fsync does not look at the database, and after a remount it continues the same chain.
+    for name in ["before", "after"] {
+        write(&volume, name, b"content");
+        volume.backups().unwrap().ensure().unwrap();
+        assert_eq!(completeness(&volume), [true, false], "{name} the remount");
+        volume.close().unwrap();
+        drop(volume);
+        volume = fixture.open("first");
+    }
+    lose(volume);
+    let options = RestoreOptions { at: Some(BackupChoice::Number(number)), ..RestoreOptions::default() };
+    restore_with(&fixture.config("second"), options, &mut |_| {}).unwrap();
+    assert!(rows(&fixture.open("second")) == expected);
+}
+
+#[test]
+fn backups_are_complete_again_once_the_damaged_database_is_removed_or_replaced() {
+    for is_replaced in [false, true] {
+        let fixture = Fixture::new();
+        let (volume, _, _) = back_up_with_damaged_database(&fixture);
+        std::fs::remove_dir_all(Layout::of(volume.path()).services()).unwrap();
+        if is_replaced {
+            insert(&volume, 1);
+        }
+        write(&volume, "file", b"content");
+        flush(&volume).unwrap();
+        assert_eq!(completeness(&volume), [true]);
+    }
 }
