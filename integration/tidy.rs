@@ -26,9 +26,8 @@ const MAX_FILES_PER_DIRECTORY: usize = 20;
 /// A type whose methods are spread over more files than this has too many jobs.
 const MAX_IMPL_FILES: usize = 6;
 /// Types that may exceed [`MAX_IMPL_FILES`], each with its own limit and the reason.
-const WIDE_TYPES: [(&str, usize, &str); 7] = [
+const WIDE_TYPES: [(&str, usize, &str); 6] = [
     ("FuseHandler", 7, "one session's handler, with a file for each group of FUSE requests"),
-    ("JoinedZone", 8, "the public handle of a zone: each membership procedure adds its entry point"),
     ("NexusFs", 19, "the POSIX call surface, with a file for each family of calls"),
     ("Reclaimer", 12, "the steps of a GC pass share its state, with a file for each step"),
     ("State", 7, "the operations on an attached bucket share its caches and staged files"),
