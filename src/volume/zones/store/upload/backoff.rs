@@ -24,7 +24,8 @@ pub struct FullStoreBackoff(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    max_object_bytes: Option<u64>,
+    /// The size of objects while the store may still be short of room.
+    reduced_bytes: Option<u64>,
     /// When the first upload was refused, of those since the last that succeeded.
     first_refusal: Option<Instant>,
     pause: Option<Pause>,
@@ -44,9 +45,9 @@ impl FullStoreBackoff {
         }
     }
 
-    /// The largest object to try, while the store may still be short of room. Only one is then sent at a time.
-    pub fn max_object_bytes(&self) -> Option<u64> {
-        self.0.lock().max_object_bytes
+    /// The largest object to try next.
+    pub fn next_object_bytes(&self) -> u64 {
+        self.0.lock().reduced_bytes.unwrap_or_else(object_bytes)
     }
 
     pub fn note_refusal(&self, refused_bytes: u64, refusal: &Error) {
@@ -55,13 +56,13 @@ impl FullStoreBackoff {
         let first = *state.first_refusal.get_or_insert(now);
         state.pause = Some(Pause { end: now + (now - first).clamp(MIN_PAUSE, MAX_PAUSE), refusal: refusal.clone() });
         let half = (refused_bytes / 2).max(MIN_OBJECT_BYTES);
-        state.max_object_bytes = Some(state.max_object_bytes.map_or(half, |earlier| earlier.min(half)));
+        state.reduced_bytes = Some(state.reduced_bytes.map_or(half, |earlier| earlier.min(half)));
     }
 
     pub fn note_success(&self) {
         let mut state = self.0.lock();
-        let doubled = state.max_object_bytes.map(|bytes| bytes * 2).filter(|bytes| *bytes < object_bytes());
-        *state = State { max_object_bytes: doubled, first_refusal: None, pause: None };
+        let doubled = state.reduced_bytes.map(|bytes| bytes * 2).filter(|bytes| *bytes < object_bytes());
+        *state = State { reduced_bytes: doubled, first_refusal: None, pause: None };
     }
 
     /// Ends the pause, because there may be room now, or a user waits.

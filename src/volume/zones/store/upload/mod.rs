@@ -136,17 +136,12 @@ pub fn round(store: &ZoneStore) -> Result<bool> {
         return Ok(false);
     }
     let batches = batches_of(store, in_turn(&pending))?;
-    let reduced_bytes = uploads.backoff.max_object_bytes();
-    let mut packs = plan(&batches, reduced_bytes.unwrap_or_else(object_bytes));
-    let mut has_more = batches.len() < pending.len();
-    if reduced_bytes.is_some() {
-        // The store's answer to this object decides the size of the next.
-        has_more |= packs.len() > 1;
-        packs.truncate(1);
-    } else if !is_late && (packs.len() > 1 || !has_more) {
+    let mut packs = plan(&batches, uploads.backoff.next_object_bytes());
+    let has_more = batches.len() < pending.len();
+    if !is_late && (packs.len() > 1 || !has_more) {
         packs.pop_if(|last| last.bytes < object_bytes());
     }
-    send_each(store, &packs, |pack| upload(store, pack))?;
+    upload_all(store, &packs)?;
     if is_late && !has_more {
         *uploads.waiting_since.lock() = None;
     }
@@ -194,7 +189,18 @@ pub fn batches_of(store: &ZoneStore, blobs: Vec<BlobId>) -> Result<Vec<Batch>> {
 
 /// Moves the extents into new objects. Those that cannot be read stay where they are.
 pub fn move_all(store: &ZoneStore, batches: &[Batch]) -> Result<()> {
-    send_each(store, &plan(batches, object_bytes()), |pack| upload(store, pack))
+    upload_all(store, &plan(batches, store.uploads.backoff.next_object_bytes()))
+}
+
+fn upload_all(store: &ZoneStore, mut packs: &[Pack<'_>]) -> Result<()> {
+    // Until the store has shown that it has room again, its answer to one object decides whether the next is sent.
+    while store.uploads.backoff.next_object_bytes() < object_bytes()
+        && let Some((first, rest)) = packs.split_at_checked(1)
+    {
+        send_each(store, first, |pack| upload(store, pack))?;
+        packs = rest;
+    }
+    send_each(store, packs, |pack| upload(store, pack))
 }
 
 /// Moves the live content of objects into new ones, and counts it as copied.
@@ -218,7 +224,9 @@ pub fn send_each<T: Sync>(store: &ZoneStore, mut items: &[T], send: impl Fn(&T) 
     store.resources.for_each_object(items, send)
 }
 
-fn plan(batches: &[Batch], full_bytes: u64) -> Vec<Pack<'_>> {
+/// Packs the live ranges into objects, whose size doubles from `first_bytes` up to that of a full one.
+fn plan(batches: &[Batch], first_bytes: u64) -> Vec<Pack<'_>> {
+    let mut full_bytes = first_bytes;
     let mut packs = Vec::new();
     let mut open = Pack::default();
     for batch in batches {
@@ -236,6 +244,7 @@ fn plan(batches: &[Batch], full_bytes: u64) -> Vec<Pack<'_>> {
                 if open.bytes == full_bytes {
                     open.parts.push(Part { batch, ranges: std::mem::take(&mut ranges) });
                     packs.push(std::mem::take(&mut open));
+                    full_bytes = object_bytes().min(2 * full_bytes);
                 }
             }
         }
@@ -461,5 +470,14 @@ mod tests {
         let ranges = |pack: &Pack<'_>| pack.parts.iter().flat_map(|part| part.ranges.iter()).collect::<Vec<_>>();
         let planned: Vec<_> = plan(&batches, full).iter().map(ranges).collect();
         assert_eq!(planned, [vec![(100, 115), (500, 505), (0, full - 20)], vec![(full - 20, full)]]);
+    }
+
+    #[test]
+    fn objects_grow_back_to_their_full_size() {
+        let full = object_bytes();
+        let extent = BlobExtent { ino: nexus_kernel::Ino(2), offset: 0, blob_offset: 0, len: 3 * full };
+        let batches = [Batch { blob: BlobId(1), extents: vec![extent] }];
+        let sizes: Vec<_> = plan(&batches, full / 4).iter().map(|pack| pack.bytes).collect();
+        assert_eq!(sizes, [full / 4, full / 2, full, full, full / 4]);
     }
 }
