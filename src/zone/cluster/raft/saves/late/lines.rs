@@ -1,16 +1,21 @@
 //! [`LateLines`]: what has arrived in a file, and whether a later text still has it.
 //!
-//! Only the number of times that each line occurs matters, not where it is. For example, a late change turns the lines
-//! `a b` into `a c`. From then on `c` must occur at least once, and `b` not at all. A save that replaces `a c` by `d c`
-//! retains the change. One that writes `a d` or `a b c` does not.
+//! What matters is the number of times that each line occurs. For example, a late change turns the lines `a b` into
+//! `a c`. From then on `c` must occur at least once, and `b` not at all. A save that replaces `a c` by `d c` retains the
+//! change. One that writes `a d` or `a b c` does not.
+//!
+//! Moving a line changes no such number, so the pairs of neighbours that a move has separated are counted like removed
+//! lines. If `a b c` becomes `b a c`, then `a b` and `b c` must not occur again.
 
 use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The most lines that are remembered for one file. Beyond that, all of its lines count as late.
 const MAX_LINES: usize = 128;
+/// The most separated pairs that one change adds to those. A stale text has nearly all of them, so a few are enough.
+const MAX_PAIRS: usize = 16;
 
 /// How often a line must occur for a text to have a late change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -23,20 +28,46 @@ pub(super) struct Occurrences {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum LateLines {
-    /// By the hash of each line.
+    /// By the hash of each line or pair of lines.
     Known(BTreeMap<u64, Occurrences>),
     /// The file is new, or its versions could not be compared.
     All,
 }
 
-/// Counts each line of a text, by its hash. The kind of line end does not matter.
-fn count(text: &[u8]) -> HashMap<u64, u32> {
-    let mut counts = HashMap::new();
+/// Hashes each line of a text. The kind of line end does not matter.
+fn hash_lines(text: &[u8]) -> Vec<u64> {
+    let mut hashes = Vec::new();
     for line in text.split_inclusive(|byte| *byte == b'\n') {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
-        *counts.entry(xxh3_64(line.strip_suffix(b"\r").unwrap_or(line))).or_default() += 1;
+        hashes.push(xxh3_64(line.strip_suffix(b"\r").unwrap_or(line)));
     }
-    counts
+    hashes
+}
+
+/// Hashes each line together with the next.
+fn hash_pairs(lines: &[u64]) -> Vec<u64> {
+    lines.array_windows().map(|[first, second]| xxh3_64_with_seed(&second.to_le_bytes(), *first)).collect()
+}
+
+/// How often each hash occurs.
+struct Counts(HashMap<u64, u32>);
+
+impl Counts {
+    fn of(hashes: &[u64]) -> Counts {
+        let mut counts = HashMap::new();
+        for hash in hashes {
+            *counts.entry(*hash).or_default() += 1;
+        }
+        Counts(counts)
+    }
+
+    fn with_pairs(lines: &[u64]) -> Counts {
+        Counts::of(&[lines, &hash_pairs(lines)].concat())
+    }
+
+    fn get(&self, hash: u64) -> u32 {
+        self.0.get(&hash).copied().unwrap_or(0)
+    }
 }
 
 impl LateLines {
@@ -44,17 +75,29 @@ impl LateLines {
 
     /// The change from one version to the next.
     pub fn between(before: &[u8], after: &[u8]) -> LateLines {
-        let before = count(before);
-        let after = count(after);
+        let before = hash_lines(before);
+        let after = hash_lines(after);
+        let old = Counts::with_pairs(&before);
+        let new = Counts::with_pairs(&after);
+        let removed = |hash| Occurrences { at_least: 0, at_most: new.get(hash) };
         let mut lines = BTreeMap::new();
-        for hash in before.keys().chain(after.keys()) {
-            let old = before.get(hash).copied().unwrap_or(0);
-            let new = after.get(hash).copied().unwrap_or(0);
-            if new > old {
-                lines.insert(*hash, Occurrences { at_least: new, at_most: u32::MAX });
-            } else if new < old {
-                lines.insert(*hash, Occurrences { at_least: 0, at_most: new });
+        for &hash in before.iter().chain(&after) {
+            if new.get(hash) > old.get(hash) {
+                lines.insert(hash, Occurrences { at_least: new.get(hash), at_most: u32::MAX });
+            } else if new.get(hash) < old.get(hash) {
+                lines.insert(hash, removed(hash));
             }
+        }
+        // Added and removed lines also separate pairs. Without them, only a move can.
+        let pairs_of_unchanged = |version: &[u64]| {
+            let unchanged: Vec<u64> = version.iter().copied().filter(|hash| !lines.contains_key(hash)).collect();
+            Counts::of(&hash_pairs(&unchanged))
+        };
+        let unmoved = pairs_of_unchanged(&before);
+        let moved = pairs_of_unchanged(&after);
+        let is_separated = |pair: &u64| moved.get(*pair) < unmoved.get(*pair) && new.get(*pair) < old.get(*pair);
+        for pair in hash_pairs(&before).into_iter().filter(is_separated).take(MAX_PAIRS) {
+            lines.insert(pair, removed(pair));
         }
         LateLines::Known(lines)
     }
@@ -76,16 +119,16 @@ impl LateLines {
 
     /// Whether `new` has all of the late change that was still in `old`.
     pub fn are_retained(&self, old: &[u8], new: &[u8]) -> bool {
-        let old = count(old);
-        let new = count(new);
-        let in_new = |hash| new.get(hash).copied().unwrap_or(0);
+        let old_lines = hash_lines(old);
+        let old = Counts::with_pairs(&old_lines);
+        let new = Counts::with_pairs(&hash_lines(new));
         let LateLines::Known(lines) = self else {
-            return old.iter().all(|(hash, in_old)| in_new(hash) >= *in_old);
+            return old_lines.iter().all(|hash| new.get(*hash) >= old.get(*hash));
         };
         lines.iter().all(|(hash, occurrences)| {
-            let in_old = old.get(hash).copied().unwrap_or(0);
+            let in_old = old.get(*hash);
             // The bounds widen to what `old` has, because a save cannot lose what was undone before it.
-            (occurrences.at_least.min(in_old)..=occurrences.at_most.max(in_old)).contains(&in_new(hash))
+            (occurrences.at_least.min(in_old)..=occurrences.at_most.max(in_old)).contains(&new.get(*hash))
         })
     }
 }
@@ -110,6 +153,13 @@ mod tests {
             ("a b", "a", "a", "a b c", false),
             ("a b", "a", "a", "c", true),
             ("a", "a b", "a b", "a\r b\r ", true),
+            // A move is a change too.
+            ("t a b", "t b a", "t b a", "T a b", false),
+            ("t a b", "t b a", "t b a", "T b a", true),
+            ("t a b", "t b a", "t b a", "t b own a", true),
+            ("t a b", "t b a c", "t b a c", "t a b c", false),
+            // An added line may move later.
+            ("a c", "a b c", "a b c", "a c b", true),
         ];
         for (before, after, old, new, is_retained) in table {
             let late = LateLines::between(&text(before), &text(after));
