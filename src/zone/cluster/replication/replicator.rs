@@ -519,7 +519,7 @@ impl Shared {
     }
 
     async fn readiness_of(&self, id: MemberId, member: &Member) -> Readiness {
-        if !self.parts.links.is_alive(id, member, Instant::now() + REPLY_TIMEOUT).await {
+        if !self.parts.links.is_reachable(id, member, Instant::now() + REPLY_TIMEOUT).await {
             return Readiness::Silent;
         }
         match probe::probe(&self.parts.links, id, member).await {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::{FutureExt, StreamExt};
 use nexus_kernel::ports::metastore::MetaSnapshot;
 use nexus_kernel::{Clock, Error, Result};
@@ -166,6 +166,22 @@ impl ClientLinks {
                 answer => return !matches!(answer, Err(CallError::Unreachable(_) | CallError::TimedOut)),
             }
         }
+    }
+
+    /// Returns whether a member responds before `until`, be it only to the handshake of a new connection.
+    ///
+    /// Just after this node's own outage, the usual connection is still backing off, or waiting for an attempt that was
+    /// lost. Its silence then says nothing about the member.
+    pub(crate) async fn is_reachable(&self, id: MemberId, member: &Member, until: Instant) -> bool {
+        let Ok(client) = self.client(id, member) else { return false };
+        let connects = async {
+            // A member that responds at once is spared the handshake.
+            tokio::time::sleep(LIVENESS_RETRY).await;
+            let handshake = tokio::time::timeout_at(until.into(), client.target().find_address());
+            matches!(handshake.await, Ok(Ok(_)))
+        };
+        let checks = [self.is_alive(id, member, until).boxed(), connects.boxed()];
+        FuturesUnordered::from_iter(checks).any(std::future::ready).await
     }
 
     /// Asks a member whether it has revoked this node. Returns `None` if it does not respond or does not know. Must not
