@@ -114,29 +114,36 @@ impl State {
     }
 
     fn sync_batch(&mut self, batch: &[Unsynced], clock: ChangeClock) {
-        if let Err(error) = sync_in_parallel(batch) {
-            self.failure = Some(error);
-            return;
-        }
-        for synced in batch {
-            if clock.has_passed(synced.ctime) && self.stamps.len() < MAX_STAMPS {
-                self.stamps.insert(synced.number, synced.stamp);
+        self.record(batch, &sync_in_parallel(batch), clock);
+    }
+
+    fn record(&mut self, batch: &[Unsynced], errors: &HashMap<FileNumber, Error>, clock: ChangeClock) {
+        for file in batch {
+            match errors.get(&file.number) {
+                // gocryptfs syncs by name, so it fails for a file that was removed after it was opened.
+                Some(Error::NotFound) => {}
+                Some(error) => self.failure = Some(error.clone()),
+                None if clock.has_passed(file.ctime) && self.stamps.len() < MAX_STAMPS => {
+                    self.stamps.insert(file.number, file.stamp);
+                }
+                None => {}
             }
         }
     }
 }
 
-fn sync_in_parallel(batch: &[Unsynced]) -> Result<()> {
+/// Returns the error of each file that could not be synced.
+fn sync_in_parallel(batch: &[Unsynced]) -> HashMap<FileNumber, Error> {
     for unsynced in batch {
         start_writeback(&unsynced.file, 0);
     }
     let remaining = Mutex::new(batch.iter());
-    let result = Mutex::new(Ok(()));
+    let errors = Mutex::new(HashMap::new());
     let work = || {
         loop {
             let Some(unsynced) = remaining.lock().next() else { return };
             if let Err(error) = unsynced.file.sync_all().or_error() {
-                *result.lock() = Err(error);
+                errors.lock().insert(unsynced.number, error);
             }
         }
     };
@@ -147,5 +154,23 @@ fn sync_in_parallel(batch: &[Unsynced]) -> Result<()> {
         }
         work();
     });
-    result.into_inner()
+    errors.into_inner()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_is_removed_during_a_sync_is_no_failure() {
+        let file = tempfile::tempfile().unwrap();
+        let status = Status::of(&file).unwrap();
+        let batch = [Unsynced { file, number: status.number, stamp: status.stamp(), ctime: Timestamp::default() }];
+        for (error, is_failure) in [(Error::NotFound, false), (Error::NoSpace, true)] {
+            let mut state = State::default();
+            state.record(&batch, &HashMap::from([(status.number, error)]), ChangeClock::now());
+            assert_eq!(state.failure.is_some(), is_failure);
+            assert!(state.stamps.is_empty(), "it counts as durable");
+        }
+    }
 }
