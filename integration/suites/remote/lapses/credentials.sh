@@ -70,18 +70,23 @@ test_token_renewal() {
     hub job submit --write "$HUB/app" -- true
     hub job wait 2
 
-    # The clock of a running server cannot be set, so this token is used until its last tenth comes.
+    # The clock of a running server cannot be set, so this token is made older. Its last tenth then lasts until it expires.
     renew agent:editor brief --ttl 20s
+    python3 - "$DATA/services/records.db" "$(id_of brief)" <<'END'
+import sqlite3, sys
+with sqlite3.connect(sys.argv[1]) as db:
+    assert db.execute("UPDATE tokens SET created = created - 3600 WHERE id = ?", sys.argv[2:]).rowcount == 1
+END
     old_editor=$(id_of editor)
     cp brief new
     mv new editor
     hub token revoke "$old_editor"
     mkdir mnt
-    with brief mount mnt >/dev/null
-    wait_until prints "and is in use: replace it" hub status
-    prints "token $(id_of brief) of agent:editor expire" hub status
+    prints "token $(id_of brief) of agent:editor expires at" with brief mount mnt
+    prints "and is in use: replace it" hub status "$HUB"
+    prints "token $(id_of brief) of agent:editor expire" hub status "$HUB"
     is "$(metric nexus_tokens_expiring hub)" 1
-    wait_until grep -rq "token $(id_of brief) of agent:editor expires at" /var/log
+    prints "token $(id_of brief) of agent:editor expires at" nexus-fuse status mnt
     # shellcheck disable=SC2317 # wait_until calls it.
     is_mcp_told() {
         reads_file || true
@@ -89,6 +94,7 @@ test_token_renewal() {
     }
     wait_until is_mcp_told "of agent:editor expires at" mcp.out
     wait_until is_mcp_told expired replies
+    prints "token $(id_of brief) of agent:editor expired at" hub status "$HUB"
 }
 
 # certify SECONDS_AGO SECONDS_LEFT: writes the server's key and certificate.
