@@ -11,6 +11,7 @@ use super::backup::BackupManager;
 use super::backup::remote::full_store::Expiry;
 use super::backup_view::UncachedCopies;
 use super::engine::Engine;
+use super::scrub::from_cache;
 use super::store_manager::StoreManager;
 use super::zones::ZoneManager;
 use crate::error::Result;
@@ -60,6 +61,10 @@ impl CacheManager {
     /// with the returned one until no bytes are left. The last step also syncs and backs up the metadata.
     pub fn flush(&self, mark: Option<u64>) -> Result<Flushed> {
         let engine = &self.engine;
+        if mark.is_none() {
+            // Before the mark is set, since repairs write new content. The backup would otherwise refer to the damage.
+            from_cache::repair_all(engine);
+        }
         let mark = mark.unwrap_or_else(|| engine.content.newest_segment());
         let config =
             ReclaimConfig { idle_seal_ms: 0, idle_seal_bytes: 1, pass_bytes: FLUSH_STEP_BYTES, ..Default::default() };

@@ -75,7 +75,9 @@ fn from_cache(lab: &Lab, flags: &[&str]) -> Check {
     far.mount.start()?;
     files.iter().try_for_each(|file| far.expect(file.name, &file.content))?;
     run(&far, "scrub", far.mount.point())?;
-    await_health(&far)?;
+    // It does not wait for the repairs in the background.
+    run(&far, "flush", far.mount.point())?.check()?;
+    run(&far, "status", far.mount.point())?.check()?;
     ensure!(files.first().is_some_and(|file| file.object.exists()), "earlier backups still lack the deleted object");
     // The other two are repaired in new objects, which those backups do not know.
     let scrubbed = run(&far, "scrub", far.mount.point())?;

@@ -2,6 +2,7 @@
 
 mod backups;
 mod cycle;
+pub(super) mod from_cache;
 mod health;
 
 use std::collections::BTreeSet;
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 use nexus_content::Scrubbed;
 use nexus_content::integrity::{Scrubbable, scrub_step};
 use nexus_kernel::util::worker::{Stop, Worker};
-use nexus_kernel::{BlobId, ContentStore, Result, Zone};
+use nexus_kernel::{BlobId, ContentStore, Result};
 use parking_lot::Mutex;
 
 use self::backups::BackupCycle;
@@ -30,8 +31,6 @@ const TICK: Duration = Duration::from_secs(1);
 const MAX_REPAIR_DELAY: Duration = Duration::from_secs(20);
 /// A round stops asking stores for missing objects after this many that are still missing.
 const MAX_FRUITLESS_LOOKUPS: usize = 16;
-/// Once a range has failed, copying from the cache stops after this long.
-const REWRITE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Which content the background scrub verifies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -212,26 +211,6 @@ impl Shared {
         }
     }
 
-    /// Stores again what the cache has of a damaged or missing object: all of it, or else the ranges that files need.
-    fn repair_from_cache(&self, blob: BlobId) -> Result<()> {
-        let engine = &self.engine;
-        let integrity = engine.integrity();
-        if engine.fs.is_read_only() || !integrity.is_remote(blob) {
-            return Ok(());
-        }
-        if integrity.upload_from_cache(blob)? {
-            tracing::warn!("blob {:016x} was missing from its store, and has been uploaded from the cache", blob.0);
-        }
-        let damage = engine.content.damaged_ranges(blob).into_iter().collect();
-        let intact = integrity.intact_in_cache(blob, &integrity.live(blob, &damage)?.local)?;
-        let root: Arc<dyn Zone> = engine.root.clone();
-        let bytes = engine.rewriter().rewrite(&root, blob, &intact, Instant::now() + REWRITE_TIMEOUT)?;
-        if bytes > 0 {
-            tracing::warn!("{bytes} damaged or missing bytes of blob {:016x} are restored from the cache", blob.0);
-        }
-        Ok(())
-    }
-
     /// Runs a round of repairs after new damage, and from time to time while any remains.
     fn repair_if_due(&self, schedule: &mut RepairSchedule, stop: &Stop) {
         let events = self.engine.content.damage_events() + self.zones.replica_integrity().damage_events();
@@ -252,9 +231,7 @@ impl Shared {
             if !integrity.is_remote(*blob) || schedule.rounds.is_power_of_two() && !missing.contains(blob) {
                 self.recheck(*blob);
             }
-            if let Err(error) = self.repair_from_cache(*blob) {
-                tracing::debug!("cannot repair blob {:016x} from the cache: {error}", blob.0);
-            }
+            from_cache::repair(&self.engine, *blob);
         }
         self.look_for(&missing, &mut schedule.next_missing, stop);
         let is_repaired = self.zones.repair_content();
