@@ -97,7 +97,8 @@ impl Eventual {
     fn conditions(&self, report: &ZoneReport) -> Vec<Condition> {
         use ConditionKind::*;
         let (name, changes, is_offline) = (&report.name, self.status.changes, self.status.since.is_some());
-        let is_stranded = changes > 0 && (report.removed || self.is_destroyed);
+        let is_gone = report.removed || self.is_destroyed;
+        let is_stranded = changes > 0 && is_gone;
         if self.is_outdated {
             let rescue = match changes {
                 0 => String::new(),
@@ -112,18 +113,21 @@ impl Eventual {
             return vec![Condition::new(ZoneOutdated, message).of_zone(name, Some(report.id))];
         }
         let mut all = Vec::new();
+        let cause = if report.removed { "this node was removed from it" } else { "it was destroyed" };
         if self.is_behind && !is_offline && !report.removed && quorum_advice(report).is_none() {
             let message = format!("zone {name}: this node is behind, so programs wait until it has caught up");
             all.push(Condition::new(MemberLagging, message));
         }
         if is_stranded {
-            let cause = if report.removed { "this node was removed from it" } else { "it was destroyed" };
             let message = format!(
                 "zone {name}: this node's offline changes ({changes}) cannot be merged, because {cause}. Copy the files \
                  out with `cp -a` (after `nexus-fuse zone mount` if it is not mounted), then run `nexus-fuse zone \
                  online {name} --discard`"
             );
             all.push(Condition::new(ZoneChangesStranded, message));
+        } else if is_offline && is_gone {
+            let message = format!("zone {name} is offline, and changes made here can never be merged, because {cause}");
+            all.push(Condition::new(ZoneOffline, message).warning());
         } else if is_offline {
             let remedy = match (self.status.by_hand, &self.status.problem) {
                 (true, _) => format!("after `nexus-fuse zone online {name}`"),
@@ -560,6 +564,15 @@ mod tests {
         assert_eq!(kinds(&state, &ZoneReport { removed: true, ..report(&[]) }, true), ["zone_changes_stranded"]);
         state.is_destroyed = true;
         assert_eq!(kinds(&state, &alone, true), ["zone_changes_stranded"]);
+    }
+
+    #[test]
+    fn a_destroyed_zone_promises_no_merge() {
+        let status = OfflineStatus { since: Some(Default::default()), ..OfflineStatus::default() };
+        let state = Eventual { is_eventual: true, is_destroyed: true, status, ..Eventual::default() };
+        let conditions = state.conditions(&report(&[Probe::Unreachable("refused".to_owned())]));
+        let offline = conditions.iter().find(|found| found.kind == ConditionKind::ZoneOffline).unwrap();
+        assert!(offline.message.contains("can never be merged, because it was destroyed"), "{offline:?}");
     }
 
     #[test]
