@@ -81,6 +81,15 @@ fn undo_with(run: &Recorder, request: &UndoRequest<'_>, policy: Policy) -> Resul
     with_plan(&mut recording, &mut selection, None, &mut carry_out_and_forget)
 }
 
+/// Undoes the record of an undo.
+fn take_back_undo(undo: &Recorder, request: &UndoRequest<'_>) -> Result<UndoOutcome> {
+    let mut recording = undo.lock();
+    recording.settle_all()?;
+    let mut selection = Selection::new(undo, recording.record(), request, None, Policy::default())?;
+    selection.is_redo = true;
+    with_plan(&mut recording, &mut selection, None, &mut carry_out_and_forget)
+}
+
 /// A plan that changes something.
 struct Planned<'a> {
     plan: Plan<'a>,

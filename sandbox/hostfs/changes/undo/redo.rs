@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use nexus_kernel::Result;
 
-use super::{UndoOutcome, UndoRequest};
+use super::{UndoOutcome, UndoRequest, take_back_undo};
 use crate::changes::file::Source;
 use crate::changes::run_steps::RunVersions;
 use crate::disk::OwnerAccess;
@@ -28,10 +28,10 @@ pub fn redo(
     let mut recording = run.lock();
     recording.settle_all()?;
     if request.dry_run {
-        return super::undo(undo, request);
+        return take_back_undo(undo, request);
     }
     save_released_blobs(&recording, undo, &entries)?;
-    let outcome = super::undo(undo, request)?;
+    let outcome = take_back_undo(undo, request)?;
     if outcome.kept.is_empty() && outcome.failures.is_empty() && outcome.open_database.is_none() {
         recording.append(Entry::Redone(entries))?;
     }

@@ -75,10 +75,12 @@ pub fn describe(plan: &Plan<'_>, record: &Record, selection: &Selection<'_>) -> 
         report.notes.extend(excused.map(|text| note(b"", &text)));
         report.unsaved.retain(|path| report.kept.contains(path));
     }
-    let result = WithOwnGitDir { files: &plan.result(), git_dir: plan.tree.own_git_dir() };
-    report.notes.extend(
-        staged::notes(staged::Start::Time(record.started), &result, &report.changes, Path::new("")).unwrap_or_default(),
-    );
+    // A redo takes away no change of the agent's that git could still have.
+    if !selection.is_redo {
+        let result = WithOwnGitDir { files: &plan.result(), git_dir: plan.tree.own_git_dir() };
+        let start = staged::Start::Time(record.started);
+        report.notes.extend(staged::notes(start, &result, &report.changes, Path::new("")).unwrap_or_default());
+    }
     if record.had_power_cut {
         let is_uncertain = |path: &&Vec<u8>| record.paths.get(*path).into_iter().flatten().any(|one| one.is_uncertain);
         let uncertain = plan.changes.steps.keys().filter(is_uncertain);

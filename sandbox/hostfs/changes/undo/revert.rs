@@ -43,6 +43,7 @@ pub fn revert(run: &Recorder, request: &UndoRequest<'_>, part: Revert<'_>) -> Re
     let policy = Policy { force: part.force, ..Policy::default() };
     let mut selection = Selection::new(run, recording.record(), request, part.until, policy)?;
     selection.is_revert = true;
+    selection.is_redo = part.original.is_some();
     selection.reverts = part.reverts;
     with_plan(&mut recording, &mut selection, part.pick, &mut |recording, _, Planned { plan, mut outcome, .. }| {
         let paths: Vec<_> = plan.changed().map(|(path, _)| path.as_slice()).collect();

@@ -28,6 +28,8 @@ pub struct Selection<'a> {
     pub policy: Policy,
     /// The record keeps what is taken back.
     pub is_revert: bool,
+    /// The run is an undo, so the agent's changes come back.
+    pub is_redo: bool,
     /// The entries of earlier reverts that are taken back with the span.
     pub reverts: &'a [RangeInclusive<u64>],
     pub span: Span,
@@ -63,6 +65,7 @@ impl<'a> Selection<'a> {
             request,
             policy,
             is_revert: false,
+            is_redo: false,
             reverts: &[],
             span,
             pins_checkouts: false,
