@@ -251,6 +251,8 @@ const STEP_CASES: &[&str] = &[
     "a reset over the owners edits is written",
     "a rewind names later runs and pushed commits",
     "destroyed work is named with the way back",
+    "destroyed work is followed through renames",
+    "a redo takes no refreshed index for staged work",
     "the summary names deleted tags and ignored files",
     "an open run keeps git from reverting a held pull",
     "a held pull stays held while its commits stay",
@@ -270,6 +272,8 @@ const STEPS_IN_A_VOLUME: &[&str] = &[
     "an edit of a pulled line keeps the pull",
     "a rewind names later runs and pushed commits",
     "destroyed work is named with the way back",
+    "destroyed work is followed through renames",
+    "a redo takes no refreshed index for staged work",
     "the summary names deleted tags and ignored files",
     "an open run keeps git from reverting a held pull",
 ];

@@ -211,6 +211,38 @@ destroyed_work_is_named_with_the_way_back() {
     lacks destroyed "$(nexus-fuse diff 2>&1)"
 }
 
+destroyed_work_is_followed_through_renames() {
+    hooked_project
+    echo mine >>lines
+    echo also >>theirs
+    in_box 'git mv lines moved; mv theirs other'
+    lacks destroyed "$(prompt_in_box)"
+    in_box 'mv other third'
+    lacks destroyed "$(prompt_in_box)"
+    in_box 'git reset -q --hard; rm third'
+    has 'step 3 destroyed work that this run did not write, and that git does not have: moved (1 line), third (1 line)' "$(prompt_in_box)"
+    said=$(nexus-fuse stop box 2>&1)
+    lacks 'step 1 destroyed' "$said"
+    said=${said##*$'third (1 line). `'}
+    eval "${said%%\`*}"
+    grep -q mine moved
+    grep -q also third
+    lacks destroyed "$(nexus-fuse diff 2>&1)"
+}
+
+a_redo_takes_no_refreshed_index_for_staged_work() {
+    team_project
+    step 'echo agent >>lines'
+    nexus-fuse stop box
+    nexus-fuse undo
+    status_is ''
+    lacks staged "$(nexus-fuse redo 2>&1)"
+    nexus-fuse undo --step 1
+    status_is ''
+    lacks staged "$(nexus-fuse redo 2>&1)"
+    status_is 'M lines'
+}
+
 the_summary_names_deleted_tags_and_ignored_files() {
     team_project
     nexus-fuse stop box

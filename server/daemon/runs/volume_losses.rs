@@ -30,6 +30,8 @@ use crate::snapshots::{Places, guarding_dir};
 struct Change {
     time_ns: i64,
     point: u32,
+    /// The path that the file had before, if the change is a rename.
+    earlier_name: Option<PathBuf>,
 }
 
 fn own_changes(
@@ -45,12 +47,27 @@ fn own_changes(
             return false;
         }
         let point = log.point_of_event(event.seq);
+        let mut earlier_name = None;
         for path in event.path.iter().chain(&event.target) {
-            all.entry(path.0.clone()).or_default().push(Change { time_ns: event.time_ns, point });
+            let earlier_name = earlier_name.replace(path.0.clone());
+            all.entry(path.0.clone()).or_default().push(Change { time_ns: event.time_ns, point, earlier_name });
         }
         true
     })?;
     Ok(all)
+}
+
+/// The paths that the run has changed since a point, and those from which it has renamed files to them.
+fn paths_to_examine(changes: &BTreeMap<PathBuf, Vec<Change>>, since: u32) -> BTreeSet<PathBuf> {
+    let recent = changes.iter().filter(|(_, of_path)| of_path.last().is_some_and(|last| last.point >= since));
+    let mut waiting: Vec<_> = recent.map(|(path, _)| path).collect();
+    let mut paths = BTreeSet::new();
+    while let Some(path) = waiting.pop() {
+        if paths.insert(path.clone()) {
+            waiting.extend(changes.get(path).into_iter().flatten().filter_map(|change| change.earlier_name.as_ref()));
+        }
+    }
+    paths
 }
 
 fn is_ignored(rules: &IgnoreRules, file: &[u8]) -> bool {
@@ -70,7 +87,8 @@ pub(super) fn losses(context: &Context<'_>, run: &RunStatus, since: u32) -> Code
     let manager = context.served.volume.snapshots();
     let log = StepLog::read(&context.runs.ledger, run)?;
     let mut changes = own_changes(context, run, &log, log.extent(RunPart::Since(0))?)?;
-    changes.retain(|_, of_path| of_path.last().is_some_and(|last| last.point >= since));
+    let examined = paths_to_examine(&changes, since);
+    changes.retain(|path, _| examined.contains(path));
     let mut found = Vec::new();
     if changes.is_empty() {
         return Ok(found);
@@ -95,7 +113,7 @@ pub(super) fn losses(context: &Context<'_>, run: &RunStatus, since: u32) -> Code
             if is_ignored(&rules, file) {
                 continue;
             }
-            for Change { time_ns, point } in of_path {
+            for Change { time_ns, point, .. } in of_path {
                 let end = snapshots.partition_point(|one| nanoseconds(one.created) <= *time_ns).max(1);
                 ends.entry(file).or_default().entry(end).or_insert(*point);
             }

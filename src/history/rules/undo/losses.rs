@@ -6,6 +6,9 @@
 //!
 //! What was there before the run is different, because changing that is the agent's job. It counts only if the run has
 //! dropped the whole file, by deleting it or by going back to a committed version.
+//!
+//! Lines that only move to another file are followed there. After `git mv a c` in step 1 and `git reset --hard` in step 2,
+//! the owner's uncommitted line is lost by step 2, in `c`. Undoing that step is what brings it back.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -123,10 +126,39 @@ impl<'a> Recent<'a> {
 }
 
 /// The pieces of others that one edit has removed.
-struct Removal {
+struct Removal<'a> {
+    path: &'a [u8],
     point: u32,
     pieces: Pieces,
     is_text: bool,
+}
+
+/// The pieces that one edit has added to a file, which the run has changed again at a later point.
+struct Arrival<'a> {
+    path: &'a [u8],
+    point: u32,
+    pieces: Pieces,
+    later_edits: &'a [Edit<'a>],
+}
+
+impl<'a> Arrival<'a> {
+    fn has_moved(&self, removal: &Removal<'_>) -> bool {
+        self.point == removal.point && self.path != removal.path && removal.pieces.is_subset(&self.pieces)
+    }
+
+    /// Returns the later removals of the pieces that have moved here, if those take them all.
+    fn removals_of(&self, moved: &Removal<'_>) -> Option<Vec<Removal<'a>>> {
+        let mut staying = moved.pieces.clone();
+        let mut removals = Vec::new();
+        for edit in self.later_edits {
+            let removed = &(&staying & &pieces(&content(&edit.found)?)) - &pieces(&content(&edit.left)?);
+            staying.retain(|piece| !removed.contains(piece));
+            if !removed.is_empty() {
+                removals.push(Removal { path: self.path, point: edit.point, pieces: removed, is_text: moved.is_text });
+            }
+        }
+        staying.is_empty().then_some(removals)
+    }
 }
 
 impl EditedFile<'_> {
@@ -134,8 +166,23 @@ impl EditedFile<'_> {
         self.edits.iter().any(|edit| edit.found.as_ref().is_some_and(|found| found.mtime > started))
     }
 
+    fn arrivals_at(&self, points: &HashSet<u32>) -> Vec<Arrival<'_>> {
+        let mut arrivals = Vec::new();
+        for edit in self.edits.iter().filter(|edit| points.contains(&edit.point)) {
+            let (_, later_edits) = self.edits.split_at(self.edits.partition_point(|other| other.point <= edit.point));
+            if !later_edits.is_empty()
+                && let Some(found) = content(&edit.found)
+                && let Some(left) = content(&edit.left)
+            {
+                let added = &pieces(&left) - &pieces(&found);
+                arrivals.push(Arrival { path: &self.path, point: edit.point, pieces: added, later_edits });
+            }
+        }
+        arrivals
+    }
+
     /// `git` has the commits of its working tree, and `inner` is its path there.
-    fn removals(&self, started: Timestamp, git: Option<&Recent<'_>>, inner: &[u8]) -> Vec<Removal> {
+    fn removals(&self, started: Timestamp, git: Option<&Recent<'_>>, inner: &[u8]) -> Vec<Removal<'_>> {
         let committed = git.map(|git| git.versions(&git.trees, inner)).unwrap_or_default();
         let committed_earlier = git.map(|git| git.versions(&git.earlier_trees, inner)).unwrap_or_default();
         let mut removals = Vec::new();
@@ -168,7 +215,7 @@ impl EditedFile<'_> {
             if edit.left.is_none() || git.is_some_and(|git| git.has(&committed_earlier, left)) {
                 removed.extend(&(&before & &earlier) - &after);
             }
-            removals.push(Removal { point: edit.point, pieces: removed, is_text });
+            removals.push(Removal { path: &self.path, point: edit.point, pieces: removed, is_text });
             seen.get_or_insert_default().extend(before.into_iter().chain(after));
         }
         // A line that a recent commit or stash has is not lost.
@@ -185,14 +232,32 @@ impl EditedFile<'_> {
     }
 }
 
-fn forget(removals: &mut [Removal], present: &Pieces) {
+fn forget(removals: &mut [Removal<'_>], present: &Pieces) {
     for removal in removals {
         removal.pieces.retain(|piece| !present.contains(piece));
     }
 }
 
-/// Returns what the edits from the point `since` on have destroyed, by point and path. `now` has the current files, and
-/// `place_of` finds the working tree of a path.
+/// Replaces each removal that has only moved its pieces to another file with those that have taken them from there.
+fn follow_moves<'a>(files: &'a [EditedFile<'a>], mut waiting: Vec<Removal<'a>>) -> Vec<Removal<'a>> {
+    let mut ends = Vec::new();
+    // Each round has only later points than the one before, so this ends.
+    while !waiting.is_empty() {
+        let points = waiting.iter().map(|removal| removal.point).collect();
+        let arrivals: Vec<_> = files.iter().flat_map(|file| file.arrivals_at(&points)).collect();
+        for removal in std::mem::take(&mut waiting) {
+            let mut targets = arrivals.iter().filter(|arrival| arrival.has_moved(&removal));
+            match targets.find_map(|target| target.removals_of(&removal)) {
+                Some(later) => waiting.extend(later),
+                None => ends.push(removal),
+            }
+        }
+    }
+    ends
+}
+
+/// Returns what the edits from the point `since` on have destroyed, by point and path. `files` needs those that have such
+/// edits, and their earlier names. `now` has the current files, and `place_of` finds the working tree of a path.
 pub fn find_losses(
     now: &dyn Files,
     mut files: Vec<EditedFile<'_>>,
@@ -200,7 +265,6 @@ pub fn find_losses(
     since: u32,
     place_of: &dyn Fn(&[u8]) -> Option<WorkTree>,
 ) -> Vec<Loss> {
-    files.retain(|file| file.edits.last().is_some_and(|last| last.point >= since));
     // `false` sorts first, so the limit below cuts off the files that others have not changed.
     files.sort_by_cached_key(|file| !file.may_have_foreign_lines(started));
     let mut by_place = BTreeMap::<_, Vec<_>>::new();
@@ -216,10 +280,9 @@ pub fn find_losses(
             .and_then(|(place, objects)| Recent::read(now, place, objects, started));
         for file in files {
             let inner = place.as_ref().and_then(|place| path::below(&file.path, &place.top)).unwrap_or_default();
-            let mut removals = file.removals(started, git.as_ref(), inner);
-            removals.retain(|removal| removal.point >= since);
+            let removals = file.removals(started, git.as_ref(), inner);
             if !removals.is_empty() {
-                candidates.push((&file.path, removals));
+                candidates.push(removals);
             }
         }
     }
@@ -227,21 +290,37 @@ pub fn find_losses(
         return Vec::new();
     }
     // The run may have moved the lines to another file, or somebody has brought them back.
+    let (others, _) = files.split_at(files.len().min(2 * MAX_FILES));
     let mut present = Pieces::new();
-    for file in files.iter().take(2 * MAX_FILES) {
+    for file in others {
         present.extend(now.content(&file.path, MAX_TEXT_BYTES).ok().flatten().iter().flat_map(|bytes| pieces(bytes)));
     }
-    let mut losses = Vec::new();
-    for (path, mut removals) in candidates {
+    let mut gone = Vec::new();
+    for mut removals in candidates {
         forget(&mut removals, &present);
         // A line that has gone several times counts for the last.
-        while let Some(Removal { point, pieces, is_text }) = removals.pop() {
-            forget(&mut removals, &pieces);
-            if !pieces.is_empty() {
-                losses.push(Loss { path: path.clone(), point, lines: is_text.then_some(pieces.len()) });
+        while let Some(last) = removals.pop() {
+            forget(&mut removals, &last.pieces);
+            if !last.pieces.is_empty() {
+                gone.push(last);
             }
         }
     }
-    losses.sort_by(|one, other| (one.point, &one.path).cmp(&(other.point, &other.path)));
-    losses
+    let mut gone = follow_moves(others, gone);
+    gone.retain(|removal| removal.point >= since);
+    gone.sort_by_key(|removal| (removal.point, removal.path));
+    // One step can remove a file's own pieces, and those that have moved there.
+    gone.dedup_by(|next, kept| {
+        let is_same_step = (next.point, next.path) == (kept.point, kept.path);
+        if is_same_step {
+            kept.pieces.extend(&next.pieces);
+        }
+        is_same_step
+    });
+    let loss = |Removal { path, point, pieces, is_text }| Loss {
+        path: path.to_vec(),
+        point,
+        lines: is_text.then_some(pieces.len()),
+    };
+    gone.into_iter().map(loss).collect()
 }
