@@ -330,6 +330,9 @@ need_python313() { need_from_conda python313 python3 python=3.13; }
 need_gh() { need_from_conda gh gh gh=2.102.0 git-lfs=3.7.1; }
 need_maven() { need_from_conda maven mvn maven; }
 
+# For the everyday tasks. When root has mounted Debian 12's, it fails a user's concurrent creates with EPERM.
+need_gocryptfs() { need_from_conda gocryptfs gocryptfs gocryptfs=2.6.1; }
+
 # MinIO, into target/tools/minio, where micromamba can install it.
 need_minio() {
     [ -x target/tools/minio/bin/minio ] || command -v minio >/dev/null && return 0

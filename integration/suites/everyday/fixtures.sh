@@ -46,7 +46,7 @@ publish_dependency() (
 
 # upstream_commit BRANCH FILE LINE... is a commit that someone else has pushed to the origin.
 upstream_commit() (
-    git clone --quiet --template= "$hosts"/*/acme/ledger ~/upstream
+    git clone --quiet --template= --no-hardlinks "$hosts"/*/acme/ledger ~/upstream
     cd ~/upstream || exit
     commit "${@:2}"
     git push --quiet origin "HEAD:refs/heads/$1"

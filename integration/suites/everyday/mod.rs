@@ -9,6 +9,8 @@ use nexus_harness::tool::Tool;
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/everyday/compare.py");
 /// The files in `tasks/` that also run in a volume. Without `--full`, each runs in one place.
 const GIT_GROUPS: [&str; 3] = ["commits", "repositories", "settings"];
+/// These tasks need a newer one than Debian 12's, which the undo cases of `services` use.
+const GOCRYPTFS: &str = "gocryptfs/bin/gocryptfs";
 
 /// The file systems of `on_disk.sh`.
 pub const DISKS: [&str; 6] = ["ext4", "xfs", "btrfs", "overlayfs", "gocryptfs", "exfat"];
@@ -36,7 +38,8 @@ pub fn cases() -> Vec<Case> {
     // Presets are refused where case is ignored.
     for disk in DISKS.into_iter().filter(|disk| *disk != "exfat") {
         for group in ["commits", "repositories", "settings", "tools"] {
-            cases.push(Case::new(format!("{group} on {disk}"), move |lab| run_on_disk(lab, group, disk)).long());
+            let case = Case::new(format!("{group} on {disk}"), move |lab| run_on_disk(lab, group, disk)).long();
+            cases.push(if disk == "gocryptfs" { case.requires(|lab| lab.needs_tool(GOCRYPTFS)) } else { case });
         }
     }
     cases
@@ -45,6 +48,7 @@ pub fn cases() -> Vec<Case> {
 fn run_on_disk(lab: &Lab, group: &str, disk: &str) -> Check {
     let scratch = Scratch::new(&lab.scratch, "everyday")?;
     let tool = on_disk(disk, "python3").args(["-B", SCRIPT, "--site", "tracked", "--brief"]);
+    let tool = tool.env("GOCRYPTFS", lab.tools.with_file_name(GOCRYPTFS));
     let ended = tool.arg(&lab.binary).arg(group).within(scratch.path()).timeout_s(900).run()?;
     ensure!(ended.code == 0, "{}{}", ended.out, ended.err);
     Ok(())

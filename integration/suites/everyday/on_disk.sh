@@ -33,10 +33,10 @@ case $kind in
         ;;
     gocryptfs)
         mkdir cipher
-        gocryptfs -q -init -scryptn 10 -extpass 'echo invented' cipher
+        "${GOCRYPTFS:=gocryptfs}" -q -init -scryptn 10 -extpass 'echo invented' cipher
         # Its signal says that it has mounted, and ends the wait.
         trap : USR1
-        gocryptfs -q -fg -nosyslog -allow_other -notifypid $$ -extpass 'echo invented' cipher disk &
+        "$GOCRYPTFS" -q -fg -nosyslog -allow_other -notifypid $$ -extpass 'echo invented' cipher disk &
         server=$!
         wait "$server" || mountpoint -q disk
         trap 'umount --lazy disk; wait "$server"' EXIT
