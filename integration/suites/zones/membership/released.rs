@@ -112,6 +112,9 @@ pub fn cases() -> Vec<Case> {
             script("isolated").args(["bash", PRIVATE_DAEMON]).arg(release.binary(lab)?).arg(&lab.binary).ok().map(drop)
         }));
     }
+    cases.push(V0_4_0.case("the current command warns of its daemon's scrub", |lab| {
+        mixed_builds(lab, V0_4_0, "scrub_by_older_daemon", Released)
+    }));
     cases.push(
         V0_3_0
             .case("it shares a zone with a member behind NAT", |lab| nat::with_release(lab, &V0_3_0.binary(lab)?))
