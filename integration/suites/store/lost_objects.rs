@@ -17,6 +17,7 @@ pub fn cases() -> Vec<Case> {
     vec![
         Case::new("lost objects: the cache repairs them", |lab| from_cache(lab, &[])),
         Case::new("lost objects: the cache repairs compressed ones", |lab| from_cache(lab, COMPRESSED)),
+        Case::new("lost objects: the cache repairs one that only earlier backups need", of_earlier_backups),
         Case::new("lost objects: only their files fail, until they return", |lab| returning(lab, &[])),
         Case::new("lost objects: compressed ones return", |lab| returning(lab, COMPRESSED)),
         Case::new("lost objects: the claim is put back, but not by an old copy", claim),
@@ -87,6 +88,24 @@ fn from_cache(lab: &Lab, flags: &[&str]) -> Check {
     run(&far, "scrub", far.mount.point())?.check()?;
     far.remount_empty()?;
     files.iter().try_for_each(|file| far.expect(file.name, &file.content))?;
+    far.mount.stop()
+}
+
+fn of_earlier_backups(lab: &Lab) -> Check {
+    let mut far = RemoteVolume::new(lab, "store")?;
+    far.file("earlier", 200_000)?;
+    far.flush(lab)?;
+    let Some(object) = far.server.blobs("volume")?.pop() else { fail!("the file has no object") };
+    let original = fs::read(&object)?;
+    fs::remove_file(far.mount.point().join("earlier"))?;
+    far.file("later", 100_000)?;
+    far.flush(lab)?;
+    fs::remove_file(&object).during("deleting the object")?;
+    run(&far, "scrub", far.mount.point())?.check()?;
+    ensure!(fs::read(&object).during("reading the object")? == original, "the object differs");
+    far.flush(lab)?;
+    let list = far.restore(&["--list"])?;
+    ensure!(list.contains("complete") && !list.contains("lack"), "{list}");
     far.mount.stop()
 }
 

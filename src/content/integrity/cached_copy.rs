@@ -86,10 +86,16 @@ impl Integrity {
     /// Uploads a missing object again if the cache has all of it, and returns whether it did. The object keeps its id, so
     /// the backups that refer to it are whole again too.
     pub fn upload_from_cache(&self, blob: BlobId) -> Result<bool> {
-        let Some(mut copy) = self.cached_copy(blob)? else { return Ok(false) };
-        if self.missing_ranges(blob).is_empty() || self.needed_len(blob)?.is_none() || !copy.is_whole() {
+        if self.missing_ranges(blob).is_empty() || self.needed_len(blob)?.is_none() {
             return Ok(false);
         }
+        self.put_cached_copy(blob)
+    }
+
+    /// The same for an object that the caller has found missing, and that only backups may need.
+    #[doc(hidden)]
+    pub fn put_cached_copy(&self, blob: BlobId) -> Result<bool> {
+        let Some(mut copy) = self.cached_copy(blob)?.filter(CachedCopy::is_whole) else { return Ok(false) };
         // An object that arrived after its deletion would never be collected.
         let _no_collection = self.store.gc_lock.lock();
         if self.store.reader.is_gone(blob) {

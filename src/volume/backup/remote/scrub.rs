@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use nexus_content::integrity::{Scrubbable, StoredBlob, Verification};
+use nexus_content::integrity::{Integrity, Scrubbable, StoredBlob, Verification};
 use nexus_kernel::util::worker::Stop;
 use nexus_kernel::{BlobId, Error, Result};
 
@@ -100,6 +100,17 @@ impl Backups {
         Ok(problem)
     }
 
+    /// Uploads a missing object again if the cache has all of it, and returns whether it did.
+    fn put_back(&self, blob: BlobId) -> bool {
+        let uploaded = Integrity::new(self.content.clone(), self.users.clone()).put_cached_copy(blob);
+        match &uploaded {
+            Ok(true) => tracing::warn!("blob {:016x} of earlier backups has been uploaded from the cache", blob.0),
+            Ok(false) => {}
+            Err(error) => tracing::warn!("cannot upload blob {:016x} from the cache: {error}", blob.0),
+        }
+        uploaded == Ok(true)
+    }
+
     /// Records the result of reading an object that only earlier backups may need.
     fn note_read(&self, id: BlobId, flaw: Option<Flaw>) {
         self.update_findings(|History { findings, retention, retired, .. }| {
@@ -126,7 +137,11 @@ impl Scrubbable for RetiredContent {
         let Some(backups) = &self.0 else { return Ok(Verification::default()) };
         let len = backups.history.lock().retired.get(&blob).map_or(0, |object| object.len);
         if range.start == 0 && len > 0 {
-            match backups.content.verify_object(blob) {
+            let mut verified = backups.content.verify_object(blob);
+            if verified == Err(Error::NotFound) && backups.put_back(blob) {
+                verified = backups.content.verify_object(blob);
+            }
+            match verified {
                 Ok(_) | Err(Error::NoStore) => backups.note_read(blob, None),
                 Err(error) => backups.note_read(blob, Some(Flaw::of(error)?)),
             }
