@@ -114,7 +114,7 @@ def sets_back_refs_and_the_index(p):
     with p.agent() as agent:
         agent("echo agent >>a")
     p.owner("git add a")
-    assert any("others have staged or committed a " in note for note in p.undo()["notes"])
+    assert any("git has a version of a that was staged" in note for note in p.undo()["notes"])
     p.owner("git add a")
 
     # The owner commits in the branch that the agent has made.

@@ -36,6 +36,12 @@ impl<'a> Line<'a> {
         is_rebased || is_merged || commands.iter().any(|command| self.message().starts_with(command))
     }
 
+    /// When the entry was made, in seconds since 1970.
+    pub fn time_sec(self) -> Option<i64> {
+        let head = self.0.split(|byte| *byte == b'\t').next()?;
+        std::str::from_utf8(head.trim_ascii().rsplit(|byte| *byte == b' ').nth(1)?).ok()?.parse().ok()
+    }
+
     pub fn message(self) -> &'a [u8] {
         self.0.splitn(2, |byte| *byte == b'\t').nth(1).unwrap_or_default()
     }

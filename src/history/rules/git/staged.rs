@@ -1,4 +1,4 @@
-//! Finds the files that an undo changes and that others have staged in git, perhaps with the agent's changes in them.
+//! Finds the files that an undo changes and that were staged in git since the run began, perhaps with the agent's changes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,10 +7,13 @@ use nexus_kernel::util::text::printable;
 use nexus_kernel::{Error, Result, Timestamp};
 use nexus_services::{UndoChange, UndoNote};
 
+use super::commits::Commits;
 use super::index::Index;
+use super::reflog;
+use super::refs::{self, HEAD};
 use crate::rules::{Files, Subtree, path};
 
-/// The index of a working tree after the undo, and the paths that others have staged.
+/// The index of a working tree after the undo, and the paths that have been staged.
 struct WorkTree {
     /// The index when the run began, if that is known.
     start: Option<Index>,
@@ -18,11 +21,28 @@ struct WorkTree {
     staged: Vec<Vec<u8>>,
 }
 
+impl WorkTree {
+    /// Drops the paths whose entries equal the commit that was checked out when the run began. Such an entry gets a new
+    /// time whenever git writes the file, as in `git checkout FILE`.
+    fn forget_committed(&mut self, git_dir: &dyn Files, began: Timestamp) {
+        if self.staged.is_empty() {
+            return;
+        }
+        let log = refs::read_log(git_dir, HEAD).unwrap_or_default();
+        let earlier = reflog::lines(&log).rfind(|line| line.time_sec().is_some_and(|sec| sec <= began.sec));
+        let (Some(earlier), Ok(commits)) = (earlier, Commits::open(git_dir)) else { return };
+        self.staged.retain(|file| {
+            let Ok(Some(committed)) = commits.at(&earlier.new_id(), file) else { return true };
+            !self.result.paths.get(file).into_iter().flatten().all(|entry| entry.stages(committed))
+        });
+    }
+}
+
 /// What is known of the time when a run began.
 #[derive(Clone, Copy)]
 pub enum Start<'a> {
     Files(&'a dyn Files),
-    /// An entry that is of a file modified after this time has been staged since.
+    /// An entry that is of a file modified after this time has been staged since, unless it was committed before.
     Time(Timestamp),
 }
 
@@ -52,11 +72,15 @@ pub fn notes(start: Start<'_>, result: &dyn Files, changes: &[UndoChange], root:
         }
     }
     let note = |(dir, tree): (Vec<u8>, Option<WorkTree>)| {
-        let staged = tree?.staged;
+        let mut tree = tree?;
+        if let Start::Time(began) = start {
+            tree.forget_committed(&Subtree { files: result, dir: &path::join(&dir, b".git") }, began);
+        }
+        let staged = tree.staged;
         let more = if staged.len() > 1 { format!(" and {} more", staged.len() - 1) } else { String::new() };
         let text = format!(
-            "others have staged or committed {}{more} since the run began, perhaps with the agent's changes: `git diff` \
-             shows what git still has",
+            "git has a version of {}{more} that was staged or committed since the run began, perhaps with the agent's \
+             changes: `git diff` shows what git still has",
             printable(&path::reported(staged.first()?))
         );
         Some(UndoNote { path: root.join(path::reported(&dir)).components().collect(), text })
