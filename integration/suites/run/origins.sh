@@ -213,11 +213,12 @@ destroyed_work_is_named_with_the_way_back() {
 
 destroyed_work_is_followed_through_renames() {
     hooked_project
+    printf '%s\n' kept draft >notes
     echo mine >>lines
     echo also >>theirs
-    in_box 'git mv lines moved; mv theirs other'
+    in_box 'git mv lines moved; mv theirs other; mv notes renamed'
     lacks destroyed "$(prompt_in_box)"
-    in_box 'mv other third'
+    in_box 'mv other third; sed -i s/draft/edited/ renamed'
     lacks destroyed "$(prompt_in_box)"
     in_box 'git reset -q --hard; rm third'
     has 'step 3 destroyed work that this run did not write, and that git does not have: moved (1 line), third (1 line)' "$(prompt_in_box)"
@@ -228,6 +229,28 @@ destroyed_work_is_followed_through_renames() {
     grep -q mine moved
     grep -q also third
     lacks destroyed "$(nexus-fuse diff 2>&1)"
+}
+
+a_file_that_was_renamed_over_destroyed_work_moves_back() {
+    team_project
+    nexus-fuse stop box
+    echo mine >>lines
+    echo also >>theirs
+    holding <<<'mv theirs lines'
+    said=${said##*$'git does not have: lines (1 line). `'}
+    eval "${said%%\`*}"
+    grep -q mine lines
+    grep -q also theirs
+}
+
+an_undo_takes_no_checked_out_file_for_staged_work() {
+    team_project
+    echo mine >>lines
+    step 'git checkout -q lines'
+    nexus-fuse stop box
+    status_is ''
+    lacks staged "$(nexus-fuse undo --step 1 lines 2>&1)"
+    grep -q mine lines
 }
 
 a_redo_takes_no_refreshed_index_for_staged_work() {

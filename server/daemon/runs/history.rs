@@ -101,11 +101,14 @@ pub(super) struct LostWork {
     pub path: PathBuf,
     pub point: u32,
     pub lines: Option<usize>,
+    /// The file that was renamed over it.
+    pub replaced_by: Option<PathBuf>,
 }
 
 impl LostWork {
     pub fn below(top: &Path, loss: Loss) -> LostWork {
-        LostWork { path: top.join(reported(&loss.path)), point: loss.point, lines: loss.lines }
+        let replaced_by = loss.replaced_by.map(|path| top.join(reported(&path)));
+        LostWork { path: top.join(reported(&loss.path)), point: loss.point, lines: loss.lines, replaced_by }
     }
 }
 

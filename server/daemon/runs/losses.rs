@@ -49,10 +49,10 @@ pub(super) fn notices(run: &RunStatus, log: &StepLog, losses: &[LostWork]) -> Ve
         let step = of_step.first().map_or(1, |loss| log.step_at(loss.point));
         let mut names = Vec::new();
         let mut words = Vec::new();
-        for LostWork { path, lines, .. } in *of_step {
+        for LostWork { path, lines, replaced_by, .. } in *of_step {
             let size = lines.map(|lines| format!(" ({})", count(lines as u64, "line"))).unwrap_or_default();
             names.push(format!("{}{size}", printable(shown(run, path))));
-            words.push(shell_word(path));
+            words.extend(replaced_by.iter().chain([path]).map(shell_word));
         }
         // Without paths, the command undoes the whole step.
         let paths = if words.len() > MAX_NAMED { String::new() } else { format!(" {}", words.join(" ")) };

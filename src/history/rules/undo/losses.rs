@@ -5,7 +5,7 @@
 //! that an edit finds, and that the run has never seen before, is somebody else's.
 //!
 //! What was there before the run is different, because changing that is the agent's job. It counts only if the run has
-//! dropped the whole file, by deleting it or by going back to a committed version.
+//! dropped the whole file, by deleting it, renaming another over it, or going back to a committed version.
 //!
 //! Lines that only move to another file are followed there. After `git mv a c` in step 1 and `git reset --hard` in step 2,
 //! the owner's uncommitted line is lost by step 2, in `c`. Undoing that step is what brings it back.
@@ -55,6 +55,8 @@ pub struct Loss {
     pub point: u32,
     /// `None` for a file that is no text.
     pub lines: Option<usize>,
+    /// The file that the edit has renamed over this one. It must move back when this one returns.
+    pub replaced_by: Option<Vec<u8>>,
 }
 
 /// The hashes of the lines of a text, without their indentation, or else the hash of a whole file.
@@ -125,11 +127,44 @@ impl<'a> Recent<'a> {
     }
 }
 
+/// The files that edits have taken away, by point and modification time. A rename keeps that time, so this finds the few
+/// whose content is worth comparing.
+struct Renames<'a>(BTreeMap<(u32, Timestamp), Vec<GoneFile<'a>>>);
+
+struct GoneFile<'a> {
+    path: &'a [u8],
+    found: &'a Saved<'a>,
+}
+
+impl<'a> Renames<'a> {
+    fn of(files: &'a [EditedFile<'a>]) -> Renames<'a> {
+        let mut gone = BTreeMap::<_, Vec<_>>::new();
+        for file in files {
+            for edit in &file.edits {
+                if let (Some(found), None) = (&edit.found, &edit.left) {
+                    gone.entry((edit.point, found.mtime)).or_default().push(GoneFile { path: &file.path, found });
+                }
+            }
+        }
+        Renames(gone)
+    }
+
+    /// The path of the file that an edit has put in place of another.
+    fn source_of(&self, edit: &Edit<'_>) -> Option<&'a [u8]> {
+        let left = edit.found.as_ref().and(edit.left.as_ref())?;
+        let candidates = self.0.get(&(edit.point, left.mtime))?;
+        let bytes = (left.read)()?;
+        candidates.iter().find(|file| (file.found.read)().as_ref() == Some(&bytes)).map(|file| file.path)
+    }
+}
+
 /// The pieces of others that one edit has removed.
 struct Removal<'a> {
     path: &'a [u8],
     point: u32,
     pieces: Pieces,
+    /// Those of them that are older than the run.
+    earlier: Pieces,
     is_text: bool,
 }
 
@@ -138,6 +173,8 @@ struct Arrival<'a> {
     path: &'a [u8],
     point: u32,
     pieces: Pieces,
+    /// What the file had before.
+    displaced: Pieces,
     later_edits: &'a [Edit<'a>],
 }
 
@@ -146,15 +183,22 @@ impl<'a> Arrival<'a> {
         self.point == removal.point && self.path != removal.path && removal.pieces.is_subset(&self.pieces)
     }
 
-    /// Returns the later removals of the pieces that have moved here, if those take them all.
-    fn removals_of(&self, moved: &Removal<'_>) -> Option<Vec<Removal<'a>>> {
+    /// Returns the later removals of the pieces that have moved here, if none of those is left in the end.
+    fn removals_of(&self, moved: &Removal<'_>, renames: &Renames<'_>) -> Option<Vec<Removal<'a>>> {
         let mut staying = moved.pieces.clone();
         let mut removals = Vec::new();
         for edit in self.later_edits {
-            let removed = &(&staying & &pieces(&content(&edit.found)?)) - &pieces(&content(&edit.left)?);
+            let after = pieces(&content(&edit.left)?);
+            let mut removed = &(&staying & &pieces(&content(&edit.found)?)) - &after;
             staying.retain(|piece| !removed.contains(piece));
+            // Under its new name too, what is older than the run may be edited, but not dropped as a whole.
+            let is_set_back = after == self.displaced;
+            if edit.left.is_some() && !is_set_back && renames.source_of(edit).is_none() {
+                removed.retain(|piece| !moved.earlier.contains(piece));
+            }
             if !removed.is_empty() {
-                removals.push(Removal { path: self.path, point: edit.point, pieces: removed, is_text: moved.is_text });
+                let earlier = &removed & &moved.earlier;
+                removals.push(Removal { path: self.path, point: edit.point, pieces: removed, earlier, ..*moved });
             }
         }
         staying.is_empty().then_some(removals)
@@ -174,15 +218,22 @@ impl EditedFile<'_> {
                 && let Some(found) = content(&edit.found)
                 && let Some(left) = content(&edit.left)
             {
-                let added = &pieces(&left) - &pieces(&found);
-                arrivals.push(Arrival { path: &self.path, point: edit.point, pieces: added, later_edits });
+                let displaced = pieces(&found);
+                let added = &pieces(&left) - &displaced;
+                arrivals.push(Arrival { path: &self.path, point: edit.point, pieces: added, displaced, later_edits });
             }
         }
         arrivals
     }
 
     /// `git` has the commits of its working tree, and `inner` is its path there.
-    fn removals(&self, started: Timestamp, git: Option<&Recent<'_>>, inner: &[u8]) -> Vec<Removal<'_>> {
+    fn removals(
+        &self,
+        started: Timestamp,
+        git: Option<&Recent<'_>>,
+        inner: &[u8],
+        renames: &Renames<'_>,
+    ) -> Vec<Removal<'_>> {
         let committed = git.map(|git| git.versions(&git.trees, inner)).unwrap_or_default();
         let committed_earlier = git.map(|git| git.versions(&git.earlier_trees, inner)).unwrap_or_default();
         let mut removals = Vec::new();
@@ -211,11 +262,13 @@ impl EditedFile<'_> {
                 None => {}
             }
             let mut removed = &(&before & &foreign) - &after;
-            // What is older than the run counts only if the edit deleted the file or went back to a committed version.
-            if edit.left.is_none() || git.is_some_and(|git| git.has(&committed_earlier, left)) {
-                removed.extend(&(&before & &earlier) - &after);
-            }
-            removals.push(Removal { path: &self.path, point: edit.point, pieces: removed, is_text });
+            // What is older than the run counts only if the edit has dropped the whole file.
+            let is_dropped = edit.left.is_none()
+                || renames.source_of(edit).is_some()
+                || git.is_some_and(|git| git.has(&committed_earlier, left));
+            let earlier = if is_dropped { &(&before & &earlier) - &after } else { Pieces::new() };
+            removed.extend(&earlier);
+            removals.push(Removal { path: &self.path, point: edit.point, pieces: removed, earlier, is_text });
             seen.get_or_insert_default().extend(before.into_iter().chain(after));
         }
         // A line that a recent commit or stash has is not lost.
@@ -239,7 +292,11 @@ fn forget(removals: &mut [Removal<'_>], present: &Pieces) {
 }
 
 /// Replaces each removal that has only moved its pieces to another file with those that have taken them from there.
-fn follow_moves<'a>(files: &'a [EditedFile<'a>], mut waiting: Vec<Removal<'a>>) -> Vec<Removal<'a>> {
+fn follow_moves<'a>(
+    files: &'a [EditedFile<'a>],
+    renames: &Renames<'_>,
+    mut waiting: Vec<Removal<'a>>,
+) -> Vec<Removal<'a>> {
     let mut ends = Vec::new();
     // Each round has only later points than the one before, so this ends.
     while !waiting.is_empty() {
@@ -247,7 +304,7 @@ fn follow_moves<'a>(files: &'a [EditedFile<'a>], mut waiting: Vec<Removal<'a>>) 
         let arrivals: Vec<_> = files.iter().flat_map(|file| file.arrivals_at(&points)).collect();
         for removal in std::mem::take(&mut waiting) {
             let mut targets = arrivals.iter().filter(|arrival| arrival.has_moved(&removal));
-            match targets.find_map(|target| target.removals_of(&removal)) {
+            match targets.find_map(|target| target.removals_of(&removal, renames)) {
                 Some(later) => waiting.extend(later),
                 None => ends.push(removal),
             }
@@ -267,6 +324,7 @@ pub fn find_losses(
 ) -> Vec<Loss> {
     // `false` sorts first, so the limit below cuts off the files that others have not changed.
     files.sort_by_cached_key(|file| !file.may_have_foreign_lines(started));
+    let renames = Renames::of(&files);
     let mut by_place = BTreeMap::<_, Vec<_>>::new();
     for file in files.iter().filter(|file| file.edits.iter().any(|edit| edit.found.is_some())).take(MAX_FILES) {
         by_place.entry(place_of(&file.path)).or_default().push(file);
@@ -280,7 +338,7 @@ pub fn find_losses(
             .and_then(|(place, objects)| Recent::read(now, place, objects, started));
         for file in files {
             let inner = place.as_ref().and_then(|place| path::below(&file.path, &place.top)).unwrap_or_default();
-            let removals = file.removals(started, git.as_ref(), inner);
+            let removals = file.removals(started, git.as_ref(), inner, &renames);
             if !removals.is_empty() {
                 candidates.push(removals);
             }
@@ -306,7 +364,7 @@ pub fn find_losses(
             }
         }
     }
-    let mut gone = follow_moves(others, gone);
+    let mut gone = follow_moves(others, &renames, gone);
     gone.retain(|removal| removal.point >= since);
     gone.sort_by_key(|removal| (removal.point, removal.path));
     // One step can remove a file's own pieces, and those that have moved there.
@@ -317,10 +375,12 @@ pub fn find_losses(
         }
         is_same_step
     });
-    let loss = |Removal { path, point, pieces, is_text }| Loss {
-        path: path.to_vec(),
-        point,
-        lines: is_text.then_some(pieces.len()),
-    };
-    gone.into_iter().map(loss).collect()
+    let mut losses = Vec::new();
+    for Removal { path, point, pieces, is_text, .. } in gone {
+        let edits = files.iter().filter(|file| file.path == path).flat_map(|file| &file.edits);
+        let replaced_by = edits.filter(|edit| edit.point == point).find_map(|edit| renames.source_of(edit));
+        let lines = is_text.then_some(pieces.len());
+        losses.push(Loss { path: path.to_vec(), point, lines, replaced_by: replaced_by.map(<[u8]>::to_vec) });
+    }
+    losses
 }
