@@ -12,8 +12,22 @@ use nexus_harness::tool::Tool;
 use serde_json::Value;
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-/// Each step with its limit in KiB. Removing everything is one of the exceptions that the guide lists.
-const STEPS: [(&str, u64); 3] = [("fill", 16 << 10), ("crash", 16 << 10), ("empty", 32 << 10)];
+
+/// A step of the program.
+struct Step {
+    name: &'static str,
+    limit_kib: u64,
+    /// The value of `MALLOC_ARENA_MAX`, in which 0 is glibc's default.
+    arenas: &'static str,
+}
+
+/// The last step is one of the exceptions that the guide lists. With an arena for each thread, its peak depends on how
+/// the threads are scheduled.
+const STEPS: [Step; 3] = [
+    Step { name: "fill", limit_kib: 16 << 10, arenas: "0" },
+    Step { name: "crash", limit_kib: 16 << 10, arenas: "0" },
+    Step { name: "empty", limit_kib: 24 << 10, arenas: "1" },
+];
 
 pub fn cases() -> Vec<Case> {
     let is_checkout = |_: &Lab| match Path::new(REPOSITORY).join(".git").exists() {
@@ -44,8 +58,9 @@ fn run(lab: &Lab) -> Check {
     ensure!(warnings.is_empty(), "{}", warnings.concat());
 
     let data = scratch.path().join("data");
-    for (step, limit_kib) in STEPS {
-        let output = Tool::new(package.join("target/debug/minimal")).arg(&data).arg(step).timeout_s(1800).ok()?;
+    for Step { name: step, limit_kib, arenas } in STEPS {
+        let program = Tool::new(package.join("target/debug/minimal")).env("MALLOC_ARENA_MAX", arenas);
+        let output = program.arg(&data).arg(step).timeout_s(1800).ok()?;
         println!("{step}: peak of {} KiB", output.trim());
         ensure!(output.trim().parse().is_ok_and(|kib: u64| kib <= limit_kib), "{step} used {} KiB", output.trim());
     }
