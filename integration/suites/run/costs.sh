@@ -204,7 +204,8 @@ tracked_new_files_need_few_system_calls() {
     nexus-fuse stop box
     # The calls of the FUSE workers from one creation to the next, without FUSE's own, the audit log's and those that timers cause.
     awk 'NR == FNR { if ($2 ~ /^writev/) workers[$1]; if ($2 ~ /^read.*inotify/) watcher = $1; next }
-        !($1 in workers) || $1 == watcher || $2 ~ /^(<|read\(|writev|ppoll|fcntl)|^utimensat.*journal|\.log>|events\.[01]/ { next }
+        !($1 in workers) || $1 == watcher || $2 ~ /^(<|read\(|writev|ppoll|fcntl)|^utimensat.*journal|\.log>/ { next }
+        /events\.[01]/ { next }
         { calls++ }
         /O_CREAT/ { print calls; calls = 0 }' /tmp/trace /tmp/trace | sort -n >/tmp/calls
     between 200 210 "$(wc -l </tmp/calls)"
