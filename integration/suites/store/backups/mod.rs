@@ -154,6 +154,8 @@ fn lost_object(lab: &Lab, kind: Kind) -> Check {
     owner.ok("flush --mount .")?;
     fs::write(owner.path("old"), "only in a backup".repeat(10_000))?;
     files.back_up(owner)?;
+    // A scrub would put the object back from the cache.
+    owner.command("evict").arg(owner.path("old")).ok()?;
     fs::remove_file(owner.path("old"))?;
     wait_until("the content is retired", TIMEOUT, || {
         owner.ok("gc .")?;
