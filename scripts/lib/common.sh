@@ -248,7 +248,7 @@ need_arm64_guest() {
         { tail -20 "$LOGS/guest-arm64.log" >&2; rm -rf $there; die "cannot build the ARM64 guest's disk"; }
 }
 
-# The ARM64 packages of this checkout's release build, into target/tools/packages-arm64.
+# The ARM64 packages of this checkout's release build, into target/tools/packages-arm64, where Rust for ARM64 can be had.
 need_arm64_packages() {
     local triple=aarch64-unknown-linux-gnu there=target/tools/packages-arm64 rust=$PWD/target/tools/rust-arm64
     local path=$PATH log=$LOGS/packages-arm64.log
@@ -260,8 +260,10 @@ need_arm64_packages() {
     elif [ ! -d "$(rustc --print target-libdir --target $triple)" ] && ! as_user rustup target add $triple >"$log" 2>&1; then
         echo "installing Rust $ARM64_RUST_VERSION for ARM64"
         rm -rf "$rust"
-        micromamba create -y -q -p "$rust" -c conda-forge {rust,rust-std-$triple}="$ARM64_RUST_VERSION" >>"$log" 2>&1 ||
-            { tail -20 "$log" >&2; die "neither rustup nor micromamba can install Rust's library for $triple"; }
+        if ! micromamba create -y -q -p "$rust" -c conda-forge {rust,rust-std-$triple}="$ARM64_RUST_VERSION" >>"$log" 2>&1; then
+            echo "SKIPPED: neither rustup nor micromamba can install Rust's library for $triple (see $log); the ARM64 cases do not run"
+            return 0
+        fi
         path=$rust/bin:$PATH
     fi
     echo "building the ARM64 packages"
