@@ -39,6 +39,13 @@ fn new_provider(lab: &Lab) -> Check {
     far.mount.add_arguments(&["--endpoint", &provider.endpoint()]);
     let refused = far.mount.start();
     ensure!(refused.is_err_and(|stop| stop.reason().contains("copy the bucket again")), "an outdated copy is used");
+    // Only this file tells that the copy is outdated.
+    let history = far.mount.data().join("backup.history");
+    let saved = fs::read(&history)?;
+    fs::write(&history, "damaged")?;
+    let refused = far.mount.start();
+    ensure!(refused.is_err_and(|stop| stop.reason().contains("backup.history is damaged")), "it is used unchecked");
+    fs::write(&history, saved)?;
 
     copy(&far)?;
     let left_behind = far.server.blobs("volume")?;

@@ -260,7 +260,16 @@ fn check_newest(dir: &Path, store: &dyn ObjectStore, has_moved: bool) -> nexus_k
     if remote::is_outdated(dir, &numbers)? {
         return Err(nexus_kernel::Error::Corrupt(remote::OUTDATED_COPY.to_owned()));
     }
-    if has_moved && numbers.last().copied().unwrap_or(0) < remote::history::History::load(dir).head {
+    if !has_moved {
+        return Ok(());
+    }
+    let history = remote::history::History::read(dir).map_err(|error| {
+        nexus_kernel::Error::Corrupt(format!(
+            "cannot tell whether the copy at this --endpoint has the volume's newest backup, because {error}. Remove that \
+             file if you copied the bucket after the last unmount, or mount without --endpoint"
+        ))
+    })?;
+    if numbers.last().copied().unwrap_or(0) < history.head {
         let problem = "at this --endpoint it lacks the volume's newest backup: copy the bucket again while the volume is \
                        unmounted, or mount without --endpoint";
         return Err(nexus_kernel::Error::Corrupt(problem.to_owned()));
