@@ -28,6 +28,7 @@ pub fn all() -> Vec<Scenario> {
         Scenario::new("save-of-an-empty-file-outlasts-a-merge", save_across_merge),
         Scenario::new("save-outlasts-a-colleagues-merge", save_across_colleagues_merge),
         Scenario::new("own-and-retained-text-keeps-no-copy", ordinary_saves),
+        Scenario::new("slow-member-keeps-no-copy", slow_member),
     ]
 }
 
@@ -108,6 +109,33 @@ fn ordinary_saves(seed: u64) {
         try_save(bob, how, "retained", format!("saved by {method:?}\n{LINE}")).required("save");
     }
     bob.run(|daemon| daemon.fs.remove_file(absolute("deleted"))).required("delete");
+    require_no_copies(cluster);
+}
+
+/// Bob is far away, so Alice and the witness commit her saves before they reach him. He is never absent, and then
+/// replaces her files.
+fn slow_member(_: u64) {
+    let cluster = start(Setup::of(Topology::Witnessed));
+    let (alice, bob) = (&cluster.members[0], &cluster.members[1]);
+    let paths: Vec<String> = (0..40).map(|number| format!("notes-{number}")).collect();
+    cluster.sync_all();
+    cluster.during(Fault::Delay { host: 1, delay: Duration::from_millis(60) }, || {
+        for burst in paths.chunks(20) {
+            // The zone is idle before each burst.
+            sleep(5.0);
+            for path in burst {
+                save(alice, path, LINE.repeat(500));
+            }
+        }
+        cluster.sync_all();
+    });
+    for path in &paths {
+        save(bob, path, "replaced\n");
+    }
+    require_no_copies(cluster);
+}
+
+fn require_no_copies(cluster: &Cluster) {
     sleep(10.0);
     for member in cluster.full_members() {
         let lists: Vec<String> = member.rejections().into_iter().map(|rejection| rejection.list).collect();

@@ -138,8 +138,12 @@ impl Peer for ZoneNode {
             let last = Arc::new(parking_lot::Mutex::new(std::collections::VecDeque::new()));
             let queue = last.clone();
             let replica = joined.zone().replica().clone();
+            let mut has_had_entries = false;
             let appends = appends.inspect(move |append| {
-                replica.lateness.received(append);
+                if !has_had_entries && !append.entries.is_empty() {
+                    has_had_entries = true;
+                    replica.lateness.stream_began(append);
+                }
                 queue.lock().push_back(append.entries.last().map(|entry| entry.position).or(append.previous));
             });
             let replies = joined.zone().group().on_replicate(appends.boxed());

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | In that member's merge | The command moves its merge mark |
 //! | In this member's return | The zone's version differs from the one in the branch |
-//! | After an absence | The entry was committed before it was sent here, or came in a Raft snapshot, or a read has skipped its barrier |
+//! | After an absence | The entry was committed before the leader could reach this member, or came in a Raft snapshot, or a read has skipped its barrier |
 //! | After a revoked write delegation | It is in the first entry in which the former holder changes files |
 //! | In a change that was in flight when its member went offline | That member says so when it returns |
 
@@ -38,7 +38,7 @@ const MAX_EXTENTS: usize = 64;
 pub(crate) struct Lateness {
     /// Whether programs use a local branch. What the zone gets meanwhile is compared with that at the return.
     is_offline: AtomicBool,
-    /// The entries below this index were committed before they were sent to this member.
+    /// The entries below this index were committed before the leader could reach this member.
     missed_below: AtomicU64,
     /// How often programs have read an outdated state, and how many of those times a read barrier has followed.
     doubts: AtomicU64,
@@ -59,10 +59,13 @@ impl Lateness {
         self.is_offline.load(Ordering::SeqCst)
     }
 
-    /// Notes which of the entries from the leader were committed before they were sent.
-    pub fn received(&self, append: &Append) {
-        if let (Some(committed), Some(last)) = (append.committed, append.entries.last()) {
-            self.missed_below.fetch_max(committed.index.min(last.position.index) + 1, Ordering::SeqCst);
+    /// Notes which entries this member has missed, from the first request with entries on a stream from the leader.
+    ///
+    /// The later requests say nothing about an absence. A member that is merely slower than the quorum gets committed
+    /// entries in those all the time.
+    pub fn stream_began(&self, first: &Append) {
+        if let Some(committed) = first.committed {
+            self.missed_below.fetch_max(committed.index + 1, Ordering::SeqCst);
         }
     }
 
