@@ -149,6 +149,10 @@ pub fn await_health(members: &Members) -> Check {
                 // A single member cannot have two copies.
                 "zone_under_replicated" => numbers.len() > 1,
                 "zone_not_backed_up" => members.setup.keeper().is_none_or(|keeper| numbers.contains(&keeper)),
+                // The work replaces other members' files at random, also those that have arrived after an absence.
+                "zone_late_text_kept" => false,
+                // A repair writes a new object, so the backups from before it stay damaged until they expire.
+                "backup_content_lost" => !members.flipped_blobs.iter().any(|name| condition.message.contains(name)),
                 _ => true,
             });
             if let Some(condition) = conditions.first() {

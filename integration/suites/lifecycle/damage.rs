@@ -61,6 +61,10 @@ pub fn find(members: &Members, number: usize, place: Place, sample: &[u8]) -> Ch
 }
 
 impl Spot {
+    pub fn file_name(&self) -> String {
+        self.file.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
     /// Inverts the byte. Returns `false` if the daemon has moved the file since it was found.
     pub fn flip(&self) -> Check<bool> {
         let file = match OpenOptions::new().read(true).write(true).open(&self.file) {

@@ -514,10 +514,13 @@ impl Flipped {
     }
 
     /// Flips the byte in all of a member's copies in one place, and returns their number.
-    fn flip_in(&self, zone: &Zone, member: usize, place: Place) -> Check<usize> {
+    fn flip_in(&self, zone: &mut Zone, member: usize, place: Place) -> Check<usize> {
         let mut flipped = 0;
         for spot in damage::find(&zone.members, member, place, &self.sample())? {
             flipped += usize::from(spot.flip()?);
+            if place == Place::Blob {
+                zone.members.flipped_blobs.push(spot.file_name());
+            }
         }
         Ok(flipped)
     }

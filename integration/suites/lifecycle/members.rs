@@ -75,6 +75,8 @@ pub struct Members {
     store: Scratch,
     /// The zone's own store, if it has one.
     bucket: Option<Bucket>,
+    /// The names of the sealed blobs in which a byte has flipped.
+    pub flipped_blobs: Vec<String>,
 }
 
 impl Mode {
@@ -124,7 +126,9 @@ impl Members {
             Storage::Bucket { .. } => Some(Bucket::start(lab, &hosts, COUNT)?),
         };
         let cluster = Cluster::from(Vec::new()).with_hosts(hosts);
-        let mut members = Members { setup, lab: lab.clone(), cluster, with_files: BTreeSet::from([0]), store, bucket };
+        let with_files = BTreeSet::from([0]);
+        let mut members =
+            Members { setup, lab: lab.clone(), cluster, with_files, store, bucket, flipped_blobs: Vec::new() };
         for number in 0..COUNT {
             let mut node = members.new_machine(number)?;
             node.mount.start()?;
