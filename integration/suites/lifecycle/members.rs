@@ -330,7 +330,6 @@ pub fn take_displaced(member: &Node) -> Check<Vec<Vec<u8>>> {
 }
 
 fn take_kept(member: &Node, is_wanted: impl Fn(&str) -> bool) -> Check<Vec<Vec<u8>>> {
-    const KEPT: [&str; 2] = ["zone_changes_rejected", "zone_late_text_kept"];
     let directory = member.mount.data().join("zones/rejected");
     let mut files = Vec::new();
     if !directory.exists() {
@@ -338,11 +337,15 @@ fn take_kept(member: &Node, is_wanted: impl Fn(&str) -> bool) -> Check<Vec<Vec<u
     }
     for rejection in fs::read_dir(directory)? {
         let rejection = rejection?.path();
+        // A copy of late text is no rejection: the save that has displaced that text has succeeded.
+        if rejection.to_string_lossy().ends_with("-late") {
+            continue;
+        }
         if !is_wanted(&fs::read_to_string(rejection.join("changes.txt")).unwrap_or_default()) {
             continue;
         }
         let conditions = conditions(member)?;
-        let is_reported = conditions.iter().any(|condition| KEPT.contains(&condition.kind.as_str()));
+        let is_reported = conditions.iter().any(|condition| condition.kind == "zone_changes_rejected");
         ensure!(is_reported, "status is silent about {}: {conditions:?}", rejection.display());
         for file in fs::read_dir(&rejection)? {
             files.push(fs::read(file?.path())?);
