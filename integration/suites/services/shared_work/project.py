@@ -27,6 +27,8 @@ ENVIRONMENT = {
     # Equal commits then have equal ids, whether or not they are made within one second.
     "GIT_AUTHOR_DATE": START,
     "GIT_COMMITTER_DATE": START,
+    # On a slow machine, a step could otherwise end inside a transaction, and the reports would name its log too.
+    "NEXUS_STEP_PAUSE": "0",
 }
 # Runs SQL, and with a third argument exits as a killed program does, leaving its log behind.
 SQL = """\
