@@ -1,7 +1,7 @@
 //! [`Upload`]: brings the content that a branch has written into the zone, where a patch can take it over.
 //!
 //! The branch has a whole copy of each file that it has written to, but only the differences are sent. The zone's version
-//! is first cloned into the [`Staging`] file, where nobody else can change it, and then compared block by block:
+//! is first cloned into the `Staging` file, where nobody else can change it, and then compared block by block:
 //!
 //! ```text
 //! branch     a b X d e Y
