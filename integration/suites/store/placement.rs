@@ -26,6 +26,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("fsync waits for the store as the placement says", fsync),
         Case::new("the daemon is killed during a migration", killed).long(),
         Case::new("content is warmed up and evicted on request", resident),
+        Case::new("a warm-up keeps the part of its content that was cached already", warm_up_beside_cached),
         Case::new("scrub bypasses the cache, and a gc dry run changes nothing", scrub_and_dry_run),
     ]
 }
@@ -433,5 +434,29 @@ fn resident(lab: &Lab) -> Check {
     near.mount.start()?;
     let refused = Tool::new(&lab.binary).arg("warmup").arg(near.path("dir")).run()?;
     ensure!(refused.code != 0 && refused.err.contains("--store-cache"), "{:?}", refused.err);
+    near.finish()
+}
+
+/// The cache holds two of the three files, and `dir/old` is the least recently used when `dir/new` needs room.
+fn warm_up_beside_cached(lab: &Lab) -> Check {
+    let mut near = TieredVolume::new(lab)?;
+    for dir in ["dir", "other"] {
+        fs::create_dir(near.path(dir))?;
+        near.place(lab, dir, "far")?;
+    }
+    for name in ["dir/old", "dir/new", "other/file"] {
+        near.file(name, 4 << 20)?;
+        // No two of the files share an object.
+        near.flush(lab)?;
+    }
+    near.mount = near.mount.with_arguments(&["--store-cache", "10M"]);
+    near.remount_empty()?;
+    let run = |command: &[&str], name: &str| Tool::new(&lab.binary).args(command).arg(near.path(name)).ok();
+    run(&["warmup"], "dir/old")?;
+    run(&["warmup"], "other")?;
+    run(&["warmup"], "dir")?;
+    let usage = run(&["du", "--cached"], "dir")?;
+    let sizes: Vec<_> = usage.lines().nth(1).unwrap_or_default().split_whitespace().collect();
+    ensure!(sizes.starts_with(&["8", "MiB", "8", "MiB"]), "{usage}");
     near.finish()
 }

@@ -121,7 +121,12 @@ impl ResidencyManager {
                 let range = extent.blob_offset..extent.blob_offset + extent.len;
                 if self.is_foreign(blob) {
                     theirs.push((blob, range));
-                } else if !self.stores.of(blob)?.is_local() && !self.reader.is_cached(blob, range.clone()) {
+                    continue;
+                }
+                let store = self.stores.of(blob)?;
+                // In a full cache, fetching the missing parts would otherwise evict the parts that are there.
+                store.objects.touch(blob);
+                if !store.is_local() && !self.reader.is_cached(blob, range.clone()) {
                     own.push((blob, range));
                 }
             }

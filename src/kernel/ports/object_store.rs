@@ -203,6 +203,11 @@ pub trait ObjectStore: Send + Sync {
         let _ = (id, range);
         0
     }
+    /// Marks a blob in the local cache as the most recently used, without reading it.
+    #[doc(hidden)]
+    fn touch(&self, id: BlobId) {
+        let _ = id;
+    }
     /// Evicts a blob from the local cache. Returns the number of bytes freed.
     fn evict(&self, id: BlobId) -> u64 {
         let _ = id;

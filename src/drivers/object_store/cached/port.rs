@@ -91,6 +91,14 @@ impl ObjectStore for CachedStore {
         self.0.state.lock().blobs.get(&id).map_or(0, |cached| cached.frames.present_in(&range))
     }
 
+    fn touch(&self, id: BlobId) {
+        let state = &mut *self.0.state.lock();
+        if let Some(cached) = state.blobs.get_mut(&id) {
+            state.clock += 1;
+            cached.used = state.clock;
+        }
+    }
+
     fn shrink(&self, bytes: u64) -> u64 {
         self.0.shrink(bytes)
     }
