@@ -121,6 +121,33 @@ pub fn pins_on_slow_link(lab: &Lab) -> Check {
     cluster.finish()
 }
 
+/// The whole download would take sixteen seconds.
+pub fn unpinned_in_flight(lab: &Lab) -> Check {
+    const FILES: usize = 32;
+    let cluster = Cluster::on_hosts(lab, (2, 0), "")?;
+    let [alice, bob] = members_of(lab, &cluster)?;
+    alice.zone(&["replicas", "zone", "1"]).ok()?;
+    alice.run("mkdir pinned large")?;
+    bob.sync()?;
+    bob.on_path(&["pin"], "pinned").ok()?;
+    let mut random = Random::new(lab.seed);
+    for number in 0..FILES {
+        write_synced(&alice.path(&format!("large/{number}")), &random.bytes(FILE_BYTES))?;
+    }
+    cluster.network(|hosts| hosts.slow_down("16mbit"))?;
+    alice.run("mv large pinned")?;
+    let data = cluster.at(1)?.mount.data();
+    wait_until("the download has begun", TIMEOUT, || Ok(mirrored(data) >= FILE_BYTES as u64))?;
+    bob.on_path(&["unpin"], "pinned").ok()?;
+    // A pin of an empty directory makes `sync` wait for the follower.
+    bob.run("mkdir empty")?;
+    bob.on_path(&["pin"], "empty").ok()?;
+    let synced = bob.zone(&["sync", "--wait", "--timeout", "120s"]).run()?;
+    ensure!(synced.code == 0 && synced.err.is_empty(), "{synced:?}");
+    ensure!(mirrored(data) < (FILES * FILE_BYTES) as u64, "all of the files were fetched");
+    cluster.finish()
+}
+
 /// A zone of two needs no pin. The missing replica takes eight seconds.
 pub fn in_sync(lab: &Lab) -> Check {
     let cluster = Cluster::on_hosts(lab, (2, 0), "")?;

@@ -45,6 +45,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("eventual: absent content fails promptly, and pinned content is present", content::pins),
         Case::new("eventual: going offline warns of pinned content in flight", content::pins_on_slow_link)
             .requires(|_| needs_tbf()),
+        Case::new("eventual: unpinning ends the download", content::unpinned_in_flight).requires(|_| needs_tbf()),
         Case::new("eventual: a lost link leaves a warning of missing pinned content", content::pins_after_link_loss)
             .requires(|_| needs_tbf()),
         Case::new("eventual: a member is in sync only once it has the content", content::in_sync)

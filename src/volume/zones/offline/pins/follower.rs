@@ -87,7 +87,7 @@ impl PinFollower {
     /// `progress`.
     pub fn tick(&mut self, progress: &Mutex<PinProgress>) {
         let before = progress.lock().clone();
-        let mut pass = match self.pass.take().map_or_else(|| self.begin(&before), |pass| Ok(Some(pass))) {
+        let mut pass = match self.resume_or_begin(&before) {
             Ok(Some(pass)) => pass,
             Ok(None) => return progress.lock().answered = self.requested,
             Err(error) => return self.finish(Some(error.into()), progress),
@@ -99,6 +99,19 @@ impl PinFollower {
             }
         }
         self.finish(pass.shortfall, progress);
+    }
+
+    /// Returns the pass in progress, unless one of its pins has been removed. It would then fetch content that nobody
+    /// wants, which could evict the content of the other pins.
+    fn resume_or_begin(&mut self, progress: &PinProgress) -> Result<Option<Pass>> {
+        if let Some(pass) = self.pass.take() {
+            if self.scope.pins.is_subset(&load(&self.engine, &self.joined)?.0) {
+                return Ok(Some(pass));
+            }
+            // The abandoned pass has no result that could still hold.
+            self.retry_at = Some(Instant::now());
+        }
+        self.begin(progress)
     }
 
     /// Begins a pass, unless the result of the last one still holds.
