@@ -453,12 +453,16 @@ pub fn wait_until_disconnected(point: &Path) -> Check {
     })
 }
 
-/// Sends a signal to a process that we started.
+/// Sends a signal to a process that we started. After SIGSTOP, it waits until the process can do no more work.
 pub fn signal(pid: u32, signal: Signal) -> Check {
-    match Pid::from_raw(pid as i32) {
-        Some(pid) => Ok(rustix::process::kill_process(pid, signal)?),
-        None => fail!("{pid} is not a process id"),
+    let Some(process) = Pid::from_raw(pid as i32) else { fail!("{pid} is not a process id") };
+    rustix::process::kill_process(process, signal)?;
+    if signal != Signal::STOP {
+        return Ok(());
     }
+    // The other threads keep responding until the one that received the signal has run. A thread that waits for a disk
+    // or a mount (D) stops when its call returns.
+    wait_until("the process is suspended", TIMEOUT, || is_all(pid, &['T', 't', 'D', 'Z', 'X']))
 }
 
 /// Whether every thread of a process is in one of `states`, given as the letters of ps(1).

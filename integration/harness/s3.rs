@@ -4,18 +4,14 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use rustix::process::Signal;
 
 use crate::failure::{Check, During, ensure};
 use crate::lab::Lab;
-use crate::mount::{Mount, is_all, signal};
+use crate::mount::{Mount, signal};
 use crate::scratch::Scratch;
-use crate::tool::wait_until;
 
-/// How long the server may take to stop after SIGSTOP.
-const TIMEOUT: Duration = Duration::from_secs(90);
 /// The server's access key, which is also its secret key.
 const KEY: &str = "nexus-test";
 /// The server's access key and secret key.
@@ -69,9 +65,7 @@ impl Server {
     /// Suspends (SIGSTOP) or resumes (SIGCONT) the server. Its connections stay open.
     pub fn signal(&self, what: Signal) -> Check {
         let Some(process) = &self.process else { return Ok(()) };
-        signal(process.id(), what)?;
-        // The other threads keep responding until the one that received the signal has run.
-        wait_until("the server is suspended", TIMEOUT, || Ok(what != Signal::STOP || is_all(process.id(), &['T'])?))
+        signal(process.id(), what)
     }
 
     /// The URL for `--store`.

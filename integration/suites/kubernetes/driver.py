@@ -331,6 +331,7 @@ def write_unsent(pod: Pod, server: Server) -> None:
     with open(pod.target / "file", "wb", buffering=0) as file:
         file.write(b"sent ")
         server.send_signal(signal.SIGSTOP)
+        os.waitpid(server.pid, os.WUNTRACED)
         file.write(b"unsent")
     server.kill()
     server.wait()

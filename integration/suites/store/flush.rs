@@ -174,7 +174,6 @@ fn killed_early(lab: &Lab) -> Check {
     let mut waits = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     waits.stdout.as_mut().ok_or_else(|| Stop::Failed("no stdout".to_owned()))?.read_exact(&mut [0])?;
     signal(daemon, Signal::STOP)?;
-    wait_until("the daemon is suspended", super::TIMEOUT, || is_all(daemon, &['T']))?;
     drop(waits.stdin.take());
     wait_until("the program waits", super::TIMEOUT, || is_in(waits.id(), &[FSYNC]))?;
     waits.kill()?;

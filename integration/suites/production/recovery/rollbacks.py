@@ -67,6 +67,7 @@ class Sleeper:
             os.close(fd)
         self.daemon.send_signal(signal.SIGSTOP)
         CLEANUP.callback(self.daemon.send_signal, signal.SIGCONT)
+        os.waitpid(self.daemon.pid, os.WUNTRACED)
 
     def fds(self):
         return [self.file, self.dir]

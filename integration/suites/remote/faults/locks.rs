@@ -3,9 +3,8 @@
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During};
 use nexus_harness::lab::Lab;
-use nexus_harness::mount::{Mount, is_all, signal};
-use nexus_harness::remote::{Link, Proxy, TIMEOUT};
-use nexus_harness::tool::wait_until;
+use nexus_harness::mount::{Mount, signal};
+use nexus_harness::remote::{Link, Proxy};
 use rustix::process::Signal;
 
 use super::consistency::in_all_pairs;
@@ -50,8 +49,7 @@ fn contend(kind: &str, holder: &mut Program, waiter: &mut Program) -> Check {
 }
 
 fn suspend(client: &Mount) -> Check {
-    signal(client.pid()?, Signal::STOP)?;
-    wait_until("the client is suspended", TIMEOUT, || is_all(client.pid()?, &['T']))
+    signal(client.pid()?, Signal::STOP)
 }
 
 fn within_lease(lab: &Lab) -> Check {
