@@ -73,7 +73,8 @@ impl Shared {
         if self.order == Order::Homes { number as usize % self.nodes } else { 0 }
     }
 
-    fn now(&self) -> u64 {
+    /// The time in the history.
+    pub fn now(&self) -> u64 {
         self.start_time.elapsed().as_nanos() as u64
     }
 

@@ -16,7 +16,7 @@ use nexus_harness::remote::{Link, Proxy, Server};
 use nexus_harness::tool::wait_until;
 
 use super::client::{Client, Order, Shared};
-use super::record::Key;
+use super::record::{Call, Key, Operation};
 use super::{LIVENESS, verify};
 use crate::remote::faults::stop_after_errors;
 
@@ -48,7 +48,7 @@ fn run(lab: &Lab, faults: usize) -> Check {
     let shared = Shared::new(Order::Mixed, MOUNTS).with_cached_lookups();
     let client = |(number, point)| Client::new(number, point, lab.seed, &shared);
     let mut clients: Vec<_> = mounts.iter().map(|mount| mount.point().to_owned()).enumerate().map(client).collect();
-    std::thread::scope(|scope| {
+    let kills = std::thread::scope(|scope| {
         for client in &mut clients {
             scope.spawn(|| client.run());
         }
@@ -63,13 +63,33 @@ fn run(lab: &Lab, faults: usize) -> Check {
         ensure!(client.is_served(), "client {} is not served after the faults", client.node(MOUNTS));
         client.read_all(&keys);
     }
+    for client in &mut clients {
+        add_resent_writes(&mut client.record, &kills);
+    }
     verify(&clients, &format!("seed {}: {faults} faults", lab.seed))?;
     drop(clients);
     mounts.into_iter().try_for_each(stop_after_errors)?;
     server.finish([])
 }
 
-fn inject(server: &mut Server, proxies: &[Proxy], shared: &Shared, mut random: Random, faults: usize) -> Check {
+/// Lists twice each write that was in flight at one of the `kills`, because its client sends it to the next server again.
+/// Both copies must take effect within the call. If it took effect only once, the checker puts them side by side.
+fn add_resent_writes(record: &mut Vec<Operation>, kills: &[u64]) {
+    let was_in_flight = |line: &Operation| kills.iter().any(|kill| (line.start..line.end).contains(kill));
+    let writes = record.iter().filter(|line| matches!(line.call, Call::Write(_)));
+    let resent: Vec<_> = writes.filter(|line| was_in_flight(line)).cloned().collect();
+    record.extend(resent);
+}
+
+/// Returns the times at which the server was killed.
+fn inject(
+    server: &mut Server,
+    proxies: &[Proxy],
+    shared: &Shared,
+    mut random: Random,
+    faults: usize,
+) -> Check<Vec<u64>> {
+    let mut kills = Vec::new();
     let progress = || {
         let goal = shared.completed() + CALLS_PER_FAULT;
         wait_until("the clients make progress", LIVENESS, || Ok(shared.completed() >= goal))
@@ -89,8 +109,32 @@ fn inject(server: &mut Server, proxies: &[Proxy], shared: &Shared, mut random: R
         }
         killed?;
         if is_kill {
+            kills.push(shared.now());
             server.restart()?;
         }
     }
-    progress()
+    progress()?;
+    Ok(kills)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::check::check;
+
+    #[test]
+    fn a_write_may_take_effect_twice_only_across_a_kill_and_before_it_returns() {
+        let is_valid = |later: &[(Call, u64)], kill| {
+            let line = |call, start, end| Operation { client: 0, key: Key::Register(0), call, start, end };
+            let mut record = vec![line(Call::Write(1), 10, 100), line(Call::Read(1), 20, 21)];
+            record.extend(later.iter().map(|(call, start)| line(call.clone(), *start, start + 1)));
+            add_resent_writes(&mut record, &[kill]);
+            check(&record).1.is_empty()
+        };
+        let twice = [(Call::Write(2), 30), (Call::Read(1), 120)];
+        assert!(is_valid(&twice, 50));
+        assert!(!is_valid(&twice, 5) && !is_valid(&twice, 110));
+        assert!(is_valid(&[(Call::Write(2), 30), (Call::Read(2), 120)], 50));
+        assert!(!is_valid(&[(Call::Write(2), 110), (Call::Read(1), 120)], 50));
+    }
 }
