@@ -3,7 +3,7 @@
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During};
 use nexus_harness::lab::Lab;
-use nexus_harness::mount::{Mount, signal};
+use nexus_harness::mount::signal;
 use nexus_harness::remote::{Link, Proxy};
 use rustix::process::Signal;
 
@@ -48,10 +48,6 @@ fn contend(kind: &str, holder: &mut Program, waiter: &mut Program) -> Check {
     holder.run("lock(k, f, wait=True)")
 }
 
-fn suspend(client: &Mount) -> Check {
-    signal(client.pid()?, Signal::STOP)
-}
-
 fn within_lease(lab: &Lab) -> Check {
     let server = server_with_lease(lab, LONG_LEASE)?;
     let token = server.user("bob", "editor", "/")?;
@@ -60,7 +56,7 @@ fn within_lease(lab: &Lab) -> Check {
     let mut local = Program::start(server.daemon.point())?;
     holder.run("os.mkdir('d'); write('d/f', 'old'); read('d/f'); f = hold('locked'); lock('fcntl', f)")?;
 
-    suspend(&away)?;
+    signal(away.pid()?, Signal::STOP)?;
     other.run("write('d/f', 'mid'); os.rename('d', 'e')")?;
     local.run("os.mkdir('d'); write('d/f', 'new')")?;
     other.gives("f = hold('locked'); lock('fcntl', f)", "EAGAIN")?;
@@ -86,7 +82,7 @@ fn past_lease(lab: &Lab, is_suspended: bool) -> Check {
     holder.run(&format!("{open}; lock('fcntl', f); lock('flock', g); store(f, 'old'); store(plain, 'old')"))?;
 
     if is_suspended {
-        suspend(&client)?
+        signal(client.pid()?, Signal::STOP)?
     } else {
         proxy.set(Link::Stalled)
     }
