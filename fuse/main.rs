@@ -1,5 +1,5 @@
-//! The `nexus-fuse` program; everything it does is in the library.
+//! The `nexus-fuse` program. Everything that it does is in `nexus-cli`.
 
 fn main() -> std::process::ExitCode {
-    nexus_fuse::cli::run(std::env::args_os())
+    nexus_cli::run(std::env::args_os())
 }

@@ -43,7 +43,6 @@
 
 mod api;
 mod builder;
-mod compat;
 pub mod config;
 pub mod error;
 #[cfg(test)]
@@ -52,8 +51,6 @@ mod volume;
 
 pub use api::{DirEntry, File, FileType, Fs, Metadata, OpenOptions, ReadDir};
 pub use builder::VolumeBuilder;
-#[allow(deprecated, reason = "these are the deprecated names")]
-pub use compat::in_root::*;
 pub use config::{Config, Settings};
 pub use error::{CodedError, Error, ErrorCode, Result};
 #[cfg(feature = "cloud")]
@@ -69,8 +66,6 @@ pub use volume::{Volume, data_dir};
 
 /// Metadata backups in the default store, and restoring a volume from them.
 pub mod backup {
-    #[allow(deprecated, reason = "these are the deprecated names")]
-    pub use crate::compat::in_backup::*;
     #[doc(hidden)]
     pub use crate::volume::backup::lost_files::path as lost_files_path;
     pub use crate::volume::backup::remote::Backups;
@@ -107,8 +102,6 @@ pub mod cloud {
         TransferMemory,
     };
 
-    #[allow(deprecated, reason = "these are the deprecated names")]
-    pub use crate::compat::in_cloud::*;
     pub use crate::config::{FENCING, NO_FENCING};
     pub use crate::volume::backup::remote::UncachedStore;
     pub use crate::volume::stores::cloud::{
@@ -179,7 +172,6 @@ pub mod state {
 
 /// A volume's object stores.
 pub mod stores {
-    pub use crate::compat::in_stores::*;
     pub use crate::volume::store_manager::{StoreManager, StoreState};
     pub use crate::volume::stores::{DEFAULT_STORE, NamedStore, StoreList, resolve_symlinks};
 }
@@ -198,8 +190,6 @@ pub mod zones {
     pub use nexus_zone::cluster::raft::Account;
     pub use nexus_zone::cluster::raft::{MemberId as ZoneMemberId, Role, ZoneIds, ZoneMode, ZoneSettings};
 
-    #[allow(deprecated, reason = "these are the deprecated names")]
-    pub use crate::compat::in_zones::*;
     pub use crate::config::input::DEFAULT_PORT;
     pub use crate::volume::data_dir::has_zones;
     pub use crate::volume::zones::{

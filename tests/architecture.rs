@@ -136,22 +136,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-services",
         ],
     ),
-    (
-        "nexus-fuse",
-        &[
-            "nexus",
-            "nexus-archive",
-            "nexus-cli",
-            "nexus-control",
-            "nexus-errors",
-            "nexus-fuse-transport",
-            "nexus-kernel",
-            "nexus-mount",
-            "nexus-remote",
-            "nexus-server",
-            "nexus-services",
-        ],
-    ),
+    ("nexus-fuse", &["nexus-cli"]),
     ("nexus-python", &["nexus", "nexus-control"]),
     // These use the daemon only through its command line and its mounts. The suites also read the table of combinations.
     ("nexus-integration", &["nexus-errors", "nexus-harness"]),
@@ -350,12 +335,11 @@ const PARENT: &str = "(parent)";
 /// For each module, the modules that it imports.
 type ImportGraph = BTreeMap<String, BTreeSet<String>>;
 
-/// The product's source files in or under `path`: no tests, no other crates, and not the deprecated aliases, which
-/// have to be re-exported from wherever the old names were.
+/// The product's source files in or under `path`: no tests, and no other crates.
 fn sources(path: &Path) -> Vec<PathBuf> {
     let is_product = |path: &PathBuf| {
         let name = path.file_stem().unwrap().to_str().unwrap();
-        !["tests", "testing", "compat", "examples"].contains(&name) && !path.join("Cargo.toml").exists()
+        !["tests", "testing", "examples"].contains(&name) && !path.join("Cargo.toml").exists()
     };
     match std::fs::read_dir(path) {
         Ok(entries) => {
@@ -426,7 +410,7 @@ fn import_graph(directory: &Path) -> ImportGraph {
                 name if from == PARENT && children.contains(name) => [module.clone(), path].concat(),
                 _ => continue,
             };
-            let to = node(&absolute).filter(|to| *to != from && !absolute.contains(&"compat".to_owned()));
+            let to = node(&absolute).filter(|to| *to != from);
             graph.entry(from.clone()).or_default().extend(to);
         }
     }

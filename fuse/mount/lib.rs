@@ -3,7 +3,6 @@
 //! File system logic belongs in `nexus-kernel`, and whatever needs no mount in `nexus-server`.
 
 pub mod adapter;
-mod compat;
 pub mod confine;
 pub mod daemon;
 pub mod monitor;

@@ -11,7 +11,6 @@
 //!
 //! The caller mounts the file system; a session starts from the connection's file descriptor.
 
-mod compat;
 mod device;
 mod dispatch;
 mod fuser;
@@ -23,8 +22,6 @@ mod session;
 mod sys;
 mod uring;
 
-#[allow(deprecated, reason = "this is the alias itself")]
-pub use compat::Answer;
 pub use device::clone_device;
 pub use handler::{Errno, Handler};
 pub use notify::Notifier;

@@ -151,12 +151,6 @@ impl Token {
         }
     }
 
-    /// Like [`Token::find`], with the error as text.
-    #[deprecated(note = "use `Token::find`")]
-    pub fn of_process() -> Result<Option<Token>, String> {
-        Token::find().map_err(|error| error.to_string())
-    }
-
     /// Reads the file that the flag or variable `named_by` names.
     pub fn read(path: &Path, named_by: &str) -> CodedResult<Token> {
         // The message leaves the path out until it has proved to be one: it may be a token in the wrong variable.

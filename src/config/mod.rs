@@ -66,8 +66,6 @@ pub use settings::{Config, DEFAULT_STORE_CACHE, DEFAULT_VOLUME, Settings};
 pub use units::{BackupTimes, ByteSize, DEFAULT_BACKUP_INTERVAL};
 pub use values::{fsync_name, parse_fsync, parse_level};
 
-#[allow(deprecated, reason = "these are the deprecated names")]
-pub use crate::compat::in_config::*;
 
 #[cfg(test)]
 mod tests;

@@ -21,7 +21,6 @@
 //! | `fsck` | [`check`] and [`plan_repair`] |
 
 mod checksum;
-mod compat;
 mod config;
 mod context;
 mod fsck;
@@ -47,8 +46,6 @@ mod zones;
 
 #[doc(hidden)]
 pub use checksum::transfer as checksum_transfer;
-#[allow(deprecated, reason = "the released names stay available")]
-pub use compat::*;
 pub use config::{ContentConfig, ReclaimConfig};
 pub use fsck::check::{
     CheckSummary, Finding, NO_FILE, Reading, Scope, Severity, check, check_branches, check_state, check_zone,

@@ -5,7 +5,6 @@
 
 pub mod cache_store;
 pub mod command;
-mod compat;
 pub mod disk;
 pub mod metastore;
 pub mod object_store;

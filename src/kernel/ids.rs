@@ -4,8 +4,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
-pub use crate::compat::ids::*;
 
 /// Declares a newtype over an unsigned integer.
 macro_rules! id {

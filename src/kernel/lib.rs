@@ -24,7 +24,6 @@
 //! - [`query`] and [`util`] hold helpers that other crates share.
 
 pub mod command;
-mod compat;
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 pub mod error;
@@ -40,8 +39,6 @@ pub mod util;
 pub mod vfs;
 
 pub use command::{Command, Outcome, ReadSet};
-#[doc(hidden)]
-pub use compat::root::*;
 pub use error::{Error, Result};
 pub use fs::NexusFs;
 pub use ids::{BlobId, BranchId, FileId, Ino, Lsn, SnapshotId, StoreId, ZoneIndex};

@@ -16,7 +16,6 @@ pub mod backup;
 mod branch;
 #[cfg(feature = "cluster")]
 pub mod cluster;
-mod compat;
 mod digest;
 mod export;
 mod local;
@@ -30,8 +29,6 @@ mod wal;
 #[doc(hidden)]
 pub use crate::branch::ChangeGuard;
 pub use crate::branch::{BranchCache, BranchZone, Preassigned, overlay_inodes};
-#[allow(deprecated, reason = "these are the deprecated names")]
-pub use crate::compat::*;
 pub use crate::digest::digest;
 pub use crate::export::{ExportError, Pair, export};
 #[doc(hidden)]

@@ -13,8 +13,6 @@ pub(crate) mod readdir32;
 pub mod translate;
 mod view;
 
-#[doc(hidden)]
-pub use crate::compat::adapter::*;
 pub use coherence::Outdated;
 use coherence::PatchChanges;
 pub(crate) use coherence::WritebackSender;

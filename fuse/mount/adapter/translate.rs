@@ -9,8 +9,6 @@ use nexus_kernel::vfs::{self, OpenFlags};
 use nexus_kernel::{Error, RequestContext, Result, Timestamp};
 
 use super::Ownership;
-#[doc(hidden)]
-pub use crate::compat::adapter::translate::*;
 
 /// `fcntl.h`.
 const O_ACCMODE: u32 = 0o3;

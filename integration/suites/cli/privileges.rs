@@ -5,7 +5,7 @@ use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 
-use nexus_fuse::control::Request;
+use nexus_control::Request;
 use nexus_harness::tool::wait_until;
 use nexus_services::api::Level;
 use serde_json::{Value, json};

@@ -15,7 +15,6 @@ mod transfer;
 mod transform;
 mod url;
 
-pub use crate::compat::object_store::*;
 pub use cached::{CacheLimits, CachedStore};
 #[cfg(feature = "cloud")]
 pub use cloud::{

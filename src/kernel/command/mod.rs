@@ -22,8 +22,6 @@ use crate::model::{
 use crate::ports::clock::Timestamp;
 use crate::ports::metastore::SpaceClaim;
 
-#[doc(hidden)]
-pub use crate::compat::command::*;
 pub use encoding::{
     COMMAND_VERSION, KEPT_RANGES_VERSION, SAFE_CHANGES_VERSION, SAVES_VERSION, ZONE_CONTENT_VERSION,
     ZONE_STORE_VERSION, known_version,

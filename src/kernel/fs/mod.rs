@@ -55,8 +55,6 @@ use reaper::{Holder, Reaper};
 use watch::WriteWatch;
 use writeback_errors::WritebackErrors;
 
-#[doc(hidden)]
-pub use crate::compat::fs::*;
 pub use builder::FsBuilder;
 pub use handles::KeptOpen;
 pub use handover::{Handover, Leases, SavedFs, SavedMount};

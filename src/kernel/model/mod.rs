@@ -21,8 +21,6 @@ mod snapshot;
 mod tests;
 mod usage;
 
-#[doc(hidden)]
-pub use crate::compat::model::*;
 pub use acl::{Acl, AclEntry, AclTag, XATTR_ACL_ACCESS, XATTR_ACL_DEFAULT};
 pub use attempt::{Attempt, AttemptState};
 pub use blob::{Blob, BlobState};
